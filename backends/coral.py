@@ -88,20 +88,20 @@ class Coral(WorkerBackend):
     _versions: Mapping[str, str] = {}
 
     def probe(self) -> Probe:
-        found: Probe = litert.backend().probe()
-        if not found.available:
-            return replace(found, detail=f"LiteRT is needed: {found.detail}", next_step=_PAIR)
-        found = super().probe()
-        self._versions = found.versions
-        built_for = found.versions.get(_BUILT_FOR)
-        if _UNUSED in found.versions:
-            found = replace(found, warning="tflite-runtime fails here; it needs 'numpy<2'")
-        if not built_for or _matches(built_for, next(iter(found.versions)), found.version):
-            return found
+        probe: Probe = litert.backend().probe()
+        if not probe.available:
+            return replace(probe, detail=f"LiteRT is needed: {probe.detail}", next_step=_PAIR)
+        probe = super().probe()
+        self._versions = probe.versions
+        built_for = probe.versions.get(_BUILT_FOR)
+        if _UNUSED in probe.versions:
+            probe = replace(probe, warning="tflite-runtime fails here; it needs 'numpy<2'")
+        if not built_for or _matches(built_for, next(iter(probe.versions)), probe.version):
+            return probe
         if built_for != _GOOGLES:  # neighbouring releases often have the same layouts
-            return replace(found, warning=f"{self._parts()} may not match: {_PAIR}")
+            return replace(probe, warning=f"{self._parts()} may not match: {_PAIR}")
         detail = f"version mismatch: {self._parts()} crash together"
-        return replace(found, available=False, reason="abi", detail=detail, next_step=_PAIR)
+        return replace(probe, available=False, reason="abi", detail=detail, next_step=_PAIR)
 
     def check_runtime(self, device: str) -> None:
         """Raises a BackendError, naming the versions, if libedgetpu and the interpreter do not
@@ -154,19 +154,21 @@ def _release(version: str) -> tuple[int, ...]:
 
 def _options(device: str) -> str:
     """Returns the query options declared for *device*."""
-    said = dict(one.partition("?")[::2] for one in declared_devices(Coral.name))
-    options = said.get(device, "")
+    options_by_device = dict(
+        declaration.partition("?")[::2] for declaration in declared_devices(Coral.name)
+    )
+    options = options_by_device.get(device, "")
     for key, value in parse_qsl(options):
         if key != "performance" or value not in PERFORMANCE:
-            known = ", ".join(PERFORMANCE)
-            raise UsageError(f"coral:{device}?{options}: expected performance={known}")
+            valid_levels = ", ".join(PERFORMANCE)
+            raise UsageError(f"coral:{device}?{options}: expected performance={valid_levels}")
     return options
 
 
 # The following functions run in a worker.
 
 
-class _Listed(ctypes.Structure):
+class _DeviceRecord(ctypes.Structure):
     _fields_ = (("type", ctypes.c_int), ("path", ctypes.c_char_p))
 
 
@@ -237,15 +239,15 @@ def versions() -> dict[str, str]:
     """
     used, pycoral = _runtime()
     library = re.sub(r"BuildLabel\(.*?\), ", "", _library_version())
-    found = {used.package: used.version, "libedgetpu": library}
+    by_package = {used.package: used.version, "libedgetpu": library}
     other = litert.version_of("tflite-runtime")
     if used.package == _LITERT and _preferred_package() != _LITERT and other != "unknown":
-        found[_UNUSED] = other
+        by_package[_UNUSED] = other
     if _built_for():
-        found[_BUILT_FOR] = _built_for()
+        by_package[_BUILT_FOR] = _built_for()
     if pycoral:
-        found["pycoral"] = importlib.import_module("pycoral").__version__
-    return found
+        by_package["pycoral"] = importlib.import_module("pycoral").__version__
+    return by_package
 
 
 def listed() -> list[tuple[str, str, str]]:
@@ -256,17 +258,17 @@ def listed() -> list[tuple[str, str, str]]:
 def _paths() -> dict[str, str]:
     """Returns the path of each Edge TPU by name: in sysfs for USB, and in /dev for PCIe."""
     library = _library()
-    library.edgetpu_list_devices.restype = ctypes.POINTER(_Listed)
+    library.edgetpu_list_devices.restype = ctypes.POINTER(_DeviceRecord)
     count = ctypes.c_size_t()
-    found = library.edgetpu_list_devices(ctypes.byref(count))
+    device_list = library.edgetpu_list_devices(ctypes.byref(count))
     paths = {}
     numbers = dict.fromkeys(_BUSES, 0)
-    for one in found[: count.value] if found else ():
-        name = f"{_BUSES[one.type]}:{numbers[one.type]}"
-        numbers[one.type] += 1
-        paths[name] = one.path.decode("utf-8", "replace")
-    if found:
-        library.edgetpu_free_devices(found)
+    for entry in device_list[: count.value] if device_list else ():
+        name = f"{_BUSES[entry.type]}:{numbers[entry.type]}"
+        numbers[entry.type] += 1
+        paths[name] = entry.path.decode("utf-8", "replace")
+    if device_list:
+        library.edgetpu_free_devices(device_list)
     return paths
 
 
@@ -283,9 +285,9 @@ _opened: set[str] = set()  # by this process
 
 def _delegate(device: str) -> Any:
     """Opens *device*, which may have options after a ``?``. Raises DeviceUnavailable."""
-    name, _, said = device.partition("?")
-    given = {"device": name}
-    given |= {key.capitalize(): value.capitalize() for key, value in parse_qsl(said)}
+    name, _, query = device.partition("?")
+    delegate_options = {"device": name}
+    delegate_options |= {key.capitalize(): value.capitalize() for key, value in parse_qsl(query)}
     used, pycoral = _runtime()
     # libedgetpu resets a USB device before it claims it (PrepareUsbDevice in usb_driver.cc), which
     # would break the program that uses it, such as Frigate.
@@ -294,9 +296,9 @@ def _delegate(device: str) -> Any:
         raise DeviceUnavailable(message, backend="coral", device=name)
     try:
         if pycoral:
-            delegate = pycoral.load_edgetpu_delegate(given)
+            delegate = pycoral.load_edgetpu_delegate(delegate_options)
         else:
-            delegate = used.module.load_delegate(LIBRARY, given)
+            delegate = used.module.load_delegate(LIBRARY, delegate_options)
     except (ValueError, OSError):  # libedgetpu gives no reason
         raise DeviceUnavailable(
             f"the Edge TPU {name} does not open: another process is using it, this user lacks "
@@ -330,14 +332,14 @@ def load_here(artifact: Artifact, device: str, options: LoadOptions) -> Session:
     """Loads a model on *device* in this process."""
     name, delegate, (used, _) = device.partition("?")[0], _delegate(device), _runtime()
     model = artifact.model
-    one = litert.Interpreter(model, 1, 1, (delegate,))
-    check_outputs(model, [spec.name for spec in one.outputs])
+    interpreter = litert.Interpreter(model, 1, 1, (delegate,))
+    check_outputs(model, [spec.name for spec in interpreter.outputs])
     if OPERATOR not in model.path.read_bytes():
         raise ModelUnsupported(
             f"{model.path.name} is not compiled for the Edge TPU: {Coral.variant_from}"
         )
     session: Session = litert.LiteRtSession(
-        [{1: one}],
+        [{1: interpreter}],
         model,
         used.version,
         1,

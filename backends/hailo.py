@@ -49,7 +49,7 @@ _MAGIC = b"\x01HEF"
 _HEADER_BYTES = {0: 32, 1: 28, 2: 44, 3: 56}
 # By the header's architecture number: the accelerator that a file is compiled for, followed by the
 # others that HailoRT accepts for it.
-_CHIPS = {
+_ARCHITECTURES = {
     0: ("HAILO8",),
     1: ("HAILO8",),
     2: ("HAILO8",),
@@ -94,32 +94,32 @@ class Hailo(WorkerBackend):
     )
 
     def probe(self) -> Probe:
-        found = super().probe()
-        driver = found.versions.get("driver", "")
-        if driver and driver.split("-")[0] != found.version.split("-")[0]:
+        probe = super().probe()
+        driver = probe.versions.get("driver", "")
+        if driver and driver.split("-")[0] != probe.version.split("-")[0]:
             detail = (
-                f"HailoRT is version {found.version}, but its driver is {driver}: the versions "
+                f"HailoRT is version {probe.version}, but its driver is {driver}: the versions "
                 "must match"
             )
             step = (
-                f"install driver version {found.version}, or the HailoRT version that matches the "
+                f"install driver version {probe.version}, or the HailoRT version that matches the "
                 "driver"
             )
-            return replace(found, available=False, reason="version", detail=detail, next_step=step)
-        if not found.available:
-            return found
-        if _numbers(found.version) < _OLDEST:
-            detail = f"HailoRT {found.version} lacks the asynchronous Python API"
+            return replace(probe, available=False, reason="version", detail=detail, next_step=step)
+        if not probe.available:
+            return probe
+        if _numbers(probe.version) < _OLDEST:
+            detail = f"HailoRT {probe.version} lacks the asynchronous Python API"
             step = "install HailoRT 4.18 or newer, and its driver"
-            return replace(found, available=False, reason="version", detail=detail, next_step=step)
+            return replace(probe, available=False, reason="version", detail=detail, next_step=step)
         # Reported only where there is a conflict.
-        numpy = found.versions.get("NumPy")
-        return replace(found, warning=_numpy_advice(found.version, numpy)) if numpy else found
+        numpy = probe.versions.get("NumPy")
+        return replace(probe, warning=_numpy_advice(probe.version, numpy)) if numpy else probe
 
     def supports(self, model: ModelFile, device: str) -> Support:
-        found = super().supports(model, device)
+        support = super().supports(model, device)
         try:
-            return self._fits(model.path, device) if found else found
+            return self._fits(model.path, device) if support else support
         except ModelInvalid as error:
             return Support("no", str(error))
 
@@ -131,16 +131,20 @@ class Hailo(WorkerBackend):
 
     def _fits(self, path: Path, device: str) -> Support:
         """Checks whether the file is compiled for the accelerator."""
-        here = next((d.full_name.split(" ")[0] for d in self.devices() if d.name == device), "")
-        chips = chips_of(path) if path.is_file() else ()
-        if not chips or not here or here in chips:
+        installed = next(
+            (d.full_name.split(" ")[0] for d in self.devices() if d.name == device), ""
+        )
+        compatible = architectures_of(path) if path.is_file() else ()
+        if not compatible or not installed or installed in compatible:
             return Support("yes")
         return Support(
-            "no", f"{path.name} is compiled for {_said(chips[0])}, and {device} is a {_said(here)}"
+            "no",
+            f"{path.name} is compiled for {_product_name(compatible[0])}, and {device} is a "
+            f"{_product_name(installed)}",
         )
 
 
-def chips_of(path: Path) -> tuple[str, ...]:
+def architectures_of(path: Path) -> tuple[str, ...]:
     """Returns the accelerators that can run the HEF at *path*, its compilation target first.
 
     Empty if the header's architecture number is unknown. Raises ModelInvalid.
@@ -152,13 +156,15 @@ def chips_of(path: Path) -> tuple[str, ...]:
         raise ModelInvalid(f"{path} is not a HEF file that HailoRT 4 or 5 can read")
     # A Protocol Buffers message: field 1 is the header, whose field 1 is the architecture (omitted
     # if 0).
-    said = head[_HEADER_BYTES[version] :]
-    number = said[3] if said[:1] == b"\x0a" and said[2:3] == b"\x08" else 0
-    return _CHIPS.get(number, ())
+    header_fields = head[_HEADER_BYTES[version] :]
+    number = (
+        header_fields[3] if header_fields[:1] == b"\x0a" and header_fields[2:3] == b"\x08" else 0
+    )
+    return _ARCHITECTURES.get(number, ())
 
 
-def _said(chip: str) -> str:
-    return chip.replace("HAILO", "Hailo-")
+def _product_name(architecture: str) -> str:
+    return architecture.replace("HAILO", "Hailo-")
 
 
 def _numbers(version: str) -> tuple[int, ...]:
@@ -196,24 +202,24 @@ def versions() -> dict[str, str]:
     """
     import hailo_platform
 
-    found = {"HailoRT": str(hailo_platform.__version__)}
+    by_package = {"HailoRT": str(hailo_platform.__version__)}
     for module in sorted(Path("/sys/module").glob("hailo*/version")):
-        found["driver"] = module.read_text().strip()
+        by_package["driver"] = module.read_text().strip()
     if _numpy_conflict():
-        found["NumPy"] = np.__version__
-    return found
+        by_package["NumPy"] = np.__version__
+    return by_package
 
 
 def listed() -> list[tuple[str, str, str]]:
     """Returns name, kind and description of each accelerator."""
     from hailo_platform import Device
 
-    found = []
+    device_list = []
     for name in Device.scan():
         with Device(name) as device:
-            chip = device.control.identify().device_architecture.name
-        found.append((name, "npu", f"{chip} at {name}"))
-    return found
+            architecture = device.control.identify().device_architecture.name
+        device_list.append((name, "npu", f"{architecture} at {name}"))
+    return device_list
 
 
 @cache
@@ -305,9 +311,9 @@ class HailoSession(CheckedSession):
     def _run(self, inputs: Tensors, batch: int) -> Tensors:
         from hailo_platform import HailoRTException
 
-        made = {name: np.zeros(*buffer) for name, buffer in self._results.items()}
+        output_buffers = {name: np.zeros(*buffer) for name, buffer in self._results.items()}
         # The bindings refuse a read-only array, even as an input.
-        given = {
+        input_buffers = {
             name: np.require(array[0], requirements=["C", "W"]) for name, array in inputs.items()
         }
         errors: list[Exception | None] = []
@@ -320,7 +326,9 @@ class HailoSession(CheckedSession):
         try:
             self._model.wait_for_async_ready(_ANSWER_MS)
             try:
-                bindings = self._model.create_bindings(input_buffers=given, output_buffers=made)
+                bindings = self._model.create_bindings(
+                    input_buffers=input_buffers, output_buffers=output_buffers
+                )
                 # Not run(): a job that fails after its start reports only to the callback.
                 job = self._model.run_async([bindings], completed)
             except HailoRTException as error:
@@ -336,7 +344,7 @@ class HailoSession(CheckedSession):
         self._has_run, self._failures = True, 0
         if self._nms is not None:
             return _boxes(bindings.output(self._nms).get_buffer())
-        return {name: array[np.newaxis] for name, array in made.items()}
+        return {name: array[np.newaxis] for name, array in output_buffers.items()}
 
     def _check_numpy(self, error: Exception) -> None:
         """Raises BackendUnavailable if NumPy's version explains why HailoRT refused the buffers."""
@@ -359,18 +367,18 @@ def _buffer_type(stream: Any) -> str:
     return "uint8" if stream.is_nms and stream.format.order.name in _RECORDS else "float32"
 
 
-def _boxes(found: list[Any]) -> Tensors:
-    """Returns the highest-scoring boxes. *found*: rows of ymin, xmin, ymax, xmax, score for each
-    class; or, from files that sort by score, objects of one box.
+def _boxes(rows_by_class: list[Any]) -> Tensors:
+    """Returns the highest-scoring boxes. *rows_by_class*: rows of ymin, xmin, ymax, xmax, score for
+    each class; or, from files that sort by score, objects of one box.
     """
     rows: list[NDArray[Any]] = [
         np.column_stack([np.reshape(boxes, (-1, 5)), np.full(len(boxes), number)])
         if isinstance(boxes, np.ndarray)
         else np.array([[getattr(boxes, key) for key in _FIELDS]])
-        for number, boxes in enumerate(found)
+        for number, boxes in enumerate(rows_by_class)
     ]
-    every = np.concatenate(rows) if rows else np.empty((0, 6))
-    best = every[np.argsort(-every[:, 4], kind="stable")[:_BOXES]]
+    all_rows = np.concatenate(rows) if rows else np.empty((0, 6))
+    best = all_rows[np.argsort(-all_rows[:, 4], kind="stable")[:_BOXES]]
     full = np.zeros((1, _BOXES, 6), np.float32)
     full[0, : len(best)] = best
     return {

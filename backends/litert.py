@@ -82,13 +82,13 @@ class LiteRt(PackageBackend):
     )
 
     def probe(self) -> Probe:
-        found = super().probe()
-        if found.reason == "abi" and "tflite-runtime" in found.detail:
+        probe = super().probe()
+        if probe.reason == "abi" and "tflite-runtime" in probe.detail:
             hint = " (tflite-runtime needs numpy 1; ai-edge-litert replaces it)"
-            return replace(found, next_step=found.next_step + hint)
-        if found.available:
-            return replace(found, versions={runtime().package: found.version})
-        return found
+            return replace(probe, next_step=probe.next_step + hint)
+        if probe.available:
+            return replace(probe, versions={runtime().package: probe.version})
+        return probe
 
     def self_test(self) -> SelfTest:
         return SelfTest("self-test.tflite", _RELU, lambda x: np.maximum(x, 0))
@@ -111,9 +111,9 @@ class LiteRt(PackageBackend):
         self.require(device)
         model = artifact.model
         threads = options.threads or cores()
-        each = math.ceil(threads / options.parallel)
+        threads_each = math.ceil(threads / options.parallel)
         places = [
-            open_batches(options, lambda size: Interpreter(model, each, size))
+            open_batches(options, lambda size: Interpreter(model, threads_each, size))
             for _ in range(options.parallel)
         ]
         check_outputs(model, [s.name for s in places[0][1].outputs])
@@ -158,21 +158,21 @@ class Interpreter:
         them."""
         details = self._runtime.get_tensor_details()
         kinds = {np.dtype(d["dtype"]).name for d in details if d["name"]}
-        whole = kinds & {"int8", "uint8"}
+        integer_types = kinds & {"int8", "uint8"}
         if "float32" in kinds:
-            return "fp32+int8" if whole else "fp32"
-        return "int8" if whole else "unknown"
+            return "fp32+int8" if integer_types else "fp32"
+        return "int8" if integer_types else "unknown"
 
     def _resize(self, model: ModelFile, batch: int, *, fixed: bool) -> None:
         """*fixed*: the model is compiled for its shapes, and a resize would only appear
         to succeed.
         """
         details = self._runtime.get_input_details()
-        given = card_shapes(model, [(d["name"],) for d in details])
+        card_input_shapes = card_shapes(model, [(d["name"],) for d in details])
         try:
-            for detail, said in zip(details, given, strict=True):
+            for detail, card_shape in zip(details, card_input_shapes, strict=True):
                 own = tuple(int(n) for n in detail["shape"])
-                shape = own if said is None else said
+                shape = own if card_shape is None else card_shape
                 if len(shape) == len(own):
                     shape = tuple(o if s < 0 else s for s, o in zip(shape, own, strict=True))
                 shape = batched(shape, batch)
@@ -229,19 +229,19 @@ class LiteRtSession(CheckedSession):
     ) -> None:
         """*place* holds the IOSpec fields that describe the device, if it is not the CPU."""
         self._idle = places
-        one = places[0][1]
+        first_place = places[0][1]
         metadata = _metadata(model)
-        if one.classes is not None:
-            metadata["num_classes"] = str(one.classes)
+        if first_place.classes is not None:
+            metadata["num_classes"] = str(first_place.classes)
         spec = IOSpec(
-            one.inputs,
-            one.outputs,
+            first_place.inputs,
+            first_place.outputs,
             tuple(sorted(places[0])),
             LiteRt.name,
             version,
             "CPU",
             executed_on="CPU",
-            precision=one.precision(),
+            precision=first_place.precision(),
             threads=threads,
             metadata=metadata,
         )
@@ -269,7 +269,7 @@ def _metadata(model: ModelFile) -> dict[str, str]:
     """Reads the zip that exporters append to a model: ``labels``, one per line, or Ultralytics'
     dict.
     """
-    found: dict[str, str] = {}
+    metadata: dict[str, str] = {}
     try:
         with zipfile.ZipFile(model.path) as archive:
             for info in archive.infolist()[:64]:
@@ -277,12 +277,12 @@ def _metadata(model: ModelFile) -> dict[str, str]:
                     continue
                 text = archive.read(info).decode("utf-8", "replace")
                 if text.lstrip().startswith("{"):
-                    found.update({str(k): str(v) for k, v in _dict_of(text).items()})
+                    metadata.update({str(k): str(v) for k, v in _dict_of(text).items()})
                 elif info.filename.lower().endswith((".txt", ".names", ".labels")):
-                    found.setdefault("labels", text)
+                    metadata.setdefault("labels", text)
     except (zipfile.BadZipFile, ValueError, SyntaxError, OSError, RuntimeError, EOFError):
         pass  # most models have no zip
-    return found
+    return metadata
 
 
 def _dict_of(text: str) -> dict[Any, Any]:
@@ -304,7 +304,7 @@ class Runtime:
 
 
 _lock = threading.Lock()
-_found: Runtime | None = None
+_runtime_cache: Runtime | None = None
 
 
 def runtime(preferred: str = "") -> Runtime:
@@ -313,17 +313,17 @@ def runtime(preferred: str = "") -> Runtime:
 
     An import is not enough: tflite-runtime imports with numpy 2, but fails on its first model.
     """
-    global _found
+    global _runtime_cache
     with _lock:
-        if _found is None:
-            _found = _search(preferred)
-        return _found
+        if _runtime_cache is None:
+            _runtime_cache = _search(preferred)
+        return _runtime_cache
 
 
 def _search(preferred: str) -> Runtime:
     failures = []
     reason: Reason = "package"
-    for package, name in sorted(PACKAGES, key=lambda one: one[0] != preferred):
+    for package, name in sorted(PACKAGES, key=lambda candidate: candidate[0] != preferred):
         try:
             with warnings.catch_warnings():
                 # Its warning about future Python support is not relevant to users.
@@ -376,11 +376,11 @@ def _relu(module: Any, values: NDArray[np.float32]) -> NDArray[Any]:
 @contextlib.contextmanager
 def _no_stderr() -> Iterator[None]:
     """Temporarily discards native code's output on standard error."""
-    kept, nothing = os.dup(2), os.open(os.devnull, os.O_WRONLY)
-    os.dup2(nothing, 2)
+    saved_stderr, null_device = os.dup(2), os.open(os.devnull, os.O_WRONLY)
+    os.dup2(null_device, 2)
     try:
         yield
     finally:
-        os.dup2(kept, 2)
-        os.close(kept)
-        os.close(nothing)
+        os.dup2(saved_stderr, 2)
+        os.close(saved_stderr)
+        os.close(null_device)

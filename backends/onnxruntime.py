@@ -62,7 +62,7 @@ log = logging.getLogger(__name__)
 SUFFIX = "ExecutionProvider"
 # The Azure provider sends inputs to a server, so it is not a local device.
 REMOTE = ("AzureExecutionProvider",)
-_TELL_PLACES = "session.record_ep_graph_assignment_info"
+_RECORD_ASSIGNMENT_KEY = "session.record_ep_graph_assignment_info"
 _CUDA = ("CUDA", "Tensorrt", "NvTensorRTRTX")
 _GPU = (*_CUDA, "ROCM", "MIGraphX", "DML", "WebGpu")
 _NPU = ("QNN", "VitisAI", "CANN", "RKNPU", "OpenVINO")
@@ -113,11 +113,11 @@ class OnnxRuntime(PackageBackend):
             if self._module is None:
                 # Its telemetry sends events to the vendor, and stores an id in the home directory.
                 os.environ.setdefault("ORT_DISABLE_TELEMETRY", "1")
-                found = self.imported()
-                found.disable_telemetry_events()
-                self._own = found.get_available_providers()
-                self._plugins = _plugins(found, self._own)
-                self._module = found
+                runtime = self.imported()
+                runtime.disable_telemetry_events()
+                self._own = runtime.get_available_providers()
+                self._plugins = _plugins(runtime, self._own)
+                self._module = runtime
             return self._module
 
     def relu(self, values: NDArray[np.float32]) -> NDArray[Any]:
@@ -140,7 +140,7 @@ class OnnxRuntime(PackageBackend):
 
     def devices(self) -> list[Device]:
         self.module()
-        found = []
+        device_list = []
         for provider in self._own:
             if provider in REMOTE:
                 continue
@@ -149,21 +149,23 @@ class OnnxRuntime(PackageBackend):
             kind = "gpu" if name in _GPU else "npu" if name in _NPU else kind
             full = processor() if name == "CPU" else provider
             pci = _first_gpu() if name in _CUDA else ""
-            found.append(Device(name, cast(Any, kind), full, pci))
+            device_list.append(Device(name, cast(Any, kind), full, pci))
         for name, plugin in self._plugins.items():
-            chip = plugin.device
-            full = chip.metadata.get("Description") or f"{chip.vendor} {chip.type.name}"
-            pci = chip.metadata.get("pci_bus_id", "")
-            found.append(Device(name, chip.type.name.lower(), full, pci))
+            hardware = plugin.device
+            full = hardware.metadata.get("Description") or f"{hardware.vendor} {hardware.type.name}"
+            pci = hardware.metadata.get("pci_bus_id", "")
+            device_list.append(Device(name, hardware.type.name.lower(), full, pci))
         # The runtime lists by preference; a default must not depend on what else is installed.
-        return sorted(found, key=lambda d: d.name != "CPU")
+        return sorted(device_list, key=lambda d: d.name != "CPU")
 
     def load(self, artifact: Artifact, device: str, options: LoadOptions) -> Session:
         self.require(device)
         threads = options.threads or cores()
-        each = math.ceil(threads / options.parallel)
+        threads_each = math.ceil(threads / options.parallel)
         exact = options.precision == "exact"
-        graph = Graph(self._session(artifact.model.path, device, each, exact), artifact.model)
+        graph = Graph(
+            self._session(artifact.model.path, device, threads_each, exact), artifact.model
+        )
         if device.partition(":")[0] not in graph.providers:
             raise DeviceUnavailable(
                 f"ONNX Runtime runs no part of {artifact.model.path.name} on {device}; all of it "
@@ -171,9 +173,13 @@ class OnnxRuntime(PackageBackend):
                 backend=self.name,
                 device=device,
             )
-        wanted = sorted({b for b in options.batches if b > 1}) if graph.open_batch else []
-        seen = [b for b in wanted if rows_agree(graph.inputs, graph.run, graph.run, b)]
-        return OnnxSession(graph, (1, *seen), artifact, device, options)
+        requested_batches = (
+            sorted({b for b in options.batches if b > 1}) if graph.open_batch else []
+        )
+        verified_batches = [
+            b for b in requested_batches if rows_agree(graph.inputs, graph.run, graph.run, b)
+        ]
+        return OnnxSession(graph, (1, *verified_batches), artifact, device, options)
 
     def _session(self, path: Path, device: str, threads: int, exact: bool = False) -> Any:
         ort = self.module()
@@ -183,7 +189,7 @@ class OnnxRuntime(PackageBackend):
         options.log_severity_level = 4
         # Spinning threads would take CPU time from decoding the next frame.
         options.add_session_config_entry("session.intra_op.allow_spinning", "0")
-        options.add_session_config_entry(_TELL_PLACES, "1")
+        options.add_session_config_entry(_RECORD_ASSIGNMENT_KEY, "1")
         own = _float32_options(device) if exact else {}
         providers: list[Any] | None = [
             (device + SUFFIX, own) if own else device + SUFFIX,
@@ -209,16 +215,16 @@ class OnnxRuntime(PackageBackend):
         # A provider that lacks its libraries raises Python's own RuntimeError.
         of_provider = kind in ("RuntimeException", "RuntimeError", "Fail")
         if kind == "EPFail" or (device != "CPU" and of_provider):
-            found: type[BackendError] = DeviceUnavailable
+            error_type: type[BackendError] = DeviceUnavailable
             if nvidia.is_fatal(str(error)):
-                found = DeviceLost
+                error_type = DeviceLost
             text = f"ONNX Runtime cannot set up {device}: {brief}"
         elif kind == "RuntimeException":
-            found = PrepareFailed
+            error_type = PrepareFailed
             text = f"ONNX Runtime cannot set up {path.name} on {device}: {brief}"
         else:
             return ModelInvalid(f"ONNX Runtime cannot read {path}: {brief}")
-        return found(text, backend=self.name, device=device, detail=str(error))
+        return error_type(text, backend=self.name, device=device, detail=str(error))
 
 
 class IsolatedOnnxRuntime(OnnxRuntime):
@@ -251,11 +257,11 @@ class IsolatedOnnxRuntime(OnnxRuntime):
 @cache
 def _with_cuda() -> OnnxRuntime:
     """Returns a worker's backend, with CUDA's libraries loaded."""
-    found = OnnxRuntime()
+    backend = OnnxRuntime()
     # The providers have no search path to NVIDIA's wheels. Before 1.21 there is no such function.
-    if hasattr(found.module(), "preload_dlls"):
-        found.module().preload_dlls()
-    return found
+    if hasattr(backend.module(), "preload_dlls"):
+        backend.module().preload_dlls()
+    return backend
 
 
 def load_here(artifact: Artifact, device: str, options: LoadOptions) -> Session:
@@ -275,13 +281,14 @@ class Graph:
     def __init__(self, session: Any, card: ModelFile) -> None:
         self.session = session
         inputs, outputs = session.get_inputs(), session.get_outputs()
-        given = card_shapes(card, [(i.name,) for i in inputs])
+        card_input_shapes = card_shapes(card, [(i.name,) for i in inputs])
         check_outputs(card, [o.name for o in outputs])
         self.providers = _places(session)
         self.open_batch = all(i.shape and not isinstance(i.shape[0], int) for i in inputs)
-        known: dict[str, int] = {}
+        named_sizes: dict[str, int] = {}
         self.inputs = tuple(
-            self._input(i, shape, card, known) for i, shape in zip(inputs, given, strict=True)
+            self._input(i, shape, card, named_sizes)
+            for i, shape in zip(inputs, card_input_shapes, strict=True)
         )
         for spec in self.inputs:
             item = np.dtype(spec.dtype).itemsize
@@ -289,14 +296,14 @@ class Graph:
         self.outputs = tuple(
             TensorSpec(
                 o.name,
-                tuple(d if isinstance(d, int) else known.get(d) for d in o.shape or ()),
+                tuple(d if isinstance(d, int) else named_sizes.get(d) for d in o.shape or ()),
                 _dtype(o),
             )
             for o in outputs
         )
         self._names = [o.name for o in outputs]
-        found = session.get_modelmeta()
-        self.metadata = {"producer": found.producer_name, **found.custom_metadata_map}
+        model_meta = session.get_modelmeta()
+        self.metadata = {"producer": model_meta.producer_name, **model_meta.custom_metadata_map}
 
     def run(self, inputs: Tensors) -> Tensors:
         """Runs one inference with the GIL released. The runtime returns new arrays."""
@@ -306,29 +313,33 @@ class Graph:
             raise OnnxRuntime.failure(error) from error
 
     def _input(
-        self, found: Any, given: tuple[int, ...] | None, card: ModelFile, known: dict[str, int]
+        self,
+        node_arg: Any,
+        card_shape: tuple[int, ...] | None,
+        card: ModelFile,
+        named_sizes: dict[str, int],
     ) -> TensorSpec:
-        own = found.shape or []
-        if given is not None and (
-            len(given) != len(own)
-            or any(isinstance(d, int) and d != g >= 0 for d, g in zip(own, given, strict=True))
+        own = node_arg.shape or []
+        if card_shape is not None and (
+            len(card_shape) != len(own)
+            or any(isinstance(d, int) and d != g >= 0 for d, g in zip(own, card_shape, strict=True))
         ):
             raise CardError(
-                f"the card of {card.path.name} gives input {found.name!r} the shape "
-                f"{list(given)}; the file has {own}"
+                f"the card of {card.path.name} gives input {node_arg.name!r} the shape "
+                f"{list(card_shape)}; the file has {own}"
             )
         shape: list[int | None] = []
         for axis, size in enumerate(own):
-            if given is not None and given[axis] >= 0:
-                shape.append(given[axis])
+            if card_shape is not None and card_shape[axis] >= 0:
+                shape.append(card_shape[axis])
             elif isinstance(size, int):
                 shape.append(size)
             else:
                 shape.append(1 if axis == 0 else None)
-            one = shape[-1]
-            if isinstance(size, str) and one is not None:
-                known.setdefault(size, one)
-        return TensorSpec(found.name, tuple(shape), _dtype(found))
+            last_size = shape[-1]
+            if isinstance(size, str) and last_size is not None:
+                named_sizes.setdefault(size, last_size)
+        return TensorSpec(node_arg.name, tuple(shape), _dtype(node_arg))
 
 
 def _first_gpu() -> str:
@@ -354,13 +365,13 @@ def _plugins(ort: Any, own: list[str]) -> dict[str, Any]:
                 ort.register_execution_provider_library(called, plugin.get_library_path())
             except Exception as error:  # made for another version, or its driver is missing
                 log.warning("%s cannot be used: %s", name, str(error)[:300])
-    found: dict[str, Any] = {}
-    for one in ort.get_ep_devices():
-        if one.ep_name not in own:
-            name = one.ep_name.removesuffix(SUFFIX)
-            same = sum(known.partition(":")[0] == name for known in found)
-            found[f"{name}:{same}" if same else name] = one
-    return found
+    plugins: dict[str, Any] = {}
+    for ep_device in ort.get_ep_devices():
+        if ep_device.ep_name not in own:
+            name = ep_device.ep_name.removesuffix(SUFFIX)
+            same = sum(plugin_name.partition(":")[0] == name for plugin_name in plugins)
+            plugins[f"{name}:{same}" if same else name] = ep_device
+    return plugins
 
 
 def _float32_options(device: str) -> dict[str, str]:
@@ -446,11 +457,12 @@ def _precision(graph: Graph, path: Path) -> str:
     return "fp16" if any(s.dtype == "float16" for s in graph.inputs) else "fp32"
 
 
-def _dtype(found: Any) -> str:
-    kind: str = found.type.removeprefix("tensor(").removesuffix(")")
+def _dtype(node_arg: Any) -> str:
+    kind: str = node_arg.type.removeprefix("tensor(").removesuffix(")")
     if kind in _DTYPES or re.fullmatch(r"u?int\d+", kind):
         return _DTYPES.get(kind, kind)
     raise ModelUnsupported(
-        f"{found.name!r} is a {found.type}; edgesdk supports numeric tensors only (export the "
+        f"{node_arg.name!r} is a {node_arg.type}; edgesdk supports numeric tensors only (export "
+        "the "
         "model without ZipMap or strings)"
     )

@@ -112,46 +112,51 @@ class OpenVino(CompilerBackend["Compiled"]):
     def brief(cls, error: BaseException) -> str:
         """Returns the last informative line. The first lines are locations in OpenVINO's source."""
         lines = [line.strip() for line in str(error).splitlines()]
-        telling = [x for x in lines if x and not x.startswith(("Exception from", "Check '"))]
-        return (telling or lines or [type(error).__name__])[-1][:300]
+        informative = [x for x in lines if x and not x.startswith(("Exception from", "Check '"))]
+        return (informative or lines or [type(error).__name__])[-1][:300]
 
     def devices(self) -> list[Device]:
         """Returns the runtime's devices. If a virtual device such as ``openvino:AUTO`` is declared,
         returns only that, since the runtime then chooses among them.
         """
         core = self.core()
-        found = []
+        device_list = []
         for name in core.available_devices:
             full = str(core.get_property(name, "FULL_DEVICE_NAME"))
             kind: Any = _KINDS.get(name.split(".")[0], "other")
-            found.append(Device(name, kind, full, self._pci(name)))
-        among = ", ".join(device.name for device in found)
+            device_list.append(Device(name, kind, full, self._pci(name)))
+        among = ", ".join(device.name for device in device_list)
         kind = "cpu" if among == "CPU" else "other"
         chosen = [name for name in declared_devices(self.name) if name.split(":")[0] in VIRTUAL]
-        return [Device(name, kind, f"as OpenVINO chooses: {among}") for name in chosen] or found
+        return [
+            Device(name, kind, f"as OpenVINO chooses: {among}") for name in chosen
+        ] or device_list
 
     def _pci(self, device: str) -> str:
         try:
-            at = self.core().get_property(device, "DEVICE_PCI_INFO")
+            pci_info = self.core().get_property(device, "DEVICE_PCI_INFO")
         except (RuntimeError, TypeError):  # a CPU, or a driver that does not report it
             return ""
-        return f"{at.domain:04x}:{at.bus:02x}:{at.device:02x}.{at.function:x}"
+        return (
+            f"{pci_info.domain:04x}:{pci_info.bus:02x}:{pci_info.device:02x}.{pci_info.function:x}"
+        )
 
     def require(self, device: str) -> None:
         """Raises DeviceUnavailable; ``AUTO:GPU,CPU`` and the like name several devices."""
-        have = self.core().available_devices
+        available = self.core().available_devices
         for name in _members(device):
-            if name not in have and not any(h.split(".")[0] == name for h in have):
+            if name not in available and not any(h.split(".")[0] == name for h in available):
                 raise DeviceUnavailable(
-                    f"OpenVINO has no device {name!r} on this node; available: {', '.join(have)}",
+                    f"OpenVINO has no device {name!r} on this node; available: "
+                    f"{', '.join(available)}",
                     backend=self.name,
                     device=device,
                 )
 
     def load(self, artifact: Artifact, device: str, options: LoadOptions) -> OpenVinoSession:
         self.require(device)
-        compiled, kept = self.open(artifact, device, options)
-        return OpenVinoSession(compiled, self.version(), device, options, kept)
+        compiled, from_cache = self.open(artifact, device, options)
+        return OpenVinoSession(compiled, self.version(), device, options, from_cache)
 
     def compiler(
         self,
@@ -373,13 +378,15 @@ class OpenVinoSession(CheckedSession):
         version: str,
         device: str,
         options: LoadOptions,
-        kept: bool,
+        from_cache: bool,
     ) -> None:
-        one = compiled[1].model
+        single_batch = compiled[1].model
         self._compiled = compiled
         self._ins, self._outs = compiled[1].inputs, compiled[1].outputs
         # One more than the concurrency, so that the next request is ready when one finishes.
-        self.max_inflight = 1 + int(_property(one, "OPTIMAL_NUMBER_OF_INFER_REQUESTS") or 1)
+        self.max_inflight = 1 + int(
+            _property(single_batch, "OPTIMAL_NUMBER_OF_INFER_REQUESTS") or 1
+        )
         self._started: queue.Queue[Any] = queue.Queue()  # consumed by _reap; None stops it
         super().__init__(
             IOSpec(
@@ -389,20 +396,22 @@ class OpenVinoSession(CheckedSession):
                 OpenVino.name,
                 version,
                 device,
-                executed_on=_executed_on(one),
-                precision=_precision(one),
-                threads=int(_property(one, "INFERENCE_NUM_THREADS") or options.threads),
-                compiled_from="cache" if kept else "model",
+                executed_on=_executed_on(single_batch),
+                precision=_precision(single_batch),
+                threads=int(_property(single_batch, "INFERENCE_NUM_THREADS") or options.threads),
+                compiled_from="cache" if from_cache else "model",
                 metadata=compiled[1].metadata,
             ),
             self.max_inflight if options.parallel > 1 else 1,
         )
 
     def describe(self) -> IOSpec:
-        one = self._compiled.get(1)
+        single_batch = self._compiled.get(1)
         # AUTO starts on a temporary device and switches when the target is ready.
         return (
-            self._spec if one is None else replace(self._spec, executed_on=_executed_on(one.model))
+            self._spec
+            if single_batch is None
+            else replace(self._spec, executed_on=_executed_on(single_batch.model))
         )
 
     def submit(
@@ -413,7 +422,7 @@ class OpenVinoSession(CheckedSession):
         try:
             with self._submit_lock:
                 if self._unloaded:
-                    raise self._gone()
+                    raise self._unloaded_error()
                 compiled = self._compiled[batch]
                 request = compiled.take()
                 ticket = Ticket(self._tickets)

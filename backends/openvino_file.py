@@ -38,9 +38,9 @@ def metadata_of(network: ov.Model) -> dict[str, str]:
     """Returns the metadata from ModelAPI and ONNX exporters, ``num_classes`` of the DetectionOutput
     layer, and ``MO_version`` if Model Optimizer created the file.
     """
-    found: dict[str, str] = {}
+    metadata: dict[str, str] = {}
     if network.has_rt_info("MO_version"):
-        found["MO_version"] = str(network.get_rt_info("MO_version").value)
+        metadata["MO_version"] = str(network.get_rt_info("MO_version").value)
     for section in ("framework", "model_info"):
         try:
             values = network.get_rt_info([section]).astype(dict)
@@ -49,31 +49,31 @@ def metadata_of(network: ov.Model) -> dict[str, str]:
         for key, value in values.items():
             text = getattr(value, "value", value)
             if isinstance(text, str | int | float | bool):
-                found[key] = str(text)
+                metadata[key] = str(text)
     for layer in network.get_ops():
         if layer.get_type_name() == "DetectionOutput":
-            found["num_classes"] = str(_classes_of(layer))
-    return found
+            metadata["num_classes"] = str(_classes_of(layer))
+    return metadata
 
 
 def _classes_of(layer: Any) -> int:
     """Derives the class count, which newer layer versions omit: there is one score per class, and 4
     numbers per prior.
     """
-    said = int(layer.get_attributes().get("num_classes", 0))
+    stated_count = int(layer.get_attributes().get("num_classes", 0))
     scores, priors = (layer.input_value(i).partial_shape for i in (1, 2))
-    if said > 0 or scores.is_dynamic or priors.is_dynamic:
-        return max(said, 0)
+    if stated_count > 0 or scores.is_dynamic or priors.is_dynamic:
+        return max(stated_count, 0)
     return int(4 * scores[-1].get_length() // priors[-1].get_length())
 
 
-def _card_dims(port: Any, given: tuple[int, ...], batch: int) -> list[Any]:
+def _card_dims(port: Any, card_shape: tuple[int, ...], batch: int) -> list[Any]:
     own = port.partial_shape
-    if not own.rank.is_static or own.rank.get_length() != len(given):
-        return list(batched(given, batch))  # reshape() reports the error
-    dims = [own[axis] if size < 0 else size for axis, size in enumerate(given)]
-    if given and given[0] >= 0:
-        dims[0] = given[0] * batch
+    if not own.rank.is_static or own.rank.get_length() != len(card_shape):
+        return list(batched(card_shape, batch))  # reshape() reports the error
+    dims = [own[axis] if size < 0 else size for axis, size in enumerate(card_shape)]
+    if card_shape and card_shape[0] >= 0:
+        dims[0] = card_shape[0] * batch
     return dims
 
 
@@ -82,10 +82,10 @@ def input_shapes(network: ov.Model, model: ModelFile, batch: int) -> dict[Any, A
     import openvino as ov  # the adapter imported it first, without its telemetry
 
     shapes: dict[Any, Any] = {}
-    given = card_shapes(model, [names_of(port) for port in network.inputs])
-    for port, said in zip(network.inputs, given, strict=True):
-        if said is not None:
-            shapes[port] = ov.PartialShape(_card_dims(port, said, batch))
+    card_input_shapes = card_shapes(model, [names_of(port) for port in network.inputs])
+    for port, card_shape in zip(network.inputs, card_input_shapes, strict=True):
+        if card_shape is not None:
+            shapes[port] = ov.PartialShape(_card_dims(port, card_shape, batch))
             continue
         dims = list(port.partial_shape) if port.partial_shape.rank.is_static else []
         if dims:
@@ -114,13 +114,13 @@ def give_real_outputs(network: ov.Model) -> None:
     OpenVINO would return the integers without their quantisation parameters.
     """
     for port in network.outputs:
-        whole = port.node.input_value(0)
-        source = whole.get_node()
+        quantised = port.node.input_value(0)
+        source = quantised.get_node()
         steps = source.input_values()[0].get_node() if source.get_type_name() == "Convert" else None
         if steps is None or steps.get_type_name() != "FakeQuantize":
             continue
-        for ends, real in ((3, 1), (4, 2)):  # a quantising layer
-            steps.input(ends).replace_source_output(steps.input_value(real))
+        for ends, real_input in ((3, 1), (4, 2)):  # a quantising layer
+            steps.input(ends).replace_source_output(steps.input_value(real_input))
         steps.output(0).set_names(port.names)
         port.node.input(0).replace_source_output(steps.output(0))
 
@@ -144,29 +144,31 @@ def _replace_if_idle(network: ov.Model, loop: Any, core: ov.Core) -> None:
     import openvino as ov
 
     copy = network.clone()
-    twin = next(op for op in copy.get_ops() if op.friendly_name == loop.friendly_name)
+    copied_loop = next(op for op in copy.get_ops() if op.friendly_name == loop.friendly_name)
     used = [port for port in loop.outputs() if port.get_target_inputs()]
     rng = np.random.default_rng(20261223)
     noise = [rng.integers(0, 256, tuple(port.shape)) for port in network.inputs]
     try:
-        alone = ov.Model([twin.output(port.index) for port in used], copy.get_parameters())
-        compiled = core.compile_model(alone, "CPU")
+        isolated_model = ov.Model(
+            [copied_loop.output(port.index) for port in used], copy.get_parameters()
+        )
+        compiled = core.compile_model(isolated_model, "CPU")
         first, second = (
             [np.copy(value) for value in compiled(inputs).values()]
             for inputs in (noise, [255 - values for values in noise])
         )
     except RuntimeError:  # the loop has inputs other than the images
         return
-    instead = []
-    for port, one, other in zip(used, first, second, strict=True):
-        same = [n for n, values in enumerate(noise) if np.array_equal(one, values)]
+    replacements = []
+    for port, first_output, other in zip(used, first, second, strict=True):
+        same = [n for n, values in enumerate(noise) if np.array_equal(first_output, values)]
         if same and np.array_equal(other, 255 - noise[same[0]]):
-            picture = network.get_parameters()[same[0]]
-            instead.append(ov.opset13.convert(picture, port.element_type.to_string()))
-        elif np.array_equal(one, other):
-            instead.append(ov.opset13.constant(one))
+            image_input = network.get_parameters()[same[0]]
+            replacements.append(ov.opset13.convert(image_input, port.element_type.to_string()))
+        elif np.array_equal(first_output, other):
+            replacements.append(ov.opset13.constant(first_output))
         else:
             return
-    for port, source in zip(used, instead, strict=True):
+    for port, source in zip(used, replacements, strict=True):
         for target in port.get_target_inputs():
             target.replace_source_output(source.output(0))

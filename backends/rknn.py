@@ -67,9 +67,9 @@ class Rknn(WorkerBackend):
     comes_later = False
 
     def devices(self) -> list[Device]:
-        chip = soc()
-        cores = _CORES.get(chip, 1) if chip else 0
-        return [Device(f"npu:{core}", "npu", f"{chip} core {core}") for core in range(cores)]
+        soc_name = soc()
+        cores = _CORES.get(soc_name, 1) if soc_name else 0
+        return [Device(f"npu:{core}", "npu", f"{soc_name} core {core}") for core in range(cores)]
 
     def address(self, device: str) -> str:
         return f"{soc()} {device}"
@@ -91,9 +91,9 @@ def versions() -> dict[str, str]:
     """Returns the version of the toolkit."""
     import rknnlite.api  # type: ignore[import-not-found]
 
-    told = getattr(rknnlite.api, "__version__", "")
+    toolkit_version = getattr(rknnlite.api, "__version__", "")
     try:
-        return {"rknn-toolkit-lite2": told or version("rknn-toolkit-lite2")}
+        return {"rknn-toolkit-lite2": toolkit_version or version("rknn-toolkit-lite2")}
     except PackageNotFoundError:
         raise BackendUnavailable("rknnlite is not Rockchip's package", reason="package") from None
 
@@ -102,21 +102,23 @@ def load_here(artifact: Artifact, device: str, options: LoadOptions) -> Session:
     """Loads a model on *device* in this process."""
     from rknnlite.api import RKNNLite
 
-    model, (chip, device) = artifact.model, device.split(" ")
+    model, (soc_name, device) = artifact.model, device.split(" ")
     with model.path.open("rb") as file:
         if file.read(4) != _MAGIC:
             raise ModelInvalid(f"{model.path} is not an .rknn file")
     runtime = RKNNLite()
-    chips = (runtime.list_support_target_platform(str(model.path)) or {}).get(
+    platforms = (runtime.list_support_target_platform(str(model.path)) or {}).get(
         "support_target_platform", ()
     )
-    if chips and chip not in [one.lower()[:6] for one in chips]:
-        made = ", ".join(chips)
-        raise ModelUnsupported(f"{model.path.name} is converted for {made}, and this is a {chip}")
+    if platforms and soc_name not in [platform.lower()[:6] for platform in platforms]:
+        platform_names = ", ".join(platforms)
+        raise ModelUnsupported(
+            f"{model.path.name} is converted for {platform_names}, and this is a {soc_name}"
+        )
     if runtime.load_rknn(str(model.path)) != 0:
         raise ModelInvalid(f"rknn-toolkit-lite2 cannot read {model.path}")
     # Only SoCs with several cores take a mask.
-    where = {"core_mask": 1 << int(device.partition(":")[2])} if chip in _CORES else {}
+    where = {"core_mask": 1 << int(device.partition(":")[2])} if soc_name in _CORES else {}
     if runtime.init_runtime(**where) != 0:
         runtime.release()
         raise DeviceUnavailable(
@@ -125,20 +127,22 @@ def load_here(artifact: Artifact, device: str, options: LoadOptions) -> Session:
             backend=Rknn.name,
             device=device,
         )
-    return RknnSession(runtime, artifact, chip, device)
+    return RknnSession(runtime, artifact, soc_name, device)
 
 
 class RknnSession(CheckedSession):
     """Runs a model in a runtime of the toolkit's."""
 
-    def __init__(self, runtime: Any, artifact: Artifact, chip: str, device: str) -> None:
+    def __init__(self, runtime: Any, artifact: Artifact, soc_name: str, device: str) -> None:
         model = artifact.model
         inputs = _inputs(model)
         self._runtime, self._names = runtime, [spec.name for spec in inputs]
-        found = self._infer([np.zeros([n or 1 for n in spec.shape], spec.dtype) for spec in inputs])
+        output_arrays = self._infer(
+            [np.zeros([n or 1 for n in spec.shape], spec.dtype) for spec in inputs]
+        )
         outputs = tuple(
             TensorSpec(str(number), array.shape, array.dtype.name)
-            for number, array in enumerate(found)
+            for number, array in enumerate(output_arrays)
         )
         check_outputs(model, [spec.name for spec in outputs])
         version = artifact.backend_version
@@ -150,7 +154,7 @@ class RknnSession(CheckedSession):
                 Rknn.name,
                 version,
                 device,
-                executed_on=f"{chip} {device}",
+                executed_on=f"{soc_name} {device}",
                 precision=model.precision,
                 threads=0,
                 evidence=evidence(version),
@@ -158,14 +162,14 @@ class RknnSession(CheckedSession):
         )
 
     def _run(self, inputs: Tensors, batch: int) -> Tensors:
-        found = self._infer([inputs[name] for name in self._names])
-        return {str(number): array for number, array in enumerate(found)}
+        output_arrays = self._infer([inputs[name] for name in self._names])
+        return {str(number): array for number, array in enumerate(output_arrays)}
 
     def _infer(self, arrays: list[NDArray[Any]]) -> list[NDArray[Any]]:
-        found: list[NDArray[Any]] | None = self._runtime.inference(inputs=arrays)
-        if found is None:  # it logs, and raises nothing
+        output_arrays: list[NDArray[Any]] | None = self._runtime.inference(inputs=arrays)
+        if output_arrays is None:  # it logs, and raises nothing
             raise InferFailed("rknn-toolkit-lite2 returned no outputs", backend="rknn")
-        return found
+        return output_arrays
 
     def _release(self) -> None:
         self._runtime.release()

@@ -86,30 +86,32 @@ class TensorRt(CompilerBackend["Engine"]):
         created(trt.Runtime, cleared_log(trt))
 
     def probe(self) -> Probe:
-        found = super().probe()
-        if found.reason == "package":
+        probe = super().probe()
+        if probe.reason == "package":
             step = "it comes with JetPack: create the environment with --system-site-packages"
-            return replace(found, next_step=step)
+            return replace(probe, next_step=step)
         versions: dict[str, str] = {}
         with suppress(BackendError):
             versions = {self.title: self.version(), **cuda().versions()}
-        step = _UPGRADE if "too old" in found.detail else _MATCHING
-        return replace(found, versions=versions, next_step="" if found.available else step)
+        step = _UPGRADE if "too old" in probe.detail else _MATCHING
+        return replace(probe, versions=versions, next_step="" if probe.available else step)
 
     def version(self) -> str:
         return str(self.imported().__version__)
 
     def devices(self) -> list[Device]:
         runtime = cuda()
-        found = []
+        device_list = []
         for number in range(runtime.count()):
             full = f"{processor()}, compute capability {runtime.capability(number)}"
-            found.append(Device(f"gpu:{number}", "gpu", full, runtime.pci(number)))
-        wanted = [name for name in declared_devices(self.name) if name.startswith("dla:")]
+            device_list.append(Device(f"gpu:{number}", "gpu", full, runtime.pci(number)))
+        declared_dlas = [name for name in declared_devices(self.name) if name.startswith("dla:")]
         trt = self.imported()
-        cores = created(trt.Runtime, cleared_log(trt)).num_DLA_cores if wanted else 0
-        known = [f"dla:{core}" for core in range(cores)]
-        return found + [Device(name, "npu", processor()) for name in wanted if name in known]
+        cores = created(trt.Runtime, cleared_log(trt)).num_DLA_cores if declared_dlas else 0
+        available_dlas = [f"dla:{core}" for core in range(cores)]
+        return device_list + [
+            Device(name, "npu", processor()) for name in declared_dlas if name in available_dlas
+        ]
 
     def prepare(
         self,
@@ -123,13 +125,17 @@ class TensorRt(CompilerBackend["Engine"]):
 
     def load(self, artifact: Artifact, device: str, options: LoadOptions) -> Session:
         self.require(device)
-        engines, kept = self.open(artifact, device, replace(options, batches=(1,)))
+        engines, from_cache = self.open(artifact, device, replace(options, batches=(1,)))
         engine = engines[1]
-        wanted = sorted({b for b in options.batches if 1 < b <= engine.most})
-        seen = [b for b in wanted if rows_agree(engine.inputs, engine.run, engine.run, b)]
+        requested_batches = sorted({b for b in options.batches if 1 < b <= engine.max_batch})
+        verified_batches = [
+            b for b in requested_batches if rows_agree(engine.inputs, engine.run, engine.run, b)
+        ]
         half = fp16_flag(self.imported(), device, options) is not None
         precision = "fp16" if half else artifact.model.precision
-        return TensorRtSession(engine, (1, *seen), artifact, device, precision, kept)
+        return TensorRtSession(
+            engine, (1, *verified_batches), artifact, device, precision, from_cache
+        )
 
     def compiler(
         self,
@@ -209,10 +215,10 @@ class IsolatedTensorRt(TensorRt):
         with self._lock:
             if declared not in self._surveys:
                 try:
-                    found = call_once(self.title, f"{__name__}:survey", seconds=LOAD_S)
+                    survey_result = call_once(self.title, f"{__name__}:survey", seconds=LOAD_S)
                 except BackendError as error:
                     return Probe(False, "", "library", str(error), _MATCHING), []
-                self._surveys[declared] = found
+                self._surveys[declared] = survey_result
             return self._surveys[declared]
 
 
@@ -242,7 +248,7 @@ class TensorRtSession(CheckedSession):
         artifact: Artifact,
         device: str,
         precision: str,
-        kept: bool,
+        from_cache: bool,
     ) -> None:
         self._engine: Engine | None = engine
         version = artifact.backend_version
@@ -257,7 +263,7 @@ class TensorRtSession(CheckedSession):
                 executed_on=device,
                 precision=precision,
                 threads=0,
-                compiled_from="cache" if kept else "model",
+                compiled_from="cache" if from_cache else "model",
                 evidence=evidence(version),
             )
         )

@@ -33,7 +33,7 @@ from edgesdk.inference.nvidia import is_fatal
 
 # One engine runs all batches up to this, where the file leaves the batch open.
 MAX_BATCH = 8
-_KEPT_ERRORS = 50
+_MAX_ERRORS = 50
 # The ONNX operators whose output size depends on the values of their inputs.
 _DATA_DEPENDENT = (b"NonMaxSuppression", b"NonZero", b"Unique", b"Compress")
 
@@ -62,7 +62,7 @@ def _logger(trt: Any) -> Any:
 
         def log(self, severity: Any, msg: str) -> None:
             if severity in (trt.ILogger.Severity.INTERNAL_ERROR, trt.ILogger.Severity.ERROR):
-                self.errors = [*self.errors[-_KEPT_ERRORS:], msg]
+                self.errors = [*self.errors[-_MAX_ERRORS:], msg]
 
     return Log()
 
@@ -72,8 +72,8 @@ def created(kind: Any, log: Any) -> Any:
     try:
         return kind(log)
     except TypeError:  # its libraries returned null
-        said = "; ".join(log.errors)[:300] or "its libraries are incompatible with the driver"
-        raise DeviceUnavailable(f"TensorRT does not start: {said}", backend="tensorrt") from None
+        message = "; ".join(log.errors)[:300] or "its libraries are incompatible with the driver"
+        raise DeviceUnavailable(f"TensorRT does not start: {message}", backend="tensorrt") from None
 
 
 def _monitor(trt: Any, progress: Progress | None, cancel: threading.Event | None) -> Any:
@@ -133,9 +133,9 @@ def build_plan(
     if cancel is not None and cancel.is_set():
         raise Cancelled(f"preparing {model.path.name} was cancelled", backend="tensorrt")
     if plan is None:
-        said = "; ".join(log.errors[-2:]) or "no reason was reported"
+        message = "; ".join(log.errors[-2:]) or "no reason was reported"
         raise PrepareFailed(
-            f"TensorRT cannot build {model.path.name} for {device}: {said[:300]}",
+            f"TensorRT cannot build {model.path.name} for {device}: {message[:300]}",
             backend="tensorrt",
             device=device,
             detail="\n".join(log.errors),
@@ -146,17 +146,20 @@ def build_plan(
 def fp16_flag(trt: Any, device: str, options: LoadOptions) -> Any:
     """Returns the flag that allows arithmetic in 16 bits, where it is wanted; None from TensorRT 11
     on, where the file alone decides."""
-    wanted = options.precision == "fast" or device.startswith("dla:")
-    return getattr(trt.BuilderFlag, "FP16", None) if wanted else None
+    use_fp16 = options.precision == "fast" or device.startswith("dla:")
+    return getattr(trt.BuilderFlag, "FP16", None) if use_fp16 else None
 
 
 def _unread(model: ModelFile, errors: list[Any]) -> EdgeError:
     text = "; ".join(error.desc() for error in errors)[:300]
-    lacking = sorted({e.node_operator() for e in errors if "Plugin not found" in e.desc()} - {""})
-    if lacking:
-        lacks = ", ".join(lacking)
+    missing_operators = sorted(
+        {e.node_operator() for e in errors if "Plugin not found" in e.desc()} - {""}
+    )
+    if missing_operators:
+        missing_names = ", ".join(missing_operators)
         return ModelUnsupported(
-            f"TensorRT cannot run {model.path.name}: it lacks {lacks}", tuple(lacking)
+            f"TensorRT cannot run {model.path.name}: it lacks {missing_names}",
+            tuple(missing_operators),
         )
     return ModelInvalid(f"TensorRT cannot read {model.path}: {text}")
 
@@ -167,30 +170,39 @@ def _set_shapes(network: Any, model: ModelFile, profile: Any) -> bool:
     """
     inputs = [network.get_input(number) for number in range(network.num_inputs)]
     is_open = False
-    was_static = all(min(found.shape, default=1) >= 0 for found in inputs)
+    was_static = all(min(tensor.shape, default=1) >= 0 for tensor in inputs)
     singles = []
-    for found, said in zip(inputs, card_shapes(model, [(i.name,) for i in inputs]), strict=True):
-        own = tuple(found.shape)
-        if said is not None and (
-            len(said) != len(own) or any(d != s for d, s in zip(own, said, strict=True) if d >= 0)
+    for tensor, card_shape in zip(
+        inputs, card_shapes(model, [(i.name,) for i in inputs]), strict=True
+    ):
+        own = tuple(tensor.shape)
+        if card_shape is not None and (
+            len(card_shape) != len(own)
+            or any(d != s for d, s in zip(own, card_shape, strict=True) if d >= 0)
         ):
             raise CardError(
-                f"the card of {model.path.name} gives input {found.name!r} the shape "
-                f"{list(said)}; the file has {list(own)}"
+                f"the card of {model.path.name} gives input {tensor.name!r} the shape "
+                f"{list(card_shape)}; the file has {list(own)}"
             )
-        one = [d if d >= 0 else s for d, s in zip(own, said or (1, *own[1:]), strict=True)]
-        if min(one, default=1) < 0:
-            raise CardError(f"{model.path.name} has a dynamic size for {found.name!r}: {one}")
-        check_size(model.path.name, found.name, one, 4)
-        singles.append((found, own, one))
+        single_shape = [
+            d if d >= 0 else s for d, s in zip(own, card_shape or (1, *own[1:]), strict=True)
+        ]
+        if min(single_shape, default=1) < 0:
+            raise CardError(
+                f"{model.path.name} has a dynamic size for {tensor.name!r}: {single_shape}"
+            )
+        check_size(model.path.name, tensor.name, single_shape, 4)
+        singles.append((tensor, own, single_shape))
         if min(own, default=1) < 0:
-            found.shape = tuple(one)
+            tensor.shape = tuple(single_shape)
     _check_static(network, model, was_static)
-    for found, own, one in singles:
+    for tensor, own, single_shape in singles:
         if own and own[0] < 0:
             is_open = True
-            found.shape = (-1, *one[1:])
-            profile.set_shape(found.name, one, one, batched(tuple(one), MAX_BATCH))
+            tensor.shape = (-1, *single_shape[1:])
+            profile.set_shape(
+                tensor.name, single_shape, single_shape, batched(tuple(single_shape), MAX_BATCH)
+            )
     return is_open
 
 
@@ -201,7 +213,7 @@ def _check_static(network: Any, model: ModelFile, was_static: bool) -> None:
     an output's shape only when it builds, so an operator has to confirm the suspicion.
     """
     outputs = [network.get_output(number) for number in range(network.num_outputs)]
-    unknown = [found.name for found in outputs if min(found.shape, default=1) < 0]
+    unknown = [tensor.name for tensor in outputs if min(tensor.shape, default=1) < 0]
     if not unknown:
         return
     with model.path.open("rb") as f, mmap.mmap(f.fileno(), 0, access=mmap.ACCESS_READ) as data:
@@ -232,14 +244,14 @@ class Engine:
         self._engine = runtime.deserialize_cuda_engine(plan)
         self._context = self._engine and self._engine.create_execution_context()
         if self._context is None:
-            said = "; ".join(log.errors)[:300]
-            kind = DeviceLost if is_fatal(said) else PrepareFailed
-            raise kind(f"TensorRT rejected the engine: {said}")
+            message = "; ".join(log.errors)[:300]
+            kind = DeviceLost if is_fatal(message) else PrepareFailed
+            raise kind(f"TensorRT rejected the engine: {message}")
         engine, context = self._engine, self._context
         names = [engine.get_tensor_name(n) for n in range(engine.num_io_tensors)]
-        given = [n for n in names if engine.get_tensor_mode(n) == trt.TensorIOMode.INPUT]
-        limits = {name: _limits(engine, name) for name in given}
-        self.most = min((high[0] // low[0] for low, high in limits.values() if low), default=1)
+        input_names = [n for n in names if engine.get_tensor_mode(n) == trt.TensorIOMode.INPUT]
+        limits = {name: _limits(engine, name) for name in input_names}
+        self.max_batch = min((high[0] // low[0] for low, high in limits.values() if low), default=1)
         self._memory: dict[str, SharedArray] = {}
         for name, (_, high) in limits.items():
             context.set_input_shape(name, high)
@@ -256,8 +268,8 @@ class Engine:
             TensorSpec(n, tuple(context.get_tensor_shape(n)), self._memory[n].array.dtype.name)
             for n in names
         ]
-        self.inputs = tuple(spec for spec in specs if spec.name in given)
-        self.outputs = tuple(spec for spec in specs if spec.name not in given)
+        self.inputs = tuple(spec for spec in specs if spec.name in input_names)
+        self.outputs = tuple(spec for spec in specs if spec.name not in input_names)
         check_outputs(card, [spec.name for spec in self.outputs])
         self._stream = self._cuda.stream()
 
@@ -268,17 +280,17 @@ class Engine:
             self._context.set_input_shape(name, array.shape)
             np.copyto(self._memory[name].array.reshape(-1)[: array.size], array.reshape(-1))
         if not self._context.execute_async_v3(self._stream):
-            said, self._log.errors = "; ".join(self._log.errors[-2:])[:300], []
+            message, self._log.errors = "; ".join(self._log.errors[-2:])[:300], []
             self._cuda.wait(self._stream)  # raises CUDA's error if that is permanent
-            text = f"TensorRT did not start an inference: {said or 'no reason was reported'}"
-            raise (DeviceLost if is_fatal(said) else InferFailed)(text, backend="tensorrt")
+            text = f"TensorRT did not start an inference: {message or 'no reason was reported'}"
+            raise (DeviceLost if is_fatal(message) else InferFailed)(text, backend="tensorrt")
         self._cuda.wait(self._stream)
-        found = {}
+        output_arrays = {}
         for spec in self.outputs:
             shape = tuple(self._context.get_tensor_shape(spec.name))
             flat = self._memory[spec.name].array.reshape(-1)
-            found[spec.name] = flat[: int(np.prod(shape))].reshape(shape).copy()
-        return found
+            output_arrays[spec.name] = flat[: int(np.prod(shape))].reshape(shape).copy()
+        return output_arrays
 
     def close(self) -> None:
         """Frees the GPU memory."""

@@ -77,11 +77,11 @@ class ZmqServers(BaseBackend):
         except ImportError as error:
             return Probe(False, "", "package", str(error), "pip install pyzmq")
         version = zmq.pyzmq_version()
-        found = Probe(True, version, versions={"pyzmq": version})
+        probe = Probe(True, version, versions={"pyzmq": version})
         if declared_devices(self.name):
-            return found
+            return probe
         step = 'configure one: devices = ["zmq:tcp://HOST:5555"] under [node]'
-        return replace(found, detail="no detection server is configured", next_step=step)
+        return replace(probe, detail="no detection server is configured", next_step=step)
 
     def devices(self) -> list[Device]:
         return [Device(address, "other", address) for address in declared_devices(self.name)]
@@ -119,11 +119,18 @@ class ZmqSession(CheckedSession):
         except BaseException:
             self._release()
             raise
-        given = {"boxes": (1, _ROWS, 4), "classes": (1, _ROWS), "scores": (1, _ROWS), "count": (1,)}
+        output_shapes = {
+            "boxes": (1, _ROWS, 4),
+            "classes": (1, _ROWS),
+            "scores": (1, _ROWS),
+            "count": (1,),
+        }
         super().__init__(
             IOSpec(
                 inputs=(TensorSpec(name, shape, model.dtypes.get(name, "float32")),),
-                outputs=tuple(TensorSpec(k, v, "float32", role=k) for k, v in given.items()),
+                outputs=tuple(
+                    TensorSpec(k, v, "float32", role=k) for k, v in output_shapes.items()
+                ),
                 batches=(1,),
                 backend=artifact.backend,
                 backend_version=artifact.backend_version,
@@ -139,14 +146,14 @@ class ZmqSession(CheckedSession):
         """Sends the model's file, unless the server has it."""
         # The name includes the digest, so that two versions of one file are different models.
         name = f"{model.path.stem}-{model.sha256[:12]}.onnx"
-        reply = self._told({"model_request": True, "model_name": name})
+        reply = self._request_json({"model_request": True, "model_name": name})
         if not reply.model_available:
             data = Path(model.path).read_bytes()
-            reply = self._told({"model_data": True, "model_name": name}, data)
+            reply = self._request_json({"model_data": True, "model_name": name}, data)
         if not reply.model_loaded:
             raise ModelInvalid(f"{self._address} rejected {model.path}: see its log")
 
-    def _told(self, header: dict[str, Any], *frames: bytes) -> _Reply:
+    def _request_json(self, header: dict[str, Any], *frames: bytes) -> _Reply:
         answer = self._ask(header, *frames, seconds=_LOAD_S if frames else 5.0)
         try:
             return msgspec.json.decode(answer[0], type=_Reply)

@@ -19,14 +19,14 @@ import cv2
 import numpy as np
 
 from edgesdk.history.tuning.adaptation import (
-    PictureLabeller,
-    SeenPicture,
+    FrameLabeller,
+    SampleFrame,
     _overlaps,
     examine,
     teacher_of,
 )
 from edgesdk.models import ModelRegistry
-from edgesdk.models.score_head import LabelledPicture, average_precision
+from edgesdk.models.score_head import LabelledFrame, average_precision
 from edgesdk.runtime.models.session import ModelLoader
 from edgesdk.runtime.pipeline.score_heads import AdaptedModel
 
@@ -58,14 +58,14 @@ def moved_boxes(boxes: Any, moved: Any, shape: tuple[int, ...]) -> Any:
     return kept[left[0] > 0.5 * left[1]]
 
 
-def with_truth(picture: LabelledPicture, boxes: Any, label: str) -> LabelledPicture:
+def with_truth(picture: LabelledFrame, boxes: Any, label: str) -> LabelledFrame:
     """The labelled *picture* as the truth has it: each thing is found once, by the best score."""
-    right, missed = np.zeros(len(picture.found)), []
-    overlaps = _overlaps(picture.found.boxes, boxes)
+    right, missed = np.zeros(len(picture.detections)), []
+    overlaps = _overlaps(picture.detections.boxes, boxes)
     for at in range(len(boxes)):
         free = np.flatnonzero((overlaps[:, at] >= 0.5) & (right == 0))
         if len(free):
-            right[free[picture.found.scores[free].argmax()]] = 1
+            right[free[picture.detections.scores[free].argmax()]] = 1
         else:
             missed.append(label)
     return picture._replace(right=right, missed=missed)
@@ -87,7 +87,7 @@ def main() -> None:
         truth[said["frame"]] = np.array(boxes, float).reshape(-1, 4)
     registry, loader = ModelRegistry(), ModelLoader()
     card = registry.resolve(args.model)
-    labeller = PictureLabeller(loader.load(card), loader.load(teacher_of(card, registry)))
+    labeller = FrameLabeller(loader.load(card), loader.load(teacher_of(card, registry)))
     print("| the film | before | after |\n|---|---|---|")
     for name in args.camera or CAMERAS:
         camera = CAMERAS[name]
@@ -97,7 +97,7 @@ def main() -> None:
                 if number % args.every:
                     continue
                 image, moved = seen(frame.to_ndarray(format="bgr24"), *camera)
-                views = labeller.label(SeenPicture(number, image))
+                views = labeller.label(SampleFrame(number, image))
                 taught += [view._replace(bright=at > 0) for at, view in enumerate(views)]
                 if number in truth:
                     boxes = moved_boxes(truth[number], moved, image.shape)

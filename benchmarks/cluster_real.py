@@ -214,7 +214,7 @@ def sized(wanted: int) -> tuple[int, int]:
     width = 64
     while True:
         height = width * 3 // 4
-        _, parts = group_format.encode_pictures([noise(height, width)], group_format.DEFAULT_CODEC)
+        _, parts = group_format.encode_images([noise(height, width)], group_format.DEFAULT_CODEC)
         if len(parts[0]) >= wanted:
             return height, width
         width += 4

@@ -26,7 +26,7 @@ from transport import resident
 from edgesdk.cluster.pki.authority import Authority
 from edgesdk.cluster.pki.credentials import Credentials
 from edgesdk.cluster.transport.endpoint import CallFailure, IncomingGroup, Reply, Transport
-from edgesdk.cluster.transport.group_format import EncodedPicture, GroupHeader
+from edgesdk.cluster.transport.group_format import EncodedImage, GroupHeader
 from edgesdk.testing.lan import Lan
 
 PORT = 7440
@@ -65,7 +65,7 @@ def run_eager(bundle: str, own: str, host: str, *, times: float, seconds: float)
 
     peer = Peer("slow", (host, PORT))
     payload = os.urandom(GROUP_BYTES)
-    header = GroupHeader(1, 2, 0, "raw", (EncodedPicture(1, 1, 0, GROUP_BYTES),))
+    header = GroupHeader(1, 2, 0, "raw", (EncodedImage(1, 1, 0, GROUP_BYTES),))
     began, sent = time.monotonic(), 0
     while (now := time.monotonic()) < began + seconds:
         plane.deliver(

@@ -133,7 +133,7 @@ def kills(folder: Path, count: int = 20) -> None:
         for number in range(count):
             past = folder / f"kill-{number}"
             live = watch(url, past / "door", 1.0 + number % 7 / 5)
-            rows = Archive(past).pictures("door", 0, 1 << 62)
+            rows = Archive(past).frame_rows("door", 0, 1 << 62)
             found = {int(row["sequence"]): row for row in rows}
             missing = 0
             for sequence, (utc_ns, digest) in live.items():
@@ -332,7 +332,7 @@ def seconds_with_helpers(folder: Path, hours: int, nodes: int) -> float:
         *(folder, folder / "selection", "people", []),
         nodes=range(nodes),
         ask=ask,
-        taken=lambda: taken,
+        local_progress=lambda: taken,
     )
     worked = 0.0
     while taken < len(left):
@@ -363,7 +363,7 @@ def helping(folder: Path, turns: int = 12, seconds: float = 10) -> None:
         supervisor.add("door", source, ring=shm_name(), record=record, copy=True)
         while supervisor.status("door").state.value != "ended":
             time.sleep(0.1)
-    rows = Archive(folder / "past").pictures("door", 0, 1 << 62)
+    rows = Archive(folder / "past").frame_rows("door", 0, 1 << 62)
     rows["decode"] = True
     names = {(row["hour"].decode(), int(row["file_ms"])) for row in rows}
     files = {

@@ -36,8 +36,8 @@ from edgesdk.cluster.transport.endpoint import CallFailure, IncomingGroup, Reply
 from edgesdk.cluster.transport.group_format import (
     DEFAULT_CODEC,
     GroupHeader,
-    decode_pictures,
-    encode_pictures,
+    decode_images,
+    encode_images,
 )
 from edgesdk.models.wire import pack_values, unpack_values
 from edgesdk.values import Detections
@@ -67,7 +67,7 @@ def serve(bundle: str) -> None:
 
     def arrived(incoming: IncomingGroup) -> None:
         came = time.perf_counter_ns()
-        decode_pictures(incoming.parts, incoming.header.pictures, incoming.header.codec)
+        decode_images(incoming.parts, incoming.header.image_headers, incoming.header.codec)
         decoded = time.perf_counter_ns()
         time.sleep(SERVICE_SECONDS)
         ended = time.perf_counter_ns()
@@ -111,7 +111,7 @@ class Origin:
         return self.outcome
 
     def code(self, pictures: list[np.ndarray], codec: str) -> tuple[GroupHeader, list[bytes]]:
-        headers, parts = encode_pictures(pictures, codec)
+        headers, parts = encode_images(pictures, codec)
         return GroupHeader(1, 2, 0, codec, headers), parts
 
     def offload(self, header: GroupHeader, parts: list[bytes]) -> tuple[int, int, int]:

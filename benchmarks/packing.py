@@ -79,7 +79,7 @@ def randomly(count: int = 10_000) -> None:
                 continue
         faulty += bool(verify(problem, plan))
         first = best_first_fit(make_items(problem))
-        dearer += first.whole and plan.microusd > first.microusd
+        dearer += first.is_complete and plan.microusd > first.microusd
         optimal += plan.status == "optimal"
         gaps.append(plan.gap)
     print(

@@ -21,7 +21,7 @@ import matplotlib as mpl
 from edgesdk.fleet.profiling import Profiler
 from edgesdk.fleet.profiling.profile import Prediction, Profile
 from edgesdk.models import ModelRegistry
-from edgesdk.node.demo.scenes import SCENES, film
+from edgesdk.node.demo.scenes import SCENES, write_video
 from edgesdk.planner.cam2 import Scenarios, builtin_scenarios
 
 mpl.use("svg")
@@ -45,19 +45,19 @@ Found = dict[str, dict[str, Profile]]
 
 
 def measure(programs: Iterable[str]) -> Found:
-    street = replace(SCENES[1], every=0)
+    street = replace(SCENES[1], period_s=0)
     source = ModelRegistry().asset(street.asset)
     found: Found = {}
     with tempfile.TemporaryDirectory() as folder:
         clips: dict[str, dict[str, str]] = {"moving": {}, "still": {}}
         for kind, size in (("moving", SMALL), ("moving", LARGE), ("still", SMALL)):
             name = f"{kind}-{size[1]}"
-            film(
+            write_video(
                 replace(street, size=size),
                 source,
                 Path(folder, f"{name}.mp4"),
                 _CLIP_S,
-                still=kind == "still",
+                frozen=kind == "still",
             )
             clips[kind][name] = f"{folder}/{name}.mp4?loop=1"
         for letters in programs:

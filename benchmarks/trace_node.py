@@ -117,7 +117,7 @@ def run_node(folder: Path, number: int, start_ns: int, dilate: float) -> None:
         request = Request(
             stream=-1,
             model=node.model_manager.models.get(cards[row["model"]].digest) or known[row["model"]],
-            pictures=[picture] * count,
+            images=[picture] * count,
             deadline_ns=due,
             done=done,
             captured_ns=captured,

@@ -36,7 +36,7 @@ from typing import Any
 from edgesdk.cluster.pki.authority import Authority
 from edgesdk.cluster.pki.credentials import Credentials
 from edgesdk.cluster.transport.endpoint import Peer, Reply, Transport
-from edgesdk.cluster.transport.group_format import EncodedPicture, GroupHeader
+from edgesdk.cluster.transport.group_format import EncodedImage, GroupHeader
 from edgesdk.cluster.transport.tls import client_context, server_context
 from edgesdk.testing.lan import Lan, lan_possible
 
@@ -151,7 +151,7 @@ class Origin:
             credentials,
             (host, 0),
             received=lambda peer, data: self.note(data),
-            left=lambda peer, reason: self.left.append(time.monotonic()),
+            on_left=lambda peer, reason: self.left.append(time.monotonic()),
         )
         self.transport.start()
 
@@ -176,7 +176,7 @@ class Origin:
 
     def group(self, peer: Peer, payload: bytes) -> int:
         self.ended.clear()
-        header = GroupHeader(1, 2, 0, "raw", (EncodedPicture(1, 1, 0, len(payload)),))
+        header = GroupHeader(1, 2, 0, "raw", (EncodedImage(1, 1, 0, len(payload)),))
         began = time.perf_counter_ns()
         self.transport.deliver(
             peer, os.urandom(16), header, [payload], time_left_ns=5 * SECOND, done=self.note

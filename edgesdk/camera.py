@@ -73,14 +73,14 @@ class Video:
 
     def read(self, image: object = None) -> tuple[bool, NDArray[np.uint8] | None]:
         """Waits for the next frame. Returns ``(False, None)`` at the end of the stream."""
-        self._look()
+        self._prefetch()
         frame, self._next = self._next, None
         return frame is not None, frame
 
     def grab(self) -> bool:
         """Waits for the next frame, which :meth:`retrieve` then returns."""
         self._next = None
-        self._look()
+        self._prefetch()
         return self._next is not None
 
     def retrieve(self, image: object = None) -> tuple[bool, NDArray[np.uint8] | None]:
@@ -103,11 +103,11 @@ class Video:
         import cv2
 
         if self._header is None:
-            self._look()
+            self._prefetch()
         header = self._header
         if header is None:
             return 0.0
-        known = {
+        properties = {
             cv2.CAP_PROP_FRAME_WIDTH: header.width,
             cv2.CAP_PROP_FRAME_HEIGHT: header.height,
             cv2.CAP_PROP_FPS: header.fps,
@@ -115,7 +115,7 @@ class Video:
             cv2.CAP_PROP_POS_MSEC: header.utc * 1000,
             cv2.CAP_PROP_FRAME_COUNT: 2**31 - 1,  # there is always a next one
         }
-        return float(known.get(property, 0))
+        return float(properties.get(property, 0))
 
     def set(self, property: int, value: float) -> bool:
         """Has no effect, because the camera is shared with other applications."""
@@ -133,15 +133,15 @@ class Video:
     def finish(self) -> None:
         """Sends the last results to the node and closes the connection."""
         if self._connection is not None:
-            self._tell(ended=True)
+            self._send_answer(ended=True)
             self._connection.close()
             self._connection = None
 
-    def _look(self) -> None:
+    def _prefetch(self) -> None:
         """Prefetches the next frame, unless the stream has ended."""
         if self._next is not None or self._connection is None:
             return
-        self._tell(ended=False)
+        self._send_answer(ended=False)
         size = self._receive(LENGTH.size)
         if size is not None:
             header = self._receive(*LENGTH.unpack(size))
@@ -155,7 +155,7 @@ class Video:
             self._connection.close()
             self._connection = None
 
-    def _tell(self, *, ended: bool) -> None:
+    def _send_answer(self, *, ended: bool) -> None:
         assert self._connection is not None
         data = msgspec.msgpack.encode(ScriptAnswer(ended, self._fields))
         self._fields = {}
@@ -201,8 +201,8 @@ def save(**fields: Any) -> None:
     two or more dimensions become images, and other arrays become lists. Any other type raises
     TypeError.
     """
-    found = {name: _storable(name, value) for name, value in fields.items()}
-    open().save(found)
+    storable_fields = {name: _storable(name, value) for name, value in fields.items()}
+    open().save(storable_fields)
 
 
 def finish() -> None:

@@ -37,7 +37,7 @@ from edgesdk.support.listen import (
 from edgesdk.support.time_units import HOUR
 from edgesdk.support.toml import read_text
 from edgesdk.support.toml.places import KeyPath
-from edgesdk.support.toml.structs import Mistakes, nearest, read_struct
+from edgesdk.support.toml.structs import ErrorList, nearest, read_struct
 
 log = logging.getLogger(__name__)
 
@@ -50,11 +50,11 @@ class ListenAddress(str):
     """``HOST:PORT`` on loopback, parsed by ``edgesdk.support.listen.parse_listen``."""
 
 
-def _text(description: str, most: int = 4096, pattern: str | None = None) -> Meta:
-    return Meta(min_length=1, max_length=most, pattern=pattern, description=description)
+def _text(description: str, max_length: int = 4096, pattern: str | None = None) -> Meta:
+    return Meta(min_length=1, max_length=max_length, pattern=pattern, description=description)
 
 
-def _whole(low: int, high: int, description: str) -> Meta:
+def _integer_range(low: int, high: int, description: str) -> Meta:
     return Meta(ge=low, le=high, description=description)
 
 
@@ -118,7 +118,9 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     name: Name | None = None
-    threads: Annotated[int, _whole(1, 1024, "a whole number of threads, 1 to 1024")] | None = None
+    threads: (
+        Annotated[int, _integer_range(1, 1024, "a whole number of threads, 1 to 1024")] | None
+    ) = None
     backends: Annotated[
         tuple[Annotated[str, _text("a backend's name", 64)], ...], Meta(description=_BACKENDS)
     ] = ()
@@ -171,8 +173,12 @@ class OutboxConfig(msgspec.Struct, frozen=True, kw_only=True):
         megabytes: Maximum size in MB.
     """
 
-    records: Annotated[int, _whole(1, 10**9, "a whole number of records, 1 or more")] = 100_000
-    megabytes: Annotated[int, _whole(1, 10**6, "a whole number of megabytes, 1 or more")] = 64
+    records: Annotated[int, _integer_range(1, 10**9, "a whole number of records, 1 or more")] = (
+        100_000
+    )
+    megabytes: Annotated[
+        int, _integer_range(1, 10**6, "a whole number of megabytes, 1 or more")
+    ] = 64
 
 
 class ResultsConfig(msgspec.Struct, frozen=True, kw_only=True):
@@ -190,7 +196,9 @@ class ResultsConfig(msgspec.Struct, frozen=True, kw_only=True):
     out: Annotated[str, _text("a file's path")] | None = None
     max_size: Annotated[str, _text(SIZE_FORM, 100)] | None = None
     max_age: Duration | None = None
-    backups: Annotated[int, _whole(0, 10**6, "a whole number of files, 0 or more")] | None = None
+    backups: (
+        Annotated[int, _integer_range(0, 10**6, "a whole number of files, 0 or more")] | None
+    ) = None
 
 
 class CameraConfig(msgspec.Struct, frozen=True, kw_only=True):
@@ -211,9 +219,9 @@ class CameraConfig(msgspec.Struct, frozen=True, kw_only=True):
 
     uri: Annotated[str, _text('a source, such as "rtsp://host/stream" or "video.mp4"', 8192)]
     queue: Annotated[
-        int, _whole(1, 1024, "a whole number of frames, 1 (only the latest) to 1024")
+        int, _integer_range(1, 1024, "a whole number of frames, 1 (only the latest) to 1024")
     ] = 1
-    slots: Annotated[int, _whole(2, 256, "a whole number of ring slots, 2 to 256")] = 4
+    slots: Annotated[int, _integer_range(2, 256, "a whole number of ring slots, 2 to 256")] = 4
     frames: Annotated[Literal["node", "site", "cluster"], Meta(description=_FRAMES)] = "cluster"
     keep: Duration | None = None
     place: Annotated[str, msgspec.Meta(max_length=200, description="a place's name")] = ""
@@ -384,7 +392,7 @@ class EmulatedConfig(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     name: Name
-    residents: Annotated[int, _whole(1, 64, "a whole number of models, 1 to 64")] = 8
+    residents: Annotated[int, _integer_range(1, 64, "a whole number of models, 1 to 64")] = 8
     models: dict[str, EmulatedModel] = {}
 
 
@@ -441,9 +449,9 @@ def parse_config(text: str, *, file: str = "config", directory: Path | None = No
     ConfigError.
     """
     config = read_struct(
-        text.replace("\r\n", "\n"), Config, file=file, dec_hook=read_value, check=check_config
+        text.replace("\r\n", "\n"), Config, file=file, dec_hook=read_value, check=_check_config
     )
-    for warning in config_warnings(config):
+    for warning in _config_warnings(config):
         log.warning("%s: %s", file, warning)
     return config if directory is None else join_paths(config, directory)
 
@@ -452,20 +460,24 @@ def format_config(config: Config) -> str:
     """Returns *config* as the TOML that :func:`parse_config` reads, without default values."""
     import tomlkit
 
-    return tomlkit.dumps({"schema": config.schema, **_plain(config)})
+    return tomlkit.dumps({"schema": config.schema, **_without_defaults(config)})
 
 
-def _plain(value: Any) -> Any:
+def _without_defaults(value: Any) -> Any:
     if isinstance(value, msgspec.Struct):
         fields = msgspec.structs.fields(value)
         defaults = {
-            one.name: one.default_factory() if callable(one.default_factory) else one.default
-            for one in fields
+            field.name: field.default_factory()
+            if callable(field.default_factory)
+            else field.default
+            for field in fields
         }
-        given = msgspec.structs.asdict(value)
-        return {name: _plain(one) for name, one in given.items() if one != defaults[name]}
+        values = msgspec.structs.asdict(value)
+        return {
+            name: _without_defaults(item) for name, item in values.items() if item != defaults[name]
+        }
     if isinstance(value, dict):
-        return {name: _plain(one) for name, one in value.items()}
+        return {name: _without_defaults(item) for name, item in value.items()}
     if isinstance(value, Duration):
         return format_duration(value)
     return list(value) if isinstance(value, tuple) else value
@@ -494,8 +506,10 @@ def join_paths(config: Config, directory: Path) -> Config:
 
     def joined(table: Any, *fields: str) -> Any:
         paths = {name: getattr(table, name) for name in fields if table is not None}
-        made = {n: str(directory / Path(p).expanduser()) for n, p in paths.items() if p is not None}
-        return msgspec.structs.replace(table, **made) if made else table
+        resolved = {
+            n: str(directory / Path(p).expanduser()) for n, p in paths.items() if p is not None
+        }
+        return msgspec.structs.replace(table, **resolved) if resolved else table
 
     replace = msgspec.structs.replace
     cameras = config.cameras.items()
@@ -527,7 +541,7 @@ def _joined_application(app: str, directory: Path) -> str:
     return f"{directory / place}:{name}" if place.endswith(".py") else app
 
 
-def config_warnings(config: Config) -> Iterator[str]:
+def _config_warnings(config: Config) -> Iterator[str]:
     """Yields settings that are valid, and probably not what their author meant."""
     if config.cluster is not None and config.cluster.data is not None:
         yield (
@@ -554,74 +568,72 @@ def config_warnings(config: Config) -> Iterator[str]:
             )
 
 
-def check_config(config: Config, mistakes: Mistakes) -> None:
-    """Adds the errors of *config* to *mistakes*."""
+def _check_config(config: Config, errors: ErrorList) -> None:
+    """Adds the errors of *config* to *errors*."""
     cluster = config.cluster
     for i, address in enumerate((cluster.listen, *cluster.seeds) if cluster else ()):
         path: KeyPath = ("cluster", "seeds", i - 1) if i else ("cluster", "listen")
         if not 0 < int(address.rpartition(":")[2]) < 65536:
-            mistakes.add_value(path, address, "a port of 1 to 65535")
+            errors.add_value(path, address, "a port of 1 to 65535")
         elif not i:
             try:
                 parse_member_listen(address)
             except UsageError:
-                mistakes.add_value(path, address, MEMBER_LISTEN_FORM)
-    _check_web(config.web, mistakes)
-    _check_results(config.results, mistakes)
+                errors.add_value(path, address, MEMBER_LISTEN_FORM)
+    _check_web(config.web, errors)
+    _check_results(config.results, errors)
     if config.history is not None:
         try:
             parse_space(config.history.free)
         except ValueError:
-            mistakes.add_value(("history", "free"), config.history.free, SPACE_FORM)
+            errors.add_value(("history", "free"), config.history.free, SPACE_FORM)
     for name, camera in config.cameras.items():
         if wrong := _wrong_source(camera.uri):
-            mistakes.add(("cameras", name, "uri"), f"cameras.{name}.uri: {wrong}")
+            errors.add(("cameras", name, "uri"), f"cameras.{name}.uri: {wrong}")
     for name, app in config.apps.items():
         try:
             parse_size(app.memory or "1GB")
         except ValueError:
-            mistakes.add_value(("apps", name, "memory"), app.memory, SIZE_FORM)
-        for index, wanted in enumerate(app.cameras or ()):
+            errors.add_value(("apps", name, "memory"), app.memory, SIZE_FORM)
+        for index, pattern in enumerate(app.cameras or ()):
             path = ("apps", name, "cameras", index)
-            if wanted not in config.cameras:
-                known = nearest(wanted, config.cameras)
-                mistakes.add_value(path, wanted, f"the name of a [cameras.NAME] table; {known}")
-            elif wanted in (app.cameras or ())[:index]:
-                mistakes.add_value(path, wanted, "each camera once")
+            if pattern not in config.cameras:
+                suggestion = nearest(pattern, config.cameras)
+                errors.add_value(path, pattern, f"the name of a [cameras.NAME] table; {suggestion}")
+            elif pattern in (app.cameras or ())[:index]:
+                errors.add_value(path, pattern, "each camera once")
     for index, backend in enumerate(config.node.backends):
         if backend in config.node.backends[:index]:
-            mistakes.add_value(("node", "backends", index), backend, "each backend once")
+            errors.add_value(("node", "backends", index), backend, "each backend once")
 
 
-def _check_web(web: WebConfig, mistakes: Mistakes) -> None:
+def _check_web(web: WebConfig, errors: ErrorList) -> None:
     for key in ("remote", "monitoring"):
         try:
             parse_open_listen(getattr(web, key) or "0.0.0.0:0")
         except UsageError:  # noqa: PERF203
-            mistakes.add_value(("web", key), getattr(web, key), OPEN_LISTEN_FORM)
+            errors.add_value(("web", key), getattr(web, key), OPEN_LISTEN_FORM)
     for key, needed in (("certificate", "remote"), ("key", "certificate"), ("behind", "remote")):
         if getattr(web, key) and not getattr(web, needed):
-            mistakes.add(("web", key), f"web.{key} needs web.{needed}: add that, or remove it")
+            errors.add(("web", key), f"web.{key} needs web.{needed}: add that, or remove it")
     if web.behind and web.certificate:
-        words = "web.certificate is not used with web.behind: give the certificate to the proxy"
-        mistakes.add(("web", "certificate"), words)
+        message = "web.certificate is not used with web.behind: give the certificate to the proxy"
+        errors.add(("web", "certificate"), message)
 
 
-def _check_results(results: ResultsConfig, mistakes: Mistakes) -> None:
+def _check_results(results: ResultsConfig, errors: ErrorList) -> None:
     try:
         is_valid = results.max_size is None or parse_size(results.max_size) > 0
     except ValueError:
         is_valid = False
     if not is_valid:
-        mistakes.add_value(("results", "max_size"), results.max_size, f"{SIZE_FORM}, above zero")
+        errors.add_value(("results", "max_size"), results.max_size, f"{SIZE_FORM}, above zero")
     for key in ("max_size", "max_age", "backups") if results.out is None else ():
         if getattr(results, key) is not None:
-            mistakes.add(
-                ("results", key), f"results.{key} needs results.out: add that, or remove it"
-            )
+            errors.add(("results", key), f"results.{key} needs results.out: add that, or remove it")
     if results.backups is not None and not (results.max_size or results.max_age):
         remedy = "add one of them, or remove it"
-        mistakes.add(("results", "backups"), f"results.backups needs max_size or max_age: {remedy}")
+        errors.add(("results", "backups"), f"results.backups needs max_size or max_age: {remedy}")
 
 
 def _wrong_source(uri: str) -> str:

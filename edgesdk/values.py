@@ -30,12 +30,12 @@ __all__ = [
 JsonValue = Any  # any value that the json module can write
 # The built-in keys of a detection in a record, which attributes must not use.
 OWN_COLUMNS = ("box", "score", "label_id", "label", "track_id")
-_PLAIN = frozenset({int, float, str, bool, type(None)})
+_PLAIN_TYPES = frozenset({int, float, str, bool, type(None)})
 
 
 def plain(value: Any) -> JsonValue:
     """Converts numpy scalars, arrays and images in *value* to JSON-compatible types."""
-    if type(value) in _PLAIN:
+    if type(value) in _PLAIN_TYPES:
         return value
     if isinstance(value, (np.generic, np.ndarray)):
         return value.tolist()
@@ -78,17 +78,17 @@ class Detections:
 
     def select(self, rows: NDArray[Any] | Sequence[bool] | Sequence[int]) -> Detections:
         """Returns the rows selected by a boolean mask or an index array, in that order."""
-        found = np.asarray(rows) if len(rows) else np.zeros(0, np.intp)
-        index = np.flatnonzero(found) if found.dtype == np.bool_ else found
-        listed = index.tolist()
+        selection = np.asarray(rows) if len(rows) else np.zeros(0, np.intp)
+        index = np.flatnonzero(selection) if selection.dtype == np.bool_ else selection
+        positions = index.tolist()
         return replace(
             self,
             boxes=self.boxes[index],
             scores=self.scores[index],
             label_ids=self.label_ids[index],
-            labels=tuple([self.labels[i] for i in listed]),
+            labels=tuple([self.labels[i] for i in positions]),
             track_ids=None if self.track_ids is None else self.track_ids[index],
-            attributes={k: tuple([v[i] for i in listed]) for k, v in self.attributes.items()},
+            attributes={k: tuple([v[i] for i in positions]) for k, v in self.attributes.items()},
         )
 
     def with_track_ids(self, track_ids: NDArray[np.int64]) -> Detections:
@@ -144,8 +144,8 @@ class Detections:
         """Returns ``{"type": "detections", "items": [...]}``, with one item per row."""
         # Lists, because reading an array item by item costs more than the rest together.
         boxes, scores = _rounded(self.boxes, 2), _rounded(self.scores, 5)
-        ids = _listed(self.label_ids)
-        tracks = None if self.track_ids is None else _listed(self.track_ids)
+        ids = _as_list(self.label_ids)
+        tracks = None if self.track_ids is None else _as_list(self.track_ids)
         rows = [
             {
                 "box": boxes[i],
@@ -162,7 +162,7 @@ class Detections:
         return {"type": "detections", "items": rows}
 
 
-def _listed(column: Any) -> Any:
+def _as_list(column: Any) -> Any:
     """Returns an array as a list. A custom operator may have given a list already."""
     return column.tolist() if isinstance(column, np.ndarray) else column
 
@@ -174,7 +174,7 @@ def _rounded(numbers: Any, digits: int) -> Any:
         return (np.rint(numbers.astype(np.float64) * 10.0**digits) / 10.0**digits).tolist()
     if np.ndim(numbers) == 0:
         return round(float(numbers), digits)
-    return [_rounded(one, digits) for one in _listed(numbers)]
+    return [_rounded(number, digits) for number in _as_list(numbers)]
 
 
 def _column(values: tuple[JsonValue, ...]) -> NDArray[Any]:
@@ -206,10 +206,10 @@ class Classification:
         """Returns ``{"type": "classification", "items": [...]}``, highest score first. With several
         heads it also has ``"heads": {"colour": [...]}``.
         """
-        found: dict[str, JsonValue] = {"type": "classification", "items": self._items()}
+        document: dict[str, JsonValue] = {"type": "classification", "items": self._items()}
         if self.heads:
-            found["heads"] = {name: head._items() for name, head in self.heads.items()}
-        return found
+            document["heads"] = {name: head._items() for name, head in self.heads.items()}
+        return document
 
     def _items(self) -> JsonValue:
         return [

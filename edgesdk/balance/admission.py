@@ -131,7 +131,7 @@ class AdmissionControl:
         if room >= _TRUSTED:
             self.ingress.add(incoming)
         self._granted[sender, offer.number] = self._by_token[token] = granted
-        self._context.at(until, self._expire, granted, lambda: token in self._by_token)
+        self._context.call_at(until, self._expire, granted, lambda: token in self._by_token)
         self._context.groups.add(1, now_ns)
         wait = arrives - (now_ns + offer.arrive_ns)
         return AdmissionDecision(ACCEPT, max(0, deadline - now_ns), cost, token, wait)
@@ -150,7 +150,7 @@ class AdmissionControl:
             return None
         self._forget(granted)
         self.ingress.arrived(now_ns)
-        self._adjust_limit(sender, now_ns, kept=True)
+        self._adjust_limit(sender, now_ns, on_time=True)
         self.claimed += 1
         model, items = granted.offer.model, granted.offer.items
         self._context.record_use(model, self._context.local.cost_ns(model, items), now_ns)
@@ -172,20 +172,20 @@ class AdmissionControl:
             self._release(granted)
 
     def _expire(self, granted: PeerReservation, now_ns: int) -> None:
-        self._adjust_limit(granted.sender, now_ns, kept=False)
+        self._adjust_limit(granted.sender, now_ns, on_time=False)
         self._release(granted)
 
-    def _adjust_limit(self, sender: int, now_ns: int, *, kept: bool) -> None:
+    def _adjust_limit(self, sender: int, now_ns: int, *, on_time: bool) -> None:
         """Adjusts the number of concurrent reservations that *sender* may hold.
 
         The limit is halved for each reservation that is neither used nor cancelled, so that no peer
         can starve this node's own frames.
         """
-        self._context.congestion.record_arrival(sender, now_ns, kept=kept)
-        most = self._context.settings.reservations_a_peer
-        room = self._room.pop(sender, most)
-        room = room + 1 if kept else max(1, room // 2)
-        if room < most:
+        self._context.congestion.record_arrival(sender, now_ns, on_time=on_time)
+        max_reservations = self._context.settings.reservations_a_peer
+        room = self._room.pop(sender, max_reservations)
+        room = room + 1 if on_time else max(1, room // 2)
+        if room < max_reservations:
             self._room[sender] = room
             if len(self._room) > _SENDERS_LIMITED:
                 del self._room[next(iter(self._room))]

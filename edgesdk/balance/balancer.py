@@ -134,7 +134,7 @@ class Balancer:
         return [
             peer.digest.pressure._replace(busy=peer.digest.utilisation)
             for peer in self._membership.watched.values()
-            if peer.digest is not None and peer.digest.pressure and peer.heard_ns > oldest
+            if peer.digest is not None and peer.digest.pressure and peer.last_message_ns > oldest
         ]
 
     def route(self, group: FrameGroup, now_ns: int) -> None:
@@ -239,7 +239,9 @@ class Balancer:
             digest = self._digest(now_ns, KEYS_IN_REPLY)
             reply = OfferReply(message.number, verdict, ends, cost, token, digest, wait)
             if digest.complete:
-                peer.told_ns = now_ns  # the reply carries the digest, so the next one can wait
+                peer.last_digest_sent_ns = (
+                    now_ns  # the reply carries the digest, so the next one can wait
+                )
             self._context.send_message(sender, reply.pack(), now_ns)
         elif isinstance(message, OfferReply):
             self._membership.update_digest(peer, message.digest, now_ns)
@@ -288,8 +290,8 @@ class Balancer:
 
     def take_actions(self) -> list[Action]:
         """Returns the pending actions in execution order. Each action is returned once."""
-        taken, self._context.actions = self._context.actions, []
-        return taken
+        actions, self._context.actions = self._context.actions, []
+        return actions
 
     def counters(self) -> dict[str, int]:
         """Returns cumulative counters.
@@ -300,7 +302,7 @@ class Balancer:
         """
         in_flight, admission = self._router.in_flight, self._admission
         return {
-            "kept": self._local_execution.kept,
+            "kept": self._local_execution.local_groups,
             "delivered": in_flight.count,
             "served": in_flight.served,
             "overdue": in_flight.overdue,
@@ -319,7 +321,7 @@ class Balancer:
             self._membership.start(now_ns)
             self._placement.start(now_ns)
 
-    def _digest(self, now_ns: int, most: int = KEYS_MAX) -> Digest:
+    def _digest(self, now_ns: int, max_residents: int = KEYS_MAX) -> Digest:
         context = self._context
         local = context.local
         residents = [*local.residents(), *local.installed()]
@@ -339,6 +341,6 @@ class Balancer:
             served,
             loading & 0xFFFF,
             max(0, ready - now_ns) if loading else 0,
-            tuple([model & 0xFFFF for model in residents[:most]]),
+            tuple([model & 0xFFFF for model in residents[:max_residents]]),
             self.pressure,
         )

@@ -29,15 +29,15 @@ Frame = TypeVar("Frame")
 class _Stream(Generic[Frame]):
     last_ns: int | None = None
     period_ns: int = 0
-    held: list[Frame] = field(default_factory=list)
+    frames: list[Frame] = field(default_factory=list)
     items: int = 0
     size: int = 1  # the items at which the held frames are a group
     options: object = None
     due_ns: int = 0
 
     def release(self) -> list[Frame]:
-        held, self.held, self.items = self.held, [], 0
-        return held
+        frames, self.frames, self.items = self.frames, [], 0
+        return frames
 
 
 class FrameBatcher(Generic[Frame]):
@@ -62,7 +62,7 @@ class FrameBatcher(Generic[Frame]):
         now_ns: int,
         *,
         deadline_ns: int,
-        at_once: bool,
+        immediately: bool,
         items: int = 1,
         ring_frames: int = RING_FRAMES,
         options: object = None,
@@ -77,12 +77,12 @@ class FrameBatcher(Generic[Frame]):
             gap = now_ns - stream.last_ns
             stream.period_ns = (3 * stream.period_ns + gap) // 4 if stream.period_ns else gap
         stream.last_ns = now_ns
-        ready = [stream.release()] if stream.held and stream.options != options else []
-        stream.held.append(frame)
+        ready = [stream.release()] if stream.frames and stream.options != options else []
+        stream.frames.append(frame)
         stream.items, stream.options = stream.items + items, options
-        if at_once or not stream.period_ns:
+        if immediately or not stream.period_ns:
             stream.size = 1
-        elif len(stream.held) == 1:
+        elif len(stream.frames) == 1:
             stream.size = self._size(frame, stream.period_ns, deadline_ns - now_ns, ring_frames)
             stream.due_ns = now_ns + (stream.size - 1) * stream.period_ns * 5 // 4
         if stream.items >= stream.size:
@@ -95,17 +95,17 @@ class FrameBatcher(Generic[Frame]):
 
     def due(self, now_ns: int) -> list[list[Frame]]:
         """Returns the incomplete groups whose batching delay has expired."""
-        return [s.release() for s in self._streams.values() if s.held and s.due_ns <= now_ns]
+        return [s.release() for s in self._streams.values() if s.frames and s.due_ns <= now_ns]
 
     def drain(self) -> list[Frame]:
-        left = [frame for stream in self._streams.values() for frame in stream.held]
+        remaining = [frame for stream in self._streams.values() for frame in stream.frames]
         self._streams.clear()
-        return left
+        return remaining
 
     @property
     def next_ns(self) -> int | None:
         """Returns when to call :meth:`due` next, or None if no frame is waiting."""
-        return min((s.due_ns for s in self._streams.values() if s.held), default=None)
+        return min((s.due_ns for s in self._streams.values() if s.frames), default=None)
 
     def _size(self, frame: Frame, period_ns: int, left_ns: int, ring_frames: int) -> int:
         size = partial(group_size, deadline_ns=left_ns, period_ns=period_ns)
@@ -125,6 +125,6 @@ class FrameBatcher(Generic[Frame]):
         if stream is None:
             if len(self._streams) >= _MAX_STREAMS:
                 # Bounds the entries of removed cameras. Empty streams are recreated on demand.
-                self._streams = {k: s for k, s in self._streams.items() if s.held}
+                self._streams = {k: s for k, s in self._streams.items() if s.frames}
             stream = self._streams[key] = _Stream()
         return stream

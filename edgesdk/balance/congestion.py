@@ -18,7 +18,7 @@ _PRESUMED_DECAY_NS = SECOND
 _MEASURED_DECAY_NS = 30 * SECOND
 _SLOW_NS = 18 * SECOND
 _RECENT_NS = 30 * SECOND
-_ARRIVED_LEAST = 0.3
+_MIN_ARRIVED_SHARE = 0.3
 """The inbound link is constrained if less than this fraction of peers' data arrives in time."""
 
 
@@ -67,8 +67,8 @@ class CongestionControl:
         self._missed_sender = -1
         self._missed_ns = 0
 
-    def record_encoding(self, took_ns: int) -> None:
-        self.encode_ns += (took_ns - self.encode_ns) // (2 if took_ns > self.encode_ns else 8)
+    def record_encoding(self, elapsed_ns: int) -> None:
+        self.encode_ns += (elapsed_ns - self.encode_ns) // (2 if elapsed_ns > self.encode_ns else 8)
 
     def queue_ns(self, now_ns: int) -> int:
         return max(0, self.busy_ns - now_ns)
@@ -82,18 +82,18 @@ class CongestionControl:
 
         A window below 1 admits one group per interval.
         """
-        at = self.classes[link]
-        if at.window >= 1.0:
-            return at.in_flight + at.offered < at.window
-        return at.in_flight + at.offered == 0 and now_ns >= at.next_ns
+        link_state = self.classes[link]
+        if link_state.window >= 1.0:
+            return link_state.in_flight + link_state.offered < link_state.window
+        return link_state.in_flight + link_state.offered == 0 and now_ns >= link_state.next_ns
 
-    def record_arrival(self, sender: int, now_ns: int, *, kept: bool) -> None:
+    def record_arrival(self, sender: int, now_ns: int, *, on_time: bool) -> None:
         """Records whether data that *sender* had a reservation for arrived in time.
 
         Of several misses of one sender in a row only the first counts, so that no peer alone makes
         this node doubt its network.
         """
-        if kept:
+        if on_time:
             self._arrived_share += (1.0 - self._arrived_share) * 0.1
         elif sender != self._missed_sender:
             self._missed_sender = sender
@@ -108,9 +108,13 @@ class CongestionControl:
         In radio cells of 16 nodes at 50 Mb/s, goodput was up to 5 points below that of standalone
         nodes without this rule, and is 1 to 11 points above with it.
         """
-        if self._arrived_share < _ARRIVED_LEAST and now_ns - self._missed_ns < _RECENT_NS:
+        if self._arrived_share < _MIN_ARRIVED_SHARE and now_ns - self._missed_ns < _RECENT_NS:
             return True
-        used = [at.window for at in self.classes if now_ns - at.learnt_ns < _RECENT_NS]
+        used = [
+            link_state.window
+            for link_state in self.classes
+            if now_ns - link_state.learnt_ns < _RECENT_NS
+        ]
         return bool(used) and max(used) < below
 
     def decay(self, now_ns: int) -> None:
@@ -120,39 +124,39 @@ class CongestionControl:
         presumed ones, and none while several peers are late: otherwise every node of a crowded
         radio cell tries it each second (0.37 of the frames in time instead of 0.47).
         """
-        for at in self.classes:
-            if at.is_slow(now_ns):
+        for link_state in self.classes:
+            if link_state.is_slow(now_ns):
                 continue
-            after = _PRESUMED_DECAY_NS if at.presumed else _MEASURED_DECAY_NS
-            while at.excess_ns and now_ns - at.learnt_ns > after:
-                at.learnt_ns = max(at.learnt_ns + after, now_ns - 64 * after)
-                at.excess_ns //= 2
-                at.window = max(at.window, min(1.0, 2 * at.window))
+            after = _PRESUMED_DECAY_NS if link_state.presumed else _MEASURED_DECAY_NS
+            while link_state.excess_ns and now_ns - link_state.learnt_ns > after:
+                link_state.learnt_ns = max(link_state.learnt_ns + after, now_ns - 64 * after)
+                link_state.excess_ns //= 2
+                link_state.window = max(link_state.window, min(1.0, 2 * link_state.window))
 
     def transmit_ns(self, payload_bytes: int) -> int:
         return int(payload_bytes * self.ns_a_byte)
 
     def start_delivery(self, link: int, payload_bytes: int, now_ns: int, rng: random.Random) -> int:
         """Records that a group is sent; returns the time until its last byte has left."""
-        at = self.classes[link]
-        at.in_flight += 1
-        if at.window < 1.0:
-            wait = self._settings.pace_ns / at.window
-            at.next_ns = now_ns + int(wait * (0.5 + rng.random()))
+        link_state = self.classes[link]
+        link_state.in_flight += 1
+        if link_state.window < 1.0:
+            wait = self._settings.pace_ns / link_state.window
+            link_state.next_ns = now_ns + int(wait * (0.5 + rng.random()))
         self.busy_ns = max(self.busy_ns, now_ns) + self.transmit_ns(payload_bytes)
         return self.busy_ns - now_ns
 
     def abandon_delivery(self, link: int) -> None:
         """Records that a delivery ended for a reason that is not the link's."""
-        at = self.classes[link]
-        at.in_flight = max(0, at.in_flight - 1)
+        link_state = self.classes[link]
+        link_state.in_flight = max(0, link_state.in_flight - 1)
 
     def record_overdue(self, link: int, peer: int, now_ns: int) -> None:
-        at = self.classes[link]
-        other, when = at.overdue_at
-        if other != peer and now_ns - when < _SLOW_NS:
-            at.slow_ns = now_ns
-        at.overdue_at = (peer, now_ns)
+        link_state = self.classes[link]
+        other, time_ns = link_state.overdue_at
+        if other != peer and now_ns - time_ns < _SLOW_NS:
+            link_state.slow_ns = now_ns
+        link_state.overdue_at = (peer, now_ns)
 
     def finish_delivery(
         self,
@@ -169,22 +173,26 @@ class CongestionControl:
         *allowed_ns* does not count as congestion. *presumed* is true if no results arrived to
         confirm it.
         """
-        at = self.classes[link]
-        at.in_flight = max(0, at.in_flight - 1)
+        link_state = self.classes[link]
+        link_state.in_flight = max(0, link_state.in_flight - 1)
         settings = self._settings
         if excess_ns is None:
             # Without a measurement, the window must still reopen eventually.
-            at.window = max(at.window, min(1.0, at.window + settings.grow / 4))
+            link_state.window = max(
+                link_state.window, min(1.0, link_state.window + settings.grow / 4)
+            )
             return
-        at.learnt_ns = now_ns
-        at.presumed = presumed
-        at.excess_ns += (excess_ns - at.excess_ns) // 4
-        at.excess_ns = max(0, at.excess_ns)
+        link_state.learnt_ns = now_ns
+        link_state.presumed = presumed
+        link_state.excess_ns += (excess_ns - link_state.excess_ns) // 4
+        link_state.excess_ns = max(0, link_state.excess_ns)
         if excess_ns > allowed_ns:
-            at.window = max(settings.window_min, at.window * settings.shrink)
+            link_state.window = max(settings.window_min, link_state.window * settings.shrink)
         else:
-            grow = settings.grow * min(1.0, at.window)
-            at.window = min(max(settings.window_max, 2 * at.in_flight), at.window + grow)
+            grow = settings.grow * min(1.0, link_state.window)
+            link_state.window = min(
+                max(settings.window_max, 2 * link_state.in_flight), link_state.window + grow
+            )
 
 
 @dataclass(eq=False, slots=True)
@@ -214,28 +222,28 @@ class IngressQueue:
 
         None if they would delay data that are already expected by more than ``displaced_ns``.
         """
-        takes = int(payload_bytes * self.ns_a_byte)
-        starts = arrives_ns - takes
+        duration_ns = int(payload_bytes * self.ns_a_byte)
+        starts = arrives_ns - duration_ns
         free = self._free_ns
         line = self._line
-        at = 0
-        while at < len(line) and line[at].starts_ns <= starts:
-            free = max(free, line[at].starts_ns) + line[at].takes_ns
-            at += 1
-        free = passed = max(free, starts) + takes
-        for later in line[at:]:
+        index = 0
+        while index < len(line) and line[index].starts_ns <= starts:
+            free = max(free, line[index].starts_ns) + line[index].takes_ns
+            index += 1
+        free = passed = max(free, starts) + duration_ns
+        for later in line[index:]:
             if later.starts_ns >= free:
                 break
             free += later.takes_ns
             if free > later.passed_ns + self._pushed_ns:
                 return None
-        return IncomingData(starts, takes, passed)
+        return IncomingData(starts, duration_ns, passed)
 
     def add(self, incoming: IncomingData) -> None:
-        at = len(self._line)
-        while at and self._line[at - 1].starts_ns > incoming.starts_ns:
-            at -= 1
-        self._line.insert(at, incoming)
+        index = len(self._line)
+        while index and self._line[index - 1].starts_ns > incoming.starts_ns:
+            index -= 1
+        self._line.insert(index, incoming)
 
     def arrived(self, now_ns: int) -> None:
         self._free_ns = now_ns

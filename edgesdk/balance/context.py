@@ -139,7 +139,7 @@ def _scaled(costs: dict[tuple[int, int], int] | None, kind: tuple[int, int]) -> 
     if kind in costs:
         return costs[kind]
     model, items = kind
-    other = min((size for known, size in costs if known == model), default=0)
+    other = min((size for measured_model, size in costs if measured_model == model), default=0)
     # Assume a fixed overhead of 20 % of one item, which is typical of measured devices.
     return other and int(costs[model, other] * (0.2 + 0.8 * items) / (0.2 + 0.8 * other))
 
@@ -172,7 +172,7 @@ class BalancerContext:
         """Local load per model key, in seconds of work per second."""
         self.groups = DecayingRate()
         """The groups that this node routes or accepts."""
-        self.kept_ns = 0
+        self.promised_ns = 0
         """When this node last kept a group."""
         self.offloaded: dict[int, float] = {}
         """The share of each model's recent frames that were sent to a peer."""
@@ -188,11 +188,11 @@ class BalancerContext:
         self._offer = (self._offer + 1) & 0xFFFFFFFF
         return self._offer
 
-    def at(
+    def call_at(
         self,
         when_ns: int,
         callback: Callable[[Any, int], object],
-        what: Any = None,
+        argument: Any = None,
         applies: Callable[[], bool] | None = None,
     ) -> None:
         """Schedules ``callback(what, now_ns)`` for *when_ns*.
@@ -200,7 +200,7 @@ class BalancerContext:
         The timer is discarded, and wakes nobody, once *applies* returns False.
         """
         self._serial += 1
-        heapq.heappush(self._timers, (when_ns, self._serial, callback, what, applies))
+        heapq.heappush(self._timers, (when_ns, self._serial, callback, argument, applies))
 
     @property
     def next_timer_ns(self) -> int | None:
@@ -213,8 +213,8 @@ class BalancerContext:
 
     def run_timers(self, now_ns: int) -> None:
         while (when_ns := self.next_timer_ns) is not None and when_ns <= now_ns:
-            _, _, callback, what, _ = heapq.heappop(self._timers)
-            callback(what, now_ns)
+            _, _, callback, argument, _ = heapq.heappop(self._timers)
+            callback(argument, now_ns)
 
     def send_message(self, peer: int, data: bytes, now_ns: int) -> None:
         self._sent.add(len(data) + self.settings.overhead, now_ns)

@@ -28,12 +28,12 @@ _FULL = 0.9
 """The utilisation above which accuracy is not raised."""
 _FITS = 0.95
 """The highest predicted utilisation at which a more accurate rung is chosen."""
-_PATIENCE_NS = 2 * SECOND
+_CALM_PERIOD_NS = 2 * SECOND
 """How long the load must stay low before accuracy is raised again."""
 _RISE, _FALL = 5.0, 1.5
 """How fast the price reacts to lost frames and to idle capacity."""
-_FALL_MOST = 0.2
-_ALIKE = 0.2
+_MAX_FALL = 0.2
+_PEER_PRICE_WEIGHT = 0.2
 """The fraction by which a node's price approaches the cluster's mean in each period."""
 _MEMORY = 0.5
 """The weight of the previous period."""
@@ -77,8 +77,8 @@ class _Stream:
     rung: int = 0
 
     def rung_at(self, price: float) -> int:
-        taken = [step.rung for step in self.steps if step.price * self.lean <= price]
-        return taken[-1] if taken else 0
+        affordable = [step.rung for step in self.steps if step.price * self.lean <= price]
+        return affordable[-1] if affordable else 0
 
 
 class LadderPolicy:
@@ -124,15 +124,15 @@ class LadderPolicy:
         self._lost *= _MEMORY
         nodes = [*peers, Pressure(own, self.pressure.price, busy)]
         lost, price, load = (sum(parts) / len(nodes) for parts in zip(*nodes, strict=True))
-        price = self.pressure.price + _ALIKE * (price - self.pressure.price)
+        price = self.pressure.price + _PEER_PRICE_WEIGHT * (price - self.pressure.price)
         if lost > _CALM:
             self._calm_ns = now_ns
-        least, most = self._step_prices()
-        if lost > (_LOST if price >= least else _BEGIN):
+        min_price, max_price = self._step_prices()
+        if lost > (_LOST if price >= min_price else _BEGIN):
             # A price above all steps frees no more capacity and would only take longer to fall.
-            price = max(price, min(max(price, least) * math.exp(_RISE * lost), most))
-        elif now_ns - self._calm_ns > _PATIENCE_NS:
-            lower = price * math.exp(-min(_FALL_MOST, _FALL * max(0.0, _FULL - load)))
+            price = max(price, min(max(price, min_price) * math.exp(_RISE * lost), max_price))
+        elif now_ns - self._calm_ns > _CALM_PERIOD_NS:
+            lower = price * math.exp(-min(_MAX_FALL, _FALL * max(0.0, _FULL - load)))
             # Do not try a rung that would not fit, because each attempt would lose frames.
             if load * self._work_ns(lower) <= _FITS * self._work_ns(self.pressure.price):
                 price = lower
@@ -154,17 +154,17 @@ class LadderPolicy:
 
 def _steps(rungs: Sequence[Rung], floor: float, weight: float) -> list[_Step]:
     """Returns the steps down from the best rung, cheapest first, omitting dominated rungs."""
-    found: list[_Step] = []
-    at = 0
+    steps: list[_Step] = []
+    current_index = 0
     while True:
-        here = rungs[at]
-        ways = []
+        current_rung = rungs[current_index]
+        options = []
         for number, rung in enumerate(rungs):
-            relief = here.work_ns - rung.work_ns
+            relief = current_rung.work_ns - rung.work_ns
             if rung.accuracy >= floor and relief > 0:
-                loss = weight * max(0.0, here.accuracy - rung.accuracy)
-                ways.append((loss / relief * SECOND, -relief, number))
-        if not ways:
-            return found
-        price, _, at = min(ways)
-        found.append(_Step(price, at))
+                loss = weight * max(0.0, current_rung.accuracy - rung.accuracy)
+                options.append((loss / relief * SECOND, -relief, number))
+        if not options:
+            return steps
+        price, _, current_index = min(options)
+        steps.append(_Step(price, current_index))

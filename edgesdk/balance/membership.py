@@ -16,8 +16,8 @@ from edgesdk.balance.interface import ConnectPeer
 from edgesdk.balance.membership_peers import NEVER_NS, PeerRecord
 from edgesdk.balance.messages import (
     HELD_MAX,
+    MAX_NEEDED_KEYS,
     MEMBERS_MAX,
-    WANTED_MAX,
     Digest,
     DigestMessage,
     ExchangeMessage,
@@ -50,9 +50,9 @@ class Membership:
 
     def start(self, now_ns: int) -> None:
         context, random = self._context, self._context.rng.random
-        context.at(now_ns + int(context.settings.period_ns * random()), self._gossip)
-        context.at(now_ns + int(500 * MILLISECOND * random()), self._renew_watches)
-        context.at(now_ns + int(SECOND * (0.2 + 0.5 * random())), self._exchange_members)
+        context.call_at(now_ns + int(context.settings.period_ns * random()), self._gossip)
+        context.call_at(now_ns + int(500 * MILLISECOND * random()), self._renew_watches)
+        context.call_at(now_ns + int(SECOND * (0.2 + 0.5 * random())), self._exchange_members)
 
     def add(self, number: int, site: int, address: bytes, now_ns: int) -> None:
         """Adds a node that is reachable and authenticated; one that is known is asked again."""
@@ -64,12 +64,12 @@ class Membership:
         settings = self._context.settings
         link = SAME_SITE if site == self._context.site else CROSS_SITE
         peer = self.members[number] = PeerRecord(number, site, link, address, settings.latency_ns)
-        heard = self._known_addresses.pop(number, None)
-        if heard is not None:
-            peer.keys = heard.keys
+        gossiped = self._known_addresses.pop(number, None)
+        if gossiped is not None:
+            peer.keys = gossiped.keys
         # Reserve entries for both kinds until the other nodes are known (_fill_view).
-        here = round(settings.same_site * settings.view)
-        room = here if link == SAME_SITE else settings.view - here
+        same_site_quota = round(settings.same_site * settings.view)
+        room = same_site_quota if link == SAME_SITE else settings.view - same_site_quota
         if sum(1 for p in self.watched.values() if p.link == link) < room:
             self._watch(peer, now_ns)
 
@@ -83,10 +83,10 @@ class Membership:
 
     def holders(self, key: int) -> list[PeerRecord]:
         """Returns the watched peers that hold a model of *key*. The list must not be changed."""
-        found = self._holders.get(key)
-        if found is None:
-            found = self._holders[key] = [p for p in self.watched.values() if key in p.keys]
-        return found
+        holders = self._holders.get(key)
+        if holders is None:
+            holders = self._holders[key] = [p for p in self.watched.values() if key in p.keys]
+        return holders
 
     def require_model(self, key: int, now_ns: int) -> None:
         if key not in self._needs and len(self._needs) >= 256:
@@ -107,13 +107,13 @@ class Membership:
     def on_watch(self, peer: PeerRecord, now_ns: int) -> None:
         """Adds *peer* to the watchers, or refuses it if there are too many."""
         settings = self._context.settings
-        fresh = peer.number not in self.watchers
-        if fresh and len(self.watchers) >= settings.watchers:
+        is_new = peer.number not in self.watchers
+        if is_new and len(self.watchers) >= settings.watchers:
             self._context.send_message(peer.number, UnwatchMessage().pack(), now_ns)
             return
         self.watchers[peer.number] = peer
         peer.watches_until_ns = now_ns + 12 * settings.period_ns
-        if fresh:
+        if is_new:
             self._send_digest(peer, now_ns)
 
     def on_unwatch(self, peer: PeerRecord, now_ns: int) -> None:
@@ -130,13 +130,15 @@ class Membership:
     def on_exchange(self, peer: PeerRecord, message: ExchangeMessage, now_ns: int) -> None:
         """Learns the nodes that *peer* names, and names others to it."""
         if not message.reply:
-            mine = self._members_to_name(message.wanted, peer.number)
-            self._context.send_message(peer.number, ExchangeMessage(True, (), mine).pack(), now_ns)
+            named_members = self._members_to_name(message.needed_keys, peer.number)
+            self._context.send_message(
+                peer.number, ExchangeMessage(True, (), named_members).pack(), now_ns
+            )
         for member in message.members:
-            known = self.members.get(member.number)
-            if known is not None:
-                if known.digest is None:
-                    known.keys = member.keys
+            record = self.members.get(member.number)
+            if record is not None:
+                if record.digest is None:
+                    record.keys = member.keys
             elif member.number != self._context.node:
                 if len(self._known_addresses) >= _ADDRESSES_MAX:
                     del self._known_addresses[next(iter(self._known_addresses))]
@@ -146,19 +148,19 @@ class Membership:
     def _gossip(self, _: object, now_ns: int) -> None:
         """Sends a digest to each watcher that did not just receive one in a reply."""
         context, period = self._context, self._context.settings.period_ns
-        context.at(now_ns + int(period * (0.9 + 0.2 * context.rng.random())), self._gossip)
+        context.call_at(now_ns + int(period * (0.9 + 0.2 * context.rng.random())), self._gossip)
         for peer in list(self.watchers.values()):
             if peer.watches_until_ns < now_ns:
                 del self.watchers[peer.number]
-            elif now_ns - peer.told_ns > period // 2:
+            elif now_ns - peer.last_digest_sent_ns > period // 2:
                 self._send_digest(peer, now_ns)
 
     def _renew_watches(self, _: object, now_ns: int) -> None:
         """Renews watches, so that they outlive lost messages."""
         period = self._context.settings.period_ns
-        self._context.at(now_ns + period // 4, self._renew_watches)
+        self._context.call_at(now_ns + period // 4, self._renew_watches)
         for peer in self.watched.values():
-            silent = now_ns - max(peer.heard_ns, peer.watched_ns)
+            silent = now_ns - max(peer.last_message_ns, peer.watched_ns)
             after = 3 * period if silent > 2 * period else 8 * period
             if peer.declined_ns == NEVER_NS and now_ns - peer.watched_ns > after:
                 peer.watched_ns = now_ns
@@ -169,23 +171,29 @@ class Membership:
         """Exchanges members with a random peer: often until the view is full, then seldom."""
         context, longest = self._context, self._context.settings.exchange_ns
         if self.watched:
-            wanted = tuple(self._models_lacking_holders(now_ns))[:WANTED_MAX]
-            known = len(self.members) + len(self._known_addresses)
-            content = not wanted and len(self.watched) >= min(context.settings.view, known)
+            needed_keys = tuple(self._models_lacking_holders(now_ns))[:MAX_NEEDED_KEYS]
+            known_count = len(self.members) + len(self._known_addresses)
+            content = not needed_keys and len(self.watched) >= min(
+                context.settings.view, known_count
+            )
             peer = list(self.watched.values())[context.rng.randrange(len(self.watched))]
-            message = ExchangeMessage(False, wanted, self._members_to_name((), peer.number))
+            message = ExchangeMessage(False, needed_keys, self._members_to_name((), peer.number))
             context.send_message(peer.number, message.pack(), now_ns)
             longer = self._exchange_wait_ns * 3 // 2
             self._exchange_wait_ns = longest if content else min(longest, longer)
         wait = int(self._exchange_wait_ns * (0.75 + 0.5 * context.rng.random()))
-        context.at(now_ns + wait, self._exchange_members)
+        context.call_at(now_ns + wait, self._exchange_members)
 
     def _models_lacking_holders(self, now_ns: int) -> list[int]:
         """Returns the keys of needed models with too few holders in view, the scarcest first."""
-        self._needs = {key: at for key, at in self._needs.items() if now_ns - at <= _NEED_NS}
+        self._needs = {
+            key: needed_ns
+            for key, needed_ns in self._needs.items()
+            if now_ns - needed_ns <= _NEED_NS
+        }
         enough = self._context.settings.holders
-        lacking = [key for key in self._needs if len(self.holders(key)) < enough]
-        return sorted(lacking, key=lambda key: len(self.holders(key)))
+        scarce_keys = [key for key in self._needs if len(self.holders(key)) < enough]
+        return sorted(scarce_keys, key=lambda key: len(self.holders(key)))
 
     def _is_needed(self, peer: PeerRecord) -> bool:
         enough = self._context.settings.holders
@@ -195,17 +203,17 @@ class Membership:
         """Watches more peers while the view has room or lacks holders of a model."""
         settings, rng = self._context.settings, self._context.rng
         for key in self._models_lacking_holders(now_ns):
-            lacks = settings.holders - len(self.holders(key))
+            shortfall = settings.holders - len(self.holders(key))
             spare = [
                 p
                 for n, p in self.members.items()
                 if n not in self.watched and key in p.keys and p.declined_ns == NEVER_NS
             ]
             rng.shuffle(spare)
-            for peer in spare[:lacks]:
+            for peer in spare[:shortfall]:
                 if len(self.watched) < settings.view or self._make_room(now_ns):
                     self._watch(peer, now_ns)
-            if len(spare) < lacks:
+            if len(spare) < shortfall:
                 self._connect_known(key)
         while len(self.watched) < settings.view:
             free = [
@@ -218,9 +226,11 @@ class Membership:
                     self._connect_known(None)
                 break
             # Prefer peers of this site until they make up a third of the view.
-            here = sum(1 for p in self.watched.values() if p.link == SAME_SITE)
-            wanted = SAME_SITE if here < settings.same_site * settings.view else CROSS_SITE
-            of_site = [p for p in free if p.link == wanted] or free
+            same_site_count = sum(1 for p in self.watched.values() if p.link == SAME_SITE)
+            preferred_link = (
+                SAME_SITE if same_site_count < settings.same_site * settings.view else CROSS_SITE
+            )
+            of_site = [p for p in free if p.link == preferred_link] or free
             self._watch(of_site[rng.randrange(len(of_site))], now_ns)
 
     def _make_room(self, now_ns: int) -> bool:
@@ -239,17 +249,17 @@ class Membership:
                 self._context.actions.append(ConnectPeer(number, member.address))
                 return
 
-    def _members_to_name(self, wanted: tuple[int, ...], asker: int) -> tuple[MemberInfo, ...]:
+    def _members_to_name(self, needed_keys: tuple[int, ...], asker: int) -> tuple[MemberInfo, ...]:
         """Returns the nodes to list for *asker*: holders of the wanted models, then random ones."""
-        known = [p for p in self.watched.values() if p.number != asker]
-        self._context.rng.shuffle(known)
-        if wanted:
-            known.sort(key=lambda p: not any(key in p.keys for key in wanted))
+        candidates = [p for p in self.watched.values() if p.number != asker]
+        self._context.rng.shuffle(candidates)
+        if needed_keys:
+            candidates.sort(key=lambda p: not any(key in p.keys for key in needed_keys))
         chosen = []
-        for peer in known[: MEMBERS_MAX if wanted else 3]:
+        for peer in candidates[: MEMBERS_MAX if needed_keys else 3]:
             keys = peer.keys
             if len(keys) > HELD_MAX:
-                keys = tuple(sorted(keys, key=lambda key: key not in wanted))
+                keys = tuple(sorted(keys, key=lambda key: key not in needed_keys))
             chosen.append(MemberInfo(peer.number, peer.site, peer.address, keys))
         return tuple(chosen)
 
@@ -265,13 +275,13 @@ class Membership:
             self._holders.clear()
 
     def _send_digest(self, peer: PeerRecord, now_ns: int) -> None:
-        peer.told_ns = now_ns
+        peer.last_digest_sent_ns = now_ns
         self._context.send_message(peer.number, DigestMessage(self._digest(now_ns)).pack(), now_ns)
 
 
-_LOOK_NS = SECOND // 4
-_LEAST_RATE = 1.0
-_LEAST_SHARE = 0.8
+_CHECK_INTERVAL_NS = SECOND // 4
+_MIN_RATE = 1.0
+_MIN_SHARE = 0.8
 _GROWN = 2.0
 """Unmet demand is announced again once it has grown by this factor."""
 
@@ -287,7 +297,7 @@ class DigestBroadcast:
     def __init__(self, context: BalancerContext, membership: Membership) -> None:
         self._context, self._membership = context, membership
         self._sent_ns = -SECOND << 8
-        self._look_ns = 0
+        self._next_check_ns = 0
         self._waits = False
         self._missed, self._rate = 0, 0.0
 
@@ -296,29 +306,29 @@ class DigestBroadcast:
         if self._waits:
             return
         if due <= now_ns:
-            self._tell(None, now_ns)
+            self._broadcast(None, now_ns)
         else:
             self._waits = True
-            self._context.at(due, self._tell)
+            self._context.call_at(due, self._broadcast)
 
     def demand_changed(self, now_ns: int) -> None:
         """Broadcasts if a model's unmet demand is much higher than last announced."""
-        if now_ns < self._look_ns:
+        if now_ns < self._next_check_ns:
             return
-        self._look_ns = now_ns + _LOOK_NS
+        self._next_check_ns = now_ns + _CHECK_INTERVAL_NS
         model, rate, served = self._context.demand.worst_served(now_ns)
         self._rate = min(self._rate, rate) if model == self._missed else 0.0
         if (
-            rate >= max(_LEAST_RATE, _GROWN * self._rate)
-            and served <= _LEAST_SHARE
+            rate >= max(_MIN_RATE, _GROWN * self._rate)
+            and served <= _MIN_SHARE
             and not self._waits
             and now_ns >= self._sent_ns + self._context.settings.broadcast_ns
             and self._context.budget_used(now_ns) <= 0.5
         ):
             self._missed, self._rate = model, rate
-            self._tell(None, now_ns)
+            self._broadcast(None, now_ns)
 
-    def _tell(self, _: object, now_ns: int) -> None:
+    def _broadcast(self, _: object, now_ns: int) -> None:
         self._waits = False
         self._sent_ns = now_ns
         self._membership.send_digests(now_ns)

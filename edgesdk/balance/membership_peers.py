@@ -31,7 +31,7 @@ class PeerRecord:
     doubted_ns: int = NEVER_NS
     # From its latest digest, received at heard_ns.
     digest: Digest | None = None
-    heard_ns: int = NEVER_NS
+    last_message_ns: int = NEVER_NS
     incarnation: int = -1
     sequence: int = 0
     backlog_ns: int = 0
@@ -43,7 +43,7 @@ class PeerRecord:
     debit_ns: int = 0
     debited_ns: int = 0
     # By how it dealt with groups.
-    asked_ns: int = NEVER_NS  # when it was last sent an offer
+    last_offer_ns: int = NEVER_NS  # when it was last sent an offer
     avoid_until_ns: int = NEVER_NS  # not asked before this instant
     # Recent fraction of accepted groups that it finished; halved by failures.
     reliability: float = 1.0
@@ -66,7 +66,7 @@ class PeerRecord:
     watched_ns: int = NEVER_NS  # when it was asked for digests last
     declined_ns: int = NEVER_NS  # when it had too many watchers
     watches_until_ns: int = 0
-    told_ns: int = NEVER_NS
+    last_digest_sent_ns: int = NEVER_NS
 
     def update(self, digest: Digest, now_ns: int) -> bool:
         """Applies *digest*. Returns False if it is older than the current one.
@@ -74,8 +74,8 @@ class PeerRecord:
         A different incarnation means that the peer restarted, regardless of the sequence.
         """
         if digest.incarnation == self.incarnation:
-            ahead = (digest.sequence - self.sequence) & 0xFFFF
-            if ahead >= 0x8000:
+            sequence_gap = (digest.sequence - self.sequence) & 0xFFFF
+            if sequence_gap >= 0x8000:
                 return False
         else:
             self.incarnation = digest.incarnation
@@ -85,7 +85,7 @@ class PeerRecord:
             self.keys = ()
         self.sequence = digest.sequence
         self.digest = digest
-        self.heard_ns = now_ns
+        self.last_message_ns = now_ns
         self.backlog_ns = digest.backlog_ns
         self.usual_ns += (digest.backlog_ns - self.usual_ns) // 4
         self.debit_ns = 0
@@ -93,8 +93,8 @@ class PeerRecord:
             self.keys = digest.keys
         else:
             # Of the models that this digest does not list, drop those that were listed longest ago.
-            known = dict.fromkeys(digest.keys + self.keys)
-            self.keys = tuple(known)[: digest.residents]
+            all_keys = dict.fromkeys(digest.keys + self.keys)
+            self.keys = tuple(all_keys)[: digest.residents]
         # A backlog is stale after a second, but average utilisation persists. Peers with few models
         # are preferred because fewer groups can use them.
         self.preference = ((_IDLE - digest.utilisation) / (digest.residents or 1)) ** 3
@@ -104,9 +104,9 @@ class PeerRecord:
 
     def expected_backlog_ns(self, now_ns: int) -> int:
         """Estimates the current backlog, which decays from the digest's value to the average."""
-        age = now_ns - self.heard_ns
-        usual = self.usual_ns
-        busy = usual + (self.backlog_ns - usual) * _FADE_NS // (_FADE_NS + age)
+        age = now_ns - self.last_message_ns
+        typical_ns = self.usual_ns
+        busy = typical_ns + (self.backlog_ns - typical_ns) * _FADE_NS // (_FADE_NS + age)
         if self.debit_ns:
             busy += max(0, self.debit_ns - (now_ns - self.debited_ns))
         return busy
@@ -116,21 +116,21 @@ class PeerRecord:
         self.debit_ns = max(0, self.debit_ns - (now_ns - self.debited_ns)) + work_ns
         self.debited_ns = now_ns
 
-    def record_rtt(self, took_ns: int) -> None:
+    def record_rtt(self, elapsed_ns: int) -> None:
         """Updates the round-trip estimate, as RFC 6298 does."""
         if not self.srtt_ns:
-            self.srtt_ns = took_ns
-            self.rtt_var_ns = took_ns // 2
+            self.srtt_ns = elapsed_ns
+            self.rtt_var_ns = elapsed_ns // 2
         else:
-            self.rtt_var_ns += (abs(took_ns - self.srtt_ns) - self.rtt_var_ns) // 4
-            self.srtt_ns += (took_ns - self.srtt_ns) // 8
+            self.rtt_var_ns += (abs(elapsed_ns - self.srtt_ns) - self.rtt_var_ns) // 4
+            self.srtt_ns += (elapsed_ns - self.srtt_ns) // 8
         self.latency_ns = self.srtt_ns // 2
 
-    def refresh_rtt(self, took_ns: int) -> None:
+    def refresh_rtt(self, elapsed_ns: int) -> None:
         """Updates an estimate that may be old. A faster round trip replaces it."""
-        if took_ns < self.srtt_ns:
-            self.srtt_ns = took_ns
-        self.record_rtt(took_ns)
+        if elapsed_ns < self.srtt_ns:
+            self.srtt_ns = elapsed_ns
+        self.record_rtt(elapsed_ns)
 
     def doubt_rtt(self, now_ns: int) -> None:
         """Halves the round-trip estimate, at most once per second.
@@ -144,11 +144,11 @@ class PeerRecord:
             self.rtt_var_ns //= 2
             self.latency_ns = self.srtt_ns // 2
 
-    def reply_timeout_ns(self, least_ns: int) -> int:
+    def reply_timeout_ns(self, min_ns: int) -> int:
         """Returns how long a reply may take before the peer is avoided."""
         if not self.srtt_ns:
             return _UNKNOWN_NS
-        return max(least_ns, self.srtt_ns + 4 * self.rtt_var_ns)
+        return max(min_ns, self.srtt_ns + 4 * self.rtt_var_ns)
 
     def avoid_until(self, until_ns: int) -> None:
         self.avoid_until_ns = max(self.avoid_until_ns, until_ns)
@@ -168,13 +168,13 @@ class PeerRecord:
         self.reliability += (1.0 - self.reliability) * 0.1
         self.avoid_until_ns = min(self.avoid_until_ns, now_ns)
 
-    def record_pace(self, took_ns: int, work_ns: int) -> None:
-        """Records that queued groups with costs of *work_ns* in all were done after *took_ns*.
+    def record_pace(self, elapsed_ns: int, work_ns: int) -> None:
+        """Records that queued groups with costs of *work_ns* in all were done after *elapsed_ns*.
 
         Batches and several devices make a queue shorter than the sum of its costs.
         """
         if work_ns:
-            self.pace += (min(1.0, took_ns / work_ns) - self.pace) / 8
+            self.pace += (min(1.0, elapsed_ns / work_ns) - self.pace) / 8
 
     def record_early(self, early_ns: int) -> None:
         """Records that results arrived *early_ns* before they were expected; negative if late.

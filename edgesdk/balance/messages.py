@@ -137,7 +137,7 @@ SIZE_MAX = 1200
 ITEMS_MAX = 32
 ADDRESS_MAX = 64
 MEMBERS_MAX = 8
-WANTED_MAX = 8
+MAX_NEEDED_KEYS = 8
 HELD_MAX = 8
 
 # The verdicts of an offer reply.
@@ -278,15 +278,15 @@ class ExchangeMessage(NamedTuple):
 
     reply: bool
     """Whether this is the reply to an exchange, which needs no further reply."""
-    wanted: tuple[int, ...]
+    needed_keys: tuple[int, ...]
     members: tuple[MemberInfo, ...]
 
     def pack(self) -> bytes:
-        wanted = self.wanted[:WANTED_MAX]
+        needed_keys = self.needed_keys[:MAX_NEEDED_KEYS]
         members = self.members[:MEMBERS_MAX]
-        head = _EXCHANGE_HEAD.pack(_EXCHANGE, VERSION, self.reply, len(wanted), len(members))
+        head = _EXCHANGE_HEAD.pack(_EXCHANGE, VERSION, self.reply, len(needed_keys), len(members))
         return b"".join(
-            (head, struct.pack(f"!{len(wanted)}H", *wanted), *(m.pack() for m in members))
+            (head, struct.pack(f"!{len(needed_keys)}H", *needed_keys), *(m.pack() for m in members))
         )
 
 
@@ -334,7 +334,9 @@ def unpack(data: bytes) -> Message | None:
 
 
 def _read_offer(data: bytes) -> Offer:
-    _, _, number, model, items, left, arrive, size, served, exact = _OFFER_HEAD.unpack_from(data)
+    _, _, number, model, items, remaining_ns, arrive, size, served, exact = _OFFER_HEAD.unpack_from(
+        data
+    )
     if not 1 <= items <= ITEMS_MAX:
         raise MessageError(f"malformed offer: {items} items; expected 1 to {ITEMS_MAX}")
     if exact > 1:
@@ -350,7 +352,7 @@ def _read_offer(data: bytes) -> Offer:
         model,
         variant,
         items,
-        left * MICROSECOND,
+        remaining_ns * MICROSECOND,
         arrive * MICROSECOND,
         size * 1024,
         served / 255,
@@ -361,11 +363,11 @@ def _read_answer(data: bytes) -> OfferReply:
     _, _, number, verdict, ends, cost, length = _ANSWER_HEAD.unpack_from(data)
     if verdict > ALLOWANCE:
         verdict = BUSY  # a rejection reason from a newer version
-    at = _ANSWER_HEAD.size
-    end = at + length
+    offset = _ANSWER_HEAD.size
+    end = offset + length
     if len(data) < end:
         raise MessageError("malformed reply: the digest is truncated")
-    digest = unpack_digest(data[at:end], data[1] & 0xF)
+    digest = unpack_digest(data[offset:end], data[1] & 0xF)
     token = b""
     wait = 0
     if verdict == ACCEPT:
@@ -378,27 +380,30 @@ def _read_answer(data: bytes) -> OfferReply:
 
 
 def _read_exchange(data: bytes) -> ExchangeMessage:
-    _, _, reply, wanted_count, count = _EXCHANGE_HEAD.unpack_from(data)
-    if wanted_count > WANTED_MAX or count > MEMBERS_MAX:
-        raise MessageError(f"malformed exchange: {count} nodes and {wanted_count} wanted models")
-    at = _EXCHANGE_HEAD.size
-    wanted = struct.unpack_from(f"!{wanted_count}H", data, at)
-    at += 2 * wanted_count
+    _, _, reply, needed_count, count = _EXCHANGE_HEAD.unpack_from(data)
+    if needed_count > MAX_NEEDED_KEYS or count > MEMBERS_MAX:
+        raise MessageError(f"malformed exchange: {count} nodes and {needed_count} wanted models")
+    offset = _EXCHANGE_HEAD.size
+    needed_keys = struct.unpack_from(f"!{needed_count}H", data, offset)
+    offset += 2 * needed_count
     members = []
     for _ in range(count):
-        number, site, length, held = _MEMBER_HEAD.unpack_from(data, at)
-        at += _MEMBER_HEAD.size
-        if length > ADDRESS_MAX or held > HELD_MAX:
+        number, site, length, model_count = _MEMBER_HEAD.unpack_from(data, offset)
+        offset += _MEMBER_HEAD.size
+        if length > ADDRESS_MAX or model_count > HELD_MAX:
             raise MessageError(
-                f"malformed exchange: an address of {length} bytes, a node with {held} models"
+                f"malformed exchange: an address of {length} bytes, a node with {model_count} "
+                "models"
             )
-        address = data[at : at + length]
+        address = data[offset : offset + length]
         if len(address) < length:
             raise MessageError("malformed exchange: an address is truncated")
-        at += length
-        members.append(MemberInfo(number, site, address, struct.unpack_from(f"!{held}H", data, at)))
-        at += 2 * held
-    return ExchangeMessage(reply, wanted, tuple(members))
+        offset += length
+        members.append(
+            MemberInfo(number, site, address, struct.unpack_from(f"!{model_count}H", data, offset))
+        )
+        offset += 2 * model_count
+    return ExchangeMessage(reply, needed_keys, tuple(members))
 
 
 _READERS: dict[int, Callable[[bytes], Message]] = {

@@ -24,7 +24,7 @@ _NO_ROOM = 1 << 62
 @dataclass(eq=False, slots=True)
 class _Stream:
     groups: list[FrameGroup] = field(default_factory=list)  # of its waiting frame
-    turn: int = 0  # when it was last served
+    last_served: int = 0  # when it was last served
     released_ns: int = NEVER_NS  # the capture time of the frame that was served then
 
 
@@ -69,7 +69,7 @@ class OverloadQueue:
         self._dropped_ns[group.model] = now_ns
         stream = self._streams.get(group.stream)
         if stream is not None and stream.released_ns == group.captured_ns:
-            stream.turn = 0  # its turn came to nothing
+            stream.last_served = 0  # its turn came to nothing
 
     def is_overloaded(self, model: int, now_ns: int) -> bool:
         return now_ns - self._dropped_ns.get(model, NEVER_NS) < self._context.settings.overload_ns
@@ -98,7 +98,7 @@ class OverloadQueue:
             pass
         if self._waiting and not self._is_polling:
             self._is_polling = True
-            self._context.at(now_ns + _POLL_NS, self._poll)
+            self._context.call_at(now_ns + _POLL_NS, self._poll)
 
     def _poll(self, _: object, now_ns: int) -> None:
         self._is_polling = False
@@ -134,7 +134,7 @@ class OverloadQueue:
         return False
 
     def _place_in_line(self, stream: _Stream) -> tuple[float, int]:
-        return max(self._virtual, self._served.get(stream.groups[0].app, 0.0)), stream.turn
+        return max(self._virtual, self._served.get(stream.groups[0].app, 0.0)), stream.last_served
 
     def _release(self, stream: _Stream, room: _Room, now_ns: int) -> None:
         first = stream.groups[0]
@@ -143,7 +143,7 @@ class OverloadQueue:
         del self._waiting[first.stream]
         self._served[first.app] = self._virtual + sum(g.items for g in groups) / first.weight
         self._turns += 1
-        stream.turn, stream.released_ns = self._turns, first.captured_ns
+        stream.last_served, stream.released_ns = self._turns, first.captured_ns
         for group in groups:
             self._route(group, list(room.full_peers), now_ns)
 
@@ -152,17 +152,17 @@ class OverloadQueue:
         context, room = self._context, _Room()
         span_ns = group.deadline_ns - group.captured_ns
         if cost_ns := context.local.cost_ns(group.model, group.items):
-            when = {"release_ns": now_ns, "deadline_ns": now_ns + span_ns, "now_ns": now_ns}
-            ends_ns = context.local.quote(group.model, group.items, **when)
+            timing = {"release_ns": now_ns, "deadline_ns": now_ns + span_ns, "now_ns": now_ns}
+            ends_ns = context.local.quote(group.model, group.items, **timing)
             if ends_ns is not None:
                 # Peers that fill this node's queue must not keep its own frames from it.
-                is_due = now_ns - context.kept_ns >= 2 * cost_ns
+                is_due = now_ns - context.promised_ns >= 2 * cost_ns
                 if is_due or ends_ns - cost_ns - now_ns <= self._backlog_ns(span_ns, cost_ns):
                     room.ends_ns = ends_ns
         if context.congestion.is_full(now_ns):
             return room
-        fresh = replace(group, deadline_ns=now_ns + span_ns)
-        for peer in self._candidates(fresh, now_ns):
+        trial_group = replace(group, deadline_ns=now_ns + span_ns)
+        for peer in self._candidates(trial_group, now_ns):
             takes_ns = self._time_at(peer, group, now_ns)
             if takes_ns is None:
                 peer.passed_over = "busy"

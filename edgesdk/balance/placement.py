@@ -38,11 +38,11 @@ class ModelPlacement:
 
     def __init__(self, context: BalancerContext, membership: Membership) -> None:
         self._context, self._membership = context, membership
-        self._loading = self._asked_ns = 0
+        self._loading = self._last_check_ns = 0
 
     def start(self, now_ns: int) -> None:
         wait = self._context.settings.placement_ns * (1 + self._context.rng.random())
-        self._context.at(now_ns + int(wait), self._consider_load)
+        self._context.call_at(now_ns + int(wait), self._consider_load)
 
     def loading(self, now_ns: int) -> tuple[int, int]:
         """Returns (model, when it will be ready) of the load under way; zeros if there is none."""
@@ -50,14 +50,14 @@ class ModelPlacement:
             ready = self._context.local.ready_ns(self._loading)
             if ready is not None:
                 return self._loading, ready
-            if now_ns - self._asked_ns > SECOND:
+            if now_ns - self._last_check_ns > SECOND:
                 self._loading = 0
         return 0, 0
 
     def _consider_load(self, _: object, now_ns: int) -> None:
         context, local, settings = self._context, self._context.local, self._context.settings
         jitter = 0.9 + 0.2 * context.rng.random()
-        context.at(now_ns + int(settings.placement_ns * jitter), self._consider_load)
+        context.call_at(now_ns + int(settings.placement_ns * jitter), self._consider_load)
         busy = local.utilisation()
         # On a constrained network, peers could neither use a model loaded for them nor take over
         # the one evicted for it. A threshold of two windows leaves a safety margin.
@@ -67,7 +67,7 @@ class ModelPlacement:
             return
         is_full = len(local.residents()) >= local.slots()
         is_eager = not is_full and len(self._membership.members) < _SMALL_CLUSTER
-        best, work = self._most_missed(now_ns, is_eager)
+        best, work = self._model_with_highest_unserved_demand(now_ns, is_eager)
         if not best:
             return
         spare = (1.0 - busy) * 0.8 + 0.5 * self._spare_of_others(best, now_ns)
@@ -80,9 +80,9 @@ class ModelPlacement:
             context.actions.append(EvictModel(victim))
             context.use.pop(key_of(victim), None)
         context.actions.append(LoadModel(best))
-        self._loading, self._asked_ns = best, now_ns
+        self._loading, self._last_check_ns = best, now_ns
 
-    def _most_missed(self, now_ns: int, is_eager: bool) -> tuple[int, float]:
+    def _model_with_highest_unserved_demand(self, now_ns: int, is_eager: bool) -> tuple[int, float]:
         """Returns the model with the most unserved work, and that work in seconds per second.
 
         Returns zeros if this node cannot load and run any such model in time. With *is_eager*, it
@@ -95,11 +95,11 @@ class ModelPlacement:
             if digest.missed_rate:
                 missed[digest.missed] += digest.missed_rate
         local = self._context.local
-        held = local.residents()
+        residents = local.residents()
         best, work = 0, 0.0
         for model in local.loadable():
             rate = missed.get(key_of(model), 0.0)
-            if not rate or model in held:
+            if not rate or model in residents:
                 continue
             cost = local.expected_ns(model, _GROUP)
             if cost and (is_eager or cost <= _SLOWEST_NS):
@@ -113,7 +113,7 @@ class ModelPlacement:
         """Returns the watched peers that reported recently, with their digests."""
         oldest = now_ns - 3 * self._context.settings.period_ns
         for peer in self._membership.watched.values():
-            if peer.digest is not None and peer.heard_ns > oldest:
+            if peer.digest is not None and peer.last_message_ns > oldest:
                 yield peer, peer.digest
 
     def _rate_covered(self, model: int, now_ns: int) -> float:
@@ -149,10 +149,10 @@ class ModelPlacement:
     def _victim(self, gain: float, now_ns: int) -> int:
         """Returns the least used model that peers hold too, if its use is under half of *gain*;
         0 if there is none."""
-        least, victim = gain / 2, 0
+        lowest_share, victim = gain / 2, 0
         for model in self._context.local.residents():
             use = self._context.use.get(key_of(model))
             share = use.per_second(now_ns) if use is not None else 0.0
-            if share < least and self._membership.holders(key_of(model)):
-                least, victim = share, model
+            if share < lowest_share and self._membership.holders(key_of(model)):
+                lowest_share, victim = share, model
         return victim

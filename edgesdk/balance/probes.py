@@ -68,12 +68,12 @@ class SpeedProbes:
         due = [
             peer
             for peer in self._membership.holders(key_of(group.model))
-            if now_ns - peer.asked_ns >= pace.unasked_ns
+            if now_ns - peer.last_offer_ns >= pace.unasked_ns
             and (group.reach == "cluster" or peer.site == context.site)
             and (group.interactive or self._seems_too_slow(peer, group))
         ]
         if due:
-            self._send(min(due, key=lambda peer: peer.asked_ns), group, now_ns)
+            self._send(min(due, key=lambda peer: peer.last_offer_ns), group, now_ns)
 
     def on_reply(self, peer: PeerRecord, reply: OfferReply, now_ns: int) -> bool:
         """Applies *reply* and returns True if it answers a probe."""
@@ -92,10 +92,10 @@ class SpeedProbes:
 
     def _send(self, peer: PeerRecord, group: FrameGroup, now_ns: int) -> None:
         context = self._context
-        number, left = context.next_offer(), group.deadline_ns - now_ns
+        number, remaining_ns = context.next_offer(), group.deadline_ns - now_ns
         served = context.demand.served_share(group.model, now_ns)
-        offer = Offer(number, group.model, 0, group.items, left, left, 0, served)
-        peer.asked_ns = now_ns
+        offer = Offer(number, group.model, 0, group.items, remaining_ns, remaining_ns, 0, served)
+        peer.last_offer_ns = now_ns
         self._open[number] = _Probe(peer, group, now_ns)
         context.send_message(peer.number, offer.pack(), now_ns)
-        context.at(now_ns + SECOND, lambda number, _: self._open.pop(number, None), number)
+        context.call_at(now_ns + SECOND, lambda number, _: self._open.pop(number, None), number)

@@ -29,7 +29,7 @@ from edgesdk.balance.router_queue import PendingGroup, SendQueue, SentOffer
 from edgesdk.support.time_units import MILLISECOND, SECOND
 
 _CLIENTS_MAX = 1024
-_AHEAD = 1.1
+_OVERSERVED_RATIO = 1.1
 _LOST_LATELY_NS = SECOND
 
 
@@ -79,7 +79,7 @@ class OffloadRouter:
                 return
         elif wait := self._yield_ns(group, now_ns):
             self._pending[group.id] = pending
-            pending.at(self._context, now_ns + wait, self._retry)
+            pending.call_at(self._context, now_ns + wait, self._retry)
             return
         elif self._ends_first_here(group, now_ns) and self._run_here(group, now_ns):
             return
@@ -94,12 +94,12 @@ class OffloadRouter:
         """
         if not self._shares.is_ahead(group.app, now_ns):
             return 0
-        left = group.deadline_ns - now_ns
-        cost = self._context.local.cost_ns(group.model, group.items) or left // 2
-        if left - cost < cost // 4:
+        remaining_ns = group.deadline_ns - now_ns
+        cost = self._context.local.cost_ns(group.model, group.items) or remaining_ns // 2
+        if remaining_ns - cost < cost // 4:
             return 0
         peers, _ = self._selector.choose(group, (), 1, now_ns, 0.0, self._rank(group, now_ns))
-        return (left - cost) * (2 if peers else 3) // 4
+        return (remaining_ns - cost) * (2 if peers else 3) // 4
 
     def _run_here(self, group: FrameGroup, now_ns: int) -> bool:
         """Runs *group* locally if it fits without headroom, and returns whether it did."""
@@ -152,10 +152,10 @@ class OffloadRouter:
 
         return done_ns
 
-    def _ask_peers(self, pending: PendingGroup, now_ns: int, turn: bool = False) -> None:
+    def _ask_peers(self, pending: PendingGroup, now_ns: int, had_turn: bool = False) -> None:
         """Sends the next round of offers, queues the group, or falls back.
 
-        *turn* is true if the group comes from the send queue.
+        *had_turn* is true if the group comes from the send queue.
         """
         pending.step += 1
         context, congestion, group = self._context, self._congestion, pending.group
@@ -182,11 +182,11 @@ class OffloadRouter:
         elif (
             not peers
             or (not pending.charged and congestion.is_full(now_ns))
-            or (not turn and len(self._queue))
+            or (not had_turn and len(self._queue))
         ):
-            self._queue.push(pending, turn, now_ns)
+            self._queue.push(pending, had_turn, now_ns)
             # Local capacity may become available while the group is queued.
-            pending.at(context, now_ns + settings.defer_ns, self._try_locally_again)
+            pending.call_at(context, now_ns + settings.defer_ns, self._try_locally_again)
         else:
             self._queue.charge(pending)
             pending.rounds += 1
@@ -203,7 +203,7 @@ class OffloadRouter:
         # Limited, or one long delay would rule out the offers that could correct the estimate.
         encode_ns = min(congestion.encode_ns, (group.deadline_ns - now_ns) // 4)
         for peer in peers:
-            number, peer.asked_ns = context.next_offer(), now_ns
+            number, peer.last_offer_ns = context.next_offer(), now_ns
             ready_ns = now_ns + 2 * peer.latency_ns + encode_ns + context.settings.margin_ns
             sent = SentOffer(number, pending, peer, now_ns, context.stalls, payload_ns, ready_ns)
             peer.count_call(group.payload_bytes, 1)
@@ -224,8 +224,8 @@ class OffloadRouter:
             pending.tried.append(peer.number)
             self._offers[number] = sent
             context.send_message(peer.number, offer.pack(), now_ns)
-        patience = max(peer.reply_timeout_ns(context.settings.silence_ns) for peer in peers)
-        pending.at(context, now_ns + patience, self._on_timeout)
+        timeout_ns = max(peer.reply_timeout_ns(context.settings.silence_ns) for peer in peers)
+        pending.call_at(context, now_ns + timeout_ns, self._on_timeout)
 
     def on_reply(self, peer: PeerRecord, reply: OfferReply, now_ns: int) -> None:
         """Handles the reply to an offer. The caller has already applied the digest in it."""
@@ -285,14 +285,14 @@ class OffloadRouter:
             for sent in stalled:
                 sent.stalls = STALL_FORGIVEN
             silence = context.settings.silence_ns
-            patience = max(sent.peer.reply_timeout_ns(silence) for sent in pending.offers)
-            pending.at(context, now_ns + patience, self._on_timeout)
+            timeout_ns = max(sent.peer.reply_timeout_ns(silence) for sent in pending.offers)
+            pending.call_at(context, now_ns + timeout_ns, self._on_timeout)
             return
         for sent in missing:
             sent.answered = True
             context.refusals[sent.peer.number]["silent"] += 1
             sent.peer.avoid_until(now_ns + context.settings.period_ns // 4)
-            context.at(
+            context.call_at(
                 now_ns + SECOND, lambda number, _: self._offers.pop(number, None), sent.number
             )
         self._decide(pending, now_ns)
@@ -327,13 +327,13 @@ class OffloadRouter:
         group = pending.group
         good_start = self._context.settings.good_start * (group.deadline_ns - now_ns)
         if (
-            pending.asked_second
+            pending.offered_second_round
             or group.interactive
             or self._context.budget_used(now_ns) > 0.6
             or best.start_ns <= good_start
         ):
             return False
-        pending.asked_second = True
+        pending.offered_second_round = True
         peers, _ = self._selector.choose(group, pending.tried, 1, now_ns, 0.5)
         if peers:
             pending.step += 1
@@ -377,7 +377,7 @@ class OffloadRouter:
             pending.waits = False
         else:
             after = now_ns + self._context.settings.defer_ns
-            pending.at(self._context, after, self._try_locally_again)
+            pending.call_at(self._context, after, self._try_locally_again)
 
     def _run_pending_here(self, pending: PendingGroup, now_ns: int) -> bool:
         """Runs the group locally if it fits without headroom, which releases its link capacity."""
@@ -397,7 +397,7 @@ class OffloadRouter:
         ample = group.interactive or self._context.budget_used(now_ns) < 1.0
         if pending.deferrals < (settings.deferrals if ample else 1) and wait > MILLISECOND:
             pending.deferrals += 1
-            pending.at(self._context, now_ns + wait, self._retry)
+            pending.call_at(self._context, now_ns + wait, self._retry)
         else:
             self._drop(pending, now_ns)
 
@@ -457,12 +457,14 @@ class ClientShares:
 
     def is_ahead(self, app: int, now_ns: int) -> bool:
         """Returns whether an application that recently lost a group was served less than *app*."""
-        behind = [
+        losing_rates = [
             self._rate(other, now_ns)
-            for other, when in self._lost.items()
-            if other != app and now_ns - when < _LOST_LATELY_NS
+            for other, time_ns in self._lost.items()
+            if other != app and now_ns - time_ns < _LOST_LATELY_NS
         ]
-        return bool(behind) and self._rate(app, now_ns) > _AHEAD * min(behind)
+        return bool(losing_rates) and self._rate(app, now_ns) > _OVERSERVED_RATIO * min(
+            losing_rates
+        )
 
     def _rate(self, app: int, now_ns: int) -> float:
         return self._served[app].recent_per_second(now_ns) if app in self._served else 0.0

@@ -36,7 +36,7 @@ class LocalExecution:
             partial(LocalReserve, context.settings)
         )
         """Keyed by executor number."""
-        self.kept = 0
+        self.local_groups = 0
         self._refused: tuple[FrameGroup, int] | None = None
 
     def try_with_headroom(
@@ -49,16 +49,18 @@ class LocalExecution:
         local, settings = self._context.local, self._context.settings
         model, items = group.model, group.items
         self.fairness.record(model, self._context.demand.served_share(model, now_ns), items, now_ns)
-        left = group.deadline_ns - now_ns
+        remaining_ns = group.deadline_ns - now_ns
         reserve = self.reserves[local.executor_number(model)]
         if local_only:
-            reserve.record(local.cost_ns(model, items), left, now_ns)
+            reserve.record(local.cost_ns(model, items), remaining_ns, now_ns)
             return self.try_run(group, now_ns)
         busy_headroom = max(0.0, local.utilisation() - 0.8) * settings.busy_headroom
-        hurry = min(1.0, left / settings.ample_ns)
-        headroom = int(left * (settings.headroom * hurry + busy_headroom))
+        hurry = min(1.0, remaining_ns / settings.ample_ns)
+        headroom = int(remaining_ns * (settings.headroom * hurry + busy_headroom))
         if group.hold_ns:
-            headroom = max(headroom, left - max(group.hold_ns, 2 * local.cost_ns(model, items)))
+            headroom = max(
+                headroom, remaining_ns - max(group.hold_ns, 2 * local.cost_ns(model, items))
+            )
         return self.try_run(group, now_ns, max(headroom, reserve.gap_ns(now_ns)))
 
     def try_run(self, group: FrameGroup, now_ns: int, headroom_ns: int = 0) -> bool:
@@ -81,8 +83,8 @@ class LocalExecution:
         if reservation.ends_ns > deadline - spare:
             local.cancel(reservation)
             return False
-        self.kept += 1
-        self._context.kept_ns = now_ns
+        self.local_groups += 1
+        self._context.promised_ns = now_ns
         self._context.demand.record(model, items, True, now_ns)
         self._context.record_use(model, cost, now_ns)
         self._context.record_place(model, items, offloaded=False)
@@ -135,8 +137,8 @@ class LocalReserve:
         """
         if now_ns - self._seen_ns > _FRESH_NS:
             return 0
-        usual = self._work.recent_per_second(now_ns) / SECOND * self._left_ns
-        return int(max(usual, self._heaviest_ns) / self._slack)
+        typical_work_ns = self._work.recent_per_second(now_ns) / SECOND * self._left_ns
+        return int(max(typical_work_ns, self._heaviest_ns) / self._slack)
 
 
 class Fairness:
@@ -154,10 +156,10 @@ class Fairness:
 
     def record(self, model: int, share: float, items: int, now_ns: int) -> None:
         """Records that *share* of some node's frames for *model* are served."""
-        known, interval = self._shares.get(model), _FRESH_NS
-        if known is not None and now_ns - known[2] <= _FRESH_NS:
-            share = known[0] + (share - known[0]) * 0.1
-            interval = known[3] + (now_ns - known[2] - known[3]) // 4
+        recorded, interval = self._shares.get(model), _FRESH_NS
+        if recorded is not None and now_ns - recorded[2] <= _FRESH_NS:
+            share = recorded[0] + (share - recorded[0]) * 0.1
+            interval = recorded[3] + (now_ns - recorded[2] - recorded[3]) // 4
         elif len(self._shares) >= 256:
             del self._shares[next(iter(self._shares))]
         self._shares[model] = (share, items, now_ns, interval)
@@ -178,25 +180,25 @@ class Fairness:
         worst, cost, total, count = 1.0, 0, own, 1
         executor = local.executor_number(model)
         for other in (*local.residents(), *local.installed()):
-            known = self._shares.get(other)
-            if known is None or other == model:
+            recorded = self._shares.get(other)
+            if recorded is None or other == model:
                 continue
             # Time that is reserved for a model whose demand has ended is lost.
-            if now_ns - known[2] > min(_FRESH_NS, SECOND + _MISSED_REPORTS * known[3]):
+            if now_ns - recorded[2] > min(_FRESH_NS, SECOND + _MISSED_REPORTS * recorded[3]):
                 continue
             if local.executor_number(other) != executor:
                 continue
-            total += known[0]
+            total += recorded[0]
             count += 1
-            if known[0] < worst:
-                worst, cost = known[0], local.cost_ns(other, known[1])
+            if recorded[0] < worst:
+                worst, cost = recorded[0], local.cost_ns(other, recorded[1])
         # If only one model is underserved, it is too slow for its deadline on this node, and
         # reserving time for it would cost more than it gains. Act only if the mean shows overload.
         strained = min(1.0, max(0.0, settings.overload - total / count) * 10)
-        behind = min(own, settings.fair_share) - worst
-        if not strained or behind <= 0.0:
+        shortfall = min(own, settings.fair_share) - worst
+        if not strained or shortfall <= 0.0:
             return 0
-        return int(cost * strained * min(2.0, behind * settings.fairness))
+        return int(cost * strained * min(2.0, shortfall * settings.fairness))
 
 
 class PeerSelector:
@@ -252,13 +254,13 @@ class PeerSelector:
         oldest = now_ns - 3 * settings.period_ns
         kind = (group.model, group.items)
         variant = group.variant
-        left = group.deadline_ns - now_ns
+        remaining_ns = group.deadline_ns - now_ns
         size = group.payload_bytes
         out = congestion.queue_ns(now_ns) + congestion.transmit_ns(size)
         is_open = [congestion.is_open(0, now_ns), congestion.is_open(1, now_ns)]
         excess = (congestion.classes[0].excess_ns, congestion.classes[1].excess_ns)
         cost_of = context.costs.estimate_ns
-        least, capacity = settings.least_slack_ns, settings.buffer_bytes
+        min_slack_ns, capacity = settings.least_slack_ns, settings.buffer_bytes
         backoff = 0
         if rank is None:
             backoff = int(settings.backoff_ns * min(1.0, context.budget_used(now_ns)))
@@ -266,7 +268,11 @@ class PeerSelector:
         peers: list[PeerRecord] = []
         weights: list[float] = []
         for peer in self._membership.holders(key_of(group.model)):
-            if peer.heard_ns < oldest or peer.avoid_until_ns > now_ns or peer.number in tried:
+            if (
+                peer.last_message_ns < oldest
+                or peer.avoid_until_ns > now_ns
+                or peer.number in tried
+            ):
                 continue
             if site is not None and peer.site != site:
                 continue
@@ -282,7 +288,7 @@ class PeerSelector:
             arrives = out + latency + excess[link]
             busy = peer.expected_backlog_ns(now_ns)
             rest = cost_of(peer, kind) + 2 * latency
-            if max(arrives, int(busy * backlog_weight)) + rest > left:
+            if max(arrives, int(busy * backlog_weight)) + rest > remaining_ns:
                 if rank is not None:
                     peer.doubt_rtt(now_ns)
                 peer.passed_over = "deadline"
@@ -295,9 +301,13 @@ class PeerSelector:
                 peer.passed_over, blocked = "congested", True
                 continue
             peer.passed_over = ""
-            slack = left - rest - (busy if busy > arrives else arrives)
+            slack = remaining_ns - rest - (busy if busy > arrives else arrives)
             peers.append(peer)
-            weights.append((slack if slack > least else least) * peer.reliability * peer.preference)
+            weights.append(
+                (slack if slack > min_slack_ns else min_slack_ns)
+                * peer.reliability
+                * peer.preference
+            )
         if rank is not None:
             return sorted(peers, key=rank)[:count], blocked
         if len(peers) <= count:
@@ -305,11 +315,11 @@ class PeerSelector:
         drawn: list[PeerRecord] = []
         while len(drawn) < count:
             point = context.rng.random() * sum(weights)
-            at = 0
+            index = 0
             last = len(weights) - 1
-            while at < last and point >= weights[at]:
-                point -= weights[at]
-                at += 1
-            drawn.append(peers.pop(at))
-            weights.pop(at)
+            while index < last and point >= weights[index]:
+                point -= weights[index]
+                index += 1
+            drawn.append(peers.pop(index))
+            weights.pop(index)
         return drawn, blocked

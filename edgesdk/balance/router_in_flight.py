@@ -63,21 +63,21 @@ class InFlightGroups:
         self.count += 1
         context.record_place(group.model, group.items, offloaded=True)
         context.actions.append(SendGroup(group, peer.number, sent.token, arrive_by, sent.ends_ns))
-        patience = peer.latency_ns + max(
+        timeout_ns = peer.latency_ns + max(
             20 * MILLISECOND, 3 * (peer.srtt_ns or 2 * peer.latency_ns)
         )
-        pending.at(context, sent.ends_ns + patience, self._on_overdue)
+        pending.call_at(context, sent.ends_ns + timeout_ns, self._on_overdue)
         if group.interactive:
-            pending.at(context, pending.ends_ns + patience, self._on_late)
+            pending.call_at(context, pending.ends_ns + timeout_ns, self._on_late)
 
     def ends(self) -> dict[int, int]:
         """Returns, by peer number, when each peer should have finished this node's groups."""
-        found: dict[int, int] = {}
+        end_by_peer: dict[int, int] = {}
         for pending in self._pending.values():
             if pending.peer is not None:
                 number = pending.peer.number
-                found[number] = max(found.get(number, 0), pending.ends_ns)
-        return found
+                end_by_peer[number] = max(end_by_peer.get(number, 0), pending.ends_ns)
+        return end_by_peer
 
     def group_finished(self, group_id: int, now_ns: int, wire_ns: int | None) -> None:
         """Completes a group unless it was abandoned; see :meth:`Balancer.group_finished`."""
@@ -162,7 +162,9 @@ class InFlightGroups:
             return
         if pending.stalls not in (STALL_FORGIVEN, context.stalls):
             pending.stalls = STALL_FORGIVEN
-            pending.at(context, now_ns + max(20 * MILLISECOND, 3 * peer.srtt_ns), self._on_overdue)
+            pending.call_at(
+                context, now_ns + max(20 * MILLISECOND, 3 * peer.srtt_ns), self._on_overdue
+            )
             return
         # If the peer is reliable, the link must be slow. An unreliable peer is no evidence of
         # congestion, and must not throttle offloading to other peers.

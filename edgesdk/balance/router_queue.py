@@ -42,7 +42,7 @@ class PendingGroup:
     tried: list[int] = field(default_factory=list)
     offers: list[SentOffer] = field(default_factory=list)
     best: SentOffer | None = None
-    asked_second: bool = False
+    offered_second_round: bool = False
     pending_ns: int = 0  # that it counts in the interface's queue while it is offered
     counted_in: LinkClass | None = None  # whose window counts it while it is offered
     charged: bool = False  # its application, for the link
@@ -57,7 +57,7 @@ class PendingGroup:
     stalls: int = 0
     step: int = 0  # counts decisions, so that timers of older ones do nothing
 
-    def at(
+    def call_at(
         self,
         context: BalancerContext,
         when_ns: int,
@@ -65,7 +65,7 @@ class PendingGroup:
     ) -> None:
         """Calls ``callback(self, now_ns)`` then, unless something else is decided before."""
         step = self.step
-        context.at(when_ns, callback, self, lambda: self.step == step)
+        context.call_at(when_ns, callback, self, lambda: self.step == step)
 
     def close_offers(self, keep: SentOffer | None = None) -> None:
         """Forgets the offers of this round, except *keep*."""
@@ -105,29 +105,29 @@ class FairQueue(Generic[T]):
         elif app in finish:
             finish[app] += payload_bytes / weight
 
-    def push(self, app: int, what: T, *, first: bool = False) -> None:
-        """Appends *what* to the queue of *app*, or prepends it if *first* is true."""
+    def push(self, app: int, entry: T, *, first: bool = False) -> None:
+        """Appends *entry* to the queue of *app*, or prepends it if *first* is true."""
         queue = self._queues.setdefault(app, deque())
         if first:
-            queue.appendleft(what)
+            queue.appendleft(entry)
         else:
-            queue.append(what)
+            queue.append(entry)
 
     def pop(self, *, newest: bool = False) -> T:
         """Removes and returns the next application's oldest entry, or its *newest*.
 
         Raises KeyError if the queue is empty.
         """
-        best, least = -1, float("inf")
+        best, earliest_start = -1, float("inf")
         for app in self._queues:
             start = max(self._virtual, self._finish.get(app, 0.0))
-            if start < least:
-                best, least = app, start
+            if start < earliest_start:
+                best, earliest_start = app, start
         queue = self._queues[best]
-        what = queue.pop() if newest else queue.popleft()
+        entry = queue.pop() if newest else queue.popleft()
         if not queue:
             del self._queues[best]
-        return what
+        return entry
 
 
 _WEIGHTS_KNOWN_NS = 10 * SECOND
@@ -143,11 +143,13 @@ class SendQueue:
     : 1.8 without these rules and 1 : 3.0 with them. With equal weights the rules are off, which
     raises goodput by up to 2 points.
 
-    *go* is called with (group, now) when it is a group's turn, and may push it again.
+    *dispatch* is called with (group, now) when it is a group's turn, and may push it again.
     """
 
-    def __init__(self, context: BalancerContext, go: Callable[[PendingGroup, int], None]) -> None:
-        self._context, self._go = context, go
+    def __init__(
+        self, context: BalancerContext, dispatch: Callable[[PendingGroup, int], None]
+    ) -> None:
+        self._context, self._dispatch = context, dispatch
         self._turns: FairQueue[PendingGroup] = FairQueue()
         self._due_ns = 0
         self._weights: dict[int, tuple[float, int]] = {}
@@ -178,16 +180,21 @@ class SendQueue:
             pending.counted_in.offered -= 1
             pending.counted_in = None
 
-    def push(self, pending: PendingGroup, turn: bool, now_ns: int) -> None:
-        """Queues *pending*. *turn* is true if it already had its turn while the links were full."""
+    def push(self, pending: PendingGroup, had_turn: bool, now_ns: int) -> None:
+        """Queues *pending*. *had_turn* is true if it already had its turn while the links were
+        full."""
         pending.waits = True
-        group, lately = pending.group, self._weights
-        lately[group.app] = group.weight, now_ns
-        if len(lately) > 1:
-            for app in [a for a, (_, at) in lately.items() if now_ns - at > _WEIGHTS_KNOWN_NS]:
-                del lately[app]
-            self.weighted = len({weight for weight, _ in lately.values()}) > 1
-        self._turns.push(group.app, pending, first=turn and not self.weighted)
+        group, recent_weights = pending.group, self._weights
+        recent_weights[group.app] = group.weight, now_ns
+        if len(recent_weights) > 1:
+            for app in [
+                a
+                for a, (_, time_ns) in recent_weights.items()
+                if now_ns - time_ns > _WEIGHTS_KNOWN_NS
+            ]:
+                del recent_weights[app]
+            self.weighted = len({weight for weight, _ in recent_weights.values()}) > 1
+        self._turns.push(group.app, pending, first=had_turn and not self.weighted)
         self._drain_later(now_ns)
 
     def drain(self, now_ns: int) -> None:
@@ -201,7 +208,7 @@ class SendQueue:
             pending = turns.pop(newest=self.weighted)
             if pending.waits:
                 pending.waits = False
-                self._go(pending, now_ns)
+                self._dispatch(pending, now_ns)
                 if pending.waits:
                     break
         if len(turns):
@@ -211,14 +218,14 @@ class SendQueue:
         """Sets the one timer that calls :meth:`drain` when the link should have room."""
         settings, congestion = self._context.settings, self._context.congestion
         if congestion.is_full(now_ns):
-            when = max(
+            due_ns = max(
                 now_ns + MILLISECOND, congestion.busy_ns + congestion.pending_ns - settings.queue_ns
             )
         else:
-            when = now_ns + settings.defer_ns // 4
-        if not now_ns < self._due_ns <= when:
-            self._due_ns = when
-            self._context.at(when, self._due, when)
+            due_ns = now_ns + settings.defer_ns // 4
+        if not now_ns < self._due_ns <= due_ns:
+            self._due_ns = due_ns
+            self._context.call_at(due_ns, self._due, due_ns)
 
     def _due(self, when_ns: int, now_ns: int) -> None:
         if when_ns == self._due_ns:

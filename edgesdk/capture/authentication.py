@@ -49,8 +49,8 @@ class CameraLogin(httpx.Auth):
                 return
             with contextlib.suppress(StopIteration, httpx.ProtocolError, NotImplementedError):
                 headers = {b"WWW-Authenticate": challenge.encode()}  # a realm may have umlauts
-                told = httpx.Response(401, headers=headers, request=request)
-                response = yield flow.send(told)
+                challenge_response = httpx.Response(401, headers=headers, request=request)
+                response = yield flow.send(challenge_response)
             if response.status_code != 401 or "stale=true" not in challenges(response).lower():
                 return
 
@@ -62,19 +62,23 @@ def challenges(response: httpx.Response) -> str:
 def _digest_challenge(response: httpx.Response) -> str:
     """Returns the first Digest challenge (RFC 7616) of a response that can be answered; empty if
     there is none."""
-    for said in re.split(r"(?i)(?:^|,)\s*digest\s+", challenges(response))[1:]:
-        found: dict[str, str] = {}
-        for key, quoted, bare in _PARAMETER.findall(said):
-            found.setdefault(key.lower(), quoted or bare)
-        algorithm = found.get("algorithm", "MD5").upper()
-        if "nonce" not in found or algorithm.removesuffix("-SESS") not in _ALGORITHMS:
+    for challenge in re.split(r"(?i)(?:^|,)\s*digest\s+", challenges(response))[1:]:
+        fields: dict[str, str] = {}
+        for key, quoted, bare in _PARAMETER.findall(challenge):
+            fields.setdefault(key.lower(), quoted or bare)
+        algorithm = fields.get("algorithm", "MD5").upper()
+        if "nonce" not in fields or algorithm.removesuffix("-SESS") not in _ALGORITHMS:
             continue
-        told = {"realm": found.get("realm", ""), "nonce": found["nonce"], "algorithm": algorithm}
-        if "auth" in re.split(r"[\s,]+", found.get("qop", "")):
-            told["qop"] = "auth"
-        if "opaque" in found:
-            told["opaque"] = found["opaque"]
-        return "Digest " + ", ".join(f'{key}="{value}"' for key, value in told.items())
+        parameters = {
+            "realm": fields.get("realm", ""),
+            "nonce": fields["nonce"],
+            "algorithm": algorithm,
+        }
+        if "auth" in re.split(r"[\s,]+", fields.get("qop", "")):
+            parameters["qop"] = "auth"
+        if "opaque" in fields:
+            parameters["opaque"] = fields["opaque"]
+        return "Digest " + ", ".join(f'{key}="{value}"' for key, value in parameters.items())
     return ""
 
 
@@ -110,11 +114,11 @@ class RtspLogin(threading.Thread):
         self._listener = socket.create_server(("127.0.0.1", 0))
         self._listener.settimeout(timeout)
         # The secret path keeps other local users from using the credentials by connecting first.
-        here = f"rtsp://127.0.0.1:{self._listener.getsockname()[1]}/{secrets.token_hex()}"
-        self._here = here.encode()
-        self.location = here + parts._replace(scheme="", netloc="").geturl()
+        proxy_url = f"rtsp://127.0.0.1:{self._listener.getsockname()[1]}/{secrets.token_hex()}"
+        self._proxy_url = proxy_url.encode()
+        self.location = proxy_url + parts._replace(scheme="", netloc="").geturl()
         self._exchange: Generator[httpx.Request, httpx.Response, None] | None = None
-        self._asked = b""
+        self._last_request = b""
         self.start()
 
     def _connect(self, place: tuple[str, int], timeout: float) -> socket.socket:
@@ -140,21 +144,23 @@ class RtspLogin(threading.Thread):
 
     def _ask(self, message: bytes) -> bytes:
         """Returns a request of FFmpeg's as the camera gets it."""
-        if not self._asked and self._here not in message:
+        if not self._last_request and self._proxy_url not in message:
             raise PermissionError
-        self._asked = message.replace(self._here, self._home)
+        self._last_request = message.replace(self._proxy_url, self._home)
         if not self.has_login:
-            return self._asked
-        method, address, *_ = self._asked.decode(errors="replace").split(None, 2)
+            return self._last_request
+        method, address, *_ = self._last_request.decode(errors="replace").split(None, 2)
         request = httpx.Request(method, self._home.decode())
         request.url = _Address(address)
         self._exchange = self._login.auth_flow(request)
         return self._signed(next(self._exchange))
 
     def _signed(self, request: httpx.Request) -> bytes:
-        said = request.headers.get("Authorization")
-        first, rest = self._asked.split(b"\r\n", 1)
-        return b"\r\n".join([first, *([f"Authorization: {said}".encode()] if said else []), rest])
+        authorization = request.headers.get("Authorization")
+        first, rest = self._last_request.split(b"\r\n", 1)
+        return b"\r\n".join(
+            [first, *([f"Authorization: {authorization}".encode()] if authorization else []), rest]
+        )
 
     def _answer(self, viewer: socket.socket) -> None:
         """Forwards the camera's data, except for challenges that this proxy can answer."""
@@ -162,15 +168,15 @@ class RtspLogin(threading.Thread):
             for received in _messages(self._camera.makefile("rb")):
                 is_packet = received[:1] == b"$"
                 message = received if is_packet else self._screen(received)
-                again = None if is_packet else self._again(message)
-                if again is None:
+                retry = None if is_packet else self._retry_request(message)
+                if retry is None:
                     viewer.sendall(message)
                 else:
-                    self._camera.sendall(again)
+                    self._camera.sendall(retry)
         with contextlib.suppress(OSError):
             viewer.shutdown(socket.SHUT_RDWR)
 
-    def _again(self, message: bytes) -> bytes | None:
+    def _retry_request(self, message: bytes) -> bytes | None:
         """Returns the last request with new credentials, if *message* is a challenge."""
         first, *lines = message.decode(errors="replace").partition("\r\n\r\n")[0].split("\r\n")
         if self._exchange is None or first.split()[1:2] != ["401"]:
@@ -184,7 +190,7 @@ class RtspLogin(threading.Thread):
         if self._login.basic or "basic" not in challenges(response).lower():
             return None
         self._login.basic = True
-        return self._ask(self._asked)
+        return self._ask(self._last_request)
 
 
 class _Address(httpx.URL):

@@ -37,7 +37,7 @@ class ArrivalClock:
     def __init__(self) -> None:
         # Of each span that has ended: (arrival, offset) of the packet with the least offset.
         self._spans: deque[tuple[int, int]] = deque(maxlen=SPANS)
-        self._least: tuple[int, int] | None = None
+        self._min_offset: tuple[int, int] | None = None
         self._span_end = 0
         self._newest: tuple[int, int] = (0, 0)
         self._presented: int | None = None
@@ -58,25 +58,25 @@ class ArrivalClock:
             before, self._stamps = self._stamps, (presentation_ns, decoding_ns)
             is_reordered = before and presentation_ns < before[0] and decoding_ns > before[1]
             if is_reordered and not self._has_b_frames:
-                self._has_b_frames, self._least = True, None
+                self._has_b_frames, self._min_offset = True, None
             stamp_ns = decoding_ns if self._has_b_frames else presentation_ns
         offset = arrival_ns - stamp_ns
         self._newest = (arrival_ns, offset)
-        if self._least is None or offset < self._offset(arrival_ns) - EARLY_NS:
+        if self._min_offset is None or offset < self._offset(arrival_ns) - EARLY_NS:
             self._begin(arrival_ns, offset)
         elif arrival_ns >= self._span_end:
-            self._spans.append(self._least)
-            self._least, self._span_end = self._newest, arrival_ns + SPAN_NS
-        elif offset <= self._least[1]:
-            self._least = self._newest
+            self._spans.append(self._min_offset)
+            self._min_offset, self._span_end = self._newest, arrival_ns + SPAN_NS
+        elif offset <= self._min_offset[1]:
+            self._min_offset = self._newest
 
-    def taken(self, presentation_ns: int | None, now_ns: int) -> int:
+    def capture_time(self, presentation_ns: int | None, now_ns: int) -> int:
         """Returns a frame's capture time: at most *now_ns*, and later than the previous frame's.
 
         Call it in presentation order.
         """
         guess = now_ns
-        if presentation_ns is not None and self._least is not None:
+        if presentation_ns is not None and self._min_offset is not None:
             if self._presented is not None and presentation_ns <= self._presented:
                 # Stamped as the one before, or earlier: the clock stands, was set back, or wrapped.
                 self._begin(now_ns, now_ns - presentation_ns)
@@ -88,18 +88,18 @@ class ArrivalClock:
     def _begin(self, arrival_ns: int, offset: int) -> None:
         """Resets the estimate of the camera's clock."""
         self._spans.clear()
-        self._least, self._span_end = (arrival_ns, offset), arrival_ns + SPAN_NS
+        self._min_offset, self._span_end = (arrival_ns, offset), arrival_ns + SPAN_NS
 
     def _offset(self, now_ns: int) -> int:
         """Arrivals minus presentation times at *now_ns*, for a packet without delay."""
-        assert self._least is not None
-        known = [*self._spans, self._least]
+        assert self._min_offset is not None
+        samples = [*self._spans, self._min_offset]
         drift = 0.0
         if len(self._spans) > 1:
             (first_ns, first), (last_ns, last) = self._spans[0], self._spans[-1]
             drift = min(1.0, (last - first) / max(1, last_ns - first_ns))
             drift = drift if drift > DRIFT_MIN else 0.0
-        return min(offset + round(drift * (now_ns - at)) for at, offset in known)
+        return min(offset + round(drift * (now_ns - sample_ns)) for sample_ns, offset in samples)
 
 
 class PacketClock:
@@ -113,7 +113,9 @@ class PacketClock:
         # The presentation and capture times of the last two frames that are no B-frames.
         self._references: deque[tuple[int, int]] = deque(maxlen=2)
 
-    def taken(self, presentation_ns: int | None, decoding_ns: int | None, now_ns: int) -> int:
+    def capture_time(
+        self, presentation_ns: int | None, decoding_ns: int | None, now_ns: int
+    ) -> int:
         """Returns the capture time of a packet that arrives at *now_ns*. Times increase in display
         order, by more than a microsecond."""
         if presentation_ns is not None:
@@ -122,7 +124,7 @@ class PacketClock:
             (first, first_ns), (last, last_ns) = self._references
             if first < presentation_ns < last:
                 return first_ns + (last_ns - first_ns) * (presentation_ns - first) // (last - first)
-        taken_ns = self._clock.taken(presentation_ns, now_ns)
+        taken_ns = self._clock.capture_time(presentation_ns, now_ns)
         if self._references:
             taken_ns = max(taken_ns, self._references[-1][1] + SECOND // 1000)
         self._references.append((presentation_ns or 0, taken_ns))
@@ -135,13 +137,13 @@ class Pace:
     The first frame is captured now and each later one by the difference of media times after it,
     so that equal sampling rates pick equal frames however busy the machine is.
 
-    *real*: a frame that is more than *max_lag_ns* overdue (the decoder is too slow, or the
+    *is_real_time*: a frame that is more than *max_lag_ns* overdue (the decoder is too slow, or the
     process was stopped) moves all that follow, since a camera does not deliver the past.
     Otherwise (``pace=fast``) nothing waits and capture times run ahead of the clock.
     """
 
-    def __init__(self, *, real: bool, max_lag_ns: int = SECOND // 2) -> None:
-        self._real = real
+    def __init__(self, *, is_real_time: bool, max_lag_ns: int = SECOND // 2) -> None:
+        self._is_real_time = is_real_time
         self._max_lag_ns = max_lag_ns
         self._offset: int | None = None
         self._first = 0
@@ -162,10 +164,10 @@ class Pace:
             self._offset = now_ns - media_ns
             self._first = media_ns
         lag = now_ns - (media_ns + self._offset)
-        if self._real and lag > self._max_lag_ns:
+        if self._is_real_time and lag > self._max_lag_ns:
             self._offset += lag
         capture_ns = media_ns + self._offset
-        return capture_ns, max(0, capture_ns - now_ns) if self._real else 0
+        return capture_ns, max(0, capture_ns - now_ns) if self._is_real_time else 0
 
 
 class MediaTime:
@@ -181,7 +183,7 @@ class MediaTime:
         self._stamp: int | None = None
         self._step: int | None = None
         self._time = 0
-        self._ahead = 0  # of the last stamp
+        self._stamp_offset_ns = 0  # of the last stamp
         self.jumps = 0
 
     def place(self, stamp_ns: int | None, frame_ns: int) -> int:
@@ -191,18 +193,18 @@ class MediaTime:
             self._time = (stamp_ns or 0) if self._step is None else self._time + frame_ns
             self._step = frame_ns
             return self._time
-        step, usual = stamp_ns - before, self._step or frame_ns
+        step, typical_step = stamp_ns - before, self._step or frame_ns
         if step > 0:
             self._step = step
-        if step < 0 or (step > JUMP_NS and step > JUMP_RATIO * usual):
+        if step < 0 or (step > JUMP_NS and step > JUMP_RATIO * typical_step):
             self.jumps += 1
-            step, self._ahead = min(usual, frame_ns, SECOND), 0
+            step, self._stamp_offset_ns = min(typical_step, frame_ns, SECOND), 0
         elif step == 0:
-            step = min(usual, frame_ns, SECOND)
-            self._ahead += step
-        elif self._ahead:
-            due = step - self._ahead
-            step = max(due, min(usual, frame_ns) // 4)
-            self._ahead = step - due
+            step = min(typical_step, frame_ns, SECOND)
+            self._stamp_offset_ns += step
+        elif self._stamp_offset_ns:
+            due = step - self._stamp_offset_ns
+            step = max(due, min(typical_step, frame_ns) // 4)
+            self._stamp_offset_ns = step - due
         self._time += step
         return self._time

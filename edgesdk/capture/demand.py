@@ -75,13 +75,13 @@ def private_ring(ring: str) -> str:
     return f"{ring}.node"
 
 
-def ring_slots(wanted: int, least: int, slot_bytes: int, pixels: int) -> int:
-    """Returns the slots of a private ring: *wanted*, or fewer for large frames, but *least*.
+def ring_slots(preferred: int, minimum: int, slot_bytes: int, pixels: int) -> int:
+    """Returns the slots of a private ring: *preferred*, or fewer for large frames, but *minimum*.
 
     The node copies the frames that it must hold beyond the ring's capacity.
     """
     budget = max(_RING_BYTES, _USUAL_SLOTS * pixels * 3 // 2 * 21 // 20)  # 5 % for row padding
-    return max(_MIN_SLOTS, min(wanted, max(least, budget // slot_bytes)))
+    return max(_MIN_SLOTS, min(preferred, max(minimum, budget // slot_bytes)))
 
 
 class FramePicker:
@@ -94,9 +94,9 @@ class FramePicker:
     def follow(self, demand: FrameDemand) -> None:
         """Switches to *demand*. Rates that remain keep their state, as their operators do."""
         if demand is not self._demand:
-            self._demand, known = demand, self._samplers
+            self._demand, previous_samplers = demand, self._samplers
             self._samplers = {
-                rate: known.get(rate) or RateSampler(rate.fps, keyframes=rate.keyframes)
+                rate: previous_samplers.get(rate) or RateSampler(rate.fps, keyframes=rate.keyframes)
                 for rate in demand.rates or ()
             }
 
@@ -107,7 +107,7 @@ class FramePicker:
         return [
             sampler
             for sampler in self._samplers.values()
-            if sampler.wants(time_ns, incarnation, frame_rate, interval_ns)
+            if sampler.is_due(time_ns, incarnation, frame_rate, interval_ns)
         ]
 
     def needs_keyframes_only(self, interval_ns: int) -> bool:

@@ -38,7 +38,7 @@ _MODULES = {
     "synthetic": ("edgesdk.capture.readers.synthetic",),
     "gst": (),
 }
-_USUAL = ("edgesdk.capture.readers.ffmpeg", "av")
+_DEFAULT_MODULES = ("edgesdk.capture.readers.ffmpeg", "av")
 _ONE_THREAD = {"OPENBLAS_NUM_THREADS": "1", "OMP_NUM_THREADS": "1"}
 
 
@@ -70,11 +70,11 @@ class ForkServer:
     def _server(self) -> tuple[socket.socket, int]:
         if self._process is None or self._process.poll() is not None:
             self.close()
-            self._socket, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-            with theirs:
+            self._socket, server_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+            with server_end:
                 self._process = subprocess.Popen(
                     self._command,
-                    stdin=theirs.fileno(),
+                    stdin=server_end.fileno(),
                     stdout=subprocess.DEVNULL,
                     # Ctrl-C in a terminal goes to the agent, which then stops its workers in order.
                     start_new_session=True,
@@ -105,32 +105,34 @@ class ForkedProcess:
         """0 until it is known."""
         orders, self.stdin = os.pipe()
         self.stdout, report = os.pipe()
-        self.stderr, words = os.pipe()
+        self.stderr, stderr_writer = os.pipe()
         self._life, life = os.pipe()
         os.set_blocking(self._life, False)
-        self._said = b""
+        self._status_bytes = b""
         self._code: int | None = None
         self._killed = False
-        theirs = [orders, report, words, life]
+        child_descriptors = [orders, report, stderr_writer, life]
         try:
-            socket.send_fds(server, [order.encode()], [*streams, life] if streams else theirs)
+            socket.send_fds(
+                server, [order.encode()], [*streams, life] if streams else child_descriptors
+            )
         except OSError:
             self.close()
             raise
         finally:
-            for descriptor in theirs:
+            for descriptor in child_descriptors:
                 os.close(descriptor)
 
     def poll(self) -> int | None:
         """Returns its exit code as ``Popen`` does; None while it lives."""
         with contextlib.suppress(BlockingIOError):
             while self._code is None:
-                said = os.read(self._life, 64)
-                self._said += said
-                words = self._said.split()
-                self.pid = int(words[0]) if words else 0
-                if len(words) > 1 or not said:  # else the server has died, and all with it
-                    self._code = int(words[1]) if len(words) > 1 else -signal.SIGKILL
+                chunk = os.read(self._life, 64)
+                self._status_bytes += chunk
+                fields = self._status_bytes.split()
+                self.pid = int(fields[0]) if fields else 0
+                if len(fields) > 1 or not chunk:  # else the server has died, and all with it
+                    self._code = int(fields[1]) if len(fields) > 1 else -signal.SIGKILL
         if self._killed and self.pid and self._code is None:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(self.pid, signal.SIGKILL)
@@ -140,10 +142,10 @@ class ForkedProcess:
         """Waits for its end. Raises subprocess.TimeoutExpired."""
         end = None if timeout is None else time.monotonic() + timeout
         while (code := self.poll()) is None:
-            left = None if end is None else end - time.monotonic()
-            if left is not None and left <= 0:
+            remaining_s = None if end is None else end - time.monotonic()
+            if remaining_s is not None and remaining_s <= 0:
                 raise subprocess.TimeoutExpired("capture worker", timeout or 0.0)
-            select.select([self._life], [], [], left)
+            select.select([self._life], [], [], remaining_s)
         return code
 
     def kill(self) -> None:
@@ -167,7 +169,7 @@ def serve() -> None:
 
 
 def _import_reader(kind: str) -> None:
-    for module in _MODULES.get(kind, _USUAL):
+    for module in _MODULES.get(kind, _DEFAULT_MODULES):
         with contextlib.suppress(ImportError):  # the worker reports missing modules
             importlib.import_module(module)
 
@@ -187,10 +189,10 @@ def serve_forks(prepare: Callable[[str], None] = lambda kind: None) -> None:
         ready, _, _ = select.select([orders.fileno(), awake], [], [])
         if awake in ready:
             os.read(awake, 4096)
-            _bury(lives)
+            _reap_children(lives)
         if orders.fileno() not in ready:
             continue
-        order, theirs, _, _ = socket.recv_fds(orders, 4096, 4)
+        order, child_descriptors, _, _ = socket.recv_fds(orders, 4096, 4)
         if not order:
             sys.exit(0)
         kind, _, name = order.decode().partition(" ")
@@ -201,21 +203,21 @@ def serve_forks(prepare: Callable[[str], None] = lambda kind: None) -> None:
             signal.set_wakeup_fd(-1)
             signal.signal(signal.SIGCHLD, signal.SIG_DFL)
             os.setsid()
-            for target, descriptor in enumerate(theirs[:3]):
+            for target, descriptor in enumerate(child_descriptors[:3]):
                 os.dup2(descriptor, target)
             orders.close()
-            for descriptor in (awake, wake, *theirs, *lives.values()):
+            for descriptor in (awake, wake, *child_descriptors, *lives.values()):
                 os.close(descriptor)
             _show(name)
             return
         with contextlib.suppress(OSError):  # the requester has given up
-            os.write(theirs[3], b"%d " % pid)
-        lives[pid] = theirs.pop()
-        for descriptor in theirs:
+            os.write(child_descriptors[3], b"%d " % pid)
+        lives[pid] = child_descriptors.pop()
+        for descriptor in child_descriptors:
             os.close(descriptor)
 
 
-def _bury(lives: dict[int, int]) -> None:
+def _reap_children(lives: dict[int, int]) -> None:
     while lives:
         pid, status = os.waitpid(-1, os.WNOHANG)
         if not pid:

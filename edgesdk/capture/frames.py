@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 __all__ = [
     "SPARE_BYTES",
     "CameraRefusal",
-    "DecodedPicture",
+    "DecodedFrame",
     "FrameConverter",
     "Reader",
     "Silent",
@@ -59,7 +59,7 @@ _BICUBIC = 4
 _ACCURATE = 0x40000 | 0x2000  # SWS_ACCURATE_RND and SWS_FULL_CHR_H_INT
 # Formats that lose no colour resolution as I420.
 _SUBSAMPLED = re.compile(r"yuvj?420p.*|nv12|nv21|p01\d.e")
-_ONE = 1 << 16
+_FIXED_POINT_ONE = 1 << 16
 _MILLISECOND = Fraction(1, 1000)
 
 # A pixel aspect ratio beyond this is an error in the stream. One within 2 % of square is not worth
@@ -89,7 +89,7 @@ def write_nothing(slot: NDArray[np.uint8], stride: int) -> None:
 
 
 @dataclass(slots=True, eq=False)
-class DecodedPicture:
+class DecodedFrame:
     """A decoded frame that has not been copied yet.
 
     ``write(slot, stride)`` converts it to BGR in one pass into *slot*, a one-dimensional uint8
@@ -114,7 +114,7 @@ class DecodedPicture:
     """Whether it is a keyframe. Every frame of a source without inter-frame coding is one."""
     write_i420: Callable[[NDArray[np.uint8], int], None] | None = None
     """Like ``write``, for ``height * 3 / 2`` rows of I420. None if that would lose detail."""
-    load: Callable[[], DecodedPicture | None] | None = None
+    load: Callable[[], DecodedFrame | None] | None = None
     """Set if the frame is not decoded yet. It returns the frame with its pixels and true size but
     without times, or None if it is damaged. Call it at most once, before requesting the next frame.
     """
@@ -143,7 +143,7 @@ class Reader(Protocol):
     damaged: int
     """Frames and packets that were skipped because they were damaged."""
 
-    def __iter__(self) -> Iterator[DecodedPicture]:
+    def __iter__(self) -> Iterator[DecodedFrame]:
         """Yields frames until the source ends. Raises CaptureError, including Silent."""
         ...
 
@@ -153,7 +153,7 @@ class Reader(Protocol):
 
 
 class FrameConverter:
-    """Converts the decoded frames of one stream to :class:`DecodedPicture`. Not thread-safe.
+    """Converts the decoded frames of one stream to :class:`DecodedFrame`. Not thread-safe.
 
     The output matches what a player shows: upright, not mirrored, with square pixels and
     deinterlaced. Rotation comes from the container, H.264 messages or EXIF. Non-square pixels are
@@ -170,45 +170,47 @@ class FrameConverter:
         self._graph: Graph | None = None
         self._graph_key: tuple[Any, ...] = ()
 
-    def picture(self, frame: VideoFrame, *, aspect: float = 1.0, qp: int = -1) -> DecodedPicture:
+    def wrap(self, frame: VideoFrame, *, aspect: float = 1.0, qp: int = -1) -> DecodedFrame:
         """Wraps *frame*. Its pixels are converted when it is written.
 
         *aspect* is the pixel aspect ratio (width / height), or 0 if unknown. *qp* overrides the
         decoder's value.
         """
         space, full = frame_colours(frame)
-        turn, told_qp = _side_data(frame)
+        rotation, stream_qp = _side_data(frame)
         width, height = frame.width, frame.height
         if 1 / _ASPECT_MAX <= aspect <= _ASPECT_MAX and abs(aspect - 1) > _SQUARE:
             width = round(width * aspect / 2) * 2
-        size = (height, width) if turn.startswith("transpose") else (width, height)
-        write = partial(self._write, frame, size, turn, space, full)
+        size = (height, width) if rotation.startswith("transpose") else (width, height)
+        write = partial(self._write, frame, size, rotation, space, full)
         even = not (width | height | frame.width) & 1
         planar = even and self._scaler is not None and _SUBSAMPLED.fullmatch(frame.format.name)
-        return DecodedPicture(
+        return DecodedFrame(
             width=size[0],
             height=size[1],
             write=write,
             write_i420=partial(write, planar=True) if planar else None,
             colour_space=space,
             colour_range=full,
-            qp=qp if qp >= 0 else told_qp,
+            qp=qp if qp >= 0 else stream_qp,
         )
 
     def pixels(self, frame: VideoFrame, *, aspect: float = 1.0) -> NDArray[np.uint8]:
         """Returns *frame* as a new BGR array, (height, width, 3), whose rows may be padded."""
-        picture = self.picture(frame, aspect=aspect)
-        stride = row_bytes(picture.width)
-        slot = np.empty(picture.height * stride + SPARE_BYTES, np.uint8)
-        picture.write(slot, stride)
-        rows = slot[: picture.height * stride].reshape(picture.height, stride)
-        return rows[:, : picture.width * 3].reshape(picture.height, picture.width, 3)
+        decoded_frame = self.wrap(frame, aspect=aspect)
+        stride = row_bytes(decoded_frame.width)
+        slot = np.empty(decoded_frame.height * stride + SPARE_BYTES, np.uint8)
+        decoded_frame.write(slot, stride)
+        rows = slot[: decoded_frame.height * stride].reshape(decoded_frame.height, stride)
+        return rows[:, : decoded_frame.width * 3].reshape(
+            decoded_frame.height, decoded_frame.width, 3
+        )
 
     def _write(
         self,
         frame: VideoFrame,
         size: tuple[int, int],
-        turn: str,
+        rotation: str,
         space: ColourSpace,
         full: ColourRange,
         slot: NDArray[np.uint8],
@@ -217,17 +219,17 @@ class FrameConverter:
         planar: bool = False,
     ) -> None:
         field = bool(frame.interlaced_frame) and frame.height >= 4
-        if turn:
-            frame, field = self._turned(frame, turn, field), False
+        if rotation:
+            frame, field = self._turned(frame, rotation, field), False
         if self._scaler is None:
             _by_pyav(frame, size, slot, stride, space, full)
             return
         rows = frame.height // 2 if field else frame.height
         shape = (frame.width, rows, frame.format.name, *size, space, full)
-        known = self._contexts.get(planar)
-        if known is None or known[0] != shape:
+        context = self._contexts.get(planar)
+        if context is None or context[0] != shape:
             self._free(planar)
-            known = self._contexts[planar] = (
+            context = self._contexts[planar] = (
                 shape,
                 self._scaler.context(*shape, planar=planar, flags=self._flags),
             )
@@ -235,13 +237,13 @@ class FrameConverter:
         if planar:
             u = targets[0][0] + size[1] * stride
             targets += [(u, stride // 2), (u + size[1] * stride // 4, stride // 2)]
-        self._scaler.scale(known[1], frame, rows, 2 if field else 1, size[1], targets)
+        self._scaler.scale(context[1], frame, rows, 2 if field else 1, size[1], targets)
 
-    def _turned(self, frame: VideoFrame, turn: str, field: bool) -> VideoFrame:
-        """Applies FFmpeg's filters *turn*, such as ``transpose=clock``, to *frame*."""
+    def _turned(self, frame: VideoFrame, rotation: str, field: bool) -> VideoFrame:
+        """Applies FFmpeg's filters *rotation*, such as ``transpose=clock``, to *frame*."""
         import av
 
-        key = (turn, field, frame.width, frame.height, frame.format.name)
+        key = (rotation, field, frame.width, frame.height, frame.format.name)
         if self._graph is None or key != self._graph_key:
             graph = av.filter.Graph()
             links = [
@@ -252,7 +254,7 @@ class FrameConverter:
                     time_base=frame.time_base or _MILLISECOND,
                 )
             ]
-            for step in (["field=top"] if field else []) + turn.split(","):
+            for step in (["field=top"] if field else []) + rotation.split(","):
                 name, _, arguments = step.partition("=")
                 links.append(graph.add(name, arguments or None))
             links.append(graph.add("buffersink"))
@@ -322,30 +324,30 @@ def _side_data(frame: VideoFrame) -> tuple[str, int]:
         # PyAV 17, the last release for Python 3.10, has no names for some side data types. It still
         # reports rotation, but not mirroring.
         return _QUARTERS.get(frame.rotation, ""), -1
-    turn, qp = "", -1
+    rotation, qp = "", -1
     # By number: iteration gives the entries up to PyAV 18.0, and their types from 18.1 on.
     for number in range(len(entries)):
-        found = entries[number]
-        if getattr(found, "nb_blocks", None) is not None:
-            qp = _mean_qp(found)
-        elif found.type.name == "DISPLAYMATRIX":
-            turn = _turn(np.frombuffer(found, np.int32))
-    return turn, qp
+        entry = entries[number]
+        if getattr(entry, "nb_blocks", None) is not None:
+            qp = _mean_qp(entry)
+        elif entry.type.name == "DISPLAYMATRIX":
+            rotation = _rotation_filters(np.frombuffer(entry, np.int32))
+    return rotation, qp
 
 
-def _mean_qp(found: Any) -> int:
+def _mean_qp(block_parameters: Any) -> int:
     """Returns the mean over the macroblocks, rounded."""
-    count = found.nb_blocks
+    count = block_parameters.nb_blocks
     if count == 0:
-        return int(found.qp)
-    if found.block_size < _DELTA_QP.stop:
+        return int(block_parameters.qp)
+    if block_parameters.block_size < _DELTA_QP.stop:
         return -1
-    raw = np.frombuffer(found, np.uint8)[found.blocks_offset :]
-    blocks = raw[: count * found.block_size].reshape(count, found.block_size)
-    return round(float(found.qp + blocks[:, _DELTA_QP].copy().view("<i4").mean()))
+    raw = np.frombuffer(block_parameters, np.uint8)[block_parameters.blocks_offset :]
+    blocks = raw[: count * block_parameters.block_size].reshape(count, block_parameters.block_size)
+    return round(float(block_parameters.qp + blocks[:, _DELTA_QP].copy().view("<i4").mean()))
 
 
-def _turn(matrix: NDArray[np.int32]) -> str:
+def _rotation_filters(matrix: NDArray[np.int32]) -> str:
     """Returns FFmpeg's filters for a display matrix: x' = a x + c y, y' = b x + d y, by quarter
     turns."""
     if len(matrix) < 5:
@@ -417,7 +419,7 @@ class _Scaler:
         matrix = self._matrix(_MATRICES.get(space, 5))
         is_full = int(full is ColourRange.FULL)
         # RGB sources have no matrix; the call then fails, and there is nothing to set.
-        self._details(context, matrix, is_full, matrix, 1, 0, _ONE, _ONE)
+        self._details(context, matrix, is_full, matrix, 1, 0, _FIXED_POINT_ONE, _FIXED_POINT_ONE)
         return context
 
     def scale(
@@ -425,15 +427,15 @@ class _Scaler:
         context: int,
         frame: VideoFrame,
         rows: int,
-        every: int,
+        row_step: int,
         to_height: int,
         targets: list[tuple[int, int]],
     ) -> None:
-        """Converts *rows* rows of *frame*, one of *every*, into *to_height* rows of the *targets*:
-        the address and stride of each plane."""
+        """Converts *rows* rows of *frame*, one of *row_step*, into *to_height* rows of the
+        *targets*: the address and stride of each plane."""
         planes = frame.planes
         source = self._Planes(*(plane.buffer_ptr for plane in planes))
-        strides = self._Strides(*(plane.line_size * every for plane in planes))
+        strides = self._Strides(*(plane.line_size * row_step for plane in planes))
         addresses, steps = zip(*targets, strict=True)
         target = self._Planes(*addresses)
         done = self._scale(context, source, strides, 0, rows, target, self._Strides(*steps))

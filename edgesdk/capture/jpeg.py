@@ -26,7 +26,7 @@ _HEADER_MAX = 1024
 # Some encoders add padding before the end marker.
 _FILLED_MAX = 32
 # If odd frames outnumber normal ones by more than this, they are normal for the camera.
-_ODD_MOST = 2
+_MAX_PADDED_EXCESS = 2
 _CONTENT_LENGTH = re.compile(rb"\ncontent-length\s*:\s*([0-9]{1,12})\s*\n", re.IGNORECASE)
 
 
@@ -50,22 +50,22 @@ def read_header(data: bytes | memoryview) -> JpegHeader:
     """
     if len(data) < 4 or data[0] != 0xFF or data[1] != 0xD8:
         raise DamagedJpeg(f"not a JPEG: begins with {bytes(data[:4]).hex() or 'nothing'}")
-    at, qp = 2, -1
+    offset, qp = 2, -1
     for _ in range(_SEGMENTS_MAX):
-        while at < len(data) and data[at] != 0xFF:
-            at += 1
-        while at < len(data) and data[at] == 0xFF:
-            at += 1
-        if at + 3 > len(data):
+        while offset < len(data) and data[offset] != 0xFF:
+            offset += 1
+        while offset < len(data) and data[offset] == 0xFF:
+            offset += 1
+        if offset + 3 > len(data):
             break
-        marker = data[at]
-        at += 1
+        marker = data[offset]
+        offset += 1
         if marker in _BARE:
             continue
         if marker in (0xD9, 0xDA):
             break
-        length = int.from_bytes(data[at : at + 2], "big")
-        body = data[at + 2 : at + length]
+        length = int.from_bytes(data[offset : offset + 2], "big")
+        body = data[offset + 2 : offset + length]
         if length < 2 or len(body) < length - 2:
             break
         if marker == 0xDB and qp < 0:
@@ -77,7 +77,7 @@ def read_header(data: bytes | memoryview) -> JpegHeader:
             if width == 0 or height == 0:
                 break
             return JpegHeader(width, height, qp)
-        at += length
+        offset += length
     raise DamagedJpeg("the JPEG header has no size: the image is damaged or truncated")
 
 
@@ -104,13 +104,13 @@ class JpegCheck:
 
     def __init__(self, max_pixels: int) -> None:
         self._max_pixels = max_pixels
-        self._odd = 0  # images with extraneous data, minus those without
+        self._padded_excess = 0  # images with extraneous data, minus those without
 
     def is_whole(self, data: bytes) -> bool:
-        whole = _is_exact(data, self._max_pixels)
-        self._odd += -1 if whole else 1
+        is_exact = _is_exact(data, self._max_pixels)
+        self._padded_excess += -1 if is_exact else 1
         # Some cameras append hundreds of vendor bytes to every image, which browsers accept.
-        return whole or self._odd > _ODD_MOST
+        return is_exact or self._padded_excess > _MAX_PADDED_EXCESS
 
 
 def _is_exact(data: bytes, max_pixels: int) -> bool:
@@ -128,8 +128,8 @@ def _is_exact(data: bytes, max_pixels: int) -> bool:
     except DamagedJpeg:
         return False
     except ValueError as error:
-        found = re.match(r"Corrupt JPEG data: (?:(\d+) extraneous)?", str(error))
-        return found is None or 0 < int(found[1] or 0) <= _FILLED_MAX
+        match = re.match(r"Corrupt JPEG data: (?:(\d+) extraneous)?", str(error))
+        return match is None or 0 < int(match[1] or 0) <= _FILLED_MAX
     return True
 
 
@@ -155,7 +155,7 @@ class JpegSplitter:
         self._lengths_fit = True
 
     @property
-    def begun(self) -> bool:
+    def has_partial_image(self) -> bool:
         """Whether an image has started but is not yet complete."""
         return self._buffer.startswith(_BEGIN)
 
@@ -164,7 +164,7 @@ class JpegSplitter:
         self._buffer += data
         while self._begin() and (end := self._end()):
             yield self._take(end)
-        if len(self._buffer) > self._max and self.begun:
+        if len(self._buffer) > self._max and self.has_partial_image:
             raise CaptureError(f"an unterminated JPEG is over the limit of {self._max} bytes")
 
     def finish(self) -> Iterator[bytes]:
@@ -175,23 +175,23 @@ class JpegSplitter:
             yield self._take(len(self._buffer))
 
     def _take(self, end: int) -> bytes:
-        picture = bytes(self._buffer[:end])
+        jpeg = bytes(self._buffer[:end])
         del self._buffer[:end]
         self._data = self._searched = self._length = 0
-        return picture
+        return jpeg
 
     def _begin(self) -> bool:
         """Discards the bytes before the next image, after reading their headers."""
-        if self.begun:
+        if self.has_partial_image:
             return True
-        at = self._buffer.find(_BEGIN)
-        between = self._buffer[: at if at >= 0 else len(self._buffer)]
-        said = _CONTENT_LENGTH.findall(between)
-        if said and self._lengths_fit:
-            self._length = int(said[-1])
+        offset = self._buffer.find(_BEGIN)
+        between = self._buffer[: offset if offset >= 0 else len(self._buffer)]
+        content_lengths = _CONTENT_LENGTH.findall(between)
+        if content_lengths and self._lengths_fit:
+            self._length = int(content_lengths[-1])
         # The last bytes may be the start of an image or header.
-        del self._buffer[: at if at >= 0 else max(0, len(self._buffer) - _HEADER_MAX)]
-        return at >= 0
+        del self._buffer[: offset if offset >= 0 else max(0, len(self._buffer) - _HEADER_MAX)]
+        return offset >= 0
 
     def _end(self) -> int:
         """Returns the end offset of the first image in the buffer, or 0 if it is incomplete."""
@@ -206,32 +206,34 @@ class JpegSplitter:
             self._length, self._lengths_fit = 0, False
         if not self._data and not self._pass_headers():
             return 0
-        at = max(self._data, self._searched)
-        following = buffer.find(_BEGIN, at)
-        end = buffer.find(_END, at, following if following >= 0 else len(buffer))
+        offset = max(self._data, self._searched)
+        following = buffer.find(_BEGIN, offset)
+        end = buffer.find(_END, offset, following if following >= 0 else len(buffer))
         if end >= 0:
             return end + 2
-        line = _BOUNDARY_LINE.search(buffer, at, following if following >= 0 else len(buffer))
+        line = _BOUNDARY_LINE.search(buffer, offset, following if following >= 0 else len(buffer))
         if line is not None or following >= 0:
             return following if line is None else line.start()
-        self._searched = max(at, len(buffer) - _BOUNDARY_MAX)
+        self._searched = max(offset, len(buffer) - _BOUNDARY_MAX)
         return 0
 
     def _pass_headers(self) -> bool:
         """Skips the header segments, so that an embedded thumbnail is not taken for an image."""
-        at = max(2, self._searched)
-        while at + 4 <= len(self._buffer):
-            if self._buffer[at] != 0xFF:
+        offset = max(2, self._searched)
+        while offset + 4 <= len(self._buffer):
+            if self._buffer[offset] != 0xFF:
                 break
-            if self._buffer[at + 1] == 0xFF:
-                at += 1
+            if self._buffer[offset + 1] == 0xFF:
+                offset += 1
                 continue
-            if self._buffer[at + 1] in (0xD8, 0xD9, 0xDA):
+            if self._buffer[offset + 1] in (0xD8, 0xD9, 0xDA):
                 break
-            bare = self._buffer[at + 1] in _BARE
-            at += 2 if bare else 2 + int.from_bytes(self._buffer[at + 2 : at + 4], "big")
+            bare = self._buffer[offset + 1] in _BARE
+            offset += (
+                2 if bare else 2 + int.from_bytes(self._buffer[offset + 2 : offset + 4], "big")
+            )
         else:
-            self._searched = at
+            self._searched = offset
             return False
-        self._data = at
+        self._data = offset
         return True

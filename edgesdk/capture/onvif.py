@@ -107,15 +107,15 @@ def ask_onvif_service(
                 device.learn_time()
             except _FAILURES:
                 continue
-            return _look(device)
+            return _describe_camera(device)
     return None
 
 
-def _look(device: _Service) -> OnvifCamera:
+def _describe_camera(device: _Service) -> OnvifCamera:
     make = model = ""
     try:
-        about = device.ask(_DEVICE, "GetDeviceInformation")
-        make, model = _text(about, "Manufacturer"), _text(about, "Model")
+        information = device.ask(_DEVICE, "GetDeviceInformation")
+        make, model = _text(information, "Manufacturer"), _text(information, "Model")
         return OnvifCamera(make, model, tuple(_device_streams(device)))
     except _FAILURES as error:
         return OnvifCamera(make, model, (), str(error) or type(error).__name__)
@@ -139,9 +139,16 @@ def _device_streams(device: _Service) -> list[OnvifStream]:
 def _media_services(device: _Service) -> list[tuple[str, str]]:
     """Returns the namespace and the advertised address of each media service."""
     with suppress(*_FAILURES):  # devices before ONVIF 2.0 know only GetCapabilities
-        listed = device.ask(_DEVICE, "GetServices", "<IncludeCapability>false</IncludeCapability>")
-        found = {_text(one, "Namespace"): _text(one, "XAddr") for one in _all(listed, "Service")}
-        if services := [(space, found[space]) for space in (_MEDIA2, _MEDIA) if space in found]:
+        services_reply = device.ask(
+            _DEVICE, "GetServices", "<IncludeCapability>false</IncludeCapability>"
+        )
+        addresses = {
+            _text(service, "Namespace"): _text(service, "XAddr")
+            for service in _all(services_reply, "Service")
+        }
+        if services := [
+            (space, addresses[space]) for space in (_MEDIA2, _MEDIA) if space in addresses
+        ]:
             return services
     offered = device.ask(_DEVICE, "GetCapabilities", "<Category>Media</Category>")
     return [(_MEDIA, _text(media, "XAddr")) for media in _all(offered, "Media")[:1]]
@@ -157,7 +164,7 @@ def _streams(media: _Service, namespace: str) -> list[OnvifStream]:
     with suppress(*_FAILURES):  # a recorder's unused inputs have no profile
         sources[:0] = _all(media.ask(namespace, "GetVideoSourceConfigurations"), "Configurations")
     tokens = list(dict.fromkeys(_text(source, "SourceToken") for source in sources))
-    found = []
+    streams = []
     failure: Exception = ValueError("no profile has a video encoder; add one in its settings")
     for profile in profiles:
         encoder = _all(profile, "VideoEncoder" if is_media2 else "VideoEncoderConfiguration")
@@ -178,10 +185,10 @@ def _streams(media: _Service, namespace: str) -> list[OnvifStream]:
         width, height = (int(text) if text.isdecimal() else 0 for text in size)
         index = tokens.index(_text(source[0], "SourceToken")) if source else 0
         name, channel = _text(profile, "Name"), tokens[index] if index else ""
-        found.append(OnvifStream(name, uri, codec, width, height, channel, index + 1))
-    if not found:
+        streams.append(OnvifStream(name, uri, codec, width, height, channel, index + 1))
+    if not streams:
         raise failure
-    return found
+    return streams
 
 
 def _stream_uri(media: _Service, namespace: str, token: str) -> str:
@@ -209,7 +216,7 @@ class _Service:
     def __init__(self, client: httpx.Client, url: str, user: str, password: str) -> None:
         self._client, self._url = client, url
         self._user, self._password = user, password
-        self._ahead = datetime.timedelta()
+        self._clock_offset = datetime.timedelta()
         self._uses_token = True
 
     def candidates(self, advertised: str) -> list[_Service]:
@@ -218,14 +225,16 @@ class _Service:
         The host is always the one that answered: behind NAT, a device advertises an unreachable
         address, and its port may differ too.
         """
-        own, named = httpx.URL(self._url), httpx.URL(advertised)
-        urls = [own.copy_with(raw_path=named.raw_path)]
-        if named.scheme in ("http", "https"):
-            urls.insert(0 if named.host == own.host else 1, named.copy_with(host=own.host))
-        found = [copy.copy(self) for _ in dict.fromkeys(urls)]
-        for service, url in zip(found, dict.fromkeys(urls), strict=True):
+        own, advertised_url = httpx.URL(self._url), httpx.URL(advertised)
+        urls = [own.copy_with(raw_path=advertised_url.raw_path)]
+        if advertised_url.scheme in ("http", "https"):
+            urls.insert(
+                0 if advertised_url.host == own.host else 1, advertised_url.copy_with(host=own.host)
+            )
+        services = [copy.copy(self) for _ in dict.fromkeys(urls)]
+        for service, url in zip(services, dict.fromkeys(urls), strict=True):
             service._url = str(url)
-        return found
+        return services
 
     def learn_time(self) -> None:
         """Reads the camera's clock: it accepts only logins with its own time."""
@@ -239,10 +248,10 @@ class _Service:
             names = ("Year", "Month", "Day", "Hour", "Minute", "Second")
             try:
                 numbers = [int(_text(utc, name) or 0) for name in names]
-                there = datetime.datetime(*numbers, tzinfo=datetime.timezone.utc)  # type: ignore[arg-type, misc]
+                camera_time = datetime.datetime(*numbers, tzinfo=datetime.timezone.utc)  # type: ignore[arg-type, misc]
             except ValueError:
                 return
-            self._ahead = there - datetime.datetime.now(datetime.timezone.utc)
+            self._clock_offset = camera_time - datetime.datetime.now(datetime.timezone.utc)
 
     def ask(
         self, namespace: str, question: str, arguments: str = "", *, login: bool = True
@@ -284,7 +293,7 @@ class _Service:
 
     def _header(self) -> str:
         """Makes WS-Security's user name token, with the password as a digest."""
-        created = (datetime.datetime.now(datetime.timezone.utc) + self._ahead).strftime(
+        created = (datetime.datetime.now(datetime.timezone.utc) + self._clock_offset).strftime(
             "%Y-%m-%dT%H:%M:%SZ"
         )
         nonce = os.urandom(16)
@@ -314,9 +323,9 @@ def read_xml(data: bytes) -> ElementTree.Element:
 
 def _all(element: ElementTree.Element, name: str) -> list[ElementTree.Element]:
     """Returns the elements of this local name, whatever their namespace."""
-    return [found for found in element.iter() if found.tag.rpartition("}")[2] == name]
+    return [child for child in element.iter() if child.tag.rpartition("}")[2] == name]
 
 
 def _text(element: ElementTree.Element, name: str) -> str:
     """Returns the text of the first element of this local name; empty if there is none."""
-    return next(((found.text or "").strip() for found in _all(element, name)), "")
+    return next(((child.text or "").strip() for child in _all(element, name)), "")

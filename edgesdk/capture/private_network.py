@@ -45,10 +45,10 @@ def connect_checked(
 
 def _resolve(host: str | None) -> list[str]:
     try:
-        found = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
+        address_infos = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
     except (OSError, UnicodeError):
         raise CaptureError("the host name is not known") from None
-    return list(dict.fromkeys(str(entry[4][0]) for entry in found))
+    return list(dict.fromkeys(str(entry[4][0]) for entry in address_infos))
 
 
 def _is_public(text: str) -> bool:

@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 
 from edgesdk.capture.clock import Pace
 from edgesdk.capture.demand import TAG_BYTES, FramePicker, FrameTag, private_ring, ring_slots
-from edgesdk.capture.frames import SPARE_BYTES, DecodedPicture, luma_row_bytes, row_bytes
+from edgesdk.capture.frames import SPARE_BYTES, DecodedFrame, luma_row_bytes, row_bytes
 from edgesdk.capture.recording.recorder import Recorder
 from edgesdk.capture.status import CameraState, WorkerConfig
 from edgesdk.capture.worker_control import STOP_GRACE, WorkerControl
@@ -25,7 +25,7 @@ from edgesdk.support.time_units import SECOND
 __all__ = ["Publisher"]
 
 # Frames that are not published update the status only this often.
-_TELL_NS = SECOND // 8
+_STATUS_INTERVAL_NS = SECOND // 8
 # Frames over which the rate is measured, and the time that they may span.
 RATE_FRAMES = 32
 RATE_SPAN_NS = 5 * SECOND
@@ -50,7 +50,7 @@ class Publisher:
         self._config, self._control = config, control
         self._source = config.source
         self._writer: RingWriter | None = None
-        self._pace = Pace(real=self._source.pace == "real")
+        self._pace = Pace(is_real_time=self._source.pace == "real")
         self.frames = 0
         self._private = config.demand is not None
         self._ring = private_ring(config.ring) if self._private else config.ring
@@ -62,8 +62,8 @@ class Publisher:
         self._epoch = config.epoch  # see FrameTag
         self._interval_ns = 0  # between keyframes
         self._size = 0, 0
-        self._told_ns = 0
-        self._ahead = 1
+        self._last_status_ns = 0
+        self._max_lead = 1
         self._largest = 0  # frame in this segment
         self._first = 0  # frame in it
         self._attended = self._source.live or self._source.lossless or config.resume
@@ -85,17 +85,17 @@ class Publisher:
     def interrupt(self) -> None:
         """Records that the connection ended, so the next frame comes from a new one."""
         self._interrupted = True
-        self._tell_count()
-        self._pace = Pace(real=self._source.pace == "real")
+        self._report_count()
+        self._pace = Pace(is_real_time=self._source.pace == "real")
 
-    def _continue(self, picture: DecodedPicture) -> None:
-        """Starts a new incarnation with *picture* after a long interruption or a major change."""
+    def _continue(self, decoded: DecodedFrame) -> None:
+        """Starts a new incarnation with *decoded* after a long interruption or a major change."""
         self._interrupted = False
         if self._writer is None:
             return
         source = self._source
         away_ns = time.monotonic_ns() - self._committed[-1]
-        same_size = (picture.width, picture.height) == self._size
+        same_size = (decoded.width, decoded.height) == self._size
         if not same_size or away_ns > (2 * source.timeout + source.interval) * SECOND:
             self._writer.close(unlink=False)
             self._writer = None
@@ -108,54 +108,57 @@ class Publisher:
         with contextlib.suppress(RingError), RingReader(self._ring) as reader:
             self._sequence = self._published = reader.sequence
             if self._private:
-                tagged = [FrameTag.read(one.data).sequence for one in reader.take(1, latest=True)]
+                tagged = [
+                    FrameTag.read(ring_frame.data).sequence
+                    for ring_frame in reader.take(1, latest=True)
+                ]
                 self._sequence = max(self._sequence, self._config.sequence, *tagged)
         return max(0, self._sequence - self._config.base)
 
-    def publish(self, picture: DecodedPicture) -> None:
-        """Timestamps *picture*, waits for that time or for the reader, and commits it if it is
+    def publish(self, decoded: DecodedFrame) -> None:
+        """Timestamps *decoded*, waits for that time or for the reader, and commits it if it is
         needed."""
         control = self._control
         control.check()
         control.progress()
         if self._interrupted:
-            self._continue(picture)
-        capture_ns = self._due(picture)
+            self._continue(decoded)
+        capture_ns = self._due(decoded)
         if self._config.copy:
-            self._note_copy(picture)
+            self._note_copy(decoded)
             return
         demand = control.demand
         if demand is not None:
             self._picker.follow(demand)
         self._incarnation += self._writer is None
-        interval_ns = self._keyframes.see(capture_ns, self._incarnation, key=picture.key)
+        interval_ns = self._keyframes.observe(capture_ns, self._incarnation, key=decoded.key)
         self._interval_ns = interval_ns or self._interval_ns
         tag = FrameTag(self._sequence + 1, interval_ns, self._origin_ns)
-        rate = round((picture.frame_rate or self._rate()) * 1000) / 1000  # as the ring stores it
+        rate = round((decoded.frame_rate or self._rate()) * 1000) / 1000  # as the ring stores it
         due = self._picker.due(capture_ns - tag.origin_ns, self._incarnation, rate, interval_ns)
-        wanted = bool(due) or demand is None or demand.rates is None or self._writer is None
+        is_needed = bool(due) or demand is None or demand.rates is None or self._writer is None
         public = demand is not None and demand.bgr
         # The index of a recording holds each frame's size, which may change at a keyframe.
-        if picture.load is not None and (wanted or public or (picture.key and picture.recorded)):
-            loaded = picture.load()
+        if decoded.load is not None and (is_needed or public or (decoded.key and decoded.recorded)):
+            loaded = decoded.load()
             if loaded is None:
                 return
-            picture = loaded
+            decoded = loaded
         for sampler in due:
             sampler.picked(capture_ns - tag.origin_ns, self._incarnation)
-        if wanted or public or self.recorder is not None:
-            properties = _properties(picture, capture_ns, rate, planar=self._private)
-            if wanted and not self._commit(picture, properties, tag):
+        if is_needed or public or self.recorder is not None:
+            properties = _properties(decoded, capture_ns, rate, planar=self._private)
+            if is_needed and not self._commit(decoded, properties, tag):
                 control.set(dropped_full=control.status.dropped_full + 1)
                 return
             if public:
-                self._commit_public(picture, _properties(picture, capture_ns, rate, planar=False))
+                self._commit_public(decoded, _properties(decoded, capture_ns, rate, planar=False))
             if self.recorder is not None and self._writer is not None:
                 sequence = tag.sequence if self._private else self._published
                 origin_ns = self._pace.origin_ns
-                self.recorder.note(picture.recorded, sequence, self._epoch, properties, origin_ns)
+                self.recorder.note(decoded.recorded, sequence, self._epoch, properties, origin_ns)
         self._sequence = tag.sequence if self._private else self._published
-        self._count(picture, urgent=wanted)
+        self._count(decoded, urgent=is_needed)
         if not self._attended:
             self._wait_for_reader()
 
@@ -166,12 +169,12 @@ class Publisher:
             return 0
         return self._config.origin_ns or self._pace.origin_ns
 
-    def _commit(self, picture: DecodedPicture, properties: FrameProperties, tag: FrameTag) -> bool:
-        """Converts *picture* into the ring. Returns False if readers hold every slot."""
-        write, size = picture.write, picture.height * properties.stride
-        if properties.format is PixelFormat.I420 and picture.write_i420 is not None:
-            write, size = picture.write_i420, size * 3 // 2
-        writer = self._writer or self._open(size + SPARE_BYTES, picture.width * picture.height)
+    def _commit(self, decoded: DecodedFrame, properties: FrameProperties, tag: FrameTag) -> bool:
+        """Converts *decoded* into the ring. Returns False if readers hold every slot."""
+        write, size = decoded.write, decoded.height * properties.stride
+        if properties.format is PixelFormat.I420 and decoded.write_i420 is not None:
+            write, size = decoded.write_i420, size * 3 // 2
+        writer = self._writer or self._open(size + SPARE_BYTES, decoded.width * decoded.height)
         if size > self._largest:  # then the ring moves to another segment
             self._largest, self._first = size, self._published + 1
         slot = self._begin(writer, size + SPARE_BYTES)
@@ -180,8 +183,8 @@ class Publisher:
         try:
             write(slot, properties.stride)
             if self._source.lossless and self._published:
-                behind = max(self._first, self._published + 1 - self._ahead)
-                self._control.wait_acknowledged(min(self._published, behind))
+                oldest_allowed = max(self._first, self._published + 1 - self._max_lead)
+                self._control.wait_acknowledged(min(self._published, oldest_allowed))
         except BaseException:
             writer.abort()
             raise
@@ -191,37 +194,37 @@ class Publisher:
         self._published = writer.commit(properties, size)
         return True
 
-    def _commit_public(self, picture: DecodedPicture, properties: FrameProperties) -> None:
-        """Publishes *picture* for other programs. A full ring or /dev/shm loses it only to them."""
-        size = picture.height * properties.stride
+    def _commit_public(self, decoded: DecodedFrame, properties: FrameProperties) -> None:
+        """Publishes *decoded* for other programs. A full ring or /dev/shm loses it only to them."""
+        size = decoded.height * properties.stride
         with contextlib.suppress(RingError):
             if self._public is None:
                 self._public = RingWriter(self._config.ring, slot_bytes=size + SPARE_BYTES)
-            picture.write(self._public.begin(size + SPARE_BYTES), properties.stride)
+            decoded.write(self._public.begin(size + SPARE_BYTES), properties.stride)
             self._public.commit(properties, size)
 
-    def _note_copy(self, picture: DecodedPicture) -> None:
+    def _note_copy(self, decoded: DecodedFrame) -> None:
         """Indexes a frame that is recorded but not decoded.
 
         Its number is its time in microseconds, which preserves the display order.
         """
-        recorder, where = self.recorder, picture.recorded
+        recorder, where = self.recorder, decoded.recorded
         if recorder is None or where is None:
             return
         to_utc_ns = time.time_ns() - time.monotonic_ns()
-        utc_ns = picture.taken_ns + to_utc_ns if picture.taken_ns else recorder.taken_ns(where)
+        utc_ns = decoded.taken_ns + to_utc_ns if decoded.taken_ns else recorder.taken_ns(where)
         properties = FrameProperties(
-            width=picture.width,
-            height=picture.height,
+            width=decoded.width,
+            height=decoded.height,
             format=PixelFormat.BGR,
             stride=0,
             capture_mono_ns=utc_ns - to_utc_ns,
             capture_utc_ns=utc_ns,
-            frame_rate=picture.frame_rate or self._rate(),
+            frame_rate=decoded.frame_rate or self._rate(),
         )
         recorder.note(where, utc_ns // 1000, 1, properties, 0)
         self._sequence += 1
-        self._count(picture, urgent=True)
+        self._count(decoded, urgent=True)
 
     def _wait_for_reader(self) -> None:
         """Gives the reader of a file or scene time to take the first frame.
@@ -229,21 +232,21 @@ class Publisher:
         Without a reader, a ring keeps only its two newest frames.
         """
         self._attended = True
-        began = time.monotonic_ns()
+        start_ns = time.monotonic_ns()
         self._control.wait_acknowledged(self._published, FIRST_READER_SECONDS)
-        self._pace.shift(time.monotonic_ns() - began)
-        self._tell_origin()
+        self._pace.shift(time.monotonic_ns() - start_ns)
+        self._report_origin()
 
-    def _due(self, picture: DecodedPicture) -> int:
-        if picture.media_ns is None:
-            return picture.taken_ns or time.monotonic_ns()
-        capture_ns, wait_ns = self._pace.place(picture.media_ns, time.monotonic_ns())
-        self._tell_origin()
+    def _due(self, decoded: DecodedFrame) -> int:
+        if decoded.media_ns is None:
+            return decoded.taken_ns or time.monotonic_ns()
+        capture_ns, wait_ns = self._pace.place(decoded.media_ns, time.monotonic_ns())
+        self._report_origin()
         if wait_ns:
             self._control.sleep(wait_ns / SECOND)
         return capture_ns
 
-    def _tell_origin(self) -> None:
+    def _report_origin(self) -> None:
         """Reports a file's time origin before its frames.
 
         A worker that resumes in the middle of the file could not determine it.
@@ -256,10 +259,10 @@ class Publisher:
         slots, self._largest = self._config.slots, 0
         if self._private:
             slots = ring_slots(slots, self._config.min_slots, size, pixels)
-        self._ahead = max(1, slots // 4) if self._source.lossless else 1
+        self._max_lead = max(1, slots // 4) if self._source.lossless else 1
         try:
             self._writer = RingWriter(
-                self._ring, slot_bytes=size, slots=slots, max_holds=slots - 1 - self._ahead
+                self._ring, slot_bytes=size, slots=slots, max_holds=slots - 1 - self._max_lead
             )
         except RingError as error:
             raise CaptureError(f"ring {self._ring}: {error}") from error
@@ -276,19 +279,22 @@ class Publisher:
                 return None
             self._control.sleep(0.001)
 
-    def _count(self, picture: DecodedPicture, *, urgent: bool) -> None:
+    def _count(self, decoded: DecodedFrame, *, urgent: bool) -> None:
         """Counts a frame, and updates the status if that is *urgent* or due."""
         now = time.monotonic_ns()
         self.frames += 1
-        self._size = picture.width, picture.height
+        self._size = decoded.width, decoded.height
         self._committed.append(now)
         while self._committed[0] < now - RATE_SPAN_NS:
             self._committed.popleft()
         control = self._control
-        fresh = now - self._told_ns < _TELL_NS and control.status.state is CameraState.STREAMING
-        if fresh and not urgent:
+        status_is_recent = (
+            now - self._last_status_ns < _STATUS_INTERVAL_NS
+            and control.status.state is CameraState.STREAMING
+        )
+        if status_is_recent and not urgent:
             return
-        self._told_ns = now
+        self._last_status_ns = now
         control.set(
             state=CameraState.STREAMING,
             reason=None,
@@ -296,13 +302,13 @@ class Publisher:
             sequence=self._sequence,
             published=self._published,
             incarnation=1 if self._writer is None else self._epoch,
-            width=picture.width,
-            height=picture.height,
+            width=decoded.width,
+            height=decoded.height,
             fps=round(self._rate(), 2),
             **self._recording(),
         )
 
-    def _tell_count(self) -> None:
+    def _report_count(self) -> None:
         """Adds the last frames of a connection to the status."""
         if self.frames:
             self._control.set(frames=self.frames, sequence=self._sequence)
@@ -324,7 +330,7 @@ class Publisher:
 
     def end(self) -> None:
         """Closes the ring for writing: readers get the frames left in it, and then the end."""
-        self._tell_count()
+        self._report_count()
         if self._public is not None:
             self._public.end()
             self._public.close(unlink=False)
@@ -353,19 +359,19 @@ class Publisher:
 
 
 def _properties(
-    picture: DecodedPicture, capture_ns: int, rate: float, *, planar: bool
+    decoded: DecodedFrame, capture_ns: int, rate: float, *, planar: bool
 ) -> FrameProperties:
-    """Describes *picture* as I420 if *planar* and it has that form, and otherwise as BGR."""
-    planar = planar and picture.write_i420 is not None
+    """Describes *decoded* as I420 if *planar* and it has that form, and otherwise as BGR."""
+    planar = planar and decoded.write_i420 is not None
     return FrameProperties(
-        width=picture.width,
-        height=picture.height,
+        width=decoded.width,
+        height=decoded.height,
         format=PixelFormat.I420 if planar else PixelFormat.BGR,
-        stride=luma_row_bytes(picture.width) if planar else row_bytes(picture.width),
+        stride=luma_row_bytes(decoded.width) if planar else row_bytes(decoded.width),
         capture_mono_ns=capture_ns,
         capture_utc_ns=capture_ns + time.time_ns() - time.monotonic_ns(),
-        colour_space=picture.colour_space,
-        colour_range=picture.colour_range,
+        colour_space=decoded.colour_space,
+        colour_range=decoded.colour_range,
         frame_rate=rate,
-        qp=picture.qp,
+        qp=decoded.qp,
     )

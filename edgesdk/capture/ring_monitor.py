@@ -11,8 +11,8 @@ from edgesdk.errors import RingError
 __all__ = ["RingMonitor"]
 
 # To open a ring of 25 MB takes milliseconds: seldom, once all is well.
-LOOK_SECONDS = 0.2
-LOOK_SECONDS_STREAMING = 1.0
+POLL_SECONDS = 0.2
+POLL_SECONDS_STREAMING = 1.0
 RATE_SECONDS = 2.0
 
 
@@ -29,24 +29,26 @@ class RingMonitor:
         self._frames = 0
         self._changed_at: float | None = None
         self._rate_at, self._rate_from = 0.0, 0
-        self._next_look = 0.0
+        self._next_poll = 0.0
 
-    def look(self, now: float, status: CameraStatus) -> CameraStatus:
+    def poll(self, now: float, status: CameraStatus) -> CameraStatus:
         """Returns the status at *now* (monotonic seconds), given the one before."""
-        if now < self._next_look:
+        if now < self._next_poll:
             return status
         well = status.state is CameraState.STREAMING
-        pause = min(LOOK_SECONDS_STREAMING, self._timeout / 2) if well else LOOK_SECONDS
-        self._next_look = now + pause
+        pause = min(POLL_SECONDS_STREAMING, self._timeout / 2) if well else POLL_SECONDS
+        self._next_poll = now + pause
         try:
             with RingReader(self._ring) as reader:
-                return self._look(reader, now, status)
+                return self._read_status(reader, now, status)
         except RingMissing:
-            return self._away(status, f"ring {self._ring!r} does not exist; waiting for its writer")
+            return self._disconnected_status(
+                status, f"ring {self._ring!r} does not exist; waiting for its writer"
+            )
         except RingError as error:
-            return self._away(status, str(error))
+            return self._disconnected_status(status, str(error))
 
-    def _look(self, reader: RingReader, now: float, status: CameraStatus) -> CameraStatus:
+    def _read_status(self, reader: RingReader, now: float, status: CameraStatus) -> CameraStatus:
         newest, quiet = reader.sequence, True
         if newest != self._sequence:
             # A writer that had to begin anew numbers from 1.
@@ -67,16 +69,18 @@ class RingMonitor:
                 fps=0.0,
             )
         if not reader.writer_alive:
-            return self._away(status, f"the writer of ring {self._ring!r} is gone; waiting for it")
+            return self._disconnected_status(
+                status, f"the writer of ring {self._ring!r} is gone; waiting for it"
+            )
         if self._changed_at is None:
-            return self._away(status, f"ring {self._ring!r} has no frame yet")
+            return self._disconnected_status(status, f"ring {self._ring!r} has no frame yet")
         if now - self._changed_at > self._timeout:
             return msgspec.structs.replace(
                 status, state=CameraState.STALLED, reason=f"no frame for {self._timeout:g} s"
             )
         return msgspec.structs.replace(status, state=CameraState.STREAMING, reason=None)
 
-    def _away(self, status: CameraStatus, reason: str) -> CameraStatus:
+    def _disconnected_status(self, status: CameraStatus, reason: str) -> CameraStatus:
         first = self._changed_at is None
         state = CameraState.CONNECTING if first else CameraState.RECONNECTING
         return msgspec.structs.replace(status, state=state, reason=reason, fps=0.0)

@@ -119,18 +119,18 @@ class Source(msgspec.Struct, frozen=True, kw_only=True):
         """
         if self.kind is Kind.FILE:
             missing = "expected a video file; cameras: rtsp://..., http://... or v4l2:/dev/video0"
-            words = missing, f"not a regular file; {missing}"
+            messages = missing, f"not a regular file; {missing}"
             _check(
                 self.location,
                 stat.S_ISREG,
                 os.R_OK,
-                *words,
+                *messages,
                 "give this user read access to the file",
             )
         elif self.kind is Kind.V4L2:
-            words = "`ls /dev/video*` lists cameras", "not a device"
+            messages = "`ls /dev/video*` lists cameras", "not a device"
             allowed = "add this user to the group 'video'"
-            _check(self.location, stat.S_ISCHR, os.R_OK | os.W_OK, *words, allowed)
+            _check(self.location, stat.S_ISCHR, os.R_OK | os.W_OK, *messages, allowed)
 
     def __repr__(self) -> str:
         return f"<Source {self.redacted}>"
@@ -201,11 +201,11 @@ def _without_authority(rest: str) -> str:
     return slash + path
 
 
-def _file(text: str, shown: str) -> Source:
+def _file(text: str, redacted_uri: str) -> Source:
     path, options = _split_options(text)
     if not path:
-        raise UsageError(f"source {shown!r} has no file name")
-    return _build(Kind.FILE, path, shown, options, _FILE_OPTIONS)
+        raise UsageError(f"source {redacted_uri!r} has no file name")
+    return _build(Kind.FILE, path, redacted_uri, options, _FILE_OPTIONS)
 
 
 def _network(scheme: str, text: str) -> Source:
@@ -214,26 +214,28 @@ def _network(scheme: str, text: str) -> Source:
         parts = split_url(text)
     except ValueError as error:
         raise UsageError(f"source {scheme}://...: {error}; expected {scheme}://HOST/PATH") from None
-    kept, options = [], {}
+    camera_parameters, options = [], {}
     for pair in filter(None, parts.query.split("&")):
         key, _, value = pair.partition("=")
         if key.startswith("edge."):
             options[key[5:]] = unquote(value)
             continue
-        kept.append(pair)
+        camera_parameters.append(pair)
         # These two options are documented without the prefix. They are still sent to the camera,
         # which may use the same names.
         if key == "interval" and scheme.startswith("http") and re.search("m?s$", value):
             options.setdefault("interval", value)
         if key == "transport" and scheme.startswith("rtsp") and value in ("tcp", "udp"):
             options.setdefault("transport", value)
-    location = parts._replace(scheme=scheme, query="&".join(kept), fragment="").geturl()
+    location = parts._replace(
+        scheme=scheme, query="&".join(camera_parameters), fragment=""
+    ).geturl()
     user, _, place = parts.netloc.rpartition("@")
     hidden = f"{HIDDEN}@{place}" if user else place
-    shown = redact(location.replace(parts.netloc, hidden, 1), credentials(location))
+    redacted_uri = redact(location.replace(parts.netloc, hidden, 1), credentials(location))
     kind = Kind.RTSP if scheme.startswith("rtsp") else Kind.HTTP
-    known = _RTSP_OPTIONS if kind is Kind.RTSP else _HTTP_OPTIONS
-    return _build(kind, location, shown, options, known, prefix="edge.")
+    readers = _RTSP_OPTIONS if kind is Kind.RTSP else _HTTP_OPTIONS
+    return _build(kind, location, redacted_uri, options, readers, prefix="edge.")
 
 
 def _split_options(text: str) -> tuple[str, dict[str, str]]:
@@ -250,21 +252,23 @@ Reader = Callable[[str], Any]
 def _build(
     kind: Kind,
     location: str,
-    shown: str,
+    redacted_uri: str,
     options: Mapping[str, str],
-    known: Mapping[str, Reader],
+    readers: Mapping[str, Reader],
     prefix: str = "",
 ) -> Source:
     values: dict[str, Any] = {}
     for key, text in options.items():
-        if key not in known:
-            names = ", ".join(sorted(prefix + name for name in known)) or "none"
-            raise UsageError(f"source {shown!r}: unknown option {prefix + key!r}; known: {names}")
+        if key not in readers:
+            names = ", ".join(sorted(prefix + name for name in readers)) or "none"
+            raise UsageError(
+                f"source {redacted_uri!r}: unknown option {prefix + key!r}; known: {names}"
+            )
         try:
-            values["input_format" if key == "format" else key] = known[key](text)
+            values["input_format" if key == "format" else key] = readers[key](text)
         except ValueError as error:
-            raise UsageError(f"source {shown!r}: {prefix}{key}={text!r}: {error}") from None
-    return Source(kind=kind, location=location, redacted=shown, **values)
+            raise UsageError(f"source {redacted_uri!r}: {prefix}{key}={text!r}: {error}") from None
+    return Source(kind=kind, location=location, redacted=redacted_uri, **values)
 
 
 def _seconds(low: float, high: float) -> Reader:
@@ -303,16 +307,16 @@ def _switch(text: str) -> bool:
     return text.lower() in ("1", "true", "yes")
 
 
-def _one_of(*words: str) -> Reader:
+def _one_of(*choices: str) -> Reader:
     def read(text: str) -> str:
-        if text not in words:
-            raise ValueError(f"expected {' or '.join(words)}")
+        if text not in choices:
+            raise ValueError(f"expected {' or '.join(choices)}")
         return text
 
     return read
 
 
-def _word(text: str) -> str:
+def _pixel_format_name(text: str) -> str:
     if not re.fullmatch(r"[a-z0-9_]{1,32}", text):
         raise ValueError("expected the name of a pixel format, such as mjpeg or yuyv422")
     return text
@@ -336,7 +340,7 @@ _V4L2_OPTIONS = {
     "width": _number(16, 16384),
     "height": _number(16, 16384),
     "fps": _rate,
-    "format": _word,
+    "format": _pixel_format_name,
 }
 _SYNTHETIC_OPTIONS = {
     "width": _number(64, 16384),

@@ -40,7 +40,7 @@ SILENT_WORKER = 8.0
 FUTILE_DEATHS = 3
 STOP_SECONDS = 0.6
 # A camera may be offline for days, so a problem is logged when it starts and then at this interval.
-TELL_SECONDS = 60.0
+LOG_INTERVAL_S = 60.0
 
 
 @dataclass(eq=False)
@@ -51,28 +51,28 @@ class _Camera:
     ``listener``, which the reader sets. *sent* is the demand that the worker has.
     *base* is the ring's sequence number before this camera's first frame, or None until that frame.
     *before* is the status when the current worker started, because each worker counts from zero.
-    *trouble* is the last logged problem, which is logged again at *tell_trouble_at*. *troubled* is
-    true if recovery should be logged.
+    *problem* is the last logged problem, which is logged again at *next_problem_log_at*.
+    *problem_logged* is true if recovery should be logged.
     """
 
     name: str
     source: Source
     ring: str
     slots: int
-    more: dict[str, Any]  # additional worker configuration
+    worker_settings: dict[str, Any]  # additional worker configuration
     watch: RingMonitor | None
     status: CameraStatus = CameraStatus()  # noqa: RUF009 - immutable
     worker: WorkerProcess | None = None
     backoff: Backoff = field(default_factory=lambda: Backoff(random.random))
     start_at: float = 0.0
     before: CameraStatus = CameraStatus()  # noqa: RUF009
-    tell_damage_at: float = 0.0
-    tell_disk_at: float = 0.0
-    disk_troubled: bool = False
-    unrecorded_told: int = 0
-    trouble: str = ""
-    tell_trouble_at: float = 0.0
-    troubled: bool = False
+    next_damage_log_at: float = 0.0
+    next_disk_log_at: float = 0.0
+    disk_problem_logged: bool = False
+    unrecorded_logged: int = 0
+    problem: str = ""
+    next_problem_log_at: float = 0.0
+    problem_logged: bool = False
     base: int | None = None
     acknowledged: int = 0
     demand: FrameDemand | None = None
@@ -153,10 +153,16 @@ class CaptureSupervisor:
             UsageError: a camera with this name already exists, or the supervisor is closed.
         """
         ring = source.location if source.kind is Kind.RING else ring
-        more = {"record": record, "incarnations_before": incarnations_before, "copy": copy}
-        more["min_slots"] = min_slots
+        worker_settings = {
+            "record": record,
+            "incarnations_before": incarnations_before,
+            "copy": copy,
+        }
+        worker_settings["min_slots"] = min_slots
         watch = RingMonitor(ring, source.timeout) if source.kind is Kind.RING else None
-        camera = _Camera(name, source, ring, slots, more, watch, demand=None if watch else demand)
+        camera = _Camera(
+            name, source, ring, slots, worker_settings, watch, demand=None if watch else demand
+        )
         with self._lock:
             if self._closing:
                 raise UsageError(f"camera {name!r}: the capture supervisor is closed")
@@ -279,7 +285,7 @@ class CaptureSupervisor:
 
     def _run(self) -> None:
         while not self._closing:
-            self._turn()
+            self._run_once()
         with self._lock:
             cameras, self._cameras = list(self._cameras.values()), {}
         self._stop(cameras)
@@ -290,14 +296,14 @@ class CaptureSupervisor:
             os.close(self._wake_write)
             self._wake_write = -1
 
-    def _turn(self) -> None:
+    def _run_once(self) -> None:
         try:
             for key, _ in self._selector.select(self._tick):
                 if key.data is None:
                     with contextlib.suppress(BlockingIOError):
                         os.read(self._wake_read, 4096)
                 else:
-                    self._hear(*key.data)
+                    self._read_worker(*key.data)
             with self._lock:
                 orders, self._orders = self._orders, []
             for order in orders:
@@ -332,65 +338,67 @@ class CaptureSupervisor:
                 sequence=max(0, camera.status.sequence),
                 epoch=camera.status.incarnation,
                 origin_ns=0 if camera.base is None else camera.origin_ns,
-                **camera.more,
+                **camera.worker_settings,
             )
         except OSError as error:
             self._retry(camera, f"cannot start a capture worker: {error.strerror}")
             return
         camera.worker = worker
         self._selector.register(worker.report, selectors.EVENT_READ, (camera, worker.report))
-        self._selector.register(worker.words, selectors.EVENT_READ, (camera, worker.words))
+        self._selector.register(worker.stderr, selectors.EVENT_READ, (camera, worker.stderr))
         worker.order(b"ack %d\n" % camera.acknowledged)
 
-    def _hear(self, camera: _Camera, descriptor: int) -> None:
+    def _read_worker(self, camera: _Camera, descriptor: int) -> None:
         worker = camera.worker
         if worker is None:
             return
-        if descriptor == worker.words:
-            if not worker.hear_words():
+        if descriptor == worker.stderr:
+            if not worker.read_stderr():
                 self._selector.unregister(descriptor)
             return
-        statuses, alive = worker.hear_report()
+        statuses, alive = worker.read_reports()
         for status in statuses:
             self._take(camera, status)
         if not alive:
-            self._bury(camera, worker)
+            self._handle_exit(camera, worker)
 
-    def _take(self, camera: _Camera, said: CameraStatus) -> None:
+    def _take(self, camera: _Camera, reported: CameraStatus) -> None:
         before = camera.status
-        camera.origin_ns = said.origin_ns or camera.origin_ns
-        if said.frames and (camera.base is None or said.sequence < before.sequence):
+        camera.origin_ns = reported.origin_ns or camera.origin_ns
+        if reported.frames and (camera.base is None or reported.sequence < before.sequence):
             # These are the first frames, or the ring restarted its sequence numbers.
-            camera.base = said.sequence - said.frames - before.frames
-        if said.state is CameraState.CONNECTING and before.state is CameraState.RECONNECTING:
-            said = msgspec.structs.replace(said, state=before.state, reason=before.reason)
+            camera.base = reported.sequence - reported.frames - before.frames
+        if reported.state is CameraState.CONNECTING and before.state is CameraState.RECONNECTING:
+            reported = msgspec.structs.replace(reported, state=before.state, reason=before.reason)
         self._set(
             camera,
             msgspec.structs.replace(
-                said,
+                reported,
                 # Count by ring sequence, to include frames that a dead worker had not yet reported.
-                frames=before.frames if said.frames == 0 else said.sequence - (camera.base or 0),
-                damaged=camera.before.damaged + said.damaged,
-                dropped_full=camera.before.dropped_full + said.dropped_full,
-                unrecorded=camera.before.unrecorded + said.unrecorded,
+                frames=before.frames
+                if reported.frames == 0
+                else reported.sequence - (camera.base or 0),
+                damaged=camera.before.damaged + reported.damaged,
+                dropped_full=camera.before.dropped_full + reported.dropped_full,
+                unrecorded=camera.before.unrecorded + reported.unrecorded,
                 restarts=before.restarts,
-                published=said.published or before.published,
-                incarnation=said.incarnation or before.incarnation,
-                sequence=said.sequence if said.sequence > 0 else before.sequence,
+                published=reported.published or before.published,
+                incarnation=reported.incarnation or before.incarnation,
+                sequence=reported.sequence if reported.sequence > 0 else before.sequence,
             ),
         )
         damaged, now = camera.status.damaged, time.monotonic()
-        if damaged > before.damaged and now >= camera.tell_damage_at:
-            camera.tell_damage_at = now + TELL_SECONDS
+        if damaged > before.damaged and now >= camera.next_damage_log_at:
+            camera.next_damage_log_at = now + LOG_INTERVAL_S
             log.warning("camera %s: damaged frames skipped so far: %d", camera.name, damaged)
-        _tell_recording(camera, now)
+        _log_recording_problem(camera, now)
 
-    def _bury(self, camera: _Camera, worker: WorkerProcess) -> None:
+    def _handle_exit(self, camera: _Camera, worker: WorkerProcess) -> None:
         """Handles a worker's exit, and restarts it unless its source has ended."""
         self._selector.unregister(worker.report)
         with contextlib.suppress(KeyError):
-            self._selector.unregister(worker.words)
-        cause = worker.bury()
+            self._selector.unregister(worker.stderr)
+        cause = worker.reap()
         camera.worker = None
         status = camera.changed(pid=0, fps=0.0)
         progressed = status.frames > camera.before.frames
@@ -420,21 +428,21 @@ class CaptureSupervisor:
         """Runs periodic tasks: restarts, heartbeat checks, and orders that are not sent yet."""
         now = time.monotonic()
         # Time during which the supervisor itself was stalled does not count as worker silence.
-        away = max(0.0, now - self._tended_at - self._tick - TICK)
+        stalled_s = max(0.0, now - self._tended_at - self._tick - TICK)
         self._tended_at = now
         with self._lock:
             cameras = list(self._cameras.values())
         for camera in cameras:
             worker = camera.worker
             if worker is not None:
-                worker.heard_at += away
+                worker.last_report_at += stalled_s
             if camera.watch is not None:
-                self._set(camera, camera.watch.look(now, camera.status))
+                self._set(camera, camera.watch.poll(now, camera.status))
             elif worker is None:
                 if camera.start_at and now >= camera.start_at and not camera.ended:
                     camera.start_at = 0.0
                     self._start(camera)
-            elif now - worker.heard_at > SILENT_WORKER:
+            elif now - worker.last_report_at > SILENT_WORKER:
                 worker.kill(f"the worker was silent for {SILENT_WORKER:g} s and was killed")
             elif camera.acknowledged > worker.acknowledged:
                 worker.order(b"ack %d\n" % camera.acknowledged)
@@ -442,7 +450,7 @@ class CaptureSupervisor:
             if worker is not None and demand is not camera.sent:
                 sent = worker.order(b"demand %b\n" % msgspec.json.encode(demand))
                 camera.sent = demand if sent else camera.sent
-        idle = all(one.worker is not None and not one.source.lossless for one in cameras)
+        idle = all(entry.worker is not None and not entry.source.lossless for entry in cameras)
         self._tick = IDLE_TICK if idle else TICK
 
     def _set(self, camera: _Camera, status: CameraStatus) -> None:
@@ -450,7 +458,7 @@ class CaptureSupervisor:
         if _what_matters(before) == _what_matters(status):
             return
         if (before.state, before.reason) != (status.state, status.reason):
-            self._tell(camera, status)
+            self._log_status(camera, status)
         try:
             if camera.listener is not None:
                 camera.listener()
@@ -459,23 +467,23 @@ class CaptureSupervisor:
         except Exception:
             log.exception("camera %s: the state callback failed", camera.name)
 
-    def _tell(self, camera: _Camera, status: CameraStatus) -> None:
+    def _log_status(self, camera: _Camera, status: CameraStatus) -> None:
         """Logs state changes. A persistent problem is logged once per minute, and on recovery."""
         level, now = logging.INFO, time.monotonic()
         if status.failed or status.state is CameraState.RECONNECTING:
-            trouble = (status.reason or "").partition(NEXT_TRY)[0]
-            if trouble != camera.trouble or now >= camera.tell_trouble_at:
-                level, camera.troubled = logging.WARNING, True
-                camera.trouble, camera.tell_trouble_at = trouble, now + TELL_SECONDS
-        elif status.state is CameraState.STREAMING and camera.troubled:
-            level, camera.troubled = logging.WARNING, False
-        words = f" ({status.reason})" if status.reason else ""
-        log.log(level, "camera %s: %s%s", camera.name, status.state.value, words)
+            problem = (status.reason or "").partition(NEXT_TRY)[0]
+            if problem != camera.problem or now >= camera.next_problem_log_at:
+                level, camera.problem_logged = logging.WARNING, True
+                camera.problem, camera.next_problem_log_at = problem, now + LOG_INTERVAL_S
+        elif status.state is CameraState.STREAMING and camera.problem_logged:
+            level, camera.problem_logged = logging.WARNING, False
+        message = f" ({status.reason})" if status.reason else ""
+        log.log(level, "camera %s: %s%s", camera.name, status.state.value, message)
 
     def _stop(self, cameras: list[_Camera]) -> None:
         workers = [camera.worker for camera in cameras if camera.worker is not None]
         for worker in workers:
-            for descriptor in (worker.report, worker.words):
+            for descriptor in (worker.report, worker.stderr):
                 with contextlib.suppress(KeyError):
                     self._selector.unregister(descriptor)
             worker.order(b"stop\n")
@@ -485,23 +493,26 @@ class CaptureSupervisor:
         for camera in cameras:
             camera.worker = None
             lost = camera.status.unrecorded + camera.status.unwritten
-            if lost > camera.unrecorded_told:
+            if lost > camera.unrecorded_logged:
                 log.warning("camera %s: recording stopped; %d frames were lost", camera.name, lost)
             if camera.watch is None:
                 _remove_orphans(camera)
 
 
-def _tell_recording(camera: _Camera, now: float) -> None:
+def _log_recording_problem(camera: _Camera, now: float) -> None:
     """Logs a recording problem once per minute and on recovery, with the frames lost."""
     error, lost = camera.status.disk_error, camera.status.unrecorded
-    if not error and camera.disk_troubled and camera.status.state is CameraState.STREAMING:
-        words = "recording resumed"
-    elif (error or lost > camera.unrecorded_told) and now >= camera.tell_disk_at:
-        words, camera.tell_disk_at = error or "recording was interrupted", now + TELL_SECONDS
+    if not error and camera.disk_problem_logged and camera.status.state is CameraState.STREAMING:
+        message = "recording resumed"
+    elif (error or lost > camera.unrecorded_logged) and now >= camera.next_disk_log_at:
+        message, camera.next_disk_log_at = (
+            error or "recording was interrupted",
+            now + LOG_INTERVAL_S,
+        )
     else:
         return
-    camera.disk_troubled, camera.unrecorded_told = bool(error), lost
-    log.warning("camera %s: %s; %d frames were lost so far", camera.name, words, lost)
+    camera.disk_problem_logged, camera.unrecorded_logged = bool(error), lost
+    log.warning("camera %s: %s; %d frames were lost so far", camera.name, message, lost)
 
 
 def _what_matters(status: CameraStatus) -> tuple[object, ...]:

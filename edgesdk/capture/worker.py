@@ -22,7 +22,7 @@ from typing import Any
 import msgspec
 
 from edgesdk.capture.clock import MediaTime
-from edgesdk.capture.frames import CameraRefusal, DecodedPicture, Reader, Silent
+from edgesdk.capture.frames import CameraRefusal, DecodedFrame, Reader, Silent
 from edgesdk.capture.private_network import refuse_private
 from edgesdk.capture.publisher import Publisher
 from edgesdk.capture.recording.recorder import Recorder
@@ -100,9 +100,9 @@ def _bound_memory(source: Source) -> None:
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     if source.kind is not Kind.GST:
         limit = MEMORY_BASE + MEMORY_PER_PIXEL * source.max_pixels
-        _, most = resource.getrlimit(resource.RLIMIT_DATA)
-        if most == resource.RLIM_INFINITY or limit < most:
-            resource.setrlimit(resource.RLIMIT_DATA, (limit, most))
+        _, hard_limit = resource.getrlimit(resource.RLIMIT_DATA)
+        if hard_limit == resource.RLIM_INFINITY or limit < hard_limit:
+            resource.setrlimit(resource.RLIMIT_DATA, (limit, hard_limit))
 
 
 def open_reader(
@@ -127,7 +127,7 @@ def open_reader(
         from edgesdk.capture.readers.synthetic import SyntheticReader
 
         return SyntheticReader(source)
-    no_pictures: CaptureError | None = None
+    no_images_error: CaptureError | None = None
     if source.kind is Kind.HTTP:
         from edgesdk.capture.readers.http import HttpReader, NotJpeg
 
@@ -136,7 +136,7 @@ def open_reader(
         except NotJpeg as error:
             if not source.private:
                 raise  # a playlist leads anywhere
-            no_pictures = error
+            no_images_error = error
     if source.kind is Kind.RECORDING:
         from edgesdk.capture.readers.recordings import RecordingReader
 
@@ -152,7 +152,7 @@ def open_reader(
     try:
         return FFmpegReader(source, recorder, copy=copy, qp=qp, defer=defer)
     except CaptureError as error:
-        raise no_pictures or error from None
+        raise no_images_error or error from None
 
 
 def _connect(config: WorkerConfig, control: WorkerControl, publisher: Publisher) -> Reader:
@@ -173,17 +173,17 @@ def _reconnect_for_ever(config: WorkerConfig, control: WorkerControl, publisher:
     backoff = Backoff(random.random)
     wrong_login = Backoff(random.random, first=WRONG_LOGIN_FIRST, cap=WRONG_LOGIN_MAX)
     while True:
-        before, began = publisher.frames, time.monotonic()
+        before, start_s = publisher.frames, time.monotonic()
         error = _connect_once(config, control, publisher)
         worked = publisher.frames > before
-        if worked and time.monotonic() - began > STABLE_SECONDS:
+        if worked and time.monotonic() - start_s > STABLE_SECONDS:
             backoff.reset()
         wait = min(backoff.next(), WORKED_WAIT_MAX if worked else math.inf)
         if isinstance(error, CameraRefusal) and error.status == 401 and not publisher.frames:
             wait = wrong_login.next()
         control.set(
             state=CameraState.RECONNECTING,
-            reason=f"{_words(source, error)}{NEXT_TRY}{wait:.1f} s (consecutive failures: "
+            reason=f"{_error_message(source, error)}{NEXT_TRY}{wait:.1f} s (consecutive failures: "
             f"{backoff.failures})",
             fps=0.0,
         )
@@ -199,10 +199,10 @@ def _connect_once(config: WorkerConfig, control: WorkerControl, publisher: Publi
         reader = _connect(config, control, publisher)
         control.describe(reader, damaged)
         media = MediaTime()
-        for picture in reader:
-            if picture.media_ns is not None:
-                picture.media_ns = media.place(picture.media_ns, _frame_ns(picture))
-            publisher.publish(picture)
+        for frame in reader:
+            if frame.media_ns is not None:
+                frame.media_ns = media.place(frame.media_ns, _frame_ns(frame))
+            publisher.publish(frame)
             control.describe(reader, damaged)
     except Exception as error:
         if isinstance(error, Silent):
@@ -229,14 +229,14 @@ def _play(config: WorkerConfig, control: WorkerControl, publisher: Publisher) ->
             damaged = control.status.damaged  # in the rounds before
             control.describe(reader, damaged)
             media, first, last = MediaTime(), None, None
-            for picture in reader:
+            for frame in reader:
                 if source.kind is not Kind.RECORDING:  # a recording has its own capture times
-                    last = media.place(picture.media_ns, _frame_ns(picture))
+                    last = media.place(frame.media_ns, _frame_ns(frame))
                     first = last if first is None else first
-                    picture.media_ns = last + offset
+                    frame.media_ns = last + offset
                 played += 1
                 if played > skip:
-                    publisher.publish(picture)
+                    publisher.publish(frame)
                 else:
                     control.check()
                     control.progress()
@@ -245,11 +245,11 @@ def _play(config: WorkerConfig, control: WorkerControl, publisher: Publisher) ->
             reader.close()
             if not source.loop or first is None or last is None:
                 break
-            offset += last - first + _frame_ns(picture)
+            offset += last - first + _frame_ns(frame)
         publisher.end()
     except Exception as error:
         publisher.end()
-        control.finish(state=CameraState.ENDED, failed=True, reason=_words(source, error))
+        control.finish(state=CameraState.ENDED, failed=True, reason=_error_message(source, error))
         return
     notes = [reader.note] if reader.note else []
     if media.jumps:
@@ -257,11 +257,11 @@ def _play(config: WorkerConfig, control: WorkerControl, publisher: Publisher) ->
     control.finish(state=CameraState.ENDED, reason="; ".join(notes) or "end of file")
 
 
-def _frame_ns(picture: DecodedPicture) -> int:
-    return round(SECOND / (picture.frame_rate or 25.0))
+def _frame_ns(frame: DecodedFrame) -> int:
+    return round(SECOND / (frame.frame_rate or 25.0))
 
 
-def _words(source: Source, error: Exception) -> str:
+def _error_message(source: Source, error: Exception) -> str:
     text = source.conceal(str(error) or type(error).__name__)
     if isinstance(error, CaptureError):
         return text

@@ -68,9 +68,9 @@ class WorkerControl(threading.Thread):
 
     def describe(self, reader: Reader, damaged: int = 0) -> None:
         """Reports *reader*'s properties and damaged frames, plus *damaged* from earlier readers."""
-        found = reader.codec, damaged + reader.damaged
-        if found != (self._status.codec, self._status.damaged):
-            self.set(codec=found[0], damaged=found[1])
+        description = reader.codec, damaged + reader.damaged
+        if description != (self._status.codec, self._status.damaged):
+            self.set(codec=description[0], damaged=description[1])
 
     def progress(self) -> None:
         """Records progress: a connection attempt started or a frame arrived."""
@@ -158,13 +158,13 @@ class WorkerControl(threading.Thread):
     def _obey(self) -> None:
         *lines, self._pending = self._pending.split(b"\n")
         for line in lines:
-            word, _, value = line.partition(b" ")
-            if word == b"stop":
+            command, _, value = line.partition(b" ")
+            if command == b"stop":
                 self._dismissed = True
                 self.stop()
-            elif word == b"demand":
+            elif command == b"demand":
                 self.demand = msgspec.json.decode(value, type=FrameDemand)
-            elif word == b"ack":
+            elif command == b"ack":
                 with self._changed:
                     self._acknowledged = max(self._acknowledged, int(value))
                     self._changed.notify_all()

@@ -20,7 +20,7 @@ __all__ = ["WorkerProcess"]
 
 # A status line has about 300 bytes, but a worker compromised by malicious input may write anything.
 LINE_BYTES_MAX = 64 * 1024
-LAST_WORDS = 2048
+STDERR_TAIL_BYTES = 2048
 
 
 class WorkerProcess:
@@ -31,22 +31,33 @@ class WorkerProcess:
     """
 
     def __init__(
-        self, server: ForkServer, name: str, source: Source, ring: str, slots: int, **more: Any
+        self,
+        server: ForkServer,
+        name: str,
+        source: Source,
+        ring: str,
+        slots: int,
+        **worker_settings: Any,
     ) -> None:
         self._conceal = source.conceal
         self._lock = threading.Lock()
         self._pending = b""
-        self._last_words = b""
+        self._stderr_tail = b""
         self._verdict: str | None = None
         self.acknowledged = 0
-        self.heard_at = time.monotonic()
+        self.last_report_at = time.monotonic()
         self._process = server.start(name, source.kind.value)
         self._orders = self._process.stdin
-        self.report, self.words = self._process.stdout, self._process.stderr
-        for descriptor in (self._orders, self.report, self.words):
+        self.report, self.stderr = self._process.stdout, self._process.stderr
+        for descriptor in (self._orders, self.report, self.stderr):
             os.set_blocking(descriptor, False)
         config = WorkerConfig(
-            name=name, source=source, ring=ring, slots=slots, parent=self._process.parent, **more
+            name=name,
+            source=source,
+            ring=ring,
+            slots=slots,
+            parent=self._process.parent,
+            **worker_settings,
         )
         self.order(msgspec.json.encode(config) + b"\n")
 
@@ -61,7 +72,7 @@ class WorkerProcess:
                 self.acknowledged = max(self.acknowledged, int(line[4:]))
         return True
 
-    def hear_report(self) -> tuple[list[CameraStatus], bool]:
+    def read_reports(self) -> tuple[list[CameraStatus], bool]:
         """Returns the received status reports, and whether the worker is still alive."""
         try:
             chunk = os.read(self.report, LINE_BYTES_MAX)
@@ -69,7 +80,7 @@ class WorkerProcess:
             return [], True
         if not chunk:
             return [], False
-        self.heard_at = time.monotonic()
+        self.last_report_at = time.monotonic()
         *lines, self._pending = (self._pending + chunk).split(b"\n")
         try:
             if len(self._pending) > LINE_BYTES_MAX:
@@ -79,22 +90,22 @@ class WorkerProcess:
             self.kill("the worker sent an invalid status and was killed")
             return [], True
 
-    def hear_words(self) -> bool:
+    def read_stderr(self) -> bool:
         """Reads the worker's standard error and keeps its tail. Returns False at end of file."""
         try:
-            chunk = os.read(self.words, 65536)
+            chunk = os.read(self.stderr, 65536)
         except BlockingIOError:
             return True
-        self._last_words = (self._last_words + chunk)[-LAST_WORDS:]
+        self._stderr_tail = (self._stderr_tail + chunk)[-STDERR_TAIL_BYTES:]
         return bool(chunk)
 
-    def kill(self, why: str) -> None:
-        self._verdict = self._verdict or why
+    def kill(self, reason: str) -> None:
+        self._verdict = self._verdict or reason
         self._process.kill()
 
-    def bury(self) -> str:
+    def reap(self) -> str:
         """Reaps the process and returns a description of why it exited."""
-        self.hear_words()
+        self.read_stderr()
         try:
             code = self._process.wait(0.5)
         except subprocess.TimeoutExpired:
@@ -107,7 +118,7 @@ class WorkerProcess:
         if code < 0:
             with contextlib.suppress(ValueError):
                 return f"the worker was killed by {signal.Signals(-code).name}"
-        lines = self._conceal(self._last_words.decode(errors="replace")).strip().splitlines()
+        lines = self._conceal(self._stderr_tail.decode(errors="replace")).strip().splitlines()
         return f"the worker exited with code {code}" + (f" ({lines[-1][:200]})" if lines else "")
 
     def end(self, deadline: float) -> None:

@@ -66,7 +66,7 @@ def adapt(
     settings = run_settings(config)
     if not undo:
         os.nice(10)  # Live cameras have priority. Threads started later inherit this.
-    with progress_display(as_json) as tell:
+    with progress_display(as_json) as show_progress:
         document = adapt_model(
             settings,
             name,
@@ -75,9 +75,9 @@ def adapt(
             until=until,
             history=history,
             teacher=teacher,
-            pictures=pictures,
+            max_frames=pictures,
             undo=undo,
-            progress=tell,
+            progress=show_progress,
         )
     if as_json:
         print_line(document)
@@ -88,10 +88,10 @@ def adapt(
             f"(was {document.before:.2f}) on {document.pictures} held-out frames with "
             f"{document.things} objects"
         )
-    print(_WORDS[document.outcome])
+    print(_OUTCOME_MESSAGES[document.outcome])
 
 
-_WORDS = {
+_OUTCOME_MESSAGES = {
     "accepted": "the new scores are now in use; revert with --undo",
     "trial": "the new scores are on trial on 10% of the frames until the result is conclusive",
     "refused": "the new scores are no better and were discarded",

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-_LOOK_S = 0.1
+_POLL_S = 0.1
 # The dispatcher polls its feeds 50 times per second, so this much silence means it is stuck.
 _STUCK_S = 5.0
 
@@ -58,11 +58,13 @@ def agent(
     ] = False,
     lease: Annotated[
         float | None,
-        duration_option(least=1, help="Exit if no manager renews the node's lease for this long."),
+        duration_option(
+            minimum=1, help="Exit if no manager renews the node's lease for this long."
+        ),
     ] = None,
     drain: Annotated[
         float,
-        duration_option(least=0, help="On SIGTERM, wait this long for a manager to take over."),
+        duration_option(minimum=0, help="On SIGTERM, wait this long for a manager to take over."),
     ] = 0.0,
 ) -> None:
     """Run a node from a configuration file until it is stopped.
@@ -132,37 +134,41 @@ def run_agent(
     sys.setswitchinterval(0.001)
     logging.getLogger("edgesdk.capture").setLevel(logging.INFO if verbose else logging.WARNING)
     manager = ServiceManager()
-    made: list[RunningNode] = []
+    started_nodes: list[RunningNode] = []
     ended: RunSummary | None = None
 
     def start() -> None:
         from edgesdk.node import start_node
 
-        made.append(start_node(config, out=out, buffer_results=False, cancel=interrupts.asked))
+        started_nodes.append(
+            start_node(config, out=out, buffer_results=False, cancel=interrupts.requested)
+        )
 
     try:
         if in_background(start):
             # Start-up objects live for good. Freezing them keeps later garbage collections short.
             gc.freeze()
             gc.enable()
-            log.info("%s is up: %s", made[0].node.name, _status(made[0]))
-            publish_status(made[0].url)
+            log.info("%s is up: %s", started_nodes[0].node.name, _status(started_nodes[0]))
+            publish_status(started_nodes[0].url)
             manager.ready()
-            started(made[0].agent)
-            _supervise(made[0], manager, lease_s)
-            if drain_s and interrupts.asked.is_set():
-                made[0].agent.lease.drain(drain_s, made[0].agent.has_assigned_work)
+            started(started_nodes[0].agent)
+            _supervise(started_nodes[0], manager, lease_s)
+            if drain_s and interrupts.requested.is_set():
+                started_nodes[0].agent.lease.drain(
+                    drain_s, started_nodes[0].agent.has_assigned_work
+                )
     finally:
         manager.stopping()
-        if made and not interrupts.left_behind:
-            made[0].close()
-            ended = made[0].summary()
+        if started_nodes and not interrupts.left_behind:
+            started_nodes[0].close()
+            ended = started_nodes[0].summary()
     # Imported late because rich is slow to import and would delay joining the cluster.
-    from edgesdk.cli.display import NOTHING, summary_lines
+    from edgesdk.cli.display import EMPTY_SUMMARY, summary_lines
     from edgesdk.cli.run import check_written
     from edgesdk.support.records import print_line
 
-    summary = msgspec.structs.replace(ended or NOTHING, command="agent")
+    summary = msgspec.structs.replace(ended or EMPTY_SUMMARY, command="agent")
     if as_json:
         print_line(summary)
     elif not for_owners:
@@ -179,20 +185,20 @@ def _supervise(running: RunningNode, manager: ServiceManager, lease_s: float | N
     def reload() -> None:
         try:
             running.reload()
-            manager.says(_status(running))
+            manager.set_status(_status(running))
             publish_status(running.url)
         except Exception as error:
-            manager.says(
+            manager.set_status(
                 "the configuration file has errors; the previous configuration stays in force"
             )
-            if not interrupts.asked.is_set():
+            if not interrupts.requested.is_set():
                 log_failed_reload(error)
-        if not interrupts.asked.is_set():
+        if not interrupts.requested.is_set():
             manager.ready()
 
-    manager.says(_status(running))
+    manager.set_status(_status(running))
     reloading = threading.Thread()
-    while not interrupts.asked.wait(_LOOK_S):
+    while not interrupts.requested.wait(_POLL_S):
         running.node.check()
         if lease_s is not None and running.agent.lease.has_ended(lease_s):
             return

@@ -50,7 +50,7 @@ def bench(
     seconds: Annotated[
         float,
         duration_option(
-            "--seconds", least=0.01, most=600, help="Duration of each measurement, in seconds."
+            "--seconds", minimum=0.01, maximum=600, help="Duration of each measurement, in seconds."
         ),
     ] = 2.0,
     as_json: Json = False,

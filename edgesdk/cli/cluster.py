@@ -54,7 +54,7 @@ Days = Annotated[
     int,
     duration_option(
         unit="d",
-        whole=True,
+        integer=True,
         help="Validity of the certificate, in days or as a duration such as 2y.",
     ),
 ]
@@ -101,20 +101,20 @@ def init(
     """
     from edgesdk.cluster.pki.authority import Authority
 
-    made = Authority.create(directory, name)
-    registry = made.registry
+    authority = Authority.create(directory, name)
+    registry = authority.registry
     document = InitDocument(
-        directory=str(made.folder),
+        directory=str(authority.folder),
         name=registry.name,
         fingerprint=registry.fingerprint,
-        operator_bundle=str(made.operator_bundle),
+        operator_bundle=str(authority.operator_bundle),
     )
     answer(
         document,
         as_json,
-        f"cluster {registry.name} in {made.folder}, fingerprint {registry.fingerprint}",
-        f"keep {made.folder}/ca.key secret: anyone who has it can add nodes",
-        f"next: edgesdk cluster add NAME --dir {made.folder}",
+        f"cluster {registry.name} in {authority.folder}, fingerprint {registry.fingerprint}",
+        f"keep {authority.folder}/ca.key secret: anyone who has it can add nodes",
+        f"next: edgesdk cluster add NAME --dir {authority.folder}",
     )
 
 
@@ -140,7 +140,7 @@ def add(
     """
     role: Role = "operator" if operator else "node"
     issued = _open(directory).add(name, role=role, days=days, out=out)
-    answer(issued_document("cluster add", issued), as_json, *_words(issued))
+    answer(issued_document("cluster add", issued), as_json, *_issued_lines(issued))
 
 
 @app.command()
@@ -171,9 +171,9 @@ def rotate(
     authority = _open(directory)
     addresses = _addresses(node)
     issued = authority.rotate(name, days=days, out=out, revoke=revoke)
-    told = push_revocations(authority, addresses, offline=offline) if revoke else []
-    words = [*_words(issued), *(_pushed(told, offline=offline) if revoke else ())]
-    answer(issued_document("cluster rotate", issued, told, revoked=revoke), as_json, *words)
+    push_results = push_revocations(authority, addresses, offline=offline) if revoke else []
+    lines = [*_issued_lines(issued), *(_pushed(push_results, offline=offline) if revoke else ())]
+    answer(issued_document("cluster rotate", issued, push_results, revoked=revoke), as_json, *lines)
 
 
 @app.command()
@@ -196,14 +196,18 @@ def remove(
     authority = _open(directory)
     addresses = _addresses(node)
     entry = remove_member(authority, name)
-    told = push_revocations(authority, addresses, offline=offline)
+    push_results = push_revocations(authority, addresses, offline=offline)
     assert entry.removed is not None
     revocations = authority.registry.list_number
     document = RemovedDocument(
-        node=name, number=entry.number, removed=entry.removed, revocations=revocations, told=told
+        node=name,
+        number=entry.number,
+        removed=entry.removed,
+        revocations=revocations,
+        told=push_results,
     )
-    words = f"{name} (number {entry.number}) is removed (revocation list {revocations})"
-    answer(document, as_json, words, *_pushed(told, offline=offline))
+    message = f"{name} (number {entry.number}) is removed (revocation list {revocations})"
+    answer(document, as_json, message, *_pushed(push_results, offline=offline))
 
 
 def _open(directory: Path | None) -> Authority:
@@ -218,26 +222,28 @@ def _addresses(nodes: list[str] | None) -> list[tuple[str, int]]:
     return [parse_address(text) for text in nodes or ()]
 
 
-def _words(issued: IssuedBundle) -> list[str]:
-    who = issued.subject
+def _issued_lines(issued: IssuedBundle) -> list[str]:
+    subject = issued.subject
     until = f"{issued.expires:%Y-%m-%d}"
-    words = [f"{who.role} {who.node_id}, number {who.number}, until {until}: {issued.bundle}"]
-    if who.role == "node":
-        words.append('copy it to the node with mode 0600, and set [cluster] bundle = "FILE" there')
-    return words
+    lines = [
+        f"{subject.role} {subject.node_id}, number {subject.number}, until {until}: {issued.bundle}"
+    ]
+    if subject.role == "node":
+        lines.append('copy it to the node with mode 0600, and set [cluster] bundle = "FILE" there')
+    return lines
 
 
-def _pushed(told: Sequence[PushRow], *, offline: bool) -> Iterator[str]:
-    for row in told:
+def _pushed(push_results: Sequence[PushRow], *, offline: bool) -> Iterator[str]:
+    for row in push_results:
         yield (
             f"  not notified: {row.error}"
             if row.error
             else f"  notified {row.node} at {row.address}"
         )
-    if all(row.error for row in told):
-        why = "no node was notified (--offline)" if offline else "no node answered"
+    if all(row.error for row in push_results):
+        reason = "no node was notified (--offline)" if offline else "no node answered"
         yield (
-            f"  {why}: all nodes trust the old certificate until one is notified; run the "
+            f"  {reason}: all nodes trust the old certificate until one is notified; run the "
             "command again with --node HOST:PORT"
         )
 
@@ -254,9 +260,9 @@ def status(
     Example:
       edgesdk cluster status --bundle site/operator.bundle
     """
-    found = status_collector(bundle, peer).collect()
+    cluster_status = status_collector(bundle, peer).collect()
     if as_json:
-        print_line(found)
+        print_line(cluster_status)
         return
     from rich.console import Console
 
@@ -264,14 +270,14 @@ def status(
 
     # Do not truncate columns in a file or pipe.
     console = Console(highlight=False, width=None if sys.stdout.isatty() else 200)
-    console.print(cluster_headline(found))
-    console.print(members_table(found.members, found.silent))
+    console.print(cluster_headline(cluster_status))
+    console.print(members_table(cluster_status.members, cluster_status.silent))
     console.print()
-    console.print(links_table(found.members))
-    for member in found.members:
+    console.print(links_table(cluster_status.members))
+    for member in cluster_status.members:
         line = f"certificate of {member.node} expires on {member.certificate_expires[:10]}"
         renew = f": renew it soon (edgesdk cluster rotate {member.node})"
-        console.print(line + renew * (member.node in found.expiring))
+        console.print(line + renew * (member.node in cluster_status.expiring))
 
 
 @app.command()

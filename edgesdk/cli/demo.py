@@ -47,8 +47,8 @@ def demo(
         float,
         duration_option(
             "--duration",
-            least=1,
-            most=3600,
+            minimum=1,
+            maximum=3600,
             help="Total duration in seconds: half with the cluster, half without.",
         ),
     ] = 40.0,
@@ -77,25 +77,25 @@ def demo(
     results = fresh_results(out)
     cache = cache_directory(run_settings(web=web).node)
     with tempfile.TemporaryDirectory(prefix="edgesdk-demo-", ignore_cleanup_errors=True) as folder:
-        cluster = DemoCluster(Path(folder), real=real, cache=cache, web=web)
+        cluster = DemoCluster(Path(folder), real_devices=real, cache=cache, web=web)
         collector = Collector(cluster.agents, results, duration / 2)
         try:
-            with progress_display(quiet=as_json) as tell:
+            with progress_display(quiet=as_json) as show_progress:
                 ready = in_background(
-                    lambda: start_demo(cluster, duration / 2, tell, interrupts.asked)
+                    lambda: start_demo(cluster, duration / 2, show_progress, interrupts.requested)
                 )
             if ready:
                 _run_halves(cluster, collector, half_s=duration / 2, quiet=as_json)
         finally:
             cluster.stop()
         collector.poll()
-        picture = draw_crowds(collector, cluster, out / "most-crowded.jpg")
-        summary = summarise_demo(cluster, collector, results, picture)
+        image_file = draw_crowds(collector, cluster, out / "most-crowded.jpg")
+        summary = summarise_demo(cluster, collector, results, image_file)
     if as_json:
         print_line(summary)
     else:
         print(*demo_lines(summary), sep="\n")
-        if not interrupts.asked.is_set():
+        if not interrupts.requested.is_set():
             print("next: edgesdk run people.py:people --camera door=rtsp://... (see the README)")
     check_written(summary)
 
@@ -108,25 +108,25 @@ def _run_halves(cluster: DemoCluster, collector: Collector, *, half_s: float, qu
             live = stack.enter_context(
                 Live(console=console, auto_refresh=False, transient=True, redirect_stdout=False)
             )
-        for half, words in enumerate(_HALVES):
+        for half, title in enumerate(_HALVES):
             if not quiet:
-                console.print(f"{words}, for {half_s:.0f} s", style="bold")
+                console.print(f"{title}, for {half_s:.0f} s", style="bold")
             collector.begin(time.monotonic_ns())
             cluster.play(offloads=half == 0)
-            began = time.monotonic()
-            while (elapsed := time.monotonic() - began) < half_s + _OVERTIME_S and any(
+            start_s = time.monotonic()
+            while (elapsed := time.monotonic() - start_s) < half_s + _OVERTIME_S and any(
                 agent.video and collector.is_playing(agent.scene.name) for agent in cluster.agents
             ):
-                if interrupts.asked.wait(_REFRESH_S):
+                if interrupts.requested.wait(_REFRESH_S):
                     return
                 cluster.poll()
                 collector.poll()
                 for agent in cluster.watch():
                     if not quiet:
-                        told = (
+                        death_notes = (
                             f"{agent.scene.name} was {agent.deaths[-1]}; the other nodes continue"
                         )
-                        console.print(told, style="bold red")
+                        console.print(death_notes, style="bold red")
                 if live is not None:
                     screen = _screen(cluster, collector.half(half), half, elapsed, half_s)
                     live.update(screen, refresh=True)
@@ -136,23 +136,25 @@ def _run_halves(cluster: DemoCluster, collector: Collector, *, half_s: float, qu
 
 
 def _screen(
-    cluster: DemoCluster, counts: DemoHalf, half: int, at: float, half_s: float
+    cluster: DemoCluster, counts: DemoHalf, half: int, elapsed_s: float, half_s: float
 ) -> RenderableType:
     members, silent, notes = [], [], {}
     for agent in cluster.agents:
         name = agent.scene.name
         if agent.running and name in cluster.reachable:
             members.append(cluster.newest[name])
-            notes[name] = "SPIKE" if agent.scene.in_spike(at, half_s) else agent.scene.words
-            if not cluster.real:
+            notes[name] = (
+                "SPIKE" if agent.scene.in_spike(elapsed_s, half_s) else agent.scene.description
+            )
+            if not cluster.real_devices:
                 notes[name] += f", {agent.scene.service_ms} ms a frame"
         else:
             reason = "restarting" if agent.running else "killed"
             silent.append(SilentMember(node=name, number=0, address="", reason=reason))
-    left = f"   {max(0.0, half_s - at):.0f} s left"
+    remaining_text = f"   {max(0.0, half_s - elapsed_s):.0f} s left"
     lines = [
         members_table(members, silent, notes=notes),
-        Text.assemble("  in time: ", _goodput_text(counts), left),
+        Text.assemble("  in time: ", _goodput_text(counts), remaining_text),
     ]
     victim = next((agent for agent in cluster.agents[2:] if agent.running), None)
     if half == 0 and victim is not None:
@@ -164,8 +166,8 @@ def _screen(
 
 
 def _goodput_text(half: DemoHalf) -> Text:
-    told = "-" if half.goodput is None else f"{half.goodput:.1%} of {half.passed} frames"
-    return Text(told, style="bold")
+    goodput_text = "-" if half.goodput is None else f"{half.goodput:.1%} of {half.passed} frames"
+    return Text(goodput_text, style="bold")
 
 
 def demo_lines(summary: DemoSummary) -> list[str]:
@@ -175,17 +177,18 @@ def demo_lines(summary: DemoSummary) -> list[str]:
         texts = ("-" if share is None else f"{share:.1%} of {frames:>3}" for share, frames in cells)
         return f"{name:<16}" + "".join(f"{text:>18}" for text in texts)
 
-    halves = together, alone = summary.with_cluster, summary.without_cluster
+    halves = clustered, standalone = summary.with_cluster, summary.without_cluster
     lines = [f"{'frames in time':<16}{'with the cluster':>18}{'each node alone':>18}"]
     lines += [
         row(name, *((h.by_camera.get(name), h.passed_by_camera.get(name, 0)) for h in halves))
         for name in summary.nodes
     ]
-    known = "every one is accounted for" if summary.accounted else "SOME ARE MISSING"
+    accounting = "every one is accounted for" if summary.accounted else "SOME ARE MISSING"
     lines += [
         row("all", *((half.goodput, half.passed) for half in halves)),
-        f"{together.passed + alone.passed} frames were played, and {known}; with the cluster, "
-        f"{together.elsewhere} of {together.passed} were offloaded to a peer",
+        f"{clustered.passed + standalone.passed} frames were played, and {accounting}; with the "
+        "cluster, "
+        f"{clustered.elsewhere} of {clustered.passed} were offloaded to a peer",
     ]
     for name, node in summary.nodes.items():
         lines += [

@@ -43,7 +43,8 @@ def deploy(
     timeout: Annotated[float | None, duration_option(help="Limit of one operator call.")] = None,
     rollback: Annotated[bool, Option("--rollback", help="Return to the previous version.")] = False,
     watch: Annotated[
-        float, duration_option(least=0, help="Longest time to check the first frames on each node.")
+        float,
+        duration_option(minimum=0, help="Longest time to check the first frames on each node."),
     ] = WATCH_S,
     allow_empty: Annotated[
         bool, Option("--allow-empty", help="Deploy even if no camera matches yet.")
@@ -153,7 +154,9 @@ def cameras(
         print_line(report)
         return
     columns = ("name", "node", "place", "width", "height", "fps", "codec")
-    print_table(columns, [[getattr(one, name) for name in columns] for one in report.cameras])
+    print_table(
+        columns, [[getattr(camera_row, name) for name in columns] for camera_row in report.cameras]
+    )
     _list(report.missing)
 
 
@@ -169,8 +172,8 @@ def _list_files(report: deployment.DeploymentReport, out: TextIO) -> None:
         print(f"leave out  {path}: {reason}", file=out)
 
 
-def _show(one: deployment.NodeOutcome) -> None:
-    print(one, file=sys.stderr, flush=True)
+def _show(outcome: deployment.NodeOutcome) -> None:
+    print(outcome, file=sys.stderr, flush=True)
 
 
 def _finish(report: deployment.DeploymentReport, as_json: bool) -> None:

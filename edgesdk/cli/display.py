@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from edgesdk.node import RunningNode
 
 _REFRESH_S = 0.25
-_SAY_S = 10.0
+_PROGRESS_LINE_INTERVAL_S = 10.0
 # Waiting for a CPU this many times longer than running points to other programs.
 _BUSY = 2.0
 
@@ -33,7 +33,7 @@ ShowProgress = Callable[[str, "float | None"], None]
 
 console = Console(stderr=True, highlight=False, soft_wrap=not sys.stderr.isatty())
 
-NOTHING = RunSummary(seconds=0.0, applications={}, cameras={}, inferences={}, operators={})
+EMPTY_SUMMARY = RunSummary(seconds=0.0, applications={}, cameras={}, inferences={}, operators={})
 """The summary of a run that was stopped before it had begun."""
 
 _COLOURS = {
@@ -61,9 +61,9 @@ def checks_table(parts: Iterable[tuple[str, str, Sequence[Check]]]) -> Table:
     for heading, note, checks in parts:
         table.add_row(Text(heading, "bold"), "", Text(note))
         for check in checks:
-            words = [check.detail] if check.detail else []
-            words += [f"-> {check.next_step}"] if check.next_step else []
-            table.add_row(Text(f"  {check.name}"), _MARKS[check.state], Text("\n".join(words)))
+            details = [check.detail] if check.detail else []
+            details += [f"-> {check.next_step}"] if check.next_step else []
+            table.add_row(Text(f"  {check.name}"), _MARKS[check.state], Text("\n".join(details)))
     return table
 
 
@@ -74,16 +74,20 @@ def render(now: NodeSnapshot, rates: FrameRates) -> RenderableType:
 
 def counts_of(outputs: Mapping[str, Any]) -> str:
     """Formats the counts that a graph makes on one line: ``people now 2 total 3``."""
-    return "   ".join(f"{name} {_words(value)}" for name, value in outputs.items())
+    return "   ".join(f"{name} {_format_value(value)}" for name, value in outputs.items())
 
 
-def _rung(found: CameraFrames) -> str:
-    return f"rung {found.rung}, accuracy {found.accuracy:.2f}   " if found.rung else ""
+def _rung(camera_frames: CameraFrames) -> str:
+    return (
+        f"rung {camera_frames.rung}, accuracy {camera_frames.accuracy:.2f}   "
+        if camera_frames.rung
+        else ""
+    )
 
 
 def _pairs(now: NodeSnapshot) -> Iterator[tuple[str, str, CameraFrames]]:
-    for app, found in now.applications.items():
-        for camera, frames in found.cameras.items():
+    for app, app_summary in now.applications.items():
+        for camera, frames in app_summary.cameras.items():
             yield app, camera, frames
 
 
@@ -106,18 +110,18 @@ class _Streams:
 
 
 def _few_lines(
-    now: NodeSnapshot, rates: FrameRates, app: str, camera: str, found: CameraFrames
+    now: NodeSnapshot, rates: FrameRates, app: str, camera: str, camera_frames: CameraFrames
 ) -> Text:
-    f = found.frames
-    latency = found.latency_ms
+    f = camera_frames.frames
+    latency = camera_frames.latency_ms
     rest = (
         f"\n  in {rates.of(camera):.1f}  out {rates.of((app, camera)):.1f}"
         f"  held {f.held}  passed {f.passed}"
         f"\n  ok {f.ok}  late {f.late}  drop {f.dropped}  fail {f.failed}"
         f"  p50 {_ms(latency.p50)}  p99 {_ms(latency.p99)}"
     )
-    words = _rung(found) + counts_of(found.outputs)
-    counts = Text(f"\n  {words}" if words else "", style="cyan")
+    output_text = _rung(camera_frames) + counts_of(camera_frames.outputs)
+    counts = Text(f"\n  {output_text}" if output_text else "", style="cyan")
     return Text.assemble(
         (f"{app} on {camera}", "bold"), "  ", _state(now.cameras[camera]), rest, counts
     )
@@ -130,8 +134,8 @@ def _lines(now: NodeSnapshot, rates: FrameRates) -> Table:
     for name in ("in", "out", "held", "passed", "ok", "late", "drop", "fail", "p50", "p99"):
         table.add_column(name, justify="right", no_wrap=True)
     table.add_column("outputs")
-    for app, camera, found in _pairs(now):
-        f = found.frames
+    for app, camera, camera_frames in _pairs(now):
+        f = camera_frames.frames
         table.add_row(
             app,
             camera,
@@ -139,9 +143,9 @@ def _lines(now: NodeSnapshot, rates: FrameRates) -> Table:
             f"{rates.of(camera):.1f}",
             f"{rates.of((app, camera)):.1f}",
             *(str(n) for n in (f.held, f.passed, f.ok, f.late, f.dropped, f.failed)),
-            _ms(found.latency_ms.p50),
-            _ms(found.latency_ms.p99),
-            Text(_rung(found) + counts_of(found.outputs), style="cyan"),
+            _ms(camera_frames.latency_ms.p50),
+            _ms(camera_frames.latency_ms.p99),
+            Text(_rung(camera_frames) + counts_of(camera_frames.outputs), style="cyan"),
         )
     return table
 
@@ -167,11 +171,11 @@ def _state(view: CameraView) -> Text:
     return Text(view.state, style=_COLOURS.get(view.state, ""))
 
 
-def _words(value: Any) -> str:
+def _format_value(value: Any) -> str:
     if not isinstance(value, Mapping):
         return str(value)
-    shown = ((k, v) for k, v in value.items() if k != "type" and not isinstance(v, (list, dict)))
-    return " ".join(f"{k} {v:.2f}" if isinstance(v, float) else f"{k} {v}" for k, v in shown)
+    scalars = ((k, v) for k, v in value.items() if k != "type" and not isinstance(v, (list, dict)))
+    return " ".join(f"{k} {v:.2f}" if isinstance(v, float) else f"{k} {v}" for k, v in scalars)
 
 
 def _ms(value: float | None) -> str:
@@ -195,9 +199,9 @@ def show_node(running: RunningNode, *, duration: float | None, quiet: bool) -> N
                 Live(console=console, auto_refresh=False, transient=True, redirect_stdout=False)
             )
         end = None if duration is None else time.monotonic() + duration
-        while not interrupts.asked.is_set():
-            left = _REFRESH_S if end is None else end - time.monotonic()
-            if left <= 0 or running.wait(min(left, _REFRESH_S)):
+        while not interrupts.requested.is_set():
+            wait_s = _REFRESH_S if end is None else end - time.monotonic()
+            if wait_s <= 0 or running.wait(min(wait_s, _REFRESH_S)):
                 break
             if live is not None:
                 now = running.node.snapshot()
@@ -215,12 +219,13 @@ def print_table(columns: Sequence[str], rows: Iterable[Sequence[Any]]) -> None:
     Console(width=None if sys.stdout.isatty() else 10_000).print(table)
 
 
-def answer(document: Any, as_json: bool, *words: str) -> None:
-    """Prints *document* on standard output with *as_json*, otherwise *words* on standard error."""
+def answer(document: Any, as_json: bool, *message: str) -> None:
+    """Prints *document* on standard output with *as_json*, otherwise *message* on standard
+    error."""
     if as_json:
         print_line(document)
     else:
-        print(*words, sep="\n", file=sys.stderr)
+        print(*message, sep="\n", file=sys.stderr)
 
 
 @contextmanager
@@ -229,45 +234,45 @@ def progress_display(quiet: bool) -> Iterator[ShowProgress]:
     and every ten seconds. It adds a note if other programs are competing for the CPU.
     """
     if quiet:
-        yield lambda what, part: None
+        yield lambda step, part: None
         return
     ran_s, waited_s = _processor_seconds()
 
     def why_slow() -> str:
-        ran, waited = _processor_seconds()
-        busy = waited - waited_s > max(_SAY_S, _BUSY * (ran - ran_s))
+        running_time, waited = _processor_seconds()
+        busy = waited - waited_s > max(_PROGRESS_LINE_INTERVAL_S, _BUSY * (running_time - ran_s))
         return " (slow: other programs are using the CPU)" if busy else ""
 
     if not console.is_terminal:
-        began: dict[str, float] = {}
-        said = time.monotonic()
+        start_times: dict[str, float] = {}
+        last_print_s = time.monotonic()
 
-        def say(what: str, part: float | None) -> None:
-            nonlocal said
+        def print_progress(step: str, part: float | None) -> None:
+            nonlocal last_print_s
             now = time.monotonic()
-            if what not in began:
-                began[what] = now
-                console.print(what)
-            elif part and now - said > _SAY_S:
-                left = (now - began[what]) * (1 - part) / part
-                console.print(f"{what}: {part:.0%}, {_time(left)} left{why_slow()}")
+            if step not in start_times:
+                start_times[step] = now
+                console.print(step)
+            elif part and now - last_print_s > _PROGRESS_LINE_INTERVAL_S:
+                remaining_s = (now - start_times[step]) * (1 - part) / part
+                console.print(f"{step}: {part:.0%}, {_time(remaining_s)} left{why_slow()}")
             else:
                 return
-            said = now
+            last_print_s = now
 
-        yield say
+        yield print_progress
         return
     columns = (TextColumn("{task.description}"), BarColumn(), TimeRemainingColumn())
     with Progress(*columns, console=console, transient=True) as bars:
         tasks: dict[str, object] = {}
 
-        def show(what: str, part: float | None) -> None:
-            if what not in tasks:
-                tasks[what] = bars.add_task(what, total=None)
-            task = tasks[what]
+        def show(step: str, part: float | None) -> None:
+            if step not in tasks:
+                tasks[step] = bars.add_task(step, total=None)
+            task = tasks[step]
             if part is not None:
-                words = what + why_slow()
-                bars.update(task, total=1.0, completed=part, description=words)  # type: ignore[arg-type]
+                description = step + why_slow()
+                bars.update(task, total=1.0, completed=part, description=description)  # type: ignore[arg-type]
 
         yield show
 
@@ -280,25 +285,28 @@ def _time(seconds: float) -> str:
 
 def _processor_seconds() -> tuple[float, float]:
     """Returns the seconds that this process's threads have run and have waited for a CPU."""
-    ran = waited = 0
+    running_time = waited = 0
     for file in Path("/proc/self/task").glob("*/schedstat"):
         with suppress(OSError):  # the thread has ended
-            one, other, _ = map(int, file.read_text().split())
-            ran, waited = ran + one, waited + other
-    return ran / 1e9, waited / 1e9
+            thread_running, other, _ = map(int, file.read_text().split())
+            running_time, waited = running_time + thread_running, waited + other
+    return running_time / 1e9, waited / 1e9
 
 
-def fetching(tell: ShowProgress) -> Callable[[str, int, int | None], None]:
-    """Returns a download callback (name, bytes received, total bytes) that reports to *tell*."""
-    return lambda what, done, total: tell(f"fetching {what}", done / total if total else None)
+def fetching(show_progress: ShowProgress) -> Callable[[str, int, int | None], None]:
+    """Returns a download callback (name, bytes received, total bytes) that reports to
+    *show_progress*."""
+    return lambda step, done, total: show_progress(
+        f"fetching {step}", done / total if total else None
+    )
 
 
 def summary_lines(summary: RunSummary) -> list[str]:
     """Formats the summary of a finished run as lines of text."""
     lines = []
-    for app, found in summary.applications.items():
-        for camera, one in found.cameras.items():
-            lines += _stream(app, camera, one)
+    for app, app_summary in summary.applications.items():
+        for camera, camera_frames in app_summary.cameras.items():
+            lines += _stream(app, camera, camera_frames)
     for name, view in summary.cameras.items():
         restarts = f", {view.restarts} restarts" if view.restarts else ""
         reason = f" ({view.reason})" if view.reason else ""
@@ -324,17 +332,26 @@ def summary_lines(summary: RunSummary) -> list[str]:
 
 def _overload(summary: RunSummary) -> list[str]:
     """Returns advice if over 10% of the frames were late or dropped, or lists the lost devices."""
-    counts = [one for app in summary.applications.values() for one in app.cameras.values()]
-    passed = sum(one.frames.passed for one in counts)
+    counts = [
+        camera_frames
+        for app in summary.applications.values()
+        for camera_frames in app.cameras.values()
+    ]
+    passed = sum(camera_frames.frames.passed for camera_frames in counts)
     lost = sum(
-        one.frames.late + one.frames.dropped - one.dropped_by_reason.get("shutdown", 0)
-        for one in counts
+        camera_frames.frames.late
+        + camera_frames.frames.dropped
+        - camera_frames.dropped_by_reason.get("shutdown", 0)
+        for camera_frames in counts
     )
-    devices = [f"device {name} was lost: {why}" for name, why in summary.devices_lost.items()]
+    devices = [f"device {name} was lost: {reason}" for name, reason in summary.devices_lost.items()]
     if devices or lost * 10 <= passed or lost < 10:
         return devices
     backlogs = {
-        name: sum(one.dropped_by_reason.get("backlog", 0) for one in app.cameras.values())
+        name: sum(
+            camera_frames.dropped_by_reason.get("backlog", 0)
+            for camera_frames in app.cameras.values()
+        )
         for name, app in summary.applications.items()
     }
     if 2 * sum(backlogs.values()) > lost:
@@ -351,21 +368,24 @@ def _overload(summary: RunSummary) -> list[str]:
     ]
 
 
-def _stream(app: str, camera: str, one: CameraFrames) -> list[str]:
-    f = one.frames
+def _stream(app: str, camera: str, camera_frames: CameraFrames) -> list[str]:
+    f = camera_frames.frames
     if not f.captured:
         return [f"{app} on {camera}: no frames"]
-    reasons = ", ".join(f"{n} {reason}" for reason, n in one.dropped_by_reason.items())
+    reasons = ", ".join(f"{n} {reason}" for reason, n in camera_frames.dropped_by_reason.items())
     lines = [
         f"{app} on {camera}: {f.captured} frames captured, {f.skipped_sample} skipped by sampling, "
         f"{f.held} held by the gate, {f.passed} passed",
         f"  ended as: ok {f.ok}, late {f.late}, dropped {f.dropped}"
         f"{f' ({reasons})' if reasons else ''}, failed {f.failed}",
     ]
-    if one.latency_ms.p50 is not None and one.latency_ms.p99 is not None:
-        lines.append(f"  latency p50 {one.latency_ms.p50:.1f} ms, p99 {one.latency_ms.p99:.1f} ms")
-    if one.outputs:
-        lines.append(f"  {counts_of(one.outputs)}")
-    if one.count_warning:
-        lines.append(f"  warning: {one.count_warning}")
+    if camera_frames.latency_ms.p50 is not None and camera_frames.latency_ms.p99 is not None:
+        lines.append(
+            f"  latency p50 {camera_frames.latency_ms.p50:.1f} ms, p99 "
+            f"{camera_frames.latency_ms.p99:.1f} ms"
+        )
+    if camera_frames.outputs:
+        lines.append(f"  {counts_of(camera_frames.outputs)}")
+    if camera_frames.count_warning:
+        lines.append(f"  warning: {camera_frames.count_warning}")
     return lines

@@ -82,8 +82,8 @@ def doctor(
         if report:
             typer.echo(f"Wrote {REPORT}. It contains directory and device names of this machine.")
     if not document["ready"]:
-        works = any(backend["available"] for backend in document["backends"])
-        raise typer.Exit(1 if works else BackendUnavailable.exit_code)
+        has_backend = any(backend["available"] for backend in document["backends"])
+        raise typer.Exit(1 if has_backend else BackendUnavailable.exit_code)
 
 
 def _show(document: dict[str, Any]) -> None:

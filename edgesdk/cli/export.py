@@ -43,12 +43,12 @@ def export(
     from edgesdk.node.host.settings import run_settings
 
     def progress(share: float) -> None:
-        if interrupts.asked.is_set():
+        if interrupts.requested.is_set():
             raise typer.Exit(130)
-        tell("exporting", share)
+        show_progress("exporting", share)
 
     span = find_span(run_settings(config), since, until, history)
-    with interrupts, progress_display(False) as tell:
+    with interrupts, progress_display(False) as show_progress:
         summary, warnings = export_clip(
             span, camera, out, boxes=boxes, overwrite=force, progress=progress
         )

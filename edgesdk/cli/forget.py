@@ -16,7 +16,7 @@ from edgesdk.support.durations import format_size, format_time
 if TYPE_CHECKING:
     from edgesdk.history.retention.deletion import Erasure
 
-_NAMED = 5
+_MAX_LISTED_FILES = 5
 
 
 def forget(
@@ -103,10 +103,10 @@ def _forget_everywhere(
     _fail(f"these nodes may still hold recordings of {camera}", failures)
 
 
-def _fail(words: str, failures: dict[str, str]) -> None:
+def _fail(message: str, failures: dict[str, str]) -> None:
     if failures:
         reasons = "; ".join(f"{node}: {reason}" for node, reason in failures.items())
-        raise HistoryError(f"{words}: {reasons}")
+        raise HistoryError(f"{message}: {reasons}")
 
 
 def _confirm() -> None:
@@ -135,5 +135,12 @@ def _lines(erasure: Erasure, span: tuple[int, int], verb: str) -> Iterator[str]:
             f"{(erasure.last_ns - span[1]) / 1e9:.1f} s after it"
         )
     if erasure.kept:
-        more = f" and {len(erasure.kept) - _NAMED} more" if len(erasure.kept) > _NAMED else ""
-        yield f"kept, since edgesdk did not write them: {', '.join(erasure.kept[:_NAMED])}{more}"
+        overflow = (
+            f" and {len(erasure.kept) - _MAX_LISTED_FILES} more"
+            if len(erasure.kept) > _MAX_LISTED_FILES
+            else ""
+        )
+        yield (
+            "kept, since edgesdk did not write them: "
+            f"{', '.join(erasure.kept[:_MAX_LISTED_FILES])}{overflow}"
+        )

@@ -43,14 +43,21 @@ def graph(
 
     def cameras_of(application: Application[object]) -> list[str]:
         if camera:
-            named = [name.partition("=")[0] for name in camera]  # NAME=URI is accepted, as in run
-            wanted = [name for name in named if application.wants(name)]
-            if not wanted:
-                its, given = ", ".join(application.cameras or ()), ", ".join(named)
-                raise UsageError(f"{application.name} does not run on {given}; its cameras: {its}")
-            return wanted
-        named = [c for c in application.cameras or () if not set(c) & set("*?[")]
-        return named or ["camera"]
+            camera_names = [
+                name.partition("=")[0] for name in camera
+            ]  # NAME=URI is accepted, as in run
+            selected = [name for name in camera_names if application.wants(name)]
+            if not selected:
+                patterns_text, names_text = (
+                    ", ".join(application.cameras or ()),
+                    ", ".join(camera_names),
+                )
+                raise UsageError(
+                    f"{application.name} does not run on {names_text}; its cameras: {patterns_text}"
+                )
+            return selected
+        camera_names = [c for c in application.cameras or () if not set(c) & set("*?[")]
+        return camera_names or ["camera"]
 
     with contextlib.redirect_stdout(sys.stderr):  # keep the user's prints out of the output
         loaded = [load_application(address) for address in dict.fromkeys(applications)]

@@ -93,13 +93,13 @@ def _print_rows(answer: QueryResult, as_json: bool) -> None:
     if as_json:
         for row in answer.rows:
             sys.stdout.buffer.write(
-                encode_line(dict(zip(answer.columns, map(_plain, row), strict=True)))
+                encode_line(dict(zip(answer.columns, map(_json_value, row), strict=True)))
             )
         sys.stdout.flush()
         return
     from edgesdk.cli.display import print_table
 
-    print_table(answer.columns, [list(map(_shown, row)) for row in answer.rows])
+    print_table(answer.columns, [list(map(_display_value, row)) for row in answer.rows])
 
 
 def why(
@@ -141,24 +141,26 @@ def why(
     from edgesdk.cli.replay import open_span, run_over
     from edgesdk.history.replay.missed_object import AFTER_NS, BEFORE_NS, trace_object
     from edgesdk.history.store.archive import parse_moment
-    from edgesdk.history.store.location import kept_applications
+    from edgesdk.history.store.location import recorded_applications
     from edgesdk.node.host.settings import run_settings
 
     def run(span: Span, app: Application[Any]) -> ExecutionPlan:
         with interrupts:
             node = run_over(span, [app], [camera], complete=True)
-        if node is None or node.plan is None or interrupts.asked.is_set():
+        if node is None or node.plan is None or interrupts.requested.is_set():
             raise typer.Exit(130)
         return node.plan
 
     place = _place(at)
     settings = run_settings(config)
-    when = parse_moment(moment, time.time_ns())
-    archive = open_span(settings, when - BEFORE_NS, when + AFTER_NS, history).archive
-    for name in apps or kept_applications(settings):
-        frame, findings = trace_object(archive, name, camera, when, place, label, run)
-        shown = datetime.fromtimestamp(frame.capture_utc_ns / 1e9)
-        print(f"{name.rpartition(':')[2]}, frame at {shown.isoformat(' ', 'milliseconds')}:")
+    parsed_moment = parse_moment(moment, time.time_ns())
+    archive = open_span(
+        settings, parsed_moment - BEFORE_NS, parsed_moment + AFTER_NS, history
+    ).archive
+    for name in apps or recorded_applications(settings):
+        frame, findings = trace_object(archive, name, camera, parsed_moment, place, label, run)
+        capture_time = datetime.fromtimestamp(frame.capture_utc_ns / 1e9)
+        print(f"{name.rpartition(':')[2]}, frame at {capture_time.isoformat(' ', 'milliseconds')}:")
         for finding in findings:
             print(f"  {_VERBS[finding.kept]}  {finding.operator} ({finding.where}): {finding.why}")
         if not findings:
@@ -180,11 +182,11 @@ def _place(text: str) -> tuple[float, float]:
     return x, y
 
 
-def _shown(value: Any) -> Any:
+def _display_value(value: Any) -> Any:
     return value.strftime("%Y-%m-%d %H:%M:%S") if isinstance(value, datetime) else value
 
 
-def _plain(value: Any) -> Any:
+def _json_value(value: Any) -> Any:
     import decimal
 
     return float(value) if isinstance(value, decimal.Decimal) else value

@@ -15,8 +15,8 @@ _SHOW_CURSOR = b"\x1b[?25h"  # a live table hides the cursor
 
 
 class Interrupts:
-    """Context manager that sets :attr:`asked` on the first SIGINT or SIGTERM. A second signal exits
-    the process immediately. Enter it on the main thread.
+    """Context manager that sets :attr:`requested` on the first SIGINT or SIGTERM. A second signal
+    exits the process immediately. Enter it on the main thread.
 
     ``left_behind`` is true if a thread is stuck in a library, so the process must exit without
     joining it. After :meth:`heed_hangups`, each SIGHUP sets :attr:`hung_up`; until then, SIGHUP has
@@ -24,7 +24,7 @@ class Interrupts:
     """
 
     def __init__(self) -> None:
-        self.asked = threading.Event()
+        self.requested = threading.Event()
         self.hung_up = threading.Event()
         self.left_behind = False
         self._before: dict[int, Any] = {}
@@ -50,13 +50,13 @@ class Interrupts:
             signal.signal(number, before)
 
     def _handle(self, number: int, frame: FrameType | None) -> None:
-        if self.asked.is_set():
+        if self.requested.is_set():
             # The capture workers detect our exit and remove their own rings.
             clear_shared_memory()
             if sys.stderr.isatty():
                 os.write(sys.stderr.fileno(), _SHOW_CURSOR)
             os._exit(128 + number)
-        self.asked.set()
+        self.requested.set()
 
 
 def clear_shared_memory() -> None:
@@ -87,9 +87,9 @@ def in_background(work: Callable[[], object]) -> bool:
 
     thread = threading.Thread(target=run, name="start", daemon=True)
     thread.start()
-    while thread.is_alive() and not interrupts.asked.is_set():
+    while thread.is_alive() and not interrupts.requested.is_set():
         thread.join(0.05)
-    if interrupts.asked.is_set():
+    if interrupts.requested.is_set():
         thread.join(_START_CANCEL_S)
         interrupts.left_behind = thread.is_alive()
         return False

@@ -72,25 +72,32 @@ def ladder(
     name, video, _ = camera.partition("=")
     span = parse_span(since, until)
     source = named_cameras([camera])[name] if video else span
-    with progress_display(as_json) as tell:
+    with progress_display(as_json) as show_progress:
         ladders, file = measure_ladders(
-            settings, application, name, source, pictures, history=history, full=full, progress=tell
+            settings,
+            application,
+            name,
+            source,
+            pictures,
+            history=history,
+            full=full,
+            progress=show_progress,
         )
     if as_json:
         print_line(LadderDocument(camera=name, ladders=ladders, file=str(file)))
         return
-    for found in ladders.values():
-        _show(name, found)
+    for camera_ladder in ladders.values():
+        _show(name, camera_ladder)
 
 
-def _show(camera: str, found: Ladder) -> None:
+def _show(camera: str, camera_ladder: Ladder) -> None:
     from rich.console import Console
     from rich.table import Table
 
     table = Table(box=None, header_style="bold", pad_edge=False)
     for column in ("rung", "accuracy", "ms/frame", "frames", "model"):
         table.add_column(column, justify="left" if column == "model" else "right")
-    for number, rung in enumerate(found.rungs):
+    for number, rung in enumerate(camera_ladder.rungs):
         table.add_row(
             str(number),
             f"{rung.accuracy:.2f}",
@@ -99,6 +106,12 @@ def _show(camera: str, found: Ladder) -> None:
             rung.model,
         )
     console = Console(highlight=False, soft_wrap=True)
-    learnt = f", confirming the ladder of {found.learnt_from}" if found.learnt_from else ""
-    console.print(f"{camera}: {found.things} objects in {found.pictures} frames{learnt}")
+    learnt = (
+        f", confirming the ladder of {camera_ladder.learnt_from}"
+        if camera_ladder.learnt_from
+        else ""
+    )
+    console.print(
+        f"{camera}: {camera_ladder.things} objects in {camera_ladder.pictures} frames{learnt}"
+    )
     console.print(table)

@@ -102,8 +102,8 @@ class _GroupedCommands(TyperGroup):
                 formatter.write(f"  {name:{width}}  {COMMANDS[name][1]}\n")
 
 
-def _version(wanted: bool) -> None:
-    if wanted:
+def _version(requested: bool) -> None:
+    if requested:
         typer.echo(f"edgesdk {__version__}")
         raise typer.Exit
 
@@ -130,8 +130,8 @@ def command_line(called: Collection[str]) -> Any:
         context_settings={"help_option_names": ["-h", "--help"]},
     )
     app.callback()(_root)
-    for name, (_, words) in COMMANDS.items():
-        app.command(name, help=words)(_not_called)
+    for name, (_, summary) in COMMANDS.items():
+        app.command(name, help=summary)(_not_called)
     group: Any = typer.main.get_command(app)
     for name in COMMANDS.keys() & called:
         group.commands[name] = typer.main.get_command(subcommand(name))
@@ -152,11 +152,11 @@ def _hide_argument_types(command: Any) -> None:
 def subcommand(name: str) -> typer.Typer:
     """Imports the subcommand *name*, which is a function or a Typer app."""
     module, _, attribute = COMMANDS[name][0].partition(":")
-    found = getattr(importlib.import_module(f"edgesdk.cli.{module}"), attribute)
-    if isinstance(found, typer.Typer):
-        return found
+    target = getattr(importlib.import_module(f"edgesdk.cli.{module}"), attribute)
+    if isinstance(target, typer.Typer):
+        return target
     app = typer.Typer(add_completion=False, rich_markup_mode=None)
-    app.command()(found)
+    app.command()(target)
     return app
 
 
@@ -166,17 +166,17 @@ def _not_called() -> None:
 
 def main() -> None:
     """Runs the console script; never returns."""
-    words = sys.argv[1:]
-    if any("://" in word for word in words):
+    arguments = sys.argv[1:]
+    if any("://" in argument for argument in arguments):
         from edgesdk.node.host.title import conceal_arguments
 
         conceal_arguments()
-    if words and words[0] in _RUN_UNTIL_STOPPED:
+    if arguments and arguments[0] in _RUN_UNTIL_STOPPED:
         with interrupts:
-            if words[0] == "agent":
+            if arguments[0] == "agent":
                 interrupts.heed_hangups()
             follow_lifeline()
-            code = _end(words)
+            code = _end(arguments)
         if interrupts.left_behind:
             clear_shared_memory()
         with contextlib.suppress(OSError, ValueError):
@@ -185,18 +185,18 @@ def main() -> None:
         # Skip interpreter shutdown: a runtime or operator that hangs in its own thread could block
         # the exit, or crash while the interpreter is finalised.
         os._exit(code)
-    sys.exit(_end(words))
+    sys.exit(_end(arguments))
 
 
-def _end(words: list[str]) -> int:
+def _end(arguments: list[str]) -> int:
     """Runs the command line and returns its exit code."""
     completing = os.environ.get("COMP_WORDS", "") + os.environ.get("_TYPER_COMPLETE_ARGS", "")
     code = 1
     log_to_stderr(verbose=False)
     try:
-        first = next((word for word in words if not word.startswith("-")), "")
+        first = next((argument for argument in arguments if not argument.startswith("-")), "")
         answer = command_line({first, *completing.split()})(
-            args=words, prog_name="edgesdk", standalone_mode=False
+            args=arguments, prog_name="edgesdk", standalone_mode=False
         )
         code = answer if isinstance(answer, int) else 0
         sys.stdout.flush()
@@ -207,7 +207,7 @@ def _end(words: list[str]) -> int:
     except SystemExit as end:
         code = end.code if isinstance(end.code, int) else 1
     except Exception as error:
-        code = _report(error, words)
+        code = _report(error, arguments)
     try:
         sys.stdout.flush()
     except OSError:
@@ -221,7 +221,7 @@ def _print_no_more() -> None:
     os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 
 
-def _report(error: Exception, words: list[str]) -> int:
+def _report(error: Exception, arguments: list[str]) -> int:
     """Prints *error* and returns its exit code."""
     from edgesdk.support.records import error_document, print_line
 
@@ -232,25 +232,25 @@ def _report(error: Exception, words: list[str]) -> int:
     if type(error).__name__ == "NoArgsIsHelpError":
         print(str(error), file=sys.stderr)
         return 2
-    known = _as_edge_error(error, words)
-    document = error_document(known)
+    edge_error = _as_edge_error(error, arguments)
+    document = error_document(edge_error)
     message = document.error.message
     # A ConfigError has one line per problem; any other message is folded into one line.
-    lines = message.splitlines() if isinstance(known, ConfigError) else [message]
+    lines = message.splitlines() if isinstance(edge_error, ConfigError) else [message]
     for line in lines:
         print("error:", " ".join(line.split()), file=sys.stderr)
-    if "--json" in words:
+    if "--json" in arguments:
         with contextlib.suppress(OSError):
             print_line(document)
     return document.error.exit_code
 
 
-def _as_edge_error(error: Exception, words: list[str]) -> EdgeError:
+def _as_edge_error(error: Exception, arguments: list[str]) -> EdgeError:
     if isinstance(error, EdgeError):
         return error
     # Typer vendors click, so click's exceptions cannot be recognised by class.
     if callable(getattr(error, "format_message", None)):
-        return UsageError(_misuse(error, words))
+        return UsageError(_misuse(error, arguments))
     if isinstance(error, ModuleNotFoundError) and error.name in _EXTRAS:
         extra = _EXTRAS[error.name]
         return UsageError(f"this needs {error.name}: install edgesdk with its extra [{extra}]")
@@ -267,24 +267,24 @@ def _as_edge_error(error: Exception, words: list[str]) -> EdgeError:
     )
 
 
-def _misuse(error: Any, words: list[str]) -> str:
+def _misuse(error: Any, arguments: list[str]) -> str:
     """Formats a usage error with the invalid value, the valid choices or a pointer to --help."""
     context: Any = getattr(error, "ctx", None)
-    said = str(error.format_message())
-    if said.startswith("No such command"):
+    message = str(error.format_message())
+    if message.startswith("No such command"):
         within = context is not None and context.parent is not None  # as in "models shw"
-        there = context.command.list_commands(context) if within else COMMANDS
-        return f"{said} Available commands: {', '.join(there)}."
+        valid_commands = context.command.list_commands(context) if within else COMMANDS
+        return f"{message} Available commands: {', '.join(valid_commands)}."
     for option in getattr(getattr(error, "param", None), "opts", ()):
-        for word, after in zip(words, [*words[1:], ""], strict=True):
-            if word == option or word.startswith(f"{option}="):
-                value = redact(after if word == option else word[len(option) + 1 :])
+        for argument, after in zip(arguments, [*arguments[1:], ""], strict=True):
+            if argument == option or argument.startswith(f"{option}="):
+                value = redact(after if argument == option else argument[len(option) + 1 :])
                 reason = str(error.message).partition(", unable")[0]
-                for said, plainly in _PLAINLY.items():
-                    reason = reason.replace(said, plainly)
+                for message, plainly in _PLAINLY.items():
+                    reason = reason.replace(message, plainly)
                 return f"{option} is {value!r}; {reason}"
-    command = context.command_path if context else f"edgesdk {words[0]}"
-    return f"{said.removesuffix('.')}; see {command} --help"
+    command = context.command_path if context else f"edgesdk {arguments[0]}"
+    return f"{message.removesuffix('.')}; see {command} --help"
 
 
 if __name__ == "__main__":

@@ -127,13 +127,13 @@ def manage(
         raise UsageError(f"--period is {period:g}; expected seconds above 0")
     if provider == "cloud":
         usable_driver(driver)
-    problem, given = problem_and_input(file)
+    problem, plan_input = problem_and_input(file)
     pods = kubernetes_settings(kubernetes, image, namespace) if provider == "kubernetes" else None
     if duration == 0:  # Only terminate an earlier run's instances, even if its programs are gone.
-        streams, found = [], Plan((), 0, 0, "feasible")
+        streams, plan_result = [], Plan((), 0, 0, "feasible")
     else:
-        streams = managed_streams(given, file)
-        found = solve(problem, clock=time.monotonic, seconds=seconds)
+        streams = managed_streams(plan_input, file)
+        plan_result = solve(problem, clock=time.monotonic, seconds=seconds)
     if apply and budget is None and any(m.microusd for m in problem.machines):
         raise UsageError(
             "--apply launches instances that cost money: set a limit with --budget USD"
@@ -141,17 +141,19 @@ def manage(
     document = ManageDocument(
         applied=apply,
         provider=provider,
-        usd_per_hour=found.usd_per_hour,
-        machines=found.instances(),
+        usd_per_hour=plan_result.usd_per_hour,
+        machines=plan_result.instances(),
         streams=len(streams),
     )
     if not apply:
-        document = msgspec.structs.replace(document, where=planned_cameras(found, streams))
+        document = msgspec.structs.replace(document, where=planned_cameras(plan_result, streams))
         if not as_json:
-            _show_dry_run(found, document)
+            _show_dry_run(plan_result, document)
     else:
         if provider != "cluster":  # existing nodes keep the models that their history is keyed by
-            streams = with_fleet_models(streams, ModelRegistry(), _tell, interrupts.asked)
+            streams = with_fleet_models(
+                streams, ModelRegistry(), _print_event, interrupts.requested
+            )
         account = Budget() if budget is None else _account(folder, budget)
         source: Provider
         if provider == "local":
@@ -159,35 +161,53 @@ def manage(
             source = local = LocalProcesses(folder, limits, results=False)
             operator = local.operator
         elif pods is not None:
-            source = jobs = kubernetes_jobs(pods, problem, given.machines, folder, duration, _tell)
+            source = jobs = kubernetes_jobs(
+                pods, problem, plan_input.machines, folder, duration, _print_event
+            )
             operator = jobs.operator
         else:
             operator = operator_of(bundle)
             if provider == "cluster":
                 source = existing_nodes(operator, problem, peer or [], node or [])
             else:
-                rented = {"cluster_dir": cluster_dir, "image": image, "wheel": wheel}
-                access = Ec2Access.of(subnet, security_group, key_pair)
+                cloud_options = {"cluster_dir": cluster_dir, "image": image, "wheel": wheel}
+                access = Ec2Access.from_options(subnet, security_group, key_pair)
                 source = cloud_machines(
-                    operator, problem, driver, region, rented, folder, peer or [], duration, access
+                    operator,
+                    problem,
+                    driver,
+                    region,
+                    cloud_options,
+                    folder,
+                    peer or [],
+                    duration,
+                    access,
                 )
-        run = FleetRun(problem, streams, found, list(given.streams), period, duration)
+        run = FleetRun(problem, streams, plan_result, list(plan_input.streams), period, duration)
         document = apply_plan(
-            run, document, source, operator, account, folder, interrupts.asked, _tell, in_background
+            run,
+            document,
+            source,
+            operator,
+            account,
+            folder,
+            interrupts.requested,
+            _print_event,
+            in_background,
         )
-        _tell(_summary(document))
+        _print_event(_summary(document))
     if as_json:
         print_line(document)
 
 
-def _show_dry_run(found: Plan, document: ManageDocument) -> None:
+def _show_dry_run(plan_result: Plan, document: ManageDocument) -> None:
     kinds = ", ".join(f"{count} x {kind}" for kind, count in document.machines.items())
-    cost = f"${found.usd_per_hour:.3f} per hour"
+    cost = f"${plan_result.usd_per_hour:.3f} per hour"
     print(f"dry run: would use {kinds} of {document.provider}, {cost}")
-    held: dict[str, list[str]] = {machine.id: [] for machine in found.machines}
+    streams_by_machine: dict[str, list[str]] = {machine.id: [] for machine in plan_result.machines}
     for camera, id_ in sorted(document.where.items()):
-        held[id_].append(camera)
-    for id_, cameras in held.items():
+        streams_by_machine[id_].append(camera)
+    for id_, cameras in streams_by_machine.items():
         print(f"  {id_}: {', '.join(cameras)}")
     print("run again with --apply to apply the plan")
 
@@ -195,28 +215,28 @@ def _show_dry_run(found: Plan, document: ManageDocument) -> None:
 def _account(folder: Path, usd: float) -> Account:
     account = Account(folder / "account.json", usd)
     if before := account.committed(time.monotonic()):
-        _tell(f"${before:.3f} of the budget of ${usd:g} were spent before ({account.path})")
+        _print_event(f"${before:.3f} of the budget of ${usd:g} were spent before ({account.path})")
     return account
 
 
 def _summary(done: ManageDocument) -> str:
     machines = len(set(done.where.values()))
-    words = [
+    lines = [
         f"{len(done.where)} of {done.streams} streams on {machines} machines after "
         f"{done.seconds:g} s",
         f"{done.migrations} migrations",
     ]
-    words += [f"{len(done.losses)} machines lost"] if done.losses else []
+    lines += [f"{len(done.losses)} machines lost"] if done.losses else []
     for name, rate in done.programs.items():
         causes = ((rate.short_of_machine, "capacity"), (rate.short_outside, "external causes"))
         short = [f"{count} limited by {cause}" for count, cause in causes if count]
-        words.append(f"{name} at {rate.eta:.1%} of its rate{''.join(f' ({s})' for s in short)}")
-    words += [f"${done.spent_usd:.3f} due"] if done.spent_usd else []
-    return "; ".join(words)
+        lines.append(f"{name} at {rate.eta:.1%} of its rate{''.join(f' ({s})' for s in short)}")
+    lines += [f"${done.spent_usd:.3f} due"] if done.spent_usd else []
+    return "; ".join(lines)
 
 
-def _tell(words: str) -> None:
-    print(f"{time.strftime('%H:%M:%S')} {words}", file=sys.stderr, flush=True)
+def _print_event(message: str) -> None:
+    print(f"{time.strftime('%H:%M:%S')} {message}", file=sys.stderr, flush=True)
 
 
 aliases.forward_moved_names(__name__)

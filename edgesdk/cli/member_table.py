@@ -45,7 +45,7 @@ class _Members:
         yield self._table(narrow)
         if narrow:
             for member in self._members:
-                yield Text.assemble((member.node, "bold"), f": {self._words(member)}")
+                yield Text.assemble((member.node, "bold"), f": {self._details_text(member)}")
         for member in self._members:
             unreliable = [
                 f"counts of {stream.app} on {stream.camera} are unreliable: "
@@ -78,11 +78,11 @@ class _Members:
                 share(member.goodput),
             ]
             if not narrow:
-                cells.append(self._words(member))
+                cells.append(self._details_text(member))
             table.add_row(*cells)
         return table
 
-    def _words(self, member: MemberStatus) -> Text:
+    def _details_text(self, member: MemberStatus) -> Text:
         residents = [*member.residents, *(f"({name})" for name in member.loading)]
         less_exact = (
             f"{stream.app} on {stream.camera}: rung {stream.rung}, accuracy {stream.accuracy:.2f}"
@@ -128,8 +128,8 @@ def _reasons(link: LinkStatus) -> str:
     parts = []
     for name, counts in (("refused", link.refusals), ("failed", link.failures)):
         if counts:
-            each = ", ".join(f"{reason} {n}" for reason, n in Counter(counts).most_common())
-            parts.append(f"{name} {sum(counts.values())} ({each})")
+            breakdown = ", ".join(f"{reason} {n}" for reason, n in Counter(counts).most_common())
+            parts.append(f"{name} {sum(counts.values())} ({breakdown})")
     if link.passed_over:
         parts.append(f"passed over ({link.passed_over})")
     return "; ".join(parts)
@@ -162,7 +162,10 @@ def _ms(value: float | None) -> str:
     return "-" if value is None else f"{value:.1f} ms"
 
 
-def cluster_headline(found: ClusterStatus) -> str:
-    silent = f", {len(found.silent)} not answering" if found.silent else ""
-    goodput = "" if found.goodput is None else f", goodput {found.goodput:.1%}"
-    return f"cluster {found.cluster[:16]}: {len(found.members)} nodes{silent}{goodput}"
+def cluster_headline(cluster_status: ClusterStatus) -> str:
+    silent = f", {len(cluster_status.silent)} not answering" if cluster_status.silent else ""
+    goodput = "" if cluster_status.goodput is None else f", goodput {cluster_status.goodput:.1%}"
+    return (
+        f"cluster {cluster_status.cluster[:16]}: {len(cluster_status.members)} "
+        f"nodes{silent}{goodput}"
+    )

@@ -74,13 +74,15 @@ def list_(as_json: Json = False, cache: Cache = None) -> None:
     for row in rows:
         heads = (name for names in row["heads"].values() for name in names)
         classes = sorted({*row["labels"].values(), *heads})
-        shown = ", ".join(classes[:3]) + (f" +{len(classes) - 3}" if classes[3:] else "")
+        class_summary = ", ".join(classes[:3]) + (f" +{len(classes) - 3}" if classes[3:] else "")
         backends = dict.fromkeys(b for v in row["variants"] for b in v["backends"])
         pullable = any(v["pullable"] for v in row["variants"])
-        here = "yes" if row["present"] else "pull" if pullable else "no"
+        installed = "yes" if row["present"] else "pull" if pullable else "no"
         if row["problem"]:
-            here, shown = "BROKEN", row["problem"]
-        table.add_row(row["name"], row["task"], shown, ", ".join(backends), here, row["licence"])
+            installed, class_summary = "BROKEN", row["problem"]
+        table.add_row(
+            row["name"], row["task"], class_summary, ", ".join(backends), installed, row["licence"]
+        )
     Console().print(table)
     for requirement, name in registry.choices().items():
         print(f"{requirement!r} uses {name}")
@@ -114,11 +116,11 @@ def pull(
     else:
         cards = [registry.resolve(name) for name in names or []]
     failures = []
-    with progress_display(as_json) as tell:
+    with progress_display(as_json) as show_progress:
         # One unreachable host must not block the other downloads.
         for card in cards:
             try:
-                registry.pull([card], fetching(tell))
+                registry.pull([card], fetching(show_progress))
             except (ModelError, NetworkUnavailable) as error:  # noqa: PERF203
                 failures.append((card.name, error))
     if failures:
@@ -157,18 +159,18 @@ def add(
     registry = ModelRegistry(cache)
     file, draft = Path(path), None
     if is_address(str(path)):
-        with progress_display(as_json) as tell:
-            file, draft = import_address(str(path), registry.cache, fetching(tell))
+        with progress_display(as_json) as show_progress:
+            file, draft = import_address(str(path), registry.cache, fetching(show_progress))
     elif file.is_dir():
         raise UsageError(f"{file} is a folder; name a card (.toml, .json) or a model file in it")
     elif file.suffix.lower() not in (".toml", ".json"):
         read_only = file.is_file() and not os.access(file.parent, os.W_OK)
         file, draft = import_file(file, registry.cache) if read_only else write_draft(file)
     doubtful = draft.doubtful if draft else ()
-    if draft and draft.lacking:
+    if draft and draft.missing_keys:
         raise CardError(
             f"{file} is a draft, because the model file lacks some of what a card needs; "
-            f"add to it: {'; '.join((*draft.lacking, *doubtful))}. "
+            f"add to it: {'; '.join((*draft.missing_keys, *doubtful))}. "
             f"Then run: edgesdk models add {file}"
         )
     check(load_card(file))
@@ -199,8 +201,8 @@ def choose(
     Example:
       edgesdk models choose "detect, has class person" yolox-nano
     """
-    with progress_display(as_json) as tell:
-        card = ModelRegistry(cache).choose(requirement, name, fetching(tell))
+    with progress_display(as_json) as show_progress:
+        card = ModelRegistry(cache).choose(requirement, name, fetching(show_progress))
     document = {"schema": 1, "command": "models choose", "requirement": requirement}
     text = f"{requirement!r} uses {card.name} from the next start of its applications"
     answer({**document, "name": card.name}, as_json, text)
@@ -217,8 +219,10 @@ def show(name: Name, as_json: Json = False, cache: Cache = None) -> None:
     registry = ModelRegistry(cache)
     card = registry.resolve(name)
     entry = next((e for e in registry.list() if e.name == card.name), None)
-    known = entry is not None and entry.path.resolve() == card.path.resolve()
-    document = describe_card("models show", card, entry.origin if entry and known else "file")
+    is_registered = entry is not None and entry.path.resolve() == card.path.resolve()
+    document = describe_card(
+        "models show", card, entry.origin if entry and is_registered else "file"
+    )
     if as_json:
         print_line(document)
         return
@@ -237,22 +241,24 @@ def show(name: Name, as_json: Json = False, cache: Cache = None) -> None:
         **{f"labels of {head}": ", ".join(names) for head, names in model["heads"].items()},
     }
     for variant in card.variants:
-        there = (
+        file_state = (
             "installed"
             if card.is_present(variant)
             else "not pulled"
             if variant.source
             else "missing"
         )
-        words = " or ".join(variant.backends) + (
+        backends_text = " or ".join(variant.backends) + (
             f", {variant.precision}" if variant.precision else ""
         )
-        rows[f"file {variant.file}"] = f"{there}; {words}; {card.file_of(variant)}"
-    rows |= {f"on {device}": how for device, how in _ways(card).items()}
+        rows[f"file {variant.file}"] = f"{file_state}; {backends_text}; {card.file_of(variant)}"
+    rows |= {
+        f"on {device}": variant_text for device, variant_text in _variants_by_device(card).items()
+    }
     for spec in document["inputs"]:
         head = ("shape", "dtype", "output", "constant") if card.backbone else spec
-        said = {k: v for k, v in spec.items() if v is not None and k != "name" and k in head}
-        rows[f"input {spec['name']}"] = ", ".join(f"{k} {v}" for k, v in said.items())
+        fields = {k: v for k, v in spec.items() if v is not None and k != "name" and k in head}
+        rows[f"input {spec['name']}"] = ", ".join(f"{k} {v}" for k, v in fields.items())
     rows |= {f"output {role}": tensor for role, tensor in document["outputs"].items()}
     for key, value in rows.items():
         if value:
@@ -261,49 +267,51 @@ def show(name: Name, as_json: Json = False, cache: Cache = None) -> None:
 
 
 def _quality(card: ModelCard) -> str:
-    said = card.document
-    figures = [] if said.quality is None else [f"{said.quality:g}"]
-    figures += [f"{name} {ap:g}" for name, ap in said.class_quality.items()]
-    return ", ".join(figures) + (f" ({said.quality_source})" if said.quality_source else "")
+    document = card.document
+    figures = [] if document.quality is None else [f"{document.quality:g}"]
+    figures += [f"{name} {ap:g}" for name, ap in document.class_quality.items()]
+    return ", ".join(figures) + (f" ({document.quality_source})" if document.quality_source else "")
 
 
-def _ways(card: ModelCard) -> dict[str, str]:
+def _variants_by_device(card: ModelCard) -> dict[str, str]:
     """Returns, for each local device, the variant of *card* that would run or how to get one."""
     from edgesdk.inference import discover
 
     runs: dict[str, list[str]] = {}
-    lacks: dict[str, str] = {}
+    failures: dict[str, str] = {}
     for entry in discover():
         if entry.backend is None or not entry.probe().available:
             continue
-        able = {entry.name, *getattr(entry.backend, "runs_variants_of", ())}
-        mine = [variant for variant in card.variants if able & set(variant.backends)]
-        here = [variant for variant in mine if card.is_present(variant)]
-        instead = getattr(entry.backend, "variant_from", "") or f"add a variant for {entry.name}"
-        step = instead
-        if mine:
-            step = f"{mine[0].file} is not installed"
-            step += f": edgesdk models pull {card.name}" if mine[0].source else ""
+        runnable_backends = {entry.name, *getattr(entry.backend, "runs_variants_of", ())}
+        matching = [
+            variant for variant in card.variants if runnable_backends & set(variant.backends)
+        ]
+        present = [variant for variant in matching if card.is_present(variant)]
+        remedy = getattr(entry.backend, "variant_from", "") or f"add a variant for {entry.name}"
+        step = remedy
+        if matching:
+            step = f"{matching[0].file} is not installed"
+            step += f": edgesdk models pull {card.name}" if matching[0].source else ""
         try:
             devices = entry.backend.devices()
         except BackendError as error:
-            runs[entry.name], lacks[entry.name] = [], str(error)
+            runs[entry.name], failures[entry.name] = [], str(error)
             continue
         for device in devices:
             where = device.chip(entry.name)
-            judged = [(v, entry.backend.supports(card.model_file(v), device.name)) for v in here]
+            judged = [(v, entry.backend.supports(card.model_file(v), device.name)) for v in present]
             fit = [f"{v.file} by {entry.name}" for v, support in judged if support]
             # A runtime may list the CPU as several devices.
             runs[where] = list(dict.fromkeys([*runs.get(where, ()), *fit[:1]]))
             unfit = "; ".join(support.reason for _, support in judged if not support)
-            if mine or where not in lacks:
-                lacks[where] = f"{unfit}: {instead}" if unfit else step
+            if matching or where not in failures:
+                failures[where] = f"{unfit}: {remedy}" if unfit else step
     quickest = "the fastest of "
     return {
-        where: quickest * (len(found) > 1) + ", ".join(found)
-        if found
-        else f"nothing yet: {lacks[where]}"
-        for where, found in runs.items()
+        where: quickest * (len(variant_names) > 1) + ", ".join(variant_names)
+        if variant_names
+        else f"nothing yet: {failures[where]}"
+        for where, variant_names in runs.items()
     }
 
 
@@ -331,11 +339,11 @@ def verify(
     for verdict in run_golden(card, recording=record):
         verdicts.append(verdict)
         if not as_json:
-            _tell_verdict(verdict)
+            _print_verify_result(verdict)
     outcomes = {v.outcome for v in verdicts}
     agrees = not outcomes & {"disagrees", "failed"} and bool(outcomes & {"agrees", "runs"})
     if as_json:
-        rows = [{k: v for k, v in asdict(one).items() if k != "outputs"} for one in verdicts]
+        rows = [{k: v for k, v in asdict(result).items() if k != "outputs"} for result in verdicts]
         document = {"schema": 1, "command": "models verify", "name": card.name}
         print_line({**document, "agrees": agrees, "verdicts": rows})
     if record:
@@ -375,13 +383,13 @@ def variant(
     if variants.is_awaited(registry, model):
         for result in variants.add_waiting_variant(registry, model, file):
             if not as_json:
-                _tell_verdict(result)
+                _print_verify_result(result)
         text = f"added {file.name}; the pool uses it as soon as Frigate uploads {model}"
         answer({**document, "name": model, "compared": False}, as_json, text)
         return
     card, results, compared = variants.add_variant(registry, model, file)
     for result in () if as_json else results:
-        _tell_verdict(result)
+        _print_verify_result(result)
     text = f"added {file.name}; the model is now {card.name}"
     if not compared:
         text += (
@@ -409,14 +417,14 @@ app.command("eval")(evaluate)
 app.command()(adapt)
 
 
-def _tell_verdict(verdict: VerifyResult) -> None:
+def _print_verify_result(verdict: VerifyResult) -> None:
     style = {"agrees": "green", "runs": "green", "disagrees": "bold red", "failed": "bold red"}
     where = f" {verdict.backend_version} on {verdict.executed_on}" if verdict.executed_on else ""
-    took = f", {verdict.milliseconds:.1f} ms" if verdict.milliseconds is not None else ""
+    timing = f", {verdict.milliseconds:.1f} ms" if verdict.milliseconds is not None else ""
     console = Console()
     console.print(verdict.outcome, style=style.get(verdict.outcome, "yellow"), end="")
     console.print(
-        f": {verdict.file} with {verdict.backend}{where}{took}"
+        f": {verdict.file} with {verdict.backend}{where}{timing}"
         + (f" ({verdict.detail})" if verdict.detail else ""),
         markup=False,
         highlight=False,
@@ -429,8 +437,8 @@ def _tell_verdict(verdict: VerifyResult) -> None:
 def _record(card: ModelCard, verdicts: list[VerifyResult]) -> None:
     from edgesdk.models.validation.verify import record_golden
 
-    ran = [v for v in verdicts if v.outputs]
-    if not ran:
+    with_outputs = [v for v in verdicts if v.outputs]
+    if not with_outputs:
         raise CardError(
             f"{card.name} ran on no backend, so no outputs were recorded; run edgesdk doctor to "
             "check the backends"
@@ -438,8 +446,8 @@ def _record(card: ModelCard, verdicts: list[VerifyResult]) -> None:
     golden = card.document.golden
     target = card.path.parent / (golden.outputs if golden else f"{card.name}.golden.json")
     try:
-        target.write_bytes(record_golden(ran[0]))
+        target.write_bytes(record_golden(with_outputs[0]))
     except OSError as e:
         raise CardError(f"{target} cannot be written: {e.strerror}") from None
-    how = f'; add it to the card with: golden = {{ outputs = "{target.name}" }}'
-    print(f"wrote {target}{'' if golden else how}", file=sys.stderr)
+    hint = f'; add it to the card with: golden = {{ outputs = "{target.name}" }}'
+    print(f"wrote {target}{'' if golden else hint}", file=sys.stderr)

@@ -74,11 +74,11 @@ def evaluate(
     threshold: float = getattr(card.decode, "score", 0.0) if score is None else score
     results: list[tuple[EvalTarget, ModelAccuracy]] = []
     failures: list[tuple[EvalTarget, EdgeError]] = []
-    with progress_display(as_json) as tell:
+    with progress_display(as_json) as show_progress:
         if not any(map(card.is_present, card.variants)):
-            registry.pull([card], fetching(tell))
+            registry.pull([card], fetching(show_progress))
         for target in targets_of(card, backend or ()):
-            progress = partial(tell, f"evaluating {_title(target)}")
+            progress = partial(show_progress, f"evaluating {_title(target)}")
             try:
                 accuracy = evaluate_model(
                     card, target, data, score=threshold, threads=threads, progress=progress
@@ -89,19 +89,23 @@ def evaluate(
     if failures and not results:
         raise failures[0][1]
     if not results:
-        able = ", ".join(dict.fromkeys(name for v in card.variants for name in v.backends))
-        which = f"none of {', '.join(backend)}" if backend else "no installed backend"
-        text = f"{which} runs {card.name}, which is for {able}; see: edgesdk doctor"
+        supported = ", ".join(dict.fromkeys(name for v in card.variants for name in v.backends))
+        subject = f"none of {', '.join(backend)}" if backend else "no installed backend"
+        text = f"{subject} runs {card.name}, which is for {supported}; see: edgesdk doctor"
         raise BackendUnavailable(text, reason="package")
-    objects = sum(one.objects for one in results[0][1].classes)
+    objects = sum(class_result.objects for class_result in results[0][1].classes)
     if as_json:
-        about = {"path": str(data.source), "format": data.format, "images": len(data.images)}
+        dataset_facts = {
+            "path": str(data.source),
+            "format": data.format,
+            "images": len(data.images),
+        }
         print_line(
             {
                 "schema": 1,
                 "command": "models eval",
                 "name": card.name,
-                "dataset": about | {"objects": objects},
+                "dataset": dataset_facts | {"objects": objects},
                 "score": threshold,
                 "results": [_where(target) | asdict(accuracy) for target, accuracy in results],
                 "failures": [_where(target) | {"error": str(error)} for target, error in failures],
@@ -131,21 +135,30 @@ def _report(results: list[tuple[EvalTarget, ModelAccuracy]], score: float) -> li
     numbers = [f" [{n}]" if results[1:] else "" for n in range(1, len(results) + 1)]
     by_class = [["class", "objects", *(f"{h}{n}" for n in numbers for h in ("AP", "AP50", recall))]]
     for row in zip(*(accuracy.classes for _, accuracy in results), strict=True):
-        figures = (f"{figure:.3f}" for one in row for figure in (one.ap, one.ap50, one.recall))
+        figures = (
+            f"{figure:.3f}"
+            for class_result in row
+            for figure in (class_result.ap, class_result.ap50, class_result.recall)
+        )
         name = "".join(filter(str.isprintable, row[0].name))
         if row[0].known:
             by_class.append([name, str(row[0].objects), *figures])
     by_target = [["variant and device", "precision", "mAP", "mAP50", recall, "ms/image"]]
-    for number, (target, one) in zip(numbers, results, strict=True):
-        means = (f"{figure:.3f}" for figure in (one.map, one.map50, one.recall))
+    for number, (target, target_result) in zip(numbers, results, strict=True):
+        means = (
+            f"{figure:.3f}"
+            for figure in (target_result.map, target_result.map50, target_result.recall)
+        )
         title = f"{number} {_title(target)}".strip()
-        by_target.append([title, one.precision, *means, f"{one.milliseconds:.1f}"])
+        by_target.append(
+            [title, target_result.precision, *means, f"{target_result.milliseconds:.1f}"]
+        )
     lines = [*_aligned(by_class), "", *_aligned(by_target)]
-    if unknown := [one.name for one in first.classes if not one.known]:
-        some = ", ".join(map(repr, unknown[:8])) + (" ..." if unknown[8:] else "")
+    if unknown := [class_result.name for class_result in first.classes if not class_result.known]:
+        examples = ", ".join(map(repr, unknown[:8])) + (" ..." if unknown[8:] else "")
         lines.append(
             f"\nThe model lacks {len(unknown)} of the {len(first.classes)} classes, which count as "
-            f"0: {some}\nmAP of the others: {first.map_known:.3f}"
+            f"0: {examples}\nmAP of the others: {first.map_known:.3f}"
         )
     return lines
 
@@ -175,9 +188,19 @@ def _plot(pyplot: Any, results: list[tuple[EvalTarget, ModelAccuracy]], file: Pa
         size = 6 * len(results), 5
         figure, panels = pyplot.subplots(1, len(results), figsize=size, squeeze=False)
         for panel, (target, accuracy) in zip(panels[0], results, strict=True):
-            for one in [one for one in accuracy.classes if one.known][:_PLOTTED_CLASSES]:
-                panel.plot(recall, one.curve, linewidth=1, label=f"{one.name} {one.ap50:.2f}")
-            mean = np.mean([one.curve for one in accuracy.classes] or [[0.0] * len(recall)], axis=0)
+            for class_result in [
+                class_result for class_result in accuracy.classes if class_result.known
+            ][:_PLOTTED_CLASSES]:
+                panel.plot(
+                    recall,
+                    class_result.curve,
+                    linewidth=1,
+                    label=f"{class_result.name} {class_result.ap50:.2f}",
+                )
+            mean = np.mean(
+                [class_result.curve for class_result in accuracy.classes] or [[0.0] * len(recall)],
+                axis=0,
+            )
             panel.plot(recall, mean, "k", linewidth=2.5, label=f"all classes {accuracy.map50:.2f}")
             panel.set(xlabel="recall", ylabel="precision at IoU 0.5", xlim=(0, 1), ylim=(0, 1.02))
             panel.set_title(_title(target), fontsize="medium")

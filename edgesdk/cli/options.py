@@ -34,13 +34,13 @@ def duration_option(
     *names: str,
     help: str,
     unit: str = "s",
-    least: float = -math.inf,
-    most: float = math.inf,
-    whole: bool = False,
+    minimum: float = -math.inf,
+    maximum: float = math.inf,
+    integer: bool = False,
 ) -> Any:
     """Declares an option that takes a duration such as ``10m``, or a plain number of *unit*.
 
-    The command receives a number of *unit* from *least* to *most*; an integer if *whole*.
+    The command receives a number of *unit* from *minimum* to *maximum*; an integer if *integer*.
     """
 
     def read(text: Any) -> float:
@@ -53,13 +53,13 @@ def duration_option(
                 raise BadParameter(str(error)) from None
         if math.isnan(value):
             raise BadParameter(f"expected {DURATION_FORM}")
-        if whole and not value.is_integer():
+        if integer and not value.is_integer():
             raise BadParameter(f"it should be a whole multiple of 1{unit}")
-        if value < least:
-            raise BadParameter(f"it should be at least {least:g}{unit}")
-        if value > most:
-            raise BadParameter(f"it should be at most {most:g}{unit}")
-        return int(value) if whole else value
+        if value < minimum:
+            raise BadParameter(f"it should be at least {minimum:g}{unit}")
+        if value > maximum:
+            raise BadParameter(f"it should be at most {maximum:g}{unit}")
+        return int(value) if integer else value
 
     return Option(*names, parser=read, metavar="DURATION", help=help)
 

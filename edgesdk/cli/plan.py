@@ -82,7 +82,8 @@ def plan(
         Option(metavar="ID", help="With --replan: a machine that has failed. Repeatable."),
     ] = None,
     seconds: Annotated[
-        float, duration_option(least=0.1, most=86400, help="Time limit for the search, in seconds.")
+        float,
+        duration_option(minimum=0.1, maximum=86400, help="Time limit for the search, in seconds."),
     ] = 30.0,
     gap: Annotated[
         float,
@@ -135,39 +136,39 @@ def plan(
         return
     if file is None:
         raise UsageError("a FILE is missing: edgesdk plan FILE; see edgesdk plan --help")
-    problem, given = read_problem(file, scenario, every=types is not None or bool(limit))
+    problem, plan_input = read_problem(file, scenario, all_types=types is not None or bool(limit))
     problem = restrict_problem(problem, file, scenario, target, types, limit or [])
     if plot is not None and not what_if:
         raise UsageError("--plot draws the results of --what-if: add --what-if")
     if lost and earlier is None:
         raise UsageError("--lost needs the current plan: add --replan PLAN.json")
     if what_if:
-        _what_if(file, problem, given, plot, as_json)
+        _what_if(file, problem, plan_input, plot, as_json)
         return
     replanned = None
     clock = time.monotonic
     started = clock()
     try:
         if earlier is None:
-            found = _searched(problem, seconds, gap)
+            plan_result = _searched(problem, seconds, gap)
         else:
             before = earlier_plan(plan_file_text(earlier), problem, file=str(earlier))
             if lost:
-                found = repair_checked(problem, before, lost)
+                plan_result = repair_checked(problem, before, lost)
             else:
                 replanned = replan(problem, before, clock=clock, seconds=seconds, churn=churn)
-                found = replanned.plan
+                plan_result = replanned.plan
     except PlanError as error:
         if not as_json:
             raise
-        taken = clock() - started
-        print_line(refusal_document(problem, error, scenario=scenario, seconds=taken))
+        elapsed_s = clock() - started
+        print_line(refusal_document(problem, error, scenario=scenario, seconds=elapsed_s))
         print(f"error: {error}", file=sys.stderr)
         raise Exit(error.exit_code) from None
     if as_json:
-        print_line(plan_document(problem, found, scenario=scenario, replanned=replanned))
+        print_line(plan_document(problem, plan_result, scenario=scenario, replanned=replanned))
     else:
-        show_plan(problem, found, replanned)
+        show_plan(problem, plan_result, replanned)
 
 
 def _compare_with_paper(file: Path | None, scenario: str | None, *, as_json: bool) -> None:
@@ -190,16 +191,16 @@ def _searched(problem: Problem, seconds: float, gap: float) -> Plan:
     """Searches for a plan, and shows the best cost so far if standard error is a terminal."""
     with console.status("searching") as status:
 
-        def tell(found: Plan) -> None:
-            cost = f"${found.usd_per_hour:,.3f} per hour"
-            status.update(f"{cost}, at most {found.gap:.2%} above the optimum")
+        def show_best(plan_result: Plan) -> None:
+            cost = f"${plan_result.usd_per_hour:,.3f} per hour"
+            status.update(f"{cost}, at most {plan_result.gap:.2%} above the optimum")
 
-        progress = tell if console.is_terminal else None
+        progress = show_best if console.is_terminal else None
         return solve(problem, clock=time.monotonic, seconds=seconds, gap=gap, progress=progress)
 
 
 def _what_if(
-    file: Path, problem: Problem, given: PlanInput | None, plot: Path | None, as_json: bool
+    file: Path, problem: Problem, plan_input: PlanInput | None, plot: Path | None, as_json: bool
 ) -> None:
     """Prints the what-if analysis of *problem*.
 
@@ -207,7 +208,7 @@ def _what_if(
     """
     with console.status("planning") as status:
         document = answer_what_if(
-            problem, given, time.monotonic, profile_estimator(file.parent), status.update
+            problem, plan_input, time.monotonic, profile_estimator(file.parent), status.update
         )
     if plot is not None:
         curves = {

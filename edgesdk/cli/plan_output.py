@@ -22,27 +22,29 @@ if TYPE_CHECKING:
 
 __all__ = ["draw_what_if", "load_pyplot", "save_figure", "show_paper", "show_plan", "show_what_if"]
 
-_MOST_ROWS = 40
+_MAX_ROWS = 40
 
 
 def show_plan(problem: Problem, plan: Plan, replanned: Replan | None = None) -> None:
     """Prints the machines, grouping identical ones, and the cost with its lower bound."""
     console = Console()
-    alike = Counter((m.type, tuple(sorted(m.streams.items()))) for m in plan.machines)
+    identical_machines = Counter((m.type, tuple(sorted(m.streams.items()))) for m in plan.machines)
     table = Table(box=None, header_style="bold", pad_edge=False)
     table.add_column("machines", justify="right")
     table.add_column("type", no_wrap=True)
     table.add_column("streams on each")
-    for (kind, streams), count in alike.most_common(_MOST_ROWS):
+    for (kind, streams), count in identical_machines.most_common(_MAX_ROWS):
         table.add_row(str(count), kind, ", ".join(f"{n} {name}" for name, n in streams[:8]))
     console.print(table)
-    if len(alike) > _MOST_ROWS:
-        console.print(f"and {len(alike) - _MOST_ROWS} more rows; --json has every machine")
+    if len(identical_machines) > _MAX_ROWS:
+        console.print(
+            f"and {len(identical_machines) - _MAX_ROWS} more rows; --json has every machine"
+        )
     for line in _summary(problem, plan):
         console.print(line, highlight=False)
     if replanned is not None:
-        fresh = f"${replanned.fresh.usd_per_hour:,.3f} per hour"
-        moved = f"{replanned.moved:,} streams move; a fresh plan costs {fresh}."
+        fresh_cost = f"${replanned.fresh.usd_per_hour:,.3f} per hour"
+        moved = f"{replanned.moved:,} streams move; a fresh plan costs {fresh_cost}."
         console.print(f"{moved} Cost by number of streams moved:", highlight=False)
         for point in replanned.trade_off:
             usd = f"${point.microusd / 1e6:,.3f} per hour"
@@ -52,10 +54,10 @@ def show_plan(problem: Problem, plan: Plan, replanned: Replan | None = None) -> 
 def _summary(problem: Problem, plan: Plan) -> Iterator[str]:
     counts = ", ".join(f"{n} {kind}" for kind, n in sorted(plan.instances().items()))
     yield f"{problem.streams():,} streams on {len(plan.machines):,} machines ({counts})"
-    words = "optimal, proven" if plan.status == "optimal" else f"gap at most {plan.gap:.3%}"
+    optimality = "optimal, proven" if plan.status == "optimal" else f"gap at most {plan.gap:.3%}"
     yield (
         f"${plan.usd_per_hour:,.3f} per hour; no plan costs less than "
-        f"${plan.lower_bound_usd_per_hour:,.3f}: {words}. "
+        f"${plan.lower_bound_usd_per_hour:,.3f}: {optimality}. "
         f"{plan.method}, {plan.seconds:.2f} s, verified"
     )
     for needs in needs_sources(problem):
@@ -90,8 +92,8 @@ def show_what_if(document: WhatIfDocument) -> None:
                 )
     for degraded in document.goodputs:
         if degraded.left_out:
-            named = ", ".join(f"{count} of {name}" for name, count in degraded.left_out.items())
-            print(f"  at {degraded.x:g} not served: {named}")
+            omitted = ", ".join(f"{count} of {name}" for name, count in degraded.left_out.items())
+            print(f"  at {degraded.x:g} not served: {omitted}")
     if document.upgrades:
         print("one machine with twice the capacity")
     for upgrade in document.upgrades:
@@ -119,13 +121,13 @@ def show_paper(document: PaperDocument) -> None:
 def draw_what_if(folder: Path, curves: Mapping[str, Sequence[CostPoint]]) -> list[Path]:
     """Writes a plot for each curve that has points; raises UsageError if it cannot be written."""
     pyplot = load_pyplot()
-    made = []
+    files = []
     for title, answers in curves.items():
         points = [(a.x, a.usd_per_hour, a.lower_bound_usd_per_hour) for a in answers]
-        there = sorted((x, y, b) for x, y, b in points if y is not None and b is not None)
-        if not there:
+        valid_points = sorted((x, y, b) for x, y, b in points if y is not None and b is not None)
+        if not valid_points:
             continue
-        x, plans, bounds = zip(*there, strict=True)
+        x, plans, bounds = zip(*valid_points, strict=True)
         figure, axes = pyplot.subplots(figsize=(6, 4))
         axes.plot(x, plans, "o-", label="plan")
         axes.plot(x, bounds, ":", label="lower bound")
@@ -134,8 +136,8 @@ def draw_what_if(folder: Path, curves: Mapping[str, Sequence[CostPoint]]) -> lis
         axes.grid(alpha=0.3)
         axes.legend(loc="best")
         name = re.sub(r"[^a-z]+", "-", title.partition(",")[0].lower()).strip("-")
-        made.append(save_figure(figure, folder, f"cost-{name}.png"))
-    return made
+        files.append(save_figure(figure, folder, f"cost-{name}.png"))
+    return files
 
 
 def load_pyplot() -> Any:

@@ -23,7 +23,7 @@ from edgesdk.cli.options import (
     WheelAddress,
 )
 from edgesdk.errors import UsageError
-from edgesdk.fleet.portal.jobs.launch_options import read_rental
+from edgesdk.fleet.portal.jobs.launch_options import read_launch_settings
 
 if TYPE_CHECKING:
     from edgesdk.fleet.portal.jobs.on_cluster import JobCluster
@@ -138,29 +138,31 @@ def portal(
             names=behind or (),
             programs=program or (),
             cluster=None if bundle is None else _cluster(bundle, peer),
-            rental=None
+            launch_settings=None
             if machines is None or demo
-            else read_rental(machines, budget, cloud, provider),
+            else read_launch_settings(machines, budget, cloud, provider),
             demo=demo,
         )
         parts, url = stack.enter_context(running)
         print(f"the portal: {url}", flush=True)
         if secret := parts.accounts.invite_first():
-            what = "sign in as admin" if demo else "choose the admin's password"
-            _print_link(what, secret, url, behind)
+            action = "sign in as admin" if demo else "choose the admin's password"
+            _print_link(action, secret, url, behind)
         if reset is not None:
             secret = parts.accounts.invite_named(reset)
             _print_link(f"set a new password for {reset}", secret, url, behind)
-        interrupts.asked.wait()
-        going = sum(job["state"] == "running" for job in parts.jobs.listed(parts.cameras))
-    if going and not demo:
-        print(f"jobs still running: {going}; edgesdk portal {folder} reattaches to them")
+        interrupts.requested.wait()
+        running_jobs = sum(
+            job["state"] == "running" for job in parts.jobs.describe_all(parts.cameras)
+        )
+    if running_jobs and not demo:
+        print(f"jobs still running: {running_jobs}; edgesdk portal {folder} reattaches to them")
 
 
-def _print_link(what: str, secret: str, url: str, behind: list[str] | None) -> None:
-    print(f"{what} (single-use link): {url}/login#{secret}", flush=True)
-    if behind:
-        print(f"  or through the proxy: https://{behind[0]}/login#{secret}", flush=True)
+def _print_link(action: str, secret: str, url: str, proxy_hosts: list[str] | None) -> None:
+    print(f"{action} (single-use link): {url}/login#{secret}", flush=True)
+    if proxy_hosts:
+        print(f"  or through the proxy: https://{proxy_hosts[0]}/login#{secret}", flush=True)
 
 
 def _cluster(bundle: Path, peers: list[str] | None) -> JobCluster:

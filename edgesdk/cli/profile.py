@@ -37,7 +37,7 @@ def profile(
         Option(metavar="R", help="Frame rate to measure at. Repeatable. Default: 5 and 10."),
     ] = None,
     seconds: Annotated[
-        int, duration_option(whole=True, help="Seconds per measurement, after warm-up.")
+        int, duration_option(integer=True, help="Seconds per measurement, after warm-up.")
     ] = 6,
     most: Annotated[int, Option(metavar="N", help="Maximum number of concurrent cameras.")] = 4,
     at: Annotated[
@@ -88,16 +88,16 @@ def profile(
     rates = sorted(set(fps or (5.0, 10.0)))
     if not all(0 < rate <= 1000 for rate in rates):
         raise UsageError(f"--fps is {min(rates):g}; expected a rate above 0, to 1000")
-    for option, value, least in (("--seconds", seconds, 2), ("--most", most, 1)):
-        if value < least:
-            raise UsageError(f"{option} is {value}; expected {least} or more")
-    wanted = [_parse_at(text) for text in at or ()]
+    for option, value, minimum in (("--seconds", seconds, 2), ("--most", most, 1)):
+        if value < minimum:
+            raise UsageError(f"{option} is {value}; expected {minimum} or more")
+    targets = [_parse_at(text) for text in at or ()]
     if published is not None:
         if apps or camera:
             raise UsageError(
                 "--published uses figures instead of measuring: leave APP and --camera out"
             )
-        found = read_published(published)
+        measured_profile = read_published(published)
     elif not apps or not camera:
         raise UsageError("nothing to measure: give an APP and a --camera, or --published FILE")
     else:
@@ -105,7 +105,7 @@ def profile(
         from edgesdk.runtime.node_spec import cache_directory
 
         node = NodeConfig() if config is None else load_config(config).node
-        found = Profiler(
+        measured_profile = Profiler(
             apps=apps,
             cameras=named_cameras(camera),
             fps=rates,
@@ -116,17 +116,17 @@ def profile(
             fresh=fresh,
             told=lambda text: print(text, file=sys.stderr),
         ).measure()
-    predictions = tuple(found.predict(*place) for place in wanted)
-    found = msgspec.structs.replace(found, predictions=predictions)
+    predictions = tuple(measured_profile.predict(*place) for place in targets)
+    measured_profile = msgspec.structs.replace(measured_profile, predictions=predictions)
     if out is not None:
         try:
-            out.write_bytes(encode_line(found))
+            out.write_bytes(encode_line(measured_profile))
         except OSError as error:
             raise UsageError(f"--out {out}: {error.strerror}") from None
     if as_json:
-        print_line(found)
+        print_line(measured_profile)
     else:
-        _show(found)
+        _show(measured_profile)
 
 
 def _parse_at(text: str) -> tuple[float, int, int]:
@@ -136,17 +136,17 @@ def _parse_at(text: str) -> tuple[float, int, int]:
     return float(match[1]), int(match[2]), int(match[3])
 
 
-def _show(found: Profile) -> None:
-    print(f"{', '.join(found.applications)} on {found.device_class}")
-    if found.evidence == "stand-in":
+def _show(measured_profile: Profile) -> None:
+    print(f"{', '.join(measured_profile.applications)} on {measured_profile.device_class}")
+    if measured_profile.evidence == "stand-in":
         print("measured with an emulated accelerator, not a real one")
-    elif found.evidence == "published":
-        print(f"published figures, not measured here: {found.source}")
-    if found.shared:
-        print(f"counted once for several applications: {', '.join(found.shared)}")
-    for one in found.resolutions:
-        fit = one.fit
-        print(f"{one.width}x{one.height}{', cached' if one.cached else ''}:")
+    elif measured_profile.evidence == "published":
+        print(f"published figures, not measured here: {measured_profile.source}")
+    if measured_profile.shared:
+        print(f"counted once for several applications: {', '.join(measured_profile.shared)}")
+    for resolution in measured_profile.resolutions:
+        fit = resolution.fit
+        print(f"{resolution.width}x{resolution.height}{', cached' if resolution.cached else ''}:")
         print(
             f"  per stream   {fit.cpu_fixed:.4f} + {fit.cpu_per_frame:.5f} x fps cores, "
             f"{fit.memory / 1e6:.1f} MB, {fit.accelerator_per_frame:.5f} x fps of an accelerator"
@@ -156,13 +156,16 @@ def _show(found: Profile) -> None:
             f"  the fit is off by at most {fit.cpu_error:.1%} (CPU), {fit.memory_error:.1%} "
             f"(memory); CPU usage varied with the content by {fit.content_variation:.0%}"
         )
-    others = max((run.others for one in found.resolutions for run in one.runs), default=0.0)
+    others = max(
+        (run.others for resolution in measured_profile.resolutions for run in resolution.runs),
+        default=0.0,
+    )
     if others > _BUSY:
         print(
             f"other programs used up to {others:.1f} cores during the measurement, which adds "
             "about 15% to the CPU time per frame; measure again on an idle machine"
         )
-    for guess in found.predictions:
+    for guess in measured_profile.predictions:
         print(
             f"{guess.fps:g} fps at {guess.width}x{guess.height} ({guess.basis}): {guess.cpu:.3f} "
             f"cores, {guess.memory / 1e6:.1f} MB, accelerator {guess.accelerator:.1%}; alone on a "

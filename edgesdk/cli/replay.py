@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 __all__ = ["Span", "compare_over", "find_span", "open_span", "parse_span", "run_over"]
 
-_LOOK_S = 0.25
+_POLL_S = 0.25
 
 
 def find_span(
@@ -42,9 +42,9 @@ def open_span(
     from edgesdk.runtime.node_spec import state_directory
 
     root, state = history_root(config, history), state_directory(config.node)
-    with progress_display(quiet) as tell:
-        found = index_recordings(root, state, start_ns, end_ns, tell)
-    return Span(found or Archive(root), start_ns, end_ns)
+    with progress_display(quiet) as show_progress:
+        indexed = index_recordings(root, state, start_ns, end_ns, show_progress)
+    return Span(indexed or Archive(root), start_ns, end_ns)
 
 
 def run_over(
@@ -66,45 +66,45 @@ def run_over(
     If interrupted, the run removes its results from *out*. Model outputs stay stored, so the same
     command resumes from there.
     """
-    from edgesdk.history.replay.runner import node_of_the_past, share_done
-    from edgesdk.history.replay.stored_history import PastHistory
+    from edgesdk.history.replay.runner import replay_node, share_done
+    from edgesdk.history.replay.stored_history import ReplayHistory
     from edgesdk.node.reprocessing import enlist_peers
 
     before = out.stat().st_size if out is not None and out.is_file() else 0
-    made: list[Node] = []
-    with progress_display(quiet) as tell:
-        past = node_of_the_past(
+    started: list[Node] = []
+    with progress_display(quiet) as show_progress:
+        node_context = replay_node(
             *(span.archive, apps, cameras, span.start_ns, span.end_ns),
             out=out,
             quick=quick,
             complete=complete,
-            progress=tell,
+            progress=show_progress,
         )
-        if not in_background(lambda: made.append(past.__enter__())):
+        if not in_background(lambda: started.append(node_context.__enter__())):
             return None
-    (node,) = made
+    (node,) = started
     share = 0.0
     helpers: list[Helpers] = []
     try:
-        with progress_display(quiet) as tell:
-            if not in_background(lambda: node.start(tell, interrupts.asked)):
+        with progress_display(quiet) as show_progress:
+            if not in_background(lambda: node.start(show_progress, interrupts.requested)):
                 return None
-        with progress_display(quiet) as tell:
+        with progress_display(quiet) as show_progress:
             helpers = enlist_peers(config, node, apps)
-            while not (ended := node.wait(_LOOK_S)) and not interrupts.asked.is_set():
+            while not (ended := node.wait(_POLL_S)) and not interrupts.requested.is_set():
                 share = share_done(node)
-                tell("key frames" if quick else str(span), share)
+                show_progress("key frames" if quick else str(span), share)
     finally:
-        for one in helpers:
-            one.close()
+        for helper in helpers:
+            helper.close()
         if not interrupts.left_behind:
             node.stop()
-            past.__exit__(None, None, None)
+            node_context.__exit__(None, None, None)
     history = node.inference.history
-    if isinstance(history, PastHistory) and history.left_out and not quiet:
+    if isinstance(history, ReplayHistory) and history.left_out and not quiet:
         lost = f"{history.left_out} frames were dropped in the live run"
         console.print(f"{lost} and are skipped: use --complete to process them too")
-    helped = sum(one.pictures for one in helpers)
+    helped = sum(helper.frames_done for helper in helpers)
     if helped and not quiet:
         console.print(f"other nodes processed {helped} frames")
     if not ended:
@@ -141,28 +141,30 @@ def compare_over(span: Span, apps: Sequence[str], cameras: Sequence[str], *, as_
     with tempfile.TemporaryDirectory(prefix="edgesdk-") as folder:
         out = Path(folder) / "results.jsonl"
         node = run_over(span, loaded, cameras, out=out, quiet=as_json)
-        if node is None or interrupts.asked.is_set():
+        if node is None or interrupts.requested.is_set():
             return
-        found = compare_results(out, (names[0], names[1]))
+        comparisons = compare_results(out, (names[0], names[1]))
     if as_json:
         document = {
             "schema": 1,
             "applications": list(apps),
             "inferences": node.summary().inferences,
-            "cameras": msgspec.to_builtins(found),
+            "cameras": msgspec.to_builtins(comparisons),
         }
         print(encode_line(document).decode(), end="")
         return
     inferred = sum(node.summary().inferences.values())
     print(f"{span}, {inferred} inferences")
-    for camera, one in found.items():
-        print(f"{camera}: {one.frames} frames; they differ in {one.differing}")
-        width = max(map(len, one.outputs), default=0)
+    for camera, comparison in comparisons.items():
+        print(f"{camera}: {comparison.frames} frames; they differ in {comparison.differing}")
+        width = max(map(len, comparison.outputs), default=0)
         print(f"  {'':{width}}  {names[0]:>12}  {names[1]:>12}")
-        for output, values in one.outputs.items():
-            shown = "  ".join(f"{'-' if v is None else f'{v:g}':>12}" for v in values)
-            print(f"  {output:{width}}  {shown}")
-        for difference in one.differences[:5]:
-            at = datetime.fromtimestamp(difference.utc_ns / 1e9).isoformat(" ", "milliseconds")
+        for output, values in comparison.outputs.items():
+            columns_text = "  ".join(f"{'-' if v is None else f'{v:g}':>12}" for v in values)
+            print(f"  {output:{width}}  {columns_text}")
+        for difference in comparison.differences[:5]:
+            time_text = datetime.fromtimestamp(difference.utc_ns / 1e9).isoformat(
+                " ", "milliseconds"
+            )
             first, second = difference.values
-            print(f"  from {at}: {difference.output} {first:g} and {second:g}")
+            print(f"  from {time_text}: {difference.output} {first:g} and {second:g}")

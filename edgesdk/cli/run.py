@@ -91,7 +91,7 @@ def run(
       edgesdk run people.py:people --camera door=rtsp://192.168.1.20/stream1
       edgesdk run people.py:people --from 1d --history recordings
     """
-    from edgesdk.cli.display import NOTHING, progress_display, show_node, summary_lines
+    from edgesdk.cli.display import EMPTY_SUMMARY, progress_display, show_node, summary_lines
     from edgesdk.cli.interrupts import in_background, interrupts
     from edgesdk.support.log import log_to_stderr
     from edgesdk.support.records import print_line
@@ -106,59 +106,59 @@ def run(
         from edgesdk.cli.replay import find_span, run_over
 
         span, chosen = find_span(settings, since, until, history, quiet=as_json), camera or ()
-        wanted = at_rate(apps or (), fps)
+        applications = at_rate(apps or (), fps)
         if quick and not as_json:
-            first = run_over(span, wanted, chosen, quick=True)
-            if first is None or interrupts.asked.is_set():
+            first = run_over(span, applications, chosen, quick=True)
+            if first is None or interrupts.requested.is_set():
                 raise typer.Exit(130)
             print("estimate from key frames and stored outputs; the exact result follows:")
             for line in summary_lines(first.summary()):
                 print(f"  {line}")
             sys.stdout.flush()
         exact = run_over(
-            span, wanted, chosen, out=out, complete=complete, quiet=as_json, config=settings
+            span, applications, chosen, out=out, complete=complete, quiet=as_json, config=settings
         )
-        summary = NOTHING if exact is None else exact.summary()
+        summary = EMPTY_SUMMARY if exact is None else exact.summary()
     elif until is not None or history is not None or quick or complete:
-        given = "--to, --quick, --complete and --history"
-        raise UsageError(f"{given} go with --from: add --from TIME")
+        option_names = "--to, --quick, --complete and --history"
+        raise UsageError(f"{option_names} go with --from: add --from TIME")
     else:
-        named = named_cameras(camera or ())
-        made: list[RunningNode] = []
+        camera_uris = named_cameras(camera or ())
+        started_nodes: list[RunningNode] = []
 
         def start() -> None:
             # Runs in the background: imports take seconds on a cold disk, and user code runs here.
             from edgesdk.node import start_node
 
-            made.append(
+            started_nodes.append(
                 start_node(
                     settings,
                     at_rate(apps or (), fps),
-                    named,
+                    camera_uris,
                     out=out,
                     frames=frames,
                     standing=False,
                     buffer_results=False,
                     folder=None if config is None else config.parent,
-                    progress=tell,
-                    cancel=interrupts.asked,
+                    progress=show_progress,
+                    cancel=interrupts.requested,
                 )
             )
 
         with prints_to_log():
             try:
-                with progress_display(as_json) as tell:
+                with progress_display(as_json) as show_progress:
                     started = in_background(start)
                 if started:
-                    publish_status(made[0].url)
-                    show_node(made[0], duration=duration, quiet=as_json)
+                    publish_status(started_nodes[0].url)
+                    show_node(started_nodes[0], duration=duration, quiet=as_json)
             finally:
-                if made and not interrupts.left_behind:
+                if started_nodes and not interrupts.left_behind:
                     from edgesdk.runtime.scripts.sandbox import finish_scripts
 
-                    made[0].close()
+                    started_nodes[0].close()
                     finish_scripts()
-        summary = made[0].summary() if made else NOTHING
+        summary = started_nodes[0].summary() if started_nodes else EMPTY_SUMMARY
     if as_json:
         print_line(summary)
     else:

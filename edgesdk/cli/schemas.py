@@ -114,14 +114,14 @@ def schema(name: str) -> dict[str, Any]:
         for form in (fields.get("outputs", {}), *fields.get("outputs", {}).get("anyOf", ())):
             if outputs and form.get("type") == "object" and not form.get("additionalProperties"):
                 form["additionalProperties"] = {"$ref": _REF.format(name="Output")}
-    whole = parts.pop(kind)
+    root_schema = parts.pop(kind)
     if outputs:
         parts["Output"] = _output()
     defs = {"$defs": dict(sorted(parts.items()))} if parts else {}
     return {
         "$schema": "https://json-schema.org/draft/2020-12/schema",
         "title": name,
-        **whole,
+        **root_schema,
         **defs,
     }
 
@@ -140,8 +140,8 @@ def _make_portable(part: Any) -> None:
             if isinstance(part[bound], float) and part[bound].is_integer():
                 part[bound] = int(part[bound])
         if isinstance(part.get("description"), str):
-            plain = _MARKUP.sub(r"\1", part["description"])
-            part["description"] = " ".join(plain.split())
+            plain_text = _MARKUP.sub(r"\1", part["description"])
+            part["description"] = " ".join(plain_text.split())
         if isinstance(part.get("pattern"), str):
             part["pattern"] = part["pattern"].replace(r"\Z", "$")
     for inner in (
@@ -174,12 +174,12 @@ def _custom_type(kind: type[Any]) -> dict[str, Any]:
     raise NotImplementedError(kind)
 
 
-def main(words: Sequence[str]) -> int:
-    """Writes the schemas into the folder that *words* names; returns the exit code."""
-    if len(words) != 1:
+def main(arguments: Sequence[str]) -> int:
+    """Writes the schemas into the folder that *arguments* names; returns the exit code."""
+    if len(arguments) != 1:
         print("usage: python -m edgesdk.cli.schemas FOLDER", file=sys.stderr)
         return 2
-    folder = Path(words[0])
+    folder = Path(arguments[0])
     folder.mkdir(parents=True, exist_ok=True)
     for name in DOCUMENTS:
         text = json.dumps(schema(name), indent=1, ensure_ascii=False) + "\n"

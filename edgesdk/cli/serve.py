@@ -111,9 +111,9 @@ def serve_command(
         duration_option(
             "--answer-limit",
             unit="ms",
-            least=10,
-            most=9000,
-            whole=True,
+            minimum=10,
+            maximum=9000,
+            integer=True,
             help="Time after which Frigate gets an empty response. Default: its "
             "request_timeout_ms minus 15ms, which is 185ms.",
         ),

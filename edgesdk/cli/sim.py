@@ -20,7 +20,7 @@ from edgesdk.sim.workload import SimulationParameters, draw
 from edgesdk.sim.workload import case as parameters_of_case
 from edgesdk.support.records import print_line
 
-Whole = int | None
+OptionalInt = int | None
 Number = float | None
 
 _SHORTEST_GOSSIP_S = 0.1
@@ -28,13 +28,13 @@ _SHORTEST_GOSSIP_S = 0.1
 
 def sim(
     nodes: Annotated[
-        Whole, Option(metavar="N", help="Number of nodes, each with one camera. Default: 64.")
+        OptionalInt, Option(metavar="N", help="Number of nodes, each with one camera. Default: 64.")
     ] = None,
     load: Annotated[
         Number,
         Option(metavar="X", help="Offered load as a fraction of total capacity. Default: 0.9."),
     ] = None,
-    seed: Annotated[Whole, Option(metavar="N", help="Random seed. Default: 1.")] = None,
+    seed: Annotated[OptionalInt, Option(metavar="N", help="Random seed. Default: 1.")] = None,
     case: Annotated[
         str, Option(metavar="CASE", help="Named scenario; see the list above.")
     ] = "reference",
@@ -53,12 +53,12 @@ def sim(
             unit="ms", help="Deadline in ms after a group's oldest frame. Default: 1000."
         ),
     ] = None,
-    group: Annotated[Whole, Option(metavar="N", help="Frames per group. Default: 4.")] = None,
+    group: Annotated[OptionalInt, Option(metavar="N", help="Frames per group. Default: 4.")] = None,
     fps: Annotated[
         Number, Option(metavar="X", help="Frames per second per camera. Default: 15.")
     ] = None,
     frame_bytes: Annotated[
-        Whole, Option(metavar="N", help="Bytes per frame on the network. Default: 60000.")
+        OptionalInt, Option(metavar="N", help="Bytes per frame on the network. Default: 60000.")
     ] = None,
     nic: Annotated[
         Number, Option(metavar="X", help="Link speed of a node in Mb/s. Default: 100.")
@@ -67,7 +67,7 @@ def sim(
         Number, duration_option(unit="ms", help="One-way latency in ms. Default: 1.")
     ] = None,
     region: Annotated[
-        Whole,
+        OptionalInt,
         Option(metavar="N", help="Nodes per region (switch, radio cell or uplink). Default: 16."),
     ] = None,
     radio: Annotated[
@@ -134,10 +134,10 @@ def sim(
         Option(metavar="X", help="Site: share of that time that a batch needs once. Default: 0."),
     ] = None,
     cameras: Annotated[
-        Whole, Option(metavar="N", help="Site: cameras per sender. Default: 8.")
+        OptionalInt, Option(metavar="N", help="Site: cameras per sender. Default: 8.")
     ] = None,
     senders: Annotated[
-        Whole, Option(metavar="N", help="Site: nodes that have cameras. Default: 1.")
+        OptionalInt, Option(metavar="N", help="Site: nodes that have cameras. Default: 1.")
     ] = None,
     frame_cpu: Annotated[
         Number, duration_option(unit="ms", help="Host CPU time per frame in ms. Default: 0.")
@@ -152,7 +152,8 @@ def sim(
         bool | None, Option("--cpu-inference", help="Run inference on the host's only core.")
     ] = None,
     calls: Annotated[
-        Whole, Option(metavar="N", help="Groups in flight to one peer, at most. Default: 256.")
+        OptionalInt,
+        Option(metavar="N", help="Groups in flight to one peer, at most. Default: 256."),
     ] = None,
     accuracy: Annotated[
         Number,
@@ -178,7 +179,7 @@ def sim(
       edgesdk sim --nodes 16 --load 0.8
       edgesdk sim --case site --nodes 4 --device 25 --cameras 12 --load 1.3
     """
-    given = {
+    overrides = {
         "nodes": nodes, "load": load, "seed": seed, "duration_s": duration, "warm_up_s": warm_up,
         "deadline_ms": deadline, "group": group, "fps": fps, "frame_bytes": frame_bytes,
         "nic_mbps": nic, "latency_ms": latency, "region": region, "radio_mbps": radio,
@@ -196,7 +197,7 @@ def sim(
         )
     if accuracy is not None and not 0 < accuracy <= 1:
         raise UsageError(f"--accuracy is {accuracy:g}; it must be above 0 and at most 1")
-    changes = {name: value for name, value in given.items() if value is not None}
+    changes = {name: value for name, value in overrides.items() if value is not None}
     sim_deprecated.warn_of(
         policy=policy, trace=trace, write_trace=record, plot=plot, day=day, timing=timing,
         zones=zones != sim_deprecated.ZONES,
@@ -210,17 +211,17 @@ def sim(
         workload = draw(parameters_of_case(case, **changes))
     else:
         workload, case = sim_deprecated.recorded_workload(trace, case, changes), "trace"
-    for words in _never_comes(workload.parameters):
-        print(f"note: {words}", file=sys.stderr)
+    for warning in _never_comes(workload.parameters):
+        print(f"note: {warning}", file=sys.stderr)
     if record is not None:
         write_trace(record, workload)
         if not as_json:
             print(f"{record}: {len(workload.arrivals)} groups of {len(workload.nodes)} nodes")
             return
-    with progress_display(quiet=as_json) as tell:
+    with progress_display(quiet=as_json) as show_progress:
         document = report(
             workload, case=case, oracle=oracle, accuracy=accuracy, names=names, timing=timing,
-            progress=tell,
+            progress=show_progress,
         )  # fmt: skip
     if as_json:
         print_line(document)
@@ -250,24 +251,24 @@ def _show(document: SimDocument) -> None:
         highlight=False,
     )
     # Accuracy replaces a column that is nearly always 0, so that the table fits a terminal.
-    ladders = any(found.policy == "ladders" for found in document.policies)
+    ladders = any(policy_result.policy == "ladders" for policy_result in document.policies)
     table = Table(box=None, padding=(0, 1, 0, 0))
     for name in ("policy", "goodput", "p10", "worst", "p99 ms", "B/s", "max", "KB/s", "offloaded",
                  "loads", "accuracy" if ladders else "repeated"):  # fmt: skip
         table.add_column(name, justify="left" if name == "policy" else "right", no_wrap=True)
-    for found in document.policies:
+    for policy_result in document.policies:
         table.add_row(
-            found.policy,
-            f"{found.goodput:.4f}",
-            f"{found.p10_camera:.3f}",
-            f"{found.worst_model:.3f}",
-            f"{found.latency_p99_ms:.0f}",
-            f"{found.control_bytes_mean:.0f}",
-            f"{found.control_bytes_max:.0f}",
-            f"{found.data_bytes / 1000:.0f}",
-            f"{found.offloaded_share:.2f}",
-            str(found.loads),
-            f"{found.accuracy:.4f}" if ladders else str(found.duplicates),
+            policy_result.policy,
+            f"{policy_result.goodput:.4f}",
+            f"{policy_result.p10_camera:.3f}",
+            f"{policy_result.worst_model:.3f}",
+            f"{policy_result.latency_p99_ms:.0f}",
+            f"{policy_result.control_bytes_mean:.0f}",
+            f"{policy_result.control_bytes_max:.0f}",
+            f"{policy_result.data_bytes / 1000:.0f}",
+            f"{policy_result.offloaded_share:.2f}",
+            str(policy_result.loads),
+            f"{policy_result.accuracy:.4f}" if ladders else str(policy_result.duplicates),
         )
     out.print(table)
     if document.decision_us is not None:

@@ -45,7 +45,7 @@ Timing = Annotated[
 ]
 
 ZONES = "0,6,12,18"
-_MOST_ZONES = 24
+_MAX_ZONES = 24
 # The other parameters shape the workload, which a trace has fixed.
 _FREE_IN_A_TRACE = {
     "warm_up_s", "deadline_ms", "frame_bytes", "nic_mbps", "latency_ms", "radio_mbps",
@@ -88,11 +88,11 @@ def draw_sweeps(folder: Path, name: str, changes: Mapping[str, Any]) -> None:
     from edgesdk.cli.plan_output import load_pyplot, save_figure
 
     pyplot = load_pyplot()
-    with progress_display(quiet=False) as tell:
+    with progress_display(quiet=False) as show_progress:
         for title, (parameter, axis, values) in _SWEEPS.items():
             goodputs = []
             for done, value in enumerate(values):
-                tell(title, done / len(values))
+                show_progress(title, done / len(values))
                 workload = draw(case(name, **{**changes, parameter: value}))
                 goodputs.append([run_named(workload, policy).goodput for policy in _PLOTTED])
             figure, axes = pyplot.subplots(figsize=(7, 4.5))
@@ -114,14 +114,14 @@ def show_day(changes: Mapping[str, Any], zones: str, *, as_json: bool) -> None:
     if others := sorted(changes.keys() - {"seed"}):
         raise UsageError(f"--day has its own workload: leave out {', '.join(others)}")
     seed, hours = case("reference", **changes).seed, _hours(zones)
-    began = time.monotonic()
+    start_s = time.monotonic()
     report = day_report(seed, hours, clock=time.monotonic)
     if as_json:
         document = {"schema": 1, "command": "sim-day", "requirements": "reconstructed"}
         document |= asdict(report) | {"seed": seed, "zones": hours}
         rows = [asdict(row) for row in report.policies]
         flat = [row.pop("result") | row for row in rows]
-        print_line(document | {"policies": flat, "seconds": time.monotonic() - began})
+        print_line(document | {"policies": flat, "seconds": time.monotonic() - start_s})
         return
     print(
         f"24 h of CAM2 scenario {report.scenario} (requirements reconstructed), {report.streams} "
@@ -149,6 +149,6 @@ def _hours(text: str) -> tuple[float, ...]:
         hours = tuple(float(part) for part in text.split(","))
     except ValueError:
         hours = ()
-    if not 1 <= len(hours) <= _MOST_ZONES or not all(-24 <= hour <= 24 for hour in hours):
+    if not 1 <= len(hours) <= _MAX_ZONES or not all(-24 <= hour <= 24 for hour in hours):
         raise UsageError(f"--zones {text!r}: expected 1 to 24 offsets of -24 to 24, such as 0,6,12")
     return hours

@@ -64,55 +64,55 @@ def top(
     from edgesdk.cli.interrupts import interrupts
     from edgesdk.support.records import print_line
 
-    look = look_at_pool if bundle is None and not peer else _look_at_cluster(bundle, peer)
+    read_status = read_pool if bundle is None and not peer else _cluster_reader(bundle, peer)
     if duration is None and not sys.stdout.isatty():
         duration = _EVERY_S  # on a joined node, the first request only triggers a status fetch
     end = None if duration is None else time.monotonic() + duration
     console = Console(stderr=as_json, highlight=False)
-    document, shown = look()
+    document, screen = read_status()
     with (
         suppress(KeyboardInterrupt),  # the normal way to exit
         Live(console=console, auto_refresh=False, transient=True, redirect_stdout=False) as live,
     ):
         while True:
             if console.is_terminal and not as_json:
-                live.update(shown, refresh=True)
-            left = _EVERY_S if end is None else min(_EVERY_S, end - time.monotonic())
-            if left <= 0 or interrupts.asked.wait(left):
+                live.update(screen, refresh=True)
+            wait_s = _EVERY_S if end is None else min(_EVERY_S, end - time.monotonic())
+            if wait_s <= 0 or interrupts.requested.wait(wait_s):
                 break
-            document, shown = look()
+            document, screen = read_status()
     if as_json:
         print_line(document)
     else:
-        console.print(shown)
+        console.print(screen)
 
 
-def _look_at_cluster(
+def _cluster_reader(
     bundle: Any, peers: list[str] | None
 ) -> Callable[[], tuple[Any, RenderableType]]:
-    asking = status_collector(bundle, peers)
+    collector = status_collector(bundle, peers)
 
-    def look() -> tuple[Any, RenderableType]:
-        found = asking.collect()
-        return found, Group(cluster_headline(found), members_table(found.members, found.silent))
+    def read_status() -> tuple[Any, RenderableType]:
+        status = collector.collect()
+        return status, Group(cluster_headline(status), members_table(status.members, status.silent))
 
-    return look
+    return read_status
 
 
-def look_at_pool() -> tuple[PoolDocument, RenderableType]:
+def read_pool() -> tuple[PoolDocument, RenderableType]:
     """Queries the web UI of this machine's ``edgesdk serve`` or ``join``."""
-    found = pool_status()
-    searching = Text(f"{found.node} has joined and is searching for the edgesdk serve node")
-    parts = [searching if found.pool is None else pool_table(found.pool)]
-    if (own := found.membership) is not None:
-        if found.pool is None and not own.valid:
-            parts = [Text(f"{found.node} is not connected to the pool")]
-        parts[:0] = [Text(f"Warning: {one}", style="bold yellow") for one in own.warnings]
+    status = pool_status()
+    searching = Text(f"{status.node} has joined and is searching for the edgesdk serve node")
+    parts = [searching if status.pool is None else pool_table(status.pool)]
+    if (own := status.membership) is not None:
+        if status.pool is None and not own.valid:
+            parts = [Text(f"{status.node} is not connected to the pool")]
+        parts[:0] = [Text(f"Warning: {warning}", style="bold yellow") for warning in own.warnings]
         if own.valid:
             until = time.strftime("%Y-%m-%d", time.gmtime(own.expires))
             parts += ["", Text(f"Certificate valid until {until}", style="dim")]
-    parts[:0] = [Text(f"Warning: {warning}", style="yellow") for warning in found.fallbacks]
-    return found, Group(*parts)
+    parts[:0] = [Text(f"Warning: {warning}", style="yellow") for warning in status.fallbacks]
+    return status, Group(*parts)
 
 
 def pool_table(pool: PoolView) -> RenderableType:
@@ -149,9 +149,9 @@ def _headline(pool: PoolView) -> Text:
 def _boxes(pool: PoolView) -> Table:
     table = _table("node", "load", "per second", "capacity", "devices")
     for box in pool.boxes:
-        words = ", ".join(box.devices) + " (emulated)" * box.emulated
+        devices_text = ", ".join(box.devices) + " (emulated)" * box.emulated
         if box.loading:
-            words += f"; loading {', '.join(box.loading)}"
+            devices_text += f"; loading {', '.join(box.loading)}"
         if box.away:
             table.add_row(Text(box.name, style="bold red"), "", "", "", Text(box.away, style="red"))
         else:
@@ -161,7 +161,7 @@ def _boxes(pool: PoolView) -> Table:
                 load_bar(box.load),
                 f"{box.per_second:.0f}",
                 "-" if possible is None else f"{possible:.0f}",
-                words,
+                devices_text,
             )
     return table
 

@@ -69,7 +69,11 @@ class RemovedDocument(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def issued_document(
-    command: Any, issued: IssuedBundle, told: Sequence[PushRow] = (), *, revoked: bool = False
+    command: Any,
+    issued: IssuedBundle,
+    push_results: Sequence[PushRow] = (),
+    *,
+    revoked: bool = False,
 ) -> IssuedDocument:
     return IssuedDocument(
         command=command,
@@ -79,7 +83,7 @@ def issued_document(
         bundle=str(issued.bundle),
         expires=issued.expires,
         revoked=revoked,
-        told=list(told),
+        told=list(push_results),
     )
 
 
@@ -170,14 +174,14 @@ def push_revocations(
     if offline:
         return []
     operator = Credentials.load(authority.operator_bundle)
-    found = [(node.addresses[0], node.port) for node in browse(operator, _BROWSE_S)[0]]
-    if not found and is_pool(authority.folder):
-        found = [local_address(operator)]
+    discovered = [(node.addresses[0], node.port) for node in browse(operator, _BROWSE_S)[0]]
+    if not discovered and is_pool(authority.folder):
+        discovered = [local_address(operator)]
     push = partial(_push_one, operator, der=authority.revoked_der)
-    told = list(fan_out(push, [*addresses, *found]).answers.values())
+    push_results = list(fan_out(push, [*addresses, *discovered]).answers.values())
     # Only now, so that the removed node itself could still be notified.
     operator.revocations.offer(authority.revoked_der)
-    return told
+    return push_results
 
 
 def _push_one(operator: Credentials, address: tuple[str, int], der: bytes) -> PushRow:

@@ -22,11 +22,11 @@ if TYPE_CHECKING:
     from edgesdk.models import ModelRegistry
     from edgesdk.runtime import Node
 
-_LOOK_NS, _NO_POOL_NS = 2_000_000_000, 30_000_000_000
+_REFRESH_NS, _NO_POOL_NS = 2_000_000_000, 30_000_000_000
 # Models that one node may ask its peers to have for its clients.
-_WANTED = 8
+_MAX_REQUESTED = 8
 _Digest = Annotated[str, Meta(pattern="^(sha256:)?[0-9a-f]{64}$")]
-_Wanted = Annotated[list[_Digest], Meta(max_length=_WANTED)]
+_RequestedModels = Annotated[list[_Digest], Meta(max_length=_MAX_REQUESTED)]
 _CAPACITY = NodeRequest[Sequence[str], BoxView]("box", BoxView, timeout_s=1.0)
 _POOL = NodeRequest[None, PoolView | None]("pool", PoolView | None, timeout_s=1.0)
 log = logging.getLogger(__name__)
@@ -63,7 +63,7 @@ class DetectionPool:
         marked ``away``.
         """
         peers = list(self._peers.values())
-        replies = _CAPACITY.ask_all(self._send, peers, models[:_WANTED])
+        replies = _CAPACITY.ask_all(self._send, peers, models[:_MAX_REQUESTED])
         boxes = []
         for peer in peers:
             if peer in replies.answers:  # host names can collide, but node ids are unique
@@ -75,14 +75,14 @@ class DetectionPool:
     def answer(self, caller: Caller, body: Any) -> Any:
         """Returns this node's capacity, and starts loading the models that *caller* names."""
         try:
-            wanted = convert(body, _Wanted)
+            requested = convert(body, _RequestedModels)
         except ValidationError as error:
             raise WireError(f"malformed list of models: {error}") from None
         holder = self._peers.get(caller.number)
         if holder is not None:
-            self._supply(wanted, holder)
-            if len(wanted) < _WANTED:  # otherwise the list may be incomplete
-                self._copies.wanted(wanted)
+            self._supply(requested, holder)
+            if len(requested) < _MAX_REQUESTED:  # otherwise the list may be incomplete
+                self._copies.record_request(requested)
         return to_builtins(self._node.inference.box())
 
     def view(self) -> PoolView | None:
@@ -94,17 +94,17 @@ class DetectionPool:
         with self._lock:
             ask = now >= self._next_ns
             if ask:
-                self._next_ns = now + _LOOK_NS
+                self._next_ns = now + _REFRESH_NS
         if ask:
-            threading.Thread(target=self._look, name="pool", daemon=True).start()
+            threading.Thread(target=self._refresh_view, name="pool", daemon=True).start()
         return self._view
 
-    def known(self) -> PoolView | None:
+    def own_view(self) -> PoolView | None:
         """Returns the pool as this node knows it by itself, if it detects for other programs."""
         own = self._node.pool
         return None if own is None or own == self.view else own()
 
-    def _look(self) -> None:
+    def _refresh_view(self) -> None:
         peers = list(self._peers.values())
         peers.sort(key=lambda peer: peer.number != self._view_of)
         for peer in peers:
@@ -127,31 +127,31 @@ class UploadCopies:
     def __init__(self, registry: ModelRegistry, unload: Callable[[str], bool]) -> None:
         self._registry, self._unload = registry, unload
         self._lock = threading.Lock()
-        self._wanted: set[str] = set()  # since the last pruning
+        self._requested: set[str] = set()  # since the last pruning
         self._pruned_s = time.monotonic()
 
-    def wanted(self, digests: Iterable[str]) -> None:
+    def record_request(self, digests: Iterable[str]) -> None:
         """Records a request for *digests*, and prunes in the background once a minute."""
         with self._lock:
-            self._wanted.update(digest.removeprefix("sha256:") for digest in digests)
+            self._requested.update(digest.removeprefix("sha256:") for digest in digests)
             if time.monotonic() - self._pruned_s < _UNWANTED_S:
                 return
-            kept, self._wanted, self._pruned_s = self._wanted, set(), time.monotonic()
-        threading.Thread(target=self.prune, args=(kept,), name="prune", daemon=True).start()
+            in_use, self._requested, self._pruned_s = self._requested, set(), time.monotonic()
+        threading.Thread(target=self.prune, args=(in_use,), name="prune", daemon=True).start()
 
-    def prune(self, kept: set[str]) -> None:
-        """Deletes the copies whose digests are not *kept*."""
+    def prune(self, in_use: set[str]) -> None:
+        """Deletes the copies whose digests are not *in_use*."""
         registry = self._registry
         with suppress(EdgeError, OSError):  # the next minute tries again
-            named = {entry.path for entry in registry.list()}
+            registered_paths = {entry.path for entry in registry.list()}
             for card in registry.cards():
-                if not card.name.startswith("frigate-") or card.digest in kept | self._wanted:
+                if not card.name.startswith("frigate-") or card.digest in in_use | self._requested:
                     continue
                 # Only a transfer from a peer writes to these two folders.
                 transferred = registry.cache / "models" / "peers" / card.digest
                 places = (transferred.resolve(), registry.unnamed_folder(card.digest).resolve())
                 if card.directory in places and self._unload(card.digest):
-                    if card.path in named:
+                    if card.path in registered_paths:
                         with suppress(ModelNotFound):
                             registry.remove(card.name)
                     shutil.rmtree(card.directory)

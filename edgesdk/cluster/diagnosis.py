@@ -23,15 +23,15 @@ from edgesdk.cluster.discovery import Address, browse, local_networks
 from edgesdk.cluster.pki.authority import Authority
 from edgesdk.cluster.pki.credentials import WARN_BEFORE, Credentials, renewal_advice
 from edgesdk.cluster.transport.endpoint import NodeClient, Reply, Transport
-from edgesdk.cluster.transport.group_format import TOKEN_BYTES, EncodedPicture, GroupHeader
+from edgesdk.cluster.transport.group_format import TOKEN_BYTES, EncodedImage, GroupHeader
 from edgesdk.errors import BundleError, Cause, ClusterError, PeerError
 from edgesdk.support.records import Check
 
-_LOOK_SECONDS = 2.0
+_DISCOVERY_SECONDS = 2.0
 _CLOCK_SECONDS = 5.0
 _GROUP = "224.0.0.251"
 _MESSAGE_BYTES = 40  # as an offer has
-_PICTURE_BYTES = 60_000
+_IMAGE_BYTES = 60_000
 
 
 class PeerReport(msgspec.Struct, frozen=True, kw_only=True):
@@ -65,12 +65,12 @@ def diagnose(
     bundle: str | Path,
     peers: Sequence[Address],
     *,
-    look_seconds: float = _LOOK_SECONDS,
+    discovery_seconds: float = _DISCOVERY_SECONDS,
     root: Path = Path("/"),
 ) -> ClusterDoctorDocument:
     """Checks the bundle, this machine, and every given or discovered peer. Raises no EdgeError.
 
-    *look_seconds* is the discovery time. *root* is the directory that contains ``proc``.
+    *discovery_seconds* is the discovery time. *root* is the directory that contains ``proc``.
     """
     from edgesdk import __version__
 
@@ -85,9 +85,9 @@ def diagnose(
         checks.append(Check("bundle", "broken", str(error), step))
     checks += [*_multicast(), *_congestion(root)]
     if credentials is not None:
-        reports, looked = _peers(credentials, peers, look_seconds)
-        checks.append(looked)
-    every = checks + [check for report in reports for check in report.checks]
+        reports, discovery_checks = _peers(credentials, peers, discovery_seconds)
+        checks.append(discovery_checks)
+    all_checks = checks + [check for report in reports for check in report.checks]
     return ClusterDoctorDocument(
         edgesdk=__version__,
         bundle=str(bundle),
@@ -95,20 +95,21 @@ def diagnose(
         role=credentials.role if credentials else "",
         cluster=credentials.fingerprint if credentials else "",
         expires=credentials.expires if credentials else None,
-        ready=not any(check.state == "broken" for check in every),
+        ready=not any(check.state == "broken" for check in all_checks),
         checks=checks,
         peers=reports,
     )
 
 
 def _bundle(credentials: Credentials, now: datetime) -> Check:
-    left = credentials.expires - now
+    remaining = credentials.expires - now
     detail = (
         f"{credentials.role} {credentials.node_id}, number {credentials.number}, of cluster "
-        f"{credentials.fingerprint[:16]}; valid until {credentials.expires:%Y-%m-%d} ({left.days} "
+        f"{credentials.fingerprint[:16]}; valid until {credentials.expires:%Y-%m-%d} "
+        f"({remaining.days} "
         f"days); revocation list {credentials.revocations.number}"
     )
-    if left >= WARN_BEFORE:
+    if remaining >= WARN_BEFORE:
         return Check("bundle", "ok", detail)
     step = f"copy a new bundle over this one; {renewal_advice(credentials.node_id)}"
     return Check("bundle", "limited", detail, step)
@@ -145,22 +146,22 @@ def _multicast() -> Iterator[Check]:
 
 
 def _multicast_on(address: str) -> str:
-    word = b"edgesdk doctor"
+    datagram = b"edgesdk doctor"
     local = socket.inet_aton(address)
     try:
         with (
-            socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as ear,
-            socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as mouth,
+            socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as receiver,
+            socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sender,
         ):
-            ear.bind(("", 0))
-            ear.setsockopt(
+            receiver.bind(("", 0))
+            receiver.setsockopt(
                 socket.IPPROTO_IP, socket.IP_ADD_MEMBERSHIP, socket.inet_aton(_GROUP) + local
             )
-            ear.settimeout(0.5)
-            mouth.setsockopt(socket.IPPROTO_IP, socket.IP_MULTICAST_IF, local)
-            mouth.setsockopt(socket.IPPROTO_IP, socket.IP_MULTICAST_LOOP, 1)
-            mouth.sendto(word, (_GROUP, ear.getsockname()[1]))
-            return "" if ear.recv(100) == word else "an unexpected datagram was received"
+            receiver.settimeout(0.5)
+            sender.setsockopt(socket.IPPROTO_IP, socket.IP_MULTICAST_IF, local)
+            sender.setsockopt(socket.IPPROTO_IP, socket.IP_MULTICAST_LOOP, 1)
+            sender.sendto(datagram, (_GROUP, receiver.getsockname()[1]))
+            return "" if receiver.recv(100) == datagram else "an unexpected datagram was received"
     except TimeoutError:
         return "the multicast test datagram was not received"
     except OSError as error:
@@ -181,25 +182,27 @@ def _congestion(root: Path) -> Iterator[Check]:
 
 
 def _peers(
-    credentials: Credentials, given: Sequence[Address], look_seconds: float
+    credentials: Credentials, addresses: Sequence[Address], discovery_seconds: float
 ) -> tuple[list[PeerReport], Check]:
-    found, strangers = browse(credentials, look_seconds) if look_seconds else ([], [])
-    discovered = [(node.addresses[0], node.port) for node in found]
-    reports = [_peer(credentials, address, "given") for address in given]
-    reports += [_peer(credentials, a, "discovered") for a in discovered if a not in given]
-    if found:
-        names = ", ".join(sorted(node.node_id for node in found))
+    members, foreign_nodes = (
+        browse(credentials, discovery_seconds) if discovery_seconds else ([], [])
+    )
+    discovered = [(node.addresses[0], node.port) for node in members]
+    reports = [_peer(credentials, address, "given") for address in addresses]
+    reports += [_peer(credentials, a, "discovered") for a in discovered if a not in addresses]
+    if members:
+        names = ", ".join(sorted(node.node_id for node in members))
         return reports, Check("discovery", "ok", f"found {names}")
     cause: Cause | None = None
-    detail = f"no other node of this cluster was discovered within {look_seconds:g} s"
+    detail = f"no other node of this cluster was discovered within {discovery_seconds:g} s"
     step = (
         "check that an agent is running on another node in this LAN and that the switch or "
         "access point forwards multicast; otherwise set [cluster] seeds and run doctor --peer "
         "HOST:PORT"
     )
-    if strangers:
+    if foreign_nodes:
         cause = "another cluster"
-        names = ", ".join(f"{s.node_id} ({s.cluster})" for s in strangers[:8])
+        names = ", ".join(f"{s.node_id} ({s.cluster})" for s in foreign_nodes[:8])
         detail = f"only nodes of another cluster were discovered: {names}; this cluster is "
         detail += credentials.fingerprint[:16]
         step = _STEPS[cause]
@@ -207,21 +210,21 @@ def _peers(
 
 
 def _peer(
-    credentials: Credentials, address: Address, found: Literal["given", "discovered"]
+    credentials: Credentials, address: Address, origin: Literal["given", "discovered"]
 ) -> PeerReport:
     checks: list[Check] = []
-    ahead: float | None = None
+    clock_offset: float | None = None
     node = version = ""
     try:
         with NodeClient(credentials, address, timeout=4) as client:
             node, version = client.subject.node_id, client.version
-            asked = time.time()
-            about = client.request("who")
-            middle = (asked + time.time()) / 2
+            sent_at = time.time()
+            identity = client.request("who")
+            middle = (sent_at + time.time()) / 2
         checks.append(Check("TLS", "ok", "both certificates are accepted"))
-        if isinstance(about, dict) and isinstance(about.get("utc"), float):
-            ahead = round(about["utc"] - middle, 3)
-            checks.append(_clock(ahead))
+        if isinstance(identity, dict) and isinstance(identity.get("utc"), float):
+            clock_offset = round(identity["utc"] - middle, 3)
+            checks.append(_clock(clock_offset))
     except PeerError as error:
         step = _STEPS.get(error.cause, "")
         checks.append(Check("TLS", "broken", str(error), step, cause=error.cause))
@@ -229,8 +232,8 @@ def _peer(
         address=f"{address[0]}:{address[1]}",
         node=node,
         version=version,
-        found=found,
-        clock_seconds=ahead,
+        found=origin,
+        clock_seconds=clock_offset,
         checks=checks,
     )
 
@@ -242,7 +245,7 @@ def check_two_nodes(seconds: float = 10.0) -> str:
     Raises ClusterError, which names the failed step and the cause.
     """
     events: queue.SimpleQueue[Any] = queue.SimpleQueue()
-    began = time.monotonic()
+    start_s = time.monotonic()
     with contextlib.ExitStack() as stack:
 
         def start(name: str, **callbacks: Any) -> Transport:
@@ -256,41 +259,43 @@ def check_two_nodes(seconds: float = 10.0) -> str:
             try:
                 return events.get(timeout=seconds)
             except queue.Empty:
-                causes = "; ".join(str(failure.error) for failure in one.failures())
-                told = f"{step} failed: no response within {seconds:g} s{causes and f' ({causes})'}"
-                raise ClusterError(told) from None
+                causes = "; ".join(str(failure.error) for failure in first_node.failures())
+                message = (
+                    f"{step} failed: no response within {seconds:g} s{causes and f' ({causes})'}"
+                )
+                raise ClusterError(message) from None
 
         folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="edgesdk-"))
         authority = Authority.create(f"{folder}/cluster", "self-test")
-        one = start("one", joined=events.put)
+        first_node = start("one", joined=events.put)
         two = start(
             "two",
             received=lambda peer, data: events.put(data),
             arrived=lambda group: group.reply(bytes(group.parts[0][:8])),
         )
-        one.reach(*two.address)
+        first_node.reach(*two.address)
         peer = result_of("meeting")
-        message, picture = b"\x01" + os.urandom(_MESSAGE_BYTES), os.urandom(_PICTURE_BYTES)
-        one.send(peer.number, message)
+        message, image = b"\x01" + os.urandom(_MESSAGE_BYTES), os.urandom(_IMAGE_BYTES)
+        first_node.send(peer.number, message)
         same = result_of("sending a message") == message
-        header = GroupHeader(1, 1, 0, "raw", (EncodedPicture(100, 200, 3, len(picture)),))
-        one.deliver(
+        header = GroupHeader(1, 1, 0, "raw", (EncodedImage(100, 200, 3, len(image)),))
+        first_node.deliver(
             peer,
             os.urandom(TOKEN_BYTES),
             header,
-            [picture],
+            [image],
             time_left_ns=int(seconds * 1e9),
             done=events.put,
         )
         outcome = result_of("sending a frame group")
         if not isinstance(outcome, Reply):
             raise ClusterError(f"sending a frame group failed: {outcome.reason}: {outcome.message}")
-        if not same or outcome.body != picture[:8]:
+        if not same or outcome.body != image[:8]:
             raise ClusterError(
                 "two nodes connected, but the received data differs from the data sent"
             )
-    took = time.monotonic() - began
-    return f"two nodes connected and exchanged a message and a frame group in {took:.1f} s"
+    elapsed_s = time.monotonic() - start_s
+    return f"two nodes connected and exchanged a message and a frame group in {elapsed_s:.1f} s"
 
 
 _STEPS: dict[Cause, str] = {
@@ -305,9 +310,11 @@ _STEPS: dict[Cause, str] = {
 }
 
 
-def _clock(ahead: float) -> Check:
-    detail = f"{abs(ahead):.3f} s {'ahead of' if ahead > 0 else 'behind'} this machine's"
-    if abs(ahead) < _CLOCK_SECONDS:
+def _clock(clock_offset: float) -> Check:
+    detail = (
+        f"{abs(clock_offset):.3f} s {'ahead of' if clock_offset > 0 else 'behind'} this machine's"
+    )
+    if abs(clock_offset) < _CLOCK_SECONDS:
         return Check("clock", "ok", detail)
     detail += (
         ": capture times of the two nodes are not comparable, and certificate validation may fail"

@@ -36,8 +36,8 @@ SERVICE = "_edgesdk._tcp.local."
 _MAX_KNOWN = 2048
 _MAX_STRANGERS = 64
 _MAX_PENDING = 256
-_LOOK_SECONDS = 1.0
-_REMIND_LOOKS = 15
+_POLL_SECONDS = 1.0
+_REMIND_POLLS = 15
 
 
 Address = tuple[str, int]
@@ -68,9 +68,9 @@ class Discovery:
     """Announces this node and discovers the others of its cluster, on background threads.
 
     *listen* and *port* are the transport's address. With *port* None, the node only browses.
-    *found* is called on any of these threads for each discovered node, and again every 15 s because
-    a lost peer may be back. Callers should ignore nodes that are already connected. It is also
-    called if another machine announces this node's id. Without *credentials*, all nodes are
+    *on_discovered* is called on any of these threads for each discovered node, and again every 15 s
+    because a lost peer may be back. Callers should ignore nodes that are already connected. It is
+    also called if another machine announces this node's id. Without *credentials*, all nodes are
     strangers.
     """
 
@@ -80,16 +80,20 @@ class Discovery:
         listen: str,
         port: int | None,
         *,
-        found: Callable[[DiscoveredNode], None],
+        on_discovered: Callable[[DiscoveredNode], None],
         version: str = "",
-        look_seconds: float = _LOOK_SECONDS,
+        poll_seconds: float = _POLL_SECONDS,
     ) -> None:
         self.has_authority = False
         """Set before :meth:`start` on a node that renews certificates."""
         self._credentials, self._listen, self._port = credentials, listen, port
-        self._found, self._version, self._look_seconds = found, version, look_seconds
-        self._known: dict[str, DiscoveredNode] = {}
-        self._strangers: dict[tuple[str, str], DiscoveredNode] = {}
+        self._on_discovered, self._version, self._poll_seconds = (
+            on_discovered,
+            version,
+            poll_seconds,
+        )
+        self._nodes: dict[str, DiscoveredNode] = {}
+        self._foreign_nodes: dict[tuple[str, str], DiscoveredNode] = {}
         self._lock = threading.Lock()
         self._end = threading.Event()
         self._thread = threading.Thread(target=self._run, name="edgesdk-discovery", daemon=True)
@@ -104,23 +108,23 @@ class Discovery:
         if self._thread.is_alive():
             self._thread.join(5)
 
-    def known(self) -> list[DiscoveredNode]:
+    def members(self) -> list[DiscoveredNode]:
         with self._lock:
-            return list(self._known.values())
+            return list(self._nodes.values())
 
-    def strangers(self) -> list[DiscoveredNode]:
+    def foreign_nodes(self) -> list[DiscoveredNode]:
         """Returns the nodes of other clusters that were seen, at most 64."""
         with self._lock:
-            return list(self._strangers.values())
+            return list(self._foreign_nodes.values())
 
     def _run(self) -> None:
         used: _Used = ()
-        for looks in count(1):
+        for polls in count(1):
             used = self._follow(used)
-            if looks % _REMIND_LOOKS == 0:
-                for node in self.known():
-                    self._tell(node)
-            if self._end.wait(self._look_seconds):
+            if polls % _REMIND_POLLS == 0:
+                for node in self.members():
+                    self._notify(node)
+            if self._end.wait(self._poll_seconds):
                 break
         self._stop()
 
@@ -132,20 +136,20 @@ class Discovery:
             log.warning("discovery cannot read this machine's addresses: %s", error)
             return used
         numbers = {str(network.ip): number for network, number in networks.items()}
-        wanted = tuple((a, numbers.get(a, 0)) for a in addresses_to_use(self._listen, networks))
-        if wanted == used:
+        current = tuple((a, numbers.get(a, 0)) for a in addresses_to_use(self._listen, networks))
+        if current == used:
             return used
         self._stop()
-        addresses = tuple(address for address, _ in wanted)
+        addresses = tuple(address for address, _ in current)
         try:
-            if wanted:
+            if current:
                 self._session = _Session(self, addresses)
-            return wanted
+            return current
         except Exception as error:
-            said = f"{', '.join(addresses)}: {error}"
-            if said != self._failed:  # retried at every poll
-                log.warning("discovery is unavailable on %s; use [cluster] seeds instead", said)
-            self._failed = said
+            message = f"{', '.join(addresses)}: {error}"
+            if message != self._failed:  # retried at every poll
+                log.warning("discovery is unavailable on %s; use [cluster] seeds instead", message)
+            self._failed = message
             return ()
 
     def _stop(self) -> None:
@@ -160,43 +164,48 @@ class Discovery:
         if self._port is None or self._credentials is None:
             return None
         node_id, cluster = self._credentials.node_id, self._credentials.fingerprint
-        said = {"v": self._version[:32], "id": node_id, "cl": cluster[:16], "cp": str(self._port)}
+        properties = {
+            "v": self._version[:32],
+            "id": node_id,
+            "cl": cluster[:16],
+            "cp": str(self._port),
+        }
         if self.has_authority:
-            said["ca"] = "1"
+            properties["ca"] = "1"
         # Two clusters of one LAN may use one node id: the instance's name keeps them apart.
         name = f"{node_id[:54]}-{cluster[:8]}.{SERVICE}"
         return ServiceInfo(
-            SERVICE, name, port=self._port, parsed_addresses=list(addresses), properties=said
+            SERVICE, name, port=self._port, parsed_addresses=list(addresses), properties=properties
         )
 
-    def seen(self, properties: Mapping[bytes, bytes | None], addresses: list[str]) -> None:
+    def add_service(self, properties: Mapping[bytes, bytes | None], addresses: list[str]) -> None:
         """Takes a resolved service; ignores malformed records and this node itself."""
-        said = read_txt(properties)
-        if said is None:
+        record = read_txt(properties)
+        if record is None:
             return
         networks = local_networks()
-        node = replace(said, addresses=tuple(nearest_first(addresses[:64], networks)[:16]))
-        if self._credentials is None or said.cluster != self._credentials.fingerprint[:16]:
+        node = replace(record, addresses=tuple(nearest_first(addresses[:64], networks)[:16]))
+        if self._credentials is None or record.cluster != self._credentials.fingerprint[:16]:
             with self._lock:
-                if len(self._strangers) < _MAX_STRANGERS:
-                    self._strangers[said.cluster, said.node_id] = node
+                if len(self._foreign_nodes) < _MAX_STRANGERS:
+                    self._foreign_nodes[record.cluster, record.node_id] = node
             return
         if not node.addresses:
             return
-        if said.node_id == self._credentials.node_id:
+        if record.node_id == self._credentials.node_id:
             is_here = {str(network.ip) for network in networks}.issuperset(node.addresses)
             if not is_here or self._port not in (None, node.port):
-                self._tell(node)
+                self._notify(node)
             return
         with self._lock:
-            if node.node_id not in self._known and len(self._known) >= _MAX_KNOWN:
+            if node.node_id not in self._nodes and len(self._nodes) >= _MAX_KNOWN:
                 return
-            self._known[node.node_id] = node
-        self._tell(node)
+            self._nodes[node.node_id] = node
+        self._notify(node)
 
-    def _tell(self, node: DiscoveredNode) -> None:
+    def _notify(self, node: DiscoveredNode) -> None:
         try:
-            self._found(node)
+            self._on_discovered(node)
         except Exception:
             log.exception("the discovery listener failed")
 
@@ -271,7 +280,9 @@ class _Session:
                 self._pending[name] = False
                 info = AsyncServiceInfo(SERVICE, name)
                 if await info.async_request(self._zeroconf, 3000):
-                    self._owner.seen(info.properties, info.parsed_addresses(IPVersion.V4Only))
+                    self._owner.add_service(
+                        info.properties, info.parsed_addresses(IPVersion.V4Only)
+                    )
                 if not self._pending[name]:
                     break
         except Exception as error:
@@ -283,10 +294,10 @@ class _Session:
 def read_txt(properties: Mapping[bytes, bytes | None]) -> DiscoveredNode | None:
     """Reads a TXT record; None if it is malformed."""
     try:
-        said = [(properties.get(key) or b"").decode() for key in (b"cl", b"id", b"cp", b"v")]
+        fields = [(properties.get(key) or b"").decode() for key in (b"cl", b"id", b"cp", b"v")]
     except UnicodeDecodeError:
         return None
-    cluster, node_id, port, version = said
+    cluster, node_id, port, version = fields
     if re.fullmatch(r"[0-9a-f]{16}", cluster) is None or NODE_ID.fullmatch(node_id) is None:
         return None
     if re.fullmatch(r"[0-9]{1,5}", port) is None or not 0 < int(port) < 65536:
@@ -300,11 +311,11 @@ def browse(
     credentials: Credentials | None, seconds: float
 ) -> tuple[list[DiscoveredNode], list[DiscoveredNode]]:
     """Browses for *seconds*. Returns the nodes of this cluster, and those of other clusters."""
-    looking = Discovery(credentials, "0.0.0.0", None, found=lambda node: None)  # noqa: S104
+    looking = Discovery(credentials, "0.0.0.0", None, on_discovered=lambda node: None)  # noqa: S104
     looking.start()
     threading.Event().wait(seconds)
     looking.close()
-    return looking.known(), looking.strangers()
+    return looking.members(), looking.foreign_nodes()
 
 
 def local_networks() -> dict[Network, int]:
@@ -314,15 +325,15 @@ def local_networks() -> dict[Network, int]:
     """
     import ifaddr
 
-    found = {}
+    networks = {}
     for adapter in ifaddr.get_adapters():
         for ip in adapter.ips:
             if ip.is_IPv4 and isinstance(ip.ip, str):
                 try:
-                    found[Network(f"{ip.ip}/{ip.network_prefix}")] = adapter.index or 0
+                    networks[Network(f"{ip.ip}/{ip.network_prefix}")] = adapter.index or 0
                 except ValueError:
                     continue
-    return found
+    return networks
 
 
 def addresses_to_use(listen: str, networks: Iterable[Network]) -> tuple[str, ...]:
@@ -331,11 +342,11 @@ def addresses_to_use(listen: str, networks: Iterable[Network]) -> tuple[str, ...
     For 0.0.0.0 these are all non-loopback addresses, or loopback if there are none. Otherwise it is
     *listen* itself, as long as the machine has that address. The result is sorted.
     """
-    found = {str(network.ip): network for network in networks}
+    by_address = {str(network.ip): network for network in networks}
     if listen != "0.0.0.0":  # noqa: S104
-        return (listen,) if listen in found else ()
-    outside = sorted(a for a, n in found.items() if not n.is_loopback)
-    return tuple(outside) or tuple(sorted(found))
+        return (listen,) if listen in by_address else ()
+    outside = sorted(a for a, n in by_address.items() if not n.is_loopback)
+    return tuple(outside) or tuple(sorted(by_address))
 
 
 def address_for_others(listen: str = "0.0.0.0") -> str:  # noqa: S104
@@ -358,10 +369,10 @@ def nearest_first(addresses: Sequence[str], networks: Iterable[Network]) -> list
     Docker gives every host the same addresses, so those that this machine has too are left out,
     unless the node runs here.
     """
-    mine = list(networks)
-    own = {str(network.ip) for network in mine}
+    local = list(networks)
+    own = {str(network.ip) for network in local}
     others = [a for a in addresses if a not in own] or addresses
-    near = [a for a in others if any(ipaddress.IPv4Address(a) in net.network for net in mine)]
+    near = [a for a in others if any(ipaddress.IPv4Address(a) in net.network for net in local)]
     return near or list(others)
 
 

@@ -26,7 +26,7 @@ from edgesdk.support.time_units import SECOND
 log = logging.getLogger(__name__)
 
 _PERIOD_S, _ASK_S, _WAIT_S = 1.0, 2.0, 1.0
-_AT_ONCE = 20  # people in a message
+_PEOPLE_PER_MESSAGE = 20  # people in a message
 _Camera = Annotated[str, Meta(min_length=1, max_length=128, pattern="^[^/]+$")]
 _Seconds = Annotated[float, Meta(ge=0, le=86400)]
 
@@ -40,9 +40,9 @@ class _Departed(msgspec.Struct, frozen=True, array_like=True):
     embeddings: Annotated[list[Annotated[bytes, Meta(max_length=8192)]], Meta(max_length=6)]
 
 
-class _News(msgspec.Struct, frozen=True, array_like=True):
+class _Departures(msgspec.Struct, frozen=True, array_like=True):
     application: Annotated[str, Meta(pattern="^[0-9a-f]{64}$")]
-    departed: Annotated[list[_Departed], Meta(max_length=_AT_ONCE)]
+    departed: Annotated[list[_Departed], Meta(max_length=_PEOPLE_PER_MESSAGE)]
 
 
 _Arrived = Annotated[list[tuple[_Camera, _Camera, _Seconds]], Meta(max_length=100)]
@@ -80,8 +80,11 @@ class IdentityExchange:
         Returns None if the application does not run re-identification on this node.
         """
         try:
-            news = msgspec.convert(body, _News)
-            people = [(one, [_unpacked(data) for data in one.embeddings]) for one in news.departed]
+            message = msgspec.convert(body, _Departures)
+            people = [
+                (person, [_unpacked(data) for data in person.embeddings])
+                for person in message.departed
+            ]
         except (msgspec.ValidationError, ValueError) as error:
             raise WireError(f"malformed identities: {error}") from None
         arrived: list[tuple[str, str, float]] | None = None
@@ -89,28 +92,28 @@ class IdentityExchange:
 
         def meet() -> None:
             nonlocal arrived
-            directory = self._identities().directories.get(news.application)
+            directory = self._identities().directories.get(message.application)
             if directory is None:
                 return
             arrived = []
             now = time.time_ns()
-            for one, embeddings in people:
-                seen_ns = now - int(one.seconds * SECOND)
-                directory.meet(one.name, embeddings, origin + one.camera, seen_ns)
-            mine = [way for way in directory.arrived if way[0].startswith(origin)]
-            for way in mine:
-                directory.arrived.remove(way)
-                arrived.append((way[0].removeprefix(origin), *way[1:]))
+            for person, embeddings in people:
+                seen_ns = now - int(person.seconds * SECOND)
+                directory.meet(person.name, embeddings, origin + person.camera, seen_ns)
+            arrivals = [arrival for arrival in directory.arrived if arrival[0].startswith(origin)]
+            for arrival in arrivals:
+                directory.arrived.remove(arrival)
+                arrived.append((arrival[0].removeprefix(origin), *arrival[1:]))
 
         self._call(meet, _WAIT_S)
         return arrived
 
-    def tell(self) -> None:
+    def send_departures(self) -> None:
         """Sends new departures to the peers with a known transition from that camera."""
         for key in list(self._identities().directories):
-            left: list[tuple[_Departed, set[str] | None]] = []
+            departures: list[tuple[_Departed, set[str] | None]] = []
 
-            def look(key: str = key, left: list[Any] = left) -> None:
+            def collect(key: str = key, departures: list[Any] = departures) -> None:
                 identities, now = self._identities(), time.time_ns()
                 travel = identities.directories[key].travel
                 for person in identities.departed(key, now):
@@ -123,23 +126,25 @@ class IdentityExchange:
                         if places is None
                         else {p.partition("/")[0] for p in places if "/" in p}
                     )
-                    left.append((departed, nodes))
+                    departures.append((departed, nodes))
 
-            self._call(look, _WAIT_S)
-            for peer in self._peers() if left else ():
-                wanted = [one for one, nodes in left if nodes is None or peer.node_id in nodes]
+            self._call(collect, _WAIT_S)
+            for peer in self._peers() if departures else ():
+                for_peer = [
+                    person for person, nodes in departures if nodes is None or peer.node_id in nodes
+                ]
                 # Send embeddings only to peers that run re-identification.
-                identifies = bool(wanted) and self._tell(peer, key, [])
-                for first in range(0, len(wanted) if identifies else 0, _AT_ONCE):
-                    self._tell(peer, key, wanted[first : first + _AT_ONCE])
+                identifies = bool(for_peer) and self._send(peer, key, [])
+                for first in range(0, len(for_peer) if identifies else 0, _PEOPLE_PER_MESSAGE):
+                    self._send(peer, key, for_peer[first : first + _PEOPLE_PER_MESSAGE])
 
-    def _tell(self, peer: Peer, key: str, people: list[_Departed]) -> bool:
+    def _send(self, peer: Peer, key: str, people: list[_Departed]) -> bool:
         """Sends *people* to *peer*, and returns whether it runs re-identification."""
         try:
             answer = self._ask(
                 peer,
                 "identity.left",
-                msgspec.to_builtins(_News(key, people), builtin_types=(bytes,)),
+                msgspec.to_builtins(_Departures(key, people), builtin_types=(bytes,)),
                 _ASK_S,
             )
             arrived = msgspec.convert(answer, _Arrived | None)
@@ -158,12 +163,12 @@ class IdentityExchange:
 
     def _run(self) -> None:
         while not self._closed.wait(_PERIOD_S):
-            self.tell()
+            self.send_departures()
 
 
 def _packed(person: Person, now_ns: int) -> _Departed:
     # Always local, or the person would already have been sent.
-    last = max(person.sightings, key=lambda one: one.seen_ns)
+    last = max(person.sightings, key=lambda embedding: embedding.seen_ns)
     embeddings = [vector.astype("<f2").tobytes() for vector in person.embeddings]
     seconds = max(0, now_ns - last.seen_ns) / SECOND
     return _Departed(person.name, last.camera, seconds, embeddings)

@@ -139,8 +139,8 @@ class Member:
         self.known_nodes: Callable[[], list[str]] = list
         """Returns the names of all peers that were ever met and not removed."""
         self.peer_requests = PeerRequests(self.peers, self._request, lambda: self.known_nodes())
-        self.bans = PeerBanList(self.started_ns, who=self._name, banned=self._banned)
-        self._told_ns: int | None = None
+        self.bans = PeerBanList(self.started_ns, peer_name=self._name, banned=self._banned)
+        self._timer_due_ns: int | None = None
         self._refresh_ns = self._routed_ns = 0
         self._link_rate = LinkRate(self._settings.nic_bps)
         self._has_joined = self._closed = False
@@ -154,14 +154,14 @@ class Member:
             lambda: node.inference.operator_registry.executors.values(),
             slots=self._slots,
         )
-        self.model_placer = ModelPlacer(node, self.scheduler, self._look_at_models)
+        self.model_placer = ModelPlacer(node, self.scheduler, self._refresh_models)
         self.model_sync = ModelSync(
             node.registry,
             self._request,
             peers=self.peers,
             # On a real accelerator, only loading the model shows whether it runs.
             runs=lambda name: node.config.emulated is None or name in node.config.emulated.models,
-            arrived=self.model_placer.look_again,
+            arrived=self.model_placer.rescan,
         )
         self.detection_pool = DetectionPool(
             node,
@@ -190,7 +190,7 @@ class Member:
             ask=self._request,
         )
         self.offload_server = OffloadServer(
-            self.scheduler, node.name, claimed=self._claim, who=self._name
+            self.scheduler, node.name, claimed=self._claim, peer_name=self._name
         )
         listen = parse_address(self.config.listen)
         self.transport = Transport(
@@ -200,10 +200,10 @@ class Member:
             version=__version__,
             received=self._received,
             joined=self._joined,
-            left=self._left,
+            on_left=self._peer_left,
             timer=self._timer,
             arrived=self.offload_server.arrived,
-            known=self.balancer.has_reservation,
+            is_reserved=self.balancer.has_reservation,
             handlers=self._handlers(),
         )
         self.scheduler.received_bytes = self.transport.held_bytes
@@ -225,7 +225,9 @@ class Member:
                 self.credentials,
                 listen[0],
                 self.transport.address[1],
-                found=lambda node: self.transport.meet(node.node_id, node.addresses[:4], node.port),
+                on_discovered=lambda node: self.transport.meet(
+                    node.node_id, node.addresses[:4], node.port
+                ),
                 version=__version__,
             )
         try:
@@ -246,7 +248,7 @@ class Member:
     def attach(self) -> None:
         self.model_placer.start()
         self.identity_exchange.start()
-        self._look_at_models()
+        self._refresh_models()
 
     def place(self, request: Request) -> None:
         if self._closed:
@@ -270,13 +272,15 @@ class Member:
                 request,
                 now,
                 deadline_ns=request.deadline_ns,
-                at_once=is_quiet or request.holds_frame or self.balancer.is_overloaded(key, now),
-                items=len(request.pictures),
+                immediately=is_quiet
+                or request.holds_frame
+                or self.balancer.is_overloaded(key, now),
+                items=len(request.images),
                 ring_frames=ring_frames,
                 options=request.options,
             )
-            held = not any(request in group for group in groups)
-            wake = held and self._is_earlier(self.batcher.next_ns)
+            is_batched = not any(request in group for group in groups)
+            wake = is_batched and self._is_earlier(self.batcher.next_ns)
         for requests in groups:
             self._place(requests)
         self.offload_client.free_ring(stream, ring_frames)
@@ -324,7 +328,7 @@ class Member:
                 backlog_ms=round(self.scheduler.backlog_ns(now) / 1e6, 1),
             ),
             machine=machine_status(
-                [os.getpid(), *helpers, *(one.pid for one in workers if one.pid)]
+                [os.getpid(), *helpers, *(worker.pid for worker in workers if worker.pid)]
             ),
             residents=self.scheduler.names(self.scheduler.residents()),
             operators=self.scheduler.names(self.scheduler.installed()),
@@ -333,7 +337,7 @@ class Member:
             warnings=[*self.certificates.view().warnings, *node.fallback_warnings()],
             loading=self.model_placer.loading(),
             groups=GroupCounts(
-                kept=own.kept,
+                kept=own.local,
                 offloaded=own.offloaded,
                 dropped=own.dropped,
                 open=self.offload_client.open(),
@@ -345,7 +349,7 @@ class Member:
             streams=streams,
             goodput=goodput(streams),
             links=self.links(),
-            view=sorted(self.seen()[1]),
+            view=sorted(self.peer_records()[1]),
             link_mbps=round(self._link_rate.bps / 1e6, 1),
             control_bytes=counters["bytes_sent"] + counters["bytes_received"],
             refused_messages=self.refused_messages + sum(counters.get(n, 0) for n in _REFUSED),
@@ -359,7 +363,7 @@ class Member:
 
     def links(self) -> list[LinkStatus]:
         """Returns the state of the link to each peer. Thread-safe after :meth:`join`."""
-        records, view = self.seen()
+        records, view = self.peer_records()
         with self._lock:
             refusals = self.balancer.refusals()
         counts, now_ns = self.offload_client.counts, time.monotonic_ns()
@@ -411,13 +415,13 @@ class Member:
     def failed(self, group: int, *, own_fault: bool) -> None:
         self._step(lambda balancer, now: balancer.group_failed(group, now, own_fault=own_fault))
 
-    def misbehaved(self, number: int, what: str) -> None:
-        self.bans.add_offence(number, what, time.monotonic_ns())
+    def misbehaved(self, number: int, offence: str) -> None:
+        self.bans.add_offence(number, offence, time.monotonic_ns())
 
     def _banned(self, number: int) -> None:
         self._step(lambda balancer, now: balancer.remove_peer(number, now))
 
-    def seen(self) -> tuple[dict[int, PeerRecord], set[int]]:
+    def peer_records(self) -> tuple[dict[int, PeerRecord], set[int]]:
         """Returns the balancer's record of each peer, and the numbers of the watched peers."""
         with self._lock:
             return dict(self.balancer.peers()), set(self.balancer.watched_peers())
@@ -440,8 +444,8 @@ class Member:
         self.model_placer.close()
         self.model_sync.close()
         with self._lock:
-            held = self.batcher.drain()
-        for request in held:
+            batched = self.batcher.drain()
+        for request in batched:
             self._report_shutdown(request)
         self.offload_client.close()
         # Closing sends a goodbye, so peers immediately reroute the groups that they sent here.
@@ -451,7 +455,7 @@ class Member:
 
     def _handlers(self) -> dict[str, Handler]:
         for_all: dict[str, Callable[[Any], Any]] = {
-            "pool": lambda body: to_builtins(self.detection_pool.known()),
+            "pool": lambda body: to_builtins(self.detection_pool.own_view()),
             **self.model_sync.server.calls(),
         }
         return {
@@ -485,11 +489,11 @@ class Member:
             self.transport.wake()
         return any(isinstance(a, RunLocally | DropGroup) and a.group.id == unless for a in actions)
 
-    def _is_earlier(self, wanted_ns: int | None) -> bool:
-        """Returns whether the timer must be advanced to *wanted_ns*. Requires the lock."""
-        earlier = wanted_ns is not None and (self._told_ns is None or wanted_ns < self._told_ns)
+    def _is_earlier(self, due_ns: int | None) -> bool:
+        """Returns whether the timer must be advanced to *due_ns*. Requires the lock."""
+        earlier = due_ns is not None and (self._timer_due_ns is None or due_ns < self._timer_due_ns)
         if earlier:
-            self._told_ns = wanted_ns
+            self._timer_due_ns = due_ns
         return earlier
 
     def _note(self, action: Action) -> Callable[[], object] | None:
@@ -503,7 +507,7 @@ class Member:
             self.bans.credit(action.peer)
         return self.offload_client.apply(action)
 
-    def _look_at_models(self) -> None:
+    def _refresh_models(self) -> None:
         if self.scheduler.refresh():
             self._step(lambda balancer, now: balancer.models_changed(now))
 
@@ -529,10 +533,10 @@ class Member:
             self.misbehaved(peer.number, f"unreadable message: {error}")
 
     def _joined(self, peer: Peer) -> None:
-        known = self._peers.get(peer.number)
+        previous = self._peers.get(peer.number)
         self._peers[peer.number] = peer
         self.on_joined(peer)
-        if known is not None and known.incarnation != peer.incarnation:
+        if previous is not None and previous.incarnation != peer.incarnation:
             self._step(lambda balancer, now: balancer.remove_peer(peer.number, now))
         self._introduce(peer)
 
@@ -555,7 +559,7 @@ class Member:
             if peer is not None and (busy or len(self.transport.connected()) < _AT_HAND):
                 self.transport.prepare(peer)
 
-    def _left(self, peer: Peer, reason: str) -> None:
+    def _peer_left(self, peer: Peer, reason: str) -> None:
         log.info("%s left: %s", peer.node_id, reason)
         self._peers.pop(peer.number, None)
         self._step(lambda balancer, now: balancer.remove_peer(peer.number, now))
@@ -563,10 +567,10 @@ class Member:
     def _timer(self, now_ns: int, late_ns: int) -> int | None:
         if now_ns >= self._refresh_ns:
             self._refresh_ns = now_ns + _REFRESH_NS
-            self._look_at_models()
-            members, view = self.seen()
-            here = (*self.scheduler.catalogue, *self.scheduler.residents())
-            self.model_sync.poll(members, here, now_ns)
+            self._refresh_models()
+            members, view = self.peer_records()
+            local_keys = (*self.scheduler.catalogue, *self.scheduler.residents())
+            self.model_sync.poll(members, local_keys, now_ns)
             self.model_placer.poll(now_ns)
             self._prepare(view)
             bps = self._link_rate.update([c.sock for c in self.transport.connections()], now_ns)
@@ -583,7 +587,7 @@ class Member:
             balancer.run_timers(now)
 
         with self._lock:
-            self._told_ns = 0  # suppress wake-ups: the next timer is computed below
+            self._timer_due_ns = 0  # suppress wake-ups: the next timer is computed below
         self._step(advance)
         with self._lock:
             groups = self.batcher.due(now_ns)
@@ -593,8 +597,8 @@ class Member:
             is_active = self.offload_client.open() or now_ns - self._routed_ns < _TICK_NS
             tick_ns = now_ns + _TICK_NS if is_active else None
             times = (self.balancer.next_timer_ns, self.batcher.next_ns, self._refresh_ns, tick_ns)
-            self._told_ns = min(at for at in times if at is not None)
-            return self._told_ns
+            self._timer_due_ns = min(time_ns for time_ns in times if time_ns is not None)
+            return self._timer_due_ns
 
     def _meet(self, action: ConnectPeer) -> None:
         address = unpack_address(action.address)

@@ -20,14 +20,14 @@ log = logging.getLogger(__name__)
 _FORMAT = 1
 
 
-class _Met(msgspec.Struct):
+class _RosterEntry(msgspec.Struct):
     node: str
     serial: str  # hex, of its latest certificate
 
 
 class _RosterFile(msgspec.Struct):
     schema: int = _FORMAT
-    members: dict[int, _Met] = {}
+    members: dict[int, _RosterEntry] = {}
 
 
 class Roster:
@@ -40,29 +40,35 @@ class Roster:
         self._file = state / f"roster-{credentials.fingerprint[:16]}.json"
         self._revocations = credentials.revocations
         self._saving = threading.Lock()
-        self._members: dict[int, _Met] = {}
+        self._members: dict[int, _RosterEntry] = {}
         saved = read_dispensable_document(self._file, _RosterFile, _FORMAT, BundleError)
         if saved is not None:
             with suppress(ValueError):  # a damaged serial number
-                self._members = {n: met for n, met in saved.members.items() if int(met.serial, 16)}
+                self._members = {
+                    n: entry for n, entry in saved.members.items() if int(entry.serial, 16)
+                }
 
     def note(self, peer: Peer) -> None:
         """Remembers *peer*. Never waits: the transport's thread calls it."""
-        met = _Met(peer.node_id, f"{peer.serial:x}")
-        if self._members.get(peer.number) != met:
-            self._members[peer.number] = met
+        entry = _RosterEntry(peer.node_id, f"{peer.serial:x}")
+        if self._members.get(peer.number) != entry:
+            self._members[peer.number] = entry
             threading.Thread(target=self._save, name="roster", daemon=True).start()
 
     def members(self) -> list[tuple[int, str]]:
         """Returns number and name of the nodes that were met, and have not been removed."""
-        known = self._members.copy().items()
+        entries = self._members.copy().items()
         return [
-            (n, met.node) for n, met in known if not self._revocations.revoked(int(met.serial, 16))
+            (n, entry.node)
+            for n, entry in entries
+            if not self._revocations.revoked(int(entry.serial, 16))
         ]
 
     def is_removed(self, name: str) -> bool:
         """Returns whether the node *name* was removed, and no other has joined under its name."""
-        serials = [int(met.serial, 16) for met in self._members.copy().values() if met.node == name]
+        serials = [
+            int(entry.serial, 16) for entry in self._members.copy().values() if entry.node == name
+        ]
         return bool(serials) and all(map(self._revocations.revoked, serials))
 
     def _save(self) -> None:

@@ -200,43 +200,43 @@ class ClusterStatus(msgspec.Struct, frozen=True, kw_only=True):
 
 def machine_status(pids: Iterable[int]) -> MachineStatus:
     """Measures this machine and the resource use of the processes *pids*."""
-    known = list(pids)
+    all_pids = list(pids)
     return MachineStatus(
         cores=cores(),
         memory_total=memory_bytes(),
-        cpu_seconds=sum(map(cpu_seconds, known)),
-        memory=sum(map(proportional_bytes, known)),
+        cpu_seconds=sum(map(cpu_seconds, all_pids)),
+        memory=sum(map(proportional_bytes, all_pids)),
     )
 
 
 def stream_statuses(now: NodeSnapshot) -> list[StreamStatus]:
-    found = []
+    statuses = []
     for app, summary in now.applications.items():
-        for name, one in summary.cameras.items():
-            camera, frames = now.cameras.get(name), one.frames
+        for name, camera_frames in summary.cameras.items():
+            camera, frames = now.cameras.get(name), camera_frames.frames
             counts = {state: getattr(frames, state) for state in _FRAME_COUNTS}
             ended = frames.ok + frames.late + frames.dropped + frames.failed
-            found.append(
+            statuses.append(
                 StreamStatus(
                     app=app,
                     camera=name,
                     incarnation=0 if camera is None else camera.incarnations,
                     camera_state="" if camera is None else camera.state,
                     open=max(0, frames.passed - ended),
-                    rung=one.rung,
-                    accuracy=one.accuracy,
-                    counts_unreliable=one.counts_unreliable,
+                    rung=camera_frames.rung,
+                    accuracy=camera_frames.accuracy,
+                    counts_unreliable=camera_frames.counts_unreliable,
                     **counts,
                 )
             )
-    return found
+    return statuses
 
 
 def goodput(streams: Iterable[StreamStatus]) -> float | None:
     """Returns ok / (passed - open) of *streams*; None if no frame has ended."""
-    known = list(streams)
-    ended = sum(stream.passed - stream.open for stream in known)
-    return sum(stream.ok for stream in known) / ended if ended else None
+    all_streams = list(streams)
+    ended = sum(stream.passed - stream.open for stream in all_streams)
+    return sum(stream.ok for stream in all_streams) / ended if ended else None
 
 
 STATUS = NodeRequest[dict[str, Any], MemberStatus](
@@ -325,7 +325,7 @@ def _linked_peers(statuses: Iterable[MemberStatus]) -> Iterator[tuple[Address, L
 
 def _ends(text: str) -> datetime:
     try:
-        found = datetime.fromisoformat(text)
+        expiry = datetime.fromisoformat(text)
     except ValueError:
         return datetime.max.replace(tzinfo=timezone.utc)
-    return found if found.tzinfo else found.replace(tzinfo=timezone.utc)
+    return expiry if expiry.tzinfo else expiry.replace(tzinfo=timezone.utc)

@@ -19,8 +19,8 @@ from edgesdk.support.verbs import Verb
 def handler_of(verb: Verb) -> Handler:
     """Returns the transport's handler for *verb*."""
     options: dict[str, Any] = {"roles": BOTH_ROLES} if verb.for_nodes else {}
-    if verb.most_bytes is not None:
-        options["most_bytes"] = verb.most_bytes
+    if verb.max_bytes is not None:
+        options["max_bytes"] = verb.max_bytes
 
     def answer(caller: Caller, body: Any) -> Any:
         request = (

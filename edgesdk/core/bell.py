@@ -36,8 +36,8 @@ class Bell:
             lib.edge_bell_wait(self.pointer(), timeout_ns(timeout), self._tags, len(self._tags)),
             f"bell {self.name!r}",
         )
-        known = [self._readers.get(tag) for tag in self._tags[0:n]]
-        self._rung = [reader for reader in known if reader is not None]
+        readers = [self._readers.get(tag) for tag in self._tags[0:n]]
+        self._rung = [reader for reader in readers if reader is not None]
         return bool(self._rung)
 
     def rung(self) -> list[RingReader]:

@@ -56,13 +56,13 @@ class YoloLayout(NamedTuple):
 
 class _YoloCall(NamedTuple):
     """Holds the C arguments for outputs of one *form*, which take longer to build than the call.
-    *kept* is what they point to."""
+    *keep_alive* is what they point to."""
 
     form: tuple[Any, ...]
     arguments: tuple[Any, Any]
     jobs: Any
     rooms: list[ScoredBoxes]
-    kept: object
+    keep_alive: object
 
 
 class BoxSelector:
@@ -95,11 +95,13 @@ class BoxSelector:
         count = len(candidates.scores)
         if [array.shape for array in candidates] != [(count, 4), (count,), (count,)]:
             raise ValueError(f"boxes, scores and classes differ: {[a.shape for a in candidates]}")
-        given = _pointers(ScoredBoxes(*map(dense, candidates, (np.float32, np.float32, np.int32))))
+        pointers = _pointers(
+            ScoredBoxes(*map(dense, candidates, (np.float32, np.float32, np.int32)))
+        )
         room = self._room(count)
         out = ffi.new("edge_boxes *", _pointers(room))
         code = lib.edge_boxes_select(
-            ffi.new("edge_boxes *", (*given, count)),
+            ffi.new("edge_boxes *", (*pointers, count)),
             self._selection(iou),
             ffi.new("edge_mapping *", mapping),
             out,
@@ -171,11 +173,11 @@ def _floats(array: NDArray[Any]) -> Any:
     return ffi.from_buffer("float[]", dense(array, np.float32))
 
 
-def _pointers(found: ScoredBoxes) -> tuple[Any, Any, Any]:
+def _pointers(scored: ScoredBoxes) -> tuple[Any, Any, Any]:
     return (
-        ffi.from_buffer("float[]", found.boxes),
-        ffi.from_buffer("float[]", found.scores),
-        ffi.from_buffer("int32_t[]", found.classes),
+        ffi.from_buffer("float[]", scored.boxes),
+        ffi.from_buffer("float[]", scored.scores),
+        ffi.from_buffer("int32_t[]", scored.classes),
     )
 
 

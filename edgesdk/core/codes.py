@@ -32,11 +32,11 @@ _FOREVER = 2**64 - 1
 _EBUSY, _EAGAIN, _ENOENT, _ENOSPC, _ESTALE, _EBADMSG = -16, -11, -2, -28, -116, -74
 
 
-def check(code: int, what: str) -> int:
-    """Returns *code*, or raises the matching exception with *what* and the C error message."""
+def check(code: int, subject: str) -> int:
+    """Returns *code*, or raises the matching exception with *subject* and the C error message."""
     if code >= 0:
         return code
-    text = f"{what}: {ffi.string(lib.edge_strerror(code)).decode()}"
+    text = f"{subject}: {ffi.string(lib.edge_strerror(code)).decode()}"
     if code == _ENOENT:
         raise RingMissing(text, code)
     if code == _ENOSPC:

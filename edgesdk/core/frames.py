@@ -65,35 +65,35 @@ class FrameProperties:
 class Frame:
     """A frame in a ring. It holds its slot until it and all arrays that refer to it are freed."""
 
-    __slots__ = ("_data", "_held", "_properties", "epoch", "sequence")
+    __slots__ = ("_c_frame", "_data", "_properties", "epoch", "sequence")
 
     def __init__(self, held: Any, data: Pixels) -> None:
         self.sequence: int = held.sequence
         self.epoch: int = held.epoch
         """The epoch of the frame's writer, which increases each time the writer restarts."""
-        self._held = held
+        self._c_frame = held
         self._properties: FrameProperties | None = None
         self._data: Pixels | None = data
 
     @property
     def properties(self) -> FrameProperties:
         """The properties set by the writer. They remain readable after the frame is released."""
-        found = self._properties
-        if found is None:
-            held = self._held
-            found = self._properties = FrameProperties(
-                held.width,
-                held.height,
-                _FORMATS.get(held.format, PixelFormat.JPEG),
-                held.stride,
-                held.capture_mono_ns,
-                held.capture_utc_ns,
-                _SPACES.get(held.colour_space, ColourSpace.UNKNOWN),
-                _RANGES.get(held.colour_range, ColourRange.UNKNOWN),
-                held.frame_rate_mhz / 1000,
-                held.qp,
+        properties = self._properties
+        if properties is None:
+            c_frame = self._c_frame
+            properties = self._properties = FrameProperties(
+                c_frame.width,
+                c_frame.height,
+                _FORMATS.get(c_frame.format, PixelFormat.JPEG),
+                c_frame.stride,
+                c_frame.capture_mono_ns,
+                c_frame.capture_utc_ns,
+                _SPACES.get(c_frame.colour_space, ColourSpace.UNKNOWN),
+                _RANGES.get(c_frame.colour_range, ColourRange.UNKNOWN),
+                c_frame.frame_rate_mhz / 1000,
+                c_frame.qp,
             )
-        return found
+        return properties
 
     @property
     def data(self) -> Pixels:
@@ -150,17 +150,17 @@ class ReaderHandle:
         lib.edge_ring_reader_close(self.pointer)
 
 
-def hold(handle: ReaderHandle, found: Any) -> Frame:
-    """Wraps the frame that edge_ring_take() stored in *found*; its last array releases it."""
-    held = ffi.new("edge_frame *", found)
+def hold(handle: ReaderHandle, taken_frame: Any) -> Frame:
+    """Wraps the frame that edge_ring_take() stored in *taken_frame*; its last array releases it."""
+    c_frame = ffi.new("edge_frame *", taken_frame)
 
     def release(_: object) -> None:
-        lib.edge_ring_release(handle.pointer, held, 1)
+        lib.edge_ring_release(handle.pointer, c_frame, 1)
 
-    owner = ffi.gc(held.data, release)
-    data = np.frombuffer(ffi.buffer(owner, held.bytes), np.uint8)
+    owner = ffi.gc(c_frame.data, release)
+    data = np.frombuffer(ffi.buffer(owner, c_frame.bytes), np.uint8)
     data.flags.writeable = False
-    return Frame(held, data)
+    return Frame(c_frame, data)
 
 
 _FORMATS = {int(value): value for value in PixelFormat}

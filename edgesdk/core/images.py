@@ -165,9 +165,11 @@ class TensorFormat:
                 f"{len(jobs)} images {self.shape} of {self.dtype} need a writable, contiguous "
                 f"array of that form, not {out.shape} of {out.dtype}"
             )
-        listed = ffi.new("edge_image_job[]", [(image.fields, part, to) for image, part, to in jobs])
+        c_jobs = ffi.new(
+            "edge_image_job[]", [(image.fields, part, target) for image, part, target in jobs]
+        )
         code = lib.edge_image_convert(
-            listed, len(jobs), self._format, ffi.from_buffer(out), *scratch(self._scratch_bytes)
+            c_jobs, len(jobs), self._format, ffi.from_buffer(out), *scratch(self._scratch_bytes)
         )
         check_sizes(code, "an image")
 
@@ -218,8 +220,11 @@ def tensor_to_pixels(tensor: NDArray[Any], *, planar: bool, scale: float = 1) ->
         return out
     if not planar:
         return tensor
-    image, whole = ImagePlanes.of_pixels(tensor.transpose(1, 2, 0), "RGB"), (0, 0, width, height)
-    return TensorFormat(width, height, "RGB").convert(image, whole, whole)
+    image, full_rectangle = (
+        ImagePlanes.of_pixels(tensor.transpose(1, 2, 0), "RGB"),
+        (0, 0, width, height),
+    )
+    return TensorFormat(width, height, "RGB").convert(image, full_rectangle, full_rectangle)
 
 
 def use_vectors(allowed: bool) -> str:

@@ -31,8 +31,8 @@ def dense(values: Any, dtype: type[np.generic]) -> NDArray[Any]:
     return array if array.flags.aligned else array.copy()
 
 
-def check_sizes(code: int, what: str) -> int:
-    """Returns a kernel's result, or raises ValueError if it refused the sizes of *what*."""
+def check_sizes(code: int, subject: str) -> int:
+    """Returns a kernel's result, or raises ValueError if it refused the sizes of *subject*."""
     if code < 0:
-        raise ValueError(f"cannot process {what}: a size is zero, too large or out of bounds")
+        raise ValueError(f"cannot process {subject}: a size is zero, too large or out of bounds")
     return code

@@ -73,24 +73,24 @@ class ResultWriter:
         """
         if self._writer is None:
             raise ValueError(f"results of {self.name!r} are closed")
-        found = detections if detections is not None else Detections.empty()
+        detected = detections if detections is not None else Detections.empty()
         record = self._record
         record.frame_sequence = sequence
         record.frame_epoch = epoch
         record.capture_mono_ns = capture_mono_ns
         record.state = _STATES[state]
-        record.count = len(found)
-        record.items_count = min(len(found), lib.EDGE_RESULT_ITEMS)
+        record.count = len(detected)
+        record.items_count = min(len(detected), lib.EDGE_RESULT_ITEMS)
         record.measure[0], record.measure[1] = measure
         record.application = _text(application)
         record.camera = _text(camera)
         for i in range(record.items_count):
             item = record.items[i]
-            item.x1, item.y1, item.x2, item.y2 = found.boxes[i].tolist()
-            item.score = float(found.scores[i])
-            item.label_id = int(found.label_ids[i])
-            item.label = _text(found.labels[i])
-            item.track_id = 0 if found.track_ids is None else max(0, int(found.track_ids[i]))
+            item.x1, item.y1, item.x2, item.y2 = detected.boxes[i].tolist()
+            item.score = float(detected.scores[i])
+            item.label_id = int(detected.label_ids[i])
+            item.label = _text(detected.labels[i])
+            item.track_id = 0 if detected.track_ids is None else max(0, int(detected.track_ids[i]))
         check(lib.edge_results_publish(self._writer, record), f"results of {self.name!r}")
 
     def close(self, unlink: bool = True) -> None:
@@ -122,10 +122,10 @@ class ResultReader:
 
         Raises RingStale if the ring must be reopened.
         """
-        got = lib.edge_results_take(self._open(), self._records, len(self._records))
-        if got == -lib.EDGE_E_ENDED:
+        count = lib.edge_results_take(self._open(), self._records, len(self._records))
+        if count == -lib.EDGE_E_ENDED:
             return []
-        n = check(got, f"results of {self.name!r}")
+        n = check(count, f"results of {self.name!r}")
         return [_result(self._records[i]) for i in range(n)]
 
     def wait(self, timeout: float) -> bool:

@@ -79,7 +79,7 @@ class RingWriter:
         self.name = name
         self.epoch = 0
         """The number of this writer among the ring's writers, from 1. Set by the first commit."""
-        self._begun = False
+        self._frame_open = False
         self._writer: Any = None
         self._frame = ffi.new("edge_frame *")
         config = ffi.new(
@@ -97,15 +97,15 @@ class RingWriter:
         The array points into the segment. An uncommitted earlier frame is discarded. Raises
         RingFull if no slot is free at the moment; try again.
         """
-        if self._begun:
+        if self._frame_open:
             self.abort()
         self._check(lib.edge_ring_begin(self._open(), nbytes, self._frame))
-        self._begun = True
+        self._frame_open = True
         return np.frombuffer(ffi.buffer(self._frame.data, nbytes), np.uint8)
 
     def commit(self, properties: FrameProperties, nbytes: int | None = None) -> int:
         """Publishes the begun frame, or its first *nbytes*, and returns its sequence number."""
-        if not self._begun:
+        if not self._frame_open:
             raise ValueError(f"ring {self.name!r}: commit without begin")
         frame = self._frame
         if nbytes is not None:
@@ -121,13 +121,13 @@ class RingWriter:
         frame.frame_rate_mhz = round(properties.frame_rate * 1000)
         frame.qp = properties.qp
         self._check(lib.edge_ring_commit(self._open(), frame))
-        self._begun = False
+        self._frame_open = False
         return int(frame.sequence)
 
     def abort(self) -> None:
         """Discards the begun frame without using a sequence number."""
-        if self._begun:
-            self._begun = False
+        if self._frame_open:
+            self._frame_open = False
             self._check(lib.edge_ring_abort(self._open(), self._frame))
 
     def publish(self, array: NDArray[np.uint8], properties: FrameProperties) -> int:
@@ -154,7 +154,7 @@ class RingWriter:
         if self._writer is not None:
             lib.edge_ring_writer_close(self._writer, unlink)
             self._writer = None
-            self._begun = False
+            self._frame_open = False
 
     def __del__(self) -> None:
         # A leaked writer must not block other writers until the process exits.
@@ -215,11 +215,11 @@ class RingReader:
         handle = self._open()
         mode = lib.EDGE_TAKE_LATEST if latest else lib.EDGE_TAKE_NEXT
         n = min(n, len(self._frames))
-        got = lib.edge_ring_take(handle.pointer, mode, self._frames, n)
-        if got in (-lib.EDGE_E_ENDED, -lib.EDGE_E_HOLDS):
+        count = lib.edge_ring_take(handle.pointer, mode, self._frames, n)
+        if count in (-lib.EDGE_E_ENDED, -lib.EDGE_E_HOLDS):
             return []
-        self._check(got)
-        return [hold(handle, self._frames[i]) for i in range(got)]
+        self._check(count)
+        return [hold(handle, self._frames[i]) for i in range(count)]
 
     def wait(self, timeout: float) -> bool:
         """Waits up to *timeout* seconds for an unseen frame that can be taken.
@@ -241,7 +241,7 @@ class RingReader:
         resumes where it was. Waits up to *timeout* seconds for a ring that is being moved, then
         raises RingMissing.
         """
-        seen = self._read_info().seen
+        last_seen = self._read_info().seen
         lost = self.overruns
         deadline = time.monotonic() + timeout
         while True:
@@ -254,8 +254,8 @@ class RingReader:
                 time.sleep(0.001)
         self._handle = handle
         self._lost = lost
-        if self._read_info().sequence >= seen:
-            self._check(lib.edge_ring_skip(handle.pointer, seen))
+        if self._read_info().sequence >= last_seen:
+            self._check(lib.edge_ring_skip(handle.pointer, last_seen))
 
     @property
     def ended(self) -> bool:

@@ -26,7 +26,7 @@ class KeyframeClock:
         self._keyframe_ns: int | None = None
         self._interval_ns = 0
 
-    def see(self, capture_ns: int, incarnation: int, *, key: bool) -> int:
+    def observe(self, capture_ns: int, incarnation: int, *, key: bool) -> int:
         """Returns 0 for a keyframe. For another frame it returns the last interval between
         keyframes or the time since the last one, whichever is longer."""
         if incarnation != self._incarnation:
@@ -56,11 +56,11 @@ class RateSampler:
         self._last: int | None = None
         self._incarnation: int | None = None
 
-    def wants(self, time_ns: int, incarnation: int, frame_rate: float, interval_ns: int) -> bool:
+    def is_due(self, time_ns: int, incarnation: int, frame_rate: float, interval_ns: int) -> bool:
         """Returns whether a frame is due; call :meth:`picked` if it is then used.
 
         *time_ns* counts from the stream's origin, *frame_rate* is the camera's (0 if unknown), and
-        *interval_ns* is the result of :meth:`KeyframeClock.see`.
+        *interval_ns* is the result of :meth:`KeyframeClock.observe`.
         """
         if self._keyframes and interval_ns and keyframes_suffice(interval_ns, self._fps):
             return False

@@ -229,12 +229,12 @@ class Scheduler:
     def drops(self) -> list[tuple[int, str]]:
         """Returns each dropped job once, oldest first, with the reason used in result records."""
         drops = self._drops
-        found: list[tuple[int, str]] = []
+        dropped: list[tuple[int, str]] = []
         while True:
             count = lib.edge_sched_drops(self._sched, drops, 64)
             if not count:
-                return found
-            found += [(drops[i].job, _REASONS[drops[i].reason]) for i in range(count)]
+                return dropped
+            dropped += [(drops[i].job, _REASONS[drops[i].reason]) for i in range(count)]
 
     def shutdown(self) -> None:
         """Drops all queued jobs and cancels all reservations. Later submissions are dropped."""

@@ -54,17 +54,23 @@ class TrackTable:
         self._tracker.count = 0
 
     def step(
-        self, found: Detections, now_ns: int, elapsed_ns: int, retention_ns: float, *, first: bool
+        self,
+        detected: Detections,
+        now_ns: int,
+        elapsed_ns: int,
+        retention_ns: float,
+        *,
+        first: bool,
     ) -> tuple[NDArray[np.int64], int]:
         """Advances to a frame in one C call. Returns the track id of each detection (0 if it has
         no confirmed track), and how many have one.
 
         A missed track that moves is retained for *retention_ns*. With *first*, new tracks are
-        confirmed immediately. Raises ValueError if the arrays of *found* differ in length.
+        confirmed immediately. Raises ValueError if the arrays of *detected* differ in length.
         """
-        count = len(found)
-        boxes, scores = dense(found.boxes, np.float64), dense(found.scores, np.float64)
-        labels = dense(found.label_ids, np.int32)
+        count = len(detected)
+        boxes, scores = dense(detected.boxes, np.float64), dense(detected.scores, np.float64)
+        labels = dense(detected.label_ids, np.int32)
         if count and (boxes.shape, scores.shape, labels.shape) != ((count, 4), (count,), (count,)):
             raise ValueError(
                 f"cannot track boxes {boxes.shape} with scores {scores.shape} and label ids "

@@ -34,7 +34,7 @@ class NodeCameras:
     def verbs(self) -> dict[str, Verb]:
         return {
             "cameras.list": Verb(self._list, for_nodes=True),
-            "cameras.select": Verb(self._answer, most_bytes=_QUESTION_BYTES),
+            "cameras.select": Verb(self._answer, max_bytes=_QUESTION_BYTES),
         }
 
     def selected_by(self, release: Release) -> tuple[str, ...]:
@@ -44,27 +44,29 @@ class NodeCameras:
             return ()
         video = needs_video(release.where)
         try:
-            found = self._select(release.where, lambda: self._peers.cameras(video=video))
+            selected = self._select(release.where, lambda: self._peers.cameras(video=video))
         except UsageError as error:
             if lacks_results(str(error)):
                 return ()
             raise UsageError(f"where: {error}") from None
-        return tuple(name for name in found if matches(name, release.patterns))
+        return tuple(name for name in selected if matches(name, release.patterns))
 
     def _rows(self, video: bool) -> list[CameraRow]:
         return camera_rows(self._agent.own_config, self._name, self._probe if video else None)
 
     def _select(self, where: str, others: Callable[[], Sequence[CameraRow]]) -> list[str]:
         own = self._rows(needs_video(where))
-        found = select_cameras(self._agent.own_config, where, own, others)
-        return [row.name for row in own if row.name in found]
+        selected = select_cameras(self._agent.own_config, where, own, others)
+        return [row.name for row in own if row.name in selected]
 
     def _list(self, body: Any) -> list[CameraRow]:
-        asked = converted(body, CameraQuestion)
-        if asked.deployable and not self._agent.own_config.node.programs:
+        question = converted(body, CameraQuestion)
+        if question.deployable and not self._agent.own_config.node.programs:
             return []
-        return self._rows(asked.video)
+        return self._rows(question.video)
 
     def _answer(self, body: Any) -> list[str]:
-        asked = converted(body, CameraQuestion)
-        return self._select(asked.where, lambda: [r for r in asked.cameras if r.node != self._name])
+        question = converted(body, CameraQuestion)
+        return self._select(
+            question.where, lambda: [r for r in question.cameras if r.node != self._name]
+        )

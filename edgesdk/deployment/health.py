@@ -18,7 +18,7 @@ WATCH_S = 10.0
 
 # A version passes early once it has run for this share of that time, with one result per second
 # of it on each camera.
-_LEAST_SHARE = 0.2
+_MIN_WATCH_SHARE = 0.2
 # A first frame may take this much longer than its deadline before its operator counts as hung.
 _GRACE_S = 5.0
 _POLL_S = 0.05
@@ -38,12 +38,14 @@ def cameras_of(node: Node, app: str) -> list[str]:
 
 def totals_of(node: Node, app: str) -> dict[str, FrameTotals]:
     """Returns the counts since the node started, for the cameras that *app* runs on now."""
-    found = {}
+    totals_by_camera = {}
     for camera in cameras_of(node, app):
         if (stream := node.result_streams.get((app, camera))) is not None:
             counts = stream.channel.counts.snapshot()
-            found[camera] = FrameTotals(counts.ok + counts.late, counts.failed, counts.passed)
-    return found
+            totals_by_camera[camera] = FrameTotals(
+                counts.ok + counts.late, counts.failed, counts.passed
+            )
+    return totals_by_camera
 
 
 def health_of(node: Node, app: str) -> ApplicationHealth:
@@ -59,7 +61,7 @@ def state_of(node: Node, app: str) -> tuple[str, str]:
         if failure := _last_failure(node, app, current=True):
             return "failing", failure
         statuses = {camera: node.pipeline_manager.status(camera) for camera in cameras}
-        if all(one.state is not CameraState.STREAMING for one in statuses.values()):
+        if all(status.state is not CameraState.STREAMING for status in statuses.values()):
             reasons = (f"{name}: {s.reason or s.state.value}" for name, s in statuses.items())
             return "waiting", "; ".join(reasons)
     return health.state, _error(health)
@@ -72,7 +74,9 @@ def _error(health: ApplicationHealth) -> str:
 def _last_failure(node: Node, app: str, *, current: bool = False) -> str:
     """Returns why a frame of *app* last failed; with *current*, only if none succeeded since."""
     streams = (node.result_streams.get((app, camera)) for camera in cameras_of(node, app))
-    failures = [one.last_failure for one in streams if one and (one.is_failing or not current)]
+    failures = [
+        stream.last_failure for stream in streams if stream and (stream.is_failing or not current)
+    ]
     return max(failures, default=(0, ""))[1]
 
 
@@ -82,35 +86,38 @@ def watch_first_frames(node: Node, app: str, seconds: float, cancel: threading.E
 
     Raises ProgramError if a frame fails or none of its frames completes, and Cancelled.
     """
-    before, began = totals_of(node, app), time.monotonic()
+    before, start_s = totals_of(node, app), time.monotonic()
     if not before or not seconds or node.plan is None:
         return False
     restarts = health_of(node, app).restarts
-    patience = seconds + node.plan.applications[app].deadline_ns / 1e9 + _GRACE_S
+    timeout_s = seconds + node.plan.applications[app].deadline_ns / 1e9 + _GRACE_S
     while not cancel.wait(_POLL_S):
-        elapsed = time.monotonic() - began
+        elapsed = time.monotonic() - start_s
         since = [
-            FrameTotals(*(now - then for now, then in zip(totals, before[camera], strict=True)))
+            FrameTotals(
+                *(now - earlier for now, earlier in zip(totals, before[camera], strict=True))
+            )
             for camera, totals in totals_of(node, app).items()
             if camera in before
         ]
         health = health_of(node, app)
-        if any(one.failed for one in since):
+        if any(counts.failed for counts in since):
             raise ProgramError(f"it failed on its first frames: {_last_failure(node, app)}")
         if health.restarts > restarts or health.state in ("restarting", "quarantined"):
             raise ProgramError(f"its worker failed on the first frames: {_error(health)}")
-        if elapsed >= seconds * _LEAST_SHARE and all(one.ok >= seconds for one in since):
+        if elapsed >= seconds * _MIN_WATCH_SHARE and all(counts.ok >= seconds for counts in since):
             return True
         if elapsed < seconds:
             continue
-        if any(one.ok for one in since) and not health.is_faulty:
+        if any(counts.ok for counts in since) and not health.is_faulty:
             return True
-        passed = sum(one.passed for one in since)
+        passed = sum(counts.passed for counts in since)
         if not passed:
             return False
-        if elapsed >= patience:
+        if elapsed >= timeout_s:
             raise ProgramError(
-                f"{sum(one.ok for one in since)} of its first {passed} frames produced a result "
+                f"{sum(counts.ok for counts in since)} of its first {passed} frames produced a "
+                "result "
                 f"within {elapsed:.0f} s: "
                 + (_error(health) or "an operator hangs, or the node is overloaded")
             )

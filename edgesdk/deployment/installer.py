@@ -112,19 +112,24 @@ class ReleaseInstaller:
         with self._lock:
             entry = self._store.entries[app]
             record = entry.signed.record()
-            wanted, failure = record.release_for(self._name, entry.running), self._failures.get(app)
+            desired, failure = (
+                record.release_for(self._name, entry.running),
+                self._failures.get(app),
+            )
             if failure is not None and record.revision > failure.revision:
                 del self._failures[app]
                 failure = None
-            if wanted is None:
+            if desired is None:
                 self._run(app, None)
                 self._store.note_running(entry.signed, None)
             elif not self._agent.own_config.node.programs:
                 return
-            elif wanted != self._release(app) and (
-                failure is None or failure.release != wanted or time.monotonic() >= failure.retry_at
+            elif desired != self._release(app) and (
+                failure is None
+                or failure.release != desired
+                or time.monotonic() >= failure.retry_at
             ):
-                self._catch_up(entry.signed, wanted, passed_before=wanted == entry.running)
+                self._catch_up(entry.signed, desired, passed_before=desired == entry.running)
             elif reselect and app in self._active:
                 self._reselect(app, entry.signed)
 
@@ -148,13 +153,13 @@ class ReleaseInstaller:
                 else version_of_address(config.app if config else ""),
                 state=state,
                 cameras=cameras_of(node, app),
-                ok=sum(one.ok for one in totals),
-                failed=sum(one.failed for one in totals),
+                ok=sum(counts.ok for counts in totals),
+                failed=sum(counts.failed for counts in totals),
                 error="; ".join(filter(None, (self._problem(app) * (origin == "deploy"), error))),
             )
         for app in entries.keys() | self._failures.copy().keys():
-            wanted = app in entries and entries[app].signed.record().release_for(self._name)
-            if (app, "deploy") not in rows and (wanted or app in self._failures):
+            desired = app in entries and entries[app].signed.record().release_for(self._name)
+            if (app, "deploy") not in rows and (desired or app in self._failures):
                 error = self._problem(app) if accepts else "programs = true is not set under [node]"
                 state = "refused" if not accepts else "failed" if error else "pending"
                 rows[app, "deploy"] = ApplicationStatus(
@@ -171,14 +176,14 @@ class ReleaseInstaller:
         active = self._active.get(app)
         return None if active is None else active[0]
 
-    def _outcome(self, app: str, state: OutcomeState, **more: Any) -> NodeOutcome:
+    def _outcome(self, app: str, state: OutcomeState, **fields: Any) -> NodeOutcome:
         release = self._release(app)
         return NodeOutcome(
             node=self._name,
             state=state,
             version=release.version if release else "",
             cameras=cameras_of(self._agent.node, app) if release else [],
-            **more,
+            **fields,
         )
 
     def _catch_up(self, signed: SignedRecord, release: Release, *, passed_before: bool) -> None:
@@ -254,8 +259,8 @@ class ReleaseInstaller:
         record, message = signed.record(), self._programs.shortened(str(error))
         if isinstance(error, ModelNotFound):
             message += f"; {_MODEL_ADVICE}"
-        known = self._failures.get(record.name)
-        if not isinstance(error, Cancelled) and (known is None or known.message != message):
+        previous = self._failures.get(record.name)
+        if not isinstance(error, Cancelled) and (previous is None or previous.message != message):
             log.error("%s, version %s, cannot run: %s", record.name, release.version[:12], message)
         retry_at = time.monotonic() + _RETRY_S if retry else math.inf
         self._failures[record.name] = _Failure(release, record.revision, message, retry_at)

@@ -37,8 +37,8 @@ def pack_application(address: str) -> PackedApplication:
     except ChildTimeout:
         raise ProgramError(f"{address}: importing it took over {_TIMEOUT_S:g} s") from None
     except ChildFailure as failure:
-        ending = f"code {failure.exit_code} {failure.last_error}".strip()
-        raise ProgramError(f"{address}: importing it ended the process with {ending}") from None
+        exit_text = f"code {failure.exit_code} {failure.last_error}".strip()
+        raise ProgramError(f"{address}: importing it ended the process with {exit_text}") from None
     packed: PackedApplication | str = msgspec.msgpack.decode(reply, type=PackedApplication | str)
     if isinstance(packed, str):
         raise ProgramError(packed)

@@ -31,12 +31,12 @@ _TIMEOUT_S = 5.0
 _MAX_NODES = 4096
 
 
-class _Known(msgspec.Struct, frozen=True):
+class _RecordsRequest(msgspec.Struct, frozen=True):
     orders: dict[str, RecordOrder]
     revocations: int
 
 
-class _News(msgspec.Struct, frozen=True):
+class _RecordsReply(msgspec.Struct, frozen=True):
     records: list[SignedRecord]
     revocations: bytes = b""
 
@@ -52,7 +52,7 @@ class _Member(NamedTuple):
 
 
 # Nodes of release 9540f5f refuse these requests.
-_RECORDS = NodeRequest[_Known, _News]("deploy.records", _News, _TIMEOUT_S)
+_RECORDS = NodeRequest[_RecordsRequest, _RecordsReply]("deploy.records", _RecordsReply, _TIMEOUT_S)
 _PROGRAM = NodeRequest[_Chunk, bytes]("deploy.program", bytes, _TIMEOUT_S)
 _MEMBERS = NodeRequest[None, list[tuple[str, str, int]]](
     "history.members", list[tuple[str, str, int]], _TIMEOUT_S, total_s=15.0
@@ -80,7 +80,7 @@ class PeerExchange:
 
     def verbs(self) -> dict[str, Verb]:
         return {
-            _RECORDS.verb: Verb(self._news, for_nodes=True),
+            _RECORDS.verb: Verb(self._newer_records, for_nodes=True),
             _PROGRAM.verb: Verb(self._chunk, for_nodes=True),
         }
 
@@ -88,18 +88,18 @@ class PeerExchange:
         """Stores the records of *peers* that are later than this node's."""
         revocations = self._credentials.revocations
         orders = {name: entry.signed.order() for name, entry in self._store.entries.items()}
-        answers = self._ask_all(peers, _RECORDS, _Known(orders, revocations.number))
+        answers = self._ask_all(peers, _RECORDS, _RecordsRequest(orders, revocations.number))
         # Revocations first: a node that was offline may not know that a signer was removed.
-        for node, news in answers.items():
-            if news.revocations:
-                self._take(node, revocations.offer, news.revocations)
-        for node, news in answers.items():
-            for signed in news.records:
+        for node, reply in answers.items():
+            if reply.revocations:
+                self._take(node, revocations.offer, reply.revocations)
+        for node, reply in answers.items():
+            for signed in reply.records:
                 self._take(node, self._store.offer, signed)
 
     def fetch_program(self, release: Release) -> None:
         """Fetches the program of *release* from a peer, unless it is here. Raises ProgramError."""
-        if not release.size or self._programs.has(release.version):
+        if not release.size or self._programs.has_program(release.version):
             return
         for peer in self.peers():
             try:
@@ -120,9 +120,13 @@ class PeerExchange:
         new: Sequence[Addressee] = list(members.values())
         while new and len(members) < _MAX_NODES:  # a node is connected to only some of the others
             lists = self._ask_all(new, _MEMBERS, None)
-            named = {n: _Member(n, (host, port)) for one in lists.values() for n, host, port in one}
-            new = [one for name, one in named.items() if name not in members][:_MAX_NODES]
-            members |= {one.node_id: one for one in new}
+            reported = {
+                n: _Member(n, (host, port))
+                for member_list in lists.values()
+                for n, host, port in member_list
+            }
+            new = [member for name, member in reported.items() if name not in members][:_MAX_NODES]
+            members |= {member.node_id: member for member in new}
         members.pop(self._credentials.node_id, None)
         question = CameraQuestion(video=video, deployable=True)
         answers = self._ask_all(list(members.values()), _CAMERAS, question)
@@ -147,18 +151,20 @@ class PeerExchange:
             raise ProgramError("its copy does not match the SHA-256 in the record")
         return bytes(data)
 
-    def _news(self, body: Any) -> _News:
-        known, revocations = converted(body, _Known), self._credentials.revocations
+    def _newer_records(self, body: Any) -> _RecordsReply:
+        request, revocations = converted(body, _RecordsRequest), self._credentials.revocations
         records = [
             entry.signed
             for name, entry in self._store.entries.items()
-            if name not in known.orders or entry.signed.order() > known.orders[name]
+            if name not in request.orders or entry.signed.order() > request.orders[name]
         ]
-        return _News(records, revocations.der if revocations.number > known.revocations else b"")
+        return _RecordsReply(
+            records, revocations.der if revocations.number > request.revocations else b""
+        )
 
     def _chunk(self, body: Any) -> bytes:
-        asked = converted(body, _Chunk)
-        return self._programs.read(asked.sha256, asked.offset)
+        request = converted(body, _Chunk)
+        return self._programs.read(request.sha256, request.offset)
 
     def _send(self, peer: Addressee, verb: str, body: Any, seconds: float) -> Any:
         return request(

@@ -96,10 +96,10 @@ class DeploymentRecord(msgspec.Struct, frozen=True, kw_only=True):
         return pinned or self.current or (None if self.removed else running)
 
     def releases(self) -> list[Release]:
-        named = (self.current, self.previous, *(pin.release for pin in self.pins))
-        return [release for release in named if release is not None]
+        candidates = (self.current, self.previous, *(pin.release for pin in self.pins))
+        return [release for release in candidates if release is not None]
 
-    def begun(self, now_ms: int) -> DeploymentRecord:
+    def first_step(self, now_ms: int) -> DeploymentRecord:
         """Returns the first record of a new command.
 
         The clock orders it after commands that only unreachable nodes know of.
@@ -111,12 +111,12 @@ class DeploymentRecord(msgspec.Struct, frozen=True, kw_only=True):
         nodes = {pin.release: [n for n in pin.nodes if n != node] for pin in self.pins}
         if release != self.current:
             nodes[release] = [*nodes.pop(release, ()), node]
-        pins = tuple(ReleasePin(one, tuple(names)) for one, names in nodes.items() if names)
+        pins = tuple(ReleasePin(other, tuple(names)) for other, names in nodes.items() if names)
         return replace(self, step=self.step + 1, pins=pins)
 
     def finished(self, release: Release | None) -> DeploymentRecord:
         """Returns the last step of a rollout, in which every node runs *release*, or nothing."""
-        earlier = (one for one in (self.current, self.previous) if one and one != release)
+        earlier = (other for other in (self.current, self.previous) if other and other != release)
         return replace(
             self,
             step=self.step + 1,

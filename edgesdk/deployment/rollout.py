@@ -101,7 +101,7 @@ def deploy(
         raise UsageError(f"an option is too long: {error}") from None
     # An empty selection is probably a typo, unless it is in force or offline nodes may match it.
     if earlier is None:
-        allow_empty |= any(why != TOO_OLD for why in rollout.survey.missing.values())
+        allow_empty |= any(reason != TOO_OLD for reason in rollout.survey.missing.values())
     else:
         allow_empty |= (earlier.patterns, earlier.where) == (release.patterns, release.where)
     report = rollout.run(release, watch, program, allow_empty=allow_empty)
@@ -230,16 +230,16 @@ class _Rollout:
             )
 
     def check_is_deployed(self) -> None:
-        known = self.survey.deployed()
-        if self._name not in known:
-            words = [f"{self._name} is not deployed"]
+        deployed = self.survey.deployed()
+        if self._name not in deployed:
+            sentences = [f"{self._name} is not deployed"]
             if others := self._namesakes(opted_in_only=False):
-                words.append(f"it runs on {others}, so change it there")
-            active = sorted(app for app in known if not self.survey.record(app).removed)
-            words.append(f"deployed applications: {', '.join(active) or 'none'}")
+                sentences.append(f"it runs on {others}, so change it there")
+            active = sorted(app for app in deployed if not self.survey.record(app).removed)
+            sentences.append(f"deployed applications: {', '.join(active) or 'none'}")
             if self.survey.missing:
-                words.append(f"no answer from {', '.join(self.survey.missing)}")
-            raise UsageError("; ".join(words))
+                sentences.append(f"no answer from {', '.join(self.survey.missing)}")
+            raise UsageError("; ".join(sentences))
 
     def run(
         self,
@@ -253,7 +253,7 @@ class _Rollout:
         if not 0 <= watch <= MAX_WATCH_S:
             raise UsageError(f"--watch is {watch}; expected 0 to {MAX_WATCH_S:g} seconds")
         waiting = self._targets(release, allow_empty)
-        record = self.record.begun(time.time_ns() // 1_000_000)
+        record = self.record.first_step(time.time_ns() // 1_000_000)
         while waiting:
             node = waiting.pop(0)
             step = record.pinned(node, release)
@@ -264,7 +264,7 @@ class _Rollout:
         return self._report(release, f"{self._name} is at version {release.version[:12]}")
 
     def remove(self) -> DeploymentReport:
-        failures = self._publish(self.record.begun(time.time_ns() // 1_000_000).finished(None))
+        failures = self._publish(self.record.first_step(time.time_ns() // 1_000_000).finished(None))
         for node in sorted(self.survey.inventories):
             version = self.survey.version(node, self._name)
             if node in failures:
@@ -280,17 +280,21 @@ class _Rollout:
     def _targets(self, release: Release, allow_empty: bool) -> list[str]:
         """Returns the nodes to change. Those with cameras come first: they can reveal a fault."""
         inventories, missing = self.survey.inventories, self.survey.missing
-        targets = sorted(node for node, found in inventories.items() if found.programs)
+        targets = sorted(node for node, inventory in inventories.items() if inventory.programs)
         refusing = dict.fromkeys(sorted(inventories.keys() - set(targets)), _NOT_OPTED_IN)
         if not targets:
-            reasons = (f"{node}: {why}" for node, why in (refusing | missing).items())
+            reasons = (f"{node}: {reason}" for node, reason in (refusing | missing).items())
             raise ClusterError(f"no node can take {self._name}: {'; '.join(reasons)}")
         rows, _ = find_cameras(self._cluster, release.patterns, release.where)
         if not rows and not allow_empty:
-            wanted = ", ".join(release.patterns) + (f" where {release.where}" * bool(release.where))
-            left_out = "".join(f"; {node}: {why}" for node, why in (refusing | missing).items())
+            selection = ", ".join(release.patterns) + (
+                f" where {release.where}" * bool(release.where)
+            )
+            left_out = "".join(
+                f"; {node}: {reason}" for node, reason in (refusing | missing).items()
+            )
             raise UsageError(
-                f"no camera on {', '.join(targets)} matches {wanted}; list them with edgesdk "
+                f"no camera on {', '.join(targets)} matches {selection}; list them with edgesdk "
                 f"cameras, or add --allow-empty to deploy for cameras that come later{left_out}"
             )
         for node in refusing:
@@ -334,15 +338,15 @@ class _Rollout:
         for node in waiting:
             version = self.survey.version(node, self._name)
             self._note(NodeOutcome(node=node, state="not attempted", version=version))
-        words = f"the rollout of {self._name} {release.version[:12]} stopped at {failed}"
+        message = f"the rollout of {self._name} {release.version[:12]} stopped at {failed}"
         if changed := ", ".join(self._nodes("updated")):
-            words += (
+            message += (
                 f". The new version runs only on {changed}. Deploy a corrected one, or go back "
                 f"with: edgesdk deploy --rollback {self._name}"
             )
         else:
-            words += ". No other node was changed, so no rollback is needed"
-        return self._report(release, words)
+            message += ". No other node was changed, so no rollback is needed"
+        return self._report(release, message)
 
     def _publish(self, record: DeploymentRecord) -> dict[str, str]:
         """Sends the final record to every node, and returns the failures. One node is enough,
@@ -350,19 +354,21 @@ class _Rollout:
         replies = self._cluster.ask_all(_PUBLISH, sign(record, self._cluster.credentials))
         failures = replies.reasons()
         if not replies.answers:
-            reasons = "; ".join(f"{node}: {why}" for node, why in failures.items())
+            reasons = "; ".join(f"{node}: {reason}" for node, reason in failures.items())
             raise ClusterError(f"no node stored the change, so repeat the command: {reasons}")
         return failures
 
     def _report(self, release: Release | None, summary: str) -> DeploymentReport:
         complete = not self._nodes("failed")
-        for node, why in self.survey.missing.items():
+        for node, reason in self.survey.missing.items():
             self._note(
-                NodeOutcome(node=node, state="too old" if why == TOO_OLD else "offline", detail=why)
+                NodeOutcome(
+                    node=node, state="too old" if reason == TOO_OLD else "offline", detail=reason
+                )
             )
         if complete and release is not None:
             done = [self._outcomes[node] for node in self._nodes("updated", "unchanged")]
-            cameras = sum(len(one.cameras) for one in done)
+            cameras = sum(len(outcome.cameras) for outcome in done)
             summary += f" on {_counted(len(done), 'node')} and {_counted(cameras, 'camera')}"
         if complete and (offline := self._nodes("offline")):
             summary += f"; offline, and will catch up on returning: {', '.join(offline)}"
@@ -391,8 +397,8 @@ class _Rollout:
         """Names the nodes where an application of this name has another origin."""
         return ", ".join(
             f"{node} (from {_ORIGINS.get(row.origin, row.origin)})"
-            for node, found in sorted(self.survey.inventories.items())
-            for row in found.applications
+            for node, inventory in sorted(self.survey.inventories.items())
+            for row in inventory.applications
             if row.app == self._name and row.origin != "deploy"
-            if found.programs or not opted_in_only
+            if inventory.programs or not opted_in_only
         )

@@ -127,9 +127,9 @@ class DeploymentService:
         with self._lock:
             joined, self._joined = self._joined, {}
         peers = self._exchange.peers()
-        some = random.sample(peers, min(_FANOUT, len(peers)))
+        sample = random.sample(peers, min(_FANOUT, len(peers)))
         if not self._store.problem:
-            self._exchange.pull([*({peer.node_id: peer for peer in some} | joined).values()])
+            self._exchange.pull([*({peer.node_id: peer for peer in sample} | joined).values()])
         if reselect := time.monotonic() >= self._reselect_at:
             self._reselect_at = time.monotonic() + _RESELECT_S
         for app in self._store.entries:
@@ -164,16 +164,18 @@ class DeploymentService:
     def _try(self, body: Any) -> NodeOutcome | None:
         """Starts a trial or waits for it. Returns None while it runs, so that the caller repeats
         the request and notices a node that has died, however long the trial takes."""
-        asked = converted(body, TrialRequest)
+        request = converted(body, TrialRequest)
         self._wait_for_start()
         if self._store.problem:
             raise SinkError(self._store.problem)
         with self._lock:
-            trial = self._trials.get(asked.record)
+            trial = self._trials.get(request.record)
             if trial is None:
-                self._trials = {key: one for key, one in self._trials.items() if not one.done()}
-                trial = self._trials[asked.record] = in_daemon_thread(
-                    lambda: self._installer.try_record(asked.record, asked.watch_s), "trial"
+                self._trials = {
+                    key: trial for key, trial in self._trials.items() if not trial.done()
+                }
+                trial = self._trials[request.record] = in_daemon_thread(
+                    lambda: self._installer.try_record(request.record, request.watch_s), "trial"
                 )
         return trial.result() if wait([trial], _ANSWER_S).done else None
 

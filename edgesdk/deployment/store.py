@@ -79,10 +79,10 @@ class DeploymentStore:
         was revoked. One from a peer does not, because it could be a replay.
         """
         name = signed.verify(self._credentials, datetime.now(timezone.utc)).name
-        held = self.entries.get(name)
-        if held is None or signed.order() > held.signed.order():
+        stored = self.entries.get(name)
+        if stored is None or signed.order() > stored.signed.order():
             return True
-        return direct and bool(self.distrust(held.signed))
+        return direct and bool(self.distrust(stored.signed))
 
     def offer(self, signed: SignedRecord, *, direct: bool = False) -> bool:
         """Stores *signed* if it :meth:`is_news`, and returns that. Also raises SinkError."""
@@ -101,16 +101,22 @@ class DeploymentStore:
         unless a later one has arrived. Raises SinkError."""
         name = signed.record().name
         with self._lock:
-            held = self.entries.get(name)
-            if held and held.signed.order() > signed.order() and not self.distrust(held.signed):
-                signed = held.signed
-            if (entry := StoredDeployment(signed, release, selected)) != held:
+            stored = self.entries.get(name)
+            if (
+                stored
+                and stored.signed.order() > signed.order()
+                and not self.distrust(stored.signed)
+            ):
+                signed = stored.signed
+            if (entry := StoredDeployment(signed, release, selected)) != stored:
                 self._save(name, entry)
 
     def versions(self) -> set[str]:
         """Returns the versions that run, should run, or that a rollback would need."""
         entries = self.entries.values()
-        releases = [r for one in entries for r in (one.running, *one.signed.record().releases())]
+        releases = [
+            r for entry in entries for r in (entry.running, *entry.signed.record().releases())
+        ]
         return {release.version for release in releases if release is not None}
 
     def _save(self, name: str, entry: StoredDeployment) -> None:

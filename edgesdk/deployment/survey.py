@@ -58,7 +58,11 @@ class ClusterSurvey:
         self._trusted: dict[str, SignedRecord] = {}
         self.untrusted: dict[str, str] = {}
         """By application, why a record of it was ignored."""
-        for signed in {one for found in self.inventories.values() for one in found.records}:
+        for signed in {
+            signed_record
+            for inventory in self.inventories.values()
+            for signed_record in inventory.records
+        }:
             with suppress(MalformedMessage):
                 self._note(signed.record().name, signed)
 
@@ -68,8 +72,8 @@ class ClusterSurvey:
         except MalformedMessage as error:
             self.untrusted[app] = str(error)
         else:
-            known = self._trusted.get(app, signed)
-            self._trusted[app] = max(known, signed, key=SignedRecord.order)
+            previous = self._trusted.get(app, signed)
+            self._trusted[app] = max(previous, signed, key=SignedRecord.order)
 
     def record(self, app: str) -> DeploymentRecord:
         """Returns the latest trusted record of *app*; a blank one with revision 0 if none is."""
@@ -79,7 +83,7 @@ class ClusterSurvey:
 
     def deployed(self) -> set[str]:
         """Returns the names of the applications that are or were deployed."""
-        rows = (row for found in self.inventories.values() for row in found.applications)
+        rows = (row for inventory in self.inventories.values() for row in inventory.applications)
         return {*self._trusted, *self.untrusted, *(r.app for r in rows if r.origin == "deploy")}
 
     def version(self, node: str, app: str) -> str:
@@ -91,7 +95,7 @@ class ClusterSurvey:
 def list_applications(cluster: ClusterNodes) -> ApplicationsReport:
     """Returns the version, state and errors of each application on each node."""
     survey = ClusterSurvey(cluster)
-    rows = [row for found in survey.inventories.values() for row in found.applications]
+    rows = [row for inventory in survey.inventories.values() for row in inventory.applications]
     notes = {}
     for app in sorted({row.app for row in rows if row.origin == "deploy"}):
         if pinned := sorted(node for pin in survey.record(app).pins for node in pin.nodes):
@@ -102,7 +106,11 @@ def list_applications(cluster: ClusterNodes) -> ApplicationsReport:
         elif app in survey.untrusted:
             notes[app] = f"{survey.untrusted[app]}; nodes cannot catch up until you deploy again"
     rows.sort(key=lambda row: (row.app, row.node))
-    exposed = {node: one.exposed for node, one in survey.inventories.items() if one.exposed}
+    exposed = {
+        node: inventory.exposed
+        for node, inventory in survey.inventories.items()
+        if inventory.exposed
+    }
     return ApplicationsReport(
         applications=rows, missing=survey.missing, notes=notes, exposed=exposed
     )
@@ -119,8 +127,8 @@ def list_cameras(
 
 def patterns_of(cameras: Sequence[str]) -> tuple[str, ...]:
     """Splits patterns that are separated by commas. Raises UsageError for an empty one."""
-    given = [cameras] if isinstance(cameras, str) else cameras
-    patterns = [part.strip() for text in given for part in text.split(",")]
+    texts = [cameras] if isinstance(cameras, str) else cameras
+    patterns = [part.strip() for text in texts for part in text.split(",")]
     if not all(patterns):
         raise UsageError("--cameras has an empty pattern; expected names such as 'door*' or '*'")
     return tuple(dict.fromkeys(patterns))
@@ -144,7 +152,9 @@ def find_cameras(
         if len(errors) == len(owners):
             reason = re.sub(r"^[0-9.]+:[0-9]+: ", "", min(errors, key=lacks_results))  # its address
             raise UsageError(f"--where: {reason}")
-        missing |= {n: why for n, why in failures.items() if n in owners and not lacks_results(why)}
+        missing |= {
+            n: reason for n, reason in failures.items() if n in owners and not lacks_results(reason)
+        }
         rows = [row for row in rows if row.name in selected.get(row.node, ())]
     return [row for row in rows if matches(row.name, patterns)], missing
 

@@ -23,7 +23,7 @@ from typing import Any, Generic, TypeVar, overload
 from edgesdk.errors import EdgeError, GraphError
 from edgesdk.graph import parameters as check
 from edgesdk.graph.node import Build, DeclaredSink, GraphNode
-from edgesdk.graph.place import Place, did_you_mean, mistake, module_location, said_by
+from edgesdk.graph.place import Place, did_you_mean, format_user_error, graph_error, module_location
 from edgesdk.graph.streams import Camera, Frames, Stream
 from edgesdk.graph.streams.base import UnknownOperator
 
@@ -118,11 +118,11 @@ class Application(Generic[Returned]):
     def __call__(self, camera: Camera) -> Returned:
         """Returns the application's streams for *camera*, for use inside another application."""
         if not isinstance(camera, Frames):
-            raise mistake(self.name, f"was called with {camera!r:.60}; expected a camera")
+            raise graph_error(self.name, f"was called with {camera!r:.60}; expected a camera")
         build = camera._node.build
         if self.name in build.entered:
             chain = " -> ".join([*build.entered[build.entered.index(self.name) :], self.name])
-            raise mistake(self.name, f"the graph has a cycle: {chain}")
+            raise graph_error(self.name, f"the graph has a cycle: {chain}")
         build.entered.append(self.name)
         try:
             return self.function(camera)
@@ -162,23 +162,23 @@ class Application(Generic[Returned]):
             cyclic = isinstance(error, UnboundLocalError | RecursionError)
             place = Place.of_traceback(error.__traceback__, self.place.file) or self.place
             hint = "; a stream cannot feed itself: a graph has no cycles" if cyclic else ""
-            raise mistake(self.name, said_by(error) + hint, place) from error
+            raise graph_error(self.name, format_user_error(error) + hint, place) from error
         outputs = {
             name: self._output(name, stream, build)
-            for name, stream in self._named(returned).items()
+            for name, stream in self._named_outputs(returned).items()
         }
         return BuiltApplication(self, camera, outputs, tuple(build.sinks))
 
-    def _named(self, returned: object) -> dict[str, object]:
+    def _named_outputs(self, returned: object) -> dict[str, object]:
         if isinstance(returned, Stream):
             return {"output": returned}
         expected = "expected a stream, or a dict of named streams"
         if not isinstance(returned, Mapping) or not returned:
-            raise mistake(self.name, f"returns {returned!r:.60}; {expected}", self.place)
+            raise graph_error(self.name, f"returns {returned!r:.60}; {expected}", self.place)
         for name in returned:
             if not isinstance(name, str) or not name:
                 text = f"output name {name!r}: expected a non-empty string"
-                raise mistake(self.name, text, self.place)
+                raise graph_error(self.name, text, self.place)
         return dict(returned)
 
     def _output(self, name: str, stream: object, build: Build) -> DeclaredOutput:
@@ -196,7 +196,7 @@ class Application(Generic[Returned]):
             )
         else:
             return DeclaredOutput(stream._node, stream._selectors)
-        raise mistake(f"{self.name}: output {name!r}", wrong, self.place)
+        raise graph_error(f"{self.name}: output {name!r}", wrong, self.place)
 
 
 @overload
@@ -250,18 +250,20 @@ def _options(
     accuracy: object = 1.0,
 ) -> dict[str, Any]:
     nanoseconds = _DEADLINE_NS if deadline is None else check.seconds("app", "deadline", deadline)
-    wanted = None
+    patterns = None
     if cameras is not None:
-        given = [cameras] if isinstance(cameras, str) else cameras
-        if not isinstance(given, (list, tuple, set, frozenset)) or not given:
+        names = [cameras] if isinstance(cameras, str) else cameras
+        if not isinstance(names, (list, tuple, set, frozenset)) or not names:
             raise check.wrong("app", "cameras", cameras, 'camera names, such as ["door", "yard-*"]')
-        wanted = tuple(sorted({check.text("app", "cameras", one, "camera names") for one in given}))
+        patterns = tuple(
+            sorted({check.text("app", "cameras", pattern, "camera names") for pattern in names})
+        )
     if not isinstance(exact, bool):
         raise check.wrong("app", "exact", exact, "True or False")
     return {
         "deadline_ns": nanoseconds,
         "weight": check.number("app", "weight", weight, low=0, high=1e6, above=True),
-        "cameras": wanted,
+        "cameras": patterns,
         "name": None if name is None else check.text("app", "name", name),
         "exact": exact,
         "accuracy": check.number("app", "accuracy", accuracy, low=0, high=1, above=True),
@@ -272,7 +274,7 @@ def _make(
     function: Callable[[Camera], Any], *, name: str | None = None, **options: Any
 ) -> Application[Any]:
     if not isinstance(function, FunctionType):
-        raise mistake("app", f"expected a function that takes a camera, not {function!r:.60}")
+        raise graph_error("app", f"expected a function that takes a camera, not {function!r:.60}")
     code = function.__code__
     place = Place(code.co_filename, code.co_firstlineno)
     called = name or function.__name__
@@ -280,14 +282,14 @@ def _make(
         expected = "up to 64 letters, digits, and . _ -"
         raise check.wrong("app", "name", called, expected, place)
     if inspect.iscoroutinefunction(function) or inspect.isgeneratorfunction(function):
-        raise mistake(called, "must be a plain function that returns its streams", place)
+        raise graph_error(called, "must be a plain function that returns its streams", place)
     needed = [
         p
         for p in inspect.signature(function).parameters.values()
         if p.default is p.empty and p.kind not in (p.VAR_POSITIONAL, p.VAR_KEYWORD)
     ]
     if len(needed) != 1 or needed[0].kind is inspect.Parameter.KEYWORD_ONLY:
-        raise mistake(
+        raise graph_error(
             function.__name__, f"takes {len(needed)} parameters; expected one, the camera", place
         )
     return Application(function, name=called, place=place, **options)
@@ -315,26 +317,32 @@ def load_application(address: str) -> Application[Any]:
     is_file = where.endswith(".py") or os.sep in where
     if is_file and (name == "script" or (not name and _is_script(where))):
         # Imported by name: the graph layer is pure and must not depend on code that runs processes.
-        made = importlib.import_module("edgesdk.runtime.scripts.application").application(where)
-        assert isinstance(made, Application)
-        return made
+        script_application = importlib.import_module(
+            "edgesdk.runtime.scripts.application"
+        ).application(where)
+        assert isinstance(script_application, Application)
+        return script_application
     module = _run_file(where) if is_file else _import(where)
-    found = {key: value for key, value in vars(module).items() if isinstance(value, Application)}
+    applications = {
+        key: value for key, value in vars(module).items() if isinstance(value, Application)
+    }
     if not name:
-        if len(found) == 1:
-            return next(iter(found.values()))
-        raise GraphError(f"{address}: {_which(where, found)}")
-    named = found.get(name)
-    if named is not None:
-        return named
+        if len(applications) == 1:
+            return next(iter(applications.values()))
+        raise GraphError(f"{address}: {_list_choices(where, applications)}")
+    application = applications.get(name)
+    if application is not None:
+        return application
     other = vars(module).get(name)
     if callable(other) and not isinstance(other, type):
         raise GraphError(f"{where}: {name} is a plain function; write @edge.app above it")
     if other is not None:
         raise GraphError(f"{where}: {name} is {other!r:.40}, not an application")
-    meant = did_you_mean(name, found)
-    joint = " " if meant.endswith("?") else "; "
-    raise GraphError(f"{where}: has no {name!r}{meant}{joint}{_which(where, found)}")
+    suggestion = did_you_mean(name, applications)
+    joint = " " if suggestion.endswith("?") else "; "
+    raise GraphError(
+        f"{where}: has no {name!r}{suggestion}{joint}{_list_choices(where, applications)}"
+    )
 
 
 def program_folder(file: Path) -> Path | None:
@@ -355,20 +363,20 @@ def _is_script(file: str) -> bool:
             tree = ast.parse(text.read())
     except (OSError, SyntaxError, ValueError, RecursionError):
         return False  # the error is reported when the file is run
-    found = set()
+    imported = set()
     for node in ast.walk(tree):
         if isinstance(node, ast.Import):
-            found |= {alias.name for alias in node.names}
+            imported |= {alias.name for alias in node.names}
         elif isinstance(node, ast.ImportFrom) and not node.level:
-            found |= {f"{node.module}.{alias.name}" for alias in node.names} | {str(node.module)}
-    packages = {name.partition(".")[0] for name in found}
-    return "edgesdk.camera" in found or ("cv2" in packages and "edgesdk" not in packages)
+            imported |= {f"{node.module}.{alias.name}" for alias in node.names} | {str(node.module)}
+    packages = {name.partition(".")[0] for name in imported}
+    return "edgesdk.camera" in imported or ("cv2" in packages and "edgesdk" not in packages)
 
 
-def _which(where: str, found: dict[str, Application[Any]]) -> str:
-    if not found:
+def _list_choices(where: str, applications: dict[str, Application[Any]]) -> str:
+    if not applications:
         return "it has no applications; write @edge.app above a function that takes a camera"
-    return "name one of its applications: " + ", ".join(f"{where}:{name}" for name in found)
+    return "name one of its applications: " + ", ".join(f"{where}:{name}" for name in applications)
 
 
 def _run_file(file: str) -> ModuleType:
@@ -378,15 +386,15 @@ def _run_file(file: str) -> ModuleType:
     if not os.path.exists(path):
         raise GraphError(f"{file}: no such file (searched in {os.getcwd()})")
     name = "edgesdk_app_" + hashlib.sha256(path.encode()).hexdigest()[:12]
-    known = sys.modules.get(name)
+    loaded = sys.modules.get(name)
     text = _digest(file, path)
-    if known is not None and vars(known).get(_TEXT) == text:
-        return known
+    if loaded is not None and vars(loaded).get(_TEXT) == text:
+        return loaded
     spec = importlib.util.spec_from_file_location(name, path, loader=_AsItIs(name, path))
     if spec is None or spec.loader is None:
         raise GraphError(f"{file}: is not a Python file")
     module = importlib.util.module_from_spec(spec)
-    _look_first_in(os.path.dirname(path))
+    _prepend_import_path(os.path.dirname(path))
     vars(module)[_TEXT] = text
     sys.modules[name] = module
     linecache.checkcache(path)  # ids hash the source, so a cached earlier version must not be used
@@ -394,8 +402,8 @@ def _run_file(file: str) -> ModuleType:
         spec.loader.exec_module(module)
     except BaseException as error:
         del sys.modules[name]
-        if known is not None:
-            sys.modules[name] = known
+        if loaded is not None:
+            sys.modules[name] = loaded
         if isinstance(error, (KeyboardInterrupt, EdgeError)):
             raise
         raise _failed(file, path, error) from error
@@ -405,7 +413,7 @@ def _run_file(file: str) -> ModuleType:
 _folders: set[str] = set()
 
 
-def _look_first_in(directory: str) -> None:
+def _prepend_import_path(directory: str) -> None:
     """Puts *directory* first on the import path and unloads other applications' modules with
     conflicting names: two programs may both have a ``tools.py``.
     """
@@ -417,7 +425,9 @@ def _look_first_in(directory: str) -> None:
     sys.path.insert(0, directory)
     for name, file in files.items():
         # The innermost folder: a node's state, with uploaded programs, may be beside its own.
-        home = max((one for one in _folders if file.startswith(one + os.sep)), key=len, default="")
+        home = max(
+            (folder for folder in _folders if file.startswith(folder + os.sep)), key=len, default=""
+        )
         if home not in ("", directory):
             own = os.path.join(directory, name.partition(".")[0])
             if not file.startswith(own) and (os.path.exists(f"{own}.py") or os.path.isdir(own)):
@@ -457,9 +467,9 @@ def _import(where: str) -> ModuleType:
         raise _failed(where, "", error) from error
 
 
-def _failed(shown: str, path: str, error: BaseException) -> GraphError:
+def _failed(display_name: str, path: str, error: BaseException) -> GraphError:
     if isinstance(error, SyntaxError):
-        place = Place(error.filename or shown, error.lineno or 1)
+        place = Place(error.filename or display_name, error.lineno or 1)
         return GraphError(f"{place}: {type(error).__name__}: {error.msg}")
-    found = Place.of_traceback(error.__traceback__, path) if path else None
-    return GraphError(f"{found or shown}: {said_by(error)}")
+    user_place = Place.of_traceback(error.__traceback__, path) if path else None
+    return GraphError(f"{user_place or display_name}: {format_user_error(error)}")

@@ -19,12 +19,12 @@ from edgesdk.errors import ModelError, ModelNotFound, UnknownModel, UsageError
 from edgesdk.graph.application import Application
 from edgesdk.graph.node import GraphNode
 from edgesdk.graph.operators import version_of
-from edgesdk.graph.place import did_you_mean, mistake
+from edgesdk.graph.place import did_you_mean, graph_error
 from edgesdk.graph.plan import Card, ExecutionPlan, OperatorProxy, PlannedOperator, PlannedSink
 
 
-def _digest(said: list[Any]) -> str:
-    return hashlib.sha256(msgspec.msgpack.encode(said, order="deterministic")).hexdigest()
+def _digest(parts: list[Any]) -> str:
+    return hashlib.sha256(msgspec.msgpack.encode(parts, order="deterministic")).hexdigest()
 
 
 def operator_id(
@@ -46,8 +46,8 @@ def operator_id(
     order. Pass them only for stateful operators and selectors: a stateless operator's output does
     not depend on which other frames it processed.
     """
-    said = ["edgesdk.operator/1", name, version, parameters, model, preprocessing]
-    return _digest([*said, list(inputs), sorted(selectors)])
+    parts = ["edgesdk.operator/1", name, version, parameters, model, preprocessing]
+    return _digest([*parts, list(inputs), sorted(selectors)])
 
 
 def execution_id(
@@ -67,8 +67,8 @@ def execution_id(
     the frame's video decoder (``"h264 libavcodec 61.3"``). *codec* is the wire codec between nodes,
     or None if the frame came from the local ring.
     """
-    ran = [variant_sha256, backend, backend_version, device, precision, decoder, codec]
-    return _digest(["edgesdk.execution/1", operator, *ran])
+    execution = [variant_sha256, backend, backend_version, device, precision, decoder, codec]
+    return _digest(["edgesdk.execution/1", operator, *execution])
 
 
 _TASKS = {"infer": "raw", "appearance": "embed", "track_sample": "embed", "identify": "embed"}
@@ -109,11 +109,11 @@ class _Compiler:
     sinks: list[PlannedSink] = field(default_factory=list)
 
     def add(self, application: Application[Any], camera: str) -> None:
-        known = self.applications.setdefault(application.name, application)
-        if known is not application:
-            raise mistake(
+        existing = self.applications.setdefault(application.name, application)
+        if existing is not application:
+            raise graph_error(
                 application.name,
-                f"another application has this name, at {known.place}; "
+                f"another application has this name, at {existing.place}; "
                 "give one of them @edge.app(name=...)",
                 application.place,
             )
@@ -135,7 +135,7 @@ class _Compiler:
                     sink.kind,
                     MappingProxyType(dict(sink.params)),
                     adding.index_of(sink.node),
-                    sink.name or _name_of(sink.node, built.outputs) or sink.node.gives,
+                    sink.name or _name_of(sink.node, built.outputs) or sink.node.output_kind,
                     adding.selection_of(sink.selectors),
                     sink.place,
                 )
@@ -164,7 +164,7 @@ class _Compiler:
             self.cards[node.model] = card
         task = _TASKS.get(node.kind, node.kind)
         if card.task != task:
-            raise mistake(
+            raise graph_error(
                 node.kind,
                 f"model {card.name!r} has the task {card.task}, but this operator needs the task "
                 f"{task}",
@@ -192,39 +192,39 @@ class _Adding:
     compiler: _Compiler
     application: str
     camera: str
-    found: dict[int, int] = field(default_factory=dict)
+    index_by_node: dict[int, int] = field(default_factory=dict)
 
-    def index_of(self, wanted: GraphNode) -> int:
-        waiting = [wanted]
+    def index_of(self, target: GraphNode) -> int:
+        waiting = [target]
         while waiting:
             node = waiting[-1]
-            needed = (n for n in (*node.inputs, *node.selectors) if id(n) not in self.found)
+            needed = (n for n in (*node.inputs, *node.selectors) if id(n) not in self.index_by_node)
             if (first := next(needed, None)) is not None:
                 if first in waiting:
                     kinds = [n.kind for n in reversed(waiting[waiting.index(first) :])]
                     chain = " -> ".join([*kinds, kinds[0]])
-                    raise mistake(first.kind, f"the graph has a cycle: {chain}", first.place)
+                    raise graph_error(first.kind, f"the graph has a cycle: {chain}", first.place)
                 waiting.append(first)
                 continue
             waiting.pop()
-            if id(node) not in self.found:
-                self.found[id(node)] = self._merge(node)
-        return self.found[id(wanted)]
+            if id(node) not in self.index_by_node:
+                self.index_by_node[id(node)] = self._merge(node)
+        return self.index_by_node[id(target)]
 
     def selection_of(self, nodes: Sequence[GraphNode]) -> frozenset[int]:
         """Returns the selectors that must all pass, omitting those implied by another.
 
         Equal samples are already merged at this point, so their consumers get one id.
         """
-        found = {self.index_of(node) for node in nodes}
+        indices = {self.index_of(node) for node in nodes}
         implied: set[int] = set()
-        waiting = [i for index in found for i in self.compiler.operators[index].selectors]
+        waiting = [i for index in indices for i in self.compiler.operators[index].selectors]
         while waiting:
             index = waiting.pop()
             if index not in implied:
                 implied.add(index)
                 waiting.extend(self.compiler.operators[index].selectors)
-        return frozenset(found - implied)
+        return frozenset(indices - implied)
 
     def _merge(self, node: GraphNode) -> int:
         """Returns the operator equal to *node*, creating it if the plan has none yet."""
@@ -233,11 +233,11 @@ class _Adding:
             self._check_classes(node)
         if card is not None and node.role == "stateful":  # a part of identify
             node, card = _with_threshold(node, card), None
-        inputs = tuple(self.found[id(n)] for n in node.inputs)
+        inputs = tuple(self.index_by_node[id(n)] for n in node.inputs)
         if card is not None and card.backbone is not None:
             if "regions" in node.params:
                 text = f"model {card.name!r} runs on a backbone's outputs; remove regions="
-                raise mistake(node.kind, text, node.place)
+                raise graph_error(node.kind, text, node.place)
             inputs = (self._add_backbone(node, card.backbone, inputs),)
         return self._add(node, card, inputs, self.selection_of(node.selectors))
 
@@ -246,7 +246,7 @@ class _Adding:
         if card.backbone is not None:
             inputs = (self._add_backbone(head, card.backbone, inputs),)
         params = {name: head.params[name] for name in ("pad",) if name in head.params}
-        node = replace(head, kind="infer", gives="raw", params=params, selectors=())
+        node = replace(head, kind="infer", output_kind="raw", params=params, selectors=())
         return self._add(node, card, inputs, frozenset())
 
     def _add(
@@ -282,10 +282,12 @@ class _Adding:
         key = self.camera, identity, since, exact, owner
         index = self.compiler.by_id.get(key)
         if index is not None:
-            known = operators[index]
-            places = known.places if node.place in known.places else (*known.places, node.place)
+            existing = operators[index]
+            places = (
+                existing.places if node.place in existing.places else (*existing.places, node.place)
+            )
             operators[index] = replace(
-                known, applications=known.applications | {self.application}, places=places
+                existing, applications=existing.applications | {self.application}, places=places
             )
             return index
         index = len(operators)
@@ -296,7 +298,7 @@ class _Adding:
                 id=identity,
                 kind=node.kind,
                 role=node.role,
-                gives=node.gives,
+                gives=node.output_kind,
                 camera=self.camera,
                 inputs=inputs,
                 selectors=selectors,
@@ -313,22 +315,22 @@ class _Adding:
         return index
 
     def _check_classes(self, node: GraphNode) -> None:
-        wanted = node.params["classes"]
+        requested = node.params["classes"]
         source = node.inputs[0]
         # Only a custom operator can change the classes of detections.
-        while source.custom is None and source.inputs[0].gives in ("detections", "tracks"):
+        while source.custom is None and source.inputs[0].output_kind in ("detections", "tracks"):
             source = source.inputs[0]
-        if wanted is None or source.kind != "detect":
+        if requested is None or source.kind != "detect":
             return
         card = self.compiler.card_of(source)
-        known = list(dict.fromkeys(card.labels.values()))
-        for name in wanted:
-            if known and name.casefold() not in map(str.casefold, known):
-                listed = ", ".join(known[:20])
-                listed += f" and {len(known) - 20} more" if known[20:] else ""
-                raise mistake(
-                    f"{node.written or node.kind}(classes={list(wanted)!r})",
+        labels = list(dict.fromkeys(card.labels.values()))
+        for name in requested:
+            if labels and name.casefold() not in map(str.casefold, labels):
+                label_list = ", ".join(labels[:20])
+                label_list += f" and {len(labels) - 20} more" if labels[20:] else ""
+                raise graph_error(
+                    f"{node.written or node.kind}(classes={list(requested)!r})",
                     f"model {card.name!r} has no class {name!r}"
-                    f"{did_you_mean(name, known) or ';'} it has {listed}",
+                    f"{did_you_mean(name, labels) or ';'} it has {label_list}",
                     node.place,
                 )

@@ -25,7 +25,7 @@ import numpy as np
 from edgesdk.errors import EdgeError, GraphError
 from edgesdk.graph import parameters as check
 from edgesdk.graph.frames import FrameInfo, FrameView
-from edgesdk.graph.place import Place, deployed_version, mistake, said_by
+from edgesdk.graph.place import Place, deployed_version, format_user_error, graph_error
 from edgesdk.graph.source_digest import NotHashable as NotHashable
 from edgesdk.graph.source_digest import SourceIdentity, identify_source
 from edgesdk.graph.source_digest import source_digest as source_digest
@@ -41,7 +41,7 @@ from edgesdk.values import (
 V = TypeVar("V")
 W = TypeVar("W")
 
-_GIVES: dict[object, str] = {
+_STREAM_KIND_OF_TYPE: dict[object, str] = {
     Detections: "detections",
     Classification: "classification",
     Embedding: "embedding",
@@ -49,8 +49,8 @@ _GIVES: dict[object, str] = {
     RawOutputs: "raw",
     Picture: "value",
 }
-_TAKES: dict[object, tuple[str, ...]] = {
-    **{kind: (gives,) for kind, gives in _GIVES.items()},
+_ACCEPTED_KINDS: dict[object, tuple[str, ...]] = {
+    **{kind: (stream_kind,) for kind, stream_kind in _STREAM_KIND_OF_TYPE.items()},
     Detections: ("detections", "tracks"),
     FrameView: ("frames",),
     np.ndarray: ("frames",),
@@ -96,7 +96,7 @@ class Operator(Generic[V, W]):
         try:
             identity = identify_source(self.function, self.state)
         except NotHashable as error:
-            raise mistake(
+            raise graph_error(
                 self.name,
                 f"its code captures {error} from the enclosing function, so its operator id would "
                 "be ambiguous; pass it to apply as a parameter",
@@ -116,20 +116,20 @@ class Operator(Generic[V, W]):
 
     @cached_property
     def _hints(self) -> dict[str, Any]:
-        found: dict[str, Any] = {}
+        result: dict[str, Any] = {}
         for name, annotation in self._step.__annotations__.items():
-            one = SimpleNamespace(__annotations__={name: annotation})
+            holder = SimpleNamespace(__annotations__={name: annotation})
             # Resolve one by one: a name that exists only for the type checker must not hide the
             # others.
             with contextlib.suppress(Exception):
-                found |= typing.get_type_hints(one, self._step.__globals__)
-        return found
+                result |= typing.get_type_hints(holder, self._step.__globals__)
+        return result
 
     @cached_property
     def _stepped(self) -> list[inspect.Parameter]:
         """Returns the parameters of a step, excluding self and the state."""
-        found = list(inspect.signature(self._step).parameters.values())
-        return found[1:] if self.stateful else found
+        result = list(inspect.signature(self._step).parameters.values())
+        return result[1:] if self.stateful else result
 
     @property
     def takes_info(self) -> bool:
@@ -145,30 +145,30 @@ class Operator(Generic[V, W]):
         values = positional[: len(streams)]
         before = [p.name for p in self._stepped[: len(values)]]
         if "info" in before:
-            raise mistake(
+            raise graph_error(
                 self.name, "declare the parameter 'info' after the stream parameters", self.place
             )
-        several = any(p.kind is p.VAR_POSITIONAL for p in self._stepped)
-        if len(values) < len(streams) and not several:
-            raise mistake(
+        is_variadic = any(p.kind is p.VAR_POSITIONAL for p in self._stepped)
+        if len(values) < len(streams) and not is_variadic:
+            raise graph_error(
                 self.name,
                 f"was given {len(streams)} streams, but takes {len(values)} ({self.place})",
             )
-        for value, gives in zip(values, streams, strict=False):
-            self._check_kind(value.name, gives)
+        for value, stream_kind in zip(values, streams, strict=False):
+            self._check_kind(value.name, stream_kind)
         if isinstance(self.function, FunctionType):
-            named = [p for p in self._stepped if p not in values and p.name != "info"]
-            named = [p for p in named if p.kind is not p.VAR_POSITIONAL]
+            settable = [p for p in self._stepped if p not in values and p.name != "info"]
+            settable = [p for p in settable if p.kind is not p.VAR_POSITIONAL]
         else:
             missing = [p.name for p in positional[len(streams) :] if p.default is p.empty]
             if missing:
-                raise mistake(
+                raise graph_error(
                     self.name,
                     f"its step() also takes {missing[0]!r}: pass one more stream to apply",
                 )
-            named = list(inspect.signature(self.function).parameters.values())
+            settable = list(inspect.signature(self.function).parameters.values())
         signature = inspect.Signature(
-            [p.replace(kind=p.KEYWORD_ONLY) if p.kind is not p.VAR_KEYWORD else p for p in named]
+            [p.replace(kind=p.KEYWORD_ONLY) if p.kind is not p.VAR_KEYWORD else p for p in settable]
         )
         bound = check.check_call(self.name, signature, (), dict(params))
         bound.apply_defaults()
@@ -177,31 +177,32 @@ class Operator(Generic[V, W]):
             for name, value in sorted(bound.arguments.items())
         }
 
-    def _check_kind(self, parameter: str, gives: str) -> None:
+    def _check_kind(self, parameter: str, stream_kind: str) -> None:
         hint = self._hints.get(parameter)
-        wanted = _TAKES.get(typing.get_origin(hint) or hint)
-        if wanted is not None and gives != "value" and gives not in wanted:
-            raise mistake(
+        accepted = _ACCEPTED_KINDS.get(typing.get_origin(hint) or hint)
+        if accepted is not None and stream_kind != "value" and stream_kind not in accepted:
+            raise graph_error(
                 self.name,
-                f"{parameter!r} takes {' or '.join(wanted)}, and this is a stream of {gives} "
+                f"{parameter!r} takes {' or '.join(accepted)}, and this is a stream of "
+                f"{stream_kind} "
                 f"({self.place})",
             )
 
     def gives(self, first: str) -> str:
         """Returns the kind of the output stream, given the kind of the *first* input stream."""
-        found = _GIVES.get(self._hints.get("return"), "value")
-        return "tracks" if found == "detections" and first == "tracks" else found
+        output_kind = _STREAM_KIND_OF_TYPE.get(self._hints.get("return"), "value")
+        return "tracks" if output_kind == "detections" and first == "tracks" else output_kind
 
     @property
     def announced(self) -> type[Any] | None:
         """Returns the value class in the return annotation, if it is one of edgesdk's."""
         hint = self._hints.get("return")
-        return hint if isinstance(hint, type) and hint in _GIVES else None
+        return hint if isinstance(hint, type) and hint in _STREAM_KIND_OF_TYPE else None
 
     def takes_view(self, index: int) -> bool:
         """Returns whether the value at *index* is passed as a FrameView, not as its pixels."""
-        named = self._stepped[index] if index < len(self._stepped) else None
-        return named is not None and self._hints.get(named.name) is FrameView
+        parameter = self._stepped[index] if index < len(self._stepped) else None
+        return parameter is not None and self._hints.get(parameter.name) is FrameView
 
     def start(
         self, params: Mapping[str, Any]
@@ -239,25 +240,25 @@ class CustomStep:
 
     def step(self, *arguments: Any) -> Any:
         *values, info = arguments
-        given = [
+        step_inputs = [
             _bgr(value)
             if isinstance(value, FrameView) and not self._operator.takes_view(i)
             else value
             for i, value in enumerate(values)
         ]
         try:
-            found = self._run(given, info)
+            output = self._run(step_inputs, info)
         except EdgeError:
             raise
         except (Exception, SystemExit) as error:
             raise self._failed(error) from error
         announced = self._operator.announced
-        if announced is not None and not isinstance(found, announced):
+        if announced is not None and not isinstance(output, announced):
             raise GraphError(
                 f"{self._operator.place}: {self._operator.name}: returned a "
-                f"{type(found).__name__}, but is annotated to return {announced.__name__}"
+                f"{type(output).__name__}, but is annotated to return {announced.__name__}"
             )
-        return found
+        return output
 
     def export_state(self) -> Any:
         """Returns the state with which the operator can continue on another node. Raises TypeError
@@ -285,7 +286,7 @@ class CustomStep:
     def _failed(self, error: BaseException) -> GraphError:
         operator = self._operator
         place = Place.of_traceback(error.__traceback__, operator.place.file) or operator.place
-        return GraphError(f"{place}: {operator.name}: {said_by(error)}")
+        return GraphError(f"{place}: {operator.name}: {format_user_error(error)}")
 
 
 def _bgr(view: FrameView) -> Any:
@@ -346,8 +347,10 @@ def operator(
     """
     if function is not None:
         name = getattr(function, "__name__", repr(function))
-        raise mistake("operator", f"write @edge.operator(version=1) above {name}, with parentheses")
-    number = int(check.number("operator", "version", version, low=1, high=2**31, whole=True))
+        raise graph_error(
+            "operator", f"write @edge.operator(version=1) above {name}, with parentheses"
+        )
+    number = int(check.number("operator", "version", version, low=1, high=2**31, integer=True))
     if state is not None and not callable(state):
         raise check.wrong(
             "operator", "state", state, "a function that creates the initial state, such as dict"
@@ -356,14 +359,14 @@ def operator(
     def decorate(subject: Any) -> Operator[Any, Any]:
         if isinstance(subject, type):
             if not isinstance(getattr(subject, "step", None), FunctionType):
-                raise mistake(subject.__name__, "a class needs a method step(self, value)")
+                raise graph_error(subject.__name__, "a class needs a method step(self, value)")
             return Operator(subject, version=number, stateful=True, state=None)
         if not isinstance(subject, FunctionType):
-            raise mistake("operator", f"expected a function or a class, not {subject!r:.60}")
+            raise graph_error("operator", f"expected a function or a class, not {subject!r:.60}")
         if inspect.iscoroutinefunction(subject) or inspect.isgeneratorfunction(subject):
-            raise mistake(subject.__name__, "must be a plain function that returns its value")
+            raise graph_error(subject.__name__, "must be a plain function that returns its value")
         if stateful and state is None:
-            raise mistake(
+            raise graph_error(
                 subject.__name__,
                 "a stateful function needs state=, a function that creates its initial state, "
                 "such as state=dict",

@@ -19,7 +19,7 @@ from edgesdk.graph.application import Application
 from edgesdk.graph.compiler import operator_id
 from edgesdk.graph.node import GraphNode
 from edgesdk.graph.operators import version_of
-from edgesdk.graph.place import mistake
+from edgesdk.graph.place import graph_error
 from edgesdk.graph.plan import Card, ExecutionPlan, PlannedLadder, PlannedOperator, PlannedRung
 from edgesdk.graph.regions import keeps_state
 from edgesdk.graph.streams import Camera, DetectionStream, Stream
@@ -63,8 +63,16 @@ class SceneSummary(msgspec.Struct, frozen=True, kw_only=True):
         """Returns the distance between two scenes. 1 is large: different classes, or objects half
         the size.
         """
-        mine, theirs = ({n.casefold(): s for n, s in one.labels.items()} for one in (self, other))
-        labels = sum(abs(mine.get(n, 0) - theirs.get(n, 0)) for n in mine | theirs) / 2
+        own_shares, other_shares = (
+            {n.casefold(): s for n, s in scene.labels.items()} for scene in (self, other)
+        )
+        labels = (
+            sum(
+                abs(own_shares.get(n, 0) - other_shares.get(n, 0))
+                for n in own_shares | other_shares
+            )
+            / 2
+        )
         size = abs(self.size - other.size) + abs(self.sizes - other.sizes)
         angle, light = abs(self.slope - other.slope) / 4, abs(self.light - other.light)
         return labels + size / 0.7 + angle + 2 * light
@@ -92,28 +100,28 @@ class Ladder(msgspec.Struct, frozen=True, kw_only=True):
 
 def with_model(plan: ExecutionPlan, index: int, card: Card) -> PlannedOperator:
     """Returns inference *index* of *plan* as it would be with *card*; it has no index yet."""
-    known = plan.operators[index]
+    original = plan.operators[index]
     identity = operator_id(
-        name=known.kind,
-        version=version_of(known.kind, known.params),
-        parameters=dict(known.params),
+        name=original.kind,
+        version=version_of(original.kind, original.params),
+        parameters=dict(original.params),
         model=card.digest,
-        inputs=[plan.operators[i].id for i in known.inputs],
-        selectors=[plan.operators[i].id for i in known.selectors],
+        inputs=[plan.operators[i].id for i in original.inputs],
+        selectors=[plan.operators[i].id for i in original.selectors],
     )
-    return replace(known, index=-1, id=identity, model=card)
+    return replace(original, index=-1, id=identity, model=card)
 
 
-def in_classes_of(found: Detections, labels: Mapping[int, str]) -> Detections:
+def in_classes_of(detections: Detections, labels: Mapping[int, str]) -> Detections:
     """Returns a rung's detections with the ids and spelling of *labels*, those of the first
     rung's model, so that trackers and sinks see no change of class. Other classes are dropped."""
     if not labels:
-        return found
+        return detections
     ids = {name.casefold(): number for number, name in reversed(list(labels.items()))}
-    found = found.select([label.casefold() in ids for label in found.labels])
-    numbers = [ids[label.casefold()] for label in found.labels]
+    detections = detections.select([label.casefold() in ids for label in detections.labels])
+    numbers = [ids[label.casefold()] for label in detections.labels]
     names = tuple(labels[number] for number in numbers)
-    return replace(found, label_ids=np.array(numbers, np.int32), labels=names)
+    return replace(detections, label_ids=np.array(numbers, np.int32), labels=names)
 
 
 def add_ladders(
@@ -126,21 +134,23 @@ def add_ladders(
     *ladders* is keyed by camera and operator id. A shared operator meets the strictest
     application's accuracy. An application with several ladders splits its allowed loss among them.
     """
-    found = [p for p in plan.operators if (p.camera, p.id) in ladders and p.role == "inference"]
+    inferences = [
+        p for p in plan.operators if (p.camera, p.id) in ladders and p.role == "inference"
+    ]
     operators = list(plan.operators)
     planned = {}
-    for operator in found:
+    for operator in inferences:
         floor = 0.0
         for name in operator.applications:
             app = plan.applications[name]
-            own = [p for p in found if p.camera == operator.camera and name in p.applications]
+            own = [p for p in inferences if p.camera == operator.camera and name in p.applications]
             floor = max(floor, 1.0 if app.exact else app.accuracy ** (1 / len(own)))
         rungs: list[PlannedRung] = []
         ladder = ladders[operator.camera, operator.id]
         for number, rung in enumerate(ladder.rungs):
             if rung.accuracy < floor:
                 continue
-            at = operator.index
+            index = operator.index
             if number and rung.model != operator.model.name:  # type: ignore[union-attr]
                 try:
                     other = with_model(plan, operator.index, resolve(rung.model))
@@ -148,12 +158,12 @@ def add_ladders(
                     log.warning("the ladder of %s omits a rung: %s", operator.camera, error)
                     continue
                 same = (p.index for p in operators[len(plan.operators) :] if p.id == other.id)
-                at = next(same, len(operators))
-                if at == len(operators):
-                    operators.append(replace(other, index=at))
+                index = next(same, len(operators))
+                if index == len(operators):
+                    operators.append(replace(other, index=index))
             age_ns = (1 / rung.frames - 1 + JITTER) * ladder.interval_ns or math.inf
             work_ns = rung.work_ms * 1e6
-            rungs.append(PlannedRung(number, at, rung.frames, rung.accuracy, work_ns, age_ns))
+            rungs.append(PlannedRung(number, index, rung.frames, rung.accuracy, work_ns, age_ns))
         if len(rungs) > 1:
             weight = sum(plan.applications[name].weight for name in operator.applications)
             planned[operator.index] = PlannedLadder(tuple(rungs), weight)
@@ -185,21 +195,21 @@ def comparison(application: Application[Any], others: Others, one_in: int = 1) -
         camera._node.build.sinks.clear()
         streams = list(returned.values()) if isinstance(returned, Mapping) else [returned]
         outputs: dict[str, Stream[Any]] = {}
-        for number, (kept, selectors) in enumerate(_detections(streams)):
+        for number, (filtered, selectors) in enumerate(_detections(streams)):
             if one_in > 1:
                 params = {"frames": BURST, "one_in": one_in}
-                some = camera._add("burst", "selector", "selection", params, selectors=selectors)
-                selectors = (some,)
-            (found,) = kept.inputs
-            if keeps_state(found.params):
-                found = replace(found, selectors=selectors)
-            assert found.model is not None
-            for model in ("", *others(found.model, kept.params["classes"])):
-                node = replace(found, model=model) if model else found
-                stream = DetectionStream(replace(kept, inputs=(node,)), selectors)
+                burst = camera._add("burst", "selector", "selection", params, selectors=selectors)
+                selectors = (burst,)
+            (inference,) = filtered.inputs
+            if keeps_state(inference.params):
+                inference = replace(inference, selectors=selectors)
+            assert inference.model is not None
+            for model in ("", *others(inference.model, filtered.params["classes"])):
+                node = replace(inference, model=model) if model else inference
+                stream = DetectionStream(replace(filtered, inputs=(node,)), selectors)
                 outputs[f"{number}/{model}"] = stream
         if not outputs:
-            raise mistake(
+            raise graph_error(
                 application.name,
                 "runs no detector on whole frames, so it has no ladder",
                 application.place,
@@ -220,12 +230,12 @@ def comparison(application: Application[Any], others: Others, one_in: int = 1) -
 
 def _detections(streams: Sequence[Any]) -> list[tuple[GraphNode, tuple[GraphNode, ...]]]:
     """Returns the filtered output of each whole-frame detector, with its selectors."""
-    found: dict[int, tuple[GraphNode, tuple[GraphNode, ...]]] = {}
+    by_detector: dict[int, tuple[GraphNode, tuple[GraphNode, ...]]] = {}
     for stream in streams:
         waiting: list[GraphNode] = [stream._node]
         while waiting:
             node = waiting.pop()
             if node.kind == "filter" and node.inputs[0].kind == "detect":
-                found.setdefault(id(node.inputs[0]), (node, stream._selectors))
+                by_detector.setdefault(id(node.inputs[0]), (node, stream._selectors))
             waiting.extend(node.inputs)
-    return list(found.values())
+    return list(by_detector.values())

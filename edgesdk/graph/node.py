@@ -49,15 +49,15 @@ class GraphNode:
     during compilation.
 
     *inputs* are the nodes whose values it takes. *selectors* must pass before it runs; only
-    selectors and stateful operators keep them, because they are part of their ids. *gives* names
-    its value type.
+    selectors and stateful operators keep them, because they are part of their ids. *output_kind*
+    names its value type.
     """
 
     kind: str
     role: Role
     build: Build
     place: Place
-    gives: str
+    output_kind: str
     inputs: tuple[GraphNode, ...] = ()
     selectors: tuple[GraphNode, ...] = ()
     params: Mapping[str, Any] = field(default_factory=dict)

@@ -22,9 +22,9 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 
-def _shown(value: object) -> str:
-    shown = repr(value)
-    return shown if len(shown) <= 60 else shown[:57] + "..."
+def _short_repr(value: object) -> str:
+    text = repr(value)
+    return text if len(text) <= 60 else text[:57] + "..."
 
 
 def is_number(value: object) -> TypeGuard[float]:
@@ -36,8 +36,8 @@ def wrong(
     operator: str, parameter: str, value: object, expected: str, place: Place | None = None
 ) -> GraphError:
     """Makes the error ``people.py:9: gate(threshold=3): expected a number from 0 to 1``."""
-    said = f"{operator}({parameter}={_shown(value)})"
-    return GraphError(f"{place or Place.of_caller()}: {said}: expected {expected}")
+    call_text = f"{operator}({parameter}={_short_repr(value)})"
+    return GraphError(f"{place or Place.of_caller()}: {call_text}: expected {expected}")
 
 
 def number(
@@ -48,21 +48,21 @@ def number(
     low: float,
     high: float = math.inf,
     above: bool = False,
-    whole: bool = False,
+    integer: bool = False,
 ) -> float:
     """Checks a finite number in [low, high], or (low, high] if *above*."""
-    found = float(value) if is_number(value) else math.nan
-    is_right = low <= found <= high and math.isfinite(found) and not (above and found == low)
-    if not is_right or (whole and found != int(found)):
+    parsed = float(value) if is_number(value) else math.nan
+    is_right = low <= parsed <= high and math.isfinite(parsed) and not (above and parsed == low)
+    if not is_right or (integer and parsed != int(parsed)):
         bounds = f"above {low:g} up to {high:g}" if above else f"from {low:g} to {high:g}"
-        noun = "a whole number" if whole else "a number"
+        noun = "a whole number" if integer else "a number"
         raise wrong(operator, parameter, value, f"{noun} {bounds.removesuffix(' up to inf')}")
-    return found + 0.0  # -0.0 and 0.0 are one parameter
+    return parsed + 0.0  # -0.0 and 0.0 are one parameter
 
 
 def count(operator: str, parameter: str, value: object) -> int:
     """Checks a number of frames: a whole number from 1 to 100."""
-    return int(number(operator, parameter, value, low=1, high=100, whole=True))
+    return int(number(operator, parameter, value, low=1, high=100, integer=True))
 
 
 def duration(value: object) -> int | None:
@@ -82,11 +82,11 @@ def seconds(
     operator: str, parameter: str, value: object, *, zero: bool = False, high: float = 86400 * 31
 ) -> int:
     """Converts a duration to integer nanoseconds, above zero unless *zero*."""
-    found = duration(value)
-    if found is None or found < 0 or (found == 0 and not zero) or found > high * 1e9:
+    parsed = duration(value)
+    if parsed is None or parsed < 0 or (parsed == 0 and not zero) or parsed > high * 1e9:
         bound = "" if zero else ", above zero"
         raise wrong(operator, parameter, value, f"{DURATION_FORM}, or a number of seconds{bound}")
-    return found
+    return parsed
 
 
 def text(operator: str, parameter: str, value: object, expected: str = "a non-empty string") -> str:
@@ -95,10 +95,10 @@ def text(operator: str, parameter: str, value: object, expected: str = "a non-em
     return value.strip()
 
 
-def choice(operator: str, parameter: str, value: object, known: Sequence[str]) -> str:
-    if not isinstance(value, str) or value not in known:
-        hint = did_you_mean(value, known) if isinstance(value, str) else ""
-        raise wrong(operator, parameter, value, f"one of {', '.join(known)}{hint}")
+def choice(operator: str, parameter: str, value: object, choices: Sequence[str]) -> str:
+    if not isinstance(value, str) or value not in choices:
+        hint = did_you_mean(value, choices) if isinstance(value, str) else ""
+        raise wrong(operator, parameter, value, f"one of {', '.join(choices)}{hint}")
     return value
 
 
@@ -108,42 +108,42 @@ def names(operator: str, parameter: str, value: object) -> tuple[str, ...] | Non
     """
     if value is None:
         return None
-    given: list[object] = (
+    items: list[object] = (
         [value] if isinstance(value, str) else list(value) if isinstance(value, Iterable) else []
     )
-    if not given or not all(isinstance(name, str) and name for name in given):
+    if not items or not all(isinstance(name, str) and name for name in items):
         raise wrong(operator, parameter, value, 'a list of class names, such as ["person"]')
-    return tuple(sorted({str(name) for name in given}))
+    return tuple(sorted({str(name) for name in items}))
 
 
 def _unit_coordinates(value: object, length: int) -> tuple[float, ...] | None:
-    given = [] if isinstance(value, str) or not isinstance(value, Iterable) else list(value)
-    if len(given) != length or not all(is_number(item) and 0 <= item <= 1 for item in given):
+    items = [] if isinstance(value, str) or not isinstance(value, Iterable) else list(value)
+    if len(items) != length or not all(is_number(item) and 0 <= item <= 1 for item in items):
         return None
-    return tuple(float(item) + 0.0 for item in given)
+    return tuple(float(item) + 0.0 for item in items)
 
 
 def box(operator: str, parameter: str, value: object) -> tuple[float, ...]:
     """Checks ``(x1, y1, x2, y2)`` in [0, 1] of the frame, with an area."""
-    found = _unit_coordinates(value, 4)
-    if found is None or found[2] <= found[0] or found[3] <= found[1]:
+    parsed = _unit_coordinates(value, 4)
+    if parsed is None or parsed[2] <= parsed[0] or parsed[3] <= parsed[1]:
         expected = "(x1, y1, x2, y2) in [0, 1] of the frame, x1 < x2 and y1 < y2"
         raise wrong(operator, parameter, value, expected)
-    return found
+    return parsed
 
 
 def points(
-    operator: str, parameter: str, value: object, *, least: int, exactly: bool = False
+    operator: str, parameter: str, value: object, *, minimum: int, exactly: bool = False
 ) -> tuple[tuple[float, ...], ...]:
     """Checks points ``(x, y)`` in [0, 1] of the frame: a line has two, a polygon three at least."""
-    count = f"{least}" if exactly else f"{least} or more"
+    count = f"{minimum}" if exactly else f"{minimum} or more"
     expected = f"{count} points (x, y) in [0, 1] of the frame, all different"
-    given = [] if isinstance(value, str) or not isinstance(value, Iterable) else list(value)
-    found = tuple(point for one in given if (point := _unit_coordinates(one, 2)) is not None)
-    few_enough = len(given) == least if exactly else len(given) <= 1000
-    if len(found) != len(given) or len(set(found)) < least or not few_enough:
+    items = [] if isinstance(value, str) or not isinstance(value, Iterable) else list(value)
+    parsed = tuple(point for item in items if (point := _unit_coordinates(item, 2)) is not None)
+    few_enough = len(items) == minimum if exactly else len(items) <= 1000
+    if len(parsed) != len(items) or len(set(parsed)) < minimum or not few_enough:
         raise wrong(operator, parameter, value, expected)
-    return found
+    return parsed
 
 
 def size(operator: str, parameter: str, value: object) -> tuple[float, float] | None:
@@ -153,10 +153,10 @@ def size(operator: str, parameter: str, value: object) -> tuple[float, float] | 
     expected = "(width, height), or a height, in [0, 1] of the frame"
     if is_number(value):
         value = (0.0, value)
-    found = _unit_coordinates(value, 2)
-    if found is None:
+    parsed = _unit_coordinates(value, 2)
+    if parsed is None:
         raise wrong(operator, parameter, value, expected)
-    return found[0], found[1]
+    return parsed[0], parsed[1]
 
 
 def canonical(operator: str, parameter: str, value: object) -> Any:
@@ -183,32 +183,33 @@ def check_call(
     operator: str, signature: inspect.Signature, args: Sequence[object], kwargs: dict[str, Any]
 ) -> inspect.BoundArguments:
     """Binds *args* and *kwargs* to *signature*; a call that does not fit is a GraphError."""
-    known = [
+    parameter_names = [
         p.name
         for p in signature.parameters.values()
         if p.name != "self" and p.kind in (p.POSITIONAL_OR_KEYWORD, p.KEYWORD_ONLY)
     ]
     place = Place.of_caller()
-    takes = f"it takes {', '.join(known)}" if known else "it takes none"
+    accepted_text = f"it takes {', '.join(parameter_names)}" if parameter_names else "it takes none"
     open_ended = any(p.kind is p.VAR_KEYWORD for p in signature.parameters.values())
     for name, value in kwargs.items():
-        if name not in known and not open_ended:
+        if name not in parameter_names and not open_ended:
             raise GraphError(
-                f"{place}: {operator}({name}={_shown(value)}): unknown parameter {name!r}"
-                f"{did_you_mean(name, known) or ';'} {takes}"
+                f"{place}: {operator}({name}={_short_repr(value)}): unknown parameter {name!r}"
+                f"{did_you_mean(name, parameter_names) or ';'} {accepted_text}"
             )
     positional = [p for p in signature.parameters.values() if p.kind is p.POSITIONAL_OR_KEYWORD]
     unnamed = args[len(positional) :]
     if unnamed and not any(p.kind is p.VAR_POSITIONAL for p in signature.parameters.values()):
         raise GraphError(
-            f"{place}: {operator}({_shown(unnamed[0])}): pass parameters by name; {takes}"
+            f"{place}: {operator}({_short_repr(unnamed[0])}): pass parameters by name; "
+            f"{accepted_text}"
         )
     try:
         return signature.bind(*args, **kwargs)
     except TypeError as error:
         missing = str(error).partition("missing a required ")[2].partition(": ")[2]
-        said = f"needs {missing.strip(chr(39))}=" if missing else str(error)
-        raise GraphError(f"{place}: {operator}: {said}; {takes}") from None
+        problem = f"needs {missing.strip(chr(39))}=" if missing else str(error)
+        raise GraphError(f"{place}: {operator}: {problem}; {accepted_text}") from None
 
 
 def call_checked(method: Callable[P, R]) -> Callable[P, R]:

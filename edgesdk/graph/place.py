@@ -12,7 +12,7 @@ from types import FrameType, TracebackType
 
 from edgesdk.errors import GraphError
 
-_OURS = os.path.dirname(sys._getframe().f_code.co_filename) + os.sep
+_GRAPH_FOLDER = os.path.dirname(sys._getframe().f_code.co_filename) + os.sep
 DEPLOYED_FOLDER = "deployed"
 """The folder in a node's state that holds each deployed program, under its SHA-256."""
 
@@ -31,8 +31,8 @@ class Place:
             relative = os.path.relpath(self.file)
         except (ValueError, OSError):  # another drive, or a working directory that is gone
             relative = self.file
-        shown = self.file if relative.startswith("..") else relative
-        return f"{shown}:{self.line}"
+        display_path = self.file if relative.startswith("..") else relative
+        return f"{display_path}:{self.line}"
 
     @classmethod
     def of_caller(cls) -> Place:
@@ -40,7 +40,7 @@ class Place:
         frame: FrameType | None = sys._getframe(1)
         while frame is not None:
             file = frame.f_code.co_filename
-            if not file.startswith(_OURS) and not file.startswith("<frozen "):
+            if not file.startswith(_GRAPH_FOLDER) and not file.startswith("<frozen "):
                 return cls(file, frame.f_lineno)
             frame = frame.f_back
         return cls("<unknown>", 0)
@@ -48,12 +48,12 @@ class Place:
     @classmethod
     def of_traceback(cls, traceback: TracebackType | None, file: str) -> Place | None:
         """Returns the innermost line of *file* in *traceback*: where the user's code failed."""
-        found = None
+        place = None
         while traceback is not None:
             if traceback.tb_frame.f_code.co_filename == file:
-                found = cls(file, traceback.tb_lineno)
+                place = cls(file, traceback.tb_lineno)
             traceback = traceback.tb_next
-        return found
+        return place
 
 
 def deployed_version(file: str) -> str:
@@ -62,8 +62,8 @@ def deployed_version(file: str) -> str:
     It enters the ids of the program's operators. Otherwise an update that changes only a
     neighbouring module would keep the running operators, their stored values and their peers.
     """
-    found = re.search(rf"/{DEPLOYED_FOLDER}/([0-9a-f]{{64}})/", file)
-    return found[1] if found else ""
+    match = re.search(rf"/{DEPLOYED_FOLDER}/([0-9a-f]{{64}})/", file)
+    return match[1] if match else ""
 
 
 def module_location(module: object) -> str:
@@ -75,17 +75,17 @@ def module_location(module: object) -> str:
         return ""
 
 
-def mistake(operator: str, text: str, place: Place | None = None) -> GraphError:
+def graph_error(operator: str, text: str, place: Place | None = None) -> GraphError:
     """Builds a GraphError with the location, operator and message: ``people.py:9: track: ...``."""
     return GraphError(f"{place or Place.of_caller()}: {operator}: {text}")
 
 
-def said_by(error: BaseException) -> str:
+def format_user_error(error: BaseException) -> str:
     """Formats an exception from user code on one line: ``ValueError: no such door``."""
     return f"{type(error).__name__}: {(str(error) or 'no message').splitlines()[0]}"
 
 
-def did_you_mean(word: str, known: Iterable[str]) -> str:
+def did_you_mean(text: str, candidates: Iterable[str]) -> str:
     """Returns ``"; did you mean 'threshold'?"``, or an empty text if no known word is similar."""
-    near = difflib.get_close_matches(word, list(known), n=1, cutoff=0.6)
+    near = difflib.get_close_matches(text, list(candidates), n=1, cutoff=0.6)
     return f"; did you mean {near[0]!r}?" if near else ""

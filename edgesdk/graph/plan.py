@@ -219,7 +219,7 @@ class ExecutionPlan:
     ladders: Mapping[int, PlannedLadder] = field(default_factory=dict)
     selectors_of: Mapping[str, tuple[int, ...]] = field(init=False)
     cameras: tuple[str, ...] = field(init=False)
-    _wanted: dict[tuple[str, frozenset[int]], tuple[int, ...]] = field(
+    _needed_cache: dict[tuple[str, frozenset[int]], tuple[int, ...]] = field(
         init=False, default_factory=dict, repr=False
     )
 
@@ -238,10 +238,10 @@ class ExecutionPlan:
     def shares_pixels(self) -> bool:
         """Returns whether several operators, other than selectors, read one camera's pixels."""
         cameras = [
-            one.camera
-            for one in self.operators
-            if one.role != "selector"
-            and any(self.operators[index].gives == "frames" for index in one.inputs)
+            operator.camera
+            for operator in self.operators
+            if operator.role != "selector"
+            and any(self.operators[index].gives == "frames" for index in operator.inputs)
         ]
         return len(cameras) > len(set(cameras))
 
@@ -292,10 +292,10 @@ class ExecutionPlan:
         consumer skips it.
         """
         key = (camera, frozenset(passed))
-        found = self._wanted.get(key)
-        if found is None:
-            found = self._wanted[key] = self._find_wanted(camera, key[1])
-        return found
+        needed = self._needed_cache.get(key)
+        if needed is None:
+            needed = self._needed_cache[key] = self._find_wanted(camera, key[1])
+        return needed
 
     def _find_wanted(self, camera: str, passed: frozenset[int]) -> tuple[int, ...]:
         consumed = {index for p in self.operators for index in p.inputs}
@@ -317,11 +317,11 @@ class ExecutionPlan:
             for sink in self.sinks
             if sink.camera == camera and sink.selectors <= passed
         )
-        found: set[int] = set()
+        needed: set[int] = set()
         while waiting:
             index = waiting.pop()
-            if index not in found:
-                found.add(index)
+            if index not in needed:
+                needed.add(index)
                 waiting.extend(self.operators[index].inputs)
         skipped = ("source", "selector")
-        return tuple(i for i in sorted(found) if self.operators[i].role not in skipped)
+        return tuple(i for i in sorted(needed) if self.operators[i].role not in skipped)

@@ -80,25 +80,25 @@ def _target(params: Mapping[str, Any]) -> str:
     function = params.get("function")
     if function is not None:
         return str(getattr(function, "__name__", type(function).__name__))
-    said = redact_url(params["url"]) if "url" in params else redact(str(params.get("path", "")))
-    return said + (f" {params['topic']}" if "topic" in params else "")
+    target = redact_url(params["url"]) if "url" in params else redact(str(params.get("path", "")))
+    return target + (f" {params['topic']}" if "topic" in params else "")
 
 
-def _words(p: PlannedOperator) -> str:
+def _parameter_text(p: PlannedOperator) -> str:
     """Formats parameters as they were written, omitting unset ones."""
-    said = []
+    parts = []
     for key, value in p.params.items():
         if value is None or (key == "anchor" and p.params.get("zone", 0) is None):
             continue
         if key == "score" and p.role == "inference":
             continue  # the inference's score floor; the user's threshold is a later filter
         if key == "nanoseconds":
-            said.append(f"seconds={value / 1e9:g}")
+            parts.append(f"seconds={value / 1e9:g}")
         elif key.endswith("_ns"):
-            said.append(f"{key[:-3]}={format_duration(value)}")
+            parts.append(f"{key[:-3]}={format_duration(value)}")
         else:
-            said.append(f"{key}={_short(value)}")
-    return ", ".join(said)
+            parts.append(f"{key}={_short(value)}")
+    return ", ".join(parts)
 
 
 def _short(value: object) -> str:
@@ -126,26 +126,26 @@ def as_text(plan: ExecutionPlan) -> str:
         )
     for camera in plan.cameras:
         lines += ["", f"camera {camera}"]
-        mine = [p for p in plan.operators if p.camera == camera]
-        root = next(p.index for p in mine if p.role == "source")
-        lines += _branches(plan, mine, root, "")
-    operators, apart, inferences, inferences_apart = _sharing(plan).values()
+        camera_operators = [p for p in plan.operators if p.camera == camera]
+        root = next(p.index for p in camera_operators if p.role == "source")
+        lines += _branches(plan, camera_operators, root, "")
+    operators, operators_unshared, inferences, inferences_apart = _sharing(plan).values()
     lines += [
         "",
-        f"{operators} operators, {apart} without sharing; "
+        f"{operators} operators, {operators_unshared} without sharing; "
         f"inferences {inferences}, {inferences_apart} without sharing",
     ]
     return "\n".join(lines)
 
 
 def _branches(
-    plan: ExecutionPlan, mine: list[PlannedOperator], parent: int, indent: str
+    plan: ExecutionPlan, camera_operators: list[PlannedOperator], parent: int, indent: str
 ) -> Iterator[str]:
-    below = [p for p in mine if p.role != "source" and _parent(p) == parent]
+    below = [p for p in camera_operators if p.role != "source" and _parent(p) == parent]
     for i, p in enumerate(below):
         last = i == len(below) - 1
         yield f"{indent}{'└─' if last else '├─'} {_line(plan, p)}"
-        yield from _branches(plan, mine, p.index, indent + ("   " if last else "│  "))
+        yield from _branches(plan, camera_operators, p.index, indent + ("   " if last else "│  "))
 
 
 def _parent(p: PlannedOperator) -> int:
@@ -154,8 +154,8 @@ def _parent(p: PlannedOperator) -> int:
 
 
 def _line(plan: ExecutionPlan, p: PlannedOperator) -> str:
-    words = _words(p)
-    parts = [_title(p) + (f" ({words})" if words else "")]
+    parameters = _parameter_text(p)
+    parts = [_title(p) + (f" ({parameters})" if parameters else "")]
     above = [plan.operators[i].selectors for i in p.inputs]
     if p.role == "stateful" and p.selectors and p.selectors not in above:
         names = " and ".join(_chain(plan, i) for i in sorted(p.selectors))
@@ -167,15 +167,15 @@ def _line(plan: ExecutionPlan, p: PlannedOperator) -> str:
         parts.append(next(iter(p.applications)))
     if p.unhashed:
         parts.append(f"LOCAL: reads {'; '.join(p.unhashed)}")
-    named = [
+    output_names = [
         f"{app}.{name}"
         for (app, camera), outputs in plan.outputs.items()
         if camera == p.camera
         for name, index in outputs.items()
         if index == p.index
     ]
-    named += [f"{s.kind} {_target(s.params)}" for s in plan.sinks if s.operator == p.index]
-    return "  ".join(parts) + (f"  => {', '.join(named)}" if named else "")
+    output_names += [f"{s.kind} {_target(s.params)}" for s in plan.sinks if s.operator == p.index]
+    return "  ".join(parts) + (f"  => {', '.join(output_names)}" if output_names else "")
 
 
 def _chain(plan: ExecutionPlan, index: int) -> str:
@@ -204,8 +204,8 @@ def as_mermaid(plan: ExecutionPlan) -> str:
         lines.append(f'  subgraph {_name("camera", camera)}["camera {_quoted(camera)}"]')
         for p in (p for p in plan.operators if p.camera == camera):
             before, after = _SHAPES[p.role]
-            words = "" if p.role == "source" else _quoted(_words(p))
-            detail = f"<br/><small>{words}</small>" if words else ""
+            parameters = "" if p.role == "source" else _quoted(_parameter_text(p))
+            detail = f"<br/><small>{parameters}</small>" if parameters else ""
             shared = "<br/>shared by " + ", ".join(sorted(p.applications))
             label = _quoted(_title(p)) + detail + (_quoted(shared) if _is_shared(p) else "")
             lines.append(f'    n{p.index}{before}"{label}"{after}')
@@ -238,7 +238,7 @@ def _name(kind: str, name: str) -> str:
 
 def _quoted(text: str) -> str:
     escapes = {'"': "#quot;", "<": "#lt;", ">": "#gt;"}
-    kept = text.replace("<br/>", "\0")
+    protected = text.replace("<br/>", "\0")
     for char, escape in escapes.items():
-        kept = kept.replace(char, escape)
-    return kept.replace("\0", "<br/>")
+        protected = protected.replace(char, escape)
+    return protected.replace("\0", "<br/>")

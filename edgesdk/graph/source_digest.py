@@ -54,7 +54,7 @@ from edgesdk.support.aliases import released_path
 _Code = FunctionType | type[Any]
 
 _MAX_DEFINITIONS = 1000
-_PLAIN = (type(None), bool, int, float, str, bytes)
+_PLAIN_TYPES = (type(None), bool, int, float, str, bytes)
 _HASHED_AS_TEXT = (int, str, complex, range, slice, PurePath, Decimal, Fraction, np.dtype)
 _TIMES = (datetime.date, datetime.time, datetime.timedelta, datetime.tzinfo)
 _SEQUENCES = (list, tuple, collections.deque)
@@ -351,7 +351,7 @@ class _Walk:
 
     def _content(self, value: Any) -> Any:
         """Returns *value* as plain data that names its types. Raises NotHashable."""
-        if type(value) in _PLAIN and _is_plain(value):
+        if type(value) in _PLAIN_TYPES and _is_plain(value):
             return [type(value).__name__, value]
         if type(value) in _SEQUENCES:
             return [type(value).__name__, [self._content(item) for item in value]]
@@ -411,8 +411,8 @@ class _Walk:
         self.unhashed[description] = self.unhashed.get(description, nonce) + f" {id(holder)}"
 
     def _note_writes(self, file: str) -> None:
-        for names, more in zip(self._writes, writes_in(file), strict=True):
-            names.update(more)
+        for names, new_names in zip(self._writes, writes_in(file), strict=True):
+            names.update(new_names)
 
     def _is_followed(self, code: _Code) -> bool:
         if code.__module__ == self._module or not is_library(code.__module__):
@@ -436,7 +436,7 @@ def _is_plain(value: object) -> bool:
         return -(1 << 63) <= value < 1 << 64
     if type(value) is str:  # file names that are not UTF-8 cannot be encoded
         return re.search("[\ud800-\udfff]", value) is None
-    return type(value) in _PLAIN or (type(value) is tuple and all(map(_is_plain, value)))
+    return type(value) in _PLAIN_TYPES or (type(value) is tuple and all(map(_is_plain, value)))
 
 
 def _is_module(value: object) -> bool:

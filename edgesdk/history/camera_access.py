@@ -36,19 +36,19 @@ class CameraAccess:
         mark = self._mark(folder)
         return mark is not None and mark.belongs_to(self._owner, folder)
 
-    def listed(self, folders: Iterable[str], caller: str | None) -> dict[str, str]:
+    def titles(self, folders: Iterable[str], caller: str | None) -> dict[str, str]:
         """Returns the titles of those *folders* that the node answers for.
 
         Nodes may share a history folder, and each event must be listed by one of them only.
         """
-        peers, found = self._sites(), {}
+        peers, titles = self._sites(), {}
         for folder in folders:
             mark = self._mark(folder)
             if mark and mark.owner != self._owner and (caller is not None or mark.node in peers):
                 continue
             camera = self._camera(folder)
-            found[folder] = camera.title if camera else ""
-        return found
+            titles[folder] = camera.title if camera else ""
+        return titles
 
     def refusal(self, folder: str, caller: str | None) -> str:
         """Returns why *caller* may not have images or video from *folder*; empty if it may."""

@@ -8,7 +8,7 @@ from typing import NamedTuple, Protocol
 from edgesdk.errors import UsageError
 from edgesdk.history.questions import ForgetRequest, QueryRequest
 from edgesdk.history.retention.deletion import Erasure
-from edgesdk.history.sql.query import MOST_ROWS, QueryResult, combined, lacks_results
+from edgesdk.history.sql.query import MAX_ROWS, QueryResult, combined, lacks_results
 from edgesdk.support.node_requests import Body, NodeRequest, Replies, Reply
 
 _ANSWER_S = 70.0  # a node answers or aborts a query within a minute
@@ -41,8 +41,8 @@ class ClusterRows(NamedTuple):
     notes: Mapping[str, str]
 
 
-def query_cluster(nodes: AskedNodes, sql: str, then: str | None = None) -> ClusterRows:
-    """Runs *sql* on each node's results, and *then* on the table ``rows`` of all answers.
+def query_cluster(nodes: AskedNodes, sql: str, combining_sql: str | None = None) -> ClusterRows:
+    """Runs *sql* on each node's results, and *combining_sql* on the table ``rows`` of all answers.
 
     Raises UsageError if no node answers.
     """
@@ -53,15 +53,15 @@ def query_cluster(nodes: AskedNodes, sql: str, then: str | None = None) -> Clust
         refusals = [reason for node, reason in failures.items() if node not in nodes.absent]
         raise UsageError("; ".join([*sorted(refusals, key=lacks_results)[:1], *absent]))
     cut = (
-        f"only the first {MOST_ROWS} rows were returned; aggregate in the query to get a complete "
+        f"only the first {MAX_ROWS} rows were returned; aggregate in the query to get a complete "
         "result"
     )
     notes = dict(failures)
-    for node, one in results.items():
-        if remarks := one.warnings + [cut] * (len(one.rows) == MOST_ROWS):
+    for node, node_result in results.items():
+        if remarks := node_result.warnings + [cut] * (len(node_result.rows) == MAX_ROWS):
             notes[node] = "; ".join(remarks)
     return ClusterRows(
-        combined(results, then) if then else combined(results),
+        combined(results, combining_sql) if combining_sql else combined(results),
         [node for node, reason in failures.items() if not lacks_results(reason)],
         notes,
     )

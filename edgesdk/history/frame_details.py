@@ -57,14 +57,14 @@ class FrameDetails:
     def thumbnail(self, camera: str, utc_ns: int, box: Box | None) -> bytes | None:
         """Returns a small JPEG of *box* and its surroundings; None if that time is not recorded.
         Raises CaptureError."""
-        rows = self._archive.pictures(camera, utc_ns - SECOND, utc_ns + SECOND)
+        rows = self._archive.frame_rows(camera, utc_ns - SECOND, utc_ns + SECOND)
         if not len(rows):
             return None
         with self._decoders:
             pixels = pixels_of(self._archive.root / camera, _nearest(rows, utc_ns))
         return cv2.imencode(".jpg", _around(pixels, box))[1].tobytes()
 
-    def moment(self, camera: str, utc_ns: int) -> Mapping[str, Any] | None:
+    def frame_outputs(self, camera: str, utc_ns: int) -> Mapping[str, Any] | None:
         """Returns the operators' outputs for the nearest processed frame, and its annotations.
 
         ``note`` says why stored outputs cannot be read. Returns None without recordings.
@@ -74,7 +74,7 @@ class FrameDetails:
             return None
         row = _nearest(rows, utc_ns)
         fields = ("utc_ns", "incarnation", "sequence", "width", "height")
-        at, incarnation, sequence, width, height = (int(row[name]) for name in fields)
+        frame_ns, incarnation, sequence, width, height = (int(row[name]) for name in fields)
         operators: list[dict[str, Any]] = []
         plan, note = self._plan(), ""
         if plan is not None and camera in plan.cameras:
@@ -84,13 +84,19 @@ class FrameDetails:
                 note = f"Model outputs cannot be shown: {error}"
             else:
                 info, operators = frame.info, _operators(plan, frame)
-                at, incarnation, sequence = info.capture_utc_ns, info.incarnation, info.sequence
+                frame_ns, incarnation, sequence = (
+                    info.capture_utc_ns,
+                    info.incarnation,
+                    info.sequence,
+                )
                 width, height = info.width, info.height
-        operators = operators or self._stored_outputs(camera, at)
-        file = hour_folder(self._archive.root / camera, at) / VERDICTS_FILE
-        verdicts = [v for v in read_verdicts([file] if file.exists() else []) if v.utc_ns == at]
+        operators = operators or self._stored_outputs(camera, frame_ns)
+        file = hour_folder(self._archive.root / camera, frame_ns) / VERDICTS_FILE
+        verdicts = [
+            v for v in read_verdicts([file] if file.exists() else []) if v.utc_ns == frame_ns
+        ]
         return {
-            "utc_ns": str(at),  # a browser's numbers are exact up to 2^53
+            "utc_ns": str(frame_ns),  # a browser's numbers are exact up to 2^53
             "incarnation": incarnation,
             "sequence": sequence,
             "width": width,
@@ -101,7 +107,7 @@ class FrameDetails:
             "explainable": plan is not None and camera in plan.cameras and not note,
         }
 
-    def why(self, camera: str, utc_ns: int, place: tuple[float, float]) -> list[dict[str, Any]]:
+    def trace(self, camera: str, utc_ns: int, place: tuple[float, float]) -> list[dict[str, Any]]:
         """Traces the object at *place* as ``edgesdk why`` does, from stored outputs alone.
 
         Raises UsageError and HistoryError.
@@ -112,12 +118,14 @@ class FrameDetails:
         frame = self._evaluate(plan, camera, rows, utc_ns)
         findings = explain(plan, frame, place)
         if all(finding.kept is not False for finding in findings):
-            at = frame.info.capture_utc_ns // 1000 * 1000
-            for app, found in results_between(self._archive.root / camera, at, at + 1000).items():
-                for result in (one for one in found if one.state != "ok"):
+            result_ns = frame.info.capture_utc_ns // 1000 * 1000
+            for app, app_results in results_between(
+                self._archive.root / camera, result_ns, result_ns + 1000
+            ).items():
+                for result in (candidate for candidate in app_results if candidate.state != "ok"):
                     reason = result.reason or "after its deadline"
-                    words = f"in the live run, this frame was {result.state} ({reason})"
-                    findings.append(Finding("the node", app, False, words))
+                    message = f"in the live run, this frame was {result.state} ({reason})"
+                    findings.append(Finding("the node", app, False, message))
         return [finding._asdict() for finding in findings]
 
     def overlay(self, camera: str, start_ns: int, end_ns: int) -> Overlay:
@@ -130,7 +138,7 @@ class FrameDetails:
         if stored or plan is None or camera not in plan.cameras:
             return stored
         frames = []
-        rows = self._archive.pictures(camera, start_ns - _BEFORE_NS, end_ns)
+        rows = self._archive.frame_rows(camera, start_ns - _BEFORE_NS, end_ns)
         for frame in evaluate_all(plan, camera, folder, rows):
             if frame.detections:
                 items = _items(frame.detections[max(frame.detections)], frame)
@@ -171,8 +179,12 @@ class FrameDetails:
 
     def _near(self, camera: str, utc_ns: int) -> Any:
         """Returns the frames around the nearest one."""
-        at = self._archive.nearest(camera, utc_ns)
-        return () if at is None else self._archive.pictures(camera, at - _BEFORE_NS, at + _AFTER_NS)
+        nearest_ns = self._archive.nearest(camera, utc_ns)
+        return (
+            ()
+            if nearest_ns is None
+            else self._archive.frame_rows(camera, nearest_ns - _BEFORE_NS, nearest_ns + _AFTER_NS)
+        )
 
 
 def _nearest(rows: Any, utc_ns: int) -> Any:
@@ -184,12 +196,12 @@ def _around(pixels: NDArray[np.uint8], box: Box | None) -> Any:
     size = np.array(pixels.shape[1::-1])
     corners = np.nan_to_num(np.array(box or (0, 0, 1, 1))).clip(0, 1).reshape(2, 2) * size
     scale = max(0.5, *(1.5 * (corners[1] - corners[0]) / _THUMBNAIL))
-    shown = np.clip(np.array(_THUMBNAIL) * scale, 1, size).astype(int)
-    x, y = origin = np.clip(corners.mean(axis=0) - shown / 2, 0, size - shown).astype(int)
-    factor = min(_THUMBNAIL / shown)
-    target = np.maximum(1, (shown * factor).round()).astype(int).tolist()
+    crop_size = np.clip(np.array(_THUMBNAIL) * scale, 1, size).astype(int)
+    x, y = origin = np.clip(corners.mean(axis=0) - crop_size / 2, 0, size - crop_size).astype(int)
+    factor = min(_THUMBNAIL / crop_size)
+    target = np.maximum(1, (crop_size * factor).round()).astype(int).tolist()
     crop = cv2.resize(
-        pixels[y : y + shown[1], x : x + shown[0]], target, interpolation=cv2.INTER_AREA
+        pixels[y : y + crop_size[1], x : x + crop_size[0]], target, interpolation=cv2.INTER_AREA
     )
     if box is not None:
         first, second = ((corners - origin) * factor).round().astype(int).tolist()
@@ -210,10 +222,10 @@ def _operators(plan: ExecutionPlan, frame: EvaluatedFrame) -> list[dict[str, Any
     ]
 
 
-def _items(found: Detections, frame: EvaluatedFrame) -> list[dict[str, Any]]:
-    """Returns *found* as JSON items, with boxes as fractions of the frame."""
+def _items(detections: Detections, frame: EvaluatedFrame) -> list[dict[str, Any]]:
+    """Returns *detections* as JSON items, with boxes as fractions of the frame."""
     width, height = frame.info.width, frame.info.height
-    items: list[dict[str, Any]] = found.to_json()["items"]
+    items: list[dict[str, Any]] = detections.to_json()["items"]
     for item in items:
         x1, y1, x2, y2 = item["box"]
         item["box"] = [x1 / width, y1 / height, x2 / width, y2 / height]

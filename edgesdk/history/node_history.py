@@ -86,7 +86,7 @@ class LiveHistory(BlankHistory):
         self._writer = ValueWriter(self._folders.folder)
         self._incarnations: dict[str, int] = {}
         self._recorded: Mapping[str, str] = {}
-        self._asking: threading.Thread | None = None
+        self._disk_query: threading.Thread | None = None
         self._packer = BackgroundPacker(clock)
         self._working: Child | None = None
         self._refresher = CacheRefresher()
@@ -146,19 +146,25 @@ class LiveHistory(BlankHistory):
         keep_ns = self._settings_of(config).keep_ns
         for camera in cameras:
             recorded = bool(keep_ns.get(camera))
-            if camera in self._incarnations and (self._folders.known(camera) or not recorded):
+            if camera in self._incarnations and (
+                self._folders.claimed_folder(camera) or not recorded
+            ):
                 continue
             state = "cannot be written" if self._is_absent else "does not respond"
             reason: object = f"{self.root} {state}"
             try:
-                if not self._is_absent and self._ask_disk(partial(self._look_up, camera, recorded)):
+                if not self._is_absent and self._ask_disk(
+                    partial(self._register_camera, camera, recorded)
+                ):
                     continue
             except (OSError, HistoryError) as error:
                 reason = error
             if recorded:
                 log.error("camera %s is not recorded: %s", camera, reason)
         ready = (name for name in self._incarnations.copy() if keep_ns.get(name))
-        return {name: str(folder) for name in ready if (folder := self._folders.known(name))}
+        return {
+            name: str(folder) for name in ready if (folder := self._folders.claimed_folder(name))
+        }
 
     def apply(self, config: Config, folders: Mapping[str, str]) -> None:
         """Applies the periods of *config*, and records to the *folders* from :meth:`prepare`."""
@@ -172,10 +178,10 @@ class LiveHistory(BlankHistory):
     @property
     def wants_retry(self) -> bool:
         """Returns whether the folder of a camera that is not recorded has become available."""
-        wanted = {name for name, keep_ns in self._folders.settings.keep_ns.items() if keep_ns}
-        missing = wanted & self._config.cameras.keys() - self._recorded.keys()
+        recorded = {name for name, keep_ns in self._folders.settings.keep_ns.items() if keep_ns}
+        missing = recorded & self._config.cameras.keys() - self._recorded.keys()
         is_available = not (self._is_stuck or self._is_absent)
-        return is_available and any(self._folders.known(name) for name in missing)
+        return is_available and any(self._folders.claimed_folder(name) for name in missing)
 
     def record(self, camera: str) -> str:
         """Returns the folder in which *camera* is recorded; empty if it is not."""
@@ -191,10 +197,10 @@ class LiveHistory(BlankHistory):
         operator: str,
         info: FrameInfo,
         values: Sequence[Any],
-        made_by: Sequence[Provenance],
+        provenance: Sequence[Provenance],
     ) -> None:
         if camera in self._recorded:
-            self._writer.keep(camera, operator, info, values, made_by)
+            self._writer.keep(camera, operator, info, values, provenance)
 
     def keep_gate(self, camera: str, operator: str, info: FrameInfo, passed: bool) -> None:
         if camera in self._recorded:
@@ -221,7 +227,7 @@ class LiveHistory(BlankHistory):
 
     @property
     def _is_stuck(self) -> bool:
-        return self._asking is not None and self._asking.is_alive()
+        return self._disk_query is not None and self._disk_query.is_alive()
 
     def _ask_disk(self, call: Callable[[], None]) -> bool:
         """Runs *call* and raises what it raises; returns False if the disk hangs, so that analysis
@@ -236,9 +242,9 @@ class LiveHistory(BlankHistory):
             except Exception as error:
                 raised.append(error)
 
-        self._asking = threading.Thread(target=run, name="history folder", daemon=True)
-        self._asking.start()
-        self._asking.join(_DISK_SECONDS)
+        self._disk_query = threading.Thread(target=run, name="history folder", daemon=True)
+        self._disk_query.start()
+        self._disk_query.join(_DISK_SECONDS)
         if raised:
             raise raised[0]
         return not self._is_stuck
@@ -248,7 +254,7 @@ class LiveHistory(BlankHistory):
             self.root.mkdir(parents=True, exist_ok=True, mode=0o700)
             mark_folder(self.root, HISTORY_VERSION, HistoryError)
 
-    def _look_up(self, camera: str, recorded: bool) -> None:
+    def _register_camera(self, camera: str, recorded: bool) -> None:
         archive = Archive(self.root)
         archive.check_version()
         if recorded or (self.root / camera).exists():
@@ -296,7 +302,7 @@ class LiveHistory(BlankHistory):
         """Starts :mod:`edgesdk.history.tuning.idle_work`, without any camera URI."""
         # A folder with another name than its camera's is left out: that name is another node's.
         cameras = [name for name, folder in self._recorded.items() if Path(folder).name == name]
-        said = Config(
+        reduced_config = Config(
             node=self._config.node,
             cameras={name: CameraConfig(uri="synthetic:") for name in cameras},
             apps={
@@ -311,7 +317,7 @@ class LiveHistory(BlankHistory):
             },
         )
         child = Child("edgesdk.history.tuning.idle_work:run", priority="idle", share_stderr=True)
-        child.start(os.fsencode(self.root) + b"\0" + msgspec.json.encode(said))
+        child.start(os.fsencode(self.root) + b"\0" + msgspec.json.encode(reduced_config))
         return child
 
 

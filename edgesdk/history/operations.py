@@ -14,7 +14,7 @@ import msgspec
 import numpy as np
 
 from edgesdk.errors import CaptureError, HistoryError, UsageError
-from edgesdk.history.events.index import MOST_EVENTS, EventIndex, EventQuery, EventRow, Position
+from edgesdk.history.events.index import MAX_EVENTS, EventIndex, EventQuery, EventRow, Position
 from edgesdk.history.events.summary import PEAK_US, Box, highest
 from edgesdk.history.frame_details import FrameDetails
 from edgesdk.history.store.archive import Archive
@@ -64,7 +64,7 @@ class NodeEvents(msgspec.Struct):
     no history.
     """
 
-    events: Annotated[list[EventRow], msgspec.Meta(max_length=MOST_EVENTS)] = []
+    events: Annotated[list[EventRow], msgspec.Meta(max_length=MAX_EVENTS)] = []
     next: Position | None = None
     labels: list[_Name] = []
     notes: list[str] = []
@@ -93,8 +93,8 @@ class HistoryOperations:
         of_camera: dict[str, Callable[[_Body], Any]] = {
             "image": lambda b: frames.image(b.camera, b.at_ns),
             "thumbnail": lambda b: frames.thumbnail(b.camera, b.at_ns, b.box),
-            "moment": lambda b: frames.moment(b.camera, b.at_ns),
-            "why": lambda b: frames.why(b.camera, b.at_ns, b.place),
+            "moment": lambda b: frames.frame_outputs(b.camera, b.at_ns),
+            "why": lambda b: frames.trace(b.camera, b.at_ns, b.place),
             "overlay": self._overlay,
             "playback": lambda b: self._clips.playback(b.camera, b.at_ns, b.codecs, seek=b.seek),
             "export": self._export,
@@ -128,11 +128,11 @@ class HistoryOperations:
             return self._store
 
     def _events(self, query: EventQuery, caller: str | None) -> NodeEvents:
-        titles = self._access.listed(self._archive.cameras(), caller)
+        titles = self._access.titles(self._archive.cameras(), caller)
         cameras = [name for name in titles if query.camera in ("", name)]
-        found = self._index.search(query, cameras, self._access.node)
+        page = self._index.search(query, cameras, self._access.node)
         groups: dict[tuple[str, int], list[EventRow]] = {}
-        for event in found.events:
+        for event in page.events:
             event.title = titles[event.camera]
             groups.setdefault((event.camera, event.best_us * 1000 // HOUR), []).append(event)
         for (camera, _), events in groups.items():
@@ -143,15 +143,15 @@ class HistoryOperations:
                 first, end = np.searchsorted(
                     np.sort(rows["utc_ns"]), [times - SECOND, times + SECOND]
                 )
-                for at in np.flatnonzero(first < end):
-                    events[at].video = "private" if is_private else "recorded"
-        labels = sorted(label[:1000] for label in found.labels if label)[:1000]
-        notes = list(dict.fromkeys(found.notes))[:5]
-        return NodeEvents(found.events, found.next, labels, notes, titles)
+                for index in np.flatnonzero(first < end):
+                    events[index].video = "private" if is_private else "recorded"
+        labels = sorted(label[:1000] for label in page.labels if label)[:1000]
+        notes = list(dict.fromkeys(page.notes))[:5]
+        return NodeEvents(page.events, page.next, labels, notes, titles)
 
     def _timeline(self, start_ns: int, end_ns: int, caller: str | None) -> Mapping[str, Any]:
         """Returns each camera's recorded periods, and its object counts per time step."""
-        titles = self._access.listed(self._archive.cameras(), caller)
+        titles = self._access.titles(self._archive.cameras(), caller)
         start_us, end_us = start_ns // 1000, end_ns // 1000
         step_us = max(PEAK_US, (end_us - start_us) // _STEPS)
         peaks: Mapping[str, list[tuple[int, int]]] = {}
@@ -162,14 +162,14 @@ class HistoryOperations:
             note = str(error)
         cameras = {}
         for camera, title in titles.items():
-            since = ((at - start_us, count) for at, count in peaks.get(camera, ()))
+            since = ((time_us - start_us, count) for time_us, count in peaks.get(camera, ()))
             periods = self._archive.recorded(camera, start_ns, end_ns)
             cameras[camera] = {
                 "title": title,
                 "video": [[begin // 1_000_000, end // 1_000_000] for begin, end in periods],
                 "found": [
-                    [at // step_us, count, (start_us + at) // 1000]
-                    for at, count in highest(since, step_us)
+                    [time_us // step_us, count, (start_us + time_us) // 1000]
+                    for time_us, count in highest(since, step_us)
                 ],
                 "refusal": self._access.refusal(camera, caller),
             }

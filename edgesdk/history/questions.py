@@ -50,7 +50,7 @@ def answer_query(root: str | None, body: Any) -> Any:
 def _for_msgpack(value: Any) -> Any:
     """Returns *value* with the integers that MessagePack cannot hold as text."""
     if isinstance(value, dict):
-        return {key: _for_msgpack(one) for key, one in value.items()}
+        return {key: _for_msgpack(item) for key, item in value.items()}
     if isinstance(value, list | tuple):
         return type(value)(map(_for_msgpack, value))
     return str(value) if isinstance(value, int) and not -(1 << 63) <= value < 1 << 64 else value

@@ -15,7 +15,7 @@ from edgesdk.sinks.base import DeliveryReport, Record, RecordWriter, Sink, Write
 from edgesdk.sinks.jsonl import LineFile, last_lines, lines_by_id
 from edgesdk.sinks.outbox import Outbox, OutboxEntry, OutboxLimits
 from edgesdk.support.locks import locked_folder
-from edgesdk.support.records import ResultRecord, encode, map_pictures
+from edgesdk.support.records import ResultRecord, encode, map_images
 
 
 class HistorySink(Sink):
@@ -53,7 +53,7 @@ class _HourFiles(RecordWriter):
         """Omits images, which can be recreated from the smaller video."""
         assert isinstance(record, ResultRecord)
         if record.outputs:
-            outputs = map_pictures(record.outputs, lambda name, picture: None)
+            outputs = map_images(record.outputs, lambda name, image: None)
             record = msgspec.structs.replace(record, outputs=outputs)
         return encode(record)
 
@@ -65,8 +65,8 @@ class _HourFiles(RecordWriter):
         for route, lines in by_file.items():
             try:
                 report.done += self._append(route, lines)
-            except WriterUnavailable as away:  # noqa: PERF203
-                report.away = away
+            except WriterUnavailable as error:  # noqa: PERF203
+                report.away = error
         return report
 
     def _append(self, route: str, lines: Sequence[OutboxEntry]) -> list[int]:
@@ -86,12 +86,12 @@ def live_end(hour: Path, app: str, frame: tuple[int, int]) -> tuple[str, str | N
     """Returns state and reason of the result that *app* had live for *frame* (incarnation,
     sequence), which was captured in *hour*'s folder; None where there was none, or it is packed and
     DuckDB is missing."""
-    wanted = b'"sequence":%d,' % frame[1]
+    sequence_field = b'"sequence":%d,' % frame[1]
     file = hour / f"{app}.jsonl"
     if file.exists():
         with file.open("rb") as lines:
             for line in lines:
-                if wanted in line:
+                if sequence_field in line:
                     record = msgspec.json.decode(line)
                     if (record["incarnation"], record["sequence"]) == frame:
                         return record["state"], record.get("reason")

@@ -16,7 +16,7 @@ from edgesdk.support.verbs import Verb
 if TYPE_CHECKING:
     from edgesdk.config import Config
     from edgesdk.history.replay.segment_server import FillServer
-    from edgesdk.history.web_view import PastPage
+    from edgesdk.history.web_view import HistoryPage
     from edgesdk.runtime import Node
 
 # Large enough for one minute of recorded video that a peer sends for processing.
@@ -52,10 +52,10 @@ def history_verbs(config: Config, node: Callable[[], Node]) -> dict[str, Verb]:
         return server.answer(body)
 
     @cache
-    def page() -> PastPage:
-        from edgesdk.history.web_view import PastPage
+    def page() -> HistoryPage:
+        from edgesdk.history.web_view import HistoryPage
 
-        return PastPage(None if root is None else Path(root), lambda: node().plan, node())
+        return HistoryPage(None if root is None else Path(root), lambda: node().plan, node())
 
     def view(request: tuple[str, Any]) -> Any:
         with filling:
@@ -72,8 +72,8 @@ def history_verbs(config: Config, node: Callable[[], Node]) -> dict[str, Verb]:
 
     return {
         "history.recipients": Verb(recipients, for_nodes=True, with_caller=True),
-        "history.view": Verb(view, for_nodes=True, most_bytes=_VIEW_BYTES, with_caller=True),
-        "history.fill": Verb(fill, for_nodes=True, most_bytes=_FILL_BYTES),
+        "history.view": Verb(view, for_nodes=True, max_bytes=_VIEW_BYTES, with_caller=True),
+        "history.fill": Verb(fill, for_nodes=True, max_bytes=_FILL_BYTES),
         "history.query": Verb(query),
         "history.forget": Verb(forget),
         "history.preview": Verb(partial(forget, dry_run=True)),

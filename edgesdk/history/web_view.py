@@ -1,4 +1,4 @@
-"""Implements the web UI's history requests; see :class:`edgesdk.support.snapshot.PastView`.
+"""Implements the web UI's history requests; see :class:`edgesdk.support.snapshot.HistoryView`.
 
 Every node with a web UI has one, so the modules that do the work are imported on first use.
 """
@@ -40,9 +40,9 @@ def _view_request(operation: str) -> NodeRequest[dict[str, Any], Any]:
     return NodeRequest(_VERB, Any, _TIMEOUTS.get(operation, _TIMEOUT_SECONDS))
 
 
-class PastPage:
-    """Implements :class:`~edgesdk.support.snapshot.PastView` over the folder *root*, which is None
-    for a node without a history. Thread-safe.
+class HistoryPage:
+    """Implements :class:`~edgesdk.support.snapshot.HistoryView` over the folder *root*, which is
+    None for a node without a history. Thread-safe.
 
     *plan* returns what the node runs now. *node* supplies camera settings and peers.
     """
@@ -80,41 +80,41 @@ class PastPage:
         """Runs the operation that the node *caller* has requested. Raises EdgeError."""
         from edgesdk.history.operations import converted
 
-        asked = converted(request, _PeerRequest)
-        return self._run(asked.operation, asked.body, caller)
+        peer_request = converted(request, _PeerRequest)
+        return self._run(peer_request.operation, peer_request.body, caller)
 
     def timeline(self, start_ns: int, end_ns: int) -> Mapping[str, Any]:
         """Returns each camera's recorded periods, and its detection counts per time step."""
-        found: Mapping[str, Any] = self.call(
+        reply: Mapping[str, Any] = self.call(
             "timeline", {"at": start_ns / 1e6, "until": end_ns / 1e6}
         )
-        return found
+        return reply
 
-    def picture(self, camera: str, utc_ns: int) -> bytes | None:
+    def image(self, camera: str, utc_ns: int) -> bytes | None:
         """Returns the frame nearest to *utc_ns* as a JPEG."""
-        found: bytes | None = self.call("image", {"camera": camera, "at": utc_ns / 1e6})
-        return found
+        reply: bytes | None = self.call("image", {"camera": camera, "at": utc_ns / 1e6})
+        return reply
 
-    def moment(self, camera: str, utc_ns: int) -> Mapping[str, Any] | None:
+    def frame_outputs(self, camera: str, utc_ns: int) -> Mapping[str, Any] | None:
         """Returns the operators' outputs for the processed frame nearest to *utc_ns*."""
-        found: Mapping[str, Any] | None = self.call(
+        reply: Mapping[str, Any] | None = self.call(
             "moment", {"camera": camera, "at": utc_ns / 1e6}
         )
-        return found
+        return reply
 
-    def judge(self, said: bytes) -> None:
+    def judge(self, body: bytes) -> None:
         """Stores an annotation, given as JSON of
         :class:`~edgesdk.history.store.frame_annotations.Verdict`. Raises UsageError.
         """
         from edgesdk.history.store.frame_annotations import Verdict, keep_verdict
 
         try:
-            verdict = msgspec.json.decode(said, type=Verdict, strict=False)
+            verdict = msgspec.json.decode(body, type=Verdict, strict=False)
         except msgspec.MsgspecError as error:
             raise UsageError(f"invalid annotation: {error}") from None
-        archive, at = self._archive(), verdict.utc_ns
-        there = verdict.camera in archive.cameras()
-        if not there or not len(archive.pictures(verdict.camera, at, at + 1)):
+        archive, utc_ns = self._archive(), verdict.utc_ns
+        is_recorded = verdict.camera in archive.cameras()
+        if not is_recorded or not len(archive.frame_rows(verdict.camera, utc_ns, utc_ns + 1)):
             raise UsageError("no such frame is recorded")
         try:
             keep_verdict(archive.root, verdict)
@@ -127,26 +127,30 @@ class PastPage:
         from edgesdk.history.store.frame_annotations import read_verdicts
 
         archive = self._archive()
-        with tempfile.TemporaryFile() as made:
-            export_coco(archive.root, read_verdicts(archive.verdicts()), made)
-            made.seek(0)
-            return made.read()
+        with tempfile.TemporaryFile() as zip_file:
+            export_coco(archive.root, read_verdicts(archive.verdicts()), zip_file)
+            zip_file.seek(0)
+            return zip_file.read()
 
     def query(self, sql: str) -> Mapping[str, Any]:
         """Returns ``columns`` and ``rows`` of one SELECT, and whether further rows were
         ``truncated``; ``warnings`` names damaged files. Raises UsageError."""
-        from edgesdk.history.sql.query import MOST_ROWS, ask
+        from edgesdk.history.sql.query import MAX_ROWS, ask
 
         result = ask(self._archive().root, sql)
-        return {**msgspec.structs.asdict(result), "truncated": len(result.rows) == MOST_ROWS}
+        return {**msgspec.structs.asdict(result), "truncated": len(result.rows) == MAX_ROWS}
 
     def _csv(self, sql: str) -> Iterator[bytes]:
         from edgesdk.history.sql.query_csv import table_csv
 
-        found = self.query(sql)
-        cut = f"Incomplete: only {len(found['rows'])} rows; use edgesdk query --csv for all of them"
-        notes = [cut] * found["truncated"] + [f"Incomplete: {one}" for one in found["warnings"]]
-        return table_csv(found["columns"], [*found["rows"], *([note] for note in notes)])
+        result = self.query(sql)
+        cut = (
+            f"Incomplete: only {len(result['rows'])} rows; use edgesdk query --csv for all of them"
+        )
+        notes = [cut] * result["truncated"] + [
+            f"Incomplete: {warning}" for warning in result["warnings"]
+        ]
+        return table_csv(result["columns"], [*result["rows"], *([note] for note in notes)])
 
     def _archive(self) -> Archive:
         from edgesdk.history.store.archive import Archive
@@ -162,8 +166,10 @@ class PastPage:
         with self._lock:
             if self._loaded is None:
                 access = CameraAccess(self._root or Path(), self._node)
-                has = self.has_history
-                operations = HistoryOperations(self._archive(), self._plan, access) if has else None
+                has_history = self.has_history
+                operations = (
+                    HistoryOperations(self._archive(), self._plan, access) if has_history else None
+                )
                 self._loaded = access, operations
             return self._loaded
 

@@ -108,8 +108,10 @@ class PackageBackend(BaseBackend):
     @classmethod
     def lacks(cls, text: str) -> tuple[str, ...]:
         """Returns the unsupported operators named in the runtime's message *text*, sorted."""
-        found = (match.group(1) for p in cls.lacking for match in p.finditer(text))
-        return tuple(sorted({name.strip(" .") for names in found for name in names.split(",")}))
+        operator_lists = (match.group(1) for p in cls.lacking for match in p.finditer(text))
+        return tuple(
+            sorted({name.strip(" .") for names in operator_lists for name in names.split(",")})
+        )
 
     @classmethod
     def refusal(cls, path: Path, device: str, error: BaseException) -> EdgeError | None:
@@ -166,16 +168,16 @@ def open_batches(options: LoadOptions, open_one: Callable[[int], M]) -> dict[int
     Sizes that the model does not support, or at which it mixes up rows, are omitted. An exception
     from *open_one* for size 1 is propagated.
     """
-    found = {1: open_one(1)}
-    one = found[1]
+    by_batch = {1: open_one(1)}
+    single = by_batch[1]
     for size in sizes(options)[1:]:
         try:
-            more = open_one(size)
+            batched = open_one(size)
         except EdgeError:
             continue
-        if rows_agree(one.inputs, one.run, more.run, size):
-            found[size] = more
-    return found
+        if rows_agree(single.inputs, single.run, batched.run, size):
+            by_batch[size] = batched
+    return by_batch
 
 
 class CompilerBackend(PackageBackend, Generic[M]):
@@ -223,15 +225,15 @@ class CompilerBackend(PackageBackend, Generic[M]):
         cancel: threading.Event | None = None,
     ) -> Artifact:
         artifact = super().prepare(model, device, options, None, cancel)
-        tell = progress or (lambda part, word: None)
+        report = progress or (lambda part, step: None)
         keys: dict[int, str] = {}
         store = options.store
         if store is not None and model.sha256 and self.traits(device, options):
             compile_one = self.compiler(model, device, options, progress, cancel)
-            wanted = sizes(options)
-            for done, batch in enumerate(wanted):
+            batch_sizes = sizes(options)
+            for done, batch in enumerate(batch_sizes):
                 self.stop_if(cancel, model)
-                tell(done / len(wanted), f"compiling batch {batch}")
+                report(done / len(batch_sizes), f"compiling batch {batch}")
                 key = self._key(model, device, options, batch)
                 if store.get(key) is None:
                     try:
@@ -240,9 +242,9 @@ class CompilerBackend(PackageBackend, Generic[M]):
                         if batch == 1:
                             raise
                         continue
-                    store.put(key, lambda path, made=compiled: self.write(made, path))  # type: ignore[misc]
+                    store.put(key, lambda path, compiled=compiled: self.write(compiled, path))  # type: ignore[misc]
                 keys[batch] = key
-        tell(1.0, "ready")
+        report(1.0, "ready")
         return replace(artifact, keys=keys)
 
     def open(
@@ -250,21 +252,23 @@ class CompilerBackend(PackageBackend, Generic[M]):
     ) -> tuple[dict[int, M], bool]:
         """Returns the compiled models by batch size, and whether size 1 came from the cache."""
         compile_one = self.compiler(artifact.model, device, options)
-        kept: set[int] = set()
+        cached_batches: set[int] = set()
 
         def open_one(batch: int) -> M:
-            found = self._kept(artifact, device, options, batch)
-            if found is not None:
-                kept.add(batch)
-                return found
-            made = compile_one(batch)
+            cached = self._from_cache(artifact, device, options, batch)
+            if cached is not None:
+                cached_batches.add(batch)
+                return cached
+            compiled = compile_one(batch)
             if options.store is not None and batch in artifact.keys:
-                options.store.put(artifact.keys[batch], lambda path: self.write(made, path))
-            return made
+                options.store.put(artifact.keys[batch], lambda path: self.write(compiled, path))
+            return compiled
 
-        return open_batches(options, open_one), 1 in kept
+        return open_batches(options, open_one), 1 in cached_batches
 
-    def _kept(self, artifact: Artifact, device: str, options: LoadOptions, batch: int) -> M | None:
+    def _from_cache(
+        self, artifact: Artifact, device: str, options: LoadOptions, batch: int
+    ) -> M | None:
         store, key = options.store, artifact.keys.get(batch)
         path = None if store is None or key is None else store.get(key)
         if store is None or key is None or path is None:

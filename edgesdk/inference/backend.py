@@ -445,11 +445,11 @@ class BaseBackend(ABC):
 
     def require(self, device: str) -> None:
         """Raises DeviceUnavailable, listing the available devices, if the device does not exist."""
-        have = [d.name for d in self.devices()]
-        if device not in have:
+        available = [d.name for d in self.devices()]
+        if device not in available:
             raise DeviceUnavailable(
                 f"{self.name} has no device {device!r} on this node; available: "
-                f"{', '.join(have) or 'none'}",
+                f"{', '.join(available) or 'none'}",
                 backend=self.name,
                 device=device,
             )

@@ -99,7 +99,7 @@ _WHOLE_BUS = (
     "in a container, use --device /dev/bus/usb and mount that folder too: the USB address "
     "changes on first use"
 )
-_AGAIN = "unplug and reconnect it; another program may be using it"
+_RECONNECT_ADVICE = "unplug and reconnect it; another program may be using it"
 # Accelerators inside a system on a chip do not appear on a bus.
 _JETSON = _Kind("NVIDIA Jetson", (), "", "", "tensorrt", "gpu", "in a container: --runtime nvidia")
 _ROCKCHIP = _Kind(
@@ -118,7 +118,7 @@ class Accelerator(NamedTuple):
 
     where: its bus addresses.
     backend: the backend that usually runs it.
-    ways: the backends and devices that list it.
+    routes: the backends and devices that list it.
     obstacle, remedy: why it cannot be used, and what to do; empty if no obstacle is visible.
     closed: the device node that this user may not open, if that is the obstacle.
     """
@@ -126,7 +126,7 @@ class Accelerator(NamedTuple):
     name: str
     where: str
     backend: str
-    ways: Sequence[tuple[str, str]] = ()
+    routes: Sequence[tuple[str, str]] = ()
     obstacle: str = ""
     remedy: str = ""
     closed: Path | None = None
@@ -144,31 +144,31 @@ def find_accelerators(
     devices: the devices that each working backend lists.
     places: the backend and device for each known PCI address.
     """
-    for chip, where, nodes in _present(root):
-        ways = [way for address, way in places.items() if address in where]
-        ways += [
-            (chip.backend, d) for d in devices.get(chip.backend, ()) if d.startswith(chip.device)
+    for kind, where, nodes in _present(root):
+        routes = [route for address, route in places.items() if address in where]
+        routes += [
+            (kind.backend, d) for d in devices.get(kind.backend, ()) if d.startswith(kind.device)
         ]
         closed = next((node for node in nodes if not os.access(node, os.R_OK | os.W_OK)), None)
         obstacle = remedy = ""
-        if chip.node and not nodes:
-            patterns = " or ".join(f"/dev/{pattern}" for pattern in chip.node.split())
-            obstacle, remedy = f"no driver ({patterns})", chip.driver
+        if kind.node and not nodes:
+            patterns = " or ".join(f"/dev/{pattern}" for pattern in kind.node.split())
+            obstacle, remedy = f"no driver ({patterns})", kind.driver
         elif not nodes and where.startswith("USB"):
             obstacle, remedy = "its device is not in /dev/bus/usb", _WHOLE_BUS
         elif closed is not None:
             obstacle = f"no permission for /{closed.relative_to(root)}"
             remedy = "add this user to the group that owns it"
-        elif not ways:
-            obstacle = f"{chip.backend} does not list it"
-            if chip.backend in unavailable:
-                detail, _, remedy = unavailable[chip.backend].partition("; next: ")
-                obstacle = f"{chip.backend}: {detail}"
-            if chip.device == "CUDA":
+        elif not routes:
+            obstacle = f"{kind.backend} does not list it"
+            if kind.backend in unavailable:
+                detail, _, remedy = unavailable[kind.backend].partition("; next: ")
+                obstacle = f"{kind.backend}: {detail}"
+            if kind.device == "CUDA":
                 remedy = nvidia.remedy(nvidia.first_gpu())
-            remedy = remedy or chip.runtime or _AGAIN
-        unique = list(dict.fromkeys(ways))
-        yield Accelerator(chip.name, where, chip.backend, unique, obstacle, remedy, closed)
+            remedy = remedy or kind.runtime or _RECONNECT_ADVICE
+        unique = list(dict.fromkeys(routes))
+        yield Accelerator(kind.name, where, kind.backend, unique, obstacle, remedy, closed)
 
 
 @cache
@@ -193,13 +193,15 @@ def unusable_accelerators(root: Path = Path("/")) -> tuple[tuple[str, str], ...]
                 continue
             backends[entry.name] = entry.backend
             with suppress(EdgeError):
-                listed = [device for device in entry.backend.devices() if device.kind != "cpu"]
-                devices[entry.name] = [device.name for device in listed]
-                places |= {d.pci: (entry.name, d.name) for d in listed if d.pci}
-    found = []
-    for one in find_accelerators(root, unavailable, devices, places):
-        reason = one.obstacle and f"{one.obstacle}; {one.remedy}"
-        for backend, device in one.ways[::-1]:  # its usual backend first
+                accelerators = [
+                    device for device in entry.backend.devices() if device.kind != "cpu"
+                ]
+                devices[entry.name] = [device.name for device in accelerators]
+                places |= {d.pci: (entry.name, d.name) for d in accelerators if d.pci}
+    unusable = []
+    for accelerator in find_accelerators(root, unavailable, devices, places):
+        reason = accelerator.obstacle and f"{accelerator.obstacle}; {accelerator.remedy}"
+        for backend, device in accelerator.routes[::-1]:  # its usual backend first
             result = run_self_test(backends[backend], device)
             if result is not None and result.outcome == "agrees":
                 reason = ""  # that outweighs any obstacle
@@ -207,27 +209,29 @@ def unusable_accelerators(root: Path = Path("/")) -> tuple[tuple[str, str], ...]
                 break
             reason = reason or result.detail
         if reason:
-            found.append((one.name, reason))
-    return tuple(found)
+            unusable.append((accelerator.name, reason))
+    return tuple(unusable)
 
 
 def _present(root: Path) -> Iterator[tuple[_Kind, str, list[Path]]]:
     """Yields the type, the location and the device nodes of each accelerator."""
     is_jetson = (root / "etc/nv_tegra_release").exists()
-    for chip in _KINDS:
-        seen = _seen(chip, root)
-        nodes = _nodes(chip, root) if chip.node else _usb_nodes(seen, root)
+    for kind in _KINDS:
+        addresses = _bus_addresses(kind, root)
+        nodes = _nodes(kind, root) if kind.node else _usb_nodes(addresses, root)
         # Only the bus shows which GPU a render node belongs to, and a Jetson has /dev/nvidia0 too.
-        if seen or (nodes and chip.node != _RENDER and not (is_jetson and chip.device == "CUDA")):
-            yield chip, ", ".join(seen) or f"/dev/{nodes[0].name}", nodes
+        if addresses or (
+            nodes and kind.node != _RENDER and not (is_jetson and kind.device == "CUDA")
+        ):
+            yield kind, ", ".join(addresses) or f"/dev/{nodes[0].name}", nodes
     if is_jetson:
         yield _JETSON, "on this board", []
-    if "rockchip,rk35" in _word(root / "proc/device-tree/compatible"):
+    if "rockchip,rk35" in _read_attribute(root / "proc/device-tree/compatible"):
         yield _ROCKCHIP, "on this board", [n for n in _nodes(_ROCKCHIP, root) if _is_npu(n, root)]
 
 
-def _nodes(chip: _Kind, root: Path) -> list[Path]:
-    return sorted(node for pattern in chip.node.split() for node in (root / "dev").glob(pattern))
+def _nodes(kind: _Kind, root: Path) -> list[Path]:
+    return sorted(node for pattern in kind.node.split() for node in (root / "dev").glob(pattern))
 
 
 def _is_npu(node: Path, root: Path) -> bool:
@@ -236,33 +240,36 @@ def _is_npu(node: Path, root: Path) -> bool:
     return not driver.exists() or driver.resolve().name.lower() == "rknpu"
 
 
-def _seen(chip: _Kind, root: Path) -> list[str]:
+def _bus_addresses(accelerator_kind: _Kind, root: Path) -> list[str]:
     """Returns the bus addresses of the accelerator."""
-    found = [
+    addresses = [
         f"USB {folder.name}"
         for folder in sorted((root / _USB).glob("*"))
-        if (_word(folder / "idVendor"), _word(folder / "idProduct")) in chip.ids
+        if (_read_attribute(folder / "idVendor"), _read_attribute(folder / "idProduct"))
+        in accelerator_kind.ids
     ]
     for folder in sorted((root / _PCI).glob("*")):
-        vendor, kind, product = (_word(folder / key) for key in ("vendor", "class", "device"))
-        for wanted, second in chip.ids:
-            if vendor == f"0x{wanted}" and (kind.startswith(second) or product == f"0x{second}"):
-                found.append(f"PCI {folder.name}")
-    return found
+        vendor, kind, product = (
+            _read_attribute(folder / key) for key in ("vendor", "class", "device")
+        )
+        for vendor_id, second in accelerator_kind.ids:
+            if vendor == f"0x{vendor_id}" and (kind.startswith(second) or product == f"0x{second}"):
+                addresses.append(f"PCI {folder.name}")
+    return addresses
 
 
-def _usb_nodes(seen: Sequence[str], root: Path) -> list[Path]:
-    """Returns the device nodes of the USB addresses in *seen*."""
+def _usb_nodes(addresses: Sequence[str], root: Path) -> list[Path]:
+    """Returns the device nodes of the USB addresses in *addresses*."""
     nodes = []
-    for name in seen:
+    for name in addresses:
         folder = root / _USB / name.removeprefix("USB ")
-        bus, number = _word(folder / "busnum"), _word(folder / "devnum")
+        bus, number = _read_attribute(folder / "busnum"), _read_attribute(folder / "devnum")
         if bus.isdigit() and number.isdigit():
             nodes.append(root / f"dev/bus/usb/{int(bus):03}/{int(number):03}")
     return [node for node in nodes if node.exists()]
 
 
-def _word(path: Path) -> str:
+def _read_attribute(path: Path) -> str:
     try:
         return path.read_text(errors="replace").strip("\0\n ")
     except OSError:

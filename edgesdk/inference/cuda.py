@@ -98,26 +98,26 @@ class Cuda:
                 f"the CUDA runtime lacks {function}", reason="version"
             ) from None
         if code:
-            said = self._library.cudaGetErrorString(code).decode("utf-8", "replace")
+            message = self._library.cudaGetErrorString(code).decode("utf-8", "replace")
             kind = OutOfMemory if code == _NO_MEMORY else InferFailed
             raise (DeviceLost if code in _FATAL else kind)(
-                f"CUDA: {said} ({function})", detail=f"error {code}"
+                f"CUDA: {message} ({function})", detail=f"error {code}"
             )
 
     def versions(self) -> dict[str, str]:
         """Returns the release of the runtime, and the newest one that the driver supports."""
-        found = {}
+        versions = {}
         for name, function in _VERSIONS.items():
             number = ctypes.c_int()
             self.call(function, ctypes.byref(number))
-            found[name] = f"{number.value // 1000}.{number.value % 1000 // 10}"
-        return found
+            versions[name] = f"{number.value // 1000}.{number.value % 1000 // 10}"
+        return versions
 
     def count(self) -> int:
         """Returns the number of GPUs. Raises InferFailed, describing the driver problem."""
-        found = ctypes.c_int()
-        self.call("cudaGetDeviceCount", ctypes.byref(found))
-        return found.value
+        count = ctypes.c_int()
+        self.call("cudaGetDeviceCount", ctypes.byref(count))
+        return count.value
 
     def capability(self, gpu: int) -> str:
         """Returns the compute capability, such as ``8.7`` of an Orin: engines are built for it."""
@@ -129,12 +129,12 @@ class Cuda:
         return f"{domain:04x}:{bus:02x}:{device:02x}.0"
 
     def _attributes(self, gpu: int, *numbers: int) -> list[int]:
-        found = []
+        values = []
         for number in numbers:
             value = ctypes.c_int()
             self.call("cudaDeviceGetAttribute", ctypes.byref(value), number, gpu)
-            found.append(value.value)
-        return found
+            values.append(value.value)
+        return values
 
     def use(self, gpu: int) -> None:
         """Selects *gpu* for this thread's later calls. Waiting for it then sleeps, in every library
@@ -149,9 +149,9 @@ class Cuda:
 
     def stream(self) -> int:
         """Returns a new stream."""
-        found = ctypes.c_void_p()
-        self.call("cudaStreamCreate", ctypes.byref(found))
-        return int(found.value or 0)
+        handle = ctypes.c_void_p()
+        self.call("cudaStreamCreate", ctypes.byref(handle))
+        return int(handle.value or 0)
 
     def wait(self, stream: int) -> None:
         """Waits until all work on *stream* has finished, with the GIL released."""

@@ -66,14 +66,14 @@ def declare_devices(devices: Sequence[str]) -> None:
 
 def all_declared_devices() -> list[str]:
     """Returns the declared devices of all backends, as ``BACKEND:ADDRESS``."""
-    every = (*_declared, *os.environ.get(DEVICES, "").split(","))
-    return [device.strip() for device in every if device.strip()]
+    declared = (*_declared, *os.environ.get(DEVICES, "").split(","))
+    return [device.strip() for device in declared if device.strip()]
 
 
 def declared_devices(backend: str) -> list[str]:
     """Returns the addresses of the declared devices of *backend*."""
-    mine = [device.partition(":") for device in all_declared_devices()]
-    return list(dict.fromkeys(address for name, _, address in mine if name == backend and address))
+    parts = [device.partition(":") for device in all_declared_devices()]
+    return list(dict.fromkeys(address for name, _, address in parts if name == backend and address))
 
 
 def register_backend(backend: Backend) -> None:
@@ -101,22 +101,22 @@ def discover() -> list[BackendEntry]:
                 f"{point.value} of {_origin(point)}; uninstall one of them",
                 backend=point.name,
             )
-    found: dict[str, EntryPoint | Backend] = {**points, **_registered}
+    by_name: dict[str, EntryPoint | Backend] = {**points, **_registered}
     allowed = _allowed()
     if allowed is None:
-        return [_load(point) for _, point in sorted(found.items())]
+        return [_load(point) for _, point in sorted(by_name.items())]
     entries = []
     for name in allowed:
-        if name in found:
-            entries.append(_load(found[name]))
+        if name in by_name:
+            entries.append(_load(by_name[name]))
         else:
             detail = f"{ALLOW} lists it, but no installed package provides it"
             step = f"remove it from {ALLOW}, or install the package that provides it"
             entries.append(_refused(name, "", "package", detail, step))
-    for name, brought in sorted(found.items()):
+    for name, brought in sorted(by_name.items()):
         if name not in allowed:
-            words = f"{ALLOW} does not allow it", f"add it to {ALLOW}"
-            entries.append(_refused(name, _origin(brought), "permission", *words))
+            refusal = f"{ALLOW} does not allow it", f"add it to {ALLOW}"
+            entries.append(_refused(name, _origin(brought), "permission", *refusal))
     return entries
 
 

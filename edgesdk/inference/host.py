@@ -44,8 +44,8 @@ def processor(root: Path = Path("/")) -> str:
         text = (root / "proc/cpuinfo").read_text(errors="replace")
     except OSError:
         return platform.machine()
-    found = re.search(r"^model name\s*:\s*(.+)$", text, re.M)
-    return found.group(1).strip() if found else platform.machine()
+    match = re.search(r"^model name\s*:\s*(.+)$", text, re.M)
+    return match.group(1).strip() if match else platform.machine()
 
 
 def resident_bytes() -> int:
@@ -74,8 +74,8 @@ def proportional_bytes(pid: int) -> int:
         text = Path(f"/proc/{pid}/smaps_rollup").read_text()
     except OSError:
         return 0
-    found = re.search(r"^Pss:\s+(\d+) kB", text, re.M)
-    return int(found[1]) * 1024 if found else 0
+    match = re.search(r"^Pss:\s+(\d+) kB", text, re.M)
+    return int(match[1]) * 1024 if match else 0
 
 
 def cpu_limit(root: Path = Path("/")) -> float | None:
@@ -100,8 +100,8 @@ def memory_limit(root: Path = Path("/")) -> int | None:
 def _numbers(folder: Path, *files: str) -> list[int]:
     """Returns the numbers in *files*; none if one is missing or means "unlimited"."""
     with suppress(OSError, ValueError):
-        found = [int(word) for file in files for word in (folder / file).read_text().split()]
-        return found if min(found) > 0 else []
+        numbers = [int(token) for file in files for token in (folder / file).read_text().split()]
+        return numbers if min(numbers) > 0 else []
     return []
 
 

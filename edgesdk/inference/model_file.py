@@ -109,10 +109,10 @@ def check_file(model: ModelFile) -> None:
             raise ModelInvalid(f"{model.path} is empty")
     except OSError as error:
         raise ModelInvalid(f"{model.path} cannot be read: {error.strerror}") from error
-    found = fingerprint(model.path) if model.sha256 else ""
-    if found != model.sha256.lower():
+    actual = fingerprint(model.path) if model.sha256 else ""
+    if actual != model.sha256.lower():
         raise DigestMismatch(
-            f"{model.path} has SHA-256 {found[:16]}…, expected {model.sha256[:16].lower()}…; pull "
+            f"{model.path} has SHA-256 {actual[:16]}…, expected {model.sha256[:16].lower()}…; pull "
             "it again, or correct the card"
         )
 
@@ -124,13 +124,16 @@ def card_shapes(model: ModelFile, inputs: Sequence[Sequence[str]]) -> list[tuple
     input (it is then ``""``), which matches the first input that no other name matches. Raises
     CardError if the card names an input that the file lacks.
     """
-    left = dict(model.inputs)
-    unnamed = left.pop("", None)
-    shapes = [next((left.pop(name) for name in names if name in left), None) for names in inputs]
-    if left:
-        have = ", ".join(repr(names[0]) for names in inputs)
+    unmatched = dict(model.inputs)
+    unnamed = unmatched.pop("", None)
+    shapes = [
+        next((unmatched.pop(name) for name in names if name in unmatched), None) for names in inputs
+    ]
+    if unmatched:
+        input_names = ", ".join(repr(names[0]) for names in inputs)
         raise CardError(
-            f"the card of {model.path.name} names input {next(iter(left))!r}; the file has {have}"
+            f"the card of {model.path.name} names input {next(iter(unmatched))!r}; the file has "
+            f"{input_names}"
         )
     if unnamed is not None and None in shapes:
         shapes[shapes.index(None)] = unnamed

@@ -43,9 +43,9 @@ def first_gpu() -> tuple[str, float] | None:
         return "this GPU", float(cuda().capability(0))
     query = ["nvidia-smi", "--query-gpu=name,compute_cap", "--format=csv,noheader"]
     with suppress(OSError, subprocess.TimeoutExpired):
-        said = subprocess.run(query, capture_output=True, text=True, timeout=10).stdout
-        if found := re.match(r"(.+), (\d+\.\d+)", said):
-            return found[1], float(found[2])
+        output = subprocess.run(query, capture_output=True, text=True, timeout=10).stdout
+        if match := re.match(r"(.+), (\d+\.\d+)", output):
+            return match[1], float(match[2])
     return None
 
 

@@ -59,10 +59,10 @@ class SelfTest:
         worst = 0.0
         for inputs in samples(session.describe().inputs, 2):
             expected = self.answer(next(iter(inputs.values())))
-            found = next(iter(session.infer(inputs).values()), np.empty(0))
-            if found.shape != expected.shape or not np.isfinite(found).all():
+            output = next(iter(session.infer(inputs).values()), np.empty(0))
+            if output.shape != expected.shape or not np.isfinite(output).all():
                 return float("inf")
-            worst = max(worst, float(np.abs(found - expected).max() / np.ptp(expected)))
+            worst = max(worst, float(np.abs(output - expected).max() / np.ptp(expected)))
         return worst
 
 
@@ -106,9 +106,9 @@ def run_self_test(
             return SelfTestResult(test.name, "unavailable", str(error))
         try:
             difference = test.difference(session)
-            began = time.perf_counter()
+            start_s = time.perf_counter()
             session.warm((1,), rounds=1)
-            took = round((time.perf_counter() - began) * 1e3, 2)
+            elapsed_ms = round((time.perf_counter() - start_s) * 1e3, 2)
         except EdgeError as error:
             return SelfTestResult(test.name, "failed", str(error))
         finally:
@@ -116,9 +116,9 @@ def run_self_test(
     precision = session.describe().precision
     if difference > TOLERANCE:
         detail = f"its result differs from the CPU's by {difference:.2g} of the range"
-        return SelfTestResult(test.name, "disagrees", detail, None, took, precision)
+        return SelfTestResult(test.name, "disagrees", detail, None, elapsed_ms, precision)
     _passed.setdefault(backend, set()).add(device)
-    return SelfTestResult(test.name, "agrees", "", difference, took, precision)
+    return SelfTestResult(test.name, "agrees", "", difference, elapsed_ms, precision)
 
 
 def require_correct(backend: Backend, device: Device, store: ArtifactStore | None = None) -> None:

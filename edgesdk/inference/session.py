@@ -84,12 +84,12 @@ class CheckedSession(ABC):
         costs = {}
         for batch in batches or self._spec.batches:
             inputs = zeros(self._spec, batch)
-            took = []
+            durations = []
             for _ in range(rounds):
                 start = time.perf_counter_ns()
                 self.infer(inputs)
-                took.append(time.perf_counter_ns() - start)
-            costs[batch] = min(took)
+                durations.append(time.perf_counter_ns() - start)
+            costs[batch] = min(durations)
         return costs
 
     def submit(
@@ -101,7 +101,7 @@ class CheckedSession(ABC):
         with self._submit_lock:
             if self._unloaded:
                 self._slots.release()
-                raise self._gone()
+                raise self._unloaded_error()
             ticket = Ticket(self._tickets)
             self._tickets += 1
             ticket.notify(done)
@@ -156,7 +156,7 @@ class CheckedSession(ABC):
         self._places.get()
         try:
             if self._unloaded and not submitted:
-                raise self._gone()
+                raise self._unloaded_error()
             start = time.perf_counter_ns()
             try:
                 outputs = self._run(inputs, batch)
@@ -180,15 +180,15 @@ class CheckedSession(ABC):
     def _count(self, batch: int = 0, busy_ns: int = 0) -> None:
         """Counts an inference of *batch* rows. A failed inference has 0 rows."""
         with self._counts:
-            was = self._stats
+            previous = self._stats
             self._stats = Stats(
-                was.inferences + (batch > 0),
-                was.items + batch,
-                was.failures + (batch == 0),
-                was.busy_ns + busy_ns,
+                previous.inferences + (batch > 0),
+                previous.items + batch,
+                previous.failures + (batch == 0),
+                previous.busy_ns + busy_ns,
             )
 
-    def _gone(self) -> UsageError:
+    def _unloaded_error(self) -> UsageError:
         return UsageError(f"this {self._spec.backend} session was unloaded; load the model again")
 
 
@@ -253,7 +253,7 @@ class InputChecker:
 
         Raises InputMismatch, naming the input and its actual and expected values.
         """
-        found: Tensors = {}
+        arrays: Tensors = {}
         batch = 0
         for name, array in inputs.items():
             spec = self._names.get(name)
@@ -271,22 +271,22 @@ class InputChecker:
             if batch and count != batch:
                 raise self._error(f"input {name!r} is a batch of {count}, another of {batch}")
             batch = count
-            found[spec.name] = np.asarray(array, order="C")  # ascontiguousarray has no scalars
+            arrays[spec.name] = np.asarray(array, order="C")  # ascontiguousarray has no scalars
         for spec in self._spec.inputs:
-            if spec.name not in found:
+            if spec.name not in arrays:
                 raise self._error(
                     f"input {spec.name!r} is missing; the model has {self._listing()}"
                 )
-        return found, batch or 1  # a model without inputs
+        return arrays, batch or 1  # a model without inputs
 
     def _batch(self, spec: TensorSpec, shape: tuple[int, ...]) -> int:
-        wanted = spec.shape
-        fits = len(shape) == len(wanted) and all(
-            w is None or w == n for w, n in zip(wanted[1:], shape[1:], strict=True)
+        expected = spec.shape
+        fits = len(shape) == len(expected) and all(
+            w is None or w == n for w, n in zip(expected[1:], shape[1:], strict=True)
         )
-        if not wanted and fits:
+        if not expected and fits:
             return 1
-        first = wanted[0] if wanted else None
+        first = expected[0] if expected else None
         if fits and first is None:
             return 1
         if fits and first is not None and first > 0 and shape[0] % first == 0:
@@ -295,11 +295,11 @@ class InputChecker:
                 return count
             raise self._error(
                 f"input {spec.name!r} is a batch of {count}; this session supports batches of "
-                f"{_words(self._spec.batches)}"
+                f"{_alternatives(self._spec.batches)}"
             )
         raise self._error(
             f"input {spec.name!r} has shape {list(shape)}; the model takes "
-            f"{['any' if n is None else n for n in wanted]}"
+            f"{['any' if n is None else n for n in expected]}"
         )
 
     def _listing(self) -> str:
@@ -312,7 +312,7 @@ class InputChecker:
         return InputMismatch(message, backend=self._spec.backend, device=self._spec.device)
 
 
-def _words(numbers: tuple[int, ...]) -> str:
+def _alternatives(numbers: tuple[int, ...]) -> str:
     return " or ".join(str(n) for n in numbers)
 
 
@@ -321,9 +321,9 @@ def samples(inputs: tuple[TensorSpec, ...], count: int, seed: int = 20261121) ->
     the dtype.
     """
     rng = np.random.default_rng(seed)
-    made: list[Tensors] = []
+    generated: list[Tensors] = []
     for _ in range(count):
-        one: Tensors = {}
+        sample: Tensors = {}
         for spec in inputs:
             shape = tuple(n or 1 for n in spec.shape)
             dtype = np.dtype(spec.dtype)
@@ -339,9 +339,9 @@ def samples(inputs: tuple[TensorSpec, ...], count: int, seed: int = 20261121) ->
                 values = low + mixed * (high - low)
             else:
                 values = mixed > 0.5
-            one[spec.name] = np.asarray(values, dtype=dtype)
-        made.append(one)
-    return made
+            sample[spec.name] = np.asarray(values, dtype=dtype)
+        generated.append(sample)
+    return generated
 
 
 def rows_agree(
@@ -357,20 +357,20 @@ def rows_agree(
     same = same or close
     if any(not s.shape or s.shape[0] is None for s in inputs):
         return False
-    alone = samples(inputs, batch)
+    singles = samples(inputs, batch)
     try:
-        expected = [single(one) for one in alone]
-        stacked = {s.name: np.concatenate([one[s.name] for one in alone]) for s in inputs}
-        found = together(stacked)
+        expected = [single(sample) for sample in singles]
+        stacked = {s.name: np.concatenate([sample[s.name] for sample in singles]) for s in inputs}
+        batch_outputs = together(stacked)
     except EdgeError:
         return False
     for name, first in expected[0].items():
-        array = found[name]
+        array = batch_outputs[name]
         if first.ndim == 0 or array.shape != batched(first.shape, batch):
             return False
         step = first.shape[0]
-        for row, one in enumerate(expected):
-            if not same(array[row * step : (row + 1) * step], one[name]):
+        for row, single_outputs in enumerate(expected):
+            if not same(array[row * step : (row + 1) * step], single_outputs[name]):
                 return False
     return True
 

@@ -28,7 +28,14 @@ from edgesdk.inference.backend import (
     Tensors,
 )
 from edgesdk.inference.session import CheckedSession
-from edgesdk.inference.worker_process import Explain, Worker, amended, call_once, main, named
+from edgesdk.inference.worker_process import (
+    Explain,
+    Worker,
+    amended,
+    call_once,
+    main,
+    resolve_function,
+)
 
 __all__ = ["DeviceWorkers", "Worker", "WorkerBackend", "WorkerSession", "evidence", "main"]
 
@@ -100,14 +107,24 @@ class WorkerSession(CheckedSession):
 class DeviceWorkers:
     """Keeps one worker process per device, and loads sessions in it. Thread-safe.
 
-    *chip* is the display name of the device type, and *load* the function (``module:name``) that
-    opens a session in the worker. For *compiles*, see :class:`WorkerSession`.
+    *device_title* is the display name of the device type, and *load* the function (``module:name``)
+    that opens a session in the worker. For *compiles*, see :class:`WorkerSession`.
     """
 
     def __init__(
-        self, chip: str, load: str, explain: Explain | None = None, *, compiles: bool = False
+        self,
+        device_title: str,
+        load: str,
+        explain: Explain | None = None,
+        *,
+        compiles: bool = False,
     ) -> None:
-        self._chip, self._load, self._explain, self._compiles = chip, load, explain, compiles
+        self._device_title, self._load, self._explain, self._compiles = (
+            device_title,
+            load,
+            explain,
+            compiles,
+        )
         self._lock = threading.Lock()
         self._workers: dict[str, Worker] = {}
 
@@ -120,7 +137,9 @@ class DeviceWorkers:
             if worker is None or not worker.join():
                 if worker is not None:
                     worker.leave()
-                worker = self._workers[device] = Worker(f"{self._chip} {device}", self._explain)
+                worker = self._workers[device] = Worker(
+                    f"{self._device_title} {device}", self._explain
+                )
                 worker.join()
         try:
             return WorkerSession(
@@ -159,8 +178,8 @@ class WorkerBackend(BaseBackend):
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._workers = DeviceWorkers(self.chip, self._here("load_here"), self.explain)
-        self._seen: tuple[float, list[Device]] = (-self._fresh_s, [])
+        self._workers = DeviceWorkers(self.chip, self._function_path("load_here"), self.explain)
+        self._device_cache: tuple[float, list[Device]] = (-self._fresh_s, [])
         self._version = ""
 
     def probe(self) -> Probe:
@@ -179,16 +198,16 @@ class WorkerBackend(BaseBackend):
 
     def devices(self) -> list[Device]:
         with self._lock:
-            at, seen = self._seen
-            if time.monotonic() - at > self._fresh_s:
-                seen = [Device(*one) for one in self.ask("listed")]
-                self._seen = time.monotonic(), seen
-            return seen
+            listed_at, devices = self._device_cache
+            if time.monotonic() - listed_at > self._fresh_s:
+                devices = [Device(*fields) for fields in self.ask("listed")]
+                self._device_cache = time.monotonic(), devices
+            return devices
 
     def load(self, artifact: Artifact, device: str, options: LoadOptions) -> Session:
         self.require(device)
-        one = replace(options, batches=(1,), store=None)
-        return self._workers.load(artifact, device, one, self.address(device))
+        single_batch = replace(options, batches=(1,), store=None)
+        return self._workers.load(artifact, device, single_batch, self.address(device))
 
     def explain(self, error: EdgeError, output: str) -> EdgeError:
         """Returns the error to raise for a failed call. By default it is *error* with the end of
@@ -208,9 +227,11 @@ class WorkerBackend(BaseBackend):
     def ask(self, function: str, *arguments: Any) -> Any:
         """Calls the module's *function* in a separate process, and returns its result."""
         name = f"{self.name}'s runtime"
-        return call_once(name, self._here(function), *arguments, seconds=20, explain=self.explain)
+        return call_once(
+            name, self._function_path(function), *arguments, seconds=20, explain=self.explain
+        )
 
-    def _here(self, function: str) -> str:
+    def _function_path(self, function: str) -> str:
         return f"{type(self).__module__}:{function}"
 
 
@@ -227,7 +248,7 @@ _numbers = itertools.count(1)
 
 def load(function: str, artifact: Artifact, device: str, options: LoadOptions) -> Any:
     """Loads a session in the child; returns its number and its description."""
-    session: Session = named(function)(artifact, device, options)
+    session: Session = resolve_function(function)(artifact, device, options)
     number = next(_numbers)
     _sessions[number] = session
     return number, session.describe()

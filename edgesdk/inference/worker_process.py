@@ -60,19 +60,19 @@ class Worker:
         self._users = 0
         self._ended = False
         self._state = threading.RLock()
-        ours, theirs = socket.socketpair()
+        parent_end, child_end = socket.socketpair()
         self._output = tempfile.TemporaryFile()  # noqa: SIM115 - lives as long as the child
-        with theirs:
+        with child_end:
             self._process = subprocess.Popen(
-                python_command(_START, str(theirs.fileno()), unbuffered=True),
-                pass_fds=[theirs.fileno()],
+                python_command(_START, str(child_end.fileno()), unbuffered=True),
+                pass_fds=[child_end.fileno()],
                 stdin=subprocess.DEVNULL,
                 stdout=self._output,
                 stderr=self._output,
                 env={**os.environ, DEVICES: ",".join(all_declared_devices())},
                 start_new_session=True,  # the parent handles Ctrl-C
             )
-        self._main = Line(ours)
+        self._main = Line(parent_end)
 
     @property
     def alive(self) -> bool:
@@ -121,12 +121,12 @@ class Worker:
         """Starts a thread in the child, for calls that must not wait for those of other lines.
         The thread ends when the caller closes the line's connection.
         """
-        ours, theirs = socket.socketpair()
+        parent_end, child_end = socket.socketpair()
         # If the child has died, the first call on the line reports it.
-        with theirs, self._main.lock, contextlib.suppress(OSError):
+        with child_end, self._main.lock, contextlib.suppress(OSError):
             send(self._main.connection, (_NEW_LINE, ()))
-            socket.send_fds(self._main.connection, [b"\0"], [theirs.fileno()])
-        return Line(ours)
+            socket.send_fds(self._main.connection, [b"\0"], [child_end.fileno()])
+        return Line(parent_end)
 
     def join(self) -> bool:
         """Adds a user. Returns False if the child has already ended."""
@@ -228,11 +228,11 @@ def _rebuilt(kind: type[EdgeError], message: str, fields: dict[str, Any]) -> Edg
 _parent: socket.socket | None = None
 
 
-def named(function: str) -> Callable[..., Any]:
+def resolve_function(function: str) -> Callable[..., Any]:
     """Returns the function that ``module:name`` refers to."""
     module, _, name = function.partition(":")
-    found: Callable[..., Any] = getattr(importlib.import_module(module), name)
-    return found
+    target: Callable[..., Any] = getattr(importlib.import_module(module), name)
+    return target
 
 
 def report(fraction: float, description: str) -> None:
@@ -273,7 +273,7 @@ def _serve(connection: socket.socket) -> None:
 def _outcome(function: str, arguments: tuple[Any, ...]) -> tuple[str, Any]:
     error: EdgeError
     try:
-        return "result", named(function)(*arguments)
+        return "result", resolve_function(function)(*arguments)
     except EdgeError as raised:
         error = raised
     except Exception as raised:
@@ -282,16 +282,16 @@ def _outcome(function: str, arguments: tuple[Any, ...]) -> tuple[str, Any]:
     return "error", (type(error), str(error), vars(error))
 
 
-def send(to: socket.socket, message: object) -> None:
+def send(connection: socket.socket, message: object) -> None:
     """Sends *message*. Arrays are written from their own memory, without a copy into the pickle."""
     buffers: list[pickle.PickleBuffer] = []
     head = pickle.dumps(message, protocol=5, buffer_callback=buffers.append)
     parts = [buffer.raw() for buffer in buffers]
     index = pickle.dumps((head, [part.nbytes for part in parts]))
-    to.sendall(_COUNT.pack(len(index)) + index)
+    connection.sendall(_COUNT.pack(len(index)) + index)
     for part in parts:
         if part.nbytes:
-            to.sendall(part)
+            connection.sendall(part)
 
 
 def receive(source: socket.socket) -> Any:
@@ -302,10 +302,10 @@ def receive(source: socket.socket) -> Any:
 
 
 def _read(source: socket.socket, size: int) -> memoryview:
-    whole = left = np.empty(size, np.uint8).data
-    while left.nbytes:
-        count = source.recv_into(left)
+    buffer = unfilled = np.empty(size, np.uint8).data
+    while unfilled.nbytes:
+        count = source.recv_into(unfilled)
         if not count:
             raise EOFError
-        left = left[count:]
-    return whole
+        unfilled = unfilled[count:]
+    return buffer

@@ -43,11 +43,11 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-_MAX_PICTURE_BYTES = 24 << 20
+_MAX_IMAGE_BYTES = 24 << 20
 _MAX_PIXELS = 64 << 20
-_PATIENCE_S = 2.0
+_DEADLINE_S = 2.0
 _SCORE = 0.4
-_MOST = 20
+_MAX_DETECTIONS = 20
 _PNG_SIZE = struct.Struct(">16xII")
 _BMP_SIZE = struct.Struct("<18xii")  # the height is negative if the rows run downwards
 _BMP_CORE_HEADER = 12
@@ -61,7 +61,7 @@ class NamedModels:
 
     def __init__(self, registry: ModelRegistry, default: Callable[[], ModelCard]) -> None:
         self._registry, self._default = registry, default
-        self._works: dict[str, bool] = {}  # by digest, as of the last request
+        self._succeeded: dict[str, bool] = {}  # by digest, as of the last request
 
     def card(self, name: str | None) -> ModelCard:
         """Returns the model for *name*, ignoring case, or the default one for None or an alias.
@@ -71,9 +71,9 @@ class NamedModels:
         if name is None:
             return self._default()
         cards = self._detectors()
-        same = (known for known in cards if known.lower() == name.lower())
-        if found := name if name in cards else next(same, None):
-            return self._registry.resolve(found)
+        same = (card_name for card_name in cards if card_name.lower() == name.lower())
+        if matched := name if name in cards else next(same, None):
+            return self._registry.resolve(matched)
         if _GENERAL.fullmatch(name):
             return self._default()
         raise ModelNotFound(
@@ -90,21 +90,23 @@ class NamedModels:
             for name, card in self._detectors().items()
             if any(map(card.is_present, card.variants))
             and card.directory.parent != uploads  # Frigate's models have no class names
-            and self._works.get(card.digest, _has_runtime(card))
+            and self._succeeded.get(card.digest, _has_runtime(card))
         ]
 
-    def record(self, card: ModelCard, *, works: bool) -> None:
+    def record(self, card: ModelCard, *, succeeded: bool) -> None:
         """Records that a request for *card* was answered, here or on a peer, or that it failed."""
-        self._works[card.digest] = works
+        self._succeeded[card.digest] = succeeded
 
     def _detectors(self) -> dict[str, ModelCard]:
         return {e.name: e.card for e in self._registry.list() if e.card and e.card.task == "detect"}
 
 
 def _has_runtime(card: ModelCard) -> bool:
-    wanted = {name for one in card.variants if card.is_present(one) for name in one.backends}
+    backends = {
+        name for variant in card.variants if card.is_present(variant) for name in variant.backends
+    }
     return any(
-        wanted & {entry.name, *getattr(entry.backend, "runs_variants_of", ())}
+        backends & {entry.name, *getattr(entry.backend, "runs_variants_of", ())}
         and entry.probe().available
         for entry in discover()
     )
@@ -115,39 +117,39 @@ def make_codeproject_app(
     registry: ModelRegistry,
     default: Callable[[], ModelCard],
     *,
-    patience_s: float = _PATIENCE_S,
+    deadline_s: float = _DEADLINE_S,
     tiles: bool = False,
     loopback: str | None = None,
 ) -> Starlette:
     """Creates the ASGI application.
 
     default: returns the model card for ``/v1/vision/detection`` and the general-purpose aliases.
-    patience_s: the response deadline, in seconds.
+    deadline_s: the response deadline, in seconds.
     tiles: split large images into overlapping tiles to detect small objects.
     loopback: the address, if it listens on loopback. Foreign host names are then refused.
     """
-    named = NamedModels(registry, default)
+    named_models = NamedModels(registry, default)
 
-    async def find(request: Request, began: int) -> Answer:
+    async def find(request: Request, start_ns: int) -> Answer:
         client = f"http/{request.client.host if request.client else ''}"
-        why = "malformed"
+        cause = "malformed"
         try:
-            image, least = await asyncio.wait_for(_read(request), patience_s)
-            why = "failed" if service.no_default else "loading"
-            card = await asyncio.to_thread(named.card, request.path_params.get("model"))
+            image, min_score = await asyncio.wait_for(_read(request), deadline_s)
+            cause = "failed" if service.no_default else "loading"
+            card = await asyncio.to_thread(named_models.card, request.path_params.get("model"))
         except ModelNotFound as error:
             service.refuse(client, "no model")
             return Answer(None, "no model", str(error))
         except (EdgeError, HTTPException, ClientDisconnect, asyncio.TimeoutError) as error:
-            service.refuse(client, why)
-            return Answer(None, why, str(error) or "timed out while receiving the image")
+            service.refuse(client, cause)
+            return Answer(None, cause, str(error) or "timed out while receiving the image")
         service.load(card)
         loop = asyncio.get_running_loop()
         ended: asyncio.Future[Answer] = loop.create_future()
 
         def settle(answer: Answer) -> None:
             if answer.reason in ("", "failed"):
-                named.record(card, works=not answer.reason)
+                named_models.record(card, succeeded=not answer.reason)
             if not ended.done():
                 ended.set_result(answer)
 
@@ -155,13 +157,13 @@ def make_codeproject_app(
             card,
             ImageRegion(image, "BGR", None),
             client=client,
-            deadline_ns=began + round(patience_s * 1e9),
+            deadline_ns=start_ns + round(deadline_s * 1e9),
             done=lambda answer: loop.call_soon_threadsafe(settle, answer),
-            score=least,
+            score=min_score,
             tiles=tiles,
         )
         try:
-            return await asyncio.wait_for(ended, patience_s + 0.1)
+            return await asyncio.wait_for(ended, deadline_s + 0.1)
         except asyncio.TimeoutError:
             return Answer(None, "busy", "no node finished before the deadline")
 
@@ -173,8 +175,8 @@ def make_codeproject_app(
         ``predictions`` in pixel coordinates, highest confidence first. A failed detection has
         status 200, ``success: false`` and an ``error``.
         """
-        began = time.monotonic_ns()
-        return _boxes(await find(request, began), began)
+        start_ns = time.monotonic_ns()
+        return _boxes(await find(request, start_ns), start_ns)
 
     async def infer(request: Request) -> JSONResponse:
         """Detects objects for ZoneMinder's pyzm client. Takes the same form as
@@ -182,46 +184,50 @@ def make_codeproject_app(
         ``box`` (x1, y1, x2, y2 in pixels), and ``error``.
         """
         answer = await find(request, time.monotonic_ns())
-        found = answer.detections
-        rows = [] if found is None else zip(found.labels, found.scores, found.boxes, strict=True)
+        detected = answer.detections
+        rows = (
+            []
+            if detected is None
+            else zip(detected.labels, detected.scores, detected.boxes, strict=True)
+        )
         detections = [
             {"label": label, "confidence": float(score), "box": box.round().astype(int).tolist()}
             for label, score, box in rows
         ]
-        return JSONResponse({"detections": detections, "error": answer.why or None})
+        return JSONResponse({"detections": detections, "error": answer.message or None})
 
     async def models(request: Request) -> JSONResponse:
         """Lists the detection models that ``/v1/vision/custom/{model}`` can run."""
-        names = await asyncio.to_thread(named.names)
-        return JSONResponse({"success": True, "models": names, **_about("list")})
+        names = await asyncio.to_thread(named_models.names)
+        return JSONResponse({"success": True, "models": names, **_module_fields("list")})
 
     async def status(request: Request) -> JSONResponse:
         """Reports that the server is running. The version and update routes also return the edgesdk
         version.
         """
-        said: dict[str, Any] = {"success": True}
+        document: dict[str, Any] = {"success": True}
         if request.url.path != "/v1/status/ping":
-            said |= {"version": __version__, "message": "edgesdk", "updateAvailable": False}
-        return JSONResponse(said)
+            document |= {"version": __version__, "message": "edgesdk", "updateAvailable": False}
+        return JSONResponse(document)
 
     async def unknown(request: Request, error: Exception) -> JSONResponse:
-        words = f"{request.url.path} is not supported: edgesdk only provides object detection"
-        return JSONResponse({"success": False, "error": words, "code": 404}, 404)
+        message = f"{request.url.path} is not supported: edgesdk only provides object detection"
+        return JSONResponse({"success": False, "error": message, "code": 404}, 404)
 
     async def failed(request: Request, error: Exception) -> JSONResponse:
         log.error("%s: %s: %s", request.url.path, type(error).__name__, error)
         return JSONResponse({"success": False, "error": "see edgesdk's log", "code": 500}, 500)
 
-    both = ["GET", "POST"]
+    methods = ["GET", "POST"]
     return Starlette(
         routes=[
             Route("/v1/vision/detection", detect, methods=["POST"]),
-            Route("/v1/vision/custom/list", models, methods=both),
+            Route("/v1/vision/custom/list", models, methods=methods),
             Route("/v1/vision/custom/{model}", detect, methods=["POST"]),
             Route("/infer", infer, methods=["POST"]),
-            Route("/v1/status/ping", status, methods=both),
-            Route("/v1/status/version", status, methods=both),
-            Route("/v1/status/updateavailable", status, methods=both),
+            Route("/v1/status/ping", status, methods=methods),
+            Route("/v1/status/version", status, methods=methods),
+            Route("/v1/status/updateavailable", status, methods=methods),
         ],
         middleware=[Middleware(HostGuard, names=_own_names(loopback))] if loopback else [],
         exception_handlers={404: unknown, 405: unknown, Exception: failed},
@@ -241,16 +247,16 @@ class _BoundedRequest(Request):
         size = 0
         async for piece in super().stream():
             size += len(piece)
-            if size > _MAX_PICTURE_BYTES:
+            if size > _MAX_IMAGE_BYTES:
                 raise EdgeError(
-                    f"the image is larger than the limit of {_MAX_PICTURE_BYTES >> 20} MB"
+                    f"the image is larger than the limit of {_MAX_IMAGE_BYTES >> 20} MB"
                 )
             yield piece
 
 
 async def _read(request: Request) -> tuple[np.ndarray[Any, np.dtype[np.uint8]], float]:
     """Returns the form's image, BGR ``[height, width, 3]``, and the minimum confidence."""
-    least = _SCORE
+    min_score = _SCORE
     data = b""
     bounded = _BoundedRequest(request.scope, request.receive)
     async with bounded.form(max_files=1, max_fields=16) as form:
@@ -258,24 +264,24 @@ async def _read(request: Request) -> tuple[np.ndarray[Any, np.dtype[np.uint8]], 
             if isinstance(value, UploadFile):
                 data = await value.read()
             elif name in ("min_confidence", "minconfidence"):
-                least = _score(value)
+                min_score = _score(value)
             elif name == "type" and value != "object":
                 raise EdgeError(f"edgesdk only detects objects, not type {value[:32]!r}")
             elif name == "url":
                 raise EdgeError("edgesdk does not fetch image URLs: set ml_gateway_mode to image")
     if not data:
         raise EdgeError("the form has no file called image")
-    return await asyncio.to_thread(_decoded, data), least
+    return await asyncio.to_thread(_decoded, data), min_score
 
 
 def _score(text: str) -> float:
     try:
-        found = float(text.replace(",", "."))  # Windows clients format it for their locale
+        score = float(text.replace(",", "."))  # Windows clients format it for their locale
     except ValueError:
-        found = math.nan
-    if not 0 <= found <= 1:
+        score = math.nan
+    if not 0 <= score <= 1:
         raise EdgeError(f"min_confidence is {text[:32]!r}, expected 0 to 1")
-    return found
+    return score
 
 
 def _decoded(data: bytes) -> np.ndarray[Any, np.dtype[np.uint8]]:
@@ -319,44 +325,44 @@ def _webp_size(data: bytes) -> tuple[int, int] | None:
     }.get(data[12:16])
 
 
-def _boxes(answer: Answer, began: int) -> JSONResponse:
-    found = answer.detections
-    if found is None:
-        return _nothing(answer.why, began)
-    took = answer.took_ns // 1_000_000
+def _boxes(answer: Answer, start_ns: int) -> JSONResponse:
+    detections = answer.detections
+    if detections is None:
+        return _empty_response(answer.message, start_ns)
+    elapsed_ms = answer.elapsed_ns // 1_000_000
     # Frigate's DeepStack client fails on more than 20 predictions, and stops reading at the first
     # one with low confidence.
-    found = found.select(np.argsort(-found.scores, kind="stable")[:_MOST])
-    rows: Sequence[Any] = found.boxes.round().astype(int).tolist()
+    detections = detections.select(np.argsort(-detections.scores, kind="stable")[:_MAX_DETECTIONS])
+    rows: Sequence[Any] = detections.boxes.round().astype(int).tolist()
     sides = ("x_min", "y_min", "x_max", "y_max")
     predictions = [
         {"label": label, "confidence": round(float(score), 4), **dict(zip(sides, row, strict=True))}
-        for label, score, row in zip(found.labels, found.scores, rows, strict=True)
+        for label, score, row in zip(detections.labels, detections.scores, rows, strict=True)
     ]
-    words = ", ".join(sorted(set(found.labels))) or "nothing"
+    label_list = ", ".join(sorted(set(detections.labels))) or "nothing"
     return _detected(
-        began,
+        start_ns,
         answer.node,
         success=True,
-        message=f"Found {words}",
+        message=f"Found {label_list}",
         predictions=predictions,
         count=len(predictions),
-        inferenceMs=took,
-        processMs=took,
+        inferenceMs=elapsed_ms,
+        processMs=elapsed_ms,
     )
 
 
-def _nothing(reason: str, began: int) -> JSONResponse:
-    return _detected(began, success=False, error=reason, predictions=[], count=0)
+def _empty_response(reason: str, start_ns: int) -> JSONResponse:
+    return _detected(start_ns, success=False, error=reason, predictions=[], count=0)
 
 
-def _detected(began: int, node: str = "", **fields: Any) -> JSONResponse:
-    took = (time.monotonic_ns() - began) // 1_000_000
-    about = _about("detect", node)
-    return JSONResponse({**fields, "code": 200, **about, "analysisRoundTripMs": took})
+def _detected(start_ns: int, node: str = "", **fields: Any) -> JSONResponse:
+    elapsed_ms = (time.monotonic_ns() - start_ns) // 1_000_000
+    module = _module_fields("detect", node)
+    return JSONResponse({**fields, "code": 200, **module, "analysisRoundTripMs": elapsed_ms})
 
 
-def _about(command: str, node: str = "") -> dict[str, str]:
+def _module_fields(command: str, node: str = "") -> dict[str, str]:
     return {
         "command": command,
         "moduleId": "edgesdk",

@@ -51,16 +51,16 @@ class Answer:
     """The result of one request: *detections*, or the *reason* why there are none.
 
     reason: one of the values that :class:`~edgesdk.support.snapshot.PoolView` counts.
-    why: the reason as a readable message.
+    message: the reason as a readable message.
     node: the peer that computed the result; empty for this node.
-    took_ns: the time from request to answer.
+    elapsed_ns: the time from request to answer.
     """
 
     detections: Detections | None
     reason: str = ""
-    why: str = ""
+    message: str = ""
     node: str = ""
-    took_ns: int = 0
+    elapsed_ns: int = 0
 
 
 @dataclass(slots=True)
@@ -69,9 +69,9 @@ class _Client:
 
     model: str = ""
     answered: int = 0
-    elsewhere: int = 0
-    nothing: Counter[str] = field(default_factory=Counter)
-    asked_ns: int = 0
+    offloaded: int = 0
+    empty_by_reason: Counter[str] = field(default_factory=Counter)
+    last_request_ns: int = 0
 
 
 class DetectionService:
@@ -91,7 +91,7 @@ class DetectionService:
         self._run_errors: dict[str, str] = {}  # of models that have loaded, but never worked
         self._worked: set[str] = set()  # digests of models that have produced a result on any node
         self._clients: dict[str, _Client] = {}
-        self.gone: Counter[str] = Counter()
+        self.departed_counts: Counter[str] = Counter()
         """Empty responses of disconnected clients, by reason."""
         self.latency = LatencyHistogram()
         """The response times of the requests that got a result."""
@@ -112,14 +112,14 @@ class DetectionService:
     def is_emulated(self) -> bool:
         return self._node.config.emulated is not None
 
-    def load(self, card: ModelCard, *, again: bool = False) -> None:
+    def load(self, card: ModelCard, *, retry: bool = False) -> None:
         """Loads *card* locally in a background thread, for use by :meth:`detect`.
 
         Until it is loaded, requests go to peers that have the model or end as ``loading``. With
-        *again*, a load that has failed is repeated.
+        *retry*, a load that has failed is repeated.
         """
         with self._lock:
-            failed = again and self._errors.pop(card.digest, None) is not None
+            failed = retry and self._errors.pop(card.digest, None) is not None
             if card.digest in self._models and not failed:
                 return
             self._models[card.digest] = KnownModel.of(card)
@@ -158,7 +158,9 @@ class DetectionService:
             for table in (self._models, self._errors, self._failed_s, self._run_errors):
                 table.pop(card.digest, None)
             self._worked.discard(card.digest)
-            self.required = [one for one in self.required if one.digest != card.digest]
+            self.required = [
+                required for required in self.required if required.digest != card.digest
+            ]
             for client in self._clients.values():
                 if client.model == card.name:
                     client.model = ""
@@ -192,7 +194,7 @@ class DetectionService:
 
     def run_error(self, model: str) -> str:
         """Returns why the required *model* has failed on every request although it is loaded."""
-        cards = [one for one in self.required if one.name == model]
+        cards = [required for required in self.required if required.name == model]
         error = cards and self._run_errors.get(cards[0].digest)
         return with_remedy(cards[0], error) if error else ""
 
@@ -200,26 +202,32 @@ class DetectionService:
         """Returns whether any node has produced a result with *card*."""
         return card.digest in self._worked
 
-    def has(self, backend: str) -> bool:
+    def has_backend(self, backend: str) -> bool:
         """Returns whether this node has an accelerator of *backend*."""
         devices = self._node.inference.box().device_status
         return any(device.name.partition(":")[0] == backend for device in devices)
 
     def is_loaded(self, card: ModelCard) -> bool:
         executors = list(self._node.executor_pool.executors.values())
-        return any(known.digest == card.digest for one in executors for known in one.models())
+        return any(
+            model.digest == card.digest for executor in executors for model in executor.models()
+        )
 
     def problems(self, model: str | None = None) -> list[str]:
         """Returns why requested models failed to load on this node: all, or the one named."""
         with self._lock:
-            failed = [(self._models[digest].card, why) for digest, why in self._errors.items()]
+            failed = [
+                (self._models[digest].card, failure) for digest, failure in self._errors.items()
+            ]
         boxes = [self._node.inference.box(), *self.peers]
-        return [explain_failure(c, why, boxes) for c, why in failed if model in (None, c.name)]
+        return [
+            explain_failure(c, failure, boxes) for c, failure in failed if model in (None, c.name)
+        ]
 
     def detect(
         self,
         card: ModelCard,
-        picture: ImageRegion | ResizedImage | InputImage,
+        image: ImageRegion | ResizedImage | InputImage,
         *,
         client: str,
         deadline_ns: int,
@@ -227,7 +235,7 @@ class DetectionService:
         score: float | None = None,
         tiles: bool = False,
     ) -> None:
-        """Detects objects in *picture* with the model *card*, which was passed to :meth:`load`.
+        """Detects objects in *image* with the model *card*, which was passed to :meth:`load`.
 
         client: the requester's name, used for fair scheduling.
         deadline_ns: the latest useful time for the answer, on the ``time.monotonic_ns()`` clock.
@@ -236,12 +244,12 @@ class DetectionService:
         score: the minimum confidence; the card's by default.
         tiles: split a large image into overlapping tiles.
         """
-        began = time.monotonic_ns()
+        start_ns = time.monotonic_ns()
         with self._lock:
             self._counts(client).model = card.name
 
         def ended(outcome: Outcome) -> None:
-            done(self._answer(outcome, client, card, began, deadline_ns))
+            done(self._answer(outcome, client, card, start_ns, deadline_ns))
 
         model = self._node.model_manager.models.get(card.digest) or self._models.get(card.digest)
         member = self._node.inference.member
@@ -251,42 +259,46 @@ class DetectionService:
         request = Request(
             stream=-1,
             model=model,
-            pictures=[picture],
+            images=[image],
             deadline_ns=deadline_ns - _WAY_BACK_NS,
             done=ended,
             options=() if score is None else (("score", score),),
-            captured_ns=began,
+            captured_ns=start_ns,
             terms=Terms(
                 client, client, frozenset((client,)), self._weight, card.digest, interactive=True
             ),
         )
-        if tiles and isinstance(picture, ImageRegion) and card.backbone is None:
-            requests = TiledRequest(request, picture, card.input_size).parts
+        if tiles and isinstance(image, ImageRegion) and card.backbone is None:
+            requests = TiledRequest(request, image, card.input_size).parts
         else:
             requests = [request]
-        for one in requests:
-            self._node.inference.submit(one)
+        for part in requests:
+            self._node.inference.submit(part)
 
     def refuse(self, client: str, reason: str) -> None:
         """Counts a request that was rejected before :meth:`detect`. *reason* is ``malformed``,
         ``loading``, ``failed`` or ``no model``.
         """
         with self._lock:
-            self._counts(client).nothing[reason] += 1
+            self._counts(client).empty_by_reason[reason] += 1
 
     def clients(self) -> list[ClientView]:
         """Returns the clients that were active in the last hour, and drops the others."""
         with self._lock:
-            gone = time.monotonic_ns() - _GONE_NS
-            for name in [name for name, c in self._clients.items() if c.asked_ns < gone]:
-                self.gone = self.gone + self._clients.pop(name).nothing
+            cutoff_ns = time.monotonic_ns() - _GONE_NS
+            for name in [
+                name for name, c in self._clients.items() if c.last_request_ns < cutoff_ns
+            ]:
+                self.departed_counts = (
+                    self.departed_counts + self._clients.pop(name).empty_by_reason
+                )
             return [
                 ClientView(
                     name=name,
                     model=c.model,
                     answered=c.answered,
-                    elsewhere=c.elsewhere,
-                    nothing=dict(c.nothing),
+                    elsewhere=c.offloaded,
+                    nothing=dict(c.empty_by_reason),
                 )
                 for name, c in self._clients.items()
             ]
@@ -294,24 +306,24 @@ class DetectionService:
     def _counts(self, client: str) -> _Client:
         """The caller must hold the lock."""
         counts = self._clients.setdefault(client, _Client())
-        counts.asked_ns = time.monotonic_ns()
+        counts.last_request_ns = time.monotonic_ns()
         return counts
 
     def _answer(
-        self, outcome: Outcome, client: str, card: ModelCard, began: int, deadline_ns: int
+        self, outcome: Outcome, client: str, card: ModelCard, start_ns: int, deadline_ns: int
     ) -> Answer:
         now = time.monotonic_ns()
-        took = now - began
+        elapsed_ns = now - start_ns
         with self._lock:
             counts = self._counts(client)
             if outcome.values is not None and now <= deadline_ns:
                 node = "" if outcome.execution is None else outcome.execution.node
                 counts.answered += 1
-                self.latency.add(took)
+                self.latency.add(elapsed_ns)
                 self._worked.add(card.digest)
                 self._run_errors.pop(card.digest, None)
-                counts.elsewhere += bool(node)
-                return Answer(outcome.values[0], node=node, took_ns=took)
+                counts.offloaded += bool(node)
+                return Answer(outcome.values[0], node=node, elapsed_ns=elapsed_ns)
             if outcome.error is not None and card.digest not in self._worked:
                 self._run_errors[card.digest] = str(outcome.error)
             reason = "busy"
@@ -320,8 +332,8 @@ class DetectionService:
                 reason = "failed"
             elif outcome.dropped == "loading" or self._node.model_manager.ready_ns(card.digest):
                 reason = "loading"
-            counts.nothing[reason] += 1
-        return Answer(None, reason, str(outcome.error or _REASONS[reason]), took_ns=took)
+            counts.empty_by_reason[reason] += 1
+        return Answer(None, reason, str(outcome.error or _REASONS[reason]), elapsed_ns=elapsed_ns)
 
 
 class TiledRequest:
@@ -343,7 +355,7 @@ class TiledRequest:
         self.parts = [
             replace(
                 request,
-                pictures=tiles[first : first + MAX_GROUP],
+                images=tiles[first : first + MAX_GROUP],
                 done=partial(self._ended, first),
                 abandoned=lambda: self._failed,
             )
@@ -359,6 +371,10 @@ class TiledRequest:
             if not self._failed and len(self._outcomes) < len(self.parts):
                 return
         if outcome.values is not None:
-            found = [one for _, part in sorted(self._outcomes.items()) for one in part.values or ()]
-            outcome = replace(outcome, values=[merge(found, self._regions, self._area)])
+            per_tile = [
+                detections
+                for _, part in sorted(self._outcomes.items())
+                for detections in part.values or ()
+            ]
+            outcome = replace(outcome, values=[merge(per_tile, self._regions, self._area)])
         self._request.done(outcome)

@@ -86,10 +86,10 @@ class IntegrationServers:
         if config.mqtt is not None:
             from edgesdk.integrations.home_assistant.publisher import HomeAssistant
 
-            shown = HomeAssistant.of_node(node, config)
-            shown.start()
-            self._closing.callback(shown.close)
-            self.pool.unheard = shown.problem
+            publisher = HomeAssistant.of_node(node, config)
+            publisher.start()
+            self._closing.callback(publisher.close)
+            self.pool.outage_warning = publisher.problem
 
     def _default_model(self) -> ModelCard:
         if self._default is None:
@@ -118,11 +118,11 @@ class IntegrationServers:
                 if not obtained.fallback:
                     return
             except EdgeError as error:
-                why = f"the model for HTTP clients is not available: {error}"
-                if why != self._why_none:
-                    log.warning("%s", why)
-                self._why_none = why
-                self.detection.no_default = why if self._default is None else ""
+                message = f"the model for HTTP clients is not available: {error}"
+                if message != self._why_none:
+                    log.warning("%s", message)
+                self._why_none = message
+                self.detection.no_default = message if self._default is None else ""
             if self._closed.wait(backoff.next()):
                 return
 

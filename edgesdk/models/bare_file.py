@@ -20,28 +20,28 @@ def open_model_file(file: ModelFile) -> tuple[Session, list[str]]:
     with file.path.open("rb") as f:
         if f.read(8) == b"version ":
             raise ModelInvalid(f"{file.path} is a Git LFS pointer; run: git lfs pull")
-    able: list[Backend] = []
-    away, unfit = [], []
+    capable: list[Backend] = []
+    unavailable, unfit = [], []
     for entry in discover():
         probe = entry.probe()
         if entry.backend is None or not probe.available:
-            away.append(f"{entry.name} ({probe.detail})")
+            unavailable.append(f"{entry.name} ({probe.detail})")
         elif getattr(entry.backend, "runs_variants_of", ()):
             continue  # it runs what another backend reads
         elif support := entry.backend.supports(file, device := first_device(entry.backend)):
-            able.append(entry.backend)
+            capable.append(entry.backend)
         elif device and file.path.suffix.lower() in getattr(entry.backend, "suffixes", ()):
             unfit.append(support.reason)
-    if unfit and not able:
+    if unfit and not capable:
         raise ModelInvalid("; ".join(unfit))
-    if not able:
+    if not capable:
         name = file.path.name
         text = (
             f"{file.path}: neither a card (.toml, .json) nor a model that an installed backend "
             "can read"
         )
         if file.path.suffix.lower() in (".hef", ".rknn"):
-            text += f"; not available: {', '.join(away)}"
+            text += f"; not available: {', '.join(unavailable)}"
         else:
             text += " (.onnx, .xml, .tflite, .pb); most frameworks can export ONNX"
         if file.path.suffix.lower() in (".onnx", ".tflite", ".xml", ".pb"):
@@ -50,18 +50,18 @@ def open_model_file(file: ModelFile) -> tuple[Session, list[str]]:
             )
         raise ModelInvalid(text)
     errors: list[EdgeError] = []
-    for backend in able:
+    for backend in capable:
         try:
             session = open_session(backend, file)
         except EdgeError as error:
             errors.append(error)
             continue
-        names = [b.name for b in able[len(errors) :] if not b.caps.exclusive_device]
+        names = [b.name for b in capable[len(errors) :] if not b.caps.exclusive_device]
         own = backend.caps.exclusive_device  # compiled for its accelerator
         if own or any(tensor.role for tensor in session.describe().outputs):
             names = [backend.name]  # an operator of TFLite's own, which others do not translate
         return session, names
-    if file.path.name.endswith(EDGE_TPU_SUFFIX) and "coral" not in [b.name for b in able]:
+    if file.path.name.endswith(EDGE_TPU_SUFFIX) and "coral" not in [b.name for b in capable]:
         raise BackendUnavailable(
             f"{file.path.name} is compiled for an Edge TPU, and none is available; see: edgesdk "
             "doctor",

@@ -44,7 +44,7 @@ from edgesdk.models.labels import parse_labels
 from edgesdk.support import deprecated
 from edgesdk.support.toml import read_text
 from edgesdk.support.toml.places import KeyPath
-from edgesdk.support.toml.structs import Mistakes, dotted, read_struct
+from edgesdk.support.toml.structs import ErrorList, dotted, read_struct
 
 if TYPE_CHECKING:
     from edgesdk.models.file_facts import FileFacts
@@ -124,8 +124,8 @@ class ModelCard:
 
     def outputs_of(self, variant: Variant) -> dict[str, OutputTensor]:
         """Returns the card's outputs by role."""
-        said = variant.outputs if variant.outputs is not None else self.document.outputs
-        return {k: OutputTensor(name=v) if isinstance(v, str) else v for k, v in said.items()}
+        declared = variant.outputs if variant.outputs is not None else self.document.outputs
+        return {k: OutputTensor(name=v) if isinstance(v, str) else v for k, v in declared.items()}
 
     def file_of(self, variant: Variant) -> Path:
         """Returns where the variant's file is, or would be once it is pulled."""
@@ -150,8 +150,10 @@ class ModelCard:
         labels: object = sorted(self.labels.items()) if self.labels_said else []
         if self.heads:
             labels = [(name, sorted(table.items())) for name, table in sorted(self.heads.items())]
-        said = [doc.name, doc.task, variants, self.decode, labels, extra]
-        return hashlib.sha256(msgspec.msgpack.encode(said, order="deterministic")).hexdigest()
+        hashed_fields = [doc.name, doc.task, variants, self.decode, labels, extra]
+        return hashlib.sha256(
+            msgspec.msgpack.encode(hashed_fields, order="deterministic")
+        ).hexdigest()
 
     @property
     def similarity(self) -> float | None:
@@ -170,16 +172,16 @@ class ModelCard:
         Raises ModelNotFound if the file is missing, and DigestMismatch if it differs from the card.
         """
         path = self.file_of(variant)
-        way = f"; run: edgesdk models pull {self.name}" if variant.source else ""
+        remedy = f"; run: edgesdk models pull {self.name}" if variant.source else ""
         if not path.exists():
-            raise ModelNotFound(f"{self.name}: {path} is missing{way}")
-        found = fingerprint(path)
-        if variant.sha256 and found != variant.sha256.lower():
+            raise ModelNotFound(f"{self.name}: {path} is missing{remedy}")
+        actual = fingerprint(path)
+        if variant.sha256 and actual != variant.sha256.lower():
             raise DigestMismatch(
-                f"{self.name}: {path} has sha256 {found}, but its card specifies "
-                f"{variant.sha256.lower()}: the file is damaged or a different version{way}"
+                f"{self.name}: {path} has sha256 {actual}, but its card specifies "
+                f"{variant.sha256.lower()}: the file is damaged or a different version{remedy}"
             )
-        return found
+        return actual
 
     def model_file(self, variant: Variant) -> ModelFile:
         """Returns the variant as a backend's ModelFile. The backend verifies its digest."""
@@ -209,10 +211,10 @@ def load_card(path: Path | str, *, directory: Path | None = None) -> ModelCard:
     root = path.resolve().parent if directory is None else directory
     cards: list[ModelCard] = []
 
-    def check(doc: CardDocument, mistakes: Mistakes) -> None:
-        decode = _decode_of(doc, mistakes)
-        _check_document(doc, decode, mistakes)
-        labels, heads = _labels_of(doc, root, mistakes)
+    def check(doc: CardDocument, errors: ErrorList) -> None:
+        decode = _decode_of(doc, errors)
+        _check_document(doc, decode, errors)
+        labels, heads = _labels_of(doc, root, errors)
         cards.append(ModelCard(doc, path, root, labels, decode, heads))
 
     if not os.path.isfile(path):  # False too where the folder may not be read
@@ -259,12 +261,12 @@ def at_size(card: ModelCard, width: int, height: int) -> ModelCard:
     return replace(card, document=document)
 
 
-def _add(mistakes: Mistakes, keys: KeyPath, text: str) -> None:
+def _add(errors: ErrorList, keys: KeyPath, text: str) -> None:
     """Adds an error that names its key."""
-    mistakes.add(keys, f"{dotted(keys)}: {text}" if keys else text)
+    errors.add(keys, f"{dotted(keys)}: {text}" if keys else text)
 
 
-def _check_document(doc: CardDocument, decode: Decode, mistakes: Mistakes) -> None:
+def _check_document(doc: CardDocument, decode: Decode, errors: ErrorList) -> None:
     """Adds the errors that type checking cannot detect."""
     paths: list[tuple[KeyPath, str | None]] = []
     tables: list[tuple[KeyPath, Variant | CardDocument]] = [((), doc)]
@@ -273,40 +275,40 @@ def _check_document(doc: CardDocument, decode: Decode, mistakes: Mistakes) -> No
         paths.append((("variants", i, "file"), variant.file))
         if variant.source is not None and variant.sha256 is None:
             text = "a variant with a source has to be pinned by sha256"
-            _add(mistakes, ("variants", i, "sha256"), text)
+            _add(errors, ("variants", i, "sha256"), text)
     for keys, table in tables:
         for i, spec in enumerate(table.inputs or ()):
             for key, problem in _input_problems(spec, is_head=doc.backbone is not None):
-                at: KeyPath = (*keys, "inputs", i, key) if key else (*keys, "inputs", i)
-                _add(mistakes, at, problem)
+                key_path: KeyPath = (*keys, "inputs", i, key) if key else (*keys, "inputs", i)
+                _add(errors, key_path, problem)
         for role, problem in _role_problems(decode, table.outputs or {}):
-            _add(mistakes, (*keys, "outputs", role), problem)
+            _add(errors, (*keys, "outputs", role), problem)
     if isinstance(decode, SsdAnchors):
         if (decode.anchors is None) == (decode.anchors_file is None):
             text = 'kind = "ssd-anchors" needs either the table [decode.anchors] or anchors_file'
-            _add(mistakes, ("decode",), text)
+            _add(errors, ("decode",), text)
         paths.append((("decode", "anchors_file"), decode.anchors_file))
     if doc.golden is not None:
         paths.append((("golden", "input"), doc.golden.input))
         paths.append((("golden", "outputs"), doc.golden.outputs))
     for keys, path in paths:
         if path is not None and (wrong := path_problem(path)):
-            _add(mistakes, keys, wrong)
+            _add(errors, keys, wrong)
     if doc.similarity is not None and doc.task != "embed":
-        _add(mistakes, ("similarity",), f'only task = "embed" has a similarity, not {doc.task!r}')
+        _add(errors, ("similarity",), f'only task = "embed" has a similarity, not {doc.task!r}')
     if not doc.inputs and any(v.inputs is None for v in doc.variants):
-        _add(mistakes, (), "[[inputs]] is missing: the model's input tensors")
+        _add(errors, (), "[[inputs]] is missing: the model's input tensors")
 
 
-def _decode_of(doc: CardDocument, mistakes: Mistakes) -> Decode:
+def _decode_of(doc: CardDocument, errors: ErrorList) -> Decode:
     if doc.decode is not None:
         task = _TASK_OF.get(type(doc.decode), "detect")
         if task != doc.task and doc.task != "raw":
             text = f'this decoder is for the task "{task}", but the card specifies "{doc.task}"'
-            _add(mistakes, ("decode", "kind"), text)
+            _add(errors, ("decode", "kind"), text)
         return doc.decode
     if doc.task == "detect":
-        _add(mistakes, (), '[decode] is missing: task = "detect" requires a box decoder')
+        _add(errors, (), '[decode] is missing: task = "detect" requires a box decoder')
     defaults: dict[str, Decode] = {"classify": Classify(), "embed": Embed()}
     return defaults.get(doc.task, Raw())
 
@@ -333,8 +335,8 @@ def layout_of(spec: InputTensor) -> str | None:
 
 def size_of(spec: InputTensor) -> tuple[int, int]:
     """Returns width and height of an image input, with a batch axis or without."""
-    at = (layout_of(spec) or "NHWC").index("H") - 4
-    return spec.shape[at + 1], spec.shape[at]
+    axis = (layout_of(spec) or "NHWC").index("H") - 4
+    return spec.shape[axis + 1], spec.shape[axis]
 
 
 def _input_problems(spec: InputTensor, *, is_head: bool) -> Iterator[tuple[str, str]]:
@@ -360,8 +362,8 @@ def _input_problems(spec: InputTensor, *, is_head: bool) -> Iterator[tuple[str, 
         text = f"neither NHWC nor NCHW with {channels} channels ({spec.colour}); set layout"
         yield "shape", f"{shape}: {text}"
     elif shape[layout.index("C") - 4] != channels:
-        at = layout.index("C") - 4 + len(shape)
-        text = f"{spec.colour} in {layout} has {channels} channels, at index {at}"
+        axis = layout.index("C") - 4 + len(shape)
+        text = f"{spec.colour} in {layout} has {channels} channels, at index {axis}"
         yield "shape", f"{shape}: {text}"
     elif shape[0] == 0 or min(shape[1:]) < 1:
         text = "height and width are numbers; only the first dimension (batch) may be -1"
@@ -403,47 +405,47 @@ def _role_problems(decode: Decode, outputs: Outputs) -> Iterator[tuple[str, str]
     """Finds roles that *decode* does not have, and two roles on one tensor."""
     if isinstance(decode, Raw | Classify):  # a classifier's heads have any names
         return
-    known = [role for roles in roles_of(decode) for role in roles]
+    valid_roles = [role for roles in roles_of(decode) for role in roles]
     names: dict[str, str] = {}
-    for role, said in outputs.items():
-        name = said.name if isinstance(said, OutputTensor) else said
-        if role not in known:
-            yield role, f"this decoder has no such role; it has {', '.join(known)}"
+    for role, output in outputs.items():
+        name = output.name if isinstance(output, OutputTensor) else output
+        if role not in valid_roles:
+            yield role, f"this decoder has no such role; it has {', '.join(valid_roles)}"
         elif name in names:
             yield role, f"{name!r} is already the role {names[name]!r}"
         names[name] = role
 
 
 def _labels_of(
-    doc: CardDocument, root: Path, mistakes: Mistakes
+    doc: CardDocument, root: Path, errors: ErrorList
 ) -> tuple[dict[int, str], dict[str, dict[int, str]]]:
     """Labels by id, and by head where the card has a list for each."""
     if doc.labels is not None and doc.labels_file is not None:
-        _add(mistakes, ("labels_file",), "labels are given twice: as labels and as labels_file")
+        _add(errors, ("labels_file",), "labels are given twice: as labels and as labels_file")
     heads: dict[str, dict[int, str]] = {}
     labels: dict[int, str] = {}
     if isinstance(doc.labels, dict):
-        for text, said in doc.labels.items():
-            if isinstance(said, tuple):
-                heads[text] = dict(enumerate(said))
+        for text, label in doc.labels.items():
+            if isinstance(label, tuple):
+                heads[text] = dict(enumerate(label))
             elif re.fullmatch(r"-?[0-9]{1,9}", text):
-                labels[int(text)] = said
+                labels[int(text)] = label
             else:
-                _add(mistakes, ("labels", text), f"{text!r}: expected an integer id")
+                _add(errors, ("labels", text), f"{text!r}: expected an integer id")
     elif doc.labels is not None:
         labels = dict(enumerate(doc.labels))
     elif doc.labels_file is not None:
         try:
             labels = _read_labels(root, doc.labels_file)
         except (CardError, ConfigError) as e:
-            _add(mistakes, ("labels_file",), f"{doc.labels_file!r}: {e}")
+            _add(errors, ("labels_file",), f"{doc.labels_file!r}: {e}")
     if heads and (labels or doc.task != "classify"):
         text = "per-head label lists are for classifiers only, and every head needs one"
-        _add(mistakes, ("labels",), text)
+        _add(errors, ("labels",), text)
     for i, name in (item for table in (labels, *heads.values()) for item in table.items()):
         if len(name) > MAX_LABEL_LENGTH or not name.isprintable():
             text = f"label {i} is longer than {MAX_LABEL_LENGTH} or not printable"
-            _add(mistakes, ("labels" if doc.labels is not None else "labels_file",), text)
+            _add(errors, ("labels" if doc.labels is not None else "labels_file",), text)
             break
     return labels, heads
 

@@ -102,14 +102,14 @@ class ChoiceStore:
             return file.read(256).decode(errors="replace")
         return ""
 
-    def is_news(self, requirement: str, news: str) -> bool:
-        """Returns whether *news* differs from what was last logged about *requirement*."""
+    def is_news(self, requirement: str, message: str) -> bool:
+        """Returns whether *message* differs from what was last logged about *requirement*."""
         file = self._note("announced", requirement)
         with suppress(OSError):
-            if file.read_bytes() == news.encode():
+            if file.read_bytes() == message.encode():
                 return False
         with suppress(OSError):
-            write_atomically(file, news.encode())
+            write_atomically(file, message.encode())
         return True
 
     def _note(self, folder: str, requirement: str) -> Path:

@@ -76,10 +76,10 @@ class Codec:
         if spec is not None:
             if spec.decoded:
                 card, variant = _as_decoded(card, variant)
-            inputs = tuple(_as_taken(card, variant, said, spec.inputs) for said in inputs)
+            inputs = tuple(_as_taken(card, variant, declared, spec.inputs) for declared in inputs)
         self.card = card
         self.variant = variant
-        images = [said for said in inputs if said.constant is None]
+        images = [declared for declared in inputs if declared.constant is None]
         if len(images) != 1 and (not images or card.document.backbone is None):
             raise CardError(
                 f"{card.path}: a model needs exactly one image input; this card has {len(images)}"
@@ -87,19 +87,19 @@ class Codec:
         self.input = images[0]
         if spec is not None and card.document.backbone is None:
             _check_normalisation(card, self.input, spec.metadata)
-        self._constants = [said for said in inputs if said.constant is not None]
+        self._constants = [declared for declared in inputs if declared.constant is not None]
         self.features = None if card.document.backbone is None else FeatureEncoder(card, images)
         align = self.input.align or ("top-left" if isinstance(card.decode, YoloX) else "centre")
         self._encoder: Any = self.features or ImageEncoder(self.input, align=align)
         self.size = self._encoder.width, self._encoder.height
         self.batch = max(1, self.input.shape[0]) if len(self.input.shape) == 4 else 1
-        self.picture_bytes = self._encoder.picture_bytes
+        self.picture_bytes = self._encoder.image_bytes
         self.form = self._encoder.form
         self._offset: int = getattr(card.decode, "class_offset", 0)
         self._labels = card.labels
         if spec is not None and not card.labels and not card.heads:
-            said = labels_of(spec.metadata)
-            self._labels = {i + self._offset: name for i, name in said.items()}
+            file_labels = labels_of(spec.metadata)
+            self._labels = {i + self._offset: name for i, name in file_labels.items()}
         self._unnamed: set[int] = set()
         self._detector: Detector | None = None
         if not isinstance(card.decode, Classify | Embed | Raw):
@@ -130,14 +130,14 @@ class Codec:
         n = len(images) if batch is None else batch
         if not 0 < len(images) <= n:
             raise ValueError(f"{len(images)} images for a batch of {n}")
-        taken, geometries = self._encoder.encode(images, n)
-        feeds = taken if self.features else {self.input.name: taken}
+        tensor, geometries = self._encoder.encode(images, n)
+        feeds = tensor if self.features else {self.input.name: tensor}
         for spec in self._constants:
             shape = [self.batch if d < 0 else d for d in spec.shape]
             values = np.asarray(spec.constant, spec.dtype)
-            whole = values.reshape(shape) if values.size == np.prod(shape) else values
+            constant = values.reshape(shape) if values.size == np.prod(shape) else values
             feeds[spec.name] = np.concatenate(
-                [np.broadcast_to(whole, shape)] * max(1, n // self.batch)
+                [np.broadcast_to(constant, shape)] * max(1, n // self.batch)
             )
         return feeds, geometries
 
@@ -190,15 +190,22 @@ class Codec:
             first, *others = heads.values()
             if not others:
                 return list(first)
-            whole = [{head: found[i] for head, found in heads.items()} for i in range(n)]
-            return [replace(one, heads=all_) for one, all_ in zip(first, whole, strict=True)]
+            heads_by_image = [
+                {head: per_image[i] for head, per_image in heads.items()} for i in range(n)
+            ]
+            return [
+                replace(classification, heads=all_)
+                for classification, all_ in zip(first, heads_by_image, strict=True)
+            ]
         assert self._detector is not None
         threshold = decode.score if score is None else score
-        found = self._detector.detect(roles, [at.mapping for at in geometries], threshold, iou)
+        detections = self._detector.detect(
+            roles, [geometry.mapping for geometry in geometries], threshold, iou
+        )
         name_of = self._name_of if named else str
         return [
             Detections(boxes, scores, ids, tuple(map(name_of, ids.tolist())))
-            for boxes, scores, ids in found
+            for boxes, scores, ids in detections
         ]
 
     def bind(self, outputs: Mapping[str, Any]) -> Binding:
@@ -278,14 +285,15 @@ class Codec:
         if not labels or not counts:
             return
         offset = self._offset
-        beyond = any(not min(offset, 0) <= i < offset + max(counts) + 1 for i in labels)
+        out_of_range = any(not min(offset, 0) <= i < offset + max(counts) + 1 for i in labels)
         table = isinstance(self.card.document.labels, dict) and not self.card.heads
-        listed = not table and set(labels) == set(range(len(labels)))
-        if (listed and len(labels) not in counts) or beyond:
+        is_plain_list = not table and set(labels) == set(range(len(labels)))
+        if (is_plain_list and len(labels) not in counts) or out_of_range:
             key = f"labels.{head}" if self.card.heads else "labels"
-            told = f"{len(labels)} names" if listed else f"the id {max(labels)}"
+            label_text = f"{len(labels)} names" if is_plain_list else f"the id {max(labels)}"
             raise CardError(
-                f"{self.card.path}: {self.card.document.labels_file or key} has {told}, but the "
+                f"{self.card.path}: {self.card.document.labels_file or key} has {label_text}, but "
+                "the "
                 f"model has {likely or min(counts)} classes: do the labels belong to another "
                 "model?"
             )
@@ -306,48 +314,52 @@ class Codec:
 
 def _as_decoded(card: ModelCard, variant: Variant) -> tuple[ModelCard, Variant]:
     """Returns the card and variant for a model whose runtime decodes the boxes itself."""
-    said = card.decode
-    assert not isinstance(said, Classify | Embed | Raw)
-    thinned = TflitePostprocess(said.score, said.max_detections, said.class_offset, said.ignore)
+    decoding = card.decode
+    assert not isinstance(decoding, Classify | Embed | Raw)
+    thinned = TflitePostprocess(
+        decoding.score, decoding.max_detections, decoding.class_offset, decoding.ignore
+    )
     return replace(card, decode=thinned), msgspec.structs.replace(variant, outputs={})
 
 
 def _as_taken(
-    card: ModelCard, variant: Variant, said: InputTensor, tensors: Sequence[TensorSpec]
+    card: ModelCard, variant: Variant, declared: InputTensor, tensors: Sequence[TensorSpec]
 ) -> InputTensor:
     """Returns the card's input with the runtime's name, type and quantisation.
 
     For example, an OpenVINO IR of version 10 declares FP16 but takes float32.
     """
-    named = [t for t in tensors if said.name in (t.name, *t.aliases)]
+    by_name = [t for t in tensors if declared.name in (t.name, *t.aliases)]
     others = {other.name for v in card.variants for other in card.inputs_of(v) if other.name}
     unnamed = [t for t in tensors if not others & {t.name, *t.aliases}]
-    found = (named if said.name else unnamed)[:1]
-    if not found:
-        have = ", ".join(f"{t.name!r} {t.dtype} {list(t.shape)}" for t in tensors)
-        raise CardError(f"{card.path}: the input {said.name!r} is not in the file, it has {have}")
-    (taken,) = found
-    whole = np.dtype(taken.dtype).kind in "iu"
-    quantisation = said.quantisation or taken.quantisation
-    if whole and quantisation is None and said.constant is None:
+    matching = (by_name if declared.name else unnamed)[:1]
+    if not matching:
+        available = ", ".join(f"{t.name!r} {t.dtype} {list(t.shape)}" for t in tensors)
+        raise CardError(
+            f"{card.path}: the input {declared.name!r} is not in the file, it has {available}"
+        )
+    (tensor,) = matching
+    is_integer = np.dtype(tensor.dtype).kind in "iu"
+    quantisation = declared.quantisation or tensor.quantisation
+    if is_integer and quantisation is None and declared.constant is None:
         quantisation = input_quantisation(card.file_of(variant))
-    scaled = said.mean is not None or said.scale is not None
-    if said.constant is None and taken.dtype != said.dtype:
-        if not whole and not taken.dtype.startswith("float"):
+    scaled = declared.mean is not None or declared.scale is not None
+    if declared.constant is None and tensor.dtype != declared.dtype:
+        if not is_integer and not tensor.dtype.startswith("float"):
             raise CardError(
-                f"{card.path}: the input {taken.name!r} has type {taken.dtype}, which is not an "
+                f"{card.path}: the input {tensor.name!r} has type {tensor.dtype}, which is not an "
                 "image type"
             )
-        if whole and scaled and quantisation is None:
+        if is_integer and scaled and quantisation is None:
             raise CardError(
-                f"{card.path}: inputs: the model takes unnormalised {taken.dtype} pixels; remove "
+                f"{card.path}: inputs: the model takes unnormalised {tensor.dtype} pixels; remove "
                 "mean and scale"
             )
     return msgspec.structs.replace(
-        said,
-        name=taken.name,
-        dtype=taken.dtype,
-        quantisation=quantisation if taken.dtype in ("uint8", "int8") else None,
+        declared,
+        name=tensor.name,
+        dtype=tensor.dtype,
+        quantisation=quantisation if tensor.dtype in ("uint8", "int8") else None,
     )
 
 
@@ -358,11 +370,13 @@ def _check_normalisation(card: ModelCard, image: InputTensor, metadata: Mapping[
     decoder = str(type(card.decode).__struct_config__.tag)
     convention = convention_of(decoder, getattr(card.decode, "version", None))
     convention = convention or (UNIT if facts_of(metadata).yolo else None)
-    real = input_range(image.dtype, image.quantisation, convention, image.channels)
-    if not real.is_plain:
+    real_range = input_range(image.dtype, image.quantisation, convention, image.channels)
+    if not real_range.is_plain:
         _warn_once(
-            f"{card.path}: {real}, but the card has no mean or scale, so the model sees wrong "
-            f"values and loses accuracy; it probably needs {real.normalisation} under [[inputs]]"
+            f"{card.path}: {real_range}, but the card has no mean or scale, so the model sees "
+            "wrong "
+            f"values and loses accuracy; it probably needs {real_range.normalisation} under "
+            "[[inputs]]"
         )
 
 
@@ -372,8 +386,9 @@ def _warn_once(message: str) -> None:
 
 
 def _raw_of(outputs: Mapping[str, NDArray[Any]], i: int, n: int, geometry: Geometry) -> RawOutputs:
-    whole = n == 1
+    is_single = n == 1
     arrays = {
-        k: a if whole or a.ndim == 0 or a.shape[0] < n else a[i : i + 1] for k, a in outputs.items()
+        k: a if is_single or a.ndim == 0 or a.shape[0] < n else a[i : i + 1]
+        for k, a in outputs.items()
     }
     return RawOutputs(arrays, astuple(geometry))

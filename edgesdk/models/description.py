@@ -53,8 +53,8 @@ def describe_entry(entry: RegisteredModel) -> dict[str, Any]:
         "heads": {},
     }
     empty |= {"quality": None, "class_quality": {}, "quality_source": ""}
-    known = {"name": entry.name, "origin": entry.origin, "card": str(entry.path)}
-    return {**known, **empty, "present": False, "variants": [], "problem": entry.problem}
+    entry_facts = {"name": entry.name, "origin": entry.origin, "card": str(entry.path)}
+    return {**entry_facts, **empty, "present": False, "variants": [], "problem": entry.problem}
 
 
 def describe_card(command: str, card: ModelCard, origin: str) -> dict[str, Any]:

@@ -45,7 +45,7 @@ from edgesdk.support.redaction import redact
 MAX_UNPACKED = 1 << 30
 _BLOCK = 1 << 20
 _WATCH_SECONDS = 0.1
-_KEPT = 64 << 10  # the tail of a client's output that is kept
+_OUTPUT_TAIL_BYTES = 64 << 10  # the tail of a client's output that is kept
 # The message of pip before 25.1 for a truncated download.
 _CUT_SHORT = re.compile(r"Wheel '.*' located at .* is invalid")
 _UNREACHABLE = re.compile(
@@ -74,13 +74,13 @@ class Download:
 
 
 def fetch(
-    wanted: Sequence[Download],
+    downloads: Sequence[Download],
     staging: Path,
     progress: Progress | None = None,
     *,
     timeout_s: float = TIMEOUT_S,
 ) -> None:
-    """Downloads the files of *wanted* that are missing.
+    """Downloads the files of *downloads* that are missing.
 
     Files are published atomically, one by one. After an interruption, complete files and packages
     are not downloaded again, and no target is ever half-written. If two processes fetch into one
@@ -96,7 +96,7 @@ def fetch(
     """
     progress = progress or _silent
     packages: dict[str, list[tuple[Download, PackageSource]]] = {}
-    for item in wanted:
+    for item in downloads:
         source = item.source
         if isinstance(source, str):
             _fetch_file(
@@ -115,7 +115,7 @@ def fetch(
                     _fetch_package(missing, staging / name, progress)
 
 
-def _silent(what: str, done: int, total: int | None) -> None: ...
+def _silent(title: str, done: int, total: int | None) -> None: ...
 
 
 def _fetch_file(
@@ -146,7 +146,7 @@ def _fetch_from(
     # The weights of an OpenVINO IR are published first: the .xml marks the model as present.
     parts = {item.target: place}
     if item.target.suffix == ".xml":
-        parts = {item.target.with_suffix(".bin"): weights_beside(place), **parts}
+        parts = {item.target.with_suffix(".bin"): weights_location(place), **parts}
     partials = {target: folder / f"partial{target.suffix}" for target in parts}
     try:
         while True:
@@ -154,13 +154,13 @@ def _fetch_from(
             folder.mkdir(parents=True, exist_ok=True)
             for target, source in parts.items():
                 transfer(source, partials[target], progress, timeout_s)
-            found = fingerprint(partials[item.target])
-            if found == item.sha256.lower():
+            actual = fingerprint(partials[item.target])
+            if actual == item.sha256.lower():
                 break
             shutil.rmtree(folder)
             if not resumed:  # else the earlier bytes may have been the wrong ones
                 raise DigestMismatch(
-                    f"{redact(place.partition('?')[0])} has sha256 {found}, but "
+                    f"{redact(place.partition('?')[0])} has sha256 {actual}, but "
                     f"{item.sha256.lower()}  is expected; the file was discarded"
                 )
         for target, partial in partials.items():
@@ -171,7 +171,7 @@ def _fetch_from(
         raise storage_error(error, folder) from None
 
 
-def weights_beside(place: str) -> str:
+def weights_location(place: str) -> str:
     """Returns the URL or path of an OpenVINO IR's ``.bin``, given that of its ``.xml``."""
     if place.startswith("/"):
         return f"{place.removesuffix('.xml')}.bin"
@@ -203,10 +203,10 @@ def _fetch_package(
 @contextmanager
 def locked(folder: Path, name: str) -> Iterator[None]:
     """Holds the inter-process lock ``NAME.lock`` in *folder*. Raises ModelError."""
-    with ExitStack() as held:
+    with ExitStack() as stack:
         try:
             folder.mkdir(parents=True, exist_ok=True)
-            held.enter_context(locked_file(folder / f"{name}.lock", mode=0o666))
+            stack.enter_context(locked_file(folder / f"{name}.lock", mode=0o666))
         except OSError as error:
             raise storage_error(error, folder) from None
         yield
@@ -218,24 +218,24 @@ def _archives_in(folder: Path) -> list[Path]:
 
 def _download(source: PackageSource, folder: Path, progress: Progress) -> Path:
     """Runs the client; the archive appears in *folder* by rename, complete or not at all."""
-    what = f"{source.package} {source.version}"
+    title = f"{source.package} {source.version}"
     try:
         folder.mkdir(parents=True, exist_ok=True)
         # left by a killed run, since this process holds the lock
-        for left in folder.glob("partial-*"):
-            shutil.rmtree(left, ignore_errors=True)
+        for leftover in folder.glob("partial-*"):
+            shutil.rmtree(leftover, ignore_errors=True)
         partial = Path(tempfile.mkdtemp(prefix="partial-", dir=folder))
         (partial / "tmp").mkdir()
     except OSError as e:
         raise storage_error(e, folder) from None
     try:
         _require_room(source, folder)
-        code, said = _run(_command(source, partial), partial, what, source.download, progress)
+        code, output = _run(_command(source, partial), partial, title, source.download, progress)
         if code != 0:
-            raise _failure(source, said, folder)
-        if not (found := _archives_in(partial)):
-            raise ModelNotFound(f"{source.client} reported success but left no archive of {what}")
-        return found[0].replace(folder / found[0].name)
+            raise _failure(source, output, folder)
+        if not (archives := _archives_in(partial)):
+            raise ModelNotFound(f"{source.client} reported success but left no archive of {title}")
+        return archives[0].replace(folder / archives[0].name)
     except OSError as e:
         raise storage_error(e, folder) from None
     finally:
@@ -262,7 +262,7 @@ def _command(source: PackageSource, folder: Path) -> list[str]:
 
 
 def _run(
-    command: list[str], folder: Path, what: str, total: int | None, progress: Progress
+    command: list[str], folder: Path, title: str, total: int | None, progress: Progress
 ) -> tuple[int, str]:
     """Exit code and output of *command*; *progress* sees the files below *folder* grow."""
     # Without a retry, pip reports an unreachable index like a missing package.
@@ -278,24 +278,24 @@ def _run(
         "NPM_CONFIG_TMP": str(folder / "tmp"),
         "LC_ALL": "C.UTF-8",
     }
-    progress(what, 0, total)
+    progress(title, 0, total)
     # Output goes to a file, so that the client never blocks. It runs in a separate session, so that
     # Ctrl-C reaches this process, which then terminates the client and its children.
     with (
-        tempfile.TemporaryFile() as said,
+        tempfile.TemporaryFile() as output_file,
         subprocess.Popen(
             command,
             cwd=folder,
             env=environment,
             stdin=subprocess.DEVNULL,
-            stdout=said,
+            stdout=output_file,
             stderr=subprocess.STDOUT,
             start_new_session=True,
         ) as process,
     ):
         try:
             while process.poll() is None:
-                progress(what, _largest_below(folder), total)
+                progress(title, _largest_below(folder), total)
                 with suppress(subprocess.TimeoutExpired):
                     process.wait(_WATCH_SECONDS)
         except BaseException:
@@ -305,9 +305,9 @@ def _run(
                     process.wait(2)
                 os.killpg(process.pid, signal.SIGKILL)
             raise
-        progress(what, _largest_below(folder), total)
-        said.seek(max(0, said.seek(0, os.SEEK_END) - _KEPT))
-        return process.returncode, said.read().decode("utf-8", "replace")
+        progress(title, _largest_below(folder), total)
+        output_file.seek(max(0, output_file.seek(0, os.SEEK_END) - _OUTPUT_TAIL_BYTES))
+        return process.returncode, output_file.read().decode("utf-8", "replace")
 
 
 def _largest_below(folder: Path) -> int:
@@ -320,24 +320,24 @@ def _largest_below(folder: Path) -> int:
     return largest
 
 
-def _failure(source: PackageSource, said: str, folder: Path) -> EdgeError:
-    what = f"{source.package} {source.version}"
-    lines = [line.strip() for line in redact(said).splitlines() if line.strip()]
-    telling = [x for x in lines if x.lower().startswith(("error", "npm err"))] or lines
-    last = telling[0][:300] if telling else "no error output"
-    if _FULL.search(said):
-        return _no_room(what, folder, last)
-    if _UNREACHABLE.search(said):
+def _failure(source: PackageSource, output: str, folder: Path) -> EdgeError:
+    title = f"{source.package} {source.version}"
+    lines = [line.strip() for line in redact(output).splitlines() if line.strip()]
+    error_lines = [x for x in lines if x.lower().startswith(("error", "npm err"))] or lines
+    last = error_lines[0][:300] if error_lines else "no error output"
+    if _FULL.search(output):
+        return _no_room(title, folder, last)
+    if _UNREACHABLE.search(output):
         return NetworkUnavailable(
-            f"cannot fetch {what}: {source.client} cannot reach its package registry; check the "
+            f"cannot fetch {title}: {source.client} cannot reach its package registry; check the "
             f"network, or {source.client}'s index and proxy settings, and run this again"
         )
-    if _CUT_SHORT.search(said):
+    if _CUT_SHORT.search(output):
         return NetworkUnavailable(
-            f"cannot fetch {what}: the connection broke during the download; run this again (pip "
+            f"cannot fetch {title}: the connection broke during the download; run this again (pip "
             "25.1 and newer resume downloads: pip install --upgrade pip)"
         )
-    return ModelNotFound(f"cannot fetch {what}: {source.client} failed: {last}")
+    return ModelNotFound(f"cannot fetch {title}: {source.client} failed: {last}")
 
 
 def _require_room(source: PackageSource, folder: Path) -> None:
@@ -351,13 +351,13 @@ def _require_room(source: PackageSource, folder: Path) -> None:
     needed = max(copies * size, size + source.size)
     free = shutil.disk_usage(folder).free
     if free < needed:
-        what = f"{source.package} {source.version}"
-        raise _no_room(what, folder, f"{needed >> 20} MiB are needed, {free >> 20} MiB are free")
+        title = f"{source.package} {source.version}"
+        raise _no_room(title, folder, f"{needed >> 20} MiB are needed, {free >> 20} MiB are free")
 
 
-def _no_room(what: str, folder: Path, why: str) -> ModelError:
+def _no_room(title: str, folder: Path, detail: str) -> ModelError:
     return ModelError(
-        f"not enough disk space for {what} in {folder.parent}: {why}; free some space, or set "
+        f"not enough disk space for {title} in {folder.parent}: {detail}; free some space, or set "
         "XDG_CACHE_HOME to another directory"
     )
 
@@ -388,8 +388,8 @@ def publish(blocks: Iterator[bytes], sha256: str, target: Path) -> None:
     digest = hashlib.sha256()
     try:
         target.parent.mkdir(parents=True, exist_ok=True)
-        for left in target.parent.glob(f".{target.name}.*.partial"):  # left by a killed run
-            left.unlink(missing_ok=True)
+        for leftover in target.parent.glob(f".{target.name}.*.partial"):  # left by a killed run
+            leftover.unlink(missing_ok=True)
         with partial.open("wb") as f:
             for block in blocks:
                 digest.update(block)
@@ -440,15 +440,15 @@ def _tar_blocks(archive: Path, source: PackageSource) -> Iterator[bytes]:
 
 
 def _blocks(member: IO[bytes], archive: Path, source: PackageSource) -> Iterator[bytes]:
-    skip, left = source.offset, source.size
-    while skip + left > 0:
-        block = member.read(min(_BLOCK, skip or left))
+    skip, remaining = source.offset, source.size
+    while skip + remaining > 0:
+        block = member.read(min(_BLOCK, skip or remaining))
         if not block:
             raise ModelInvalid(f"{archive.name}: {source.member} is truncated")
         if skip:
             skip -= len(block)
         else:
-            left -= len(block)
+            remaining -= len(block)
             yield block
 
 
@@ -457,15 +457,15 @@ class _Bounded(io.RawIOBase):
 
     def __init__(self, stream: gzip.GzipFile, limit: int) -> None:
         self._stream = stream
-        self._left = limit
+        self._remaining = limit
 
     def readable(self) -> bool:
         return True
 
     def readinto(self, buffer: bytearray | memoryview) -> int:  # type: ignore[override]
         block = self._stream.read(min(len(buffer), _BLOCK))
-        self._left -= len(block)
-        if self._left < 0:
+        self._remaining -= len(block)
+        if self._remaining < 0:
             raise ModelInvalid(f"the archive holds more than {MAX_UNPACKED >> 20} MiB")
         buffer[: len(block)] = block
         return len(block)

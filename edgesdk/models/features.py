@@ -28,10 +28,10 @@ class FeatureEncoder:
     def __init__(self, card: ModelCard, inputs: Sequence[InputTensor]) -> None:
         self._card = card
         self._inputs = inputs
-        self.picture_bytes = sum(
+        self.image_bytes = sum(
             math.prod(spec.shape[1:]) * np.dtype(spec.dtype).itemsize for spec in inputs
         )
-        self.width, self.height = _picture_size(card)
+        self.width, self.height = _image_size(card)
 
     def encode(
         self, values: Sequence[RawOutputs], batch: int
@@ -67,23 +67,23 @@ class FeatureEncoder:
         return RawOutputs(arrays, (self.width, self.height, 0.0, 0.0, 1.0, 1.0))
 
     def _part(self, value: RawOutputs, name: str, spec: InputTensor) -> NDArray[Any]:
-        found = value.arrays.get(name)
-        if found is None:
-            there = ", ".join(map(repr, value.arrays))
+        array = value.arrays.get(name)
+        if array is None:
+            available = ", ".join(map(repr, value.arrays))
             raise ModelInvalid(
                 f"{self._card.name} takes the output {name!r} of {self._card.document.backbone}, "
-                f"which has {there}"
+                f"which has {available}"
             )
-        wanted = tuple(spec.shape[1:])
-        if found.size != math.prod(wanted):
+        shape = tuple(spec.shape[1:])
+        if array.size != math.prod(shape):
             raise ModelInvalid(
-                f"{self._card.name} takes {name!r} as {list(wanted)}, but "
-                f"{self._card.document.backbone} produces {list(found.shape[1:])}"
+                f"{self._card.name} takes {name!r} as {list(shape)}, but "
+                f"{self._card.document.backbone} produces {list(array.shape[1:])}"
             )
-        return np.asarray(found, spec.dtype).reshape(1, *wanted)
+        return np.asarray(array, spec.dtype).reshape(1, *shape)
 
 
-def _picture_size(card: ModelCard) -> tuple[int, int]:
+def _image_size(card: ModelCard) -> tuple[int, int]:
     """Returns the width and height of the first backbone's image input; 1, 1 if unknown."""
     while card.backbone is not None:
         card = card.backbone

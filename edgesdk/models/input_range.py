@@ -39,7 +39,7 @@ IMAGENET = Normalisation((123.675, 116.28, 103.53), (58.395, 57.12, 57.375))
 CAFFE = Normalisation((103.939, 116.779, 123.68), (1.0,))
 """Its channels are in the order BGR."""
 # From the narrowest range to the widest.
-_USUAL = (
+_CONVENTIONS = (
     UNIT,
     Normalisation((127.5,), (127.5,)),
     IMAGENET,
@@ -77,15 +77,19 @@ def input_range(
         (end - quantisation.zero_point) * quantisation.scale for end in (limits.min, limits.max)
     )
     slack = _MATCHING * (high - low)
-    usual = [option for option in _USUAL if len(option.mean) in (1, channels)]
-    covered = [o for o in usual if low - slack <= o.ends().min() and o.ends().max() <= high + slack]
+    candidates = [option for option in _CONVENTIONS if len(option.mean) in (1, channels)]
+    covered = [
+        o for o in candidates if low - slack <= o.ends().min() and o.ends().max() <= high + slack
+    ]
     # Otherwise the normalisation is part of the model.
     if convention and (convention.ends().max() < _LARGEST_NORMALISED) == (
         high < _LARGEST_NORMALISED
     ):
         normalisation, is_certain = convention, True
     else:
-        normalisation = max(covered, key=lambda option: np.ptp(option.ends()), default=usual[0])
+        normalisation = max(
+            covered, key=lambda option: np.ptp(option.ends()), default=candidates[0]
+        )
         ends = normalisation.ends()
         is_matching = max(abs(ends.min() - low), abs(ends.max() - high)) <= slack
         # Symmetric quantisation gives 0 to 1 and -1 to 1 the same range.

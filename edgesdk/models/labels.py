@@ -106,13 +106,13 @@ def _names(rows: list[str], file: str) -> _Pairs:
     comments = _comments(rows)
     names: list[str] = []
     after_comment = False
-    for at, row in enumerate(rows):
-        if at in comments:
+    for index, row in enumerate(rows):
+        if index in comments:
             while names and not names[-1]:
                 names.pop()
         elif row or not after_comment:
             names.append(_unquoted(_REMARK.sub("", row).rstrip()))
-        after_comment = at in comments or (after_comment and not row)
+        after_comment = index in comments or (after_comment and not row)
     if len(names) > 3 and all(names[::2]) and not any(names[1::2]):  # double-spaced
         names = names[::2]
     if "" in names:
@@ -122,14 +122,14 @@ def _names(rows: list[str], file: str) -> _Pairs:
 
 def _comments(rows: Sequence[str]) -> set[int]:
     """Returns the indices of comments among names, of which some may begin with #: ``#8 screw``."""
-    marked = [at for at, row in enumerate(rows) if row.startswith("#")]
-    first = next((at for at, row in enumerate(rows) if row and not row.startswith("#")), 0)
-    found = {
-        at
-        for at in marked
-        if re.match(r"#+\s|##", rows[at]) or (at < first and re.match(r"#\D", rows[at]))
+    marked = [index for index, row in enumerate(rows) if row.startswith("#")]
+    first = next((index for index, row in enumerate(rows) if row and not row.startswith("#")), 0)
+    comments = {
+        index
+        for index in marked
+        if re.match(r"#+\s|##", rows[index]) or (index < first and re.match(r"#\D", rows[index]))
     }
-    return found | {at for at in marked if rows[at] == "#" and found}
+    return comments | {index for index in marked if rows[index] == "#" and comments}
 
 
 @lru_cache(maxsize=64)  # a card is loaded many times
@@ -156,8 +156,10 @@ def _numbered(rows: list[str]) -> _Pairs:
     if len(pairs) == len(rows):
         return pairs
     if 2 * len(pairs) > len(rows) and _is_numbering(pairs):
-        odd = rows[matches.index(None)]
-        raise CardError(f"{odd[:60]!r} has no id, unlike the other lines: add one, or # before it")
+        unnumbered = rows[matches.index(None)]
+        raise CardError(
+            f"{unnumbered[:60]!r} has no id, unlike the other lines: add one, or # before it"
+        )
     last = [
         (int(match[2]), _unquoted(match[1])) for match in map(_ID_LAST.fullmatch, rows) if match
     ]
@@ -212,16 +214,17 @@ def _under_heading(table: list[list[str]]) -> _Pairs:
     """Parses a table whose heading names the columns; returns nothing for another."""
     # Title rows may precede a heading that has an id column.
     with_id = (
-        at
-        for at, row in enumerate(table[:5])
-        if (column := _heading(row)[0]) is not None and _is_id_column(table[at + 1 :][:1], column)
+        index
+        for index, row in enumerate(table[:5])
+        if (column := _heading(row)[0]) is not None
+        and _is_id_column(table[index + 1 :][:1], column)
     )
-    at = next(with_id, 0)
-    heading = table[at]
+    heading_index = next(with_id, 0)
+    heading = table[heading_index]
     number, name = _heading(heading)
     if name is None or any(map(_ID.fullmatch, heading)):
         return []
-    body = [row for row in table[at + 1 :] if row != heading]
+    body = [row for row in table[heading_index + 1 :] if row != heading]
     if number is None or not _is_id_column(body[:1], number):
         number = next((i for i in range(len(heading)) if i != name and _counts(body, i)), None)
     return _cells(body, number, name)
@@ -251,14 +254,14 @@ def _is_id_column(table: list[list[str]], column: int) -> bool:
 
 def _cells(table: list[list[str]], number: int | None, name: int) -> _Pairs:
     pairs = []
-    for at, row in enumerate(table):
+    for index, row in enumerate(table):
         has_id = number is None or _is_id_column([row], number)
         if not has_id or len(row) <= name or not row[name]:
-            shown = ",".join(row)[:60]
+            excerpt = ",".join(row)[:60]
             raise CardError(
-                f"the row {shown!r} lacks an integer id or a name: correct or delete it"
+                f"the row {excerpt!r} lacks an integer id or a name: correct or delete it"
             )
-        pairs.append((at if number is None else int(row[number]), row[name]))
+        pairs.append((index if number is None else int(row[number]), row[name]))
     return pairs
 
 
@@ -286,9 +289,9 @@ def _table(document: Any) -> _Pairs:
     """Finds the labels in a parsed JSON or YAML document."""
     if isinstance(document, dict):
         tables = (document.get(key) for key in _TABLE_KEYS)
-        document = next((one for one in tables if isinstance(one, list | dict)), document)
+        document = next((table for table in tables if isinstance(table, list | dict)), document)
     if isinstance(document, list):
-        return [_entry(at, entry) for at, entry in enumerate(document)]
+        return [_entry(index, entry) for index, entry in enumerate(document)]
     if isinstance(document, dict):
         if all(map(_is_id, document)):
             return [_entry(int(key), entry) for key, entry in document.items()]
@@ -321,20 +324,20 @@ def _pbtxt(text: str) -> _Pairs:
     """Parses a label map of the TensorFlow Object Detection API."""
     items: list[dict[str, str]] = []
     depth, key = 0, ""
-    for word in (match[0] for match in _PBTXT_TOKEN.finditer(text)):
-        if word in ("{", "}"):
-            depth, key = depth + (1 if word == "{" else -1), ""
+    for lexeme in (match[0] for match in _PBTXT_TOKEN.finditer(text)):
+        if lexeme in ("{", "}"):
+            depth, key = depth + (1 if lexeme == "{" else -1), ""
             if depth < 0:
                 break
-            if word == "{" and depth == 1:
+            if lexeme == "{" and depth == 1:
                 items.append({})
-        elif depth == 1 and not word.startswith("#"):  # deeper ids are those of key points
+        elif depth == 1 and not lexeme.startswith("#"):  # deeper ids are those of key points
             if key:
-                items[-1][key] = re.sub(r"""\\(["'\\])""", r"\1", _unquoted(word))
-            key = "" if key else word
+                items[-1][key] = re.sub(r"""\\(["'\\])""", r"\1", _unquoted(lexeme))
+            key = "" if key else lexeme
     if depth:
         raise CardError("malformed pbtxt: the braces do not match; is the file complete?")
-    for at, item in enumerate(items):
+    for index, item in enumerate(items):
         if not _is_id(item.get("id")):
-            raise CardError(f"item {at + 1} of the label map has no integer id: add one")
+            raise CardError(f"item {index + 1} of the label map has no integer id: add one")
     return [_entry(int(item["id"]), item) for item in items]

@@ -111,34 +111,36 @@ def labels_of(metadata: Mapping[str, str]) -> dict[int, str]:
     return {i: name.replace("_", " ") for i, name in enumerate(text.split())}
 
 
-def metadata_beside(model: Path) -> dict[str, str]:
+def sidecar_metadata(model: Path) -> dict[str, str]:
     """Returns the metadata in Hugging Face's ``config.json`` and ``preprocessor_config.json`` for a
     model beside them or in their ``onnx`` subfolder, under the keys that `facts_of` reads.
     """
     above = model.parent.parent if model.parent.name == "onnx" else model.parent
     config, images = (_json(above / f"{name}config.json") for name in ("", "preprocessor_"))
-    found = {}
+    metadata = {}
     if isinstance(config.get("id2label"), dict):
-        found["names"] = repr(config["id2label"])
+        metadata["names"] = repr(config["id2label"])
     if timm := timm_settings(above):
         names = {"image_mean": "mean", "image_std": "std", "crop_pct": "crop_pct"}
-        images = {ours: timm.get(theirs) for ours, theirs in names.items()}
+        images = {metadata_key: timm.get(timm_key) for metadata_key, timm_key in names.items()}
     unit = 255 if images.get("do_rescale", True) else 1
-    for key, ours in (("image_mean", "mean_values"), ("image_std", "scale_values")):
+    for key, metadata_key in (("image_mean", "mean_values"), ("image_std", "scale_values")):
         numbers = images.get(key)
         if images.get("do_normalize", True) and isinstance(numbers, list):
-            found[ours] = " ".join(f"{n * unit:.6g}" for n in numbers if isinstance(n, int | float))
-    if images and "mean_values" not in found and unit == 255:
-        found["scale_values"] = "255"
+            metadata[metadata_key] = " ".join(
+                f"{n * unit:.6g}" for n in numbers if isinstance(n, int | float)
+            )
+    if images and "mean_values" not in metadata and unit == 255:
+        metadata["scale_values"] = "255"
     size = images.get("crop_size") or images.get("size")
     size = {"shortest_edge": size} if isinstance(size, int) else size
     if isinstance(size, dict):  # a detector's input is as wide as its longest allowed edge
         shortest = size.get("shortest_edge")
         width = size.get("width", size.get("longest_edge", shortest))
-        found["imgsz"] = f"{size.get('height', shortest)} {width}"
+        metadata["imgsz"] = f"{size.get('height', shortest)} {width}"
     if (fraction := _crop_of(images)) is not None:
-        found |= {"resize_type": "crop", "crop_fraction": str(fraction)}
-    return found
+        metadata |= {"resize_type": "crop", "crop_fraction": str(fraction)}
+    return metadata
 
 
 def timm_settings(folder: Path) -> dict[str, Any]:
@@ -153,8 +155,8 @@ def _crop_of(images: Mapping[str, Any]) -> float | None:
     """Returns the fraction of the image that a classifier's centre crop keeps; None
     without a crop.
     """
-    whole, part = (images.get(key) for key in ("size", "crop_size"))
-    shortest = whole.get("shortest_edge") if isinstance(whole, dict) else whole
+    full_size, part = (images.get(key) for key in ("size", "crop_size"))
+    shortest = full_size.get("shortest_edge") if isinstance(full_size, dict) else full_size
     side = part.get("height") if isinstance(part, dict) else part
     if images.get("do_center_crop") and isinstance(shortest, int) and isinstance(side, int):
         return side / max(shortest, side, 1)
@@ -174,17 +176,17 @@ def _json(file: Path) -> dict[str, Any]:
 
 def _published_quality(description: str) -> float | None:
     """``Ultralytics YOLO11n model trained on .../coco.yaml``: what is published for that size."""
-    found = re.search(r"YOLO\w*?(\d+)([ntsmlx])u? .*\bcoco\.yaml", description)
-    return _QUALITY[found[2]] if found else None
+    match = re.search(r"YOLO\w*?(\d+)([ntsmlx])u? .*\bcoco\.yaml", description)
+    return _QUALITY[match[2]] if match else None
 
 
 def _numbers(text: str) -> tuple[float, ...]:
     """Parses numbers separated by spaces or commas, optionally in brackets. Empty if there is other
     text.
     """
-    words = text[:1024].strip("[]() ").replace(",", " ").split()
+    tokens = text[:1024].strip("[]() ").replace(",", " ").split()
     try:
-        return tuple(float(w) for w in words)
+        return tuple(float(w) for w in tokens)
     except ValueError:
         return ()
 

@@ -177,7 +177,7 @@ class ImageEncoder:
         self._pad = 114 if spec.pad is None else spec.pad
         self._centred = align == "centre"
         size = self.width, self.height
-        self._whole = (0, 0, *size)
+        self._full_rectangle = (0, 0, *size)
         self._small = TensorFormat(*size, self._colour, pad=self._pad)
         self._tensor = TensorFormat(
             *size, spec.colour, planar=self.layout == "NCHW", pad=self._pad, **_normalisation(spec)
@@ -235,7 +235,7 @@ class ImageEncoder:
         return ResizedPlanes(planes, geometry)
 
     @property
-    def picture_bytes(self) -> int:
+    def image_bytes(self) -> int:
         """Returns the bytes of one image of shrink()."""
         return self.height * self.width * self.channels
 
@@ -243,11 +243,11 @@ class ImageEncoder:
     def form(self) -> int:
         """Returns a u32 hash of the settings of shrink()."""
         spec = self._spec
-        said = (
+        hashed_fields = (
             *(self.width, self.height, self._colour, spec.resize, spec.interpolation),
             *(self._centred, self._pad, spec.crop_fraction),
         )
-        return zlib.crc32(repr(said).encode())
+        return zlib.crc32(repr(hashed_fields).encode())
 
     def check(self, image: NDArray[Any]) -> None:
         """Raises InputMismatch unless *image* has the form that shrink() produces."""
@@ -284,26 +284,30 @@ class ImageEncoder:
         if isinstance(image, ResizedImage):
             self.check(image.image)
             planes = ImagePlanes.of_pixels(image.image, self._colour)
-            return (planes, self._whole, self._whole), image.geometry
+            return (planes, self._full_rectangle, self._full_rectangle), image.geometry
         if isinstance(image, ResizedPlanes):
-            return (image.image.planes(), self._whole, self._whole), image.geometry
+            return (
+                image.image.planes(),
+                self._full_rectangle,
+                self._full_rectangle,
+            ), image.geometry
         pixels, colour, box = image
         colour = str(getattr(colour, "name", colour))
         if not isinstance(pixels, YuvImage) and colour not in ("BGR", "RGB", "GRAY"):
             pixels = _as_yuv(pixels, colour)
         planes = _planes_of(pixels, colour)
         region = region_of(box, planes.width, planes.height)
-        at, geometry, part, to = self._placed(region, planes.width, planes.height)
-        if self._spec.interpolation != "linear" and part[2:] != to[2:]:
-            planes = _resized_by_opencv(pixels, colour, at, self._spec.interpolation)
-            part = (0, 0, at.width, at.height)
-        return (planes, part, to), geometry
+        placement, geometry, part, target = self._placed(region, planes.width, planes.height)
+        if self._spec.interpolation != "linear" and part[2:] != target[2:]:
+            planes = _resized_by_opencv(pixels, colour, placement, self._spec.interpolation)
+            part = (0, 0, placement.width, placement.height)
+        return (planes, part, target), geometry
 
     def _place(
         self, region: Region, width: int, height: int
     ) -> tuple[ResizedRegion, Geometry, Rectangle, Rectangle]:
         """Fits *region* of a frame to the input. The rectangles are those of a kernel's job."""
-        at = place(
+        placement = place(
             region,
             self.width,
             self.height,
@@ -311,9 +315,12 @@ class ImageEncoder:
             centred=self._centred,
             crop_fraction=self._spec.crop_fraction,
         )
-        x1, y1, x2, y2 = at.region
-        part, to = (x1, y1, x2 - x1, y2 - y1), (at.left, at.top, at.width, at.height)
-        return at, at.geometry(width, height), part, to
+        x1, y1, x2, y2 = placement.region
+        part, target = (
+            (x1, y1, x2 - x1, y2 - y1),
+            (placement.left, placement.top, placement.width, placement.height),
+        )
+        return placement, placement.geometry(width, height), part, target
 
     def _take(self, batch: int) -> NDArray[Any]:
         """Returns an array for the caller, reusing one that is no longer referenced."""
@@ -323,11 +330,11 @@ class ImageEncoder:
                 # 2: the pool's reference and the argument of getrefcount itself
                 if self._pool[i].shape == shape and sys.getrefcount(self._pool[i]) == 2:
                     return self._pool[i]
-            fresh = np.empty(shape, self.dtype)
+            array = np.empty(shape, self.dtype)
             if len(self._pool) == _POOL_LIMIT:
                 self._pool.pop(0)
-            self._pool.append(fresh)
-            return fresh
+            self._pool.append(array)
+            return array
 
 
 def _normalisation(spec: InputTensor) -> dict[str, Any]:
@@ -338,21 +345,23 @@ def _normalisation(spec: InputTensor) -> dict[str, Any]:
     """
     dtype = np.dtype(spec.dtype)
     mean, scale = (
-        np.broadcast_to(np.asarray(default if given is None else given, np.float64), spec.channels)
-        for given, default in ((spec.mean, 0), (spec.scale, 1))
+        np.broadcast_to(
+            np.asarray(default if stated is None else stated, np.float64), spec.channels
+        )
+        for stated, default in ((spec.mean, 0), (spec.scale, 1))
     )
     if dtype.kind == "f":
         factor, shift = (1.0 / scale).astype(np.float32), (-mean / scale).astype(np.float32)
         return {"affine": (factor, shift), "dtype": dtype}
-    real = (np.arange(256.0) - mean[:, None]) / scale[:, None]
+    normalised = (np.arange(256.0) - mean[:, None]) / scale[:, None]
     if spec.mean is None and spec.scale is None:
         if dtype == np.uint8:
             return {}
-        real -= 128 if dtype == np.int8 else 0
+        normalised -= 128 if dtype == np.int8 else 0
     elif spec.quantisation is not None:
-        real = real / spec.quantisation.scale + spec.quantisation.zero_point
+        normalised = normalised / spec.quantisation.scale + spec.quantisation.zero_point
     limits = np.iinfo(dtype)
-    return {"table": np.clip(np.round(real), limits.min, limits.max).astype(dtype)}
+    return {"table": np.clip(np.round(normalised), limits.min, limits.max).astype(dtype)}
 
 
 def _plain_scale(spec: InputTensor) -> float | None:
@@ -380,15 +389,17 @@ def _planes_of(pixels: NDArray[np.uint8] | YuvImage, colour: str) -> ImagePlanes
 
 
 def _resized_by_opencv(
-    pixels: NDArray[np.uint8] | YuvImage, colour: str, at: ResizedRegion, interpolation: str
+    pixels: NDArray[np.uint8] | YuvImage, colour: str, placement: ResizedRegion, interpolation: str
 ) -> ImagePlanes:
     import cv2
 
-    x1, y1, x2, y2 = at.region
+    x1, y1, x2, y2 = placement.region
     if isinstance(pixels, YuvImage):
-        part, colour = pixels.to_bgr(at.region), "BGR"
+        part, colour = pixels.to_bgr(placement.region), "BGR"
     else:
         part = pixels[y1:y2, x1:x2]
-    how = {"nearest": cv2.INTER_NEAREST, "area": cv2.INTER_AREA, "cubic": cv2.INTER_CUBIC}
-    resized = cv2.resize(part, (at.width, at.height), interpolation=how[interpolation])
+    opencv_modes = {"nearest": cv2.INTER_NEAREST, "area": cv2.INTER_AREA, "cubic": cv2.INTER_CUBIC}
+    resized = cv2.resize(
+        part, (placement.width, placement.height), interpolation=opencv_modes[interpolation]
+    )
     return ImagePlanes.of_pixels(np.asarray(resized, np.uint8), colour)

@@ -97,7 +97,7 @@ class ModelRegistry:
         self.cache = Path(cache_dir) if cache_dir is not None else default_cache()
         self._models = self.cache / "models"
         self._index = self._models / "added.json"
-        self._told: set[tuple[str, str]] = set()
+        self._logged: set[tuple[str, str]] = set()
         self._choices = ChoiceStore(self.cache, lambda: [e.name for e in self.list() if e.present])
 
     def list(self) -> Sequence[RegisteredModel]:
@@ -120,11 +120,11 @@ class ModelRegistry:
 
     def cards(self) -> Sequence[ModelCard]:
         """Lists the usable cards, including those in an :meth:`unnamed_folder`."""
-        found = [entry.card for entry in self.list() if entry.card is not None]
+        cards = [entry.card for entry in self.list() if entry.card is not None]
         for path in sorted(self.unnamed_folder("").glob("*/card.*")):
             with suppress(EdgeError):
-                found.append(_read_card(path))
-        return found
+                cards.append(_read_card(path))
+        return cards
 
     def resolve(self, reference: str) -> ModelCard:
         """Returns the card for a name, a ``sha256:`` prefix, requirements or a card's path.
@@ -140,25 +140,26 @@ class ModelRegistry:
         return self._with_backbone(self._find(reference), 0)
 
     def _with_backbone(self, card: ModelCard, above: int) -> ModelCard:
-        named = card.document.backbone
-        if named is None:
+        backbone_name = card.document.backbone
+        if backbone_name is None:
             return card
         if above == _BACKBONES:
             raise CardError(
                 f"{card.path}: its backbone has a backbone itself, which is not supported"
             )
-        if named.endswith((".toml", ".json")):
-            named = str(card.path.parent / named)
+        if backbone_name.endswith((".toml", ".json")):
+            backbone_name = str(card.path.parent / backbone_name)
         try:
-            found = self._with_backbone(self._find(named), above + 1)
+            backbone = self._with_backbone(self._find(backbone_name), above + 1)
         except ModelNotFound as error:
             raise CardError(f"{card.path}: backbone: {error}") from None
-        if found.task != "raw":
+        if backbone.task != "raw":
             raise CardError(
-                f"{card.path}: backbone: {found.name!r} has the task {found.task}; a backbone's "
+                f"{card.path}: backbone: {backbone.name!r} has the task {backbone.task}; a "
+                "backbone's "
                 'card must have task = "raw"'
             )
-        return replace(card, backbone=found)
+        return replace(card, backbone=backbone)
 
     def _find(self, reference: str) -> ModelCard:
         sized = _SIZED.fullmatch(reference)
@@ -167,18 +168,18 @@ class ModelRegistry:
         if reference.endswith((".toml", ".json")):
             return load_card(Path(reference))
         path = self._read_index().get(reference)
-        named = None if path is None else self._added_entry(reference, Path(path))
-        if named is not None:
-            if named.card is None:
-                raise CardError(f"the model {reference!r} cannot be used: {named.problem}")
-            return named.card
-        known = {e.name: e.card for e in self.list() if e.card is not None}
-        if reference in known:
-            return known[reference]
+        added = None if path is None else self._added_entry(reference, Path(path))
+        if added is not None:
+            if added.card is None:
+                raise CardError(f"the model {reference!r} cannot be used: {added.problem}")
+            return added.card
+        cards = {e.name: e.card for e in self.list() if e.card is not None}
+        if reference in cards:
+            return cards[reference]
         if reference.startswith("sha256:"):
-            return _by_fingerprint(reference, reference[7:].lower(), list(known.values()))
+            return _by_fingerprint(reference, reference[7:].lower(), list(cards.values()))
         if parse_requirements(reference) is None:
-            raise ModelNotFound(f"there is no model {reference!r}; {_nearest(reference, known)}")
+            raise ModelNotFound(f"there is no model {reference!r}; {_nearest(reference, cards)}")
         ranked = self._ranked(reference)
         chosen = self._recorded(reference, ranked) or ranked[0]
         self._announce(reference, chosen, ranked)
@@ -200,8 +201,8 @@ class ModelRegistry:
         speeds = _measured_speeds(self.cache / "speeds.json")
         ranked = rank_models(requirements, added, catalogue, speeds, earlier=earlier)
         if not ranked and not earlier:
-            instead = requirements.nearest([*added, *catalogue])
-            raise ModelNotFound(f"no model matches {reference!r}; {instead}")
+            alternatives = requirements.nearest([*added, *catalogue])
+            raise ModelNotFound(f"no model matches {reference!r}; {alternatives}")
         return ranked
 
     def _recorded(self, reference: str, ranked: Sequence[RankedModel]) -> RankedModel | None:
@@ -209,19 +210,19 @@ class ModelRegistry:
         choices = self._choices.read()
         name = choices.chosen.get(reference) or self._choices.earlier_choice(reference)
         if not name and choices.inherited:
-            earlier = (one.card.name for one in self._ranked(reference, earlier=True))
+            earlier = (candidate.card.name for candidate in self._ranked(reference, earlier=True))
             name = next((name for name in earlier if name in choices.inherited), "")
-        found = next((one for one in ranked if one.card.name == name), None)
-        if name and found is None and self._is_news(reference, f"without {name}"):
+        recorded = next((candidate for candidate in ranked if candidate.card.name == name), None)
+        if name and recorded is None and self._is_news(reference, f"without {name}"):
             log.warning("%r used %s, which was removed or no longer meets it", reference, name)
-        return found
+        return recorded
 
-    def _is_news(self, reference: str, news: str) -> bool:
+    def _is_news(self, reference: str, message: str) -> bool:
         if not self._announces:
             return False
-        told = (reference, news) in self._told
-        self._told.add((reference, news))
-        return not told and self._choices.is_news(reference, news)
+        was_logged = (reference, message) in self._logged
+        self._logged.add((reference, message))
+        return not was_logged and self._choices.is_news(reference, message)
 
     def _announce(self, reference: str, chosen: RankedModel, ranked: Sequence[RankedModel]) -> None:
         """Logs which model is used if there was a choice: once, and again when that changes."""
@@ -229,7 +230,9 @@ class ModelRegistry:
         if not others or not self._is_news(reference, f"{chosen.card.name} {best.card.name}"):
             return
         if chosen is best:
-            rest = ", ".join(one.summary for one in others[:5]) + (" ..." if others[5:] else "")
+            rest = ", ".join(candidate.summary for candidate in others[:5]) + (
+                " ..." if others[5:] else ""
+            )
             text = "%d models meet %r. Using the best: %s. Alternatives: %s"
             log.warning(text, len(ranked), reference, best.summary, rest)
         else:
@@ -253,8 +256,12 @@ class ModelRegistry:
         """
         if self.is_requirement(reference):
             first, *others = self._ranked(reference)
-            others.sort(key=lambda one: not one.present)
-            usable = (one.card for one in others if one.present or not _from_publisher(one.card))
+            others.sort(key=lambda candidate: not candidate.present)
+            usable = (
+                candidate.card
+                for candidate in others
+                if candidate.present or not _from_publisher(candidate.card)
+            )
             best, spare = first.card, next(usable, None)
         else:
             best, spare = self.resolve(reference), self.resolve(fallback) if fallback else None
@@ -265,12 +272,14 @@ class ModelRegistry:
             self._provide(best, progress, FALLBACK_TIMEOUT_S)
             return ObtainedModel(best)
         except (ModelError, NetworkUnavailable) as error:
-            why = f"{best.name} is unavailable, so {spare.name} is used instead ({error})."
+            message = f"{best.name} is unavailable, so {spare.name} is used instead ({error})."
         self._provide(spare, progress)
         if missing := missing_classes(best, spare):
-            more = f" and {len(missing) - _CLASSES_SHOWN} more" if missing[_CLASSES_SHOWN:] else ""
-            why += f" Missing classes: {', '.join(missing[:_CLASSES_SHOWN])}{more}."
-        return ObtainedModel(spare, why)
+            overflow = (
+                f" and {len(missing) - _CLASSES_SHOWN} more" if missing[_CLASSES_SHOWN:] else ""
+            )
+            message += f" Missing classes: {', '.join(missing[:_CLASSES_SHOWN])}{overflow}."
+        return ObtainedModel(spare, message)
 
     def _provide(
         self, card: ModelCard, progress: Progress | None, timeout_s: float = TIMEOUT_S
@@ -299,10 +308,12 @@ class ModelRegistry:
         chosen: dict[str, str] = {}
 
         def used_before(reference: str) -> str:
-            known = stored()
-            if known is None and is_new:
-                return next((one.card.name for one in self._ranked(reference, earlier=True)), "")
-            return (known or {}).get(reference, "")
+            choices = stored()
+            if choices is None and is_new:
+                return next(
+                    (candidate.card.name for candidate in self._ranked(reference, earlier=True)), ""
+                )
+            return (choices or {}).get(reference, "")
 
         def resolve(reference: str) -> ModelCard:
             sized = _SIZED.fullmatch(reference)
@@ -334,12 +345,12 @@ class ModelRegistry:
     ) -> str:
         """Returns the name of the model for the requirement *reference*."""
         ranked = self._ranked(reference)
-        kept = self._recorded(reference, ranked)
-        if kept is None and (name := used_before(reference)):
-            kept = next((one for one in ranked if one.card.name == name), None)
-        if kept is not None:
-            self._announce(reference, kept, ranked)
-            return kept.card.name
+        chosen = self._recorded(reference, ranked)
+        if chosen is None and (name := used_before(reference)):
+            chosen = next((candidate for candidate in ranked if candidate.card.name == name), None)
+        if chosen is not None:
+            self._announce(reference, chosen, ranked)
+            return chosen.card.name
         obtained = self.obtain(reference, progress)
         if obtained.fallback:
             text = "%s To switch later, run: edgesdk models choose %r"
@@ -362,7 +373,7 @@ class ModelRegistry:
             raise UsageError(
                 f'{requirement!r} is not a requirement; expected one like "detect, has class car"'
             )
-        cards = {one.card.name: one.card for one in self._ranked(requirement)}
+        cards = {candidate.card.name: candidate.card for candidate in self._ranked(requirement)}
         card = cards.get(model or next(iter(cards)))
         if card is None:
             raise UsageError(
@@ -429,27 +440,29 @@ class ModelRegistry:
 
         :raises ModelNotFound: a file is missing and its card has no source.
         """
-        wanted = []
+        downloads = []
         for card in cards:
             for variant in card.variants:
                 if variant.source is not None and variant.sha256 is not None:
-                    wanted.append(Download(card.file_of(variant), variant.sha256, variant.source))
+                    downloads.append(
+                        Download(card.file_of(variant), variant.sha256, variant.source)
+                    )
                 else:
                     card.check_file(variant)
-        if wanted:
+        if downloads:
             self._choices.create()
-        fetch(wanted, self.cache / "packages", progress, timeout_s=timeout_s)
+        fetch(downloads, self.cache / "packages", progress, timeout_s=timeout_s)
 
     def asset(self, name: str, progress: Progress | None = None) -> Path:
         """Returns the path of a catalogue video, fetching it if necessary. Raises ModelNotFound,
         listing the assets, for an unknown name.
         """
-        known = assets()
-        if name not in known:
-            raise ModelNotFound(f"there is no asset {name!r}; available: {', '.join(known)}")
+        available = assets()
+        if name not in available:
+            raise ModelNotFound(f"there is no asset {name!r}; available: {', '.join(available)}")
         target = self.cache / "assets" / name
-        wanted = Download(target, known[name].sha256, known[name].source)
-        fetch([wanted], self.cache / "packages", progress)
+        download = Download(target, available[name].sha256, available[name].source)
+        fetch([download], self.cache / "packages", progress)
         return target
 
     def _added_entry(self, name: str, path: Path) -> RegisteredModel:
@@ -498,18 +511,18 @@ class Asset(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 def _catalogue_cards() -> list[Path]:
     """The built-in cards, in the order in which requirements prefer them."""
-    found = sorted(p for p in CATALOGUE.glob("*.toml") if p.name != "assets.toml")
-    return sorted(found, key=lambda p: p.stem != "person-ssdlite")
+    paths = sorted(p for p in CATALOGUE.glob("*.toml") if p.name != "assets.toml")
+    return sorted(paths, key=lambda p: p.stem != "person-ssdlite")
 
 
 def assets() -> dict[str, Asset]:
     """Returns the assets by name."""
-    said = toml.loads((CATALOGUE / "assets.toml").read_text(encoding="utf-8"))
-    return {a.name: a for a in msgspec.convert(said["assets"], list[Asset])}
+    document = toml.loads((CATALOGUE / "assets.toml").read_text(encoding="utf-8"))
+    return {a.name: a for a in msgspec.convert(document["assets"], list[Asset])}
 
 
-_MOST = 4096
-_known: dict[tuple[Path, Path | None], tuple[list[Path], list[object], ModelCard]] = {}
+_MAX_CACHED_CARDS = 4096
+_card_cache: dict[tuple[Path, Path | None], tuple[list[Path], list[object], ModelCard]] = {}
 
 
 def _read_card(path: Path, *, directory: Path | None = None) -> ModelCard:
@@ -518,28 +531,28 @@ def _read_card(path: Path, *, directory: Path | None = None) -> ModelCard:
     It returns the same object while the card and the files that it names are unchanged. Reading a
     card takes 2 ms, and finding one among a thousand reads them all.
     """
-    known = _known.get((path, directory))
-    if known is not None and _stamp(known[0]) == known[1]:
-        return known[2]
+    cached = _card_cache.get((path, directory))
+    if cached is not None and _stamp(cached[0]) == cached[1]:
+        return cached[2]
     # Stamp before reading, so that a concurrent change is read again next time.
     before = _stamp([path])
     card = load_card(path, directory=directory)
     files = [card.file_of(variant) for variant in card.variants]
     files += [file.with_suffix(".bin") for file in files if file.suffix == ".xml"]
-    named = card.document.labels_file, getattr(card.decode, "anchors_file", None)
-    files += [card.directory / name for name in named if name]
-    while len(_known) >= _MOST:
-        _known.pop(next(iter(_known)), None)
-    _known[path, directory] = [path, *files], before + _stamp(files), card
+    referenced_files = card.document.labels_file, getattr(card.decode, "anchors_file", None)
+    files += [card.directory / name for name in referenced_files if name]
+    while len(_card_cache) >= _MAX_CACHED_CARDS:
+        _card_cache.pop(next(iter(_card_cache)), None)
+    _card_cache[path, directory] = [path, *files], before + _stamp(files), card
     return card
 
 
 def _stamp(files: Sequence[Path]) -> list[object]:
-    found: list[object] = []
+    stamps: list[object] = []
     for file in files:
         facts = os.stat(file) if file.exists() else None
-        found.append(facts and (facts.st_mtime_ns, facts.st_size, facts.st_ino))
-    return found
+        stamps.append(facts and (facts.st_mtime_ns, facts.st_size, facts.st_ino))
+    return stamps
 
 
 def _measured_speeds(path: Path) -> dict[str, int]:
@@ -555,24 +568,26 @@ def _measured_speeds(path: Path) -> dict[str, int]:
 def _by_fingerprint(reference: str, prefix: str, cards: Sequence[ModelCard]) -> ModelCard:
     if not re.fullmatch("[0-9a-f]{8,64}", prefix):
         raise UsageError(f"{reference!r}: a fingerprint is 8 to 64 hex digits")
-    found = {
+    matching = {
         card.name: card
         for card in cards
         for v in card.variants
         if (v.sha256 or card.is_present(v)) and card.sha256_of(v).startswith(prefix)
     }
-    if len(found) == 1:
-        return next(iter(found.values()))
-    if found:
-        raise ModelNotFound(f"{reference!r} matches {' and '.join(found)}: give more digits")
+    if len(matching) == 1:
+        return next(iter(matching.values()))
+    if matching:
+        raise ModelNotFound(f"{reference!r} matches {' and '.join(matching)}: give more digits")
     raise ModelNotFound(f"no model has the fingerprint {reference!r}; see: edgesdk models list")
 
 
-def _nearest(name: str, known: Collection[str]) -> str:
+def _nearest(name: str, names: Collection[str]) -> str:
     """Suggests the most similar name, or lists the available ones."""
-    by_lower = {one.lower(): one for one in known}
+    by_lower = {candidate.lower(): candidate for candidate in names}
     near = difflib.get_close_matches(name.lower(), by_lower, n=1)
     if near:
         return f"did you mean {by_lower[near[0]]!r}?"
-    some = ", ".join(list(known)[:8]) + (" and more" if len(known) > 8 else "")
-    return f"available: {some}" if some else "none has been added yet: edgesdk models add FILE"
+    examples = ", ".join(list(names)[:8]) + (" and more" if len(names) > 8 else "")
+    return (
+        f"available: {examples}" if examples else "none has been added yet: edgesdk models add FILE"
+    )

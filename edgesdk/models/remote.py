@@ -80,15 +80,15 @@ class HubAddress:
     @classmethod
     def parse(cls, text: str) -> HubAddress:
         """Raises UsageError if *text* is malformed."""
-        found = _HUB.fullmatch(text)
-        file = (found[3] or "") if found else ""
+        match = _HUB.fullmatch(text)
+        file = (match[3] or "") if match else ""
         if (
-            found is None
+            match is None
             or not file.isprintable()
             or (file and {"", ".", ".."} & {*file.split("/")})
         ):
             raise UsageError(f"{text!r}: expected hf://OWNER/REPO[@REVISION][/FILE]")
-        return cls(found[1], found[2] or "main", file)
+        return cls(match[1], match[2] or "main", file)
 
     def __str__(self) -> str:
         return f"hf://{self.repository}@{self.revision}/{self.file}"
@@ -159,12 +159,12 @@ def transfer(place: str, partial: Path, progress: Progress, timeout_s: float = T
         shutil.copyfile(place, partial)
         return
     retries = _Retries(lambda: progress(_file_name(place), _size(partial), None))
-    for left in reversed(range(_MAX_RESUMES)):
+    for resumes_left in reversed(range(_MAX_RESUMES)):
         before = _size(partial)
         try:
             return _append(place, partial, progress, timeout_s)
         except NetworkUnavailable as error:
-            if not left:
+            if not resumes_left:
                 raise
             if _size(partial) <= before:
                 retries.wait_or_raise(error)
@@ -187,7 +187,7 @@ def _read(url: str, limit: int) -> bytes:
         for block in response.iter_raw():
             data += block
             if len(data) > limit:
-                raise ModelError(f"{_shown(url)} sent more than {limit} bytes")
+                raise ModelError(f"{_display_url(url)} sent more than {limit} bytes")
     return bytes(data)
 
 
@@ -223,7 +223,7 @@ def _response(
 
     def refuse_downgrade(request: httpx.Request) -> None:
         if _is_protected(url) and not _is_protected(str(request.url)):
-            raise ModelNotFound(f"{_shown(url)} redirects to an address without HTTPS")
+            raise ModelNotFound(f"{_display_url(url)} redirects to an address without HTTPS")
 
     hooks = {"request": [refuse_downgrade]}
     try:
@@ -232,14 +232,14 @@ def _response(
             yield _send(client, request, timeout_s, waiting)
     except (httpx.HTTPError, httpx.InvalidURL, ImportError, ValueError) as error:
         # The last two come from proxy settings that httpx cannot use.
-        why = redact(str(error)) or type(error).__name__
+        reason = redact(str(error)) or type(error).__name__
         if isinstance(error, httpx.TimeoutException):
-            why = f"no response within {timeout_s:g} s"
-        failure = NetworkUnavailable(f"cannot download {_shown(url)}: {why}; {_REMEDY}")
+            reason = f"no response within {timeout_s:g} s"
+        failure = NetworkUnavailable(f"cannot download {_display_url(url)}: {reason}; {_REMEDY}")
         is_broken = isinstance(
             error, httpx.ReadError | httpx.WriteError | httpx.RemoteProtocolError
         )
-        if is_broken or _INTERRUPTED.search(why):
+        if is_broken or _INTERRUPTED.search(reason):
             failure.retry_after_s = 0.0
         raise failure from None
 
@@ -278,18 +278,18 @@ def _check_status(url: str, response: httpx.Response) -> None:
     status = response.status_code
     if status in (200, 206):
         return
-    what = f"cannot download {_shown(url)}: HTTP status {status}"
+    problem = f"cannot download {_display_url(url)}: HTTP status {status}"
     if status in _TRANSIENT or status >= 500:
         delay_s = _retry_after_s(response.headers.get("retry-after", ""))
-        when = f"in {delay_s:.0f} s" if delay_s >= 1 else "later"
-        failure = NetworkUnavailable(f"{what}; try again {when}")
+        retry_time = f"in {delay_s:.0f} s" if delay_s >= 1 else "later"
+        failure = NetworkUnavailable(f"{problem}; try again {retry_time}")
         failure.retry_after_s = delay_s if status in _TRANSIENT else None
         raise failure
     remedy = "check the address"
     if status in (401, 403):
         on_hub = url.startswith(f"{hub_endpoint()}/")
         remedy = "check the name, or set HF_TOKEN for a private model" if on_hub else _REMEDY
-    raise ModelNotFound(f"{what}; {remedy}")
+    raise ModelNotFound(f"{problem}; {remedy}")
 
 
 def _retry_after_s(header: str) -> float:
@@ -304,7 +304,7 @@ def _retry_after_s(header: str) -> float:
 
 def _check_size(place: str, size: int) -> None:
     if size > MAX_FILE_BYTES:
-        raise ModelError(f"{_shown(place)} is larger than {MAX_FILE_BYTES >> 20} MiB")
+        raise ModelError(f"{_display_url(place)} is larger than {MAX_FILE_BYTES >> 20} MiB")
 
 
 def _file_name(url: str) -> str:
@@ -315,6 +315,6 @@ def _size(file: Path) -> int:
     return file.stat().st_size if file.exists() else 0
 
 
-def _shown(url: str) -> str:
+def _display_url(url: str) -> str:
     """Returns *url* without credentials and without its query, which may hold a signature."""
     return redact(url.partition("?")[0])

@@ -48,13 +48,13 @@ class Requirements:
     def nearest(self, cards: Sequence[ModelCard]) -> str:
         """Briefly lists the available alternatives."""
         classes = sorted({name for card in cards for name in card.classes})
-        for wanted in self.classes:
-            if wanted.casefold() not in map(str.casefold, classes):
-                near = difflib.get_close_matches(wanted, classes, n=1)
+        for class_name in self.classes:
+            if class_name.casefold() not in map(str.casefold, classes):
+                near = difflib.get_close_matches(class_name, classes, n=1)
                 hint = f"did you mean {near[0]!r}?" if near else "see: edgesdk models show NAME"
-                return f"none has a class {wanted!r}; {hint}"
-        some = [card.name for card in cards if self.task in ("", card.task)]
-        return f"models for {self.task or 'any task'}: {', '.join(some[:8]) or 'none'}"
+                return f"none has a class {class_name!r}; {hint}"
+        examples = [card.name for card in cards if self.task in ("", card.task)]
+        return f"models for {self.task or 'any task'}: {', '.join(examples[:8]) or 'none'}"
 
 
 def parse_requirements(text: str) -> Requirements | None:
@@ -65,16 +65,16 @@ def parse_requirements(text: str) -> Requirements | None:
     parts = [part.strip() for part in text.split(",")]
     if len(parts) == 1 and parts[0] not in TASKS and not parts[0].startswith("has class "):
         return None
-    found: dict[str, str] = {}
+    fields: dict[str, str] = {}
     classes = []
     for part in parts:
-        word, _, rest = part.partition(" ")
+        keyword, _, rest = part.partition(" ")
         if part in TASKS:
-            found["task"] = part
+            fields["task"] = part
         elif part.startswith("has class ") and part[10:].strip():
             classes.append(part[10:].strip())
-        elif word in ("backend", "precision", "licence") and rest.strip():
-            found[word] = rest.strip()
+        elif keyword in ("backend", "precision", "licence") and rest.strip():
+            fields[keyword] = rest.strip()
         else:
             near = difflib.get_close_matches(part, [*TASKS, "has class"], n=1)
             hint = f" (did you mean {near[0]!r}?)" if near else ""
@@ -82,7 +82,7 @@ def parse_requirements(text: str) -> Requirements | None:
                 f"the model {text!r} has the invalid requirement {part!r}{hint}; write "
                 f"requirements like {_FORM}"
             )
-    return Requirements(classes=tuple(classes), **found)
+    return Requirements(classes=tuple(classes), **fields)
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,7 +113,7 @@ def rank_models(
     """
     if earlier:
         catalogue = [card for card in catalogue if card.name in PACKAGED]
-    found: list[tuple[tuple[int, ...], RankedModel]] = []
+    keyed: list[tuple[tuple[int, ...], RankedModel]] = []
     for card in filter(requirements.met_by, [*added, *catalogue]):
         measured = [speeds[s] for v in card.variants if (s := v.sha256 or "") in speeds]
         present = any(map(card.is_present, card.variants))
@@ -124,11 +124,13 @@ def rank_models(
         text += "" if present else ", not downloaded"
         late = max(0, min(measured, default=0) - _IN_TIME_NS)
         key = not present, late, -round(quality / _QUALITY_STEP), min(measured, default=1 << 62)
-        found.append((key, RankedModel(card, present, f"{card.name} ({text})")))
-    ranked = [one for _, one in sorted(found, key=lambda item: item[0])]
+        keyed.append((key, RankedModel(card, present, f"{card.name} ({text})")))
+    ranked = [candidate for _, candidate in sorted(keyed, key=lambda item: item[0])]
     best = ranked[0] if ranked else None
     if best and best.card in catalogue and (best.card.name in PACKAGED or not best.present):
-        ranked.sort(key=lambda one: one.present or one.card.name != DEFAULT_DETECTOR)
+        ranked.sort(
+            key=lambda candidate: candidate.present or candidate.card.name != DEFAULT_DETECTOR
+        )
     return ranked
 
 
@@ -159,7 +161,7 @@ def _guessed_quality(card: ModelCard) -> tuple[float, str]:
     return min(guess, 0.6), f"quality about {guess:.2f}, estimated from its size"
 
 
-def missing_classes(wanted: ModelCard, used: ModelCard) -> list[str]:
-    """Returns the classes of *wanted* that *used* lacks, in the order of their ids."""
-    known = {name.casefold() for name in used.classes}
-    return [name for name in wanted.classes if name.casefold() not in known]
+def missing_classes(preferred: ModelCard, used: ModelCard) -> list[str]:
+    """Returns the classes of *preferred* that *used* lacks, in the order of their ids."""
+    used_classes = {name.casefold() for name in used.classes}
+    return [name for name in preferred.classes if name.casefold() not in used_classes]

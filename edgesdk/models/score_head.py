@@ -20,7 +20,7 @@ from edgesdk.values import Detections
 
 __all__ = [
     "FLOOR",
-    "LabelledPicture",
+    "LabelledFrame",
     "ScoreHead",
     "average_precision",
     "brightened",
@@ -34,17 +34,17 @@ FLOOR = 0.01
 be correct.
 """
 # The minimum score that applications receive, with or without a head.
-_SHOWN = 0.05
+_MIN_TRAINED_SCORE = 0.05
 _WIDTH = 640
 _CROP = (32, 64)
 _CELLS = (4, 8)
 # A frame is dark if its brightest value is below this.
 _DARK = 150
 # The limit on rescored detections per frame; weaker ones keep their score.
-_MOST = 40
+_MAX_RESCORED = 40
 # Regularisation towards 0, which reproduces the detector's score.
 _STIFF = 30.0
-_LEAST = 15
+_MIN_EXAMPLES = 15
 # The assumed fraction of wrong labels, and the weight of an unlabelled detection.
 _MISTAKEN, _UNKNOWN = 0.1, 0.3
 
@@ -95,36 +95,38 @@ class ScoreHead(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         return hashlib.sha256(msgspec.json.encode(self)).hexdigest()[:8]
 
     def scored(
-        self, found: Detections, picture: NDArray[np.uint8], width: int, least: float
+        self, detections: Detections, thumbnail: NDArray[np.uint8], width: int, min_score: float
     ) -> Detections:
-        """Returns *found* with each score replaced by its probability of being correct, keeping
-        those of at least *least*, best first.
+        """Returns *detections* with each score replaced by its probability of being correct,
+        keeping those of at least *min_score*, best first.
 
-        *picture* is the :func:`glance` of the frame, which is *width* pixels wide.
+        *thumbnail* is the :func:`glance` of the frame, which is *width* pixels wide.
         """
-        known = [row for row, label in enumerate(found.labels) if label in self.weights]
-        known = sorted(known, key=lambda row: -found.scores[row])[:_MOST]
-        scores = found.scores.copy()
-        if known:
-            some = found.select(np.array(known))
-            scores[known] = self.likely(some, _describe(some, picture, width))
+        trained_rows = [row for row, label in enumerate(detections.labels) if label in self.weights]
+        trained_rows = sorted(trained_rows, key=lambda row: -detections.scores[row])[:_MAX_RESCORED]
+        scores = detections.scores.copy()
+        if trained_rows:
+            subset = detections.select(np.array(trained_rows))
+            scores[trained_rows] = self.likely(subset, _describe(subset, thumbnail, width))
         order = np.argsort(-scores, kind="stable")
-        return replace(found, scores=scores).select(order[scores[order] >= least])
+        return replace(detections, scores=scores).select(order[scores[order] >= min_score])
 
-    def likely(self, found: Detections, features: NDArray[np.float64]) -> NDArray[np.float32]:
+    def likely(self, detections: Detections, features: NDArray[np.float64]) -> NDArray[np.float32]:
         """Returns each detection's probability of being correct, or its score if its label is
         unknown.
         """
         pulled = _scaled(features, np.array(self.mean), np.array(self.spread))
-        scores: NDArray[np.float32] = found.scores.copy()
+        scores: NDArray[np.float32] = detections.scores.copy()
         for label, weights in self.weights.items():
-            rows = np.array(found.labels, object) == label
-            scores[rows] = _sigmoid(_logit(found.scores[rows]) + pulled[rows] @ np.array(weights))
+            rows = np.array(detections.labels, object) == label
+            scores[rows] = _sigmoid(
+                _logit(detections.scores[rows]) + pulled[rows] @ np.array(weights)
+            )
         return scores
 
 
-class LabelledPicture(NamedTuple):
-    """Holds the labels of the detections *found* in a frame: 1 if correct, 0 if false, NaN if
+class LabelledFrame(NamedTuple):
+    """Holds the labels of the detections *detections* in a frame: 1 if correct, 0 if false, NaN if
     unknown.
 
     *missed* lists the classes of undetected objects. *bright* holds the detections after
@@ -132,75 +134,75 @@ class LabelledPicture(NamedTuple):
     """
 
     utc_ns: int
-    found: Detections
+    detections: Detections
     features: NDArray[np.float64]
     right: NDArray[np.float64]
     missed: Sequence[str] = ()
     bright: bool = False
 
     @classmethod
-    def of(
+    def from_image(
         cls,
         utc_ns: int,
-        found: Detections,
+        detections: Detections,
         image: NDArray[np.uint8],
         right: NDArray[np.float64],
         missed: Sequence[str],
-    ) -> LabelledPicture:
-        """Describes what was *found* in *image* (BGR)."""
-        features = _describe(found, glance(image), image.shape[1])
-        return cls(utc_ns, found, features, right, missed)
+    ) -> LabelledFrame:
+        """Describes what was *detections* in *image* (BGR)."""
+        features = _describe(detections, glance(image), image.shape[1])
+        return cls(utc_ns, detections, features, right, missed)
 
 
-def train_head(pictures: Sequence[LabelledPicture]) -> ScoreHead | None:
-    """Trains a head on *pictures*. Returns None if no label has enough examples, both correct and
+def train_head(samples: Sequence[LabelledFrame]) -> ScoreHead | None:
+    """Trains a head on *samples*. Returns None if no label has enough examples, both correct and
     false.
     """
-    features = np.concatenate([one.features for one in pictures])
-    scores = np.concatenate([one.found.scores for one in pictures])
-    right = np.concatenate([one.right for one in pictures])
-    labels = np.array([label for one in pictures for label in one.found.labels], object)
-    known = ~np.isnan(right)
+    features = np.concatenate([sample.features for sample in samples])
+    scores = np.concatenate([sample.detections.scores for sample in samples])
+    right = np.concatenate([sample.right for sample in samples])
+    labels = np.array([label for sample in samples for label in sample.detections.labels], object)
+    is_labelled = ~np.isnan(right)
     mean, spread = features.mean(axis=0), features.std(axis=0) + 1e-3
     scaled = _scaled(features, mean, spread)
     weights = {}
-    for label in sorted(set(labels[known])):
+    for label in sorted(set(labels[is_labelled])):
         rows = labels == label
-        said = right[rows & known]
-        if min(said.sum(), (1 - said).sum()) >= _LEAST:
-            found = _regression(scaled[rows], scores[rows].astype(np.float64), right[rows])
-            weights[str(label)] = tuple(found.round(5).tolist())
+        correctness = right[rows & is_labelled]
+        if min(correctness.sum(), (1 - correctness).sum()) >= _MIN_EXAMPLES:
+            coefficients = _regression(scaled[rows], scores[rows].astype(np.float64), right[rows])
+            weights[str(label)] = tuple(coefficients.round(5).tolist())
     if not weights:
         return None
     return ScoreHead(
-        seen_ns=max(one.utc_ns for one in pictures),
-        bright=pictures[0].bright,
+        seen_ns=max(sample.utc_ns for sample in samples),
+        bright=samples[0].bright,
         mean=tuple(mean.round(5).tolist()),
         spread=tuple(spread.round(5).tolist()),
         weights=weights,
     )
 
 
-def average_precision(pictures: Sequence[LabelledPicture], head: ScoreHead | None = None) -> float:
+def average_precision(samples: Sequence[LabelledFrame], head: ScoreHead | None = None) -> float:
     """Returns the average precision, weighted by each label's object count, with the detector's
     scores or those of *head*.
     """
-    labels = np.array([label for one in pictures for label in one.found.labels], object)
-    right = np.concatenate([one.right for one in pictures])
-    scores = np.concatenate(
-        [one.found.scores if head is None else head.likely(one.found, one.features)
-         for one in pictures]
-    )  # fmt: skip
-    missed = [label for one in pictures for label in one.missed]
+    labels = np.array([label for sample in samples for label in sample.detections.labels], object)
+    right = np.concatenate([sample.right for sample in samples])
+    if head is None:
+        scores = np.concatenate([sample.detections.scores for sample in samples])
+    else:
+        scores = np.concatenate([head.likely(s.detections, s.features) for s in samples])
+    missed = [label for sample in samples for label in sample.missed]
     total = area = 0.0
     for label in {*labels[right == 1], *missed}:
-        rows = (labels == label) & ~np.isnan(right) & (scores >= _SHOWN)
+        rows = (labels == label) & ~np.isnan(right) & (scores >= _MIN_TRAINED_SCORE)
         hits = np.cumsum(right[rows][np.argsort(-scores[rows], kind="stable")])
-        things = (right[labels == label] == 1).sum() + missed.count(label)
+        object_count = (right[labels == label] == 1).sum() + missed.count(label)
         precision = hits / np.arange(1, len(hits) + 1)
         best = np.maximum.accumulate(precision[::-1])[::-1]
         area += float(np.sum(np.diff(hits, prepend=0) * best))
-        total += things
+        total += object_count
     return float(area / max(total, 1))
 
 
@@ -212,19 +214,19 @@ def _regression(
     The loss is robust to wrong labels. Unlabelled detections are pulled towards their original
     score, so that a few annotations have little effect.
     """
-    known = ~np.isnan(right)
-    mistaken = np.where(known, _MISTAKEN, 0.0)
-    wanted, weight = np.where(known, right, scores), np.where(known, 1.0, _UNKNOWN)
+    is_labelled = ~np.isnan(right)
+    mistaken = np.where(is_labelled, _MISTAKEN, 0.0)
+    targets, weight = np.where(is_labelled, right, scores), np.where(is_labelled, 1.0, _UNKNOWN)
     offset, weights = _logit(scores), np.zeros(x.shape[1])
     stiff = np.full(x.shape[1], _STIFF)
     stiff[0] = 1.0
     for _ in range(30):
         likely = _sigmoid(offset + x @ weights)
-        said = mistaken + (1 - 2 * mistaken) * likely
+        predicted = mistaken + (1 - 2 * mistaken) * likely
         slope = (1 - 2 * mistaken) * likely * (1 - likely)
-        pull = weight * slope / np.maximum(said * (1 - said), 1e-12)
+        pull = weight * slope / np.maximum(predicted * (1 - predicted), 1e-12)
         curve = (x * (pull * slope)[:, None]).T @ x + np.diag(stiff)
-        step = np.linalg.solve(curve, x.T @ (pull * (said - wanted)) + stiff * weights)
+        step = np.linalg.solve(curve, x.T @ (pull * (predicted - targets)) + stiff * weights)
         longest = float(abs(step).max())
         weights -= step / max(1.0, longest)
         if longest < 1e-3:
@@ -255,46 +257,48 @@ def _gradients() -> Any:
     return cv2.HOGDescriptor(_CROP, (16, 16), (16, 16), (8, 8), 9)
 
 
-def _describe(found: Detections, picture: NDArray[np.uint8], width: int) -> NDArray[np.float64]:
+def _describe(
+    detections: Detections, thumbnail: NDArray[np.uint8], width: int
+) -> NDArray[np.float64]:
     """Returns for each detection its score, place, size and overlap with better ones, and its
     crop's gradients and colours: ``[n, 400]``.
     """
     import cv2
 
-    tall, wide = picture.shape[:2]
-    boxes = found.boxes.astype(np.float64) * (wide / width)
+    tall, wide = thumbnail.shape[:2]
+    boxes = detections.boxes.astype(np.float64) * (wide / width)
     sides = np.maximum(boxes[:, 2:] - boxes[:, :2], 1)
     x, y = (boxes[:, 0] + boxes[:, 2]) / wide - 1, 2 * boxes[:, 3] / tall - 1
     size, shape = np.log(sides[:, 1] / tall) + 1.5, np.log(sides[:, 1] / sides[:, 0])
     common = np.minimum(boxes[:, None, 2:], boxes[None, :, 2:])
     common = np.clip(common - np.maximum(boxes[:, None, :2], boxes[None, :, :2]), 0, None)
-    shared = common.prod(axis=-1) * (found.scores[None] > found.scores[:, None])
+    shared = common.prod(axis=-1) * (detections.scores[None] > detections.scores[:, None])
     areas = sides.prod(axis=1)
     overlap = shared / np.maximum(areas[:, None] + areas[None] - shared, 1)
     inside = shared / areas[:, None]
     place = np.stack(
-        [_logit(found.scores) / 3, x, y, size, shape, x * x, y * y, size * size, shape * shape,
+        [_logit(detections.scores) / 3, x, y, size, shape, x * x, y * y, size * size, shape * shape,
          x * y, x * size, y * size, shape * size, overlap.max(axis=1, initial=0),
          inside.max(axis=1, initial=0), overlap.max(axis=1, initial=0) ** 2], axis=1,
     )  # fmt: skip
-    if not len(found):
+    if not len(detections):
         return np.zeros((0, place.shape[1] + 288 + 3 * _CELLS[0] * _CELLS[1]))
     # Stack all crops with a one-pixel margin, so that one call computes all features.
     across, down = _CROP
-    crops = np.empty((len(found), down + 2, across + 2, 3), np.uint8)
+    crops = np.empty((len(detections), down + 2, across + 2, 3), np.uint8)
     for row, (x1, y1, x2, y2) in enumerate(boxes.tolist()):
         dx, dy = 0.1 * (x2 - x1), 0.1 * (y2 - y1)
         left, top = min(int(max(0, x1 - dx)), wide - 1), min(int(max(0, y1 - dy)), tall - 1)
         right, bottom = max(int(x2 + dx + 1), left + 1), max(int(y2 + dy + 1), top + 1)
-        crop = picture[top:bottom, left:right]
+        crop = thumbnail[top:bottom, left:right]
         cv2.resize(crop, (across + 2, down + 2), crops[row], interpolation=cv2.INTER_AREA)
     strip = crops.reshape(-1, across + 2, 3)
-    corners = [(1, 1 + row * (down + 2)) for row in range(len(found))]
-    gradients = _gradients().compute(strip, locations=corners).reshape(len(found), -1)
+    corners = [(1, 1 + row * (down + 2)) for row in range(len(detections))]
+    gradients = _gradients().compute(strip, locations=corners).reshape(len(detections), -1)
     inner = np.ascontiguousarray(crops[:, 1:-1, 1:-1]).reshape(-1, across, 3)
-    small = (_CELLS[0], _CELLS[1] * len(found))
+    small = (_CELLS[0], _CELLS[1] * len(detections))
     colours = cv2.resize(
         cv2.cvtColor(inner, cv2.COLOR_BGR2LAB), small, interpolation=cv2.INTER_AREA
     )
-    looks = colours.reshape(len(found), -1) / 128 - 1
-    return np.concatenate([place, gradients, looks], axis=1)
+    appearance = colours.reshape(len(detections), -1) / 128 - 1
+    return np.concatenate([place, gradients, appearance], axis=1)

@@ -40,8 +40,8 @@ def tflite_signature(path: Path) -> Signature:
     """
     data = path.read_bytes()
 
-    def number(at: int, code: str = "<i") -> int:
-        return int(struct.unpack_from(code, data, at)[0])
+    def number(offset: int, code: str = "<i") -> int:
+        return int(struct.unpack_from(code, data, offset)[0])
 
     def field(table: int, index: int) -> int:
         vtable = table - number(table)
@@ -50,15 +50,18 @@ def tflite_signature(path: Path) -> Signature:
         return offset and table + offset
 
     def vector(table: int, index: int, width: int = 4) -> range:
-        if not (at := field(table, index)):
+        if not (offset := field(table, index)):
             return range(0)
-        at += number(at)
-        return range(at + 4, at + 4 + width * number(at, "<I"), width)
+        offset += number(offset)
+        return range(offset + 4, offset + 4 + width * number(offset, "<I"), width)
 
     def quantisation(tensor: int) -> Quantisation | None:
-        if not (at := field(tensor, 4)):
+        if not (offset := field(tensor, 4)):
             return None
-        scales, zero_points = vector(at + number(at), 2), vector(at + number(at), 3, 8)
+        scales, zero_points = (
+            vector(offset + number(offset), 2),
+            vector(offset + number(offset), 3, 8),
+        )
         scale = struct.unpack_from("<f", data, scales[0])[0] if len(scales) == 1 else 0.0
         if not 0 < scale < math.inf:
             return None
@@ -67,8 +70,8 @@ def tflite_signature(path: Path) -> Signature:
     def tensors(graph: int, index: int) -> tuple[TensorShape, ...]:
         shapes = []
         for entry in vector(graph, index)[:_MAX_TENSORS]:
-            at = vector(graph, 0)[number(entry)]
-            table = at + number(at)
+            offset = vector(graph, 0)[number(entry)]
+            table = offset + number(offset)
             kind, name = field(table, 1), vector(table, 3, 1)[:256]
             shapes.append(
                 TensorShape(

@@ -42,7 +42,7 @@ Value = Detections | Classification | Embedding | RawOutputs | Measurement
 Options = tuple[tuple[str, Any], ...]
 
 MAX_VALUES_BYTES = 8 << 20  # per response
-MAX_PICTURES = 32  # the scheduler's maximum batch size
+MAX_IMAGES = 32  # the scheduler's maximum batch size
 _MAX_ROWS = 1 << 16
 _MAX_DIMENSIONS = 8
 _MAX_SIDE = 1 << 20
@@ -95,20 +95,22 @@ class _Measurement(msgspec.Struct, frozen=True, array_like=True, tag="m"):
     fields: dict[str, Any]
 
 
-_Known = _Detections | _Classification | _Embedding | _Raw | _Measurement
+_BuiltInValue = _Detections | _Classification | _Embedding | _Raw | _Measurement
 
 
 class _Lone(msgspec.Struct, frozen=True, array_like=True, tag="a"):
     array: _Array
 
 
-class _Plain(msgspec.Struct, frozen=True, array_like=True, tag="p"):
+class _PlainValue(msgspec.Struct, frozen=True, array_like=True, tag="p"):
     tree: Annotated[bytes, msgspec.Meta(max_length=MAX_TREE_BYTES)]
-    objects: Annotated[tuple[_Known | _Lone, ...], msgspec.Meta(max_length=_MAX_OBJECTS)] = ()
+    objects: Annotated[
+        tuple[_BuiltInValue | _Lone, ...], msgspec.Meta(max_length=_MAX_OBJECTS)
+    ] = ()
 
 
-_Packed = _Known | _Lone | _Plain
-_Values = Annotated[tuple[_Packed, ...], msgspec.Meta(max_length=MAX_PICTURES)]
+_Packed = _BuiltInValue | _Lone | _PlainValue
+_Values = Annotated[tuple[_Packed, ...], msgspec.Meta(max_length=MAX_IMAGES)]
 
 _encoder = msgspec.msgpack.Encoder()
 _values_decoder: msgspec.msgpack.Decoder[tuple[_Packed, ...]] = msgspec.msgpack.Decoder(_Values)
@@ -123,10 +125,10 @@ def pack_values(values: Sequence[Any]) -> bytes:
         data = _encoder.encode(list(map(_packed, values)))
     except (TypeError, ValueError, OverflowError) as error:
         raise WireError(f"a value cannot be sent to another node: {error}") from None
-    if len(values) > MAX_PICTURES or len(data) > MAX_VALUES_BYTES:
+    if len(values) > MAX_IMAGES or len(data) > MAX_VALUES_BYTES:
         raise WireError(
             f"{len(values)} values of {len(data)} bytes exceed the limit for one response; at "
-            f"most {MAX_PICTURES} of {MAX_VALUES_BYTES}"
+            f"most {MAX_IMAGES} of {MAX_VALUES_BYTES}"
         )
     return data
 
@@ -162,19 +164,19 @@ def _packed(value: Any) -> _Packed:
         return _packed_known(value)
     if type(value) is np.ndarray:
         return _Lone(_packed_array(value))
-    objects: list[_Known | _Lone] = []
+    objects: list[_BuiltInValue | _Lone] = []
 
-    def keep(found: Any) -> int:
-        alone = type(found) is np.ndarray
-        objects.append(_Lone(_packed_array(found)) if alone else _packed_known(found))
+    def keep(item: Any) -> int:
+        is_array = type(item) is np.ndarray
+        objects.append(_Lone(_packed_array(item)) if is_array else _packed_known(item))
         if len(objects) > _MAX_OBJECTS:
             raise ValueError(f"more than {_MAX_OBJECTS} arrays and other objects in one value")
         return len(objects) - 1
 
-    return _Plain(pack_tree(value, keep), tuple(objects))
+    return _PlainValue(pack_tree(value, keep), tuple(objects))
 
 
-def _packed_known(value: Any) -> _Known:
+def _packed_known(value: Any) -> _BuiltInValue:
     if isinstance(value, Detections):
         index: dict[str, int] = {}
         rows = [index.setdefault(name, len(index)) for name in value.labels]
@@ -214,7 +216,7 @@ def _classification(packed: _Classification) -> Classification:
 def _unpacked(packed: _Packed) -> Any:
     if isinstance(packed, _Lone):
         return _unpacked_array(packed.array)
-    if isinstance(packed, _Plain):
+    if isinstance(packed, _PlainValue):
         return unpack_tree(packed.tree, list(map(_unpacked, packed.objects)))
     if isinstance(packed, _Detections):
         return _detections(packed)
@@ -232,13 +234,13 @@ def _geometries(packed: bytes) -> list[tuple[Any, ...]]:
     """Unpacks the fields of each Geometry in *packed*."""
     if len(packed) % _GEOMETRY.size:
         raise WireError(f"geometries of {len(packed)} bytes")
-    found = list(_GEOMETRY.iter_unpack(packed))
-    for width, height, *places in found:
+    geometries = list(_GEOMETRY.iter_unpack(packed))
+    for width, height, *places in geometries:
         if not (0 < width <= _MAX_SIDE and 0 < height <= _MAX_SIDE):
             raise WireError(f"a frame of {width} x {height} pixels")
         if not all(math.isfinite(p) and abs(p) <= _MAX_SIDE * _MAX_SIDE for p in places):
             raise WireError("an image region outside the frame")
-    return found
+    return geometries
 
 
 def _detections(packed: _Detections) -> Detections:
@@ -294,7 +296,7 @@ _Option = tuple[Literal["score", "iou"], float]
 
 
 class _Reading(msgspec.Struct, frozen=True, array_like=True):
-    geometries: Annotated[bytes, msgspec.Meta(max_length=MAX_PICTURES * _GEOMETRY.size)]
+    geometries: Annotated[bytes, msgspec.Meta(max_length=MAX_IMAGES * _GEOMETRY.size)]
     options: Annotated[tuple[_Option, ...], msgspec.Meta(max_length=2)]
     form: Annotated[int, msgspec.Meta(ge=0, lt=1 << 32)] = 0
 
@@ -308,8 +310,8 @@ def pack_reading(geometries: Sequence[Geometry], options: Options, form: int = 0
     operator's decoding options (``score``, ``iou``), and their format (:attr:`Codec.form`).
     """
     packed = b"".join(_GEOMETRY.pack(*chain(*geometry.mapping)) for geometry in geometries)
-    said = tuple((name, float(value)) for name, value in options)
-    return _encoder.encode(_Reading(packed, said, form))  # type: ignore[arg-type]
+    option_pairs = tuple((name, float(value)) for name, value in options)
+    return _encoder.encode(_Reading(packed, option_pairs, form))  # type: ignore[arg-type]
 
 
 def unpack_reading(data: bytes | memoryview, form: int = 0) -> tuple[tuple[Geometry, ...], Options]:
@@ -393,12 +395,12 @@ def _unpacked_tree(packed: Any, objects: Sequence[Any], depth: int) -> Any:
         (number,) = parts
         if type(number) is not int or not 0 <= number < len(objects):
             raise WireError("an unknown object number")
-        found = objects[number]
+        item = objects[number]
         if tag == "o":
-            return found
-        if not isinstance(found, np.ndarray) or found.ndim:
+            return item
+        if not isinstance(item, np.ndarray) or item.ndim:
             raise WireError("a malformed numpy scalar")
-        return found[()]
+        return item[()]
     values = [_unpacked_tree(part, objects, depth - 1) for part in parts]
     if tag == "l":
         return values

@@ -116,7 +116,7 @@ def _check_application(
         # Without a camera here, it is still installed for peers and for cameras that come later.
         pairs = [(placement.application, camera) for camera in placement.cameras or ("camera",)]
         plan = compile_applications(pairs, registry.resolve)
-    used = [one.model for one in plan.operators if isinstance(one.model, ModelCard)]
+    used = [operator.model for operator in plan.operators if isinstance(operator.model, ModelCard)]
     return list(placement.cameras), used
 
 
@@ -129,6 +129,8 @@ def _folders(config: Config) -> Iterator[tuple[str, Path]]:
 
 
 def _check_writable(folder: Path) -> None:
-    nearest = next(one for one in (folder, *folder.absolute().parents) if os.path.exists(one))
+    nearest = next(
+        candidate for candidate in (folder, *folder.absolute().parents) if os.path.exists(candidate)
+    )
     if not nearest.is_dir() or not os.access(nearest, os.W_OK | os.X_OK):
         raise UsageError(f"{nearest} is not a writable folder; choose another path")

@@ -58,7 +58,7 @@ class ClusterOverview:
         self._node = node
         self._log = ActivityLog()
         self._diagnoses = CameraDiagnoses()
-        self._recording, self._asking = threading.Lock(), threading.Lock()
+        self._recording, self._collecting = threading.Lock(), threading.Lock()
         self._latest: tuple[float, ClusterActivity] | None = None
         self._closed = threading.Event()
 
@@ -74,8 +74,8 @@ class ClusterOverview:
         """Returns the requests with which the web UIs of peers see this node."""
 
         def diagnosis(body: Any) -> CameraDiagnosis:
-            asked = _checked(body, _DiagnosisRequest)
-            return self._own_diagnosis(asked.camera, asked.start)
+            request = _checked(body, _DiagnosisRequest)
+            return self._own_diagnosis(request.camera, request.start)
 
         return {
             _ACTIVITY.verb: Verb(lambda body: self._own_activity(), for_nodes=True),
@@ -83,10 +83,10 @@ class ClusterOverview:
         }
 
     def activity(self) -> ClusterActivity:
-        with self._asking:
+        with self._collecting:
             if self._latest is None or time.monotonic() - self._latest[0] > _REUSE_S:
-                found = self._collect()
-                self._latest = time.monotonic(), found
+                activity = self._collect()
+                self._latest = time.monotonic(), activity
             return self._latest[1]
 
     def diagnosis(self, node: str, camera: str, *, start: bool) -> CameraDiagnosis:

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from edgesdk.runtime import Node
     from edgesdk.runtime.pipeline.camera_pipeline import FrameHistory
     from edgesdk.runtime.video_probe import VideoProbe
-    from edgesdk.support.snapshot import PastView
+    from edgesdk.support.snapshot import HistoryView
 
 
 def history_of(config: Config) -> FrameHistory | None:
@@ -41,13 +41,15 @@ def with_cameras(config: Config, chosen: Mapping[str, tuple[str, ...]]) -> Confi
     """Returns *config* with the *chosen* cameras for the applications that are named there."""
     from msgspec.structs import replace
 
-    named = {name: replace(config.apps[name], cameras=cameras) for name, cameras in chosen.items()}
-    return replace(config, apps={**config.apps, **named})
+    updated = {
+        name: replace(config.apps[name], cameras=cameras) for name, cameras in chosen.items()
+    }
+    return replace(config, apps={**config.apps, **updated})
 
 
-def past_of(node: Node) -> PastView:
+def history_view(node: Node) -> HistoryView:
     """Returns the web UI's view of the history of *node*, if it has one, and of its peers."""
-    from edgesdk.history.web_view import PastPage
+    from edgesdk.history.web_view import HistoryPage
 
     history = node.config.history
-    return PastPage(None if history is None else Path(history.path), lambda: node.plan, node)
+    return HistoryPage(None if history is None else Path(history.path), lambda: node.plan, node)

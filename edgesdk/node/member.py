@@ -133,7 +133,7 @@ def _service_class(config: Config) -> int:
     """Returns a hash of the accelerator or CPU name, 1 to 255. Nodes of equal speed share it."""
     from edgesdk.inference.host import cores, processor
 
-    words = f"{processor()} {config.node.threads or cores()}"
+    description = f"{processor()} {config.node.threads or cores()}"
     if config.emulated is not None:
-        words = f"emulated {config.emulated.name}"
-    return 1 + zlib.crc32(words.encode()) % 255
+        description = f"emulated {config.emulated.name}"
+    return 1 + zlib.crc32(description.encode()) % 255

@@ -23,7 +23,7 @@ def enlist_peers(
 
     The running node decides which peers may have a camera's video, again before each segment.
     """
-    from edgesdk.history.replay.stored_history import PastHistory
+    from edgesdk.history.replay.stored_history import ReplayHistory
     from edgesdk.history.store.location import read_note
 
     if config is None:
@@ -32,7 +32,7 @@ def enlist_peers(
     history, plan = node.inference.history, node.plan
     if note is None or not note.bundle or len(apps) != 1 or not isinstance(apps[0], str):
         return []
-    assert isinstance(history, PastHistory)
+    assert isinstance(history, ReplayHistory)
     assert plan is not None
     from ipaddress import ip_address
 
@@ -58,12 +58,13 @@ def enlist_peers(
         except EdgeError:
             return []  # the node is not running, so the setting is unknown
 
-    found = []
+    helpers = []
     for camera in history.rows:
-        operators = [one for one in plan.operators if one.camera == camera]
+        operators = [operator for operator in plan.operators if operator.camera == camera]
         own_pixels = any(
-            one.custom is not None and any(plan.operators[i].gives == "frames" for i in one.inputs)
-            for one in operators
+            operator.custom is not None
+            and any(plan.operators[i].gives == "frames" for i in operator.inputs)
+            for operator in operators
         )
         # The node may not have reloaded the file yet.
         stays = camera in config.cameras and config.cameras[camera].frames == "node"
@@ -79,20 +80,24 @@ def enlist_peers(
                 credentials, where, "history.fill", body, timeout=_HELP_S, expected=node_id
             )
 
-        def taken(camera: str = camera) -> int:
+        def frames_done(camera: str = camera) -> int:
             return node.feeds[camera].frames if camera in node.feeds else 0
 
-        kept = [one for one in operators if not one.is_private]
-        wanted = [one.id for one in kept if one.role == "inference" or one.kind == "gate"]
-        found.append(
+        shareable = [operator for operator in operators if not operator.is_private]
+        operator_ids = [
+            operator.id
+            for operator in shareable
+            if operator.role == "inference" or operator.kind == "gate"
+        ]
+        helpers.append(
             Helpers(
                 history.folder(camera),
                 Path(node.spec.sources[camera].location),
                 Path(apps[0]).name,
-                wanted,
+                operator_ids,
                 nodes=members,
                 ask=ask,
-                taken=taken,
+                local_progress=frames_done,
             )
         )
-    return found
+    return helpers

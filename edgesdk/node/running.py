@@ -177,16 +177,16 @@ class RunningNode:
 
         A node without cameras runs until it is closed. Raises EdgeError if the node itself fails.
         """
-        left = float("inf") if timeout is None else timeout
+        remaining_s = float("inf") if timeout is None else timeout
         while not self._has_ended():
-            if left <= 0:
+            if remaining_s <= 0:
                 return False
-            pause = min(left, _POLL_S)
+            pause = min(remaining_s, _POLL_S)
             if self._has_cameras() and not self._stopping.is_set():
                 self.node.wait(pause)
             else:
                 self._stopped.wait(pause)
-            left -= pause
+            remaining_s -= pause
         return True
 
     def reload(self, config: str | Path | Config | None = None) -> Changes:
@@ -294,7 +294,7 @@ class RunningNode:
         node.membership = self._membership
         if buffered:
             self._buffer = ResultBuffer(node.config.outbox)
-            node.result_store.everything.append(self._buffer)
+            node.result_store.shared_sinks.append(self._buffer)
         self.agent.start(progress, cancel)
         self._started = True
         node.restoring = True

@@ -81,24 +81,24 @@ class WebListeners:
             if key == "remote" and not web.behind:
                 self._parts.tls(web)  # the certificate may have been renewed
             return
-        fresh = self._parts.server(key, web)
+        new_server = self._parts.server(key, web)
         if before is None or server is None:
-            fresh.start()
+            new_server.start()
         else:
-            self._replace(server, fresh, _port(getattr(before, key)) == _port(address))
-        self._running[key] = web, fresh
-        url = self._parts.announce(web, fresh.url) if key == "remote" else fresh.url
+            self._replace(server, new_server, _port(getattr(before, key)) == _port(address))
+        self._running[key] = web, new_server
+        url = self._parts.announce(web, new_server.url) if key == "remote" else new_server.url
         # `edgesdk serve` shows the remote address, and hides the other two.
         (_remote_log if key == "remote" else log).info("%s: %s", _PURPOSES[key], url)
 
-    def _replace(self, server: HttpServer, fresh: HttpServer, same_port: bool) -> None:
+    def _replace(self, server: HttpServer, new_server: HttpServer, same_port: bool) -> None:
         if not same_port:
-            fresh.start()
+            new_server.start()
             server.close()
             return
         server.close()
         try:
-            fresh.start()
+            new_server.start()
         except EdgeError:
             server.start()
             raise

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
 from edgesdk.errors import PortalError, UsageError
-from edgesdk.node.history import past_of
+from edgesdk.node.history import history_view
 from edgesdk.node.web.access import WebAccess
 from edgesdk.node.web.app import node_routes
 from edgesdk.node.web.monitoring import make_monitoring_app
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from edgesdk.config import WebConfig
     from edgesdk.node.web.node_accounts import NodeAccounts
     from edgesdk.runtime import Node
-    from edgesdk.support.snapshot import ClusterView, PastView
+    from edgesdk.support.snapshot import ClusterView, HistoryView
 
 _log = logging.getLogger("edgesdk.node.web")
 
@@ -35,7 +35,7 @@ def web_server(node: Node, listen: str) -> WebServer:
 
     Raises UsageError for an invalid address, or if the token is required and cannot be stored.
     """
-    return WebServer(node, listen, past_of(node), access=_access(node))
+    return WebServer(node, listen, history_view(node), access=_access(node))
 
 
 class WebParts:
@@ -52,13 +52,13 @@ class WebParts:
         node, address = self._node, getattr(web, key)
         access = _access(node)
         if key == "listen":
-            return WebServer(node, address, self._past, access=access, cluster=self._cluster)
+            return WebServer(node, address, self._history, access=access, cluster=self._cluster)
         if key == "monitoring":
             return HttpServer(make_monitoring_app(node, access), address, exposed=True)
         from edgesdk.node.web.remote import make_remote_app
 
         hub = PreviewHub(node)
-        routes = node_routes(node, hub, self._past, self._cluster)
+        routes = node_routes(node, hub, self._history, self._cluster)
         app = make_remote_app(routes, self._accounts, access.token, web.behind)
         tls = None if web.behind else self.tls(web)
         return PreviewServer(app, address, hub, exposed=True, tls=tls, proxied=tls is None)
@@ -104,8 +104,8 @@ class WebParts:
         return public
 
     @cached_property
-    def _past(self) -> PastView | None:
-        return past_of(self._node)
+    def _history(self) -> HistoryView | None:
+        return history_view(self._node)
 
     @cached_property
     def _accounts(self) -> NodeAccounts:

@@ -27,7 +27,7 @@ _FAST_S = 180.0
 _SLOW_S = 900.0
 _STEADY = 0.002
 _ENOUGH = 0.98
-_LEAST_ETA = 0.2
+_MIN_ETA = 0.2
 _TRIES = 12  # machines that one step tries to drain
 
 
@@ -87,7 +87,7 @@ class Autoscaler:
     Call :meth:`step` about once per minute.
     """
 
-    def __init__(self, kinds: tuple[RentableMachine, ...], settings: AutoscalerSettings) -> None:
+    def __init__(self, kinds: tuple[LaunchableType, ...], settings: AutoscalerSettings) -> None:
         self.kinds = kinds
         self.settings = settings
         self._capacity: Floats = np.array([kind.capacity for kind in kinds])
@@ -108,33 +108,39 @@ class Autoscaler:
         self._then_s = now_s
         need = np.maximum(fleet.need, fleet.forecast(settings.horizon_s))
         # Detect current overload from the raw measurements, not the smoothed ones.
-        over = fleet.sums(fleet.measured, fleet.machine) > settings.overload * fleet.capacity
-        hot = np.any(over, axis=1, keepdims=True)[fleet.machine, 0] & (fleet.machine != NOWHERE)
+        is_overloaded = (
+            fleet.sums(fleet.measured, fleet.machine) > settings.overload * fleet.capacity
+        )
+        hot = np.any(is_overloaded, axis=1, keepdims=True)[fleet.machine, 0] & (
+            fleet.machine != NOWHERE
+        )
         need[hot] = np.maximum(need[hot], fleet.measured[hot])
-        rooms = FreeCapacity(fleet, need, self._weight, fleet.there)
+        rooms = FreeCapacity(fleet, need, self._weight, fleet.present)
         steady = fleet.steady()
         self._fill = np.where(steady, settings.brim, settings.fill)
         self._fill_late = np.where(steady, settings.brim, settings.fill_late)
         self._react = np.where(steady, settings.overload, settings.react)
-        found = Decisions()
-        homeless = np.flatnonzero(fleet.active & (fleet.machine == NOWHERE))
-        evicted = self._relieve(now_s, fleet, rooms)
-        self._house(np.concatenate([homeless, evicted]), fleet, rooms, found)
-        lost = bool((fleet.started_s[homeless] < now_s).any())
+        decisions = Decisions()
+        unplaced = np.flatnonzero(fleet.active & (fleet.machine == NOWHERE))
+        evicted = self._evict_from_overloaded(now_s, fleet, rooms)
+        self._place_streams(np.concatenate([unplaced, evicted]), fleet, rooms, decisions)
+        lost = bool((fleet.started_s[unplaced] < now_s).any())
         due = now_s - self._considered_s >= settings.consider_every_s
-        if due and not found.boots and not lost:
+        if due and not decisions.boots and not lost:
             self._considered_s = now_s
-            self._save(now_s, fleet, rooms, found)
+            self._save(now_s, fleet, rooms, decisions)
         changed = np.flatnonzero(fleet.active & (rooms.machine != fleet.machine))
-        found.moves = [Migration(int(s), int(rooms.machine[s])) for s in changed]
+        decisions.moves = [Migration(int(s), int(rooms.machine[s])) for s in changed]
         self._allowance -= int((fleet.machine[changed] != NOWHERE).sum())
-        return found
+        return decisions
 
-    def _relieve(self, now_s: float, fleet: RunningFleet, rooms: FreeCapacity) -> Ints:
+    def _evict_from_overloaded(
+        self, now_s: float, fleet: RunningFleet, rooms: FreeCapacity
+    ) -> Ints:
         """Removes and returns streams from machines that are or will soon be overloaded."""
         evicted: list[int] = []
         full = rooms.used > self._react * rooms.capacity
-        for machine in np.flatnonzero(fleet.there & full.any(axis=1)):
+        for machine in np.flatnonzero(fleet.present & full.any(axis=1)):
             scarce = int(np.argmax(rooms.used[machine] / rooms.capacity[machine]))
             streams = rooms.streams_on(int(machine))
             for stream in in_order_of_preference(fleet, streams, rooms.need[:, scarce]):
@@ -145,99 +151,101 @@ class Autoscaler:
                     evicted.append(int(stream))
         return np.array(evicted, np.int64)
 
-    def _house(
-        self, streams: Ints, fleet: RunningFleet, rooms: FreeCapacity, found: Decisions
+    def _place_streams(
+        self, streams: Ints, fleet: RunningFleet, rooms: FreeCapacity, decisions: Decisions
     ) -> None:
         """Places each of *streams*, booting machines as needed."""
         size = (rooms.need[streams] / self._capacity.max(axis=0)).max(axis=1)
         waiting = []
         for stream in streams[np.argsort(-size, kind="stable")].tolist():
             before = int(fleet.machine[stream])
-            target = rooms.best(stream, self._fill, but=before)
+            target = rooms.best(stream, self._fill, excluded=before)
             if target == NOWHERE:
-                target = rooms.best(stream, self._react, but=before)
+                target = rooms.best(stream, self._react, excluded=before)
             if target == NOWHERE:
                 waiting.append(stream)
             else:
                 rooms.put(stream, target)
         while waiting:
-            machine = self._boot(waiting, fleet, rooms, found)
-            left = []
+            machine = self._boot(waiting, fleet, rooms, decisions)
+            still_unplaced = []
             for stream in waiting:
                 free = self._fill * rooms.capacity[machine] - rooms.used[machine]
                 if machine != NOWHERE and (rooms.need[stream] <= free).all():
                     rooms.put(stream, machine)
                 else:
-                    left.append(stream)
-            if len(left) == len(waiting):
+                    still_unplaced.append(stream)
+            if len(still_unplaced) == len(waiting):
                 break
-            waiting = left
+            waiting = still_unplaced
         for stream in waiting:  # no machine can be added, so use the least loaded one
             target = int(fleet.machine[stream])
-            if target == NOWHERE or not fleet.there[target]:
-                target = rooms.least_loaded(stream)
+            if target == NOWHERE or not fleet.present[target]:
+                target = rooms.emptiest_machine(stream)
             if target != NOWHERE:
                 rooms.put(stream, target)
-                found.degraded.append(stream)
+                decisions.degraded.append(stream)
 
     def _boot(
-        self, waiting: list[int], fleet: RunningFleet, rooms: FreeCapacity, found: Decisions
+        self, waiting: list[int], fleet: RunningFleet, rooms: FreeCapacity, decisions: Decisions
     ) -> int:
         """Boots a machine of the cheapest type for these needs. Returns NOWHERE if it cannot."""
-        free = np.flatnonzero(~rooms.takes & ~fleet.there)
-        there = np.bincount(fleet.kind[rooms.takes], minlength=len(self.kinds))
+        free = np.flatnonzero(~rooms.accepts_streams & ~fleet.present)
+        machine_counts = np.bincount(fleet.kind[rooms.accepts_streams], minlength=len(self.kinds))
         needs = rooms.need[waiting].sum(axis=0)
         largest = rooms.need[waiting].max(axis=0)
         costs = {}
         for index, kind in enumerate(self.kinds):
             room = self._fill * self._capacity[index]
-            if (kind.limit is None or there[index] < kind.limit) and (largest <= room).all():
+            if (kind.limit is None or machine_counts[index] < kind.limit) and (
+                largest <= room
+            ).all():
                 costs[index] = kind.price / float((room / np.maximum(needs, 1e-12)).min())
         if not costs or not len(free):
             return NOWHERE
         machine, best = int(free[0]), min(costs, key=lambda index: costs[index])
         rooms.capacity = rooms.capacity.copy()
         rooms.capacity[machine] = self._capacity[best]
-        rooms.takes[machine] = True
-        found.boots.append(Boot(machine, best))
+        rooms.accepts_streams[machine] = True
+        decisions.boots.append(Boot(machine, best))
         return machine
 
     def _save(
-        self, now_s: float, fleet: RunningFleet, rooms: FreeCapacity, found: Decisions
+        self, now_s: float, fleet: RunningFleet, rooms: FreeCapacity, decisions: Decisions
     ) -> None:
         """Releases empty machines, and one machine whose streams will fit elsewhere for a while."""
-        is_used = np.zeros(len(fleet.there), bool)
+        is_used = np.zeros(len(fleet.present), bool)
         is_used[rooms.machine[fleet.active & (rooms.machine != NOWHERE)]] = True
-        for machine in np.flatnonzero(fleet.there & ~is_used).tolist():
+        for machine in np.flatnonzero(fleet.present & ~is_used).tolist():
             if self._may_go(now_s, fleet, machine):
-                rooms.takes[machine] = False
-                found.releases.append(machine)
-        far = np.maximum(rooms.need, fleet.forecast(self.settings.far_s))
-        later = FreeCapacity(fleet, far, self._weight, rooms.takes)
+                rooms.accepts_streams[machine] = False
+                decisions.releases.append(machine)
+        long_term_need = np.maximum(rooms.need, fleet.forecast(self.settings.far_s))
+        later = FreeCapacity(fleet, long_term_need, self._weight, rooms.accepts_streams)
         for stream in np.flatnonzero(fleet.active & (rooms.machine != fleet.machine)).tolist():
             later.put(stream, int(rooms.machine[stream]))
-        here = later.machine[fleet.active & (later.machine != NOWHERE)]
-        counts = np.bincount(here, minlength=len(fleet.there))
-        candidates = np.flatnonzero(rooms.takes & fleet.there)
+        stream_machines = later.machine[fleet.active & (later.machine != NOWHERE)]
+        counts = np.bincount(stream_machines, minlength=len(fleet.present))
+        candidates = np.flatnonzero(rooms.accepts_streams & fleet.present)
         candidates = candidates[[self._may_go(now_s, fleet, int(m)) for m in candidates]]
-        worth = fleet.price[candidates] / np.maximum(counts[candidates], 1)
+        price_per_stream = fleet.price[candidates] / np.maximum(counts[candidates], 1)
         settled = now_s - fleet.moved_s >= self.settings.stay_s
-        for machine in candidates[np.argsort(-worth, kind="stable")][:_TRIES].tolist():
+        for machine in candidates[np.argsort(-price_per_stream, kind="stable")][:_TRIES].tolist():
             mark = len(later.moved)
             if self._empty(later, machine, settled) and len(later.moved) - mark <= self._allowance:
                 for stream, _ in later.moved[mark:]:
                     rooms.put(stream, int(later.machine[stream]))
-                found.releases.append(machine)
+                decisions.releases.append(machine)
                 return
             later.undo(mark)
-            later.takes[machine] = True
+            later.accepts_streams[machine] = True
 
     def _empty(self, rooms: FreeCapacity, machine: int, settled: Bools) -> bool:
         """Moves streams off *machine*; returns whether all found room elsewhere."""
         streams = rooms.streams_on(machine)
         if not settled[streams].all():
             return False
-        rooms.takes[machine] = False
+        rooms.accepts_streams[machine] = False
         size = rooms.need[streams] @ rooms.weight
         for stream in streams[np.argsort(-size, kind="stable")].tolist():
             target = rooms.best(stream, self._fill_late)
@@ -249,8 +257,8 @@ class Autoscaler:
     def _may_go(self, now_s: float, fleet: RunningFleet, machine: int) -> bool:
         """Returns whether the machine's paid period is nearly over, so that it can be stopped."""
         paid = self.settings.paid_s
-        left = paid - (now_s - float(fleet.began_s[machine])) % paid
-        return paid <= 60 or left <= 2 * self.settings.consider_every_s
+        remaining_s = paid - (now_s - float(fleet.launched_s[machine])) % paid
+        return paid <= 60 or remaining_s <= 2 * self.settings.consider_every_s
 
 
 class RunningFleet:
@@ -274,11 +282,11 @@ class RunningFleet:
         self.pixels: Ints = np.zeros(streams, np.int64)
         self.started_s: Floats = np.zeros(streams)
         self.moved_s: Floats = np.full(streams, -np.inf)
-        self.there: Bools = np.zeros(machines, bool)
+        self.present: Bools = np.zeros(machines, bool)
         self.kind: Ints = np.zeros(machines, np.int64)
         self.capacity: Floats = np.zeros((machines, resources))
         self.price: Floats = np.zeros(machines)
-        self.began_s: Floats = np.zeros(machines)
+        self.launched_s: Floats = np.zeros(machines)
         self.ready_s: Floats = np.zeros(machines)
         self.measured: Floats = np.zeros((streams, resources))
         self._spread: Floats = np.zeros((groups, resources))
@@ -292,11 +300,11 @@ class RunningFleet:
 
     def reserve(self, machines: int) -> None:
         """Makes sure that there are slots for this many more machines."""
-        if np.count_nonzero(~self.there) < machines:
-            more = max(machines, len(self.there))
+        if np.count_nonzero(~self.present) < machines:
+            growth = max(machines, len(self.present))
             for name in ("there", "kind", "capacity", "price", "began_s", "ready_s"):
                 old = getattr(self, name)
-                setattr(self, name, np.pad(old, [(0, more)] + [(0, 0)] * (old.ndim - 1)))
+                setattr(self, name, np.pad(old, [(0, growth)] + [(0, 0)] * (old.ndim - 1)))
 
     def streams_by_machine(self) -> dict[int, list[int]]:
         """Returns the streams of each machine slot that has any, in ascending order."""
@@ -313,7 +321,7 @@ class RunningFleet:
         """Sums *amounts* (streams, resources) of the active streams by *machine*."""
         placed = self.active & (machine != NOWHERE)
         where = machine[placed]
-        count = len(self.there)
+        count = len(self.present)
         # bincount returns integers for empty input.
         return np.column_stack(
             [np.bincount(where, column[placed], minlength=count) for column in amounts.T]
@@ -323,10 +331,10 @@ class RunningFleet:
         """Records each stream's resource use (streams, resources) since the last call."""
         active = self.active
         span = 60.0 if self._seen_s is None else max(now_s - self._seen_s, 1e-9)
-        fresh = active & (self.need.sum(axis=1) == 0)
+        is_unmeasured = active & (self.need.sum(axis=1) == 0)
         share = 1.0 - np.exp(-span / _FAST_S)
         self.need[active] += share * (measured[active] - self.need[active])
-        self.need[fresh] = measured[fresh]
+        self.need[is_unmeasured] = measured[is_unmeasured]
         self.measured[:] = measured
         off = np.abs(measured - self.need) / np.maximum(self.need, 1e-12)
         self._spread += share * (self._group_means(off) - self._spread)
@@ -369,7 +377,7 @@ class RunningFleet:
 
 
 @dataclass(frozen=True, slots=True)
-class RentableMachine:
+class LaunchableType:
     """A machine type that can be launched: its price per hour, and at most *limit* instances."""
 
     name: str
@@ -418,7 +426,7 @@ class FreeCapacity:
         self.weight = weight
         self.machine: Ints = fleet.machine.copy()
         self.used: Floats = fleet.sums(need, self.machine)
-        self.takes: Bools = open_to_all.copy()
+        self.accepts_streams: Bools = open_to_all.copy()
         self.moved: list[tuple[int, int]] = []
         self.capacity: Floats = fleet.capacity
 
@@ -437,26 +445,26 @@ class FreeCapacity:
             self.put(stream, before)
         del self.moved[mark:]
 
-    def best(self, stream: int, share: Floats, *, but: int = NOWHERE) -> int:
+    def best(self, stream: int, share: Floats, *, excluded: int = NOWHERE) -> int:
         """Returns the best-fit machine: the one left with the least weighted free capacity.
 
         *share* is the maximum utilisation of each resource.
         """
-        left = share * self.capacity - self.used - self.need[stream]
-        fits = self.takes & (left >= 0).all(axis=1)
-        if but != NOWHERE:
-            fits[but] = False
+        remaining = share * self.capacity - self.used - self.need[stream]
+        fits = self.accepts_streams & (remaining >= 0).all(axis=1)
+        if excluded != NOWHERE:
+            fits[excluded] = False
         candidates = np.flatnonzero(fits)
         if not len(candidates):
             return NOWHERE
-        return int(candidates[np.argmin(left[candidates] @ self.weight)])
+        return int(candidates[np.argmin(remaining[candidates] @ self.weight)])
 
-    def least_loaded(self, stream: int) -> int:
+    def emptiest_machine(self, stream: int) -> int:
         """Returns the least loaded machine, for a lost machine's stream that fits nowhere."""
         share = (self.used + self.need[stream]) / np.maximum(self.capacity, 1e-12)
-        worst = np.where(self.takes, share.max(axis=1), np.inf)
-        found = int(np.argmin(worst))
-        return found if np.isfinite(worst[found]) else NOWHERE
+        worst = np.where(self.accepts_streams, share.max(axis=1), np.inf)
+        machine = int(np.argmin(worst))
+        return machine if np.isfinite(worst[machine]) else NOWHERE
 
     def streams_on(self, machine: int) -> Ints:
         return np.flatnonzero(self.fleet.active & (self.machine == machine))
@@ -485,24 +493,24 @@ class AnalysisRate:
     cause: Literal["none", "machine", "outside"]
 
 
-def analysis_rate(seen: FramesSeen, fps: float) -> AnalysisRate:
+def analysis_rate(frames: FramesSeen, fps: float) -> AnalysisRate:
     """Returns the achieved fraction of *fps*, the desired rate.
 
     eta is defined as in Kaseb et al. (IEEE TCC 2017). A camera that delivers too few frames also
     lowers eta, which more capacity cannot fix.
     """
-    wanted = max(fps * seen.seconds, 1e-9)
-    eta = min(1.0, seen.analysed / wanted)
+    expected = max(fps * frames.seconds, 1e-9)
+    eta = min(1.0, frames.analysed / expected)
     if eta >= _ENOUGH:
         return AnalysisRate(eta, "none")
-    came = min(1.0, seen.captured / wanted)
-    lost_here = seen.missed / max(seen.analysed + seen.missed, 1)
-    if not seen.streaming or came < _ENOUGH:
+    captured_share = min(1.0, frames.captured / expected)
+    lost_here = frames.missed / max(frames.analysed + frames.missed, 1)
+    if not frames.streaming or captured_share < _ENOUGH:
         # If both are at fault, a slow camera must not mask a machine that loses frames.
         return AnalysisRate(eta, "machine" if lost_here > 1 - _ENOUGH else "outside")
-    return AnalysisRate(eta, "machine" if seen.missed else "outside")
+    return AnalysisRate(eta, "machine" if frames.missed else "outside")
 
 
 def hidden_need(need: float, rate: AnalysisRate) -> float:
     """Estimates a stream's use at its full rate. A throttled stream uses less than it needs."""
-    return need / max(rate.eta, _LEAST_ETA) if rate.cause == "machine" else need
+    return need / max(rate.eta, _MIN_ETA) if rate.cause == "machine" else need

@@ -21,11 +21,11 @@ from edgesdk.planner.items import UNLIMITED, Items
 
 Floats = NDArray[np.float64]
 Ints = NDArray[np.int64]
-_FOUND = 2  # highspy's kSolutionStatusFeasible
+_FEASIBLE_STATUS = 2  # highspy's kSolutionStatusFeasible
 
 _SAFE = 1e-9  # relative margin for double-precision rounding errors
-_MOST_MASKS = 32  # sets of allowed types; above this, no cuts are made for them
-_MOST_VARIABLES = 20_000  # above this, the split's linear program is too slow
+_MAX_MASKS = 32  # sets of allowed types; above this, no cuts are made for them
+_MAX_VARIABLES = 20_000  # above this, the split's linear program is too slow
 
 
 @dataclass(frozen=True, eq=False)
@@ -42,17 +42,17 @@ def cut_bound(items: Items, cut: Cut) -> float:
     Types are used in order of price per value, each up to its limit. The result is infinite if all
     types together cannot hold the value, in which case no plan exists.
     """
-    left = cut.value * (1 - _SAFE)
+    remaining = cut.value * (1 - _SAFE)
     cost = 0.0
     with np.errstate(divide="ignore", invalid="ignore"):
         rate = np.where(cut.holds > 0, items.price / cut.holds, np.inf)
     for kind in np.argsort(rate, kind="stable"):
-        if left <= 0 or not np.isfinite(rate[kind]):
+        if remaining <= 0 or not np.isfinite(rate[kind]):
             break
-        used = min(left / cut.holds[kind], _limit(items, kind))
+        used = min(remaining / cut.holds[kind], _limit(items, kind))
         cost += used * float(items.price[kind])
-        left -= used * cut.holds[kind]
-    return math.inf if left > abs(cut.value) * _SAFE else cost * (1 - _SAFE)
+        remaining -= used * cut.holds[kind]
+    return math.inf if remaining > abs(cut.value) * _SAFE else cost * (1 - _SAFE)
 
 
 def round_up(bound: float, step: int) -> int:
@@ -79,16 +79,16 @@ def resource_cuts(items: Items) -> list[Cut]:
     One cut covers all streams, and the others cover streams that are restricted to certain types.
     If requirements differ by device, the smallest is used. Shared loads are ignored.
     """
-    least = np.min(np.stack(list({id(need): need for need in items.need}.values())), axis=0)
-    open_to = (items.most > 0).T
+    min_need = np.min(np.stack(list({id(need): need for need in items.need}.values())), axis=0)
+    open_to = (items.max_counts > 0).T
     masks = np.unique(open_to, axis=0)
     masks = masks[masks.any(axis=1) & ~masks.all(axis=1)]
-    if len(masks) > _MOST_MASKS:
+    if len(masks) > _MAX_MASKS:
         masks = masks[:0]
     cuts = []
     for mask in (np.ones(items.types, bool), *masks):
         confined = ~(open_to & ~mask).any(axis=1)
-        total = items.demand[confined] @ least[confined]
+        total = items.demand[confined] @ min_need[confined]
         cuts += [
             Cut(items.room[:, r] * mask.astype(np.float64), float(total[r]))
             for r in np.flatnonzero(total > 0)
@@ -97,26 +97,26 @@ def resource_cuts(items: Items) -> list[Cut]:
 
 
 def best_mix(
-    items: Items, cuts: Sequence[Cut], *, seconds: float, over: float = 0.0
+    items: Items, cuts: Sequence[Cut], *, seconds: float, lower_bound: float = 0.0
 ) -> MachineMix | None:
     """Finds the cheapest integer machine counts that satisfy all *cuts*, or returns None.
 
-    *over* is a known lower bound on the cost, which need not be proven again.
+    *lower_bound* is a known lower bound on the cost, which need not be proven again.
     """
     step = items.problem.price_step()
     prices = items.price / step
     rows = np.array([*(cut.holds / cut.value for cut in cuts), prices])
-    lower = [*[1 - _SAFE] * len(cuts), over / step - 1e-6]
+    lower = [*[1 - _SAFE] * len(cuts), lower_bound / step - 1e-6]
     program = LinearProgram(lower, np.inf, mip_rel_gap=0.0, mip_abs_gap=0.5)
     for kind in range(items.types):
-        most = _limit(items, kind)
-        program.add(prices[kind], range(len(rows)), rows[:, kind], most=most, whole=True)
+        limit = _limit(items, kind)
+        program.add(prices[kind], range(len(rows)), rows[:, kind], upper=limit, integer=True)
     solved = program.solve(seconds)
     if not solved.possible:
         return None
-    bound = solved.bound if math.isfinite(solved.bound) else over / step
+    bound = solved.bound if math.isfinite(solved.bound) else lower_bound / step
     machines = np.rint(solved.values).astype(np.int64)
-    if not solved.found:
+    if not solved.feasible:
         machines = np.zeros(items.types, np.int64)
     return MachineMix(machines, round_up(bound, 1) * step)
 
@@ -132,7 +132,7 @@ def split_cut(items: Items, *, seconds: float) -> Cut | None:
     if not items.kinds or not items.types:
         return None
     group = _groups(items)
-    if (int(group.max()) + 1) * items.types > _MOST_VARIABLES:
+    if (int(group.max()) + 1) * items.types > _MAX_VARIABLES:
         return None
     room = items.room
     if items.uses.size:  # a machine with any stream also carries that stream's loads
@@ -140,11 +140,13 @@ def split_cut(items: Items, *, seconds: float) -> Cut | None:
     prices = _split_prices(items, room, group, seconds)
     if prices is None:
         return None
-    worth = np.full(items.kinds, np.inf)
+    item_values = np.full(items.kinds, np.inf)
     for kind in range(items.types):
-        there = items.most[kind] > 0
-        worth[there] = np.minimum(worth[there], (items.need[kind] @ prices[kind])[there])
-    cut = Cut((prices * room).sum(axis=1), float(worth @ items.demand))
+        is_allowed = items.max_counts[kind] > 0
+        item_values[is_allowed] = np.minimum(
+            item_values[is_allowed], (items.need[kind] @ prices[kind])[is_allowed]
+        )
+    cut = Cut((prices * room).sum(axis=1), float(item_values @ items.demand))
     return cut if np.isfinite(cut.value) and cut.value > 0 else None
 
 
@@ -152,10 +154,12 @@ def _groups(items: Items) -> Ints:
     """Returns each kind's group. A group has similar requirements and the same allowed types."""
     total = np.maximum(1, items.demand @ items.need[0])
     share = np.maximum(items.need[0] / total, 1e-12)
-    way = np.rint(4 * np.log2(share / share.sum(axis=1)[:, None])).astype(np.int64)
-    alike = np.concatenate([(items.most > 0).T.astype(np.int64), np.maximum(way, -16)], axis=1)
-    found: Ints = np.unique(alike, axis=0, return_inverse=True)[1].reshape(-1).astype(np.int64)
-    return found
+    proportions = np.rint(4 * np.log2(share / share.sum(axis=1)[:, None])).astype(np.int64)
+    keys = np.concatenate(
+        [(items.max_counts > 0).T.astype(np.int64), np.maximum(proportions, -16)], axis=1
+    )
+    groups: Ints = np.unique(keys, axis=0, return_inverse=True)[1].reshape(-1).astype(np.int64)
+    return groups
 
 
 def _split_prices(items: Items, room: Ints, group: Ints, seconds: float) -> Floats | None:
@@ -170,29 +174,29 @@ def _split_prices(items: Items, room: Ints, group: Ints, seconds: float) -> Floa
         rows = groups + kind * resources + np.arange(resources)
         total = np.zeros((groups, resources))
         np.add.at(total, group, items.need[kind] * items.demand[:, None])
-        for one in np.unique(group[items.most[kind] > 0]):
-            program.add(0.0, [one, *rows], [1.0, *(total[one] / scale)])
+        for group_id in np.unique(group[items.max_counts[kind] > 0]):
+            program.add(0.0, [group_id, *rows], [1.0, *(total[group_id] / scale)])
         price = float(items.price[kind]) / unit
-        program.add(price, rows, -room[kind] / scale, most=_limit(items, kind))
+        program.add(price, rows, -room[kind] / scale, upper=_limit(items, kind))
     solved = program.solve(seconds)
     if not math.isfinite(solved.bound):
         return None
     duals = -solved.duals[groups:].reshape(items.types, resources)
-    found: Floats = np.maximum(0.0, duals) * unit / scale
-    return found
+    prices: Floats = np.maximum(0.0, duals) * unit / scale
+    return prices
 
 
 @dataclass(frozen=True, eq=False)
 class LinearSolution:
     """The column *values*, the row *duals*, and a lower *bound* on the cost of any solution.
 
-    *found* is whether the values are feasible. *possible* is False if infeasibility is proven.
+    *feasible* is whether the values are feasible. *possible* is False if infeasibility is proven.
     """
 
     values: Floats
     duals: Floats
     bound: float
-    found: bool
+    feasible: bool
     possible: bool
 
 
@@ -215,7 +219,7 @@ class LinearProgram:
         for low, high in np.broadcast(np.asarray(lower, float), np.asarray(upper, float)):
             self._highs.addRow(float(low), float(high), 0, none, np.zeros(0))
         self._columns = 0
-        self._whole = False
+        self._has_integers = False
 
     def add(
         self,
@@ -223,19 +227,19 @@ class LinearProgram:
         rows: Sequence[int] | NDArray[Any],
         amounts: ArrayLike,
         *,
-        most: float = np.inf,
-        whole: bool = False,
+        upper: float = np.inf,
+        integer: bool = False,
     ) -> None:
-        """Adds a column with *amounts* in *rows* and upper bound *most*; integer if *whole*."""
+        """Adds a column with *amounts* in *rows* and upper bound *upper*; integer if *integer*."""
         amounts = np.asarray(amounts, np.float64)
         self._highs.addCol(
-            float(cost), 0.0, float(most), len(rows), np.asarray(rows, np.int32), amounts
+            float(cost), 0.0, float(upper), len(rows), np.asarray(rows, np.int32), amounts
         )
-        if whole:
+        if integer:
             import highspy
 
             self._highs.changeColIntegrality(self._columns, highspy.HighsVarType.kInteger)
-            self._whole = True
+            self._has_integers = True
         self._columns += 1
 
     def set_costs(self, costs: Floats) -> None:
@@ -258,11 +262,11 @@ class LinearProgram:
             highs.run()
         info, solution, status = highs.getInfo(), highs.getSolution(), highs.getModelStatus()
         values = np.array(solution.col_value)
-        found = info.primal_solution_status == _FOUND and len(values) == self._columns
-        if self._whole:
+        feasible = info.primal_solution_status == _FEASIBLE_STATUS and len(values) == self._columns
+        if self._has_integers:
             bound = info.mip_dual_bound
         else:
             optimal = status == highspy.HighsModelStatus.kOptimal
             bound = info.objective_function_value if optimal else -np.inf
         possible = status != highspy.HighsModelStatus.kInfeasible
-        return LinearSolution(values, np.array(solution.row_dual), float(bound), found, possible)
+        return LinearSolution(values, np.array(solution.row_dual), float(bound), feasible, possible)

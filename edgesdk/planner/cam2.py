@@ -14,7 +14,7 @@ import msgspec
 
 from edgesdk.errors import UsageError
 from edgesdk.planner.problem import PPM, MachineType, Problem, Resource, StreamClass
-from edgesdk.support.toml.structs import Mistakes, nearest, read_struct
+from edgesdk.support.toml.structs import ErrorList, nearest, read_struct
 
 RESOURCES = (
     Resource("cpu", unit="cores", scale=1_000_000),
@@ -73,23 +73,23 @@ class Scenarios(msgspec.Struct, frozen=True):
 
 def read_scenarios(text: str, *, file: str) -> Scenarios:
     """Parses the scenarios in the JSON *text*. Raises ConfigError with all errors."""
-    return read_struct(text, Scenarios, file=file, form="json", look=_look)
+    return read_struct(text, Scenarios, file=file, form="json", check_raw=_check_document)
 
 
-def _look(document: dict[str, Any], mistakes: Mistakes) -> None:
+def _check_document(document: dict[str, Any], errors: ErrorList) -> None:
     types = document.get("instance_types")
     names = [t.get("name") for t in types if isinstance(t, dict)] if isinstance(types, list) else []
     for index, name in enumerate(names):
         if name in names[:index]:
-            mistakes.add_value(("instance_types", index, "name"), name, "unique names")
+            errors.add_value(("instance_types", index, "name"), name, "unique names")
     scenarios = document.get("scenarios")
     for key, scenario in scenarios.items() if isinstance(scenarios, dict) else ():
-        wanted = scenario.get("types") if isinstance(scenario, dict) else None
-        for index, name in enumerate(wanted if isinstance(wanted, list) else ()):
+        type_names = scenario.get("types") if isinstance(scenario, dict) else None
+        for index, name in enumerate(type_names if isinstance(type_names, list) else ()):
             if name not in names:
-                known = nearest(str(name), [str(n) for n in names])
+                suggestion = nearest(str(name), [str(n) for n in names])
                 path = ("scenarios", key, "types", index)
-                mistakes.add_value(path, name, f"the name of an instance type; {known}")
+                errors.add_value(path, name, f"the name of an instance type; {suggestion}")
 
 
 def builtin_scenarios() -> Scenarios:
@@ -103,8 +103,8 @@ def scenario_problem(
 ) -> Problem:
     """Makes the problem of one scenario, with the paper's types or with all that the file has."""
     if name not in scenarios.scenarios:
-        known = nearest(name, scenarios.scenarios)
-        raise UsageError(f"there is no scenario {name!r}: {known}")
+        suggestion = nearest(name, scenarios.scenarios)
+        raise UsageError(f"there is no scenario {name!r}: {suggestion}")
     scenario = scenarios.scenarios[name]
     machines = tuple(
         MachineType(

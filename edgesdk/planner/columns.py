@@ -56,7 +56,7 @@ class Columns:
         self._pricers = [_pricer(items, machine_type) for machine_type in range(items.types)]
         self.patterns: dict[Pattern, float] = {}
         """The patterns found so far, and the machine count of each in the master's solution."""
-        self.lacking = math.inf
+        self.uncovered = math.inf
         """Items that the master's solution does not cover."""
         self.bound = 0.0
         self.cuts: list[Cut] = []
@@ -91,7 +91,7 @@ class Columns:
                 if expired():
                     return False
             self._add_cut(Cut(value_bounds, float(item_values @ items.demand)))
-            if self._mix is not None and (self.bound > 0 or self.lacking < 1e-6):
+            if self._mix is not None and (self.bound > 0 or self.uncovered < 1e-6):
                 return True  # the mix is proven insufficient, or sufficient
             if not self.add(improving):
                 return True
@@ -113,11 +113,11 @@ class Columns:
         program = self._empty_program(mip_rel_gap=0.0, mip_abs_gap=0.9)
         for pattern in self.patterns:
             price = items.price[pattern[0]] / items.problem.price_step()
-            program.add(price, *self._column(pattern), whole=True)
+            program.add(price, *self._column(pattern), integer=True)
         if start is not None:
             program.begin_from(np.array([float(start.get(p, 0)) for p in self.patterns]))
         solution = program.solve(seconds)
-        if not solution.found:
+        if not solution.feasible:
             return None
         counts = np.rint(solution.values).astype(int).tolist()
         chosen = {pattern: n for pattern, n in zip(self.patterns, counts, strict=True) if n}
@@ -128,7 +128,7 @@ class Columns:
         pattern must exceed to lower the cost."""
         kinds = self._items.kinds
         solution = self._master.solve()
-        self.lacking = float(solution.values[:kinds].sum())
+        self.uncovered = float(solution.values[:kinds].sum())
         self.patterns = dict(zip(self.patterns, solution.values[kinds:].tolist(), strict=True))
         item_values = np.maximum(0.0, solution.duals[:kinds])
         limit_duals = np.zeros(self._items.types)  # negative for a type that is used up
@@ -185,7 +185,7 @@ def _enumerate_patterns(items: Items, machine_type: int) -> Ints | None:
 
     Each row lists the item kinds of one pattern, and is padded with the number of kinds.
     """
-    need, max_counts = items.need[machine_type], items.most[machine_type]
+    need, max_counts = items.need[machine_type], items.max_counts[machine_type]
     allowed_kinds = np.flatnonzero(max_counts > 0)
     # All patterns of one size, starting with the empty one, and the capacity that each leaves.
     patterns = np.zeros((1, 0), np.int64)
@@ -194,7 +194,7 @@ def _enumerate_patterns(items: Items, machine_type: int) -> Ints | None:
     while len(patterns) and len(allowed_kinds):
         size = patterns.shape[1]
         work = len(patterns) * len(allowed_kinds) * items.types
-        if not items.plain or size == _MAX_ENUMERATED_ITEMS or work > _MAX_ENUMERATION_WORK:
+        if not items.has_no_rules or size == _MAX_ENUMERATED_ITEMS or work > _MAX_ENUMERATION_WORK:
             return None
         # Extend each pattern by one item, keeping the kinds in ascending order.
         fits = (free[:, None, :] >= need[allowed_kinds]).all(axis=2)
@@ -245,7 +245,7 @@ class _KnapsackPricer:
         items, machine_type = self._items, self._machine_type
         capacity = items.room[machine_type] - items.loads.sum(axis=0)  # room for all shared loads
         sizes = (items.need[machine_type] / np.maximum(1, capacity)).sum(axis=1)
-        free, max_counts = capacity.tolist(), items.most[machine_type]
+        free, max_counts = capacity.tolist(), items.max_counts[machine_type]
         counts = np.zeros(items.kinds, np.int64)
         for item in np.argsort(-item_values / (sizes + 1e-9)).tolist():
             if item_values[item] <= 0 or min(free) < 0:
@@ -255,7 +255,7 @@ class _KnapsackPricer:
             for available, needed in zip(free, need, strict=True):
                 if needed:
                     count = min(count, available // needed)
-            if count and not counts[items.apart.get(item, [])].any():
+            if count and not counts[items.conflicts.get(item, [])].any():
                 counts[item] = count
                 for resource, needed in enumerate(need):
                     free[resource] -= needed * count
@@ -268,7 +268,7 @@ class _KnapsackPricer:
         solution = self._program.solve(_PRICING_SECONDS)
         bound = -solution.bound * unit
         bound += abs(bound) * 1e-7
-        if not solution.found:
+        if not solution.feasible:
             return None, bound
         counts = np.rint(solution.values[: self._items.kinds]).astype(np.int64)
         if not self._items.fits(self._machine_type, counts):
@@ -288,11 +288,13 @@ def _knapsack_program(items: Items, machine_type: int) -> LinearProgram:
     - at most one of two conflicting kinds is present.
     """
     need, capacity = items.need[machine_type], items.room[machine_type]
-    max_counts = items.most[machine_type]
+    max_counts = items.max_counts[machine_type]
     scale = np.maximum(capacity, 1).astype(float)
     load_uses = np.argwhere(items.uses)  # pairs of item kind and shared load
-    ruled_kinds = np.array(sorted(items.apart), np.int64)
-    pairs = [(kind, other) for kind in ruled_kinds for other in items.apart[kind] if kind < other]
+    ruled_kinds = np.array(sorted(items.conflicts), np.int64)
+    pairs = [
+        (kind, other) for kind in ruled_kinds for other in items.conflicts[kind] if kind < other
+    ]
     conflicts = np.array(pairs, np.int64).reshape(-1, 2)
 
     resource_rows = range(len(capacity))
@@ -308,15 +310,15 @@ def _knapsack_program(items: Items, machine_type: int) -> LinearProgram:
         presence_rows = first_presence_row + np.flatnonzero(ruled_kinds == item)
         rows = [*resource_rows, *load_rows, *presence_rows]
         coefficients = [*(need[item] / scale), *[1.0] * (len(load_rows) + len(presence_rows))]
-        program.add(0.0, rows, coefficients, most=float(max_counts[item]), whole=True)
+        program.add(0.0, rows, coefficients, upper=float(max_counts[item]), integer=True)
     for load, load_need in enumerate(items.loads):
         uses = np.flatnonzero(load_uses[:, 1] == load)
         rows = [*resource_rows, *(first_load_row + uses)]
         coefficients = [*(load_need / scale), *(-np.maximum(1, max_counts[load_uses[uses, 0]]))]
-        program.add(0.0, rows, coefficients, most=1, whole=True)
+        program.add(0.0, rows, coefficients, upper=1, integer=True)
     for index, item in enumerate(ruled_kinds.tolist()):
         conflict_rows = first_conflict_row + np.flatnonzero((conflicts == item).any(axis=1))
         rows = [first_presence_row + index, *conflict_rows]
         coefficients = [-max(1, int(max_counts[item])), *[1.0] * len(conflict_rows)]
-        program.add(0.0, rows, coefficients, most=1, whole=True)
+        program.add(0.0, rows, coefficients, upper=1, integer=True)
     return program

@@ -116,14 +116,14 @@ def earlier_plan(text: str, problem: Problem, *, file: str) -> Plan:
         document = msgspec.json.decode(text, type=PlanDocument)
     except msgspec.DecodeError as error:
         raise ConfigError(f"{file}: {error}: expected the output of edgesdk plan --json") from None
-    seen: set[str] = set()
-    for at, assigned in enumerate(document.assignments):
-        where = f"{file}: assignments[{at}]"
-        if assigned.instance in seen:
+    instances: set[str] = set()
+    for index, assigned in enumerate(document.assignments):
+        where = f"{file}: assignments[{index}]"
+        if assigned.instance in instances:
             raise ConfigError(
                 f"{where}.instance = {assigned.instance!r}: expected unique instance ids"
             )
-        seen.add(assigned.instance)
+        instances.add(assigned.instance)
         for name, count in assigned.streams.items():
             if not 1 <= count <= 10**9:
                 raise ConfigError(
@@ -181,8 +181,10 @@ def price_sources(problem: Problem) -> list[PriceSource]:
 def needs_sources(problem: Problem) -> list[NeedsDocument]:
     """Lists the sources of *problem*'s needs, the classes of one source together."""
     classes: dict[tuple[str, str], list[str]] = {}
-    for one in problem.classes:
-        classes.setdefault((one.evidence, one.source), []).append(one.name)
+    for stream_class in problem.classes:
+        classes.setdefault((stream_class.evidence, stream_class.source), []).append(
+            stream_class.name
+        )
     return [
         NeedsDocument(streams=names, evidence=evidence, source=source or "the input file")
         for (evidence, source), names in classes.items()
@@ -193,7 +195,7 @@ def used_shares(problem: Problem, plan: Plan) -> list[dict[str, float]]:
     """Returns for each machine of *plan* the share of the whole machine used, by resource."""
     capacity = {m.name: m.capacity for m in problem.machines}
     shares: dict[tuple[str, int], dict[str, float]] = {}  # equal machines share one mapping
-    found = []
+    per_machine = []
     for machine in plan.machines:
         key = (machine.type, id(machine.streams))
         if key not in shares:
@@ -201,7 +203,8 @@ def used_shares(problem: Problem, plan: Plan) -> list[dict[str, float]]:
                 problem.resources, problem.used(machine), capacity[machine.type], strict=True
             )
             shares[key] = {
-                r.name: round(used / have, 6) if have else 0.0 for r, used, have in amounts
+                r.name: round(used / capacity, 6) if capacity else 0.0
+                for r, used, capacity in amounts
             }
-        found.append(shares[key])
-    return found
+        per_machine.append(shares[key])
+    return per_machine

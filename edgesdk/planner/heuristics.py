@@ -31,14 +31,14 @@ from edgesdk.planner.items import UNLIMITED, Items, Pattern, as_pattern
 Ints = NDArray[np.int64]
 Floats = NDArray[np.float64]
 
-_MOST_STEPS = 12_000  # one item per step; above this, column generation works better
-_MOST_CELLS = 30_000_000
+_MAX_STEPS = 12_000  # one item per step; above this, column generation works better
+_MAX_CELLS = 30_000_000
 _PART = 6000  # items packed individually; above this, one part is packed and repeated
 _SPLIT_SECONDS = 1.0
 _INFLATED = (0.0, 0.003, 0.01, 0.02, 0.03, 0.04, 0.06, 0.08, 0.12, 0.2, 0.3)
-_MOST_KINDS, _MOST_MACHINES = 40, 500
-_PATIENCE = 100  # rounds without reducing the excess
-_GIVEN, _TAKEN = 24, 40  # item sets examined per round
+_MAX_KINDS, _MAX_MACHINES = 40, 500
+_MAX_STALLED_ROUNDS = 100  # rounds without reducing the excess
+_OUTGOING_SETS, _INCOMING_SETS = 24, 40  # item sets examined per round
 _RESTS = (2, 9)  # rounds for which a pair is tabu
 _SLACK = 0.01  # weight of concentrated free capacity, relative to the excess
 _MANY_KINDS = 300  # Above this, only one rule is tried, and only one order for a remainder.
@@ -49,13 +49,13 @@ class Packed:
     """Patterns with their machine counts, and the number of unplaced items of each kind."""
 
     patterns: Mapping[Pattern, int]
-    left: Ints
+    unplaced: Ints
     microusd: int
     method: str
 
     @property
-    def whole(self) -> bool:
-        return not self.left.any()
+    def is_complete(self) -> bool:
+        return not self.unplaced.any()
 
 
 def sizes(items: Items) -> Floats:
@@ -86,14 +86,16 @@ paper's tables.
 
 def in_order(items: Items, order: str) -> list[int]:
     """Returns the kinds sorted by one of the ORDERS."""
-    found: list[int] = np.argsort(-ORDERS[order](sizes(items)), kind="stable").tolist()
-    return found
+    kinds: list[int] = np.argsort(-ORDERS[order](sizes(items)), kind="stable").tolist()
+    return kinds
 
 
 Rule = Callable[[Items, Ints, int, Ints], NDArray[Any]]
 RULES: dict[str, Rule] = {
     "cheapest": lambda items, types, item, waiting: items.price[types],
-    "per item": lambda items, types, item, waiting: items.price[types] / items.most[types, item],
+    "per item": lambda items, types, item, waiting: (
+        items.price[types] / items.max_counts[types, item]
+    ),
     "per rest": lambda items, types, item, waiting: np.array(
         [
             items.price[t] * (waiting @ items.need[t] / np.maximum(items.room[t], 1)).max()
@@ -117,11 +119,11 @@ class OpenMachines:
         self.size = 0
         self.kind = np.zeros(64, np.int64)
         self.times = np.zeros(64, np.int64)
-        self.left = np.zeros((64, items.room.shape[1]), np.int64)
+        self.free = np.zeros((64, items.room.shape[1]), np.int64)
         self.counts = np.zeros((64, items.kinds), np.int64 if items.kinds < 256 else np.int32)
 
-    def append(self, kind: int, times: int, like: int | None = None) -> int:
-        """Adds an empty row, or a copy of row *like*, and returns its index."""
+    def append(self, kind: int, times: int, copy_of: int | None = None) -> int:
+        """Adds an empty row, or a copy of row *copy_of*, and returns its index."""
         if self.size == len(self.kind):
             for name in ("kind", "times", "left", "counts"):
                 old = getattr(self, name)
@@ -129,65 +131,67 @@ class OpenMachines:
         row = self.size
         self.size += 1
         self.kind[row], self.times[row] = kind, times
-        if like is None:
-            self.left[row] = self._items.room[kind]
+        if copy_of is None:
+            self.free[row] = self._items.room[kind]
         else:
-            self.left[row] = self.left[like]
-            self.counts[row] = self.counts[like]
+            self.free[row] = self.free[copy_of]
+            self.counts[row] = self.counts[copy_of]
         return row
 
     def fitting(self, item: int) -> Ints:
         """Returns, for each row, how many more of *item* fit on one machine."""
         items, end = self._items, self.size
-        kinds, left, counts = self.kind[:end], self.left[:end], self.counts[:end]
+        kinds, free, counts = self.kind[:end], self.free[:end], self.counts[:end]
         if items.uses[item].any():
-            left = left - (items.uses[item] & ~((counts > 0) @ items.uses)) @ items.loads
+            free = free - (items.uses[item] & ~((counts > 0) @ items.uses)) @ items.loads
         if items.same_need:
             needs = items.need[0][item]
-            there = np.flatnonzero((left >= needs).all(axis=1))
+            rows_with_room = np.flatnonzero((free >= needs).all(axis=1))
             needs = needs[None, :]
         else:
             needs = np.array([items.need[k][item] for k in kinds]).reshape(len(kinds), -1)
-            there = np.flatnonzero((left >= needs).all(axis=1))
-            needs = needs[there]
+            rows_with_room = np.flatnonzero((free >= needs).all(axis=1))
+            needs = needs[rows_with_room]
         fit = np.zeros(len(kinds), np.int64)
-        if not len(there):
+        if not len(rows_with_room):
             return fit
-        shares = np.where(needs > 0, left[there] // np.maximum(needs, 1), UNLIMITED)
-        fit[there] = shares.min(axis=1, initial=int(UNLIMITED))
-        fit = np.minimum(fit, items.most[kinds, item] - counts[:, item])
-        if item in items.apart:
-            fit[(counts[:, items.apart[item]] > 0).any(axis=1)] = 0
-        found: Ints = np.maximum(fit, 0).astype(np.int64)
-        return found
+        shares = np.where(needs > 0, free[rows_with_room] // np.maximum(needs, 1), UNLIMITED)
+        fit[rows_with_room] = shares.min(axis=1, initial=int(UNLIMITED))
+        fit = np.minimum(fit, items.max_counts[kinds, item] - counts[:, item])
+        if item in items.conflicts:
+            fit[(counts[:, items.conflicts[item]] > 0).any(axis=1)] = 0
+        fitting_counts: Ints = np.maximum(fit, 0).astype(np.int64)
+        return fitting_counts
 
-    def put(self, row: int, item: int, each: int) -> None:
-        """Adds *each* of *item* to every machine of the row. A negative count removes items."""
-        self.counts[row, item] += each
+    def put(self, row: int, item: int, per_machine: int) -> None:
+        """Adds *per_machine* of *item* to every machine of the row. A negative count removes
+        items."""
+        self.counts[row, item] += per_machine
         if self._items.uses.size:
             self.recount(row)
         else:
-            self.left[row] -= self._items.need[self.kind[row]][item] * each
+            self.free[row] -= self._items.need[self.kind[row]][item] * per_machine
 
     def recount(self, row: int) -> None:
         """Recomputes the row's free capacity from its contents."""
         kind = int(self.kind[row])
-        self.left[row] = self._items.room[kind] - self._items.used(kind, self.counts[row])
+        self.free[row] = self._items.room[kind] - self._items.used(kind, self.counts[row])
 
-    def fill(self, row: int, item: int, each: int, waiting: int) -> int:
-        """Adds up to *each* of *item* to every machine of the row; returns the number left."""
-        full, rest = divmod(waiting, each)
+    def fill(self, row: int, item: int, per_machine: int, waiting: int) -> int:
+        """Adds up to *per_machine* of *item* to every machine of the row; returns the number
+        left."""
+        full, rest = divmod(waiting, per_machine)
         times = int(self.times[row])
         if full >= times:
-            self.put(row, item, each)
-            return waiting - each * times
+            self.put(row, item, per_machine)
+            return waiting - per_machine * times
         self.times[row] = full
         if rest:
-            self.put(self.append(int(self.kind[row]), 1, like=row), item, rest)
+            self.put(self.append(int(self.kind[row]), 1, copy_of=row), item, rest)
         if times - full - (rest > 0):
-            self.append(int(self.kind[row]), times - full - (rest > 0), like=row)
+            self.append(int(self.kind[row]), times - full - (rest > 0), copy_of=row)
         if full:
-            self.put(row, item, each)
+            self.put(row, item, per_machine)
         return 0
 
 
@@ -226,19 +230,19 @@ def first_fit(
                 if not need:
                     break
         while need:
-            candidates = np.flatnonzero(usable & (free > 0) & (items.most[:, item] > 0))
+            candidates = np.flatnonzero(usable & (free > 0) & (items.max_counts[:, item] > 0))
             if not len(candidates):
                 break
             existing = candidates[items.price[candidates] == 0]
             waiting[item] = need
             candidates = existing if len(existing) else candidates
             kind = int(candidates[np.argmin(rule(items, candidates, item, waiting))])
-            each = min(int(items.most[kind, item]), need)
-            times = max(1, min(int(free[kind]), need // each))
+            per_machine = min(int(items.max_counts[kind, item]), need)
+            times = max(1, min(int(free[kind]), need // per_machine))
             free[kind] -= times
             cost += int(items.price[kind]) * times
-            stacks.put(stacks.append(kind, times), item, each)
-            need -= each * times
+            stacks.put(stacks.append(kind, times), item, per_machine)
+            need -= per_machine * times
         waiting[item] = need
     patterns: Counter[Pattern] = Counter()
     for stack in range(stacks.size):
@@ -262,24 +266,28 @@ def best_first_fit(
         order = in_order(items, name)
         trials: list[tuple[str, Rule, list[int] | None]] = [(n, r, None) for n, r in rules.items()]
         if name in ("largest", "sum") and items.types <= 32 and not quick:
-            able = np.flatnonzero((items.most[:, items.demand > 0] > 0).all(axis=1)).tolist()
-            trials += [(items.problem.machines[t].name, RULES["cheapest"], [t]) for t in able]
+            suitable_types = np.flatnonzero(
+                (items.max_counts[:, items.demand > 0] > 0).all(axis=1)
+            ).tolist()
+            trials += [
+                (items.problem.machines[t].name, RULES["cheapest"], [t]) for t in suitable_types
+            ]
         for rule_name, rule, types in trials:
-            found = first_fit(
+            attempt = first_fit(
                 items,
                 order,
                 rule,
                 types=types,
                 demand=demand,
                 limit=limit,
-                below=best.microusd if best is not None and best.whole else None,
+                below=best.microusd if best is not None and best.is_complete else None,
                 method=f"FFD by {name}, {rule_name}",
             )
-            if best is None or (found.left.sum(), found.microusd) < (
-                best.left.sum(),
+            if best is None or (attempt.unplaced.sum(), attempt.microusd) < (
+                best.unplaced.sum(),
                 best.microusd,
             ):
-                best = found
+                best = attempt
     assert best is not None
     return best
 
@@ -289,18 +297,18 @@ def completed(
 ) -> Packed:
     """Returns *patterns* plus additional machines for the remaining items, packed by first fit."""
     limit = items.limit if limit is None else limit
-    held = np.zeros_like(items.demand)
-    there = np.zeros(items.types, np.int64)
+    placed = np.zeros_like(items.demand)
+    machine_counts = np.zeros(items.types, np.int64)
     for (kind, counts), times in patterns.items():
-        there[kind] += times
+        machine_counts[kind] += times
         for item, count in counts:
-            held[item] += count * times
-    free = np.where(limit >= UNLIMITED, limit, np.maximum(0, limit - there))
-    rest = np.maximum(0, items.demand - held)
+            placed[item] += count * times
+    free = np.where(limit >= UNLIMITED, limit, np.maximum(0, limit - machine_counts))
+    rest = np.maximum(0, items.demand - placed)
     tail = best_first_fit(items, demand=rest, limit=free, quick=items.kinds > _MANY_KINDS)
     total = Counter(patterns)
     total.update(tail.patterns)
-    return Packed(total, tail.left, items.cost(total), method)
+    return Packed(total, tail.unplaced, items.cost(total), method)
 
 
 _A_STEP = 0.3  # fraction of the order by which an unplaced item moves forward
@@ -316,26 +324,26 @@ def squeaky_wheel_fit(
     """
     best = start
     rank = 1 - np.argsort(in_order(items, "sum")) / max(1, items.kinds)
-    places = (np.minimum(items.limit, items.demand.sum())[:, None] * items.most).sum(axis=0)
-    confined = (items.limit[:, None] * (items.most > 0)).sum(axis=0) < UNLIMITED
+    places = (np.minimum(items.limit, items.demand.sum())[:, None] * items.max_counts).sum(axis=0)
+    confined = (items.limit[:, None] * (items.max_counts > 0)).sum(axis=0) < UNLIMITED
     tight = np.where(confined, items.demand / np.maximum(1, places), 0.0)
     priority = rank + tight + confined
-    priority[start.left > 0] += _A_STEP
+    priority[start.unplaced > 0] += _A_STEP
     rules = list(RULES.values())
     for trial in range(trials):
         if trial >= atleast and expired():
             break
-        found = first_fit(
+        attempt = first_fit(
             items,
             np.argsort(-priority, kind="stable").tolist(),
             rules[trial % len(rules)],
             method="FFD by insistence",
         )
-        if found.left.sum() < best.left.sum():
-            best = found
-        if found.whole:
-            return found
-        priority[found.left > 0] += _A_STEP
+        if attempt.unplaced.sum() < best.unplaced.sum():
+            best = attempt
+        if attempt.is_complete:
+            return attempt
+        priority[attempt.unplaced > 0] += _A_STEP
     return best
 
 
@@ -348,39 +356,39 @@ def cosine_fit(
     """
     size = int(mix.sum())
     steps = int(items.demand.sum())
-    if steps > _MOST_STEPS or items.uses.any() or size * items.kinds > _MOST_CELLS or not size:
+    if steps > _MAX_STEPS or items.uses.any() or size * items.kinds > _MAX_CELLS or not size:
         return None
     kinds = np.repeat(np.arange(items.types), mix)
-    left = items.room[kinds].astype(np.int64)
+    spare = items.room[kinds].astype(np.int64)
     counts = np.zeros((size, items.kinds), np.int32)
     needs = None if items.same_need else np.stack(items.need)
     total = items.demand @ items.need[0]
     scale = 1.0 / np.maximum(1, np.maximum(total, mix @ items.room))
-    over, apart = np.zeros(items.kinds, np.int64), items.apart
+    unplaced, conflicts = np.zeros(items.kinds, np.int64), items.conflicts
     for item in in_order(items, order):
         if expired():
             return None
-        most = items.most[kinds, item]
+        max_counts = items.max_counts[kinds, item]
         need = items.need[0][item] if needs is None else needs[kinds, item]
         for placed in range(int(items.demand[item])):
-            free = (left >= need).all(axis=1) & (counts[:, item] < most)
-            if item in apart:
-                free &= ~(counts[:, apart[item]] > 0).any(axis=1)
+            free = (spare >= need).all(axis=1) & (counts[:, item] < max_counts)
+            if item in conflicts:
+                free &= ~(counts[:, conflicts[item]] > 0).any(axis=1)
             rows = np.flatnonzero(free)
             if not len(rows):
-                over[item] = items.demand[item] - placed
+                unplaced[item] = items.demand[item] - placed
                 break
-            there = left[rows] * scale
+            scaled_spare = spare[rows] * scale
             own = (need if needs is None else need[rows]) * scale
-            length = np.sqrt((there * there).sum(axis=1)) + 1e-300
-            row = rows[np.argmax((there * own).sum(axis=1) / length)]
-            left[row] -= need if needs is None else need[row]
+            length = np.sqrt((scaled_spare * scaled_spare).sum(axis=1)) + 1e-300
+            row = rows[np.argmax((scaled_spare * own).sum(axis=1) / length)]
+            spare[row] -= need if needs is None else need[row]
             counts[row, item] += 1
     patterns: Counter[Pattern] = Counter()
     for row in range(size):
         if counts[row].any():
             patterns[as_pattern(int(kinds[row]), counts[row])] += 1
-    return Packed(patterns, over, items.cost(patterns), "cosine fit")
+    return Packed(patterns, unplaced, items.cost(patterns), "cosine fit")
 
 
 def fit_cheapest_mix(items: Items, expired: Callable[[], bool]) -> Packed | None:
@@ -414,12 +422,14 @@ def fit_cheapest_mix(items: Items, expired: Callable[[], bool]) -> Packed | None
             packed = cosine_fit(items, mix.machines, expired, order)
             if packed is None:
                 return best
-            if not inflated and not packed.whole:
+            if not inflated and not packed.is_complete:
                 packed = exchange(items, mix.machines, packed, expired) or packed
-            whole = packed if packed.whole else completed(items, packed.patterns, packed.method)
-            if whole.whole and (best is None or whole.microusd < best.microusd):
-                best = whole
-            if packed.whole:
+            complete = (
+                packed if packed.is_complete else completed(items, packed.patterns, packed.method)
+            )
+            if complete.is_complete and (best is None or complete.microusd < best.microusd):
+                best = complete
+            if packed.is_complete:
                 return best
     return best
 
@@ -432,7 +442,9 @@ def _without_loads(items: Items) -> Items:
 
 def _less(items: Items, demand: Ints, limit: Ints) -> Items:
     limit = np.where(items.limit >= UNLIMITED, items.limit, limit)
-    return replace(items, demand=demand, limit=limit, most=np.minimum(items.most, demand))
+    return replace(
+        items, demand=demand, limit=limit, max_counts=np.minimum(items.max_counts, demand)
+    )
 
 
 def exchange(items: Items, mix: Ints, start: Packed, expired: Callable[[], bool]) -> Packed | None:
@@ -442,54 +454,64 @@ def exchange(items: Items, mix: Ints, start: Packed, expired: Callable[[], bool]
     unsupported rules (shared loads, anti-affinity, per-device requirements).
     """
     types = np.repeat(np.arange(items.types), mix)
-    if not items.plain or not items.same_need or items.kinds > _MOST_KINDS:
+    if not items.has_no_rules or not items.same_need or items.kinds > _MAX_KINDS:
         return None
-    if not 1 < len(types) <= _MOST_MACHINES:
+    if not 1 < len(types) <= _MAX_MACHINES:
         return None
-    need, room, most = items.need[0], items.room[types], items.most[types]
+    need, room, max_counts = items.need[0], items.room[types], items.max_counts[types]
     rng = np.random.default_rng(1)
     scale = np.maximum(1.0, room.max(axis=0))
     counts = _spread(items, types, start)
-    for item in np.repeat(np.arange(items.kinds), start.left):
-        left = (room - counts @ need) / scale
-        harm = _harm(left - need[item] / scale) - _harm(left)
-        counts[np.argmin(np.where(counts[:, item] < most[:, item], harm, np.inf)), item] += 1
-    one = np.eye(items.kinds, dtype=np.int64)
-    pairs = [one[i] + one[j] for i, j in combinations_with_replacement(range(items.kinds), 2)]
-    sets = np.array([0 * one[0], *one, *pairs])
+    for item in np.repeat(np.arange(items.kinds), start.unplaced):
+        spare = (room - counts @ need) / scale
+        added_penalty = _penalty(spare - need[item] / scale) - _penalty(spare)
+        counts[
+            np.argmin(np.where(counts[:, item] < max_counts[:, item], added_penalty, np.inf)), item
+        ] += 1
+    unit_vectors = np.eye(items.kinds, dtype=np.int64)
+    pairs = [
+        unit_vectors[i] + unit_vectors[j]
+        for i, j in combinations_with_replacement(range(items.kinds), 2)
+    ]
+    sets = np.array([0 * unit_vectors[0], *unit_vectors, *pairs])
     rests = np.zeros((len(types), len(types)), np.int64)  # tabu until this round
-    turn, least, since = 0, np.inf, 0
+    rounds, best_excess, since = 0, np.inf, 0
     while True:
-        turn += 1
+        rounds += 1
         free = room - counts @ need
-        over = np.flatnonzero((free < 0).any(axis=1))
-        if not len(over):
+        overfull = np.flatnonzero((free < 0).any(axis=1))
+        if not len(overfull):
             return _packed(items, types, counts)
         excess = -float((np.minimum(free, 0) / scale).sum())
-        if excess < least:
-            least, since = excess, turn
-        if expired() or turn - since > _PATIENCE:
+        if excess < best_excess:
+            best_excess, since = excess, rounds
+        if expired() or rounds - since > _MAX_STALLED_ROUNDS:
             return None
-        row = int(rng.choice(over))
-        others = np.flatnonzero((rests[row] <= turn) & (np.arange(len(types)) != row))
-        given = rng.permutation(sets[(sets <= counts[row]).all(axis=1)])[:_GIVEN]
-        taken = rng.permutation(sets)[:_TAKEN]
+        row = int(rng.choice(overfull))
+        others = np.flatnonzero((rests[row] <= rounds) & (np.arange(len(types)) != row))
+        outgoing = rng.permutation(sets[(sets <= counts[row]).all(axis=1)])[:_OUTGOING_SETS]
+        incoming = rng.permutation(sets)[:_INCOMING_SETS]
         # Axes: set given, other machine, set taken.
-        change = (given[:, None, :] - taken[None, :, :]) @ need / scale
-        left = free / scale
-        harm = _harm(left[row] + change)[:, None] + _harm(left[others, None] - change[:, None])
-        harm -= _harm(left[others])[:, None]
-        there = (taken <= counts[others, None]).all(axis=2)
-        harm[:, ~there] = np.inf
-        harm[np.broadcast_to(~change.any(axis=2)[:, None], harm.shape)] = np.inf
-        for choice in np.argsort(harm, axis=None)[:16] if harm.size else ():
-            mine, other, theirs = np.unravel_index(choice, harm.shape)
+        change = (outgoing[:, None, :] - incoming[None, :, :]) @ need / scale
+        spare = free / scale
+        added_penalty = _penalty(spare[row] + change)[:, None] + _penalty(
+            spare[others, None] - change[:, None]
+        )
+        added_penalty -= _penalty(spare[others])[:, None]
+        is_available = (incoming <= counts[others, None]).all(axis=2)
+        added_penalty[:, ~is_available] = np.inf
+        added_penalty[np.broadcast_to(~change.any(axis=2)[:, None], added_penalty.shape)] = np.inf
+        for choice in np.argsort(added_penalty, axis=None)[:16] if added_penalty.size else ():
+            outgoing_index, other, incoming_index = np.unravel_index(choice, added_penalty.shape)
             pair = [row, int(others[other])]
-            moved = given[mine] - taken[theirs]
+            moved = outgoing[outgoing_index] - incoming[incoming_index]
             after = counts[pair] + np.array([-moved, moved])
-            if np.isfinite(harm[mine, other, theirs]) and (after <= most[pair]).all():
+            if (
+                np.isfinite(added_penalty[outgoing_index, other, incoming_index])
+                and (after <= max_counts[pair]).all()
+            ):
                 counts[pair] = after
-                rests[pair, pair[::-1]] = turn + 1 + rng.integers(*_RESTS)
+                rests[pair, pair[::-1]] = rounds + 1 + rng.integers(*_RESTS)
                 break
 
 
@@ -505,15 +527,15 @@ def _spread(items: Items, types: Ints, start: Packed) -> Ints:
 
 def _packed(items: Items, types: Ints, counts: Ints) -> Packed:
     patterns: Counter[Pattern] = Counter(
-        as_pattern(int(kind), there)
-        for kind, there in zip(types, counts, strict=True)
-        if there.any()
+        as_pattern(int(kind), item_counts)
+        for kind, item_counts in zip(types, counts, strict=True)
+        if item_counts.any()
     )
     return Packed(patterns, np.zeros_like(items.demand), items.cost(patterns), "exchanges")
 
 
-def _harm(left: Floats) -> Floats:
+def _penalty(spare: Floats) -> Floats:
     """Returns the excess over capacity, minus a bonus for concentrated free capacity."""
-    room = np.maximum(left, 0).sum(axis=-1)
-    harm: Floats = -np.minimum(left, 0).sum(axis=-1) - _SLACK * room * room
-    return harm
+    room = np.maximum(spare, 0).sum(axis=-1)
+    penalties: Floats = -np.minimum(spare, 0).sum(axis=-1) - _SLACK * room * room
+    return penalties

@@ -47,10 +47,10 @@ class Items:
     room: Ints
     price: Ints
     limit: Ints
-    most: Ints
+    max_counts: Ints
     loads: Ints
     uses: NDArray[np.bool_]
-    apart: Mapping[int, list[int]]
+    conflicts: Mapping[int, list[int]]
 
     @property
     def kinds(self) -> int:
@@ -61,9 +61,9 @@ class Items:
         return len(self.price)
 
     @property
-    def plain(self) -> bool:
+    def has_no_rules(self) -> bool:
         """Whether the problem has neither shared loads nor anti-affinity rules."""
-        return not self.uses.any() and not self.apart
+        return not self.uses.any() and not self.conflicts
 
     @cached_property
     def same_need(self) -> bool:
@@ -78,9 +78,13 @@ class Items:
         return total
 
     def fits(self, kind: int, counts: Ints) -> bool:
-        if (counts > self.most[kind]).any() or (self.used(kind, counts) > self.room[kind]).any():
+        if (counts > self.max_counts[kind]).any() or (
+            self.used(kind, counts) > self.room[kind]
+        ).any():
             return False
-        return not any(counts[kind] and counts[others].any() for kind, others in self.apart.items())
+        return not any(
+            counts[kind] and counts[others].any() for kind, others in self.conflicts.items()
+        )
 
     def dense(self, pattern: Pattern) -> Ints:
         counts = np.zeros(self.kinds, np.int64)
@@ -97,8 +101,8 @@ class Items:
         Items in excess of the demand are removed from the last machines, and machines that become
         empty are omitted.
         """
-        left = [list(units) for units in self.units]  # consumed from the end
-        made: list[Machine] = []
+        remaining_units = [list(units) for units in self.units]  # consumed from the end
+        machines: list[Machine] = []
         numbers: dict[int, int] = {}
         for (kind, counts), times in sorted(patterns.items(), key=lambda item: -len(item[0][1])):
             name = self.problem.machines[kind].name
@@ -106,29 +110,29 @@ class Items:
             for _ in range(times):
                 streams: dict[str, int] = {}
                 for item, count in counts:
-                    _draw(left[item], count, streams)
+                    _draw(remaining_units[item], count, streams)
                 if streams:
                     shared = shared if shared == streams else streams
                     numbers[kind] = numbers.get(kind, 0) + 1
-                    made.append(Machine(f"{name}-{numbers[kind]}", name, shared))
-        return made
+                    machines.append(Machine(f"{name}-{numbers[kind]}", name, shared))
+        return machines
 
 
 def as_pattern(kind: int, counts: Iterable[int]) -> Pattern:
     return kind, tuple((item, int(count)) for item, count in enumerate(counts) if count)
 
 
-def _draw(left: list[Unit], count: int, streams: dict[str, int]) -> None:
-    while count and left:
-        bundle, there = left[-1]
-        taken = min(there, count)
-        for name, each in bundle.items():
-            streams[name] = streams.get(name, 0) + each * taken
-        count -= taken
-        if taken == there:
-            left.pop()
+def _draw(remaining_units: list[Unit], count: int, streams: dict[str, int]) -> None:
+    while count and remaining_units:
+        bundle, available = remaining_units[-1]
+        drawn = min(available, count)
+        for name, per_item in bundle.items():
+            streams[name] = streams.get(name, 0) + per_item * drawn
+        count -= drawn
+        if drawn == available:
+            remaining_units.pop()
         else:
-            left[-1] = (bundle, there - taken)
+            remaining_units[-1] = (bundle, available - drawn)
 
 
 def make_items(problem: Problem, *, merged: bool = True) -> Items:
@@ -141,59 +145,59 @@ def make_items(problem: Problem, *, merged: bool = True) -> Items:
     for names in problem.apart:
         for name in names:
             apart_of.setdefault(name, set()).update(set(names) - {name})
-    alike: dict[object, list[Unit]] = {}
+    units_by_key: dict[object, list[Unit]] = {}
     devices = list(dict.fromkeys(m.device for m in problem.machines))
     for bundle, count in _bundles(problem):
         key: object = tuple(bundle)
         if merged:
-            members = [(classes[name], each) for name, each in bundle.items()]
+            members = [(classes[name], per_item) for name, per_item in bundle.items()]
             key = _key(members, devices, apart_of)
-        alike.setdefault(key, []).append((bundle, count))
-    kinds, types, width = len(alike), len(problem.machines), len(problem.resources)
+        units_by_key.setdefault(key, []).append((bundle, count))
+    kinds, types, width = len(units_by_key), len(problem.machines), len(problem.resources)
     # All bundles of a kind are alike, so use the first: one row for each class in it.
     rows = [
-        (item, classes[name], each)
-        for item, units in enumerate(alike.values())
-        for name, each in units[0][0].items()
+        (item, classes[name], per_item)
+        for item, units in enumerate(units_by_key.values())
+        for name, per_item in units[0][0].items()
     ]
     item_of = {c.name: item for item, c, _ in rows}
-    each_of = np.array([each for _, _, each in rows], np.int64)[:, None]
+    each_of = np.array([per_item for _, _, per_item in rows], np.int64)[:, None]
 
     def needs(device: str) -> Ints:
-        found = np.zeros((kinds, width), np.int64)
+        totals = np.zeros((kinds, width), np.int64)
         own = np.array([c.needs_on.get(device, c.needs) for _, c, _ in rows], np.int64)
-        np.add.at(found, list(item_of.values()), own.reshape(-1, width) * each_of)
-        return found
+        np.add.at(totals, list(item_of.values()), own.reshape(-1, width) * each_of)
+        return totals
 
     by_device = {device: needs(device) for device in devices}
     loads = np.array(list(problem.loads.values()), np.int64).reshape(-1, width)
     uses = np.zeros((kinds, len(loads)), bool)
-    apart: dict[int, list[int]] = {}
+    conflicts: dict[int, list[int]] = {}
     for item, c, _ in rows if problem.loads or apart_of else ():
         if c.loads:
             uses[item] |= [name in c.loads for name in problem.loads]
         others = {item_of.get(name, item) for name in apart_of.get(c.name, ())} - {item}
         if others:
-            apart[item] = sorted(others.union(apart.get(item, ())))
-    demand = np.array([sum(n for _, n in units) for units in alike.values()], np.int64)
+            conflicts[item] = sorted(others.union(conflicts.get(item, ())))
+    demand = np.array([sum(n for _, n in units) for units in units_by_key.values()], np.int64)
     total = max(1, int(demand.sum()))
     room = np.array([problem.room(m) for m in problem.machines], np.int64).reshape(types, width)
     need = tuple(by_device[m.device] for m in problem.machines)
-    most = np.zeros((types, kinds), np.int64)
+    max_counts = np.zeros((types, kinds), np.int64)
     ruled = [row for row in rows if row[1].machines is not None or row[1].at_most is not None]
     for t, machine in enumerate(problem.machines):
-        left = room[t] - uses @ loads
-        fitting = np.where(need[t] > 0, left // np.maximum(need[t], 1), UNLIMITED)
-        fitting[(left < 0).any(axis=1)] = 0
-        most[t] = np.clip(fitting.min(axis=1, initial=UNLIMITED), 0, demand)
-        for item, c, each in ruled:
+        capacity = room[t] - uses @ loads
+        fitting = np.where(need[t] > 0, capacity // np.maximum(need[t], 1), UNLIMITED)
+        fitting[(capacity < 0).any(axis=1)] = 0
+        max_counts[t] = np.clip(fitting.min(axis=1, initial=UNLIMITED), 0, demand)
+        for item, c, per_item in ruled:
             if c.machines is not None and machine.name not in c.machines:
-                most[t, item] = 0
+                max_counts[t, item] = 0
             if c.at_most is not None:
-                most[t, item] = min(most[t, item], c.at_most // each)
+                max_counts[t, item] = min(max_counts[t, item], c.at_most // per_item)
     return Items(
         problem=problem,
-        units=tuple(tuple(reversed(units)) for units in alike.values()),
+        units=tuple(tuple(reversed(units)) for units in units_by_key.values()),
         demand=demand,
         need=need,
         room=room,
@@ -202,10 +206,10 @@ def make_items(problem: Problem, *, merged: bool = True) -> Items:
             [UNLIMITED if m.limit is None else min(m.limit, total) for m in problem.machines],
             np.int64,
         ),
-        most=most,
+        max_counts=max_counts,
         loads=loads,
         uses=uses,
-        apart=apart,
+        conflicts=conflicts,
     )
 
 
@@ -214,11 +218,11 @@ def _bundles(problem: Problem) -> list[Unit]:
     counts = {c.name: c.count for c in problem.classes}
     bundles: list[Unit] = []
     for rule in problem.together:
-        there = {name: counts[name] for name in rule.classes if counts[name]}
-        if there and rule.each == "all":
-            bundles.append((there, 1))
-        elif there:
-            bundles.append((dict.fromkeys(rule.classes, 1), next(iter(there.values()))))
+        present_counts = {name: counts[name] for name in rule.classes if counts[name]}
+        if present_counts and rule.each == "all":
+            bundles.append((present_counts, 1))
+        elif present_counts:
+            bundles.append((dict.fromkeys(rule.classes, 1), next(iter(present_counts.values()))))
         counts.update(dict.fromkeys(rule.classes, 0))
     return bundles + [({name: 1}, count) for name, count in counts.items() if count]
 
@@ -230,15 +234,15 @@ def _key(
 ) -> object:
     """Returns a key that is equal for interchangeable items."""
     if any(c.at_most is not None or c.name in apart_of for c, _ in members):
-        return tuple((c.name, each) for c, each in members)
+        return tuple((c.name, per_item) for c, per_item in members)
     return tuple(
         (
             tuple(c.needs_on.get(device, c.needs) for device in devices),
             c.machines,
             frozenset(c.loads),
-            each,
+            per_item,
         )
-        for c, each in members
+        for c, per_item in members
     )
 
 
@@ -250,7 +254,7 @@ def shortages(items: Items) -> list[str]:
     * The allowed machines hold fewer streams of a class than it has.
     * An anti-affinity rule needs more machines than are available.
     """
-    nowhere = np.flatnonzero(~(items.most > 0).any(axis=0))
+    nowhere = np.flatnonzero(~(items.max_counts > 0).any(axis=0))
     return (
         [_why_nowhere(items, int(item)) for item in nowhere]
         or _too_many(items)
@@ -259,24 +263,24 @@ def shortages(items: Items) -> list[str]:
     )
 
 
-def least_machines(items: Items) -> tuple[int, str]:
+def min_machines(items: Items) -> tuple[int, str]:
     """Returns a lower bound on the number of machines, and the class that needs the most.
 
     Returns zero and no name if no machine is usable.
     """
     if not items.kinds or not items.types:
         return 0, ""
-    alone = -(-items.demand // np.maximum(1, items.most.max(axis=0)))
-    item = int(np.argmax(alone))
-    return int(alone[item]), _name(items, item)
+    machines_needed = -(-items.demand // np.maximum(1, items.max_counts.max(axis=0)))
+    item = int(np.argmax(machines_needed))
+    return int(machines_needed[item]), _name(items, item)
 
 
-def unplaced(items: Items, left: Ints) -> list[str]:
-    """Describes the unplaced streams, given the number *left* of each kind."""
+def unplaced(items: Items, unplaced_counts: Ints) -> list[str]:
+    """Describes the unplaced streams, given the number *unplaced_counts* of each kind."""
     return [
-        f"{left[item]} of {_name(items, int(item))} cannot be placed: "
-        + _amounts(items, items.need[0][item] * left[item])
-        for item in np.flatnonzero(left)
+        f"{unplaced_counts[item]} of {_name(items, int(item))} cannot be placed: "
+        + _amounts(items, items.need[0][item] * unplaced_counts[item])
+        for item in np.flatnonzero(unplaced_counts)
     ]
 
 
@@ -297,7 +301,7 @@ def _machines(items: Items, types: Iterable[int]) -> str:
 def _members(items: Items, item: int) -> list[tuple[StreamClass, int]]:
     """Returns the classes in one item, with the number of streams of each."""
     classes = {c.name: c for c in items.problem.classes}
-    return [(classes[name], each) for name, each in items.units[item][0][0].items()]
+    return [(classes[name], per_item) for name, per_item in items.units[item][0][0].items()]
 
 
 def _why_nowhere(items: Items, item: int) -> str:
@@ -313,28 +317,29 @@ def _why_nowhere(items: Items, item: int) -> str:
     own = items.uses[item] @ items.loads
     short = []
     for r, resource in enumerate(items.problem.resources):
-        most, kind = max((int(items.room[t, r]), t) for t in allowed)
+        largest, kind = max((int(items.room[t, r]), t) for t in allowed)
         need = int((items.need[kind][item] + own)[r])
-        if need > most:
+        if need > largest:
             short.append(
                 f"{resource.name}: one needs {resource.shown(need)}, the largest machine "
-                f"({items.problem.machines[kind].name}) may be filled to {resource.shown(most)}, "
-                f"short by {resource.shown(need - most)}"
+                f"({items.problem.machines[kind].name}) may be filled to "
+                f"{resource.shown(largest)}, "
+                f"short by {resource.shown(need - largest)}"
             )
     short = short or [
-        f"{each} streams of {c.name} must share a machine and at most {c.at_most} may, "
-        f"{each - c.at_most} too many"
-        for c, each in members
-        if c.at_most is not None and each > c.at_most
+        f"{per_item} streams of {c.name} must share a machine and at most {c.at_most} may, "
+        f"{per_item - c.at_most} too many"
+        for c, per_item in members
+        if c.at_most is not None and per_item > c.at_most
     ]
     if not short:
-        lacks = {t: items.need[t][item] + own - items.room[t] for t in allowed}
-        nearest = min(allowed, key=lambda t: (lacks[t] / np.maximum(1, items.room[t])).max())
-        pairs = zip(items.problem.resources, lacks[nearest], strict=True)
-        words = [f"{r.shown(int(lack))} of {r.name}" for r, lack in pairs if lack > 0]
+        shortages = {t: items.need[t][item] + own - items.room[t] for t in allowed}
+        nearest = min(allowed, key=lambda t: (shortages[t] / np.maximum(1, items.room[t])).max())
+        pairs = zip(items.problem.resources, shortages[nearest], strict=True)
+        phrases = [f"{r.shown(int(lack))} of {r.name}" for r, lack in pairs if lack > 0]
         machine = items.problem.machines[nearest].name
         short = [
-            f"no machine has enough of every resource at once; {machine} lacks {', '.join(words)}"
+            f"no machine has enough of every resource at once; {machine} lacks {', '.join(phrases)}"
         ]
     return f"{name} fits no machine: {'; '.join(short)}"
 
@@ -342,8 +347,8 @@ def _why_nowhere(items: Items, item: int) -> str:
 def _why_not_allowed(items: Items, members: list[tuple[StreamClass, int]]) -> str:
     if not items.types:
         return "none is defined"
-    if words := [f"for {c.name}, {c.location}" for c, _ in members if c.location]:
-        return "; ".join(words)
+    if reasons := [f"for {c.name}, {c.location}" for c, _ in members if c.location]:
+        return "; ".join(reasons)
     if len(members) > 1 and all(c.machines != frozenset() for c, _ in members):
         open_to = [
             f"{c.name} on {', '.join(sorted(c.machines or ())) or 'none'}" for c, _ in members
@@ -354,62 +359,62 @@ def _why_not_allowed(items: Items, members: list[tuple[StreamClass, int]]) -> st
 
 def _too_few_places(items: Items) -> list[str]:
     """Reports kinds that exceed the available machines even with those machines to themselves."""
-    found = []
+    problems = []
     for item in range(items.kinds):
-        types = np.flatnonzero(items.most[:, item] > 0)
+        types = np.flatnonzero(items.max_counts[:, item] > 0)
         if (items.limit[types] >= UNLIMITED).any():
             continue
-        places = sum(int(items.limit[t]) * int(items.most[t, item]) for t in types)
+        places = sum(int(items.limit[t]) * int(items.max_counts[t, item]) for t in types)
         if places < items.demand[item]:
             needs = items.need[int(types[0])][item] * (items.demand[item] - places)
-            found.append(
+            problems.append(
                 f"{_name(items, item)}: {items.demand[item]} streams, and "
                 f"{_machines(items, types)} hold {places} of them at most; short by "
                 f"{_amounts(items, needs)}"
             )
-    return found
+    return problems
 
 
 def _too_few_for_those_apart(items: Items) -> list[str]:
     """Reports anti-affinity rules that need more machines than are available."""
-    found = []
+    problems = []
     for names in items.problem.apart:
-        units = [set(found[0][0]) for found in items.units]
-        there = [item for item, own in enumerate(units) if not own.isdisjoint(names)]
-        types = np.flatnonzero((items.most[:, there] > 0).any(axis=1))
-        if len(there) < 2 or (items.limit[types] >= UNLIMITED).any():
+        units = [set(item_units[0][0]) for item_units in items.units]
+        affected = [item for item, own in enumerate(units) if not own.isdisjoint(names)]
+        types = np.flatnonzero((items.max_counts[:, affected] > 0).any(axis=1))
+        if len(affected) < 2 or (items.limit[types] >= UNLIMITED).any():
             continue
-        most = np.maximum(1, items.most[:, there].max(axis=0))
-        needed = int((-(-items.demand[there] // most)).sum())
-        have = int(items.limit[types].sum())
-        if needed > have:
-            apart = ", ".join(names[:5]) + (" and others" if len(names) > 5 else "")
-            found.append(
-                f"{apart} must be apart and need {needed} machines, but the limit is "
-                f"{_machines(items, types)}; short by {needed - have}"
+        max_counts = np.maximum(1, items.max_counts[:, affected].max(axis=0))
+        needed = int((-(-items.demand[affected] // max_counts)).sum())
+        available = int(items.limit[types].sum())
+        if needed > available:
+            name_list = ", ".join(names[:5]) + (" and others" if len(names) > 5 else "")
+            problems.append(
+                f"{name_list} must be apart and need {needed} machines, but the limit is "
+                f"{_machines(items, types)}; short by {needed - available}"
             )
-    return found
+    return problems
 
 
 def _too_many(items: Items) -> list[str]:
     """Compares the demand of kinds restricted to a set of types with that set's capacity."""
-    found = []
-    masks = {tuple(row) for row in (items.most > 0).T.tolist()}
+    problems = []
+    masks = {tuple(row) for row in (items.max_counts > 0).T.tolist()}
     for mask in sorted(masks, key=lambda m: -sum(m)):
         types = np.flatnonzero(mask)
         if (items.limit[types] >= UNLIMITED).any():
             continue
-        inside = ~((items.most > 0) & ~np.array(mask)[:, None]).any(axis=0)
-        least = np.min(np.stack([items.need[t] for t in types]), axis=0)
+        inside = ~((items.max_counts > 0) & ~np.array(mask)[:, None]).any(axis=0)
+        min_need = np.min(np.stack([items.need[t] for t in types]), axis=0)
         # Each shared load is needed at least once.
-        needed = (items.demand * inside) @ least + items.uses[inside].any(axis=0) @ items.loads
-        have = items.limit[types].astype(object) @ items.room[types].astype(object)
-        for resource, need, room in zip(items.problem.resources, needed, have, strict=True):
+        needed = (items.demand * inside) @ min_need + items.uses[inside].any(axis=0) @ items.loads
+        available = items.limit[types].astype(object) @ items.room[types].astype(object)
+        for resource, need, room in zip(items.problem.resources, needed, available, strict=True):
             if need > room:
-                found.append(
+                problems.append(
                     f"{resource.name} is short by {resource.shown(int(need - room))}: "
                     f"{int((items.demand * inside).sum())} streams need "
                     f"{resource.shown(int(need))}, and {_machines(items, types)} hold "
                     f"{resource.shown(int(room))} at {items.problem.target_ppm / 10_000:g} %"
                 )
-    return list(dict.fromkeys(found))
+    return list(dict.fromkeys(problems))

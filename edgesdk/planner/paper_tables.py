@@ -80,7 +80,7 @@ def paper_rows(scenarios: Scenarios, name: str, *, clock: Clock) -> list[PaperRo
     for strategy, counts in published.items():
         if not isinstance(counts, dict):
             continue
-        rule, ours = _by_strategy(problem, strategy, clock)
+        rule, own_result = _by_strategy(problem, strategy, clock)
         prices = {m.name: m.microusd for m in problem.machines}
         rows.append(
             PaperRow(
@@ -90,9 +90,9 @@ def paper_rows(scenarios: Scenarios, name: str, *, clock: Clock) -> list[PaperRo
                 dict(counts),
                 float(published[f"{strategy}_usd"]),
                 rule,
-                ours,
-                sum(prices[kind] * count for kind, count in ours.items()) / 1e6,
-                counts == ours,
+                own_result,
+                sum(prices[kind] * count for kind, count in own_result.items()) / 1e6,
+                counts == own_result,
             )
         )
     return rows
@@ -115,9 +115,11 @@ def _optimum(scenarios: Scenarios, name: str, types: str, clock: Clock) -> Optim
 
 
 def _by_strategy(problem: Problem, strategy: str, clock: Clock) -> tuple[str, dict[str, int]]:
-    alone = {"ST1": "m4.xlarge", "ST2": "c4.xlarge", "ST3": "r3.xlarge"}
-    if strategy in alone:
-        return f"{FFOD} on {alone[strategy]} alone", _ffod(problem, alone[strategy])
+    type_of_strategy = {"ST1": "m4.xlarge", "ST2": "c4.xlarge", "ST3": "r3.xlarge"}
+    if strategy in type_of_strategy:
+        return f"{FFOD} on {type_of_strategy[strategy]} alone", _ffod(
+            problem, type_of_strategy[strategy]
+        )
     if strategy == "heuristic":
         return f"{FFOD}, cheapest type", _cheapest_type(problem, _ffod)
     if strategy == "ST4":
@@ -131,15 +133,15 @@ def _by_strategy(problem: Problem, strategy: str, clock: Clock) -> tuple[str, di
 
 
 def _ffod(problem: Problem, kind: str) -> dict[str, int]:
-    alone = replace(problem, machines=tuple(m for m in problem.machines if m.name == kind))
-    items = make_items(alone)
+    single_type = replace(problem, machines=tuple(m for m in problem.machines if m.name == kind))
+    items = make_items(single_type)
     packed = first_fit(items, in_order(items, "ordered deviation"), RULES["cheapest"])
-    return make_plan(alone, items.machines(packed.patterns)).instances()
+    return make_plan(single_type, items.machines(packed.patterns)).instances()
 
 
 def _exact(problem: Problem, kind: str, clock: Clock) -> dict[str, int]:
-    alone = replace(problem, machines=tuple(m for m in problem.machines if m.name == kind))
-    return solve(alone, clock=clock, seconds=5).instances()
+    single_type = replace(problem, machines=tuple(m for m in problem.machines if m.name == kind))
+    return solve(single_type, clock=clock, seconds=5).instances()
 
 
 def _cheapest_type(

@@ -19,7 +19,7 @@ import msgspec
 from msgspec import Meta
 
 from edgesdk.errors import ConfigError, EdgeError
-from edgesdk.planner.plan_file_checks import AMOUNT_FORM, look_between_fields
+from edgesdk.planner.plan_file_checks import AMOUNT_FORM, check_cross_references
 from edgesdk.planner.prices import PRICE_FORM, PriceList, builtin_prices
 from edgesdk.planner.problem import (
     PPM,
@@ -48,7 +48,7 @@ Name = Annotated[
     str, Meta(pattern=_NAME, description="a name of at most 128 letters, digits and '._@:+-'")
 ]
 Text = Annotated[str, Meta(max_length=4096, pattern=_PRINTABLE, description="a string")]
-Words = Annotated[
+ShortText = Annotated[
     str,
     Meta(
         pattern=_PRINTABLE.replace("*", "+"),
@@ -67,7 +67,7 @@ Positive = Annotated[
     float, Meta(gt=0, le=1e6, description="a number above 0 and up to 10^6, such as 10")
 ]
 Count = Annotated[int, Meta(ge=0, le=10**9, description="an integer from 0 to 10^9")]
-Whole = Annotated[int, Meta(ge=1, le=10**9, description="an integer, 1 or more")]
+PositiveInt = Annotated[int, Meta(ge=1, le=10**9, description="an integer, 1 or more")]
 Size = Annotated[str, Meta(pattern=_SIZE, description='a size such as "1280x720"')]
 Date = Annotated[str, Meta(pattern=_DATE, description='a date such as "2026-01-31"')]
 Amounts = dict[Name, Amount]
@@ -81,7 +81,7 @@ class ResourceEntry(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     unit: Text = ""
-    steps: Whole = 1_000_000
+    steps: PositiveInt = 1_000_000
     whole: bool = False
 
 
@@ -99,7 +99,7 @@ class StreamEntry(msgspec.Struct, frozen=True, kw_only=True):
     keyframes: bool = False
     program: Text = ""
     app: Text = ""
-    cameras: dict[Name, Words] = {}
+    cameras: dict[Name, ShortText] = {}
     resolution: Size | None = None
     place: Name | None = None
     needs: Amounts = {}
@@ -110,13 +110,13 @@ class StreamEntry(msgspec.Struct, frozen=True, kw_only=True):
         Meta(description='"stated", "real", "stand-in" or "published"'),
     ] = "stated"
     source: Text = ""
-    profile: Words | None = None
+    profile: ShortText | None = None
     loads: Names = ()
     machines: Names = ()
     regions: Names = ()
     max_latency: Latency | None = None
     min_bandwidth: Amount | None = None
-    at_most: Whole | None = None
+    at_most: PositiveInt | None = None
 
 
 class LoadEntry(msgspec.Struct, frozen=True, kw_only=True):
@@ -132,10 +132,10 @@ class KubernetesEntry(msgspec.Struct, frozen=True, kw_only=True):
     are as in a PodSpec. *resources* are extended resources, such as ``{"nvidia.com/gpu" = 1}``.
     """
 
-    node_selector: dict[Words, Text] | None = None
+    node_selector: dict[ShortText, Text] | None = None
     tolerations: tuple[dict[str, Any], ...] = ()
-    resources: dict[Words, Whole] = {}
-    runtime_class: Words | None = None
+    resources: dict[ShortText, PositiveInt] = {}
+    runtime_class: ShortText | None = None
 
 
 class MachineEntry(msgspec.Struct, frozen=True, kw_only=True):
@@ -222,43 +222,44 @@ def read_plan_input(
 
     *prices* is called only if a machine refers to the price list.
     """
-    known = cache(prices)
-    given = read_struct(
+    cached_prices = cache(prices)
+    plan_input = read_struct(
         text,
         PlanInput,
         file=file,
         form=form,
         dec_hook=_convert,
-        look=lambda document, mistakes: look_between_fields(document, mistakes, known),
+        check_raw=lambda document, errors: check_cross_references(document, errors, cached_prices),
     )
-    machines = {name: _priced(entry, known) for name, entry in given.machines.items()}
-    return msgspec.structs.replace(given, machines=machines)
+    machines = {name: _priced(entry, cached_prices) for name, entry in plan_input.machines.items()}
+    return msgspec.structs.replace(plan_input, machines=machines)
 
 
 def _priced(entry: MachineEntry, prices: Callable[[], PriceList]) -> MachineEntry:
     """Returns *entry* completed from the price list. Its own values take precedence."""
     if entry.price is None:
         return entry
-    found = prices().find(entry.price)
+    listed_type = prices().find(entry.price)
     return msgspec.structs.replace(
         entry,
-        capacity={**found.capacity, **entry.capacity},
-        usd_per_hour=found.usd_per_hour,
-        region=entry.region or found.region,
-        price_source=f"{found.reference}: {found.source}",
-        price_date=found.date,
+        capacity={**listed_type.capacity, **entry.capacity},
+        usd_per_hour=listed_type.usd_per_hour,
+        region=entry.region or listed_type.region,
+        price_source=f"{listed_type.reference}: {listed_type.source}",
+        price_date=listed_type.date,
     )
 
 
-def problem_of(given: PlanInput, *, estimate: Estimator | None = None) -> Problem:
-    """Converts *given* to a problem in integer units."""
-    resources = _resources(given)
+def problem_of(plan_input: PlanInput, *, estimate: Estimator | None = None) -> Problem:
+    """Converts *plan_input* to a problem in integer units."""
+    resources = _resources(plan_input)
     loads = {
-        name: _vector(load.needs, resources, ROUND_CEILING) for name, load in given.loads.items()
+        name: _vector(load.needs, resources, ROUND_CEILING)
+        for name, load in plan_input.loads.items()
     }
-    machines = _machines(given, resources)
+    machines = _machines(plan_input, resources)
     classes = []
-    for name, stream in given.streams.items():
+    for name, stream in plan_input.streams.items():
         needs, shared, evidence, source = _needs(name, stream, estimate)
         own = tuple(stream.loads)
         if shared:
@@ -273,16 +274,16 @@ def problem_of(given: PlanInput, *, estimate: Estimator | None = None) -> Proble
                     device: _vector({**needs, **amounts}, resources, ROUND_CEILING)
                     for device, amounts in stream.needs_on.items()
                 },
-                _allowed(stream, given, machines),
+                _allowed(stream, plan_input, machines),
                 own,
                 stream.at_most,
                 evidence,
                 source,
-                _location(stream, given, machines),
+                _location(stream, plan_input, machines),
             )
         )
-    share = Decimal(repr(given.target))
-    overload = max(share, Decimal(repr(given.overload)))
+    share = Decimal(repr(plan_input.target))
+    overload = max(share, Decimal(repr(plan_input.overload)))
     return Problem(
         resources,
         tuple(classes),
@@ -290,20 +291,20 @@ def problem_of(given: PlanInput, *, estimate: Estimator | None = None) -> Proble
         int(share * PPM),
         int(overload * PPM),
         loads,
-        tuple(entry.streams for entry in given.apart),
-        tuple(Together(entry.streams, entry.each) for entry in given.together),
+        tuple(entry.streams for entry in plan_input.apart),
+        tuple(Together(entry.streams, entry.each) for entry in plan_input.together),
     )
 
 
-def _resources(given: PlanInput) -> tuple[Resource, ...]:
+def _resources(plan_input: PlanInput) -> tuple[Resource, ...]:
     """Returns the resources that any machine declares, in a stable order. Others are unlimited."""
-    stated = {name for machine in given.machines.values() for name in machine.capacity}
+    stated = {name for machine in plan_input.machines.values() for name in machine.capacity}
     declared = {
         name: Resource(name, entry.unit, entry.steps, entry.whole)
-        for name, entry in given.resources.items()
+        for name, entry in plan_input.resources.items()
     }
-    known = {**STANDARD, **declared}
-    return tuple(known[name] for name in known if name in stated)
+    definitions = {**STANDARD, **declared}
+    return tuple(definitions[name] for name in definitions if name in stated)
 
 
 def _vector(
@@ -315,13 +316,13 @@ def _vector(
     )
 
 
-def _machines(given: PlanInput, resources: tuple[Resource, ...]) -> tuple[MachineType, ...]:
-    made = []
-    for name, entry in given.machines.items():
+def _machines(plan_input: PlanInput, resources: tuple[Resource, ...]) -> tuple[MachineType, ...]:
+    machine_types = []
+    for name, entry in plan_input.machines.items():
         capacity = _vector(entry.capacity, resources, ROUND_FLOOR)
         places = entry.regions or {entry.region or "": entry.usd_per_hour or 0.0}
         for region, price in places.items():
-            made.append(
+            machine_types.append(
                 MachineType(
                     f"{name}@{region}" if entry.regions else name,
                     capacity,
@@ -333,7 +334,7 @@ def _machines(given: PlanInput, resources: tuple[Resource, ...]) -> tuple[Machin
                     entry.price_date or "",
                 )
             )
-    return tuple(made)
+    return tuple(machine_types)
 
 
 def _needs(
@@ -341,25 +342,25 @@ def _needs(
 ) -> tuple[dict[str, float], Mapping[str, float], str, str]:
     """Returns a stream's requirements, those shared by its profile's streams, and their source."""
     needs = dict(stream.needs)
-    for resource, each in stream.needs_per_fps.items():
-        product = Decimal(repr(each)) * Decimal(repr(stream.fps or 0.0))
+    for resource, per_fps in stream.needs_per_fps.items():
+        product = Decimal(repr(per_fps)) * Decimal(repr(stream.fps or 0.0))
         needs[resource] = float(Decimal(repr(needs.get(resource, 0.0))) + product)
     if stream.profile is None or estimate is None:
         return needs, {}, stream.evidence, stream.source
     width, _, height = (stream.resolution or "0x0").partition("x")
     try:
-        found = estimate(stream.profile, stream.fps or 0.0, int(width), int(height))
+        estimated = estimate(stream.profile, stream.fps or 0.0, int(width), int(height))
     except EdgeError as error:
         raise ConfigError(f"streams.{name}.profile: {error}") from None
-    source = found.source or f"profile {stream.profile}"
-    return {**found.needs, **needs}, found.shared, found.evidence, source
+    source = estimated.source or f"profile {stream.profile}"
+    return {**estimated.needs, **needs}, estimated.shared, estimated.evidence, source
 
 
 def _allowed(
-    stream: StreamEntry, given: PlanInput, machines: tuple[MachineType, ...]
+    stream: StreamEntry, plan_input: PlanInput, machines: tuple[MachineType, ...]
 ) -> frozenset[str] | None:
     """Returns the types that *stream*'s constraints and links allow, or None for all types."""
-    links = {link.region: link for link in given.links if link.place == stream.place}
+    links = {link.region: link for link in plan_input.links if link.place == stream.place}
     allowed = set()
     for machine in machines:
         link = links.get(machine.region)
@@ -379,30 +380,34 @@ def _names(machine: MachineType) -> set[str]:
     return {machine.name, machine.name.partition("@")[0]}
 
 
-def _location(stream: StreamEntry, given: PlanInput, machines: tuple[MachineType, ...]) -> str:
+def _location(stream: StreamEntry, plan_input: PlanInput, machines: tuple[MachineType, ...]) -> str:
     """Explains which location constraint excludes *stream* from all machines."""
     used = {machine.region for machine in machines}
-    links = [k for k in given.links if k.place == stream.place and k.region in used]
-    words = []
+    links = [k for k in plan_input.links if k.place == stream.place and k.region in used]
+    reasons = []
     if stream.max_latency is not None:
-        asked = f"max_latency is {stream.max_latency / 1e6:g} ms"
+        constraint = f"max_latency is {stream.max_latency / 1e6:g} ms"
         delays = [(link.latency, link.region) for link in links if link.latency is not None]
-        least, region = min(delays, default=(math.inf, ""))
+        min_delay, region = min(delays, default=(math.inf, ""))
         if not delays:
-            words.append(f"{asked}, and no link from {stream.place} states a latency")
-        elif least > stream.max_latency:
-            over = (least - stream.max_latency) / 1e6
-            words.append(f"{asked}, and the nearest region, {region}, exceeds it by {over:g} ms")
+            reasons.append(f"{constraint}, and no link from {stream.place} states a latency")
+        elif min_delay > stream.max_latency:
+            excess_ms = (min_delay - stream.max_latency) / 1e6
+            reasons.append(
+                f"{constraint}, and the nearest region, {region}, exceeds it by {excess_ms:g} ms"
+            )
     if stream.min_bandwidth is not None:
-        asked = f"min_bandwidth is {stream.min_bandwidth:g} Mb/s"
+        constraint = f"min_bandwidth is {stream.min_bandwidth:g} Mb/s"
         widths = [(link.bandwidth, link.region) for link in links if link.bandwidth is not None]
-        most, region = max(widths, default=(0.0, ""))
+        max_bandwidth, region = max(widths, default=(0.0, ""))
         if not widths:
-            words.append(f"{asked}, and no link from {stream.place} states a bandwidth")
-        elif most < stream.min_bandwidth:
-            short = stream.min_bandwidth - most
-            words.append(f"{asked}, and the fastest link, to {region}, is {short:g} Mb/s short")
-    return "; ".join(words)
+            reasons.append(f"{constraint}, and no link from {stream.place} states a bandwidth")
+        elif max_bandwidth < stream.min_bandwidth:
+            short = stream.min_bandwidth - max_bandwidth
+            reasons.append(
+                f"{constraint}, and the fastest link, to {region}, is {short:g} Mb/s short"
+            )
+    return "; ".join(reasons)
 
 
 def _convert(kind: type[Any], value: Any) -> Any:

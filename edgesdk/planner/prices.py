@@ -16,7 +16,7 @@ from edgesdk.support.toml.structs import nearest, read_struct
 PRICE_FORM = 'CLOUD:REGION/TYPE, such as "ec2:us-east-1/c5.xlarge"'
 _GENERATED = "# Written by `edgesdk plan --prices --refresh`; prices in dollars per hour."
 
-Words = Annotated[str, msgspec.Meta(min_length=1, max_length=256, description="a string")]
+ShortText = Annotated[str, msgspec.Meta(min_length=1, max_length=256, description="a string")]
 Capacity = Annotated[float, msgspec.Meta(ge=0, le=1e6, description="a number, 0 or more")]
 Dollars = Annotated[
     float, msgspec.Meta(gt=0, le=1e6, description="dollars per hour, above 0, such as 0.17")
@@ -29,12 +29,12 @@ class PricedType(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     cpu: Capacity
     memory: Capacity
     accelerator: Capacity = 0.0
-    usd_per_hour: dict[Words, Dollars]
+    usd_per_hour: dict[ShortText, Dollars]
 
     def capacity(self) -> dict[str, float]:
         """Returns the capacity by resource; accelerators only where there are some."""
-        found = {"cpu": self.cpu, "memory": self.memory}
-        return {**found, "accelerator": self.accelerator} if self.accelerator else found
+        by_resource = {"cpu": self.cpu, "memory": self.memory}
+        return {**by_resource, "accelerator": self.accelerator} if self.accelerator else by_resource
 
 
 class PriceList(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -45,8 +45,8 @@ class PriceList(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     date: Annotated[
         str, msgspec.Meta(pattern=r"^\d{4}-\d\d-\d\d\Z", description='a date such as "2026-01-31"')
     ]
-    source: Words
-    types: dict[Words, dict[Words, PricedType]]
+    source: ShortText
+    types: dict[ShortText, dict[ShortText, PricedType]]
 
     def find(self, reference: str) -> Price:
         """Returns the entry for *reference*. Raises ValueError with the expected form."""
@@ -61,8 +61,8 @@ class PriceList(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
             raise ValueError(f"an instance type in the price list; {nearest(name, list(kinds))}")
         dollars = kinds[name].usd_per_hour.get(region)
         if dollars is None:
-            known = ", ".join(sorted(kinds[name].usd_per_hour))
-            raise ValueError(f"a region in which {name} has a price: {known}")
+            regions = ", ".join(sorted(kinds[name].usd_per_hour))
+            raise ValueError(f"a region in which {name} has a price: {regions}")
         return Price(reference, region, dollars, kinds[name].capacity(), self.source, self.date)
 
 

@@ -19,11 +19,11 @@ PPM = 1_000_000
 Vector = tuple[int, ...]
 """One amount per resource, in the order of ``Problem.resources``."""
 
-MOST_UNITS = 1 << 42
+MAX_UNITS = 1 << 42
 """The largest capacity or requirement. A sum of a million such amounts fits in 64 bits."""
 
-_MOST_COUNT = 1 << 50
-_MOST_TOTAL = 1 << 62
+_MAX_COUNT = 1 << 50
+_MAX_TOTAL = 1 << 62
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,8 +42,8 @@ class Resource:
     def shown(self, amount: int) -> str:
         """Formats *amount* for display, such as ``198.1 cores``."""
         value = amount / self.scale
-        shown = f"{value:,.0f}" if abs(value) >= 1e6 else f"{value:,.6g}"
-        return f"{shown} {self.unit or self.name}"
+        text = f"{value:,.0f}" if abs(value) >= 1e6 else f"{value:,.6g}"
+        return f"{text} {self.unit or self.name}"
 
 
 STANDARD = {
@@ -178,39 +178,39 @@ class Problem:
         vectors += [(f"class {c.name}", v) for c in self.classes for v in c.needs_on.values()]
         vectors += [(f"machine type {m.name}", m.capacity) for m in self.machines]
         vectors += [(f"load {name}", v) for name, v in self.loads.items()]
-        for what, vector in vectors:
+        for subject, vector in vectors:
             if len(vector) != width:
                 raise UsageError(
-                    f"{what}: {len(vector)} amounts: expected {width}, one per resource"
+                    f"{subject}: {len(vector)} amounts: expected {width}, one per resource"
                 )
             for amount, resource in zip(vector, self.resources, strict=True):
-                _within(f"{what}: {resource.name}", amount, 0, MOST_UNITS)
+                _within(f"{subject}: {resource.name}", amount, 0, MAX_UNITS)
         for c in self.classes:
-            _within(f"class {c.name}: count", c.count, 0, _MOST_COUNT)
+            _within(f"class {c.name}: count", c.count, 0, _MAX_COUNT)
             _within(
-                f"class {c.name}: at_most", 1 if c.at_most is None else c.at_most, 1, _MOST_COUNT
+                f"class {c.name}: at_most", 1 if c.at_most is None else c.at_most, 1, _MAX_COUNT
             )
             for amount, resource in zip(c.needs, self.resources, strict=True):
-                if amount * c.count > _MOST_TOTAL // len(self.classes):
+                if amount * c.count > _MAX_TOTAL // len(self.classes):
                     raise UsageError(
                         f"class {c.name}: {c.count} streams need "
                         f"{resource.shown(amount * c.count)} of {resource.name}: too much to "
                         "represent exactly; reduce the count or the requirement"
                     )
         for m in self.machines:
-            _within(f"machine type {m.name}: price", m.microusd, 0, _MOST_COUNT)
-            _within(f"machine type {m.name}: limit", m.limit or 0, 0, _MOST_COUNT)
+            _within(f"machine type {m.name}: price", m.microusd, 0, _MAX_COUNT)
+            _within(f"machine type {m.name}: limit", m.limit or 0, 0, _MAX_COUNT)
 
     def _check_rules(self) -> None:
         classes = {c.name: c for c in self.classes}
         for c in self.classes:
-            _known("load", c.loads, self.loads, f"class {c.name}")
+            _check_names("load", c.loads, self.loads, f"class {c.name}")
             types = [m.name for m in self.machines]
-            _known("machine type", c.machines or (), types, f"class {c.name}")
+            _check_names("machine type", c.machines or (), types, f"class {c.name}")
         for names in self.apart:
-            _known("class", names, classes, "apart")
+            _check_names("class", names, classes, "apart")
         for rule in self.together:
-            _known("class", rule.classes, classes, "together")
+            _check_names("class", rule.classes, classes, "together")
             counts = {classes[name].count for name in rule.classes}
             if rule.each == "stream" and len(counts) > 1:
                 raise UsageError(
@@ -218,29 +218,33 @@ class Problem:
                     "counts, since their streams are paired"
                 )
             for names in self.apart:
-                both = sorted(set(names) & set(rule.classes))
-                if len(both) > 1:
+                shared = sorted(set(names) & set(rule.classes))
+                if len(shared) > 1:
                     raise UsageError(
-                        f"classes {', '.join(both)} are in together and in apart: remove one rule"
+                        f"classes {', '.join(shared)} are in together and in apart: remove one rule"
                     )
         _once("class in together", [name for rule in self.together for name in rule.classes])
 
 
-def _within(what: str, value: int, least: int, most: int) -> None:
-    if not least <= value <= most:
-        raise UsageError(f"{what} {value}: expected {least} to {most}")
+def _within(subject: str, value: int, minimum: int, maximum: int) -> None:
+    if not minimum <= value <= maximum:
+        raise UsageError(f"{subject} {value}: expected {minimum} to {maximum}")
 
 
-def _once(what: str, names: Sequence[str]) -> None:
+def _once(subject: str, names: Sequence[str]) -> None:
     for name, times in Counter(names).items():
         if times > 1:
-            raise UsageError(f"{what} {name} is defined twice: expected each name once")
+            raise UsageError(f"{subject} {name} is defined twice: expected each name once")
 
 
-def _known(what: str, names: Iterable[str], known: Iterable[str], where: str) -> None:
+def _check_names(
+    subject: str, names: Iterable[str], valid_names: Iterable[str], where: str
+) -> None:
     for name in names:
-        if name not in known:
-            raise UsageError(f"{where}: no {what} is named {name!r}; available: {', '.join(known)}")
+        if name not in valid_names:
+            raise UsageError(
+                f"{where}: no {subject} is named {name!r}; available: {', '.join(valid_names)}"
+            )
 
 
 Status = Literal["optimal", "feasible"]
@@ -306,9 +310,9 @@ def make_plan(
     method: str = "",
 ) -> Plan:
     """Builds a plan from *machines* and computes its cost."""
-    kept = tuple(machines)
+    all_machines = tuple(machines)
     prices = {m.name: m.microusd for m in problem.machines}
-    cost = sum(prices[machine.type] for machine in kept)
+    cost = sum(prices[machine.type] for machine in all_machines)
     bound = min(bound_microusd, cost)
     status: Status = "optimal" if bound == cost else "feasible"
-    return Plan(kept, cost, bound, status, seconds, method)
+    return Plan(all_machines, cost, bound, status, seconds, method)

@@ -46,8 +46,8 @@ def repair(problem: Problem, plan: Plan, lost: Collection[str]) -> Plan:
     fleet.place()
     free = {m.name for m in problem.machines if not m.microusd}
     used = Counter(m.type for m in plan.machines if m.id not in lost or m.type in free)
-    rented = _rented(problem, fleet.missing(), used, ids)
-    return _finished(problem, [*fleet.machines(), *rented], "repaired")
+    added = _new_machines(problem, fleet.missing(), used, ids)
+    return _finished(problem, [*fleet.machines(), *added], "repaired")
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,71 +82,73 @@ def replan(
     errors as ``solve``.
     """
     end = clock() + seconds
-    fresh = solve(problem, clock=clock, seconds=seconds / 2)
+    fresh_plan = solve(problem, clock=clock, seconds=seconds / 2)
     budget = int(churn * sum(sum(m.streams.values()) for m in plan.machines))
     prices = {m.name: m.microusd for m in problem.machines}
-    found: list[tuple[TradeOff, list[Machine]]] = []
+    candidates: list[tuple[TradeOff, list[Machine]]] = []
 
     def add(machines: list[Machine]) -> None:
         cost = sum(prices[m.type] for m in machines)
-        found.append((TradeOff(moved_streams(plan.machines, machines), cost), machines))
+        candidates.append((TradeOff(moved_streams(plan.machines, machines), cost), machines))
 
     def home(machines: Sequence[Machine]) -> list[Machine]:
         until = clock() + _RESTORING * seconds
-        named = matched(plan.machines, machines)
-        return restored(problem, plan.machines, named, lambda: clock() > until)
+        renamed = matched(plan.machines, machines)
+        return restored(problem, plan.machines, renamed, lambda: clock() > until)
 
-    add(home(fresh.machines))
-    add_kept = partial(_kept, problem, plan, clock=clock)
+    add(home(fresh_plan.machines))
+    add_kept = partial(_adapt_plan, problem, plan, clock=clock)
     attempts: list[Callable[[], list[Machine]]] = [
         partial(add_kept, 0),
-        lambda: home(_exchanged(problem, plan, fresh, lambda: clock() > end)),
+        lambda: home(_exchanged(problem, plan, fresh_plan, lambda: clock() > end)),
         *(partial(add_kept, int(budget * share)) for share in _SHARES),
     ]
     for number, attempt in enumerate(attempts):
         enough = any(
-            t.moved <= budget and t.microusd <= fresh.microusd * (1 + _NEAR) for t, _ in found
+            t.moved <= budget and t.microusd <= fresh_plan.microusd * (1 + _NEAR)
+            for t, _ in candidates
         )
         if number and (enough or clock() > end):
             break
         # The remainder may not fit beside the streams that stay.
         with contextlib.suppress(PlanError):
             add(attempt())
-    least = min(t.moved for t, _ in found)
+    fewest_moves = min(t.moved for t, _ in candidates)
     change, machines = min(
-        (f for f in found if f[0].moved <= max(budget, least)),
+        (f for f in candidates if f[0].moved <= max(budget, fewest_moves)),
         key=lambda f: (f[0].microusd, f[0].moved),
     )
-    points = sorted({t for t, _ in found}, key=lambda t: (t.moved, t.microusd))
+    points = sorted({t for t, _ in candidates}, key=lambda t: (t.moved, t.microusd))
     front = [t for t in points if all(t.microusd < o.microusd for o in points if o.moved < t.moved)]
-    chosen = _finished(problem, machines, "replanned").bounded(fresh.bound_microusd)
-    fresh = replace(fresh, machines=tuple(found[0][1]))
-    return Replan(chosen, change.moved, fresh, tuple(front))
+    chosen = _finished(problem, machines, "replanned").bounded(fresh_plan.bound_microusd)
+    fresh_plan = replace(fresh_plan, machines=tuple(candidates[0][1]))
+    return Replan(chosen, change.moved, fresh_plan, tuple(front))
 
 
 def _exchanged(
-    problem: Problem, plan: Plan, fresh: Plan, expired: Callable[[], bool]
+    problem: Problem, plan: Plan, fresh_plan: Plan, expired: Callable[[], bool]
 ) -> list[Machine]:
-    """Returns the streams of *plan* on machines of the types of *fresh*, after few exchanges."""
+    """Returns the streams of *plan* on machines of the types of *fresh_plan*, after few
+    exchanges."""
     fleet = _Fleet(problem, _carried(problem, plan.machines))
     fleet.depart()
-    wanted = fresh.instances()
-    mix = np.array([wanted.get(machine.name, 0) for machine in problem.machines])
-    left = mix.copy()
+    instances = fresh_plan.instances()
+    mix = np.array([instances.get(machine.name, 0) for machine in problem.machines])
+    unfilled = mix.copy()
     patterns: Counter[Pattern] = Counter()
-    over = fleet.items.demand.copy()
+    unplaced = fleet.items.demand.copy()
     for kind, counts in zip(fleet.kind[: fleet.size].tolist(), fleet.counts, strict=False):
-        if left[kind]:
-            left[kind] -= 1
-            over -= counts
+        if unfilled[kind]:
+            unfilled[kind] -= 1
+            unplaced -= counts
             patterns[as_pattern(kind, counts)] += 1
-    packed = exchange(fleet.items, mix, Packed(patterns, over, 0, ""), expired)
+    packed = exchange(fleet.items, mix, Packed(patterns, unplaced, 0, ""), expired)
     if packed is None:
         raise PlanError("no sequence of exchanges reaches a valid plan")
     return fleet.items.machines(packed.patterns)
 
 
-def _kept(problem: Problem, plan: Plan, budget: int, *, clock: Clock) -> list[Machine]:
+def _adapt_plan(problem: Problem, plan: Plan, budget: int, *, clock: Clock) -> list[Machine]:
     """Adapts *plan* to *problem*, after draining machines with up to *budget* streams in total."""
     fleet = _Fleet(problem, _carried(problem, plan.machines))
     fleet.depart()
@@ -155,7 +157,7 @@ def _kept(problem: Problem, plan: Plan, budget: int, *, clock: Clock) -> list[Ma
     kinds = fleet.kind[: fleet.size][fleet.times[: fleet.size] > 0]
     used = Counter(problem.machines[kind].name for kind in kinds)
     ids = {m.id for m in plan.machines}
-    return [*fleet.machines(), *_rented(problem, fleet.missing(), used, ids, clock)]
+    return [*fleet.machines(), *_new_machines(problem, fleet.missing(), used, ids, clock)]
 
 
 class _Fleet(OpenMachines):
@@ -168,41 +170,41 @@ class _Fleet(OpenMachines):
         self._bundles = [units[0][0] for units in self.items.units]
         types = {m.name: kind for kind, m in enumerate(problem.machines)}
         place = {
-            name: (item, each)
+            name: (item, per_item)
             for item, bundle in enumerate(self._bundles)
-            for name, each in bundle.items()
+            for name, per_item in bundle.items()
         }
         for machine in machines:
             row = self.append(types[machine.type], 1)
             for name in machine.streams.keys() & place.keys():
-                item, each = place[name]
-                self.counts[row, item] = machine.streams[name] // each
+                item, per_item = place[name]
+                self.counts[row, item] = machine.streams[name] // per_item
             self.recount(row)
 
     def machines(self) -> list[Machine]:
         """Returns the machines as they are now, without empty ones."""
-        found = []
+        machines = []
         for row, id_ in enumerate(self._ids):
-            streams = self._named(self.counts[row])
+            streams = self._stream_counts(self.counts[row])
             if streams:
-                found.append(
+                machines.append(
                     Machine(id_, self.items.problem.machines[self.kind[row]].name, streams)
                 )
-        return found
+        return machines
 
     def missing(self) -> dict[str, int]:
         """Returns the unplaced streams by class."""
-        return self._named(self._waiting())
+        return self._stream_counts(self._waiting())
 
     def place(self) -> None:
         """Places the unplaced streams by best fit, largest first."""
         waiting = self._waiting()
-        scale = np.maximum(1, self.left[: self.size].max(axis=0, initial=0))
+        scale = np.maximum(1, self.free[: self.size].max(axis=0, initial=0))
         order = np.argsort(-(self.items.need[0] / scale).max(axis=1), kind="stable")
         for item in order[waiting[order] > 0].tolist():
             fit = self.fitting(item) * self.times[: self.size]
             rows = np.flatnonzero(fit)
-            room = (self.left[rows] / np.maximum(1, self.left[rows].max(axis=0, initial=0))).sum(
+            room = (self.free[rows] / np.maximum(1, self.free[rows].max(axis=0, initial=0))).sum(
                 axis=1
             )
             for row in rows[np.argsort(room, kind="stable")].tolist():
@@ -214,23 +216,23 @@ class _Fleet(OpenMachines):
 
     def depart(self) -> None:
         """Removes departed streams from the least used machines."""
-        over = np.maximum(0, -self._waiting())
-        for row in np.argsort(-self.left[: self.size].sum(axis=1)) if over.any() else ():
-            taken = np.minimum(self.counts[row], over)
-            self.counts[row] -= taken
-            over -= taken
+        departed = np.maximum(0, -self._waiting())
+        for row in np.argsort(-self.free[: self.size].sum(axis=1)) if departed.any() else ():
+            removed = np.minimum(self.counts[row], departed)
+            self.counts[row] -= removed
+            departed -= removed
             self.recount(row)
 
     def evict(self) -> int:
         """Removes the fewest streams that make overfull machines fit; returns their number."""
         evicted = 0
-        for row in np.flatnonzero((self.left[: self.size] < 0).any(axis=1)).tolist():
+        for row in np.flatnonzero((self.free[: self.size] < 0).any(axis=1)).tolist():
             need, room = self.items.need[self.kind[row]], self.items.room[self.kind[row]]
-            while (self.left[row] < 0).any() and self.counts[row].any():
-                short = np.maximum(0, -self.left[row])
-                cured = np.minimum(need, short) / np.maximum(1, short)
-                worth = (cured - 1e-3 * need / np.maximum(1, room)).sum(axis=1)
-                item = int(np.argmax(np.where(self.counts[row] > 0, worth, -np.inf)))
+            while (self.free[row] < 0).any() and self.counts[row].any():
+                short = np.maximum(0, -self.free[row])
+                relief = np.minimum(need, short) / np.maximum(1, short)
+                benefit = (relief - 1e-3 * need / np.maximum(1, room)).sum(axis=1)
+                item = int(np.argmax(np.where(self.counts[row] > 0, benefit, -np.inf)))
                 self.put(row, item, -1)
                 evicted += sum(self._bundles[item].values())
         return evicted
@@ -241,33 +243,35 @@ class _Fleet(OpenMachines):
             return
         kinds = self.kind[: self.size]
         prices, rooms = self.items.price[kinds], self.items.room[kinds]
-        used = rooms - self.left[: self.size]
+        used = rooms - self.free[: self.size]
         streams = np.array([sum(bundle.values()) for bundle in self._bundles], np.int64)
         sizes = np.maximum(1, self.counts[: self.size] @ streams)
         # Value a unit of each resource at its price on the type that is cheapest for all streams.
         room = np.maximum(1, self.items.room)
         cheapest = np.argmin(self.items.price * (used.sum(axis=0) / room).max(axis=1))
-        worth = self.items.price[cheapest] / room[cheapest] / room.shape[1]
-        for row in np.argsort(-(prices - used @ worth) / sizes, kind="stable").tolist():
+        resource_values = self.items.price[cheapest] / room[cheapest] / room.shape[1]
+        for row in np.argsort(-(prices - used @ resource_values) / sizes, kind="stable").tolist():
             if prices[row] and sizes[row] <= budget:
                 budget -= int(sizes[row])
-                self.counts[row] = self.left[row] = self.times[row] = 0
+                self.counts[row] = self.free[row] = self.times[row] = 0
 
     def _waiting(self) -> Ints:
         """Returns the number of unplaced items of each kind. Negative means too many are placed."""
         waiting: Ints = self.items.demand - self.counts[: self.size].sum(axis=0)
         return waiting
 
-    def _named(self, counts: Ints) -> dict[str, int]:
-        there = np.flatnonzero(counts)
+    def _stream_counts(self, counts: Ints) -> dict[str, int]:
+        present_items = np.flatnonzero(counts)
         return {
-            name: each * count
-            for item, count in zip(there.tolist(), counts[there].tolist(), strict=True)
-            for name, each in self._bundles[item].items()
+            name: per_item * count
+            for item, count in zip(
+                present_items.tolist(), counts[present_items].tolist(), strict=True
+            )
+            for name, per_item in self._bundles[item].items()
         }
 
 
-def _rented(
+def _new_machines(
     problem: Problem,
     counts: Mapping[str, int],
     used: Counter[str],
@@ -295,9 +299,9 @@ def _rented(
         return renamed(solve(rest, clock=clock, seconds=_REST_SECONDS).machines, ids)
     items = make_items(rest)
     packed = best_first_fit(items, quick=items.kinds > _QUICKLY)
-    if not packed.whole:
-        left = "; ".join(unplaced(items, packed.left))
-        raise PlanError(f"no capacity for the streams of the lost machines: {left}")
+    if not packed.is_complete:
+        shortage = "; ".join(unplaced(items, packed.unplaced))
+        raise PlanError(f"no capacity for the streams of the lost machines: {shortage}")
     return renamed(items.machines(packed.patterns), ids)
 
 
@@ -317,17 +321,17 @@ def _carried(problem: Problem, machines: Iterable[Machine]) -> list[Machine]:
     or anti-affinity rule that it violates. If a type exceeds its limit, its least loaded machines
     are removed. Capacity is not checked.
     """
-    left = {m.name: np.inf if m.limit is None else m.limit for m in problem.machines}
-    kept: list[Machine] = []
+    remaining_limits = {m.name: np.inf if m.limit is None else m.limit for m in problem.machines}
+    carried: list[Machine] = []
     for machine in sorted(machines, key=lambda m: -sum(m.streams.values())):
-        if left.get(machine.type, 0) > 0:
-            left[machine.type] -= 1
-            streams = _lawful(problem, machine.type, dict(machine.streams))
-            kept.append(Machine(machine.id, machine.type, streams))
-    return kept
+        if remaining_limits.get(machine.type, 0) > 0:
+            remaining_limits[machine.type] -= 1
+            streams = _permitted_streams(problem, machine.type, dict(machine.streams))
+            carried.append(Machine(machine.id, machine.type, streams))
+    return carried
 
 
-def _lawful(problem: Problem, kind: str, streams: dict[str, int]) -> dict[str, int]:
+def _permitted_streams(problem: Problem, kind: str, streams: dict[str, int]) -> dict[str, int]:
     classes = {c.name: c for c in problem.classes}
     for name, number in list(streams.items()):
         c = classes.get(name)
@@ -336,8 +340,8 @@ def _lawful(problem: Problem, kind: str, streams: dict[str, int]) -> dict[str, i
         elif c.at_most is not None:
             streams[name] = min(number, c.at_most)
     for names in problem.apart:
-        there = sorted((n for n in set(names) if n in streams), key=lambda n: (-streams[n], n))
-        for name in there[1:]:
+        present = sorted((n for n in set(names) if n in streams), key=lambda n: (-streams[n], n))
+        for name in present[1:]:
             del streams[name]
     for rule in problem.together:
         counts = [streams.pop(name, 0) for name in rule.classes]
@@ -348,24 +352,24 @@ def _lawful(problem: Problem, kind: str, streams: dict[str, int]) -> dict[str, i
     return streams
 
 
-_MOST_WORK = 3 * 10**8  # machine pairs times classes; above this, ids are not matched
-_MOST_SWAPS = 150  # attempts to make room for one stream
+_MAX_WORK = 3 * 10**8  # machine pairs times classes; above this, ids are not matched
+_MAX_SWAPS = 150  # attempts to make room for one stream
 
 
 def moved_streams(before: Iterable[Machine], after: Iterable[Machine]) -> int:
     """Counts the streams of *before* that are on a machine with a different id in *after*."""
     old = {m.id: m.streams for m in before}
-    was: Counter[str] = Counter()
+    previous_counts: Counter[str] = Counter()
     for streams in old.values():
-        was.update(streams)
+        previous_counts.update(streams)
     gained: Counter[str] = Counter()
     now: Counter[str] = Counter()
     for machine in after:
-        there = old.get(machine.id, {})
+        previous = old.get(machine.id, {})
         for name, number in machine.streams.items():
             now[name] += number
-            gained[name] += max(0, number - there.get(name, 0))
-    return sum(max(0, gained[name] - max(0, now[name] - was[name])) for name in gained)
+            gained[name] += max(0, number - previous.get(name, 0))
+    return sum(max(0, gained[name] - max(0, now[name] - previous_counts[name])) for name in gained)
 
 
 def matched(before: Sequence[Machine], after: Sequence[Machine]) -> list[Machine]:
@@ -374,9 +378,9 @@ def matched(before: Sequence[Machine], after: Sequence[Machine]) -> list[Machine
     A machine without a partner gets an id that neither plan uses.
     """
     names = partners(before, after)
-    alone = [m for m in after if m.id not in names]
-    named = [Machine(names[m.id], m.type, m.streams) for m in after if m.id in names]
-    return named + renamed(alone, {m.id for m in (*before, *after)})
+    unmatched = [m for m in after if m.id not in names]
+    with_old_ids = [Machine(names[m.id], m.type, m.streams) for m in after if m.id in names]
+    return with_old_ids + renamed(unmatched, {m.id for m in (*before, *after)})
 
 
 def partners(before: Sequence[Machine], after: Sequence[Machine]) -> dict[str, str]:
@@ -385,25 +389,25 @@ def partners(before: Sequence[Machine], after: Sequence[Machine]) -> dict[str, s
     The pairs that share the most streams are matched first. Few remain unmatched if *before* has
     enough machines.
     """
-    found: dict[str, str] = {}
+    partner_ids: dict[str, str] = {}
     for kind in dict.fromkeys(m.type for m in after):
         old = [m for m in before if m.type == kind]
         new = [m for m in after if m.type == kind]
         place = {n: i for i, n in enumerate({n: 0 for m in (*old, *new) for n in m.streams})}
-        if not old or len(old) * len(new) * len(place) > _MOST_WORK:
-            found.update((n.id, o.id) for n, o in zip(new, old, strict=False))
+        if not old or len(old) * len(new) * len(place) > _MAX_WORK:
+            partner_ids.update((n.id, o.id) for n, o in zip(new, old, strict=False))
             continue
-        was, now = _counts(old, place), _counts(new, place)
-        shared = np.array([np.minimum(now, row).sum(axis=1) for row in was]).T
-        taken: set[int] = set()
+        previous, now = _counts(old, place), _counts(new, place)
+        shared = np.array([np.minimum(now, row).sum(axis=1) for row in previous]).T
+        used: set[int] = set()
         for pair in np.argsort(-shared, axis=None, kind="stable"):
             row, other = divmod(int(pair), len(old))
-            if new[row].id not in found and other not in taken:
-                found[new[row].id] = old[other].id
-                taken.add(other)
-                if len(taken) == min(len(old), len(new)):
+            if new[row].id not in partner_ids and other not in used:
+                partner_ids[new[row].id] = old[other].id
+                used.add(other)
+                if len(used) == min(len(old), len(new)):
                     break
-    return found
+    return partner_ids
 
 
 def renamed(machines: Iterable[Machine], ids: set[str]) -> list[Machine]:
@@ -423,11 +427,11 @@ def _free_names(kind: str, ids: set[str]) -> Iterator[str]:
 def _counts(machines: Iterable[Machine], place: Mapping[str, int]) -> NDArray[np.int32]:
     """Returns how many streams of each class each machine has, shape (machines, classes)."""
     rows = list(machines)
-    found = np.zeros((len(rows), len(place)), np.int32)
+    counts = np.zeros((len(rows), len(place)), np.int32)
     for row, machine in enumerate(rows):
         for name, number in machine.streams.items():
-            found[row, place[name]] = number
-    return found
+            counts[row, place[name]] = number
+    return counts
 
 
 def restored(
@@ -448,41 +452,47 @@ def restored(
     place = {c.name: column for column, c in enumerate(problem.classes)}
     types = {m.name: m for m in problem.machines}
     homes = {m.id: {n: k for n, k in m.streams.items() if n in place} for m in before}
-    was = _counts([replace(m, streams=homes.get(m.id, {})) for m in after], place).astype(np.int64)
+    previous = _counts([replace(m, streams=homes.get(m.id, {})) for m in after], place).astype(
+        np.int64
+    )
     now = _counts(after, place).astype(np.int64)
     need = np.array([c.needs for c in problem.classes], np.int64)
-    left = np.array([problem.room(types[m.type]) for m in after], np.int64) - now @ need
-    may = {t: [c.machines is None or t in c.machines for c in problem.classes] for t in types}
-    allowed = np.array([may[m.type] for m in after], bool)
+    spare = np.array([problem.room(types[m.type]) for m in after], np.int64) - now @ need
+    is_allowed = {
+        t: [c.machines is None or t in c.machines for c in problem.classes] for t in types
+    }
+    allowed = np.array([is_allowed[m.type] for m in after], bool)
 
     def bring_home(row: int, item: int) -> bool:
         """Moves one stream of *item* back to machine *row*, if possible."""
-        short = need[item] - left[row]
-        guests = np.flatnonzero(now[row] > was[row])
-        for other in np.flatnonzero(now[:, item] > was[:, item]):
+        short = need[item] - spare[row]
+        guests = np.flatnonzero(now[row] > previous[row])
+        for other in np.flatnonzero(now[:, item] > previous[:, item]):
             # Prefer streams that were originally on the other machine.
             open_to = guests[allowed[other, guests]]
-            homeward = was[other, open_to] > now[other, open_to]
-            few = open_to[np.argsort(~homeward, kind="stable")].tolist()
-            swaps = [(), *((guest,) for guest in few), *combinations(few[:16], 2)]
-            for given in swaps[:_MOST_SWAPS]:
-                total = need[list(given)].sum(axis=0)
-                if (total >= short).all() and (total <= left[other] + need[item]).all():
-                    change = -np.bincount(given, minlength=len(place)).astype(np.int64)
+            moves_back = previous[other, open_to] > now[other, open_to]
+            candidates = open_to[np.argsort(~moves_back, kind="stable")].tolist()
+            swaps = [(), *((guest,) for guest in candidates), *combinations(candidates[:16], 2)]
+            for swapped in swaps[:_MAX_SWAPS]:
+                total = need[list(swapped)].sum(axis=0)
+                if (total >= short).all() and (total <= spare[other] + need[item]).all():
+                    change = -np.bincount(swapped, minlength=len(place)).astype(np.int64)
                     change[item] += 1
                     now[row] += change
                     now[other] -= change
-                    left[row] -= change @ need
-                    left[other] += change @ need
+                    spare[row] -= change @ need
+                    spare[other] += change @ need
                     return True
         return False
 
     gained = True
     while gained and not expired():
         gained = False
-        for row, item in np.argwhere(was > now).tolist():
-            while was[row, item] > now[row, item] and not expired() and bring_home(row, item):
+        for row, item in np.argwhere(previous > now).tolist():
+            while previous[row, item] > now[row, item] and not expired() and bring_home(row, item):
                 gained = True
     names = list(place)
-    streams = [{names[i]: int(there[i]) for i in np.flatnonzero(there)} for there in now]
+    streams = [
+        {names[i]: int(row_counts[i]) for i in np.flatnonzero(row_counts)} for row_counts in now
+    ]
     return [replace(m, streams=s) for m, s in zip(after, streams, strict=True) if s]

@@ -21,19 +21,19 @@ from edgesdk.planner.heuristics import (
     fit_cheapest_mix,
     squeaky_wheel_fit,
 )
-from edgesdk.planner.items import least_machines, make_items, shortages, unplaced
+from edgesdk.planner.items import make_items, min_machines, shortages, unplaced
 from edgesdk.planner.problem import Plan, Problem, make_plan
 from edgesdk.planner.verifier import verify
 from edgesdk.support import deprecated
 
 Clock = Callable[[], float]
 
-_TELLING = 0.25  # the maximum fraction of the elapsed time spent on progress reports
+_MAX_PROGRESS_SHARE = 0.25  # the maximum fraction of the elapsed time spent on progress reports
 _TRIALS = 30  # minimum first-fit trials when machines are scarce, regardless of the time limit
-_MOST_MACHINES = 1_000_000  # a plan lists every machine
+_MAX_MACHINES = 1_000_000  # a plan lists every machine
 _MANY_KINDS = 1200  # above this, a master problem with one row per kind is too slow
 _CHOOSE_FIRST = 20  # above this number of kinds, choosing columns beats packing a mix
-_MOST_UNRESOLVED = 6  # mixes that were neither packed nor proven infeasible
+_MAX_UNRESOLVED = 6  # mixes that were neither packed nor proven infeasible
 
 
 def solve(
@@ -76,17 +76,18 @@ class _Search:
         self._partial: Packed | None = None
         self._bound = 0
         self._cuts = resource_cuts(self._items) if problem.machines else []
-        self._telling = 0.0
+        self._progress_time = 0.0
 
     def run(self) -> Plan:
         items = self._items
         if short := shortages(items):
             raise PlanInfeasible("no plan exists: " + "; ".join(short), shortages=tuple(short))
-        least, name = least_machines(items)
-        if least > _MOST_MACHINES:
+        min_count, name = min_machines(items)
+        if min_count > _MAX_MACHINES:
             raise UsageError(
-                f"class {name}: its streams alone need {least:,} machines: expected a plan of at "
-                f"most {_MOST_MACHINES:,}; lower its count, or plan for larger machines"
+                f"class {name}: its streams alone need {min_count:,} machines: expected a plan of "
+                "at "
+                f"most {_MAX_MACHINES:,}; lower its count, or plan for larger machines"
             )
         for cut in self._cuts:
             self._raise_bound(cut_bound(items, cut))
@@ -96,7 +97,7 @@ class _Search:
         if self._best is None:
             assert self._partial is not None  # first fit yields a full or a partial plan
             trials = _TRIALS if items.kinds <= _MANY_KINDS else 1
-            expired = self._after(self._left() / 4)
+            expired = self._after(self._remaining_s() / 4)
             self._offer(squeaky_wheel_fit(items, self._partial, expired, trials=90, atleast=trials))
         with contextlib.suppress(ImportError):  # without HiGHS, only first fit is available
             self._improve()
@@ -104,18 +105,18 @@ class _Search:
 
     def _improve(self) -> None:
         items = self._items
-        if (cut := split_cut(items, seconds=max(0.1, self._left() / 10))) is not None:
+        if (cut := split_cut(items, seconds=max(0.1, self._remaining_s() / 10))) is not None:
             self._cuts.append(cut)
         if (mix := best_mix(items, self._cuts, seconds=1.0)) is not None:
             self._raise_bound(mix.bound)
         if not self._done():
-            self._offer(fit_cheapest_mix(items, self._after(self._left() / 2)))
+            self._offer(fit_cheapest_mix(items, self._after(self._remaining_s() / 2)))
         if self._done() or items.kinds > _MANY_KINDS:
             return
         columns = Columns(items)
         for packed in (self._best, self._partial):
             columns.add(packed.patterns if packed is not None else ())
-        columns.generate(self._after(self._left() * 0.4))
+        columns.generate(self._after(self._remaining_s() * 0.4))
         self._raise_bound(columns.bound)
         self._cuts += columns.cuts[-40:]
         if items.kinds > _CHOOSE_FIRST:
@@ -127,93 +128,95 @@ class _Search:
             self._offer(columns.rounded())
         if not self._done():
             start = None if self._best is None else self._best.patterns
-            self._offer(columns.choose(self._left() / 4, start))
+            self._offer(columns.choose(self._remaining_s() / 4, start))
 
     def _try_mixes(self, columns: Columns) -> None:
         """Tries machine mixes, cheapest first. Each is packed, or excluded if proven infeasible."""
         items = self._items
-        unresolved, over = 0, 0.0
-        while not self._done() and unresolved < _MOST_UNRESOLVED:
-            mix = best_mix(items, self._cuts, seconds=self._left(), over=over)
+        unresolved, lower_bound = 0, 0.0
+        while not self._done() and unresolved < _MAX_UNRESOLVED:
+            mix = best_mix(items, self._cuts, seconds=self._remaining_s(), lower_bound=lower_bound)
             if mix is None:
-                if not over:
+                if not lower_bound:
                     self._raise_bound(math.inf)
                 return
-            if not over:
+            if not lower_bound:
                 self._raise_bound(mix.bound)
             cost = int(mix.machines @ items.price)
             if self._done() or (self._best is not None and cost >= self._best.microusd):
                 return
             fixed = Columns(items, mix=mix.machines)
             fixed.add(columns.patterns)
-            fixed.generate(self._after(self._left()))
+            fixed.generate(self._after(self._remaining_s()))
             columns.add(fixed.patterns)
             if fixed.bound > 0:
                 self._cuts += fixed.cuts[-3:]
                 continue
-            expired = self._after(self._left())
+            expired = self._after(self._remaining_s())
             packed = cosine_fit(items, mix.machines, expired)
-            if packed is not None and not packed.whole:
+            if packed is not None and not packed.is_complete:
                 packed = exchange(items, mix.machines, packed, expired)
             if packed is None:
-                packed = fixed.choose(max(0.1, self._left() / 4))
+                packed = fixed.choose(max(0.1, self._remaining_s() / 4))
             self._offer(packed)
-            if packed is None or not packed.whole:
+            if packed is None or not packed.is_complete:
                 unresolved += 1
                 self._choose(columns)
                 best = self._best.microusd if self._best else 2 * cost
-                over = (cost + best) / 2 if best > cost else cost + 1
-            elif over:
+                lower_bound = (cost + best) / 2 if best > cost else cost + 1
+            elif lower_bound:
                 return
 
     def _after(self, seconds: float) -> Callable[[], bool]:
         end = self._clock() + seconds
         return lambda: self._clock() > end
 
-    def _left(self) -> float:
+    def _remaining_s(self) -> float:
         return self._end - self._clock()
 
     def _done(self) -> bool:
-        return self._left() <= 0 or self._proven()
+        return self._remaining_s() <= 0 or self._proven()
 
     def _proven(self) -> bool:
         best = self._best
         return best is not None and best.microusd - self._bound <= self._gap * best.microusd
 
     def _raise_bound(self, bound: float) -> None:
-        most = math.inf if self._best is None else self._best.microusd
-        if min(bound, most) == math.inf:
-            words = self._left_over()
+        best_cost = math.inf if self._best is None else self._best.microusd
+        if min(bound, best_cost) == math.inf:
+            shortages = self._left_over()
             raise PlanInfeasible(
                 "no plan exists: the streams do not fit within the machine limits in any "
-                f"assignment. In the best attempt {'; '.join(words)}",
-                shortages=tuple(words),
+                f"assignment. In the best attempt {'; '.join(shortages)}",
+                shortages=tuple(shortages),
             )
-        whole = most if bound > most else round_up(bound, self._problem.price_step())
-        self._bound = max(self._bound, int(min(whole, most)))
+        rounded = best_cost if bound > best_cost else round_up(bound, self._problem.price_step())
+        self._bound = max(self._bound, int(min(rounded, best_cost)))
 
     def _offer(self, packed: Packed | None) -> None:
         if packed is None:
             return
-        if not packed.whole:
-            if self._partial is None or packed.left.sum() < self._partial.left.sum():
+        if not packed.is_complete:
+            if self._partial is None or packed.unplaced.sum() < self._partial.unplaced.sum():
                 self._partial = packed
         elif self._best is None or packed.microusd < self._best.microusd:
             self._best = packed
             self._bound = min(self._bound, packed.microusd)
-            self._tell()
+            self._report_progress()
 
-    def _tell(self) -> None:
+    def _report_progress(self) -> None:
         """Reports progress within its time budget.
 
         Listing and verifying the machines for a million streams takes as long as improving the
         plan.
         """
         now = self._clock()
-        if self._progress is None or self._telling > _TELLING * (now - self._start):
+        if self._progress is None or self._progress_time > _MAX_PROGRESS_SHARE * (
+            now - self._start
+        ):
             return
         self._progress(self._plan())
-        self._telling += self._clock() - now
+        self._progress_time += self._clock() - now
 
     def _plan(self) -> Plan:
         if self._best is None:
@@ -235,4 +238,4 @@ class _Search:
         return plan
 
     def _left_over(self) -> list[str]:
-        return [] if self._partial is None else unplaced(self._items, self._partial.left)
+        return [] if self._partial is None else unplaced(self._items, self._partial.unplaced)

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 
 from edgesdk.planner.problem import Machine, MachineType, Plan, Problem, StreamClass
 
-_MOST_FAULTS = 20
+_MAX_FAULTS = 20
 
 
 def verify(problem: Problem, plan: Plan) -> list[str]:
@@ -21,12 +21,12 @@ def verify(problem: Problem, plan: Plan) -> list[str]:
     placed = dict.fromkeys(classes, 0)
     used = dict.fromkeys(types, 0)
     cost = 0
-    seen: set[str] = set()
+    machine_ids: set[str] = set()
     checked: dict[tuple[str, int], list[str]] = {}  # identical machines share one mapping
     for machine in plan.machines:
-        if machine.id in seen:
+        if machine.id in machine_ids:
             faults.append(f"machine {machine.id} is listed twice")
-        seen.add(machine.id)
+        machine_ids.add(machine.id)
         kind = types.get(machine.type)
         if kind is None:
             faults.append(f"machine {machine.id}: no type is named {machine.type}")
@@ -57,7 +57,7 @@ def verify(problem: Problem, plan: Plan) -> list[str]:
         faults.append(f"the bound {plan.bound_microusd} exceeds the cost {plan.microusd}")
     if plan.status == "optimal" and plan.bound_microusd != plan.microusd:
         faults.append("the plan is marked optimal, but its bound is lower than its cost")
-    return faults[:_MOST_FAULTS]
+    return faults[:_MAX_FAULTS]
 
 
 def _faults_of(
@@ -99,9 +99,9 @@ def _apart_pairs(problem: Problem, plan: Plan) -> list[str]:
     faults = []
     for machine in plan.machines if problem.apart else ():
         for names in problem.apart:
-            both = [name for name in dict.fromkeys(names) if machine.streams.get(name, 0) > 0]
-            if len(both) > 1:
-                faults.append(f"machine {machine.id}: {' and '.join(both)} must not share it")
+            shared = [name for name in dict.fromkeys(names) if machine.streams.get(name, 0) > 0]
+            if len(shared) > 1:
+                faults.append(f"machine {machine.id}: {' and '.join(shared)} must not share it")
     for rule in problem.together:
         totals = {c.name: c.count for c in problem.classes}
         for machine in plan.machines:

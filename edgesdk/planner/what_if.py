@@ -75,20 +75,20 @@ class WhatIfDocument(msgspec.Struct, frozen=True, kw_only=True):
 
 def answer_what_if(
     problem: Problem,
-    given: PlanInput | None,
+    plan_input: PlanInput | None,
     clock: Clock,
     estimate: Estimator | None = None,
-    progress: Callable[[str], None] = lambda words: None,
+    progress: Callable[[str], None] = lambda step: None,
 ) -> WhatIfDocument:
     """Runs every what-if analysis for *problem*. *progress* receives the name of each.
 
-    The frame rate analysis runs only if the plan file *given* has frame rates.
+    The frame rate analysis runs only if the plan file *plan_input* has frame rates.
     """
-    began = clock()
+    start_s = clock()
     rates: list[CostPoint] = []
-    if given is not None and any(stream.fps for stream in given.streams.values()):
+    if plan_input is not None and any(stream.fps for stream in plan_input.streams.values()):
         progress("cost against frame rate")
-        rates = cost_of_rates(given, _RATES, clock, estimate)
+        rates = cost_of_rates(plan_input, _RATES, clock, estimate)
     progress("cost against target utilisation")
     caps = cost_of_caps(problem, _CAPS, clock)
     progress("cost against the number of streams")
@@ -102,21 +102,21 @@ def answer_what_if(
         sizes=tuple(sizes),
         goodputs=tuple(goodputs),
         upgrades=tuple(upgrades(problem, clock)),
-        seconds=round(clock() - began, 3),
+        seconds=round(clock() - start_s, 3),
     )
 
 
 def cost_of_rates(
-    given: PlanInput, factors: Sequence[float], clock: Clock, estimate: Estimator | None = None
+    plan_input: PlanInput, factors: Sequence[float], clock: Clock, estimate: Estimator | None = None
 ) -> list[CostPoint]:
     """Computes the cost with every stream's frame rate multiplied."""
 
     def problem(factor: float) -> Problem:
         streams = {
             name: msgspec.structs.replace(s, fps=None if s.fps is None else s.fps * factor)
-            for name, s in given.streams.items()
+            for name, s in plan_input.streams.items()
         }
-        return problem_of(msgspec.structs.replace(given, streams=streams), estimate=estimate)
+        return problem_of(msgspec.structs.replace(plan_input, streams=streams), estimate=estimate)
 
     return orderly([_answer(f, partial(problem, f), clock) for f in factors])
 
@@ -144,20 +144,20 @@ def cost_of_goodputs(problem: Problem, goodputs: Sequence[float], clock: Clock) 
     slowest programs entirely. The most expensive streams, each priced on its cheapest machine, are
     excluded first.
     """
-    dear = sorted(problem.classes, key=lambda c: _usd_of_one(problem, c), reverse=True)
-    found = []
+    by_cost = sorted(problem.classes, key=lambda c: _usd_of_one(problem, c), reverse=True)
+    points = []
     for goodput in goodputs:
         spare = int((1.0 - goodput) * problem.streams() + 1e-9)
         left_out: dict[str, int] = {}
-        for one in dear:
-            if count := min(one.count, spare):
-                left_out[one.name] = count
+        for stream_class in by_cost:
+            if count := min(stream_class.count, spare):
+                left_out[stream_class.name] = count
                 spare -= count
         classes = (replace(c, count=c.count - left_out.get(c.name, 0)) for c in problem.classes)
         smaller = partial(replace, problem, classes=tuple(classes))
         point = _answer(goodput, smaller, clock)
-        found.append(msgspec.structs.replace(point, left_out=left_out))
-    return orderly(found)
+        points.append(msgspec.structs.replace(point, left_out=left_out))
+    return orderly(points)
 
 
 def upgrades(problem: Problem, clock: Clock) -> list[Upgrade]:
@@ -166,13 +166,13 @@ def upgrades(problem: Problem, clock: Clock) -> list[Upgrade]:
     If the fleet is infeasible, upgrades that make it feasible come first.
     """
     now = _answer(0.0, lambda: problem, clock).usd_per_hour
-    found: list[Upgrade] = []
+    results: list[Upgrade] = []
     for machine in problem.machines:
         if not machine.microusd and machine.limit != 0:
             usd = _answer(0.0, partial(_upgraded, problem, machine), clock).usd_per_hour
             saves = None if now is None else now - (now if usd is None else usd)
-            found.append(Upgrade(machine.name, usd, saves))
-    return sorted(found, key=lambda u: (u.usd_per_hour is None, -(u.saves_usd_per_hour or 0.0)))
+            results.append(Upgrade(machine.name, usd, saves))
+    return sorted(results, key=lambda u: (u.usd_per_hour is None, -(u.saves_usd_per_hour or 0.0)))
 
 
 def orderly(
@@ -183,19 +183,19 @@ def orderly(
     This is needed because plans are near-optimal to varying degrees. *hardest* picks the harder of
     two values of x.
     """
-    found: dict[float, CostPoint] = {}
+    by_x: dict[float, CostPoint] = {}
     best: CostPoint | None = None
     for own in sorted(answers, key=lambda a: a.x, reverse=hardest is max):
         usd = own.usd_per_hour
         if best is None or (usd is not None and usd <= (best.usd_per_hour or 0.0)):
             best = best if usd is None else own
-            found[own.x] = own
+            by_x[own.x] = own
             continue
         bound = own.lower_bound_usd_per_hour or 0.0
-        found[own.x] = msgspec.structs.replace(
+        by_x[own.x] = msgspec.structs.replace(
             best, x=own.x, lower_bound_usd_per_hour=bound, left_out=own.left_out
         )
-    return [found[answer.x] for answer in answers]
+    return [by_x[answer.x] for answer in answers]
 
 
 def _upgraded(problem: Problem, machine: MachineType) -> Problem:
@@ -217,12 +217,14 @@ def _upgraded(problem: Problem, machine: MachineType) -> Problem:
     return replace(problem, machines=(*machines, better), classes=tuple(classes))
 
 
-def _usd_of_one(problem: Problem, one: StreamClass) -> float:
+def _usd_of_one(problem: Problem, stream_class: StreamClass) -> float:
     """Returns the cost of one stream's share of the cheapest suitable cloud machine."""
     costs = []
     for machine in problem.machines:
-        if machine.microusd and (one.machines is None or machine.name in one.machines):
-            pairs = zip(one.needs_at(machine), problem.room(machine), strict=True)
+        if machine.microusd and (
+            stream_class.machines is None or machine.name in stream_class.machines
+        ):
+            pairs = zip(stream_class.needs_at(machine), problem.room(machine), strict=True)
             shares = [need / room if room else math.inf for need, room in pairs if need]
             costs.append(machine.microusd * max(shares, default=0.0))
     return min(costs, default=0.0)

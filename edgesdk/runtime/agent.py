@@ -48,7 +48,7 @@ from edgesdk.support.verbs import Verb
 _FILE = "assignment.json"
 _FORMAT = 1
 _MAX_BYTES = 4 << 20
-_MOST = 4096
+_MAX_ENTRIES = 4096
 
 T = TypeVar("T")
 
@@ -87,23 +87,23 @@ def read_assignments(
     Raises ConfigError, with camera passwords redacted.
     """
     try:
-        found: NodeAssignment = msgspec.convert(document, NodeAssignment, dec_hook=read_value)
+        assignment: NodeAssignment = msgspec.convert(document, NodeAssignment, dec_hook=read_value)
     except msgspec.ValidationError as error:
         raise ConfigError(f"invalid assignment: {error}") from None
-    if len(found.cameras) + len(found.apps) > _MOST:
-        raise ConfigError(f"an assignment of more than {_MOST} cameras and applications")
-    for name, camera in found.cameras.items():
+    if len(assignment.cameras) + len(assignment.apps) > _MAX_ENTRIES:
+        raise ConfigError(f"an assignment of more than {_MAX_ENTRIES} cameras and applications")
+    for name, camera in assignment.cameras.items():
         _check_source(name, camera)
     if programs is not None:
         apps = {
             name: msgspec.structs.replace(app, app=programs.address(app.app))
-            for name, app in found.apps.items()
+            for name, app in assignment.apps.items()
         }
-        found = msgspec.structs.replace(found, apps=apps)
+        assignment = msgspec.structs.replace(assignment, apps=apps)
     if folder is None:
-        return found
-    joined = join_paths(Config(cameras=found.cameras, apps=found.apps), folder)
-    return msgspec.structs.replace(found, cameras=joined.cameras, apps=joined.apps)
+        return assignment
+    joined = join_paths(Config(cameras=assignment.cameras, apps=assignment.apps), folder)
+    return msgspec.structs.replace(assignment, cameras=joined.cameras, apps=joined.apps)
 
 
 def _check_source(name: str, camera: CameraConfig) -> None:
@@ -113,34 +113,33 @@ def _check_source(name: str, camera: CameraConfig) -> None:
         raise ConfigError(f"camera {name}: {error}") from None
 
 
-def assigned(config: Config, given: NodeAssignment) -> Config:
-    """Merges the assignment *given* into *config*. Raises ConfigError listing every conflict."""
-    mistakes = []
+def assigned(config: Config, assignment: NodeAssignment) -> Config:
+    """Merges the assignment *assignment* into *config*. Raises ConfigError listing every
+    conflict."""
+    errors = []
     cameras, apps = dict(config.cameras), dict(config.apps)
-    for name, camera in given.cameras.items():
-        known = cameras.setdefault(name, camera)
-        if known.uri != camera.uri:
-            mistakes.append(
+    for name, camera in assignment.cameras.items():
+        existing = cameras.setdefault(name, camera)
+        if existing.uri != camera.uri:
+            errors.append(
                 f"camera {name}: this node's configuration file has a different source for it"
             )
-    for name, app in given.apps.items():
+    for name, app in assignment.apps.items():
         known_app = apps.get(name)
         if known_app is None:
             apps[name] = msgspec.structs.replace(app, isolation=app.isolation or "process")
         elif known_app.app != app.app:
-            mistakes.append(
-                f"application {name}: this node's configuration file has {known_app.app}"
-            )
+            errors.append(f"application {name}: this node's configuration file has {known_app.app}")
         elif known_app.cameras is not None:
-            both = dict.fromkeys((*known_app.cameras, *(app.cameras or tuple(cameras))))
-            apps[name] = msgspec.structs.replace(known_app, cameras=tuple(both))
-        mistakes += [
+            combined = dict.fromkeys((*known_app.cameras, *(app.cameras or tuple(cameras))))
+            apps[name] = msgspec.structs.replace(known_app, cameras=tuple(combined))
+        errors += [
             f"application {name}: there is no camera {camera_name}"
             for camera_name in app.cameras or ()
             if camera_name not in cameras
         ]
-    if mistakes:
-        raise ConfigError("\n".join(mistakes))
+    if errors:
+        raise ConfigError("\n".join(errors))
     return msgspec.structs.replace(config, cameras=cameras, apps=apps)
 
 
@@ -157,11 +156,11 @@ class DeployedApplication(NamedTuple):
 
 
 def _merged(
-    own: Config, given: NodeAssignment, deployed: Mapping[str, DeployedApplication]
+    own: Config, assignment: NodeAssignment, deployed: Mapping[str, DeployedApplication]
 ) -> Config:
     """Returns what a node runs. Deployments apply to the cameras of its *own* configuration only,
     and only while that accepts programs. Raises ConfigError."""
-    config = assigned(own, given)
+    config = assigned(own, assignment)
     apps = dict(config.apps)
     for name, app in deployed.items() if own.node.programs else ():
         if name in apps:
@@ -170,7 +169,9 @@ def _merged(
                 f"application {name}: {origin} and a deployment both use this name; rename one, "
                 f"or run: edgesdk undeploy {name}"
             )
-        cameras = (c for c in own.cameras if any(fnmatchcase(c, one) for one in app.cameras))
+        cameras = (
+            c for c in own.cameras if any(fnmatchcase(c, pattern) for pattern in app.cameras)
+        )
         apps[name] = ApplicationConfig(
             app=app.address,
             cameras=tuple(cameras),
@@ -188,8 +189,10 @@ def remember(state: Path, document: Mapping[str, Any]) -> None:
     """
     file = state / _FILE
     # Operator states are transferred only once, so a restart must not wait for them.
-    kept = {key: value for key, value in document.items() if key not in ("awaits", "awaits_s")}
-    data = msgspec.json.encode({**kept, "schema": _FORMAT})
+    persistent = {
+        key: value for key, value in document.items() if key not in ("awaits", "awaits_s")
+    }
+    data = msgspec.json.encode({**persistent, "schema": _FORMAT})
     check_document(file, _FORMAT, SinkError)
     try:
         write_atomically(file, data, mode=0o600, durable=True)
@@ -326,12 +329,12 @@ class Agent:
             if not self._restores:
                 return
             try:
-                given = recall(self._state, self._folder, self._programs)
-                if given is not None:
-                    self._keep_results(given)
-                    config = assigned(self._own, given)
+                assignment = recall(self._state, self._folder, self._programs)
+                if assignment is not None:
+                    self._keep_results(assignment)
+                    config = assigned(self._own, assignment)
                     self.node.apply(config, progress, cancel, keep_quarantine=True)
-                    self._assigned = given
+                    self._assigned = assignment
             except Cancelled:
                 raise
             except EdgeError as error:
@@ -346,13 +349,13 @@ class Agent:
         with self._lock:
             own = self._load()
             config = _merged(self._with_cameras(own), self._assigned, self._deployed)
-            found = self.node.apply(config, keep_quarantine=keep_quarantine)
+            changes = self.node.apply(config, keep_quarantine=keep_quarantine)
             self._own = own
-            log.info("configuration reloaded: %s", found)
-            if found.restart_needed:
-                log.warning("restart the agent to change: %s", ", ".join(found.restart_needed))
+            log.info("configuration reloaded: %s", changes)
+            if changes.restart_needed:
+                log.warning("restart the agent to change: %s", ", ".join(changes.restart_needed))
             self.on_reloaded()
-            return found
+            return changes
 
     def assign(self, document: Mapping[str, Any] | None) -> Changes:
         """Replaces the current assignment with *document* (see :class:`NodeAssignment`); None
@@ -363,26 +366,26 @@ class Agent:
         """
         with self._lock:
             check_document(self._state / _FILE, _FORMAT, ConfigError)  # before anything changes
-            given = NodeAssignment()
+            assignment = NodeAssignment()
             if document is not None:
-                given = read_assignments(document, self._folder, self._programs)
-            config = _merged(self.own_config, given, self._deployed)
+                assignment = read_assignments(document, self._folder, self._programs)
+            config = _merged(self.own_config, assignment, self._deployed)
             states, self._states = self._states, {}
-            until = time.monotonic_ns() + int(given.awaits_s * 1e9)
-            self._keep_results(given)
-            found = self.node.apply(
+            until = time.monotonic_ns() + int(assignment.awaits_s * 1e9)
+            self._keep_results(assignment)
+            changes = self.node.apply(
                 config,
                 states=states,
                 keep_quarantine=True,
-                awaiting=dict.fromkeys(given.awaits, until),
+                awaiting=dict.fromkeys(assignment.awaits, until),
             )
-            self._assigned = given
-            log.info("assigned to this node: %s", found)
+            self._assigned = assignment
+            log.info("assigned to this node: %s", changes)
             if document is None:
                 forget(self._state)
             else:
                 remember(self._state, document)
-            return found
+            return changes
 
     def put_program(self, document: Any) -> int:
         """Accepts a chunk of a program, see :meth:`ProgramStore.put`. Also raises ProgramError if
@@ -407,25 +410,25 @@ class Agent:
         """
         with self._lock:
             before = self._deployed.get(name)
-            deployed = {key: one for key, one in self._deployed.items() if key != name}
+            deployed = {key: other for key, other in self._deployed.items() if key != name}
             if app is not None:
                 deployed[name] = app
             config = _merged(self.own_config, self._assigned, deployed)
-            found = self.node.apply(config, keep_quarantine=app != before)
+            changes = self.node.apply(config, keep_quarantine=app != before)
             self._deployed = deployed
-            return found
+            return changes
 
     def origins(self) -> dict[str, str]:
         """Returns where each application is from: ``configuration``, ``manage`` or ``deploy``."""
-        known = dict.fromkeys(self._deployed, "deploy")
-        known |= dict.fromkeys(self._assigned.apps, "manage")
-        known |= dict.fromkeys(self._own.apps, "configuration")
-        names = (one.application.name for one in self.node.spec.placements)
+        origin_of = dict.fromkeys(self._deployed, "deploy")
+        origin_of |= dict.fromkeys(self._assigned.apps, "manage")
+        origin_of |= dict.fromkeys(self._own.apps, "configuration")
+        names = (placement.application.name for placement in self.node.spec.placements)
         # An unknown one in the node's configuration is being deployed or assigned right now.
         return {
-            name: known.get(name, "configuration")
+            name: origin_of.get(name, "configuration")
             for name in names
-            if name in known or name not in self.node.config.apps
+            if name in origin_of or name not in self.node.config.apps
         }
 
     @property
@@ -442,15 +445,15 @@ class Agent:
     def read_results(self, document: Any) -> ResultBatch:
         """Returns the next results of ``{"job": NAME, "offset": N}``: see
         :class:`~edgesdk.sinks.jobs.JobResults`. Raises UsageError."""
-        asked, jobs = _read(document, _Results), self.node.result_store.jobs
+        request, jobs = _read(document, _Results), self.node.result_store.jobs
         if jobs is None:
             raise UsageError("this node has not started yet")
-        return jobs.read(asked.job, asked.offset)
+        return jobs.read(request.job, request.offset)
 
-    def _keep_results(self, given: NodeAssignment) -> None:
+    def _keep_results(self, assignment: NodeAssignment) -> None:
         jobs = self.node.result_store.jobs
         if jobs is not None:
-            jobs.want(given.apps if given.results else ())
+            jobs.activate(assignment.apps if assignment.results else ())
 
     def take_states(self, document: Any) -> StateBundle:
         """Exports the operator states of ``{"streams": [[app, camera], ...]}``. The streams keep
@@ -458,13 +461,13 @@ class Agent:
 
         Raises ConfigError if *document* is malformed.
         """
-        asked = _read(document, _Streams)
-        if asked.pause_s:
-            cameras = [camera for _, camera in asked.streams]
-            pause_cameras(cameras, asked.pause_s, self.node.feeds, self.node.dispatcher)
+        request = _read(document, _Streams)
+        if request.pause_s:
+            cameras = [camera for _, camera in request.streams]
+            pause_cameras(cameras, request.pause_s, self.node.feeds, self.node.dispatcher)
         graphs = [feed.pipeline.graph for feed in self.node.feeds.values()]
         runner = self.node.inference.operator_runner
-        return export_states(graphs, asked.streams, self.node.dispatcher, runner)
+        return export_states(graphs, request.streams, self.node.dispatcher, runner)
 
     def give_states(self, document: Any) -> int:
         """Imports the result of another node's :meth:`take_states`, and returns the number of
@@ -473,19 +476,19 @@ class Agent:
         Cameras that wait for them start. Other states are kept for the next :meth:`assign`. Raises
         ConfigError if *document* is malformed.
         """
-        given = _read(document, StateBundle)
-        found = states_of(given, time.monotonic_ns())
+        bundle = _read(document, StateBundle)
+        received = states_of(bundle, time.monotonic_ns())
         with self._lock:
-            begun = import_states(found, given.cameras, self.node.feeds, self.node.dispatcher)
-            kept = {key: left for key, left in found.items() if key[0] not in begun}
+            started = import_states(received, bundle.cameras, self.node.feeds, self.node.dispatcher)
+            pending = {key: state for key, state in received.items() if key[0] not in started}
             # States that name no camera are sent ahead of an assignment, in several parts.
-            self._states = kept if given.cameras else self._states | kept
-            return len(kept) + sum(begun.values())
+            self._states = pending if bundle.cameras else self._states | pending
+            return len(pending) + sum(started.values())
 
     def has_assigned_work(self) -> bool:
         """Returns whether this node runs assigned streams, or holds results for a manager."""
         jobs = self.node.result_store.jobs
-        waiting = jobs is not None and any(one.pending for one in jobs.stats().values())
+        waiting = jobs is not None and any(job_stats.pending for job_stats in jobs.stats().values())
         return waiting or bool(self._assigned.apps) or self._lock.locked()
 
     @property

@@ -67,14 +67,14 @@ class ExecutorPool:
 
     def utilisation(self) -> float:
         """Returns the utilisation over the last few seconds, from 0 to 1."""
-        return max((one.utilisation() for one in self.executors.values()), default=0.0)
+        return max((executor.utilisation() for executor in self.executors.values()), default=0.0)
 
     def add_model(self, model: LoadedModel) -> int:
         """Adds *model* to the scheduler; returns its number there."""
         with self._lock:
             if not self.executors:
                 reserves = self._operator_registry is not None
-                lanes = 1 if reserves else max(one.lanes for one in model.instances)
+                lanes = 1 if reserves else max(instance.lanes for instance in model.instances)
                 executor = Executor(
                     model.runs_on, self._report, lanes=lanes, devices=MAX_LANES, overlap=lanes == 1
                 )
@@ -231,7 +231,7 @@ def _queue(plan: ExecutionPlan, stage: Stage, app: str, depth: int, waits: bool)
 
 def _weight(plan: ExecutionPlan, app: str) -> float:
     """Scales the weight of *app* to the scheduler's range, 0.001 to 1000. Only ratios matter."""
-    heaviest = max(found.weight for found in plan.applications.values())
+    heaviest = max(application.weight for application in plan.applications.values())
     return max(0.001, 1000 * plan.applications[app].weight / heaviest)
 
 

@@ -15,7 +15,7 @@ from edgesdk.support.snapshot import ApplicationHealth, ApplicationState
 
 log = logging.getLogger(__name__)
 
-_LOOK_NS = 500_000_000
+_POLL_INTERVAL_NS = 500_000_000
 _REPEAT_NS = 30_000_000_000
 _RANK = {state: rank for rank, state in enumerate(get_args(ApplicationState))}
 
@@ -26,7 +26,7 @@ class HealthMonitor:
     def __init__(self) -> None:
         self._problems: Mapping[str, ApplicationHealth] = {}
         self._logged: dict[tuple[str, str], int] = {}
-        self._look_ns = 0
+        self._next_poll_ns = 0
 
     def poll(
         self,
@@ -35,13 +35,20 @@ class HealthMonitor:
         now_ns: int,
     ) -> None:
         """Finds each application's worst problem, at most twice per second."""
-        if now_ns < self._look_ns:
+        if now_ns < self._next_poll_ns:
             return
-        self._look_ns = now_ns + _LOOK_NS
-        found = [problem for backlog in backlogs for problem in backlog.problems(now_ns)]
-        found.sort(key=lambda one: _RANK[one[1].state])
-        before, self._problems = self._problems, {a: one for apps, one in found for a in apps}
-        self._logged = {key: at for key, at in self._logged.items() if now_ns - at < _REPEAT_NS}
+        self._next_poll_ns = now_ns + _POLL_INTERVAL_NS
+        problems = [problem for backlog in backlogs for problem in backlog.problems(now_ns)]
+        problems.sort(key=lambda entry: _RANK[entry[1].state])
+        before, self._problems = (
+            self._problems,
+            {a: problem for apps, problem in problems for a in apps},
+        )
+        self._logged = {
+            key: logged_ns
+            for key, logged_ns in self._logged.items()
+            if now_ns - logged_ns < _REPEAT_NS
+        }
         for application in applications() if self._problems else ():
             app, problem = application.name, self._problems.get(application.name)
             if problem is None or self.of(application).state != problem.state:

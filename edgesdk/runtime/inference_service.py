@@ -124,7 +124,7 @@ class InferenceService:
             privacy=self.privacy,
         )
         self.model_manager = ModelManager(
-            sessions, self.executor_pool, elsewhere=member is not None, device=device
+            sessions, self.executor_pool, may_offload=member is not None, device=device
         )
         self._device = device
         self._previews = previews
@@ -151,7 +151,7 @@ class InferenceService:
     def infer(
         self,
         port: Port,
-        pictures: Sequence[Any],
+        images: Sequence[Any],
         deadline_ns: int,
         done: Callable[[Outcome], None],
         captured_ns: int = 0,
@@ -160,7 +160,7 @@ class InferenceService:
         """Submits one group of images or one custom operator call. *done* runs on the
         dispatcher.
         """
-        request = Request(port.stream, port.model, pictures, deadline_ns, done, port.options)
+        request = Request(port.stream, port.model, images, deadline_ns, done, port.options)
         request.captured_ns, request.terms, request.exact = captured_ns, port.terms, port.exact
         request.holds_frame = holds_frame
         self.submit(request)
@@ -192,7 +192,7 @@ class InferenceService:
             request = outcome.request
             assert request is not None
             if request.origin:
-                _tell(request, outcome)
+                _complete(request, outcome)
             elif request.terms is not None and request.terms.interactive:
                 self._settle(request, outcome)
             else:
@@ -205,49 +205,52 @@ class InferenceService:
         loaded.
         """
         key = stage.planned.id, camera
-        found = self._provenance.get(key)
-        if found is None:
-            ran = self._execution(stage.planned)
-            if ran is None:
+        cached = self._provenance.get(key)
+        if cached is None:
+            execution = self._execution(stage.planned)
+            if execution is None:
                 return None
-            found = self._provenance[key] = provenance(
+            cached = self._provenance[key] = provenance(
                 stage.planned,
-                msgspec.structs.replace(ran, node=self.name),
+                msgspec.structs.replace(execution, node=self.name),
                 decoder=self._decoders[camera],
             )
-        return found
+        return cached
 
     def provenance_of(self, stage: Stage, camera: str, outcome: Outcome) -> Provenance:
         """Returns the provenance of *stage* when run on a peer or on another local device."""
-        ran = outcome.execution
-        assert ran is not None
-        if not ran.node:
-            ran = msgspec.structs.replace(ran, node=self.name)
-            return provenance(stage.planned, ran, decoder=self._decoders[camera])
+        execution = outcome.execution
+        assert execution is not None
+        if not execution.node:
+            execution = msgspec.structs.replace(execution, node=self.name)
+            return provenance(stage.planned, execution, decoder=self._decoders[camera])
         # Hashing the execution id costs more than the rest of a record.
         key = stage.planned.id, camera
-        mine = self._execution(stage.planned)
-        known = self._offloaded.setdefault(key, {})
-        if (ran, mine) not in known:
-            if len(known) >= _EXECUTIONS:
-                known.clear()
-            differs = None if mine is None else ran.differences(mine)
-            offload = Offload(origin=self.name, codec=ran.codec, wire_ns=0, differs=differs)
+        local_execution = self._execution(stage.planned)
+        cache = self._offloaded.setdefault(key, {})
+        if (execution, local_execution) not in cache:
+            if len(cache) >= _EXECUTIONS:
+                cache.clear()
+            differs = None if local_execution is None else execution.differences(local_execution)
+            offload = Offload(origin=self.name, codec=execution.codec, wire_ns=0, differs=differs)
             decoder = self._decoders[camera]
-            known[ran, mine] = offload, provenance(stage.planned, ran, decoder=decoder)
-        offload, made = known[ran, mine]
+            cache[execution, local_execution] = (
+                offload,
+                provenance(stage.planned, execution, decoder=decoder),
+            )
+        offload, offloaded_provenance = cache[execution, local_execution]
         offload = msgspec.structs.replace(offload, wire_ns=outcome.times.wire)
-        return msgspec.structs.replace(made, offload=offload)
+        return msgspec.structs.replace(offloaded_provenance, offload=offload)
 
     def box(self) -> BoxView:
         """Returns this node's capacity and load for the detector pool. Any thread."""
         executors = list(self.executor_pool.executors.values())
         possible: dict[str, float] = {}
         devices: dict[str, None] = {}
-        lost = {d.name: str(d.lost) for one in executors for d in one.devices() if d.lost}
+        lost = {d.name: str(d.lost) for executor in executors for d in executor.devices() if d.lost}
         for executor in executors:
             for model in executor.models():
-                if any(one.runs_on not in lost for one in model.instances):
+                if any(instance.runs_on not in lost for instance in model.instances):
                     possible[model.name] = possible.get(model.name, 0.0) + executor.rate(model)
                 devices[model.execution().hardware or executor.device] = None
         if self._device is not None:
@@ -292,10 +295,10 @@ class InferenceService:
                     self.inferences[card] = self.inferences.get(card, 0) + len(outcome.values)
                 self.offloaded += outcome.execution is not None and outcome.execution.node != ""
         if first:
-            _tell(request, outcome)
+            _complete(request, outcome)
 
 
-def _tell(request: Request, outcome: Outcome) -> None:
+def _complete(request: Request, outcome: Outcome) -> None:
     try:
         request.done(outcome)
     except Exception:

@@ -84,7 +84,7 @@ _FINISH_S = 0.5
 _EXECUTORS_S = 0.9
 _DISPATCHER_S = 1.3
 _SINKS_S = 1.7
-_SINKS_LEAST_S = 0.2
+_SINKS_MIN_S = 0.2
 # Each inference evicts everything else from the CPU caches. If latency does not matter, pre- and
 # postprocessing are therefore grouped for as many inferences as fit into this time.
 _SERIAL_NS = 160_000_000
@@ -363,10 +363,10 @@ class Node(DeprecatedNodeMembers):
             self._stopped_ns = time.monotonic_ns()
         self._stopping.set()
         self.model_manager.interrupt()
-        began = time.monotonic()
+        start_s = time.monotonic()
 
-        def left(end: float) -> float:
-            return max(0.0, began + end - time.monotonic())
+        def remaining(end: float) -> float:
+            return max(0.0, start_s + end - time.monotonic())
 
         closing = threading.Thread(target=self.supervisor.close, daemon=True)
         if self.dispatcher.running:
@@ -378,24 +378,24 @@ class Node(DeprecatedNodeMembers):
         if self._joined:
             self.inference.close_member()
         executors = self.executor_pool.executors.values()
-        busy = [one for one in executors if not one.stop(left(_EXECUTORS_S))]
+        busy = [executor for executor in executors if not executor.stop(remaining(_EXECUTORS_S))]
         self.inference.operator_registry.stop()
         self.inference.operator_runner.stop()
         self.dispatcher.post([self.pipeline_manager.abandon])
-        self.dispatcher.stop(left(_DISPATCHER_S))
+        self.dispatcher.stop(remaining(_DISPATCHER_S))
         if closing.ident is not None:
-            closing.join(left(_DISPATCHER_S))
+            closing.join(remaining(_DISPATCHER_S))
         self.pipeline_manager.identities.close()
         history = self.inference.history
         # In parallel: with a hung disk, each would wait for its full timeout.
         storing = threading.Thread(target=None if history is None else history.close, daemon=True)
         storing.start()
-        self.result_store.close(max(_SINKS_LEAST_S, left(_SINKS_S)))
+        self.result_store.close(max(_SINKS_MIN_S, remaining(_SINKS_S)))
         self._workers.close()  # after the sinks, whose code may run there
         storing.join()
         self.previews.close()
         if busy:
-            atexit.register(lambda: [one.stop(EXIT_S) for one in busy])
+            atexit.register(lambda: [executor.stop(EXIT_S) for executor in busy])
         else:
             # Unloading a model waits for its inference, and a hung one has already timed out.
             self.model_manager.close()
@@ -486,8 +486,8 @@ class Node(DeprecatedNodeMembers):
         self, plan: ExecutionPlan, progress: Progress, cancel: threading.Event
     ) -> dict[str, KnownModel]:
         standing = self._standing or self.placed
-        held = plan.shares_pixels or self.inference.observers or self.config.web.has_ui
-        self._loader.serial_ns = _SERIAL_HELD_NS if held else _SERIAL_NS
+        holds_frames = plan.shares_pixels or self.inference.observers or self.config.web.has_ui
+        self._loader.serial_ns = _SERIAL_HELD_NS if holds_frames else _SERIAL_NS
         load = self.model_manager.own
         return prepare_models(plan, load, self.registry, progress, cancel, standing=standing)
 

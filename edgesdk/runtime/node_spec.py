@@ -75,12 +75,12 @@ class Changes(msgspec.Struct, frozen=True, kw_only=True):
 
     def __str__(self) -> str:
         """Describes the changes for the log: ``cameras added: door; apps removed: people``."""
-        found = (
+        phrases = (
             f"{field.replace('_', ' ')}: {', '.join(getattr(self, field))}"
             for field in self.__struct_fields__
             if field != "schema" and getattr(self, field)
         )
-        return "; ".join(found) or "nothing changed"
+        return "; ".join(phrases) or "nothing changed"
 
 
 @dataclass(frozen=True, eq=False)
@@ -99,30 +99,35 @@ def _applications(
     workers: ApplicationWorkers | None,
 ) -> list[ApplicationCameras]:
     """Returns the cameras that each of *apps*, and of *config*'s applications, runs on."""
-    here = ", ".join(cameras)
-    if not here and not standing:
+    camera_list = ", ".join(cameras)
+    if not camera_list and not standing:
         raise UsageError("no camera: add one with --camera NAME=URI, or [cameras.NAME] in a file")
-    wanted: list[tuple[Application[Any], Sequence[str] | None]] = [
+    requested: list[tuple[Application[Any], Sequence[str] | None]] = [
         (load_application(app) if isinstance(app, str) else app, None) for app in apps
     ]
-    wanted += [
+    requested += [
         (_configured(name, entry, workers), entry.cameras) for name, entry in config.apps.items()
     ]
     may_idle = standing or bool(_recorded(config))
-    if not wanted and not may_idle:
+    if not requested and not may_idle:
         raise UsageError("no application: name one, such as people.py:people")
-    found = []
-    for app, named in wanted:
-        its = tuple(camera for camera in cameras if app.wants(camera)) if named is None else named
-        if named is None and not its and not standing:
-            wants = ", ".join(app.cameras or ())
+    placements = []
+    for app, named_cameras in requested:
+        app_cameras = (
+            tuple(camera for camera in cameras if app.wants(camera))
+            if named_cameras is None
+            else named_cameras
+        )
+        if named_cameras is None and not app_cameras and not standing:
+            patterns = ", ".join(app.cameras or ())
             raise UsageError(
-                f"application {app.name!r} requires cameras {wants}; configured cameras: {here}"
+                f"application {app.name!r} requires cameras {patterns}; configured cameras: "
+                f"{camera_list}"
             )
-        found.append(ApplicationCameras(app, tuple(its)))
-    if not may_idle and not any(one.cameras for one in found):
+        placements.append(ApplicationCameras(app, tuple(app_cameras)))
+    if not may_idle and not any(placement.cameras for placement in placements):
         raise UsageError("no application has a camera: see cameras and where under [apps.NAME]")
-    return found
+    return placements
 
 
 def _recorded(config: Config) -> set[str]:
@@ -136,20 +141,26 @@ def _configured(
     """Loads the application of *entry* under the name *name*, and applies the file's settings to
     it."""
     if workers is not None and is_isolated(entry):
-        named: Application[Any] = workers.load(name, entry).renamed(name)
+        application: Application[Any] = workers.load(name, entry).renamed(name)
     else:
-        named = load_application(entry.app).renamed(name)
-        named.rate, named.keyframes = None, False
-    named.deadline_ns = named.deadline_ns if entry.deadline is None else int(entry.deadline)
-    named.weight = named.weight if entry.weight is None else entry.weight
-    named.exact = named.exact if entry.exact is None else entry.exact
-    named.accuracy = named.accuracy if entry.accuracy is None else entry.accuracy
+        application = load_application(entry.app).renamed(name)
+        application.rate, application.keyframes = None, False
+    application.deadline_ns = (
+        application.deadline_ns if entry.deadline is None else int(entry.deadline)
+    )
+    application.weight = application.weight if entry.weight is None else entry.weight
+    application.exact = application.exact if entry.exact is None else entry.exact
+    application.accuracy = application.accuracy if entry.accuracy is None else entry.accuracy
     if entry.keyframes and entry.fps is None:
         raise UsageError(
             f"[apps.{name}] has keyframes = true but no fps; set fps, or write "
             "sample(fps=..., keyframes=True) in the application"
         )
-    return named if entry.fps is None else named.at_rate(entry.fps, keyframes=entry.keyframes)
+    return (
+        application
+        if entry.fps is None
+        else application.at_rate(entry.fps, keyframes=entry.keyframes)
+    )
 
 
 @dataclass(frozen=True, eq=False)
@@ -182,7 +193,7 @@ class NodeSpec:
         """Returns a plan of the applications that have no local camera, so that their operators can
         run for peers. Applications that do not compile on this node are omitted.
         """
-        found: list[tuple[Application[Any], str]] = []
+        pairs: list[tuple[Application[Any], str]] = []
         for placement in self.placements:
             if not placement.cameras:
                 pair = placement.application, _NO_CAMERA
@@ -191,8 +202,8 @@ class NodeSpec:
                 except EdgeError as error:
                     log.info("%s is not installed: %s", placement.application.name, error)
                 else:
-                    found.append(pair)
-        return compile_applications(found, resolve)
+                    pairs.append(pair)
+        return compile_applications(pairs, resolve)
 
     @property
     def applications(self) -> list[Application[Any]]:
@@ -203,20 +214,20 @@ class NodeSpec:
         """Returns applications and the cameras that they run on, by name."""
         return [(p.application.name, camera) for p in self.placements for camera in p.cameras]
 
-    def since(self, before: NodeSpec, then: Pairs, now: int) -> Pairs:
-        """Returns each pair's start: from *then* if it continues, otherwise *now*."""
+    def since(self, before: NodeSpec, previous: Pairs, now: int) -> Pairs:
+        """Returns each pair's start: from *previous* if it continues, otherwise *now*."""
         moved = {camera for camera in self.cameras if self.moved(before, camera)}
-        return {pair: now if pair[1] in moved else then.get(pair, now) for pair in self.pairs}
+        return {pair: now if pair[1] in moved else previous.get(pair, now) for pair in self.pairs}
 
     def moved(self, before: NodeSpec, camera: str) -> bool:
         """Returns whether *camera* has another source, or another ring, than in *before*; or begins
         or ceases to be recorded."""
         if camera not in before.cameras:
             return True
-        was, now = before.cameras[camera], self.cameras[camera]
-        if (was.keep is None) != (now.keep is None) and before.config.history is not None:
+        old, now = before.cameras[camera], self.cameras[camera]
+        if (old.keep is None) != (now.keep is None) and before.config.history is not None:
             return True
-        return (before.sources[camera], was.slots) != (self.sources[camera], now.slots)
+        return (before.sources[camera], old.slots) != (self.sources[camera], now.slots)
 
 
 def with_sources(config: Config, uris: Mapping[str, str]) -> dict[str, CameraConfig]:
@@ -244,16 +255,16 @@ def resolve(
     Raises UsageError (GraphError, ConfigError). That includes having nothing to run, and an
     application without any of its cameras, unless the node is *standing*.
     """
-    every = with_sources(config, cameras or {})
-    sources = {name: parse_source(camera.uri) for name, camera in every.items()}
+    full_config = with_sources(config, cameras or {})
+    sources = {name: parse_source(camera.uri) for name, camera in full_config.items()}
     sources = {
         name: msgspec.structs.replace(source, decode=source.decode or config.node.decode or "")
         for name, source in sources.items()
     }
     if out is None and config.results.out is not None:
         out = Path(config.results.out)
-    placements = _applications(apps, config, every, standing, workers)
-    return NodeSpec(config, every, sources, placements, out)
+    placements = _applications(apps, config, full_config, standing, workers)
+    return NodeSpec(config, full_config, sources, placements, out)
 
 
 def warn_unapplied(config: Config, *, member: bool, history: bool) -> None:
@@ -269,7 +280,7 @@ def warn_unapplied(config: Config, *, member: bool, history: bool) -> None:
         **{f"cameras.{n}.keep": bool(c.keep) and not history for n, c in config.cameras.items()},
         **{f"apps.{name}.where": app.where is not None for name, app in config.apps.items()},
     }
-    if ignored := [key for key, found in is_ignored.items() if found]:
+    if ignored := [key for key, is_set in is_ignored.items() if is_set]:
         log.warning(
             "Node does not apply %s; use edgesdk.start_node to apply the whole configuration",
             ", ".join(ignored),
@@ -277,27 +288,34 @@ def warn_unapplied(config: Config, *, member: bool, history: bool) -> None:
 
 
 def compare(
-    before: NodeSpec, after: NodeSpec, was: ExecutionPlan, now: ExecutionPlan, *, began_with: Config
+    before: NodeSpec,
+    after: NodeSpec,
+    old_plan: ExecutionPlan,
+    now: ExecutionPlan,
+    *,
+    first_config: Config,
 ) -> Changes:
     """Returns the differences between two specifications and their plans. Settings that are read
     only at start-up are compared with the node's initial ones.
     """
-    cameras, apps = set(was.cameras), {app for app, _ in was.outputs}
-    then, later = set(now.cameras), {app for app, _ in now.outputs}
-    cameras, then = cameras | _recorded(before.config), then | _recorded(after.config)
-    terms = {pair: terms_on(was, pair[1])[pair[0]] for pair in was.outputs}
+    cameras, apps = set(old_plan.cameras), {app for app, _ in old_plan.outputs}
+    new_cameras, later = set(now.cameras), {app for app, _ in now.outputs}
+    cameras, new_cameras = cameras | _recorded(before.config), new_cameras | _recorded(after.config)
+    terms = {pair: terms_on(old_plan, pair[1])[pair[0]] for pair in old_plan.outputs}
     new_terms = {pair: terms_on(now, pair[1])[pair[0]] for pair in now.outputs}
     pairs = {pair for pair in terms | new_terms if terms.get(pair) != new_terms.get(pair)}
     return Changes(
-        cameras_added=sorted(then - cameras),
-        cameras_removed=sorted(cameras - then),
-        cameras_changed=sorted(c for c in cameras & then if before.cameras[c] != after.cameras[c]),
-        cameras_moved=sorted(c for c in cameras & then if after.moved(before, c)),
+        cameras_added=sorted(new_cameras - cameras),
+        cameras_removed=sorted(cameras - new_cameras),
+        cameras_changed=sorted(
+            c for c in cameras & new_cameras if before.cameras[c] != after.cameras[c]
+        ),
+        cameras_moved=sorted(c for c in cameras & new_cameras if after.moved(before, c)),
         apps_added=sorted(later - apps),
         apps_removed=sorted(apps - later),
         apps_changed=sorted(apps & later & {app for app, _ in pairs}),
-        settings_changed=_settings_changed(began_with, before.config, after.config),
-        restart_needed=_restart_needed(began_with, after.config),
+        settings_changed=_settings_changed(first_config, before.config, after.config),
+        restart_needed=_restart_needed(first_config, after.config),
     )
 
 
@@ -305,16 +323,19 @@ def terms_on(plan: ExecutionPlan, camera: str) -> dict[str, object]:
     """Returns everything that each application's results on *camera* depend on: deadline, operators
     and sinks.
     """
-    found: dict[str, object] = {}
+    terms: dict[str, object] = {}
     for app in plan.applications_on(camera):
-        said = plan.applications[app]
+        application = plan.applications[app]
         outputs = plan.outputs[app, camera]
         needs = plan.selectors[app, camera]
-        found[app] = (
-            (said.deadline_ns, said.weight, said.exact),
+        terms[app] = (
+            (application.deadline_ns, application.weight, application.exact),
             _worker_of(plan, app, camera),
             {name: plan.operators[i].key for name, i in outputs.items()},
-            {name: sorted(plan.operators[i].id for i in found) for name, found in needs.items()},
+            {
+                name: sorted(plan.operators[i].id for i in indices)
+                for name, indices in needs.items()
+            },
             [
                 (sink.kind, dict(sink.params), sink.output, plan.operators[sink.operator].key)
                 for sink in plan.sinks
@@ -328,24 +349,30 @@ def terms_on(plan: ExecutionPlan, camera: str) -> dict[str, object]:
                 and app in plan.operators[index].applications
             ],
         )
-    return found
+    return terms
 
 
 def _worker_of(plan: ExecutionPlan, app: str, camera: str) -> object:
     """Returns the supervisor that the custom operators of *app* depend on, or None."""
-    found = plan.applications[app]
-    has_code = any(one.owner == app and one.camera == camera for one in plan.operators)
-    return found.supervisor if has_code and isinstance(found, IsolatedApplication) else None
+    application = plan.applications[app]
+    has_code = any(
+        operator.owner == app and operator.camera == camera for operator in plan.operators
+    )
+    return (
+        application.supervisor
+        if has_code and isinstance(application, IsolatedApplication)
+        else None
+    )
 
 
 def _restart_needed(before: Config, after: Config) -> list[str]:
     """Lists the changed parts of a configuration that only take effect after a restart."""
-    found = [
+    settings = [
         f"node.{field}"
         for field in ("name", "threads", "backends", "state", "cache")
         if getattr(before.node, field) != getattr(after.node, field)
     ]
-    found += [
+    settings += [
         p
         for p in ("outbox", "cluster", "serve", "emulated")
         if getattr(before, p) != getattr(after, p)
@@ -354,16 +381,16 @@ def _restart_needed(before: Config, after: Config) -> list[str]:
         # The periods of another folder are not applied to this one.
         keeps = {name: camera.keep for name, camera in before.cameras.items()}
         changed = (name for name, camera in after.cameras.items() if camera.keep != keeps.get(name))
-        found += ["history", *(f"cameras.{name}.keep" for name in changed)]
-    return found
+        settings += ["history", *(f"cameras.{name}.keep" for name in changed)]
+    return settings
 
 
 def _history_path(config: Config) -> Path | None:
     return None if config.history is None else Path(config.history.path)
 
 
-def _settings_changed(began_with: Config, before: Config, after: Config) -> list[str]:
-    if _history_path(began_with) != _history_path(after) or after.history is None:
+def _settings_changed(first_config: Config, before: Config, after: Config) -> list[str]:
+    if _history_path(first_config) != _history_path(after) or after.history is None:
         return []
     return [
         f"history.{key}"

@@ -18,7 +18,7 @@ from edgesdk.support.records import (
     OperatorTiming,
     Placed,
     RunSummary,
-    map_pictures,
+    map_images,
 )
 from edgesdk.support.snapshot import CameraView, DeviceView, NodeSnapshot, OperatorView
 
@@ -108,21 +108,21 @@ def _applications(node: Node) -> dict[str, ApplicationSummary]:
     cameras: dict[str, dict[str, CameraFrames]] = {}
     for (app, camera), stream in node.result_streams.items():
         cameras.setdefault(app, {})[camera] = _frames(stream)
-    return {app: ApplicationSummary(cameras=found) for app, found in cameras.items()}
+    return {app: ApplicationSummary(cameras=by_camera) for app, by_camera in cameras.items()}
 
 
 def _operators(node: Node) -> dict[str, OperatorTiming]:
-    found: dict[str, OperatorTiming] = {}
+    timings: dict[str, OperatorTiming] = {}
     for clock in node.clocks.values():
         p50, p99 = clock.latency.ms(0.5), clock.latency.ms(0.99)
         if p50 is None or p99 is None:
             continue
         # Equal operators on two cameras share an id, so the busier one's figures are shown.
         name = f"{clock.kind} {clock.id[:8]}"
-        known = found.get(name)
-        if known is None or known.count < clock.latency.count:
-            found[name] = OperatorTiming(p50_ms=p50, p99_ms=p99, count=clock.latency.count)
-    return found
+        existing = timings.get(name)
+        if existing is None or existing.count < clock.latency.count:
+            timings[name] = OperatorTiming(p50_ms=p50, p99_ms=p99, count=clock.latency.count)
+    return timings
 
 
 def _camera(node: Node, camera: str) -> tuple[CameraFeed | None, CameraStatus, dict[str, Any]]:
@@ -145,9 +145,9 @@ def _camera(node: Node, camera: str) -> tuple[CameraFeed | None, CameraStatus, d
 
 
 def _camera_view(node: Node, camera: str) -> CameraView:
-    feed, status, told = _camera(node, camera)
+    feed, status, fields = _camera(node, camera)
     return CameraView(
-        **told,
+        **fields,
         title=node.spec.cameras[camera].title,
         fps=status.fps,
         incarnations=feed.incarnation if feed else 0,
@@ -159,10 +159,10 @@ def _camera_view(node: Node, camera: str) -> CameraView:
 
 
 def _camera_summary(node: Node, camera: str) -> CameraSummary:
-    feed, status, told = _camera(node, camera)
+    feed, status, fields = _camera(node, camera)
     return CameraSummary(
-        **told,
-        fps=round(told["frames"] / node.seconds, 2) if node.seconds else 0.0,
+        **fields,
+        fps=round(fields["frames"] / node.seconds, 2) if node.seconds else 0.0,
         incarnations=feed.incarnations if feed else 0,
         codec=status.codec,
     )
@@ -175,7 +175,7 @@ def _frames(stream: ResultStream) -> CameraFrames:
     return CameraFrames(
         frames=FrameCounts(**counts),
         dropped_by_reason=dict(stream.channel.dropped_by_reason),
-        outputs=map_pictures(outputs, lambda name, picture: None),
+        outputs=map_images(outputs, lambda name, image: None),
         latency_ms=LatencyMs(p50=stream.latency.ms(0.5), p99=stream.latency.ms(0.99)),
         rung=stream.last_rung[0],
         accuracy=stream.last_rung[1],

@@ -127,8 +127,8 @@ class PipelineManager:
         into new operators. Raises AdmissionRefused or UsageError, and then leaves nothing behind.
         """
         self._ledger.add(plan.outputs)
-        here, running = self.feeds, self._running
-        stay = {c for c in here if c in plan.cameras and running and not spec.moved(running[0], c)}
+        feeds, running = self.feeds, self._running
+        stay = {c for c in feeds if c in plan.cameras and running and not spec.moved(running[0], c)}
         recorded = self._folders(spec)
         # A worker's recording is configured when it starts.
         stay = {c for c in stay if recorded.get(c) == self._recorded.get(c)}
@@ -136,7 +136,7 @@ class PipelineManager:
             spec,
             plan,
             begin=[camera for camera in plan.cameras if camera not in stay],
-            end=[camera for camera in here if camera not in stay],
+            end=[camera for camera in feeds if camera not in stay],
             recorded=recorded,
         )
         try:
@@ -146,7 +146,7 @@ class PipelineManager:
                     live = spec.sources[camera].live
                     state = state_directory(spec.config.node) if live else None
                     self.identities.connect(graph, state)
-                    before = here[camera].pipeline if camera in stay else None
+                    before = feeds[camera].pipeline if camera in stay else None
                     restore(graph, states, None if before is None else before.graph)
                     diff.pipelines[camera] = CameraPipeline(
                         graph,
@@ -178,7 +178,9 @@ class PipelineManager:
             history.apply(diff.spec.config, diff.recorded)
         copied = self._to_copy(diff)
         # A camera is reopened if its source changed, or if it is no longer only recorded.
-        again = {name for name in self._copied if name not in copied or self._moved(diff, name)}
+        to_restart = {
+            name for name in self._copied if name not in copied or self._moved(diff, name)
+        }
         self._running = diff.spec, diff.plan
         self.result_streams = {
             **self.result_streams,
@@ -198,11 +200,11 @@ class PipelineManager:
             if camera in diff.pipelines:
                 diff.replaced.append(feed.pipeline)
                 feed.replace(diff.pipelines[camera], until_ns)
-        for camera in (*diff.end, *again):
+        for camera in (*diff.end, *to_restart):
             self._supervisor.remove(camera, timeout=0)
         for camera in diff.begin:
             feeds[camera] = self._begin(diff, camera, awaiting.get(camera, 0))
-        for camera in copied - (self._copied - again):
+        for camera in copied - (self._copied - to_restart):
             self._copied_as[camera] = self._capture(diff.spec, camera, copy=True) + 1
         self.feeds, self._copied = feeds, copied
         self.polled = (*feeds.values(), *leaving)
@@ -349,8 +351,8 @@ class PipelineManager:
     def _differs(self, camera: str, spec: NodeSpec, plan: ExecutionPlan) -> bool:
         """Returns whether the results on *camera* depend on anything that has changed."""
         assert self._running is not None
-        was, old = self._running
-        same = was.cameras[camera] == spec.cameras[camera]
+        old_spec, old = self._running
+        same = old_spec.cameras[camera] == spec.cameras[camera]
         return not same or terms_on(old, camera) != terms_on(plan, camera)
 
     def _result_stream(self, app: str, camera: str, before: CameraPipeline | None) -> ResultStream:
@@ -359,11 +361,11 @@ class PipelineManager:
         return ResultStream(self._ledger.channel(app, camera), self._store.deliver)
 
     def _clocks_of(self, graph: StageGraph) -> dict[int, StageClock]:
-        found, clocks = {}, dict(self.clocks)
+        camera_clocks, clocks = {}, dict(self.clocks)
         for stage in graph.stages.values():
             if stage.planned.role not in ("source", "selector"):
                 key = graph.camera, stage.planned.id
                 clocks.setdefault(key, StageClock(stage.planned.name, stage.planned.id))
-                found[stage.index] = clocks[key]
+                camera_clocks[stage.index] = clocks[key]
         self.clocks = clocks
-        return found
+        return camera_clocks

@@ -178,9 +178,9 @@ def _imported(file: Path) -> set[Path]:
     for name, module in list(sys.modules.items()):
         path = getattr(module, "__file__", None)
         if path and path.endswith(".py") and name.partition(".")[0] != "edgesdk":
-            here = Path(path).resolve()
-            if here.is_relative_to(file.parent) and "site-packages" not in here.parts:
-                waiting.append(here)
+            resolved = Path(path).resolve()
+            if resolved.is_relative_to(file.parent) and "site-packages" not in resolved.parts:
+                waiting.append(resolved)
     while waiting:
         path = waiting.pop()
         if path not in files and path.is_relative_to(file.parent):

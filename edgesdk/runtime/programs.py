@@ -86,33 +86,33 @@ def pack_program(address: str) -> PackedProgram | None:
 def upload_program(program: PackedProgram, put: Callable[[dict[str, Any]], int]) -> None:
     """Sends *program* in chunks to *put*, which calls a node's :meth:`ProgramStore.put`."""
     piece = {"sha256": program.sha256, "size": len(program.data)}
-    there = put(piece)
-    while there < len(program.data):
-        data = program.data[there : there + CHUNK_BYTES]
-        there = put({**piece, "offset": there, "data": data})
+    received = put(piece)
+    while received < len(program.data):
+        data = program.data[received : received + CHUNK_BYTES]
+        received = put({**piece, "offset": received, "data": data})
 
 
 def version_of_address(address: str) -> str:
     """Returns the SHA-256 of the uploaded program at *address*; empty for any other application."""
-    found = re.search(r"/([0-9a-f]{64})/[^/]+\Z", address)
-    return found[1] if found else ""
+    match = re.search(r"/([0-9a-f]{64})/[^/]+\Z", address)
+    return match[1] if match else ""
 
 
 def unpack_program(data: bytes, folder: Path) -> None:
     """Unpacks the zip *data* into the new *folder*, regular files only, bounded. Raises
     ProgramError, and leaves nothing then."""
-    beside = folder.with_name(f".{folder.name}.new")
-    shutil.rmtree(beside, ignore_errors=True)
+    temporary = folder.with_name(f".{folder.name}.new")
+    shutil.rmtree(temporary, ignore_errors=True)
     try:
-        left = MAX_PROGRAM_BYTES
+        remaining_bytes = MAX_PROGRAM_BYTES
         with zipfile.ZipFile(io.BytesIO(data)) as archive:
             for entry, path in _entries(archive):
-                file = beside / path
+                file = temporary / path
                 file.parent.mkdir(parents=True, exist_ok=True)
                 with archive.open(entry) as packed, file.open("xb") as out:
-                    while part := packed.read(min(1 << 20, left + 1)):
-                        left -= len(part)
-                        if left < 0:
+                    while part := packed.read(min(1 << 20, remaining_bytes + 1)):
+                        remaining_bytes -= len(part)
+                        if remaining_bytes < 0:
                             raise ProgramError(
                                 f"the program has more than {MAX_PROGRAM_BYTES >> 20} MB"
                             )
@@ -120,20 +120,20 @@ def unpack_program(data: bytes, folder: Path) -> None:
                     # A folder that exists counts as complete, also after a power cut.
                     out.flush()
                     os.fsync(out.fileno())
-        beside.replace(folder)
+        temporary.replace(folder)
     except _BAD_ZIP as error:
         raise ProgramError(f"not a readable zip file: {error}") from None
     except OSError as error:
         raise ProgramError(f"cannot unpack a program: {error.strerror}") from None
     finally:
-        shutil.rmtree(beside, ignore_errors=True)
+        shutil.rmtree(temporary, ignore_errors=True)
 
 
 def _entries(archive: zipfile.ZipFile) -> Iterator[tuple[zipfile.ZipInfo, PurePosixPath]]:
-    found = [entry for entry in archive.infolist() if not entry.is_dir()]
-    if not found or len(found) > MAX_PROGRAM_FILES:
-        raise ProgramError(f"the program has {len(found)} files; expected 1 to {MAX_PROGRAM_FILES}")
-    for entry in found:
+    files = [entry for entry in archive.infolist() if not entry.is_dir()]
+    if not files or len(files) > MAX_PROGRAM_FILES:
+        raise ProgramError(f"the program has {len(files)} files; expected 1 to {MAX_PROGRAM_FILES}")
+    for entry in files:
         path = PurePosixPath(entry.filename)
         if path.is_absolute() or ".." in path.parts or "\\" in entry.filename:
             raise ProgramError(f"the program has a file {entry.filename!r} outside its folder")
@@ -142,11 +142,11 @@ def _entries(archive: zipfile.ZipFile) -> Iterator[tuple[zipfile.ZipInfo, PurePo
 
 def _secrets_in_zip(data: bytes) -> list[str]:
     """Returns the files with secrets among those that :func:`unpack_program` would write."""
-    names, left = [], MAX_PROGRAM_BYTES
+    names, remaining_bytes = [], MAX_PROGRAM_BYTES
     with suppress(*_BAD_ZIP, OSError), zipfile.ZipFile(io.BytesIO(data)) as archive:
         for entry in archive.infolist():
-            left -= entry.file_size
-            if left >= 0 and is_secret(entry.filename, archive.read(entry)):
+            remaining_bytes -= entry.file_size
+            if remaining_bytes >= 0 and is_secret(entry.filename, archive.read(entry)):
                 names.append(entry.filename)
     return names
 
@@ -192,9 +192,9 @@ class ProgramStore:
                 with part.open("ab") as out:
                     if piece.data and out.tell() == piece.offset:
                         out.write(piece.data)
-                    there = out.tell()
-                if there < piece.size:
-                    return there
+                    received = out.tell()
+                if received < piece.size:
+                    return received
                 data = part.read_bytes()
                 part.unlink()
             except OSError as error:
@@ -202,14 +202,14 @@ class ProgramStore:
             self._add(piece.sha256, data)
             return piece.size
 
-    def has(self, digest: str) -> bool:
+    def has_program(self, digest: str) -> bool:
         return (self._folder / digest).is_dir()
 
     def add(self, digest: str, data: bytes) -> None:
         """Stores the whole zip *data*, whose SHA-256 must be *digest*. Raises ProgramError."""
         with self._lock:
             check_folder(self._folder, _FORMAT, ProgramError)
-            if not self.has(digest):
+            if not self.has_program(digest):
                 self._add(digest, data)
 
     def read(self, digest: str, offset: int) -> bytes:
@@ -295,9 +295,9 @@ class ProgramStore:
     def _discard_oldest(self) -> None:
         """Evicts the least recently used programs beyond 64, not counting needed ones."""
         needed = self._needed()
-        found = [p for p in self._folder.iterdir() if p.name[0] != "." and p.name not in needed]
-        found.sort(key=lambda path: path.stat().st_mtime, reverse=True)
-        for path in found[_MAX_PROGRAMS:]:
+        evictable = [p for p in self._folder.iterdir() if p.name[0] != "." and p.name not in needed]
+        evictable.sort(key=lambda path: path.stat().st_mtime, reverse=True)
+        for path in evictable[_MAX_PROGRAMS:]:
             with suppress(OSError):
                 shutil.rmtree(path)
                 self._archive(path.name).unlink()

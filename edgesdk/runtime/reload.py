@@ -107,7 +107,7 @@ class Reloader:
         unloaded = node.model_manager.settle(prepared.models, old_plan.models)
         loaded = (node.model_manager.models.keys() & prepared.models.keys()) - old_models
         return msgspec.structs.replace(
-            compare(old_spec, spec, old_plan, plan, began_with=self._first_config),
+            compare(old_spec, spec, old_plan, plan, first_config=self._first_config),
             models_loaded=sorted(prepared.models[digest].card.name for digest in loaded),
             models_unloaded=sorted(unloaded),
         )
@@ -133,9 +133,9 @@ class Reloader:
         """Returns the sinks that receive the records of all applications from now on."""
         store = self._node.result_store
         if after.out == before.out:
-            return store.everything
+            return store.shared_sinks
         old_file = None if before.out is None else str(before.out)
-        sinks = [s for s in store.everything if not (s.writes_file and s.target == old_file)]
+        sinks = [s for s in store.shared_sinks if not (s.writes_file and s.target == old_file)]
         if after.out is not None:
             sinks.append(store.sinks.open("jsonl", {"path": after.out}))
         return sinks
@@ -152,7 +152,7 @@ class Reloader:
             if self._stopping.is_set() or time.monotonic() >= deadline:
                 return
             self._finished.clear()  # there may be cameras again
-            node.result_store.everything, self._since = prepared.shared_sinks, since
+            node.result_store.shared_sinks, self._since = prepared.shared_sinks, since
             spent_ns = time.monotonic_ns() - start_ns
             extended = {camera: until_ns + spent_ns for camera, until_ns in awaiting.items()}
             node._switch(prepared.diff, extended)

@@ -34,9 +34,9 @@ def remove_stale() -> list[str]:
     removed = []
     with contextlib.suppress(OSError):
         for path in _DIRECTORY.iterdir():
-            found = _NAME.fullmatch(path.name)
-            if found and not _alive(int(found[3])) and _remove(found[1], found[2]):
-                removed.append(found[2])
+            match = _NAME.fullmatch(path.name)
+            if match and not _alive(int(match[3])) and _remove(match[1], match[2]):
+                removed.append(match[2])
     return removed
 
 
@@ -44,8 +44,8 @@ def remove_own() -> None:
     """Removes this process's names, for one that ends without closing what it opened."""
     with contextlib.suppress(OSError):
         for path in _DIRECTORY.iterdir():
-            found = _NAME.fullmatch(path.name)
-            if found and int(found[3]) == os.getpid():
+            match = _NAME.fullmatch(path.name)
+            if match and int(match[3]) == os.getpid():
                 path.unlink(missing_ok=True)
 
 

@@ -59,12 +59,12 @@ class RemoteOperator:
         self.settled = False
         self.travels = True
         self._execution = execution_of(planned.custom)
-        self._whole = [planned.custom.takes_view(i) for i in range(self.arguments)]
+        self._takes_views = [planned.custom.takes_view(i) for i in range(self.arguments)]
         self.owner = planned.owner
         self._custom = planned.custom
         self._step = planned.start()
         self._run = run
-        self._seen = planned.custom.announced is not None
+        self._has_known_output = planned.custom.announced is not None
 
     def rebind(self, planned: PlannedOperator) -> None:
         """Runs the code of *planned*, which has the same id, if its worker is another one."""
@@ -82,21 +82,21 @@ class RemoteOperator:
     def execution(self, node: str = "") -> Execution:
         return msgspec.structs.replace(self._execution, node=node)
 
-    def shrink(self, pictures: Sequence[OperatorCall]) -> list[OperatorCall]:
+    def shrink(self, calls: Sequence[OperatorCall]) -> list[OperatorCall]:
         """Returns the calls with copies of the pixels that they read."""
-        return [self._detached(call, copy=True) for call in pictures]
+        return [self._detached(call, copy=True) for call in calls]
 
     def encode(
-        self, pictures: Sequence[OperatorCall], *, exact: bool = False
+        self, calls: Sequence[OperatorCall], *, exact: bool = False
     ) -> tuple[Any, Sequence[Any]]:
         # Regions of frames are always copied, because sums over an array depend on its strides.
-        return [self._detached(call, copy=False) for call in pictures], [None] * len(pictures)
+        return [self._detached(call, copy=False) for call in calls], [None] * len(calls)
 
     def infer(self, inputs: Sequence[OperatorCall], ready_ns: int = 0) -> list[Any]:
         values = [self._run(partial(self._step.step, *call.values, call.info)) for call in inputs]
-        if not self._seen:
+        if not self._has_known_output:
             # It has no return annotation, so the first values decide.
-            self._seen, self.travels = True, all(map(travels, values))
+            self._has_known_output, self.travels = True, all(map(travels, values))
         return values
 
     def decode(
@@ -110,8 +110,8 @@ class RemoteOperator:
     def _detached(self, call: OperatorCall, *, copy: bool) -> OperatorCall:
         return OperatorCall(
             tuple(
-                _detached(value, whole, copy) if isinstance(value, FrameView) else value
-                for value, whole in zip(call.values, self._whole, strict=True)
+                _detached(value, takes_view, copy) if isinstance(value, FrameView) else value
+                for value, takes_view in zip(call.values, self._takes_views, strict=True)
             ),
             call.info,
         )
@@ -142,15 +142,16 @@ def _python() -> str:
     return ", ".join((platform.python_version(), *(f"{n} {version_of(n)}" for n in names)))
 
 
-def _detached(view: FrameView, whole: bool, copy: bool) -> FrameView:
+def _detached(view: FrameView, takes_view: bool, copy: bool) -> FrameView:
     """Copies the pixels of *view* if it has a box, or if its ring's slot will be released.
 
-    *whole*: the operator takes views, in the frame's coordinates; what lies outside the box is 0.
+    *takes_view*: the operator takes views, in the frame's coordinates; what lies outside the box is
+    0.
     """
     image, box = view.image, view.box
     if box is not None:
         part = np.array(view.pixels(), order="C")
-        if whole:
+        if takes_view:
             x1, y1, x2, y2 = box
             image = np.zeros(image.shape, np.uint8)
             image[y1:y2, x1:x2] = part
@@ -194,8 +195,8 @@ class OperatorRegistry:
 
     def add(self, plans: Iterable[ExecutionPlan]) -> frozenset[str]:
         """Adds the operators of *plans*, and returns their ids."""
-        wanted = {o.id: o for plan in plans for o in plan.operators if placeable(o)}
-        for planned in wanted.values():
+        by_id = {o.id: o for plan in plans for o in plan.operators if placeable(o)}
+        for planned in by_id.values():
             if planned.id not in self._operators:
                 if planned.unhashed:
                     reads = "; ".join(planned.unhashed)
@@ -213,27 +214,31 @@ class OperatorRegistry:
                     )
                     continue
                 self._operators = {**self._operators, planned.id: operator}
-        return frozenset(wanted)
+        return frozenset(by_id)
 
     def rebind(self, plans: Iterable[ExecutionPlan]) -> None:
         """Points the operators of *plans*, which now run, to their applications' workers."""
-        wanted = {o.id: o for plan in plans for o in plan.operators if o.id in self._operators}
-        for planned in wanted.values():
+        by_id = {o.id: o for plan in plans for o in plan.operators if o.id in self._operators}
+        for planned in by_id.values():
             self._operators[planned.id].rebind(planned)
 
-    def keep(self, wanted: AbstractSet[str]) -> None:
-        """Removes the operators that are not *wanted*. Running calls complete."""
-        gone = {key: found for key, found in self._operators.items() if key not in wanted}
-        if not gone:
+    def keep(self, operator_ids: AbstractSet[str]) -> None:
+        """Removes the operators that are not *operator_ids*. Running calls complete."""
+        removed = {
+            key: operator for key, operator in self._operators.items() if key not in operator_ids
+        }
+        if not removed:
             return
-        self._operators = {k: found for k, found in self._operators.items() if k in wanted}
+        self._operators = {
+            k: operator for k, operator in self._operators.items() if k in operator_ids
+        }
         used = {operator.runs_on for operator in self._operators.values()}
-        left = [executor for app, executor in self.executors.items() if app not in used]
+        unused = [executor for app, executor in self.executors.items() if app not in used]
         before = self.executors
         self.executors = {app: executor for app, executor in before.items() if app in used}
-        for executor in left:
+        for executor in unused:
             executor.stop(0.0)
-        for operator in gone.values():
+        for operator in removed.values():
             executor = before[operator.runs_on]
             if operator.runs_on in used and not executor.remove_model(operator, _LEAVE_S):
                 log.warning(

@@ -17,7 +17,7 @@ _VALID_S = 600.0
 _RETRY_S = 25.0
 _TIMEOUT_S = 10.0
 _POLL_S = 0.05
-_AT_ONCE = 8
+_MAX_CONCURRENT = 8
 # A rate is measured over this long, or over this many frames of a fast camera.
 _MEASURE_S, _MEASURE_FRAMES = 3.0, 50
 # Smaller changes of a measured rate are jitter, which must not change a selection.
@@ -45,7 +45,7 @@ class VideoProbe:
         self._status_of = status_of
         self._lock = threading.Lock()
         self._closed = threading.Event()
-        self._known: dict[str, VideoProperties] = {}
+        self._cache: dict[str, VideoProperties] = {}
         self._valid_until: dict[str, float] = {}
 
     def properties(self, uris: Mapping[str, str]) -> dict[str, VideoProperties]:
@@ -58,13 +58,13 @@ class VideoProbe:
             closed = []
             for name, uri in uris.items():
                 status = self._status_of(name, uri)
-                if status is not None and (status.frames >= _MEASURE_FRAMES or uri in self._known):
+                if status is not None and (status.frames >= _MEASURE_FRAMES or uri in self._cache):
                     self._note(uri, status)
                 elif time.monotonic() >= self._valid_until.get(uri, 0.0):
                     closed.append((name, uri))
-            for start in range(0, len(closed), _AT_ONCE):
-                self._measure(dict(closed[start : start + _AT_ONCE]))
-            return {name: self._known.get(uri, VideoProperties()) for name, uri in uris.items()}
+            for start in range(0, len(closed), _MAX_CONCURRENT):
+                self._measure(dict(closed[start : start + _MAX_CONCURRENT]))
+            return {name: self._cache.get(uri, VideoProperties()) for name, uri in uris.items()}
 
     def close(self) -> None:
         """Aborts a measurement in progress."""
@@ -101,12 +101,12 @@ class VideoProbe:
     def _note(self, uri: str, status: CameraStatus) -> None:
         if not status.width:
             return
-        before = self._known.get(uri, VideoProperties()).fps
+        before = self._cache.get(uri, VideoProperties()).fps
         measured = float(round(status.fps, 0 if status.fps >= 2.75 else 1)) or before
         if before and measured and abs(measured - before) <= _JITTER * before:
             measured = before
         fps = parse_source(uri).fps or measured
-        self._known[uri] = VideoProperties(status.width, status.height, fps, status.codec or None)
+        self._cache[uri] = VideoProperties(status.width, status.height, fps, status.codec or None)
         self._valid_until[uri] = time.monotonic() + _VALID_S
 
 

@@ -61,7 +61,7 @@ class SimulatedAccelerator:
         """Stops accepting work for *model*. Queued work is still served."""
         self.residents.remove(model)
 
-    def has(self, model: int) -> bool:
+    def is_loaded(self, model: int) -> bool:
         """Returns whether *model*, or the one that it is a variant of, is loaded."""
         return model % len(MODELS) in self.residents
 
@@ -82,22 +82,22 @@ class SimulatedAccelerator:
             self._ended(job, False)
 
     def quote(self, model: int, items: int, release_ns: int, deadline_ns: int) -> int | None:
-        if not self.has(model):
+        if not self.is_loaded(model):
             return None
-        when = {"release_ns": release_ns, "deadline_ns": deadline_ns, "now_ns": self._engine.now}
+        timing = {"release_ns": release_ns, "deadline_ns": deadline_ns, "now_ns": self._engine.now}
         try:
-            return self._sched.quote(self._slots[model], items, **when)
+            return self._sched.quote(self._slots[model], items, **timing)
         except SchedulerFull:
             return None
 
     def reserve(
         self, model: int, items: int, release_ns: int, deadline_ns: int
     ) -> Reservation | None:
-        if self.dead or not self.has(model):
+        if self.dead or not self.is_loaded(model):
             return None
-        when = {"release_ns": release_ns, "deadline_ns": deadline_ns, "now_ns": self._engine.now}
+        timing = {"release_ns": release_ns, "deadline_ns": deadline_ns, "now_ns": self._engine.now}
         try:
-            reservation = self._sched.reserve(self._slots[model], items, **when)
+            reservation = self._sched.reserve(self._slots[model], items, **timing)
         except SchedulerFull:
             return None
         if reservation is not None:
@@ -158,12 +158,12 @@ class SimulatedAccelerator:
         """Starts the batches that are due and reports dropped jobs."""
         now = self._engine.now
         if not self._batch and not self.dead:
-            found = self._sched.next(0, now)
-            if isinstance(found, Batch):
-                self._start(found)
-            elif found and (found < self._wakes_at or self._wakes_at <= now):
-                self._wakes_at = found
-                self._engine.at(found, self._wake, found)
+            decision = self._sched.next(0, now)
+            if isinstance(decision, Batch):
+                self._start(decision)
+            elif decision and (decision < self._wakes_at or self._wakes_at <= now):
+                self._wakes_at = decision
+                self._engine.call_at(decision, self._wake, decision)
         for job, _ in self._sched.drops():
             self._drop_work(job)
             self._ended(job, False)
@@ -179,25 +179,25 @@ class SimulatedAccelerator:
         for job in batch.jobs:
             self._drop_work(job)
         model = self._model(batch.model)
-        takes = self._costs[model][batch.items - 1]
+        duration_ns = self._costs[model][batch.items - 1]
         self._batch = batch
-        self._runs_until = now + takes
-        self._engine.at(now + takes, self._complete, batch, takes)
+        self._runs_until = now + duration_ns
+        self._engine.call_at(now + duration_ns, self._complete, batch, duration_ns)
 
     def _model(self, slot: int) -> int:
-        return next(model for model, known in self._slots.items() if known == slot)
+        return next(model for model, model_slot in self._slots.items() if model_slot == slot)
 
-    def _complete(self, batch: Batch, takes: int) -> None:
+    def _complete(self, batch: Batch, duration_ns: int) -> None:
         if self.dead:
             return
         if (late_ns := self._runs_until - self._engine.now) > 0:
-            self._engine.at(self._runs_until, self._complete, batch, takes + late_ns)
+            self._engine.call_at(self._runs_until, self._complete, batch, duration_ns + late_ns)
             return
         self._remember(1.0)
         self._batch = None
         self.executed += len(batch.jobs)
-        self.busy_ns += takes
-        self._sched.done(batch.id, self._engine.now, took_ns=takes)
+        self.busy_ns += duration_ns
+        self._sched.done(batch.id, self._engine.now, took_ns=duration_ns)
         for job in batch.jobs:
             self._ended(job, True)
         self._continue()
@@ -238,7 +238,7 @@ class AcceleratorView(LocalScheduler):
 
     def cost_ns(self, model: int, items: int) -> int:
         index = INDEX[model]
-        if not self.accelerator.has(index):
+        if not self.accelerator.is_loaded(index):
             return 0
         return self.accelerator.service_ns(index, items)
 
@@ -246,7 +246,7 @@ class AcceleratorView(LocalScheduler):
         return [MODELS[index].number for index in self.accelerator.residents]
 
     def variant(self, model: int) -> int:
-        return model ^ 1 if self.accelerator.has(INDEX[model]) else 0
+        return model ^ 1 if self.accelerator.is_loaded(INDEX[model]) else 0
 
     def backlog_ns(self, now_ns: int) -> int:
         return self.accelerator.backlog_ns()

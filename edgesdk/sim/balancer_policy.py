@@ -119,7 +119,7 @@ class BalancerPolicy(DispatchPolicy):
 
     def _dispatch(self, member: _Member, group: int, arrival: GroupArrival) -> None:
         member.unread[arrival.app] -= 1
-        if not self._here(arrival.node, member):
+        if not self._is_alive(arrival.node, member):
             return
         now, groups = self.simulation.engine.now, [[group]]
         if self.simulation.parameters.device_ms:
@@ -129,7 +129,7 @@ class BalancerPolicy(DispatchPolicy):
                 group,
                 now,
                 deadline_ns=arrival.captured_ns + self._deadline_ns,
-                at_once=is_idle or member.balancer.is_overloaded(MODELS[0].number, now),
+                immediately=is_idle or member.balancer.is_overloaded(MODELS[0].number, now),
             )
         for joined in groups:
             self._place(member, joined)
@@ -167,17 +167,17 @@ class BalancerPolicy(DispatchPolicy):
         """Returns the number of the model to run on *group*."""
         return MODELS[arrival.model].number
 
-    def ended(self, node: int, job: int, ran: bool) -> None:
+    def ended(self, node: int, job: int, has_run: bool) -> None:
         member = self._members[node]
         visit = member.visits.pop(job)
         simulation = self.simulation
         if isinstance(visit, int):
-            if ran:
+            if has_run:
                 simulation.ledger.result(visit, simulation.engine.now)
             else:
                 simulation.ledger.drop(visit, "deadline")
         else:
-            self._answer(member, visit, "" if ran else "deadline")
+            self._answer(member, visit, "" if has_run else "deadline")
 
     def crashed(self, node: int) -> None:
         simulation = self.simulation
@@ -185,7 +185,9 @@ class BalancerPolicy(DispatchPolicy):
         self._members[node].visits.clear()
         for origin, member in enumerate(self._members):
             if any(visit.peer == node for visit in member.deliveries.values()):
-                simulation.engine.at(simulation.engine.now + _SILENCE_NS, self._lost, origin, node)
+                simulation.engine.call_at(
+                    simulation.engine.now + _SILENCE_NS, self._lost, origin, node
+                )
 
     def restarted(self, node: int) -> None:
         """Restarts the balancer of a node: it knows its old peers from its disk and greets them."""
@@ -221,20 +223,22 @@ class BalancerPolicy(DispatchPolicy):
             for action in actions:
                 self._act(node, member, action, now)
         timers = member.balancer.next_timer_ns, member.batcher.next_ns
-        wanted = min((at for at in timers if at is not None), default=None)
-        if wanted is not None and (wanted < member.wakes_at or member.wakes_at <= now):
-            member.wakes_at = max(wanted, now + 1)
-            self.simulation.engine.at(member.wakes_at, self._wake, node, member, member.wakes_at)
+        due_ns = min((time_ns for time_ns in timers if time_ns is not None), default=None)
+        if due_ns is not None and (due_ns < member.wakes_at or member.wakes_at <= now):
+            member.wakes_at = max(due_ns, now + 1)
+            self.simulation.engine.call_at(
+                member.wakes_at, self._wake, node, member, member.wakes_at
+            )
 
     def _wake(self, node: int, member: _Member, instant: int) -> None:
-        if instant == member.wakes_at and self._here(node, member):
+        if instant == member.wakes_at and self._is_alive(node, member):
             member.wakes_at = 0
             member.balancer.run_timers(self.simulation.engine.now)
             for joined in member.batcher.due(self.simulation.engine.now):
                 self._place(member, joined)
             self._drive(node)
 
-    def _here(self, node: int, member: _Member) -> bool:
+    def _is_alive(self, node: int, member: _Member) -> bool:
         return self._members[node] is member and self.simulation.alive[node]
 
     def _act(self, node: int, member: _Member, action: Action, now: int) -> None:
@@ -363,19 +367,19 @@ class BalancerPolicy(DispatchPolicy):
 
     def _load(self, node: int, member: _Member, model: int) -> None:
         local = member.local
-        held = len(local.accelerator.residents) + len(local.loading)
-        if held >= local.slots() or model in local.accelerator.residents:
+        resident_count = len(local.accelerator.residents) + len(local.loading)
+        if resident_count >= local.slots() or model in local.accelerator.residents:
             raise EdgeError(
-                f"the balancer of node {node} loads model {model} beside {held} of "
+                f"the balancer of node {node} loads model {model} beside {resident_count} of "
                 f"{local.slots()} (a bug in edgesdk)"
             )
         ready = self.simulation.engine.now + MODELS[model].load_ns
         local.loading[model] = ready
         self.simulation.loads.append(self.simulation.engine.now)
-        self.simulation.engine.at(ready, self._loaded, node, member, model)
+        self.simulation.engine.call_at(ready, self._loaded, node, member, model)
 
     def _loaded(self, node: int, member: _Member, model: int) -> None:
-        if self._here(node, member):
+        if self._is_alive(node, member):
             del member.local.loading[model]
             member.local.accelerator.load(model)
             member.balancer.models_changed(self.simulation.engine.now)
@@ -402,8 +406,8 @@ class BalancerPolicy(DispatchPolicy):
             simulation.control.add(
                 end, other, _HANDSHAKE_BYTES // 2 - MESSAGE_OVERHEAD, simulation.engine.now
             )
-        takes = _HANDSHAKE_TRIPS * simulation.network.latency_ns
-        simulation.engine.at(simulation.engine.now + takes, self._shaken, node, peer)
+        duration_ns = _HANDSHAKE_TRIPS * simulation.network.latency_ns
+        simulation.engine.call_at(simulation.engine.now + duration_ns, self._shaken, node, peer)
 
     def _shaken(self, node: int, peer: int) -> None:
         if self.simulation.alive[node] and self.simulation.alive[peer]:
@@ -428,7 +432,7 @@ def draw_views(simulation: Simulation, random: Random) -> list[list[int]]:
     """Draws 24 peers for each node: a third of its region, the rest from everywhere, at least 6
     holders of each model that its camera needs."""
     nodes = simulation.nodes
-    everyone = range(len(nodes))
+    all_nodes = range(len(nodes))
     regions: dict[int, list[int]] = {}
     holders: dict[int, list[int]] = {}
     for number, node in enumerate(nodes):
@@ -439,8 +443,8 @@ def draw_views(simulation: Simulation, random: Random) -> list[list[int]]:
     for number, node in enumerate(nodes):
         chosen: dict[int, None] = {}
 
-        def take(wanted: int, among: list[int] | range, chosen: dict[int, None] = chosen) -> None:
-            for peer in random.sample(among, min(wanted, len(among))):
+        def take(count: int, among: list[int] | range, chosen: dict[int, None] = chosen) -> None:
+            for peer in random.sample(among, min(count, len(among))):
                 chosen[peer] = None
 
         for model in dict.fromkeys((*node.models, *node.shifted)):
@@ -448,7 +452,7 @@ def draw_views(simulation: Simulation, random: Random) -> list[list[int]]:
         take(_VIEW // 3, regions[node.region])
         chosen.pop(number, None)
         while len(chosen) < min(_VIEW, len(nodes) - 1):
-            take(min(_VIEW, len(nodes)), everyone)
+            take(min(_VIEW, len(nodes)), all_nodes)
             chosen.pop(number, None)
         peers = list(chosen)
         views.append(peers[: max(_VIEW, 1)])

@@ -92,18 +92,18 @@ class Static(Dispatcher):
 
     def __init__(self, simulation: Simulation) -> None:
         super().__init__(simulation)
-        self._turn: dict[tuple[int, int], int] = {}
+        self._next_index: dict[tuple[int, int], int] = {}
 
     def choose(self, group: int, arrival: GroupArrival) -> int | None:
         holders = self.holders.get(arrival.model)
         if not holders:
             return None
         key = arrival.node, arrival.model
-        turn = self._turn.get(key)
-        if turn is None:
-            turn = self.random.randrange(len(holders))
-        self._turn[key] = (turn + 1) % len(holders)
-        return holders[turn]
+        index = self._next_index.get(key)
+        if index is None:
+            index = self.random.randrange(len(holders))
+        self._next_index[key] = (index + 1) % len(holders)
+        return holders[index]
 
 
 class Weighted(Dispatcher):
@@ -112,8 +112,11 @@ class Weighted(Dispatcher):
     def __init__(self, simulation: Simulation) -> None:
         super().__init__(simulation)
         self._speeds = {
-            model: [1e9 / self.costs[node][model][simulation.parameters.group - 1] for node in who]
-            for model, who in self.holders.items()
+            model: [
+                1e9 / self.costs[node][model][simulation.parameters.group - 1]
+                for node in model_holders
+            ]
+            for model, model_holders in self.holders.items()
         }
 
     def choose(self, group: int, arrival: GroupArrival) -> int | None:
@@ -149,7 +152,9 @@ class Overflow(Dispatcher):
 
     def start(self) -> None:
         for node in range(len(self.views)):
-            self.simulation.engine.at(self.random.randrange(self.period_ns), self._tell, node)
+            self.simulation.engine.call_at(
+                self.random.randrange(self.period_ns), self._report_load, node
+            )
 
     def restarted(self, node: int) -> None:
         self.digests[node] = None
@@ -158,21 +163,21 @@ class Overflow(Dispatcher):
         if self.fits_at_home(group, arrival):
             return arrival.node
         now = self.simulation.engine.now
-        left = self.simulation.ledger.deadline_ns(group) - now
-        able = [
+        remaining_ns = self.simulation.ledger.deadline_ns(group) - now
+        candidates = [
             peer
             for peer in self.views[arrival.node]
             if self.holds(peer, arrival.model)
             and (digest := self.digests[peer]) is not None
             and now - digest.at_ns <= 3 * self.period_ns
-            and self.remote_ns(arrival, peer) <= left
+            and self.remote_ns(arrival, peer) <= remaining_ns
         ]
-        if able:
-            return self.pick(able, arrival)
+        if candidates:
+            return self.pick(candidates, arrival)
         return arrival.node if self.holds(arrival.node, arrival.model) else None
 
-    def pick(self, able: list[int], arrival: GroupArrival) -> int:
-        return self.random.choice(able)
+    def pick(self, candidates: list[int], arrival: GroupArrival) -> int:
+        return self.random.choice(candidates)
 
     def expected_ns(self, peer: int, arrival: GroupArrival) -> int:
         """When *peer* would end the group, by its digest."""
@@ -180,10 +185,10 @@ class Overflow(Dispatcher):
         backlog = digest.backlog_ns if digest else 0
         return backlog + self.remote_ns(arrival, peer)
 
-    def _tell(self, node: int) -> None:
+    def _report_load(self, node: int) -> None:
         simulation = self.simulation
         now = simulation.engine.now
-        simulation.engine.at(now + self.period_ns, self._tell, node)
+        simulation.engine.call_at(now + self.period_ns, self._report_load, node)
         if not simulation.alive[node]:
             return
         self.digests[node] = _Digest(now, simulation.accelerators[node].backlog_ns())
@@ -198,16 +203,16 @@ class UniformRandom(Overflow):
 class TwoChoices(Overflow):
     """The better of two random holders of the view, by stale digests."""
 
-    def pick(self, able: list[int], arrival: GroupArrival) -> int:
-        two = self.random.sample(able, min(2, len(able)))
+    def pick(self, candidates: list[int], arrival: GroupArrival) -> int:
+        two = self.random.sample(candidates, min(2, len(candidates)))
         return min(two, key=lambda peer: self.expected_ns(peer, arrival))
 
 
 class Argmin(Overflow):
     """The best holder of the view, by stale digests: it herds."""
 
-    def pick(self, able: list[int], arrival: GroupArrival) -> int:
-        return min(able, key=lambda peer: self.expected_ns(peer, arrival))
+    def pick(self, candidates: list[int], arrival: GroupArrival) -> int:
+        return min(candidates, key=lambda peer: self.expected_ns(peer, arrival))
 
 
 _STATE_BYTES = 32
@@ -222,7 +227,7 @@ class Distream(Overflow):
     """
 
     period_s = 0.5
-    _most_items = 15
+    _max_items = 15
     _threshold = 0.1
 
     def __init__(self, simulation: Simulation) -> None:
@@ -232,33 +237,33 @@ class Distream(Overflow):
 
     def choose(self, group: int, arrival: GroupArrival) -> int | None:
         home = arrival.node
-        held = self.holds(home, arrival.model)
+        is_resident = self.holds(home, arrival.model)
         allowed = self._allowed[home]
         for peer, items in allowed.items():
             if items >= arrival.items and self.holds(peer, arrival.model):
                 busy = self.simulation.accelerators[home].backlog_ns()
-                if held and busy <= self._backlog(peer) + self.remote_ns(arrival, peer):
+                if is_resident and busy <= self._backlog(peer) + self.remote_ns(arrival, peer):
                     continue
                 allowed[peer] = items - arrival.items
                 return peer
-        return home if held else super().choose(group, arrival)
+        return home if is_resident else super().choose(group, arrival)
 
     def _backlog(self, peer: int) -> int:
         digest = self.digests[peer]
         return digest.backlog_ns if digest else 0
 
-    def _tell(self, node: int) -> None:
-        super()._tell(node)
+    def _report_load(self, node: int) -> None:
+        super()._report_load(node)
         if not self.simulation.alive[node]:
             return
-        mine = self.simulation.accelerators[node].backlog_ns()
+        own_load = self.simulation.accelerators[node].backlog_ns()
         loads = {peer: self._backlog(peer) for peer in self.views[node] if self.digests[peer]}
-        everyone = [mine, *loads.values()]
-        mean = sum(everyone) / len(everyone)
+        all_loads = [own_load, *loads.values()]
+        mean = sum(all_loads) / len(all_loads)
         self._allowed[node] = {}
-        if mean and max(everyone) / mean - 1 > self._threshold and mine > mean:
+        if mean and max(all_loads) / mean - 1 > self._threshold and own_load > mean:
             lightest = sorted(loads, key=lambda peer: (loads[peer], peer))
-            self._allowed[node] = dict.fromkeys(lightest[:4], self._most_items)
+            self._allowed[node] = dict.fromkeys(lightest[:4], self._max_items)
 
 
 class VideoJam(Overflow):
@@ -284,15 +289,17 @@ class VideoJam(Overflow):
             return home
         return super().choose(group, arrival)
 
-    def pick(self, able: list[int], arrival: GroupArrival) -> int:
-        return self.random.choices(able, [max(self._spare[peer], 0.01) for peer in able])[0]
+    def pick(self, candidates: list[int], arrival: GroupArrival) -> int:
+        return self.random.choices(
+            candidates, [max(self._spare[peer], 0.01) for peer in candidates]
+        )[0]
 
     def _share_kept(self, home: int) -> float:
         predicted = self._level[home] + self._trend[home]
         return 1.0 if predicted <= 1.0 else 1.0 / predicted
 
-    def _tell(self, node: int) -> None:
-        super()._tell(node)
+    def _report_load(self, node: int) -> None:
+        super()._report_load(node)
         offered = self._work[node] / self.period_ns
         self._work[node] = 0
         # Holt's linear smoothing.

@@ -16,7 +16,7 @@ class EventQueue:
         self._order = 0
         self._calls: list[tuple[int, int, Callable[..., None], tuple[Any, ...]]] = []
 
-    def at(self, instant: int, call: Callable[..., None], *arguments: Any) -> None:
+    def call_at(self, instant: int, call: Callable[..., None], *arguments: Any) -> None:
         """Schedules a call at *instant*, or now if that has passed.
 
         Calls cannot be cancelled, so each must check whether it still applies.

@@ -15,7 +15,7 @@ from typing import Protocol
 import numpy as np
 from numpy.typing import NDArray
 
-from edgesdk.planner.autoscaler import NOWHERE, Decisions, RentableMachine, RunningFleet
+from edgesdk.planner.autoscaler import NOWHERE, Decisions, LaunchableType, RunningFleet
 
 Floats = NDArray[np.float64]
 Ints = NDArray[np.int64]
@@ -175,40 +175,40 @@ def fleet_of(day: Day, machines: int) -> RunningFleet:
 
 
 class _Run:
-    def __init__(self, day: Day, fleet: RunningFleet, kinds: Sequence[RentableMachine]) -> None:
+    def __init__(self, day: Day, fleet: RunningFleet, kinds: Sequence[LaunchableType]) -> None:
         self.day = day
         self.fleet = fleet
         self.kinds = kinds
         self.runs_on: Ints = np.full(len(day.kind), NOWHERE, np.int64)
         self.program = np.array([kind.program for kind in day.kinds])[day.kind]
         self.served = {kind.program: 0.0 for kind in day.kinds}
-        self.wanted = {kind.program: 0.0 for kind in day.kinds}
+        self.desired = {kind.program: 0.0 for kind in day.kinds}
         self.machine_minutes = 0
         self.overloaded = 0
         self.seconds: dict[int, tuple[float, float]] = {}
         self.per_second = 0.0
         self.hourly = 0.0
         self.migrations = self.flapping = self.restarts = self.boots = self.releases = 0
-        self.most = 0
+        self.peak_machines = 0
         self.leaving: set[int] = set()
 
     def start(self, machine: int, kind: int, now_s: float, ready_s: float) -> None:
         fleet = self.fleet
-        fleet.there[machine] = True
+        fleet.present[machine] = True
         fleet.kind[machine] = kind
         fleet.capacity[machine] = self.kinds[kind].capacity
         fleet.price[machine] = self.kinds[kind].price
-        fleet.began_s[machine] = now_s
+        fleet.launched_s[machine] = now_s
         fleet.ready_s[machine] = ready_s
 
     def end(self, machine: int, now_s: float) -> None:
         """Pays for it."""
         fleet = self.fleet
-        lasted = now_s - float(fleet.began_s[machine])
+        lasted = now_s - float(fleet.launched_s[machine])
         price = float(fleet.price[machine])
         self.per_second += price * lasted / 3600
         self.hourly += price * max(1, math.ceil(lasted / 3600 - 1e-9))
-        fleet.there[machine] = False
+        fleet.present[machine] = False
         fleet.capacity[machine] = 0
         fleet.price[machine] = 0
         self.leaving.discard(machine)
@@ -220,7 +220,7 @@ class _Run:
             self.boots += 1
         for move in decisions.moves:
             before = fleet.machine[move.stream]
-            if before != NOWHERE and fleet.there[before]:
+            if before != NOWHERE and fleet.present[before]:
                 self.migrations += 1
                 self.flapping += bool(now_s - fleet.moved_s[move.stream] < _SOON_S)
                 fleet.moved_s[move.stream] = now_s
@@ -234,7 +234,7 @@ class _Run:
         now_s = minute * 60.0
         active = fleet.active
         target = fleet.machine
-        ready = fleet.there & (fleet.ready_s <= now_s)
+        ready = fleet.present & (fleet.ready_s <= now_s)
         can = active & (target != NOWHERE) & (target != self.runs_on)
         can[can] = ready[target[can]]
         gap = np.where(fleet.stateless, GAP_STATELESS_S, GAP_STATEFUL_S)
@@ -248,35 +248,35 @@ class _Run:
         measured = np.column_stack([cpu, self.day.memory])
         used = fleet.sums(measured, self.runs_on)
         capacity = np.maximum(fleet.capacity, 1e-12)
-        over = (used > OVERLOAD * capacity).any(axis=1) & ready
-        self.overloaded += int(over.sum())
+        is_overloaded = (used > OVERLOAD * capacity).any(axis=1) & ready
+        self.overloaded += int(is_overloaded.sum())
         self.machine_minutes += int(ready.sum())
         slower = np.minimum(1.0, (capacity / np.maximum(used, 1e-12)).min(axis=1))
         placed = active & (self.runs_on != NOWHERE)
         rate[placed] *= slower[self.runs_on[placed]]
         rate[~placed] = 0.0
         for program in self.served:
-            mine = active & (self.program == program)
-            self.served[program] += float(rate[mine].sum())
-            self.wanted[program] += int(mine.sum())
-        self.most = max(self.most, int(fleet.there.sum()))
+            in_program = active & (self.program == program)
+            self.served[program] += float(rate[in_program].sum())
+            self.desired[program] += int(in_program.sum())
+        self.peak_machines = max(self.peak_machines, int(fleet.present.sum()))
         fleet.observe(now_s, measured)
 
     def come_and_go(self, minute: int) -> None:
         fleet = self.fleet
         active = self.day.active(minute)
-        gone = fleet.active & ~active
-        fleet.machine[gone] = NOWHERE
-        self.runs_on[gone] = NOWHERE
-        came = active & ~fleet.active
-        fleet.started_s[came] = minute * 60.0
+        departed = fleet.active & ~active
+        fleet.machine[departed] = NOWHERE
+        self.runs_on[departed] = NOWHERE
+        arrived = active & ~fleet.active
+        fleet.started_s[arrived] = minute * 60.0
         fleet.active[:] = active
 
     def lose(self, draw: float, now_s: float) -> None:
         """A machine dies; which is decided by *draw* in [0, 1)."""
         fleet = self.fleet
-        there = np.flatnonzero(fleet.there & (fleet.ready_s <= now_s))
-        machine = int(there[int(draw * len(there))])
+        running = np.flatnonzero(fleet.present & (fleet.ready_s <= now_s))
+        machine = int(running[int(draw * len(running))])
         lost = fleet.active & ((fleet.machine == machine) | (self.runs_on == machine))
         self.restarts += int(lost.sum())
         fleet.machine[lost & (fleet.machine == machine)] = NOWHERE
@@ -287,7 +287,7 @@ class _Run:
 def run_day(
     day: Day,
     policy: Policy,
-    kinds: Sequence[RentableMachine],
+    kinds: Sequence[LaunchableType],
     initial: Sequence[tuple[int, Ints]],
     *,
     machines: int = 256,
@@ -312,12 +312,12 @@ def run_day(
         total += int(fleet.active.sum())
         run.carry_out(policy.step(now_s, fleet), now_s)
     machine_mean = run.machine_minutes / MINUTES
-    for left in np.flatnonzero(fleet.there):
-        run.end(int(left), MINUTES * 60.0)
+    for machine_slot in np.flatnonzero(fleet.present):
+        run.end(int(machine_slot), MINUTES * 60.0)
     return DayResult(
         usd_per_second_billing=run.per_second,
         usd_hourly_billing=run.hourly,
-        eta={name: run.served[name] / max(run.wanted[name], 1) for name in run.served},
+        eta={name: run.served[name] / max(run.desired[name], 1) for name in run.served},
         overloaded=run.overloaded / max(run.machine_minutes, 1),
         migrations=run.migrations,
         migrations_a_stream=run.migrations / (total / MINUTES),
@@ -326,11 +326,11 @@ def run_day(
         boots=run.boots,
         releases=run.releases,
         machines_mean=machine_mean,
-        machines_most=run.most,
+        machines_most=run.peak_machines,
     )
 
 
-def clairvoyant_usd(day: Day, kinds: Sequence[RentableMachine]) -> float:
+def clairvoyant_usd(day: Day, kinds: Sequence[LaunchableType]) -> float:
     """Returns the minimum cost of 24 hourly fleets, each sized for its hour's busiest minute.
 
     Streams are divisible and move for free, so this is a lower bound for hourly billing.
@@ -346,7 +346,7 @@ def clairvoyant_usd(day: Day, kinds: Sequence[RentableMachine]) -> float:
     return total
 
 
-def fluid_usd(kinds: Sequence[RentableMachine], need: tuple[float, float]) -> float:
+def fluid_usd(kinds: Sequence[LaunchableType], need: tuple[float, float]) -> float:
     """Returns the minimum dollars per hour for a total capacity of *need* (two resources).
 
     A linear program with two rows: one of its optima uses at most two kinds.

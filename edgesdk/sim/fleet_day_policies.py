@@ -15,8 +15,8 @@ from edgesdk.planner.autoscaler import (
     AutoscalerSettings,
     Boot,
     Decisions,
+    LaunchableType,
     Migration,
-    RentableMachine,
     RunningFleet,
     in_order_of_preference,
 )
@@ -38,31 +38,31 @@ _RESOURCES = (Resource("cpu", "cores", 1_000_000), Resource("memory", "GB", 1_00
 
 
 def ffod_fleet(
-    day: Day, kinds: Sequence[RentableMachine], cpu: Floats, active: Bools, share: float
+    day: Day, kinds: Sequence[LaunchableType], cpu: Floats, active: Bools, share: float
 ) -> InitialFleet:
     """The paper's ST4: first fit of ordered deviations, each program on its cheapest type.
 
     *cpu* is each stream's assumed requirement. A class uses the maximum of its streams.
     """
-    made: InitialFleet = []
+    initial: InitialFleet = []
     program = np.array([kind.program for kind in day.kinds])[day.kind]
     for name in dict.fromkeys(kind.program for kind in day.kinds):
-        mine = active & (program == name)
+        in_program = active & (program == name)
         fleets = []
         for kind in kinds:
-            members = _members(day, mine)
+            members = _members(day, in_program)
             problem = _problem(day, [kind], cpu, members, np.max, (share, share))
             items = make_items(problem)
             packed = first_fit(items, in_order(items, "ordered deviation"), RULES["cheapest"])
             fleets.append((packed.microusd, kind, items.machines(packed.patterns), members))
         _, kind, machines, members = min(fleets, key=lambda fleet: fleet[0])
-        made += _drawn(machines, members, [k.name for k in kinds])
-    return made
+        initial += _drawn(machines, members, [k.name for k in kinds])
+    return initial
 
 
 def planned_fleet(
     day: Day,
-    kinds: Sequence[RentableMachine],
+    kinds: Sequence[LaunchableType],
     cpu: Floats,
     active: Bools,
     shares: tuple[float, float],
@@ -81,31 +81,34 @@ def planned_fleet(
 
 def _members(day: Day, active: Bools) -> dict[str, list[int]]:
     """The streams of each class, those of its zones evenly among each other."""
-    found = {}
+    by_class = {}
     for index, kind in enumerate(day.kinds):
         streams = np.flatnonzero(active & (day.kind == index))
         rank = np.zeros(len(streams))
         for zone in range(len(day.settings.zones)):
-            here = day.zone[streams] == zone
-            rank[here] = (np.arange(int(here.sum())) + 0.5) / max(int(here.sum()), 1)
+            in_zone = day.zone[streams] == zone
+            rank[in_zone] = (np.arange(int(in_zone.sum())) + 0.5) / max(int(in_zone.sum()), 1)
         if len(streams):
-            found[kind.name] = [int(s) for s in streams[np.argsort(rank, kind="stable")]]
-    return found
+            by_class[kind.name] = [int(s) for s in streams[np.argsort(rank, kind="stable")]]
+    return by_class
 
 
 def _problem(
     day: Day,
-    kinds: Sequence[RentableMachine],
+    kinds: Sequence[LaunchableType],
     cpu: Floats,
     members: Mapping[str, list[int]],
-    of: Callable[[Floats], np.floating],
+    statistic: Callable[[Floats], np.floating],
     shares: tuple[float, float],
 ) -> Problem:
     classes = tuple(
         StreamClass(
             name,
             len(streams),
-            (int(np.ceil(of(cpu[streams]) * 1e6)), int(np.ceil(day.memory[streams[0]] * 1e6))),
+            (
+                int(np.ceil(statistic(cpu[streams]) * 1e6)),
+                int(np.ceil(day.memory[streams[0]] * 1e6)),
+            ),
         )
         for name, streams in members.items()
     )
@@ -124,11 +127,13 @@ def _problem(
 def _drawn(
     machines: Sequence[Machine], members: Mapping[str, list[int]], names: Sequence[str]
 ) -> InitialFleet:
-    left = {name: list(streams) for name, streams in members.items()}
+    remaining = {name: list(streams) for name, streams in members.items()}
     return [
         (
             names.index(machine.type),
-            np.array([left[c].pop() for c, n in machine.streams.items() for _ in range(n)], int),
+            np.array(
+                [remaining[c].pop() for c, n in machine.streams.items() for _ in range(n)], int
+            ),
         )
         for machine in machines
     ]
@@ -143,22 +148,22 @@ class _FirstFit:
     """Streams go to the first machine with room, else to a new one, by the paper's FFOD."""
 
     def __init__(
-        self, fleet: RunningFleet, need: Floats, kinds: tuple[RentableMachine, ...]
+        self, fleet: RunningFleet, need: Floats, kinds: tuple[LaunchableType, ...]
     ) -> None:
         self.fleet = fleet
         self.need = need
         self.kinds = kinds
         self.machine = fleet.machine.copy()
         self.capacity = fleet.capacity.copy()
-        self.there = fleet.there.copy()
+        self.present = fleet.present.copy()
         self.used = fleet.sums(need, self.machine)
         self.boots: list[Boot] = []
 
     def place(self, stream: int) -> None:
         need = self.need[stream]
-        fits = self.there & (self.used + need <= OVERLOAD * self.capacity).all(axis=1)
-        found = np.flatnonzero(fits)
-        machine = int(found[0]) if len(found) else self._boot(need)
+        fits = self.present & (self.used + need <= OVERLOAD * self.capacity).all(axis=1)
+        candidates = np.flatnonzero(fits)
+        machine = int(candidates[0]) if len(candidates) else self._boot(need)
         if machine != NOWHERE:
             self.put(stream, machine)
 
@@ -172,7 +177,7 @@ class _FirstFit:
 
     def _boot(self, need: Floats) -> int:
         """The kind that is cheapest for each of such streams that it would hold."""
-        free = np.flatnonzero(~self.there)
+        free = np.flatnonzero(~self.present)
         if not len(free):
             return NOWHERE
         rooms = OVERLOAD * np.array([kind.capacity for kind in self.kinds])
@@ -180,7 +185,7 @@ class _FirstFit:
         prices = np.array([kind.price for kind in self.kinds])
         kind = int(np.argmin(np.where(holds >= 1, prices / np.maximum(holds, 1), np.inf)))
         machine = int(free[0])
-        self.there[machine] = True
+        self.present[machine] = True
         self.capacity[machine] = self.kinds[kind].capacity
         self.boots.append(Boot(machine, kind))
         return machine
@@ -197,7 +202,7 @@ class StaticFleet:
     *need* is each stream's peak requirement, shape (streams, resources).
     """
 
-    def __init__(self, kinds: tuple[RentableMachine, ...], need: Floats) -> None:
+    def __init__(self, kinds: tuple[LaunchableType, ...], need: Floats) -> None:
         self._kinds = kinds
         self._need = need
 
@@ -216,15 +221,15 @@ class PaperRules:
     its streams fit elsewhere. Both rules place streams by first fit.
     """
 
-    def __init__(self, kinds: tuple[RentableMachine, ...]) -> None:
+    def __init__(self, kinds: tuple[LaunchableType, ...]) -> None:
         self._kinds = kinds
         self._idle_since: dict[int, float] = {}
 
     def step(self, now_s: float, fleet: RunningFleet) -> Decisions:
         fit = _FirstFit(fleet, fleet.measured.copy(), self._kinds)
         waiting = [int(s) for s in np.flatnonzero(fleet.active & (fleet.machine == NOWHERE))]
-        over = (fit.used > OVERLOAD * fit.capacity).any(axis=1) & fleet.there
-        for machine in np.flatnonzero(over):
+        is_overloaded = (fit.used > OVERLOAD * fit.capacity).any(axis=1) & fleet.present
+        for machine in np.flatnonzero(is_overloaded):
             scarce = int(np.argmax(fit.used[machine] / fit.capacity[machine]))
             streams = np.flatnonzero(fleet.active & (fleet.machine == machine))
             for stream in in_order_of_preference(fleet, streams, fit.need[:, scarce]):
@@ -237,7 +242,7 @@ class PaperRules:
         return fit.decisions(self._release(now_s, fleet, fit))
 
     def _release(self, now_s: float, fleet: RunningFleet, fit: _FirstFit) -> tuple[int, ...]:
-        ready = fleet.there & (fleet.ready_s <= now_s)
+        ready = fleet.present & (fleet.ready_s <= now_s)
         idle = ready & (fit.used < IDLE * np.maximum(fit.capacity, 1e-12)).all(axis=1)
         self._idle_since = {
             int(machine): self._idle_since.get(int(machine), now_s)
@@ -248,16 +253,16 @@ class PaperRules:
                 continue
             streams = np.flatnonzero(fleet.active & (fit.machine == machine))
             before = fit.machine.copy(), fit.used.copy(), len(fit.boots)
-            fit.there[machine] = False
+            fit.present[machine] = False
             for stream in streams:
                 fit.place(int(stream))
             if len(fit.boots) == before[2]:
                 return (machine,)
             fit.machine, fit.used = before[0], before[1]
             for boot in fit.boots[before[2] :]:
-                fit.there[boot.machine] = False
+                fit.present[boot.machine] = False
             del fit.boots[before[2] :]
-            fit.there[machine] = True
+            fit.present[machine] = True
         return ()
 
 
@@ -328,30 +333,30 @@ def _usd(result: DayResult, billing: str) -> float:
 
 
 def _streams() -> tuple[StreamKind, ...]:
-    found = []
-    for one in builtin_scenarios().scenarios[_SCENARIO].classes:
-        width, _, height = one.resolution.partition("x")
-        found.append(
+    streams = []
+    for stream_class in builtin_scenarios().scenarios[_SCENARIO].classes:
+        width, _, height = stream_class.resolution.partition("x")
+        streams.append(
             StreamKind(
-                program=one.program,
-                name=f"{one.program}@{one.resolution}",
-                count=one.streams,
-                cpu=one.cpu_microcores / 1e6,
-                memory=one.mem_kb / 1e6,
-                fps=one.fps,
+                program=stream_class.program,
+                name=f"{stream_class.program}@{stream_class.resolution}",
+                count=stream_class.streams,
+                cpu=stream_class.cpu_microcores / 1e6,
+                memory=stream_class.mem_kb / 1e6,
+                fps=stream_class.fps,
                 pixels=int(width) * int(height),
-                stateless=one.program in _STATELESS,
-                busiest=_BUSIEST_HOUR[one.program],
+                stateless=stream_class.program in _STATELESS,
+                busiest=_BUSIEST_HOUR[stream_class.program],
             )
         )
-    return tuple(found)
+    return tuple(streams)
 
 
-def _kinds() -> tuple[RentableMachine, ...]:
+def _kinds() -> tuple[LaunchableType, ...]:
     scenarios = builtin_scenarios()
     allowed = scenarios.scenarios[_SCENARIO].types
     return tuple(
-        RentableMachine(kind.name, (float(kind.cores), float(kind.mem_gb)), kind.usd_per_hour)
+        LaunchableType(kind.name, (float(kind.cores), float(kind.mem_gb)), kind.usd_per_hour)
         for kind in scenarios.instance_types
         if kind.name in allowed
     )

@@ -21,17 +21,19 @@ def pooled(workload: Workload) -> float:
     warm = round(parameters.warm_up_s * 1e9)
     kinds = {node.kind for node in workload.nodes}
     prices, costs = workload.pool.prices, workload.service.costs
-    known: dict[tuple[int, int, int], float | None] = {}
+    cache: dict[tuple[int, int, int], float | None] = {}
 
-    def work(model: int, items: int, left: int) -> float | None:
+    def work(model: int, items: int, remaining_ns: int) -> float | None:
         """Of a frame, in ns of the whole pool; None if no class could end the group."""
-        able = [kind for kind in kinds if costs[kind][model][items - 1] <= left]
-        if not able:
+        fast_enough = [kind for kind in kinds if costs[kind][model][items - 1] <= remaining_ns]
+        if not fast_enough:
             return None
-        key = (model, items, sum(1 << kind for kind in able))
-        if key not in known:
-            known[key] = min(prices[kind] * costs[kind][model][BATCH - 1] / BATCH for kind in able)
-        return known[key]
+        key = (model, items, sum(1 << kind for kind in fast_enough))
+        if key not in cache:
+            cache[key] = min(
+                prices[kind] * costs[kind][model][BATCH - 1] / BATCH for kind in fast_enough
+            )
+        return cache[key]
 
     frames = shed = 0.0
     free_at = 0.0
@@ -40,21 +42,21 @@ def pooled(workload: Workload) -> float:
         counts = arrival.captured_ns >= warm
         frames += arrival.items if counts else 0
         deadline = arrival.captured_ns + limit
-        each = work(arrival.model, arrival.items, deadline - arrival.at_ns)
-        if each is None:
+        frame_work = work(arrival.model, arrival.items, deadline - arrival.at_ns)
+        if frame_work is None:
             shed += arrival.items if counts else 0
             continue
         if free_at <= arrival.at_ns:
             busy.clear()
             free_at = float(arrival.at_ns)
-        free_at += each * arrival.items
-        heapq.heappush(busy, (-each, order, float(arrival.items), counts))
+        free_at += frame_work * arrival.items
+        heapq.heappush(busy, (-frame_work, order, float(arrival.items), counts))
         while free_at > deadline and busy:
-            cost, number, left, counted = heapq.heappop(busy)
-            part = min(left, (free_at - deadline) / -cost) if cost else left
+            cost, number, frames_left, counted = heapq.heappop(busy)
+            part = min(frames_left, (free_at - deadline) / -cost) if cost else frames_left
             free_at += cost * part
             shed += part if counted else 0.0
-            if left > part:
-                heapq.heappush(busy, (cost, number, left - part, counted))
+            if frames_left > part:
+                heapq.heappush(busy, (cost, number, frames_left - part, counted))
                 break
     return 1.0 - shed / frames if frames else 1.0

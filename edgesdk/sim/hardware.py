@@ -141,6 +141,6 @@ class PooledCapacity:
             light_speed -= of_light
             heavy_speed += of_heavy
         worth_light = 1 / (light + heavy * ratio)
-        worth = [max(a, b * ratio) * worth_light for a, b in speeds]
-        self.rate = sum(count * value for count, value in zip(counts, worth, strict=True))
-        self.prices = [value / self.rate for value in worth]
+        values = [max(a, b * ratio) * worth_light for a, b in speeds]
+        self.rate = sum(count * value for count, value in zip(counts, values, strict=True))
+        self.prices = [value / self.rate for value in values]

@@ -19,13 +19,13 @@ class SimulatedHost:
         self._engine, self._steal = engine, steal
         self._free_ns = 0
 
-    def run(self, takes_ns: int, then: Callable[..., None], *arguments: Any) -> None:
-        """Calls *then* once the work is done; at once if it takes no time."""
+    def run(self, takes_ns: int, on_done: Callable[..., None], *arguments: Any) -> None:
+        """Calls *on_done* once the work is done; at once if it takes no time."""
         if not takes_ns:
-            then(*arguments)
+            on_done(*arguments)
             return
         self._free_ns = max(self._free_ns, self._engine.now) + takes_ns
-        self._engine.at(self._free_ns, then, *arguments)
+        self._engine.call_at(self._free_ns, on_done, *arguments)
         if self._steal is not None:
             self._steal(takes_ns)
 

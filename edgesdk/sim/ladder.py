@@ -7,7 +7,7 @@ from dataclasses import replace
 from edgesdk.balance.ladder import PERIOD_NS, LadderPolicy, Rung
 from edgesdk.sim.balancer_policy import BalancerPolicy
 from edgesdk.sim.hardware import MODELS, variant_number
-from edgesdk.sim.simulation import AWAY, OK, OPEN, Simulation
+from edgesdk.sim.simulation import CAMERA_AWAY, OK, OPEN, Simulation
 from edgesdk.sim.workload import GroupArrival, Workload, seeded
 
 RUNGS = ((1.0, 1.0), (0.964, 0.768), (0.880, 0.377), (0.740, 0.235))
@@ -45,7 +45,7 @@ class LadderBalancerPolicy(BalancerPolicy):
         for node in range(len(self._ladders)):
             # Nodes were not started in step.
             first = PERIOD_NS + PERIOD_NS * node // len(self._ladders)
-            self.simulation.engine.at(first, self._update, node)
+            self.simulation.engine.call_at(first, self._update, node)
 
     def _model(self, group: int, arrival: GroupArrival) -> int:
         rung = self._ladders[arrival.node].rung(arrival.model)
@@ -56,15 +56,15 @@ class LadderBalancerPolicy(BalancerPolicy):
     def _update(self, node: int) -> None:
         simulation = self.simulation
         ladder, balancer = self._ladders[node], self._members[node].balancer
-        still = []
+        still_open = []
         for group in self._open[node]:
             end, arrival = simulation.ledger.ends[group], simulation.arrivals[group]
             if end == OPEN:
-                still.append(group)
-            elif end != AWAY:
+                still_open.append(group)
+            elif end != CAMERA_AWAY:
                 ladder.record(arrival.items, arrival.items * (end != OK))
-        self._open[node] = still
+        self._open[node] = still_open
         now = simulation.engine.now
         ladder.update(balancer.pressures(now), simulation.accelerators[node].utilisation(), now)
         balancer.pressure = ladder.pressure
-        simulation.engine.at(now + PERIOD_NS, self._update, node)
+        simulation.engine.call_at(now + PERIOD_NS, self._update, node)

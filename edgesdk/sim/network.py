@@ -30,27 +30,27 @@ class NetworkLink:
 class Transfer:
     """A transfer in progress. *arrived* is called with *arguments* when it completes."""
 
-    __slots__ = ("arguments", "arrived", "begun", "cancelled", "ends", "hop", "size", "way")
+    __slots__ = ("arguments", "arrived", "cancelled", "ends", "has_started", "hop", "route", "size")
 
     def __init__(
         self,
         size: int,
-        way: list[NetworkLink],
+        route: list[NetworkLink],
         arrived: Callable[..., None],
         arguments: tuple[Any, ...],
     ) -> None:
         self.size = size
-        self.way = way
+        self.route = route
         self.arrived = arrived
         self.arguments = arguments
         self.hop = 0
         self.ends = 0
-        self.begun = False
+        self.has_started = False
         self.cancelled = False
 
     def cancel(self) -> bool:
         """Takes it out of its first queue; False if bytes have already left."""
-        if self.begun or self.cancelled:
+        if self.has_started or self.cancelled:
             return False
         self.cancelled = True
         return True
@@ -79,19 +79,24 @@ class Network:
         self.up = [NetworkLink(uplink) for _ in range(count)] if uplink else []
         self.down = [NetworkLink(uplink) for _ in range(count)] if uplink else []
 
-    def way(self, source: int, target: int) -> list[NetworkLink]:
+    def route(self, source: int, target: int) -> list[NetworkLink]:
         """Returns the links from node to node. In a cell the access point repeats everything:
         frames between two of its nodes take its air twice."""
-        here, there = self._regions[source], self._regions[target]
-        if self.up and here != there:
-            return [self.out[source], self.up[here], self.down[there], self.into[target]]
+        source_region, target_region = self._regions[source], self._regions[target]
+        if self.up and source_region != target_region:
+            return [
+                self.out[source],
+                self.up[source_region],
+                self.down[target_region],
+                self.into[target],
+            ]
         return [self.out[source], self.into[target]]
 
     def send(
         self, source: int, target: int, size: int, arrived: Callable[..., None], *arguments: Any
     ) -> Transfer:
-        transfer = Transfer(size, self.way(source, target), arrived, arguments)
-        self._join(transfer, transfer.way[0])
+        transfer = Transfer(size, self.route(source, target), arrived, arguments)
+        self._join(transfer, transfer.route[0])
         return transfer
 
     def message(
@@ -101,14 +106,14 @@ class Network:
         if self._behind_data:
             self.send(source, target, size, arrived, *arguments)
         else:
-            takes = round(size * self.out[source].ns_per_byte) + self.latency_ns
-            self._engine.at(self._engine.now + takes, arrived, *arguments)
+            duration_ns = round(size * self.out[source].ns_per_byte) + self.latency_ns
+            self._engine.call_at(self._engine.now + duration_ns, arrived, *arguments)
 
     def _join(self, transfer: Transfer, link: NetworkLink) -> None:
         if link.queue or link.free_at > self._engine.now:
             link.queue.append(transfer)
             if len(link.queue) == 1:
-                self._engine.at(link.free_at, self._serve, link)
+                self._engine.call_at(link.free_at, self._serve, link)
         else:
             self._start(transfer, link)
 
@@ -119,20 +124,20 @@ class Network:
                 self._start(transfer, link)
                 break
         if link.queue:
-            self._engine.at(link.free_at, self._serve, link)
+            self._engine.call_at(link.free_at, self._serve, link)
 
     def _start(self, transfer: Transfer, link: NetworkLink) -> None:
         now = self._engine.now
-        takes = round(transfer.size * link.ns_per_byte)
-        link.free_at = now + takes
-        link.busy_ns += takes
-        transfer.begun = True
-        transfer.ends = max(now + takes, transfer.ends)
+        duration_ns = round(transfer.size * link.ns_per_byte)
+        link.free_at = now + duration_ns
+        link.busy_ns += duration_ns
+        transfer.has_started = True
+        transfer.ends = max(now + duration_ns, transfer.ends)
         transfer.hop += 1
-        if transfer.hop < len(transfer.way):
+        if transfer.hop < len(transfer.route):
             if transfer.hop == 1:  # all of the latency at once, behind the first link
                 transfer.ends += self.latency_ns
                 now += self.latency_ns
-            self._engine.at(now, self._join, transfer, transfer.way[transfer.hop])
+            self._engine.call_at(now, self._join, transfer, transfer.route[transfer.hop])
         else:
-            self._engine.at(transfer.ends, transfer.arrived, *transfer.arguments)
+            self._engine.call_at(transfer.ends, transfer.arrived, *transfer.arguments)

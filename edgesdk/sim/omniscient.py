@@ -57,7 +57,7 @@ class Omniscient(DispatchPolicy):
         for number, node in enumerate(nodes):
             for model in node.residents:
                 holders.setdefault(model, []).append(number)
-        self._holders = {model: np.array(found) for model, found in holders.items()}
+        self._holders = {model: np.array(nodes) for model, nodes in holders.items()}
         self._alive = np.ones(len(nodes), dtype=bool)
         self._free_at = np.zeros(len(nodes), dtype=np.int64)
         # Links by the node whose traffic they carry: of a radio cell all nodes share one.
@@ -77,30 +77,30 @@ class Omniscient(DispatchPolicy):
         home = arrival.node
         now = self.simulation.engine.now
         deadline = self.simulation.ledger.deadline_ns(group)
-        held = arrival.model in self.simulation.nodes[home].residents
-        if held and self._rule.home:
+        is_resident = arrival.model in self.simulation.nodes[home].residents
+        if is_resident and self._rule.home:
             latest = deadline - round(self._rule.headroom * (deadline - now))
             if self._place(group, arrival, home, now, latest):
                 return
         holders = self._holders.get(arrival.model)
-        if holders is not None and self._elsewhere(group, arrival, holders, deadline):
+        if holders is not None and self._offload(group, arrival, holders, deadline):
             return
-        if held and self._rule.headroom and self._place(group, arrival, home, now, deadline):
+        if is_resident and self._rule.headroom and self._place(group, arrival, home, now, deadline):
             return
         self.simulation.ledger.drop(group, "deadline" if holders is not None else "model")
 
-    def ended(self, node: int, job: int, ran: bool) -> None:
-        self._look(node)
-        super().ended(node, job, ran)
+    def ended(self, node: int, job: int, has_run: bool) -> None:
+        self._refresh_backlog(node)
+        super().ended(node, job, has_run)
 
     def crashed(self, node: int) -> None:
         self._alive[node] = False
 
     def restarted(self, node: int) -> None:
         self._alive[node] = True
-        self._look(node)
+        self._refresh_backlog(node)
 
-    def _elsewhere(
+    def _offload(
         self, group: int, arrival: GroupArrival, holders: np.ndarray, deadline: int
     ) -> bool:
         now = self.simulation.engine.now
@@ -126,19 +126,23 @@ class Omniscient(DispatchPolicy):
     def _arrivals(self, home: int, holders: np.ndarray, now: int, size: int) -> np.ndarray:
         """When *size* bytes that leave now would be at each of *holders*."""
         network = self.simulation.network
-        takes = np.full(len(holders), size * network.out[home].ns_per_byte)
+        duration_ns = np.full(len(holders), size * network.out[home].ns_per_byte)
         leaves = max(int(self._out[self._door[home]]), now)
         starts = np.maximum(self._into[self._door[holders]], leaves)
         if network.up:
             takes_up = size * network.up[0].ns_per_byte
             across = self._region[holders] != self._region[home]
             up = max(int(self._up[self._region[home]]), leaves)
-            far = np.maximum(np.maximum(self._down[self._region[holders]], up), starts)
-            starts = np.where(across, far, starts)
-            takes = np.where(across, np.maximum(takes_up, takes), takes)
+            cross_region_start = np.maximum(
+                np.maximum(self._down[self._region[holders]], up), starts
+            )
+            starts = np.where(across, cross_region_start, starts)
+            duration_ns = np.where(across, np.maximum(takes_up, duration_ns), duration_ns)
         if self._cells:
-            takes = np.where(self._region[holders] == self._region[home], 2 * takes, takes)
-        arrives: np.ndarray = (starts + takes).astype(np.int64) + self._latency
+            duration_ns = np.where(
+                self._region[holders] == self._region[home], 2 * duration_ns, duration_ns
+            )
+        arrives: np.ndarray = (starts + duration_ns).astype(np.int64) + self._latency
         arrives[holders == home] = now
         return arrives
 
@@ -146,37 +150,42 @@ class Omniscient(DispatchPolicy):
         self, group: int, arrival: GroupArrival, node: int, release: int, latest: int
     ) -> bool:
         simulation = self.simulation
-        kept = simulation.accelerators[node].reserve(arrival.model, arrival.items, release, latest)
-        if kept is None:
+        reservation = simulation.accelerators[node].reserve(
+            arrival.model, arrival.items, release, latest
+        )
+        if reservation is None:
             return False
-        self._jobs[group, node] = kept
+        self._jobs[group, node] = reservation
         if node == arrival.node:
             self._claim(group, node)
             return True
         size = arrival.items * simulation.parameters.frame_bytes
         self._occupy(arrival.node, node, size)
         simulation.send(arrival.node, node, size, self._claim, group, node)
-        self._look(node)
+        self._refresh_backlog(node)
         return True
 
     def _occupy(self, source: int, target: int, size: int) -> None:
         network, now = self.simulation.network, self.simulation.engine.now
-        here, there = self._region[source], self._region[target]
-        way = [(self._out, self._door[source], network.out[source])]
-        if network.up and here != there:
-            way += [(self._up, here, network.up[0]), (self._down, there, network.up[0])]
-        way.append((self._into, self._door[target], network.out[source]))
-        for free, link, served_by in way:
+        source_region, target_region = self._region[source], self._region[target]
+        route = [(self._out, self._door[source], network.out[source])]
+        if network.up and source_region != target_region:
+            route += [
+                (self._up, source_region, network.up[0]),
+                (self._down, target_region, network.up[0]),
+            ]
+        route.append((self._into, self._door[target], network.out[source]))
+        for free, link, served_by in route:
             free[link] = max(free[link], now) + round(size * served_by.ns_per_byte)
 
     def _claim(self, group: int, node: int) -> None:
-        kept = self._jobs.pop((group, node))
+        job = self._jobs.pop((group, node))
         if not self.simulation.alive[node]:
             return  # lost on its way
-        if not self.simulation.accelerators[node].claim(kept, group):
+        if not self.simulation.accelerators[node].claim(job, group):
             self.simulation.ledger.drop(group, "deadline")
-        self._look(node)
+        self._refresh_backlog(node)
 
-    def _look(self, node: int) -> None:
+    def _refresh_backlog(self, node: int) -> None:
         now = self.simulation.engine.now
         self._free_at[node] = now + self.simulation.accelerators[node].backlog_ns()

@@ -20,11 +20,11 @@ from edgesdk.sim.fluid_bound import pooled
 from edgesdk.sim.hardware import CLASSES
 from edgesdk.sim.ladder import LadderBalancerPolicy, with_ladders
 from edgesdk.sim.omniscient import RULES, Omniscient
-from edgesdk.sim.simulation import AWAY, LATE, LOST, OK, DispatchPolicy, Simulation
+from edgesdk.sim.simulation import CAMERA_AWAY, LATE, LOST, OK, DispatchPolicy, Simulation
 from edgesdk.sim.workload import SimulationParameters, Workload, gathered
 
 
-class Moment(msgspec.Struct, frozen=True, kw_only=True):
+class TimelineEntry(msgspec.Struct, frozen=True, kw_only=True):
     """Counts frames captured from *at_s* on until the next moment."""
 
     at_s: float
@@ -74,7 +74,7 @@ class Figures(msgspec.Struct, frozen=True, kw_only=True):
     """Data bytes sent per second and node."""
     loads: int
     loads_per_node: float
-    timeline: list[Moment]
+    timeline: list[TimelineEntry]
     """For every 5 s of capture."""
     events: int
 
@@ -108,7 +108,7 @@ class SimDocument(msgspec.Struct, frozen=True, kw_only=True):
     """Wall time."""
 
 
-TellPart = Callable[[float], None]
+ShowProgress = Callable[[float], None]
 
 POLICIES = ("ours", *BASELINES, "omniscient")
 """``ours`` is the balancer."""
@@ -125,14 +125,14 @@ def figures(name: str, simulation: Simulation) -> Figures:
         [(a.captured_ns, a.items, a.node, a.model, a.app) for a in simulation.arrivals], np.int64
     ).reshape(-1, 5).T  # fmt: skip
     camera = node * parameters.cameras + app if parameters.device_ms else node
-    there = ends != AWAY
-    counts = there & (captured >= round(parameters.warm_up_s * 1e9))
+    is_present = ends != CAMERA_AWAY
+    counts = is_present & (captured >= round(parameters.warm_up_s * 1e9))
     served = np.where(ends == OK, items, 0)
 
-    def goodput(of: NDArray[np.int64], among: NDArray[np.bool_]) -> dict[int, float]:
+    def goodput(keys: NDArray[np.int64], among: NDArray[np.bool_]) -> dict[int, float]:
         """Returns the share of the frames that were served, by camera, model, ..."""
-        frames = np.bincount(of[among], items[among])
-        ok = np.bincount(of[among], served[among])
+        frames = np.bincount(keys[among], items[among])
+        ok = np.bincount(keys[among], served[among])
         return {int(k): float(ok[k] / frames[k]) for k in np.flatnonzero(frames)}
 
     frames = int(items[counts].sum())
@@ -171,12 +171,12 @@ def figures(name: str, simulation: Simulation) -> Figures:
         loads=len(loads),
         loads_per_node=_rounded(len(loads) / nodes),
         timeline=[
-            Moment(
-                at_s=moment * _MOMENT_NS / 1e9,
+            TimelineEntry(
+                at_s=interval * _MOMENT_NS / 1e9,
                 goodput=_rounded(value),
-                loads=sum(1 for at in loads if at // _MOMENT_NS == moment),
+                loads=sum(1 for time_ns in loads if time_ns // _MOMENT_NS == interval),
             )
-            for moment, value in goodput(captured // _MOMENT_NS, there).items()
+            for interval, value in goodput(captured // _MOMENT_NS, is_present).items()
         ],
         events=simulation.engine.events,
     )
@@ -196,7 +196,7 @@ def run_policy(
     workload: Workload,
     name: str,
     policy: Callable[[Simulation], DispatchPolicy],
-    progress: TellPart = lambda part: None,
+    progress: ShowProgress = lambda part: None,
 ) -> Figures:
     """Simulates *workload* with the policy that *policy* creates, and reports it as *name*."""
     simulation = Simulation(workload, policy)
@@ -204,13 +204,13 @@ def run_policy(
     return figures(name, simulation)
 
 
-def run_balancer(workload: Workload, progress: TellPart = lambda part: None) -> Figures:
+def run_balancer(workload: Workload, progress: ShowProgress = lambda part: None) -> Figures:
     """Runs :class:`edgesdk.balance.Balancer` on every node, with its preferred group sizes."""
     return run_policy(gathered(workload), "balancer", BalancerPolicy, progress)
 
 
 def run_ladders(
-    workload: Workload, floor: float, progress: TellPart = lambda part: None
+    workload: Workload, floor: float, progress: ShowProgress = lambda part: None
 ) -> Figures:
     """Runs the balancer with applications that degrade under load, down to *floor*."""
     policy = partial(LadderBalancerPolicy, floor=floor)
@@ -218,7 +218,7 @@ def run_ladders(
 
 
 def run_omniscient(
-    workload: Workload, progress: TellPart = lambda part: None
+    workload: Workload, progress: ShowProgress = lambda part: None
 ) -> tuple[Figures, int]:
     """Returns the omniscient dispatcher's best figures, and the index in RULES of the rule that
     gave them.
@@ -227,21 +227,21 @@ def run_omniscient(
     """
     best: tuple[Figures, int] | None = None
     for number, rule in enumerate(RULES):
-        found = run_policy(
+        figures_of_rule = run_policy(
             workload,
             "omniscient",
             partial(Omniscient, rule=rule),
             lambda part, number=number: progress((number + part) / len(RULES)),  # type: ignore[misc]
         )
-        if best is None or found.goodput > best[0].goodput:
-            best = found, number
-        if found.goodput >= _PERFECT:
+        if best is None or figures_of_rule.goodput > best[0].goodput:
+            best = figures_of_rule, number
+        if figures_of_rule.goodput >= _PERFECT:
             break
     assert best is not None
     return best
 
 
-def run_named(workload: Workload, name: str, progress: TellPart = lambda part: None) -> Figures:
+def run_named(workload: Workload, name: str, progress: ShowProgress = lambda part: None) -> Figures:
     """Runs one of :data:`POLICIES`."""
     if name == "omniscient":
         return run_omniscient(workload, progress)[0]
@@ -265,9 +265,9 @@ class _TimedBalancer(BalancerPolicy):
         super().__init__(simulation)
 
     def route(self, balancer: Balancer, group: FrameGroup) -> None:
-        began = time.perf_counter_ns()
+        start = time.perf_counter_ns()
         super().route(balancer, group)
-        self._taken_ns.append(time.perf_counter_ns() - began)
+        self._taken_ns.append(time.perf_counter_ns() - start)
 
 
 def decision_us(workload: Workload) -> float:
@@ -293,7 +293,7 @@ def report(
     ladders. *timing* also measures :func:`decision_us`. *case* names the workload in the document.
     *progress* is called with the running policy and its completed fraction.
     """
-    began = time.perf_counter()
+    start = time.perf_counter()
     policies = [run_named(workload, n, partial(progress, n)) for n in names if n != "omniscient"]
     if accuracy is not None:
         policies.append(run_ladders(workload, accuracy, partial(progress, "ladders")))
@@ -301,7 +301,9 @@ def report(
     if oracle or "omniscient" in names:
         best = run_omniscient(workload, partial(progress, "omniscient dispatcher"))
         policies.append(best[0])
-    ours = next((one for one in policies if one.policy in ("ours", "balancer")), policies[0])
+    balancer_figures = next(
+        (policy for policy in policies if policy.policy in ("ours", "balancer")), policies[0]
+    )
     return SimDocument(
         edgesdk=__version__,
         case=case,
@@ -310,13 +312,13 @@ def report(
         pooled=_rounded(pooled(workload)),
         oracle=best[0].goodput if best else None,
         oracle_rule=best[1] if best else None,
-        policy=ours.policy,
-        goodput=ours.goodput,
-        p10_camera=ours.p10_camera,
-        worst_model=ours.worst_model,
-        control_bytes_mean=ours.control_bytes_mean,
-        control_bytes_max=ours.control_bytes_max,
+        policy=balancer_figures.policy,
+        goodput=balancer_figures.goodput,
+        p10_camera=balancer_figures.p10_camera,
+        worst_model=balancer_figures.worst_model,
+        control_bytes_mean=balancer_figures.control_bytes_mean,
+        control_bytes_max=balancer_figures.control_bytes_max,
         policies=policies,
         decision_us=decision_us(workload) if timing else None,
-        seconds=round(time.perf_counter() - began, 2),
+        seconds=round(time.perf_counter() - start, 2),
     )

@@ -12,7 +12,7 @@ from edgesdk.sim.events import EventQueue
 from edgesdk.sim.network import Network, Transfer
 from edgesdk.sim.workload import Crash, GroupArrival, Workload
 
-OPEN, OK, LATE, DROPPED, LOST, AWAY = range(6)
+OPEN, OK, LATE, DROPPED, LOST, CAMERA_AWAY = range(6)
 
 
 class GroupLedger:
@@ -40,9 +40,9 @@ class GroupLedger:
         if self.ends[group]:
             self.duplicates += 1
             return
-        taken = now - self._arrivals[group].captured_ns
-        self.latency_ns[group] = taken
-        self.ends[group] = OK if taken <= self._deadline_ns else LATE
+        latency_ns = now - self._arrivals[group].captured_ns
+        self.latency_ns[group] = latency_ns
+        self.ends[group] = OK if latency_ns <= self._deadline_ns else LATE
         for other in self.joined.get(group, ()):
             self.result(other, now)
 
@@ -56,7 +56,7 @@ class GroupLedger:
     def leave(self, group: int) -> None:
         """Records that its camera is down."""
         if not self.ends[group]:
-            self.ends[group] = AWAY
+            self.ends[group] = CAMERA_AWAY
 
     def close(self) -> int:
         """Marks all open groups as lost and returns their number."""
@@ -89,20 +89,20 @@ class ControlTraffic:
         # (receiver, sender) -> when the receiver acknowledges alone, if it sends nothing before.
         self._alone_ns: dict[tuple[int, int], int] = {}
         # (receiver, sender) -> when the receiver last heard the sender.
-        self._heard_ns: dict[tuple[int, int], int] = {}
+        self._last_received_ns: dict[tuple[int, int], int] = {}
         self._used_ns: dict[tuple[int, int], int] = {}
 
-    def connect(self, one: int, other: int, now: int) -> None:
+    def connect(self, first: int, other: int, now: int) -> None:
         """Notes a connection; from now on it is pinged while it is quiet."""
-        self._heard_ns[one, other] = self._heard_ns[other, one] = now
-        self._used_ns[min(one, other), max(one, other)] = now
+        self._last_received_ns[first, other] = self._last_received_ns[other, first] = now
+        self._used_ns[min(first, other), max(first, other)] = now
 
     def add(self, source: int, target: int, size: int, now: int) -> None:
         """Counts a message of *size* bytes."""
         pair = min(source, target), max(source, target)
         if pair in self._used_ns:
             self._ping(pair, now)
-            self._used_ns[pair] = self._heard_ns[target, source] = now
+            self._used_ns[pair] = self._last_received_ns[target, source] = now
         self._count(source, target, size + MESSAGE_OVERHEAD, now)
         if self._alone_ns.pop((source, target), 0) > now:
             self._count(source, target, -_ACK_BYTES, now)  # this message takes it along
@@ -116,21 +116,27 @@ class ControlTraffic:
             self._ping(pair, now)
 
     def _ping(self, pair: tuple[int, int], now: int) -> None:
-        one, other = pair
+        first, other = pair
         idle_ns = self._used_ns[pair] + _IDLE_NS
         while True:
-            asking = one if self._heard_ns[pair] <= self._heard_ns[other, one] else other
-            asked = other if asking == one else one
-            heard_ns = self._heard_ns[asking, asked]
-            at = heard_ns + (_PING_NS if heard_ns + _PING_NS <= idle_ns else _IDLE_PING_NS)
-            if at >= now:
+            sender = (
+                first
+                if self._last_received_ns[pair] <= self._last_received_ns[other, first]
+                else other
+            )
+            receiver = other if sender == first else first
+            last_received_ns = self._last_received_ns[sender, receiver]
+            time_ns = last_received_ns + (
+                _PING_NS if last_received_ns + _PING_NS <= idle_ns else _IDLE_PING_NS
+            )
+            if time_ns >= now:
                 return
-            self._count(asking, asked, 1 + MESSAGE_OVERHEAD + _ACK_BYTES, at)
-            self._count(asked, asking, 1 + MESSAGE_OVERHEAD, at)
-            self._heard_ns[pair] = self._heard_ns[other, one] = at
+            self._count(sender, receiver, 1 + MESSAGE_OVERHEAD + _ACK_BYTES, time_ns)
+            self._count(receiver, sender, 1 + MESSAGE_OVERHEAD, time_ns)
+            self._last_received_ns[pair] = self._last_received_ns[other, first] = time_ns
 
-    def _count(self, source: int, target: int, size: int, at: int) -> None:
-        if at >= self._since_ns:
+    def _count(self, source: int, target: int, size: int, time_ns: int) -> None:
+        if time_ns >= self._since_ns:
             self.sent[source] += size
             self.received[target] += size
 
@@ -163,10 +169,10 @@ class Simulation:
         """Runs until every group has had time to end, and reports its *progress*."""
         parameters = self.parameters
         for crash in self.workload.crashes:
-            self.engine.at(crash.at_ns, self._crash, crash)
+            self.engine.call_at(crash.at_ns, self._crash, crash)
         self.policy.start()
         if self.arrivals:
-            self.engine.at(self.arrivals[0].at_ns, self._arrive, 0)
+            self.engine.call_at(self.arrivals[0].at_ns, self._arrive, 0)
         end = round((parameters.duration_s + parameters.deadline_ms / 1e3 + 1) * _S)
         for percent in range(1, 101):
             self.engine.run(end * percent // 100)
@@ -195,7 +201,7 @@ class Simulation:
 
     def _arrive(self, index: int) -> None:
         if index + 1 < len(self.arrivals):
-            self.engine.at(self.arrivals[index + 1].at_ns, self._arrive, index + 1)
+            self.engine.call_at(self.arrivals[index + 1].at_ns, self._arrive, index + 1)
         arrival = self.arrivals[index]
         if not self.alive[arrival.node]:
             self.ledger.leave(index)
@@ -204,8 +210,8 @@ class Simulation:
             self._open[arrival.node].add(index)
         self.policy.arrive(index, arrival)
 
-    def _ended(self, node: int, job: int, ran: bool) -> None:
-        self.policy.ended(node, job, ran)
+    def _ended(self, node: int, job: int, has_run: bool) -> None:
+        self.policy.ended(node, job, has_run)
 
     def _crash(self, crash: Crash) -> None:
         node = crash.node
@@ -218,7 +224,7 @@ class Simulation:
         self._open[node].clear()
         self.policy.crashed(node)
         if crash.back_ns:
-            self.engine.at(crash.back_ns, self._restart, node)
+            self.engine.call_at(crash.back_ns, self._restart, node)
 
     def _restart(self, node: int) -> None:
         self.executed += self.accelerators[node].executed
@@ -241,12 +247,12 @@ class DispatchPolicy(ABC):
     def arrive(self, group: int, arrival: GroupArrival) -> None:
         """Takes a group: *group* is complete at its camera, which is alive."""
 
-    def ended(self, node: int, job: int, ran: bool) -> None:
+    def ended(self, node: int, job: int, has_run: bool) -> None:
         """Learns that a job that this policy gave to the accelerator of *node* has run, or was
         dropped; *job* is the group's index, whose values go back to its camera."""
         simulation = self.simulation
         origin = simulation.arrivals[job].node
-        if not ran:
+        if not has_run:
             simulation.ledger.drop(job, "deadline")
         elif origin == node:
             simulation.ledger.result(job, simulation.engine.now)

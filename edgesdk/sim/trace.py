@@ -29,7 +29,7 @@ __all__ = ["read_trace", "write_trace"]
 
 _MAX_LINE_BYTES = 16 << 20
 
-_Whole = Annotated[int, msgspec.Meta(ge=0, le=1 << 62)]
+_NonNegativeInt = Annotated[int, msgspec.Meta(ge=0, le=1 << 62)]
 _Model = Annotated[int, msgspec.Meta(ge=0, lt=len(MODELS))]
 
 
@@ -51,13 +51,13 @@ class _Header(msgspec.Struct):
 class _Row(msgspec.Struct):
     """Holds a frame group, or a crash of the node *crash*."""
 
-    at_ns: _Whole
-    node: _Whole = 0
-    app: _Whole = 0
+    at_ns: _NonNegativeInt
+    node: _NonNegativeInt = 0
+    app: _NonNegativeInt = 0
     model: _Model = 0
-    captures: Annotated[tuple[_Whole, ...], msgspec.Meta(max_length=BATCH)] = ()
-    crash: _Whole | None = None
-    back_ns: _Whole = 0
+    captures: Annotated[tuple[_NonNegativeInt, ...], msgspec.Meta(max_length=BATCH)] = ()
+    crash: _NonNegativeInt | None = None
+    back_ns: _NonNegativeInt = 0
 
 
 def write_trace(path: Path, workload: Workload) -> None:

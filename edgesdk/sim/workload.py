@@ -20,9 +20,9 @@ from edgesdk.errors import UsageError
 from edgesdk.sim.hardware import BATCH, CLASSES, KINDS, MODELS, PooledCapacity, ServiceTimes
 
 
-def seeded(seed: int, *about: object) -> Random:
+def seeded(seed: int, *subject: object) -> Random:
     """Makes a generator for one subject of the simulation with *seed*."""
-    return Random("/".join(map(str, (seed, *about))))  # noqa: S311 - nothing secret
+    return Random("/".join(map(str, (seed, *subject))))  # noqa: S311 - nothing secret
 
 
 MAX_NODES = 20_000
@@ -296,9 +296,9 @@ _PASS_ON, _PASS_OFF = 0.95, 0.04
 
 def _kinds(parameters: SimulationParameters) -> list[int]:
     """The classes in their shares, by largest remainder, in random order."""
-    wanted = [kind.share * parameters.nodes for kind in CLASSES]
-    counts = [int(w) for w in wanted]
-    by_remainder = sorted(range(len(CLASSES)), key=lambda k: (counts[k] - wanted[k], k))
+    quotas = [kind.share * parameters.nodes for kind in CLASSES]
+    counts = [int(w) for w in quotas]
+    by_remainder = sorted(range(len(CLASSES)), key=lambda k: (counts[k] - quotas[k], k))
     for k in by_remainder[: parameters.nodes - sum(counts)]:
         counts[k] += 1
     kinds = [k for k, count in enumerate(counts) for _ in range(count)]
@@ -309,11 +309,11 @@ def _kinds(parameters: SimulationParameters) -> list[int]:
 def _applications(parameters: SimulationParameters, number: int) -> tuple[int, ...]:
     """Different models by popularity."""
     random = seeded(parameters.seed, "applications", number)
-    left = list(range(KINDS))
+    remaining = list(range(KINDS))
     chosen = []
     for _ in range(parameters.applications):
-        model = random.choices(left, [MODELS[m].popularity for m in left])[0]
-        left.remove(model)
+        model = random.choices(remaining, [MODELS[m].popularity for m in remaining])[0]
+        remaining.remove(model)
         chosen.append(model)
     return tuple(chosen)
 
@@ -331,16 +331,16 @@ def _residents(
     for number, (kind, own) in enumerate(zip(kinds, models, strict=True)):
         slots = KINDS if parameters.everywhere else CLASSES[kind].slots
         random = seeded(parameters.seed, "residents", number)
-        left = [m for m in range(KINDS) if m not in own]
+        remaining = [m for m in range(KINDS) if m not in own]
         others: list[int] = []
-        while left:
-            others.append(random.choices(left, [MODELS[m].popularity for m in left])[0])
-            left.remove(others[-1])
+        while remaining:
+            others.append(random.choices(remaining, [MODELS[m].popularity for m in remaining])[0])
+            remaining.remove(others[-1])
         costs = service.costs[kind]
         fast = [m for m in (*own, *others) if costs[m][parameters.group - 1] <= time_left]
         slow = sorted((m for m in range(KINDS) if m not in fast), key=lambda m: (costs[m][0], m))
-        held = (fast + slow)[:slots]
-        nodes.append(SimulatedNode(kind, number // parameters.region, own, own, tuple(held)))
+        residents = (fast + slow)[:slots]
+        nodes.append(SimulatedNode(kind, number // parameters.region, own, own, tuple(residents)))
     return _shifted(parameters, nodes) if parameters.shift_at_s else nodes
 
 
@@ -349,9 +349,9 @@ def _shifted(parameters: SimulationParameters, nodes: list[SimulatedNode]) -> li
     the place of its least popular model if it has no other."""
     random = seeded(parameters.seed, "shift")
     turning = set(random.sample(range(len(nodes)), len(nodes) // 2))
-    able = [n for n, node in enumerate(nodes) if CLASSES[node.kind].slots > 2]
-    able = able or list(range(len(nodes)))
-    holders = random.sample(able, min(KINDS, len(able)))
+    candidates = [n for n, node in enumerate(nodes) if CLASSES[node.kind].slots > 2]
+    candidates = candidates or list(range(len(nodes)))
+    holders = random.sample(candidates, min(KINDS, len(candidates)))
     gained: dict[int, list[int]] = {}
     for index in range(KINDS):
         gained.setdefault(holders[index % len(holders)], []).append(KINDS + index)
@@ -359,11 +359,11 @@ def _shifted(parameters: SimulationParameters, nodes: list[SimulatedNode]) -> li
     for number, node in enumerate(nodes):
         slots = KINDS if parameters.everywhere else CLASSES[node.kind].slots
         twins = tuple(gained.get(number, ()))
-        kept = node.residents[: max(slots - len(twins), 0)]
+        retained = node.residents[: max(slots - len(twins), 0)]
         after = tuple(m + KINDS for m in node.models) if number in turning else node.models
         changed.append(
             SimulatedNode(
-                node.kind, node.region, node.models, after, (*kept, *twins)[: max(slots, 1)]
+                node.kind, node.region, node.models, after, (*retained, *twins)[: max(slots, 1)]
             )
         )
     return changed
@@ -417,12 +417,12 @@ def _groups(
     burst = 0
     captures: list[int] = []
 
-    def complete(at: int) -> Iterator[GroupArrival]:
+    def complete(time_ns: int) -> Iterator[GroupArrival]:
         first = captures[0]
         models = node.shifted if shift and first >= shift else node.models
         frames = tuple(captures)
         for app, model in enumerate(models):
-            yield GroupArrival(at, number, app, model, len(frames), first, frames)
+            yield GroupArrival(time_ns, number, app, model, len(frames), first, frames)
         captures.clear()
 
     while now < parameters.duration_s:
@@ -443,26 +443,28 @@ def _groups(
 
 def _crashes(parameters: SimulationParameters) -> list[Crash]:
     random = seeded(parameters.seed, "crashes")
-    found = []
+    crashes = []
 
-    def back(at: float) -> int:
-        return round((at + parameters.repair_s) * _S) if parameters.repair_s else 0
+    def back(time_s: float) -> int:
+        return round((time_s + parameters.repair_s) * _S) if parameters.repair_s else 0
 
     if parameters.crash_share:
         struck = random.sample(
             range(parameters.nodes), round(parameters.crash_share * parameters.nodes)
         )
-        at = parameters.crash_at_s
-        found += [Crash(round(at * _S), number, back(at)) for number in sorted(struck)]
+        time_s = parameters.crash_at_s
+        crashes += [Crash(round(time_s * _S), number, back(time_s)) for number in sorted(struck)]
     if parameters.crashes_per_minute:
         for number in range(parameters.nodes):
-            at = random.expovariate(parameters.crashes_per_minute / 60)
-            while at < parameters.duration_s:
-                found.append(Crash(round(at * _S), number, back(at)))
+            time_s = random.expovariate(parameters.crashes_per_minute / 60)
+            while time_s < parameters.duration_s:
+                crashes.append(Crash(round(time_s * _S), number, back(time_s)))
                 if not parameters.repair_s:
                     break
-                at += parameters.repair_s + random.expovariate(parameters.crashes_per_minute / 60)
-    return sorted(found)
+                time_s += parameters.repair_s + random.expovariate(
+                    parameters.crashes_per_minute / 60
+                )
+    return sorted(crashes)
 
 
 def gathered(workload: Workload) -> Workload:
@@ -488,12 +490,14 @@ def gathered(workload: Workload) -> Workload:
         )
 
     arrivals = []
-    for whole in workload.arrivals:
-        size = size_for(whole.model)
-        for start in range(0, whole.items, size):
-            part = whole.captures[start : start + size]
-            at = part[-1] if len(part) == size else whole.at_ns
+    for arrival in workload.arrivals:
+        size = size_for(arrival.model)
+        for start in range(0, arrival.items, size):
+            part = arrival.captures[start : start + size]
+            time_ns = part[-1] if len(part) == size else arrival.at_ns
             arrivals.append(
-                GroupArrival(at, whole.node, whole.app, whole.model, len(part), part[0], part)
+                GroupArrival(
+                    time_ns, arrival.node, arrival.app, arrival.model, len(part), part[0], part
+                )
             )
     return replace(workload, arrivals=sorted(arrivals))

@@ -131,7 +131,7 @@ class Sink:
         self._retries = 0
         self._last_error: str | None = None
         self._quiet_until = 0.0
-        self._discards_told = 0
+        self._discards_logged = 0
         self._written_at, self._in_a_row = 0.0, 0
         self._closing = threading.Event()
         self._try_now = threading.Event()
@@ -151,7 +151,7 @@ class Sink:
         except Exception as error:
             with self._lock:
                 self._unwritable += 1
-            self._tell(f"discarded a record that cannot be serialized: {error}")
+            self._record_error(f"discarded a record that cannot be serialized: {error}")
 
     def stored(self, records: Sequence[ResultRecord]) -> dict[str, bytes]:
         """Returns its latest records by id, at least those of the frames of *records*: as JSON, or
@@ -164,10 +164,10 @@ class Sink:
         self._try_now.set()
         with self._empty:
             while self._counts().pending:
-                left = deadline - time.monotonic()
-                if left <= 0 or not self._thread.is_alive():
+                remaining_s = deadline - time.monotonic()
+                if remaining_s <= 0 or not self._thread.is_alive():
                     return False
-                self._empty.wait(min(left, 0.05))
+                self._empty.wait(min(remaining_s, 0.05))
         return True
 
     def close(self, timeout: float = 1.0) -> None:
@@ -213,7 +213,7 @@ class Sink:
         failures = 0
         while not self._closing.is_set():
             if self.outbox.wait(_IDLE_S):
-                self._tell_discards()
+                self._log_discards()
                 delivery = self._deliver()
                 if delivery.away is None:
                     failures = 0
@@ -242,14 +242,14 @@ class Sink:
             return DeliveryReport(away=None if error is None else WriterUnavailable(error))
         try:
             delivery = _report_of(self._writer.deliver(entries), entries)
-        except WriterUnavailable as away:
-            delivery = DeliveryReport(away=away)
+        except WriterUnavailable as unavailable:
+            delivery = DeliveryReport(away=unavailable)
         except Exception as error:
             delivery = DeliveryReport(away=WriterUnavailable(f"{type(error).__name__}: {error}"))
         if len(delivery.done) + len(delivery.refused) < len(entries) and delivery.away is None:
             delivery.away = WriterUnavailable("the receiver did not acknowledge every record")
         for reason in set(delivery.refused.values()):
-            self._tell(f"permanently rejected and discarded: {reason}")
+            self._record_error(f"permanently rejected and discarded: {reason}")
         with self._lock:
             self._leaving = len(delivery.done) + len(delivery.refused)
         delivered = self.outbox.remove(delivery.done)
@@ -268,29 +268,31 @@ class Sink:
             self._empty.notify_all()
         return delivery
 
-    def _pause(self, failures: int, away: WriterUnavailable) -> None:
+    def _pause(self, failures: int, unavailable: WriterUnavailable) -> None:
         if self._closing.is_set():
             return
-        self._tell(str(away), log=failures == 1)
+        self._record_error(str(unavailable), log=failures == 1)
         pause = backoff_delay(failures, _BACKOFF_FIRST_S, self._writer.longest_pause_s)
         pause *= random.uniform(0.8, 1.2)  # noqa: S311  # spreads the nodes, hides nothing
-        self._try_now.wait(max(pause, away.retry_after))
+        self._try_now.wait(max(pause, unavailable.retry_after))
         self._try_now.clear()
 
-    def _tell_discards(self) -> None:
+    def _log_discards(self) -> None:
         discarded = self.outbox.counts().discarded
-        more = discarded - self._discards_told
-        if more and self._say(f"the outbox is full: {more} of the oldest records were discarded"):
-            self._discards_told = discarded
+        new_discards = discarded - self._discards_logged
+        if new_discards and self._log_throttled(
+            f"the outbox is full: {new_discards} of the oldest records were discarded"
+        ):
+            self._discards_logged = discarded
 
-    def _tell(self, text: str, *, log: bool = True) -> None:
+    def _record_error(self, text: str, *, log: bool = True) -> None:
         text = redact(text, self._writer.secrets)
         with self._lock:
             self._last_error = text
         if log:
-            self._say(text)
+            self._log_throttled(text)
 
-    def _say(self, text: str) -> bool:
+    def _log_throttled(self, text: str) -> bool:
         """Logs *text*, rate-limited so that a failure does not log one line per record."""
         now = time.monotonic()
         with self._lock:
@@ -425,12 +427,12 @@ class SinkSet:
 
         return MqttSink(**options)
 
-    def _name(self, wanted: str) -> str:
-        taken = {sink.name for sink in self._sinks.values()}
-        names = (wanted if n == 1 else f"{wanted}#{n}" for n in range(1, len(taken) + 2))
-        return next(name for name in names if name not in taken)
+    def _name(self, base_name: str) -> str:
+        used_names = {sink.name for sink in self._sinks.values()}
+        names = (base_name if n == 1 else f"{base_name}#{n}" for n in range(1, len(used_names) + 2))
+        return next(name for name in names if name not in used_names)
 
-    def _outbox(self, kind: str, url: str, *more: str) -> Path:
+    def _outbox(self, kind: str, url: str, *parts: str) -> Path:
         """Returns the outbox of a destination, identified without its password."""
-        place = "\n".join((kind, _PASSWORD.sub(r"\1\2@", url), *more))
+        place = "\n".join((kind, _PASSWORD.sub(r"\1\2@", url), *parts))
         return self._outboxes / f"{hashlib.sha256(place.encode()).hexdigest()[:16]}.sqlite"

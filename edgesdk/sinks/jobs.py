@@ -17,7 +17,7 @@ from edgesdk.support.records import ResultRecord, SinkStats
 
 BATCH_BYTES = 8 << 20
 _BATCH_RECORDS = 4096
-_MOST_BYTES = 1 << 30
+_MAX_BYTES = 1 << 30
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 
 
@@ -46,25 +46,25 @@ class JobResults:
     def __init__(self, folder: Path, limits: OutboxLimits) -> None:
         self._folder = folder
         # Records include images and must be kept while the client is offline.
-        room = min(_MOST_BYTES, free_bytes(folder) // 10)
+        room = min(_MAX_BYTES, free_bytes(folder) // 10)
         self._limits = replace(limits, bytes=max(limits.bytes, room))
         self._lock = threading.Lock()
-        self._wanted: frozenset[str] = frozenset()
+        self._active_jobs: frozenset[str] = frozenset()
         self._jobs: dict[str, DiskOutbox] = {}
         self._oversized: dict[str, int] = {}
         for file in folder.glob("*.sqlite"):
             self._open(file.stem)
 
-    def want(self, jobs: Iterable[str]) -> None:
+    def activate(self, jobs: Iterable[str]) -> None:
         """Starts storing the results of *jobs*. Those of other jobs are kept until they are read.
 
         Raises SinkError if the directory is unusable.
         """
         with self._lock:
-            self._wanted = frozenset(jobs)
-            for job in self._wanted - self._jobs.keys():
+            self._active_jobs = frozenset(jobs)
+            for job in self._active_jobs - self._jobs.keys():
                 self._open(job)
-            for job in self._jobs.keys() - self._wanted:
+            for job in self._jobs.keys() - self._active_jobs:
                 self._forget_if_empty(job)
 
     def outbox(self, job: str) -> DiskOutbox | None:
@@ -97,8 +97,8 @@ class JobResults:
         with self._lock:
             outbox = self._jobs.get(job)
             if outbox is None:
-                known = ", ".join(sorted(self._jobs)) or "none"
-                raise UsageError(f"this node has no results for job {job!r}; jobs: {known}")
+                available = ", ".join(sorted(self._jobs)) or "none"
+                raise UsageError(f"this node has no results for job {job!r}; jobs: {available}")
             while True:
                 entries = outbox.peek(_BATCH_RECORDS, BATCH_BYTES)
                 arrived = [e.sequence for e in entries if e.sequence <= offset]
@@ -106,7 +106,7 @@ class JobResults:
                     break
                 outbox.remove(arrived)
             counts = outbox.counts()
-            if not entries and job not in self._wanted:
+            if not entries and job not in self._active_jobs:
                 self._forget_if_empty(job)
             return ResultBatch(
                 records=[entry.payload for entry in entries],
@@ -117,10 +117,10 @@ class JobResults:
 
     def stats(self) -> dict[str, SinkStats]:
         """Returns the statistics of each job, under names such as ``job:people``."""
-        found = {}
+        by_name = {}
         for job, outbox in list(self._jobs.items()):
             counts = outbox.counts()
-            found[f"job:{job}"] = SinkStats(
+            by_name[f"job:{job}"] = SinkStats(
                 name=f"job:{job}",
                 kind="job",
                 target="its operator",
@@ -132,7 +132,7 @@ class JobResults:
                 undurable=counts.undurable,
                 last_error=counts.error,
             )
-        return found
+        return by_name
 
     def close(self, timeout: float) -> None:
         """Writes buffered records to disk."""
@@ -150,7 +150,7 @@ class JobResults:
         if self._jobs[job].counts().pending:
             return
         outbox = self._jobs[job]
-        self._jobs = {name: found for name, found in self._jobs.items() if name != job}
+        self._jobs = {name: outbox for name, outbox in self._jobs.items() if name != job}
         outbox.close(1.0)
         for file in self._folder.glob(f"{job}.sqlite*"):
             file.unlink(missing_ok=True)

@@ -26,7 +26,7 @@ from edgesdk.sinks.base import DeliveryReport, Record, RecordWriter, Sink, Write
 from edgesdk.sinks.outbox import Outbox, OutboxEntry, OutboxLimits
 from edgesdk.sinks.rotation import Rotation, delete_oldest, rotate, rotated_files
 from edgesdk.support.locks import lock_descriptor
-from edgesdk.support.records import CaptureTime, ResultRecord, encode, map_pictures
+from edgesdk.support.records import CaptureTime, ResultRecord, encode, map_images
 
 log = logging.getLogger(__name__)
 
@@ -84,7 +84,7 @@ class LineFile(RecordWriter):
         self._file = -1
         self._regular = True
         self._length = 0  # bytes in complete lines
-        self._began_ns = 0  # the time of the first record; 0 until it is needed
+        self._first_record_ns = 0  # the time of the first record; 0 until it is needed
         self._can_rotate = True
         self._backups: int | None = None  # the limit that was last applied
 
@@ -101,20 +101,20 @@ class LineFile(RecordWriter):
     def encode(self, record: Record) -> bytes:
         """Returns the record's line, followed by a newline and its image files if it has any."""
         asdict = msgspec.structs.asdict
-        said = asdict(record) if isinstance(record, ResultRecord) else dict(record)
-        if not self._regular or not said.get("outputs"):
+        document = asdict(record) if isinstance(record, ResultRecord) else dict(record)
+        if not self._regular or not document.get("outputs"):
             return encode(record)
         files: dict[str, bytes] = {}
 
-        def keep(name: str, picture: dict[str, Any]) -> dict[str, Any]:
-            file = f"{self._path.stem}.pictures/{picture_file(said, name)}"
-            files[file] = picture["jpeg"]
-            return {**{k: v for k, v in picture.items() if k != "jpeg"}, "file": file}
+        def keep(name: str, image: dict[str, Any]) -> dict[str, Any]:
+            file = f"{self._path.stem}.pictures/{picture_file(document, name)}"
+            files[file] = image["jpeg"]
+            return {**{k: v for k, v in image.items() if k != "jpeg"}, "file": file}
 
-        outputs = map_pictures(said["outputs"], keep)
+        outputs = map_images(document["outputs"], keep)
         if not files:
             return encode(record)
-        return encode({**said, "outputs": outputs}) + b"\n" + msgspec.msgpack.encode(files)
+        return encode({**document, "outputs": outputs}) + b"\n" + msgspec.msgpack.encode(files)
 
     def deliver(self, entries: Sequence[OutboxEntry]) -> DeliveryReport:
         report = DeliveryReport()
@@ -136,13 +136,13 @@ class LineFile(RecordWriter):
         parts = [entry.payload.partition(b"\n") for entry in entries]
         room = self._room_for(len(parts[0][0]) + 1) if self._regular else math.inf
         lines: list[bytes] = []
-        for line, _, pictures in parts:
+        for line, _, images in parts:
             room -= len(line) + 1
             if lines and room < 0:
                 break
             lines.append(line + b"\n")
-            if pictures:
-                self._write_pictures(msgspec.msgpack.decode(pictures, type=dict[str, bytes]))
+            if images:
+                self._write_images(msgspec.msgpack.decode(images, type=dict[str, bytes]))
         self._append(b"".join(lines))
         return [entry.sequence for entry in entries[: len(lines)]]
 
@@ -181,16 +181,16 @@ class LineFile(RecordWriter):
 
     def _is_older(self, max_age_ns: int | None) -> bool:
         now_ns = time.time_ns()
-        if not self._length or self._began_ns > now_ns:
-            self._began_ns = now_ns
-        elif not self._began_ns:
-            self._began_ns = now_ns
+        if not self._length or self._first_record_ns > now_ns:
+            self._first_record_ns = now_ns
+        elif not self._first_record_ns:
+            self._first_record_ns = now_ns
             first = os.pread(self._file, 1 << 20, 0).partition(b"\n")[0]
             with contextlib.suppress(msgspec.DecodeError, ValueError, RecursionError):
-                self._began_ns = min(
+                self._first_record_ns = min(
                     now_ns, msgspec.json.decode(first, type=_Dated).captured.utc_ns
                 )
-        return max_age_ns is not None and now_ns - self._began_ns >= max_age_ns
+        return max_age_ns is not None and now_ns - self._first_record_ns >= max_age_ns
 
     def close(self) -> None:
         if self._file < 0:
@@ -201,7 +201,7 @@ class LineFile(RecordWriter):
         os.close(self._file)
         self._file = -1
 
-    def _write_pictures(self, files: dict[str, bytes]) -> None:
+    def _write_images(self, files: dict[str, bytes]) -> None:
         for name, jpeg in files.items():
             file = self._path.parent / name
             file.parent.mkdir(parents=True, exist_ok=True)
@@ -213,7 +213,7 @@ class LineFile(RecordWriter):
         )
         try:
             self._regular = stat.S_ISREG(os.fstat(file).st_mode)
-            self._began_ns = 0
+            self._first_record_ns = 0
             if self._regular:
                 self._lock(file)
                 self._length = _cut_torn_line(file, self._path, self._is_own)
@@ -232,10 +232,10 @@ class LineFile(RecordWriter):
 
     def _in_place(self) -> bool:
         try:
-            there = os.stat(self._path)
+            on_disk = os.stat(self._path)
         except FileNotFoundError:
             return False
-        return os.path.samestat(there, os.fstat(self._file))
+        return os.path.samestat(on_disk, os.fstat(self._file))
 
     def _append(self, lines: bytes) -> None:
         rest = memoryview(lines)
@@ -258,16 +258,20 @@ class LineFile(RecordWriter):
 def last_lines(path: Path) -> list[bytes]:
     """Returns the lines in the last 16 MB of the results in *path*, which may continue a file that
     edgesdk or logrotate has rotated. Empty if there is no such regular file."""
-    real = Path(os.path.realpath(path))
+    resolved = Path(os.path.realpath(path))
     lines: list[bytes] = []
-    left = _TAIL_BYTES
-    for file in (real, real.with_name(f"{real.name}.1"), *reversed(rotated_files(real))):
+    remaining_bytes = _TAIL_BYTES
+    for file in (
+        resolved,
+        resolved.with_name(f"{resolved.name}.1"),
+        *reversed(rotated_files(resolved)),
+    ):
         with contextlib.suppress(OSError):
-            if left > 0 and file.is_file():
+            if remaining_bytes > 0 and file.is_file():
                 with file.open("rb") as stream:
-                    start = stream.seek(max(0, stream.seek(0, os.SEEK_END) - left))
-                    data = stream.read(left)
-                left -= len(data)
+                    start = stream.seek(max(0, stream.seek(0, os.SEEK_END) - remaining_bytes))
+                    data = stream.read(remaining_bytes)
+                remaining_bytes -= len(data)
                 lines[:0] = data.split(b"\n")[bool(start) :]
     return lines
 
@@ -296,13 +300,13 @@ def picture_file(record: dict[str, Any], name: str) -> str:
     """
     captured = record["captured"]
     utc_ns = captured.utc_ns if isinstance(captured, CaptureTime) else captured["utc_ns"]
-    moment = datetime.fromtimestamp(utc_ns // 10**9, timezone.utc)
-    stamp = f"{moment:%Y%m%dT%H%M%S}.{utc_ns % 10**9 // 1000:06}Z"
-    camera, app, named = (
+    capture_time = datetime.fromtimestamp(utc_ns // 10**9, timezone.utc)
+    stamp = f"{capture_time:%Y%m%dT%H%M%S}.{utc_ns % 10**9 // 1000:06}Z"
+    camera, app, output = (
         re.sub(r"[^\w.-]", "_", text)[:64].lstrip(".") or "_"
         for text in (record["camera"], record["app"], name)
     )
-    return f"{camera}/{stamp}-{app}-{named}.jpg"
+    return f"{camera}/{stamp}-{app}-{output}.jpg"
 
 
 def _cut_torn_line(file: int, path: Path, is_own: bool) -> int:

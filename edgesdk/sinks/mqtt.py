@@ -75,7 +75,7 @@ class _MqttWriter(RecordWriter):
         self._changed = threading.Condition()
         self._acknowledged: set[int] = set()
         self._connected = False
-        self._gone: str | None = None
+        self._disconnect_reason: str | None = None
         self._aborted = False
         self._strikes = 0
         self._struck: int | None = None
@@ -102,29 +102,33 @@ class _MqttWriter(RecordWriter):
         }
         with self._changed:
             self._changed.wait_for(
-                lambda: self._acknowledged >= published.keys() or self._gone or self._aborted,
+                lambda: (
+                    self._acknowledged >= published.keys()
+                    or self._disconnect_reason
+                    or self._aborted
+                ),
                 _ACKNOWLEDGE_S,
             )
             done = [published[mid] for mid in self._acknowledged & published.keys()]
-            gone = self._gone
+            disconnect_reason = self._disconnect_reason
         if len(done) == len(entries):
             self._struck = None
             self.batch_records = 64
             return DeliveryReport(done=done)
-        away = WriterUnavailable(
-            gone or f"no acknowledgement from the broker within {_ACKNOWLEDGE_S:.0f} s"
+        unavailable = WriterUnavailable(
+            disconnect_reason or f"no acknowledgement from the broker within {_ACKNOWLEDGE_S:.0f} s"
         )
-        delivery = self._strike(entries, done, away)
+        delivery = self._strike(entries, done, unavailable)
         self.close()
         return delivery
 
     def _strike(
-        self, entries: Sequence[OutboxEntry], done: list[int], away: WriterUnavailable
+        self, entries: Sequence[OutboxEntry], done: list[int], unavailable: WriterUnavailable
     ) -> DeliveryReport:
         """Counts broker disconnects caused by a record, so that it is eventually discarded."""
-        if done or self._aborted or self._gone is None:
+        if done or self._aborted or self._disconnect_reason is None:
             self._struck = None
-            return DeliveryReport(done=done, away=away)
+            return DeliveryReport(done=done, away=unavailable)
         first = entries[0]
         self._strikes = self._strikes + 1 if self._struck == first.sequence else 1
         self._struck = first.sequence
@@ -136,7 +140,7 @@ class _MqttWriter(RecordWriter):
                 "bytes)"
             )
             return DeliveryReport(refused={first.sequence: reason})
-        return DeliveryReport(away=away)
+        return DeliveryReport(away=unavailable)
 
     def abort(self) -> None:
         with self._changed:
@@ -151,28 +155,28 @@ class _MqttWriter(RecordWriter):
             client.loop_stop()
 
     def _connect(self) -> Client:
-        if self._client is not None and self._gone is None:
+        if self._client is not None and self._disconnect_reason is None:
             return self._client
         self.close()
         client = self._new_client()
         with self._changed:
-            self._connected, self._gone = False, None
+            self._connected, self._disconnect_reason = False, None
         try:
             client.connect(self._broker.host, self._broker.port, _KEEPALIVE_S)
         except OSError as error:
-            why = self._broker.tls_failure(error) or f"cannot reach the broker: {error}"
-            raise WriterUnavailable(why) from None
+            reason = self._broker.tls_failure(error) or f"cannot reach the broker: {error}"
+            raise WriterUnavailable(reason) from None
         client.loop_start()
         self._client = client
         with self._changed:
             self._changed.wait_for(
-                lambda: self._connected or self._gone or self._aborted, _CONNECT_S
+                lambda: self._connected or self._disconnect_reason or self._aborted, _CONNECT_S
             )
-            if self._connected and self._gone is None:
+            if self._connected and self._disconnect_reason is None:
                 return client
-            gone = self._gone or "no response from the broker"
+            disconnect_reason = self._disconnect_reason or "no response from the broker"
         self.close()
-        raise WriterUnavailable(gone)
+        raise WriterUnavailable(disconnect_reason)
 
     def _new_client(self) -> Client:
         from paho.mqtt.client import Client, MQTTv311
@@ -188,21 +192,25 @@ class _MqttWriter(RecordWriter):
         client.max_inflight_messages_set(64)
         self._broker.configure(client)
 
-        def on_connect(_client: Any, _data: Any, _flags: Any, reason: Any, _more: Any) -> None:
+        def on_connect(_client: Any, _data: Any, _flags: Any, reason: Any, _details: Any) -> None:
             with self._changed:
                 if reason.is_failure:
-                    self._gone = f"the broker refused the connection: {reason}"
+                    self._disconnect_reason = f"the broker refused the connection: {reason}"
                 else:
                     self._connected = True
                 self._changed.notify_all()
 
-        def on_disconnect(_client: Any, _data: Any, _flags: Any, reason: Any, _more: Any) -> None:
+        def on_disconnect(
+            _client: Any, _data: Any, _flags: Any, reason: Any, _details: Any
+        ) -> None:
             with self._changed:
                 hint = "" if self._connected else f"; {self._broker.early_close_hint()}"
-                self._gone = self._gone or f"the broker closed the connection: {reason}{hint}"
+                self._disconnect_reason = (
+                    self._disconnect_reason or f"the broker closed the connection: {reason}{hint}"
+                )
                 self._changed.notify_all()
 
-        def on_publish(_client: Any, _data: Any, mid: int, _reason: Any, _more: Any) -> None:
+        def on_publish(_client: Any, _data: Any, mid: int, _reason: Any, _details: Any) -> None:
             with self._changed:
                 self._acknowledged.add(mid)
                 self._changed.notify_all()

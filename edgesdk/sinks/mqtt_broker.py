@@ -53,9 +53,11 @@ class MqttBroker:
                 if file:  # Python 3.13 rejects a home-made CA without a key usage extension
                     self._tls.verify_flags &= ~ssl.VERIFY_X509_STRICT
             except OSError as error:
-                why = "it has no certificate" if isinstance(error, ssl.SSLError) else error.strerror
+                reason = (
+                    "it has no certificate" if isinstance(error, ssl.SSLError) else error.strerror
+                )
                 raise UsageError(
-                    f"{user_of}: {option} {authorities}: {why}; expected the PEM file of the CA "
+                    f"{user_of}: {option} {authorities}: {reason}; expected the PEM file of the CA "
                     "that signed the broker's certificate"
                 ) from None
             # Python 3.13 would reject the CAs that Mosquitto's own instructions create.

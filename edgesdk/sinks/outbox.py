@@ -112,21 +112,21 @@ class EntryQueue:
 
     def head(self, records: int, size: int) -> list[OutboxEntry]:
         """Returns the oldest entries, up to *records* entries and *size* payload bytes."""
-        found: list[OutboxEntry] = []
+        entries: list[OutboxEntry] = []
         for entry in self._entries:
             size -= len(entry.payload)
-            if len(found) == records or (found and size < 0):
+            if len(entries) == records or (entries and size < 0):
                 break
-            found.append(entry)
-        return found
+            entries.append(entry)
+        return entries
 
     def remove(self, sequences: Collection[int]) -> int:
         """Removes the given entries and returns how many were present."""
         before = len(self._entries)
-        gone = set(sequences)
-        while self._entries and self._entries[0].sequence in gone:  # the common case
+        to_remove = set(sequences)
+        while self._entries and self._entries[0].sequence in to_remove:  # the common case
             self._bytes -= len(self._entries.popleft().payload)
-        for entry in [entry for entry in self._entries if entry.sequence in gone]:
+        for entry in [entry for entry in self._entries if entry.sequence in to_remove]:
             self._entries.remove(entry)
             self._bytes -= len(entry.payload)
         return before - len(self._entries)
@@ -170,9 +170,9 @@ class Outbox:
     def wait(self, timeout: float) -> bool:
         """Waits until :meth:`peek` may return entries, or until :meth:`wake` is called."""
         with self._changed:
-            found = self._changed.wait_for(lambda: self._woken or self._takeable(), timeout)
+            is_ready = self._changed.wait_for(lambda: self._woken or self._takeable(), timeout)
             self._woken = False
-            return found
+            return is_ready
 
     def wake(self) -> None:
         """Interrupts :meth:`wait`."""
@@ -248,30 +248,30 @@ class DiskOutbox(Outbox):
         self._writer.start()
 
     def peek(self, records: int, size: int) -> list[OutboxEntry]:
-        found: list[OutboxEntry] = []
+        entries: list[OutboxEntry] = []
         with self._disk:
             if self._database is not None and self._stored:
                 try:
-                    found = self._read(self._database, records, size)
+                    entries = self._read(self._database, records, size)
                 except sqlite3.Error as error:
                     self._fail(error)
             with self._changed:
-                size -= sum(len(entry.payload) for entry in found)
-                if self._error is not None and len(found) < records and (size > 0 or not found):
-                    found += self._queue.head(records - len(found), size)
-        return found
+                size -= sum(len(entry.payload) for entry in entries)
+                if self._error is not None and len(entries) < records and (size > 0 or not entries):
+                    entries += self._queue.head(records - len(entries), size)
+        return entries
 
     def remove(self, sequences: Collection[int]) -> int:
-        wanted = set(sequences)
+        to_remove = set(sequences)
         with self._disk:
-            gone = 0
-            if self._database is not None and wanted:
+            removed = 0
+            if self._database is not None and to_remove:
                 try:
-                    gone = self._forget(self._database, wanted)
+                    removed = self._forget(self._database, to_remove)
                 except sqlite3.Error as error:
                     self._fail(error)
             with self._changed:
-                return gone + self._queue.remove(wanted)
+                return removed + self._queue.remove(to_remove)
 
     def recent_ids(self) -> set[str]:
         with self._disk, suppress(sqlite3.Error):
@@ -376,32 +376,32 @@ class DiskOutbox(Outbox):
         return given_up, freed
 
     def _read(self, database: sqlite3.Connection, records: int, size: int) -> list[OutboxEntry]:
-        found: list[OutboxEntry] = []
+        entries: list[OutboxEntry] = []
         for row in database.execute("SELECT * FROM records ORDER BY sequence"):
             entry = OutboxEntry(*row)
             if entry.sequence in self._removed:
                 continue
             size -= len(entry.payload)
-            if len(found) == records or (found and size < 0):
+            if len(entries) == records or (entries and size < 0):
                 break
-            found.append(entry)
-        return found
+            entries.append(entry)
+        return entries
 
-    def _forget(self, database: sqlite3.Connection, wanted: set[int]) -> int:
-        """Deletes *wanted*. If that fails, marks the records as delivered in memory."""
+    def _forget(self, database: sqlite3.Connection, to_remove: set[int]) -> int:
+        """Deletes *to_remove*. If that fails, marks the records as delivered in memory."""
         sizes = [
             length
             for sequence, length in database.execute(
                 "SELECT sequence, LENGTH(payload) FROM records"
                 " WHERE sequence IN (SELECT value FROM json_each(?))",
-                (json.dumps(sorted(wanted)),),
+                (json.dumps(sorted(to_remove)),),
             )
             if sequence not in self._removed
         ]
         with self._changed:
             self._stored -= len(sizes)
             self._stored_bytes -= sum(sizes)
-        self._removed |= wanted
+        self._removed |= to_remove
         try:
             with database:
                 database.executemany(
@@ -457,12 +457,12 @@ class DiskOutbox(Outbox):
             if self._database is not None:
                 self._database.close()
                 self._database = None
-            aside = self._path.with_name(f"{self._path.name}.broken-{time.time_ns()}")
+            renamed = self._path.with_name(f"{self._path.name}.broken-{time.time_ns()}")
             try:
-                self._path.rename(aside)
+                self._path.rename(renamed)
                 for suffix in ("-wal", "-shm"):
                     self._path.with_name(self._path.name + suffix).unlink(missing_ok=True)
-                text = f"{text}; set aside as {aside.name}"
+                text = f"{text}; set aside as {renamed.name}"
             except OSError as second:
                 text = f"{text}; renaming it failed: {second.strerror}"
         with self._changed:
@@ -470,10 +470,10 @@ class DiskOutbox(Outbox):
                 self._discarded += self._stored
                 self._stored = self._stored_bytes = 0
                 self._removed.clear()
-            fresh = self._error is None
+            is_first_error = self._error is None
             self._error = redact(text)
             self._changed.notify_all()
-        if fresh:
+        if is_first_error:
             self._note(self._error)
 
     def _recovered(self) -> None:

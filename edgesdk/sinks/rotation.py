@@ -35,23 +35,23 @@ def rotated_files(file: Path) -> list[Path]:
 
 def rotate(file: Path) -> None:
     """Renames ``results.jsonl`` to ``results.20261226T170000.000000Z.jsonl``. Raises OSError."""
-    moment = datetime.now(timezone.utc).replace(tzinfo=None)
+    now = datetime.now(timezone.utc).replace(tzinfo=None)
     for newest in rotated_files(file)[-1:]:
         with suppress(ValueError):  # names stay in order if the clock was set back
             stamp = newest.name.removeprefix(f"{file.stem}.").removesuffix(file.suffix)
             earlier = datetime.strptime(stamp, _STAMP)
-            moment = max(moment, earlier + timedelta(microseconds=1))
-    file.rename(file.with_name(f"{file.stem}.{moment:{_STAMP}}{file.suffix}"))
+            now = max(now, earlier + timedelta(microseconds=1))
+    file.rename(file.with_name(f"{file.stem}.{now:{_STAMP}}{file.suffix}"))
 
 
-def delete_oldest(file: Path, backups: int, pictures: Path) -> None:
+def delete_oldest(file: Path, backups: int, image_folder: Path) -> None:
     """Deletes the rotated files of *file* beyond the newest *backups*, and the images in the folder
-    *pictures* that they refer to. A failure is logged."""
+    *image_folder* that they refer to. A failure is logged."""
     rotated = rotated_files(file)
     for old in rotated[: max(0, len(rotated) - backups)]:
         try:
-            if pictures.is_dir():
-                _delete_images(old, pictures)
+            if image_folder.is_dir():
+                _delete_images(old, image_folder)
             old.unlink()
         except OSError as error:  # noqa: PERF203
             log.warning("%s was not deleted: %s", old, error.strerror)
@@ -59,9 +59,9 @@ def delete_oldest(file: Path, backups: int, pictures: Path) -> None:
             log.info("deleted %s (rule: backups = %d)", old, backups)
 
 
-def _delete_images(file: Path, pictures: Path) -> None:
-    reference = re.compile(rf'"file":"{re.escape(pictures.name)}/([\w-][\w.-]*/[\w.-]+\.jpg)"')
+def _delete_images(file: Path, image_folder: Path) -> None:
+    reference = re.compile(rf'"file":"{re.escape(image_folder.name)}/([\w-][\w.-]*/[\w.-]+\.jpg)"')
     with file.open(encoding="utf-8", errors="replace") as lines:
         for line in lines:
             for name in reference.findall(line):
-                (pictures / name).unlink(missing_ok=True)
+                (image_folder / name).unlink(missing_ok=True)

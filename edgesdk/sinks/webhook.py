@@ -121,8 +121,8 @@ class _WebhookWriter(RecordWriter):
             batch = waiting.pop()
             try:
                 refusal = await self._post(batch)
-            except WriterUnavailable as away:
-                delivery.away = away
+            except WriterUnavailable as unavailable:
+                delivery.away = unavailable
                 return delivery
             if refusal is None:
                 delivery.done += [entry.sequence for entry in batch]
@@ -148,8 +148,8 @@ class _WebhookWriter(RecordWriter):
         if status in _REFUSES_RECORD:
             return text
         if 300 <= status < 400:
-            there = redact_url(headers.get("Location", "nowhere"))
-            text += f", to {there}; use that address for the sink"
+            location = redact_url(headers.get("Location", "nowhere"))
+            text += f", to {location}; use that address for the sink"
         raise WriterUnavailable(text, _retry_after(headers.get("Retry-After", "")))
 
     async def _request(self, body: bytes) -> tuple[int, httpx.Headers]:

@@ -99,10 +99,15 @@ def warn_on_command_line(name: str) -> None:
 
 
 def _imports_all(frame: FrameType) -> bool:
-    ahead = [one for one in dis.get_instructions(frame.f_code) if one.offset >= frame.f_lasti]
+    following = [
+        instruction
+        for instruction in dis.get_instructions(frame.f_code)
+        if instruction.offset >= frame.f_lasti
+    ]
     # An instruction of its own until Python 3.11, an intrinsic function since.
     return any(
-        one.opname == "IMPORT_STAR" or one.argrepr == "INTRINSIC_IMPORT_STAR" for one in ahead[:2]
+        instruction.opname == "IMPORT_STAR" or instruction.argrepr == "INTRINSIC_IMPORT_STAR"
+        for instruction in following[:2]
     )
 
 

@@ -62,9 +62,9 @@ def parse_duration(text: str) -> int:
     """Converts ``"500ms"``, ``"7 days"`` or ``"1h30m"`` to nanoseconds. A year has 365 days."""
     rest, total = _normalised(text), Fraction(0)
     units: list[int] = []
-    while found := _TERM.match(rest):
-        name = found[2].lower()
-        if found[2] == "M" or name in ("mo", "mon", "month", "months"):
+    while match := _TERM.match(rest):
+        name = match[2].lower()
+        if match[2] == "M" or name in ("mo", "mon", "month", "months"):
             raise ValueError(
                 f'expected {DURATION_FORM}; months differ in length, so write days ("30d"), and '
                 'write minutes as "m"'
@@ -73,8 +73,8 @@ def parse_duration(text: str) -> int:
         if unit is None or (units and unit >= units[-1]):
             break
         units.append(unit)
-        total += _number(found[1]) * unit
-        rest = rest[found.end() :]
+        total += _number(match[1]) * unit
+        rest = rest[match.end() :]
     if rest or not units:
         raise ValueError(f"expected {DURATION_FORM}")
     return int(total)
@@ -97,12 +97,12 @@ def format_period(nanoseconds: int) -> str:
 def parse_size(text: str) -> int:
     """Converts ``"50GB"`` to bytes. kB to TB are powers of 1000; KiB to TiB, and K to T as ``df``
     prints them, are powers of 1024."""
-    found = re.fullmatch(rf"({_NUMBER}) ?([a-z]+)", _normalised(text).lower())
-    if found is None or found[2] not in _BYTES:
+    match = re.fullmatch(rf"({_NUMBER}) ?([a-z]+)", _normalised(text).lower())
+    if match is None or match[2] not in _BYTES:
         raise ValueError(f"expected {SIZE_FORM}")
-    if re.fullmatch(r"[1-9][0-9]{0,2}\.000", found[1]):
+    if re.fullmatch(r"[1-9][0-9]{0,2}\.000", match[1]):
         raise ValueError(f"expected {SIZE_FORM}, without a thousands separator")
-    return int(_number(found[1]) * _BYTES[found[2]])
+    return int(_number(match[1]) * _BYTES[match[2]])
 
 
 def format_size(size: int) -> str:
@@ -129,9 +129,9 @@ class DiskSpace(NamedTuple):
 
 def parse_space(text: str) -> DiskSpace:
     """Converts ``"5 %"`` or ``"50GB"`` to an amount of disk space."""
-    found = re.fullmatch(rf"({_NUMBER}) ?%", _normalised(text))
-    if found and _number(found[1]) < 100:
-        return DiskSpace(share=float(_number(found[1]) / 100))
+    match = re.fullmatch(rf"({_NUMBER}) ?%", _normalised(text))
+    if match and _number(match[1]) < 100:
+        return DiskSpace(share=float(_number(match[1]) / 100))
     try:
         return DiskSpace(size=parse_size(text))
     except ValueError:
@@ -196,19 +196,19 @@ def _parsed_time(text: str, now_ns: int) -> int:
     if written.lower() == "now":
         return now_ns
     ago = re.sub(r"(?i)^(?:now ?)?- ?| ago$", "", written)
-    plain = "".join(
+    unaccented = "".join(
         c for c in unicodedata.normalize("NFD", written.lower()) if not unicodedata.combining(c)
     )
     try:
         today = datetime.fromtimestamp(now_ns // SECOND).date()
         for form in _DATES:
-            if found := re.fullmatch(form + _AFTER_DATE, plain):
-                day = _date(found.groupdict(), today)
-                if found["clock"] is None:
+            if match := re.fullmatch(form + _AFTER_DATE, unaccented):
+                day = _date(match.groupdict(), today)
+                if match["clock"] is None:
                     return round(datetime.combine(day, time()).timestamp()) * SECOND
-                return _instant(day, found["clock"])
-        if is_time_of_day(plain):
-            return _instant(today, plain)
+                return _instant(day, match["clock"])
+        if is_time_of_day(unaccented):
+            return _instant(today, unaccented)
         return now_ns - parse_duration(ago)
     except _Ambiguous as error:
         raise ValueError(f"expected an unambiguous time: {error}") from None
@@ -226,8 +226,8 @@ class _Ambiguous(Exception):
 
 
 def _date(parts: dict[str, str | None], today: date) -> date:
-    if word := parts.get("word"):
-        return today - timedelta(days=int(word == "yesterday"))
+    if day_name := parts.get("word"):
+        return today - timedelta(days=int(day_name == "yesterday"))
     year, month, day, first, second = (
         int(parts.get(name) or 0) for name in ("year", "month", "day", "first", "second")
     )
@@ -242,30 +242,34 @@ def _date(parts: dict[str, str | None], today: date) -> date:
 
 
 def _instant(day: date, clock: str) -> int:
-    found = _CLOCK.fullmatch(clock)
-    if found is None or (found["mark"] == "" and len(found["hour"]) == 1):
+    match = _CLOCK.fullmatch(clock)
+    if match is None or (match["mark"] == "" and len(match["hour"]) == 1):
         raise ValueError(clock)
-    if found["mark"] == "." and found["second"] is None:
+    if match["mark"] == "." and match["second"] is None:
         raise _Ambiguous(
-            f"a dot may mean a fraction of an hour; write {found['hour']}:{found['minute']}"
+            f"a dot may mean a fraction of an hour; write {match['hour']}:{match['minute']}"
         )
-    hour, minute, second = (int(found[name] or 0) for name in ("hour", "minute", "second"))
-    if found["half"]:
+    hour, minute, second = (int(match[name] or 0) for name in ("hour", "minute", "second"))
+    if match["half"]:
         if not 1 <= hour <= 12:
             raise ValueError(clock)
-        hour = hour % 12 + 12 * (found["half"] == "p")
+        hour = hour % 12 + 12 * (match["half"] == "p")
     if (hour, minute, second) == (24, 0, 0):
         day, hour = day + timedelta(days=1), 0
-    at = datetime.combine(day, time(hour, minute, second))
-    if found["utc"] or found["sign"]:
-        offset = timedelta(hours=int(found["hours"] or 0), minutes=int(found["minutes"] or 0))
-        at = at.replace(tzinfo=timezone(-offset if found["sign"] == "-" else offset))
-    early, late = (round(at.replace(fold=fold).timestamp()) * SECOND for fold in (0, 1))
+    local_time = datetime.combine(day, time(hour, minute, second))
+    if match["utc"] or match["sign"]:
+        offset = timedelta(hours=int(match["hours"] or 0), minutes=int(match["minutes"] or 0))
+        local_time = local_time.replace(
+            tzinfo=timezone(-offset if match["sign"] == "-" else offset)
+        )
+    early, late = (round(local_time.replace(fold=fold).timestamp()) * SECOND for fold in (0, 1))
     if early < late:
         raise _Ambiguous(
-            f"{at} occurs twice, as daylight saving time ends; write "
+            f"{local_time} occurs twice, as daylight saving time ends; write "
             f'"{format_time(early)}" or "{format_time(late)}"'
         )
     if early > late:
-        raise _Ambiguous(f"{at} is skipped, as daylight saving time begins; add a UTC offset")
-    return early + int((found["fraction"] or "").ljust(9, "0"))
+        raise _Ambiguous(
+            f"{local_time} is skipped, as daylight saving time begins; add a UTC offset"
+        )
+    return early + int((match["fraction"] or "").ljust(9, "0"))

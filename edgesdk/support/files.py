@@ -57,9 +57,9 @@ def write_atomically(
     write at once. Raises OSError.
     """
     file.parent.mkdir(parents=True, exist_ok=True)
-    beside = file.with_name(f".{file.name}.{os.getpid()}.{threading.get_native_id()}")
-    beside.unlink(missing_ok=True)
-    descriptor = os.open(beside, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, mode)
+    temporary = file.with_name(f".{file.name}.{os.getpid()}.{threading.get_native_id()}")
+    temporary.unlink(missing_ok=True)
+    descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, mode)
     try:
         with open(descriptor, "wb") as out:
             out.write(data)
@@ -67,11 +67,11 @@ def write_atomically(
                 out.flush()
                 os.fsync(out.fileno())
         if replace:
-            beside.replace(file)
+            temporary.replace(file)
         else:
-            _link(beside, file)
+            _link(temporary, file)
     finally:
-        beside.unlink(missing_ok=True)
+        temporary.unlink(missing_ok=True)
     if durable:
         folder = os.open(file.parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         with suppress(OSError):  # unsupported on some file systems
@@ -79,10 +79,10 @@ def write_atomically(
         os.close(folder)
 
 
-def _link(beside: Path, file: Path) -> None:
+def _link(temporary: Path, file: Path) -> None:
     try:
-        os.link(beside, file)
+        os.link(temporary, file)
     except PermissionError:  # a file system without hard links
         if file.exists():
             raise FileExistsError from None
-        beside.rename(file)
+        temporary.rename(file)

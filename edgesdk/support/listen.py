@@ -28,7 +28,7 @@ MEMBER_LISTEN_FORM = (
 )
 
 _FORM = re.compile(r"(?:\[(?P<v6>[^\]\s]+)\]|(?P<host>[^\s:/\[\]]*)):(?P<port>\d{1,5})")
-_MOST_RESERVED = 128
+_MAX_RESERVED = 128
 _reserved: deque[int] = deque()  # file descriptors
 
 
@@ -85,9 +85,9 @@ def free_port(count: int = 1) -> int:
     end = end if end > 4096 else 32768
     while True:
         first = end // 2 + secrets.randbelow(end // 2 - count)
-        with contextlib.ExitStack() as held, contextlib.suppress(OSError):
+        with contextlib.ExitStack() as sockets, contextlib.suppress(OSError):
             for port in range(first, first + count):
-                held.enter_context(socket.create_server(("127.0.0.1", port)))
+                sockets.enter_context(socket.create_server(("127.0.0.1", port)))
                 _reserve(port)
             return first
 
@@ -98,13 +98,13 @@ def _reserve(port: int) -> None:
     with socket.socket(socket.AF_UNIX) as mark:
         mark.bind(f"\0edgesdk-port-{port}")
         _reserved.append(mark.detach())
-    if len(_reserved) > _MOST_RESERVED:
+    if len(_reserved) > _MAX_RESERVED:
         os.close(_reserved.popleft())
 
 
 def _taken_apart(text: str, form: str) -> tuple[str, int]:
-    found = _FORM.fullmatch(text)
-    if found is None or int(found["port"]) > 65535:
+    match = _FORM.fullmatch(text)
+    if match is None or int(match["port"]) > 65535:
         raise UsageError(f"cannot listen on {text!r}: expected {form}")
-    host = found["v6"] or found["host"]
-    return "127.0.0.1" if host == "localhost" else host, int(found["port"])
+    host = match["v6"] or match["host"]
+    return "127.0.0.1" if host == "localhost" else host, int(match["port"])

@@ -47,16 +47,16 @@ def log_for_owners() -> None:
             handler.setFormatter(RedactingFormatter("%(asctime)s %(message)s", "%H:%M:%S"))
 
 
-_AT_ONCE = 3
+_BURST = 3
 _EVERY_NS = 30_000_000_000
-_MOST = 256
+_MAX_MESSAGES = 256
 
 
 @dataclass(slots=True)
-class _Heard:
+class _MessageCount:
     count: int = 0
-    told_ns: int = 0
-    untold: int = 0
+    logged_ns: int = 0
+    suppressed: int = 0
 
 
 class ThrottledLogger:
@@ -68,18 +68,18 @@ class ThrottledLogger:
     def __init__(self, log: logging.Logger) -> None:
         self._log = log
         self._lock = threading.Lock()
-        self._heard: dict[str, _Heard] = {}
+        self._counts: dict[str, _MessageCount] = {}
 
-    def warn(self, what: str, error: BaseException, now_ns: int) -> None:
-        """Logs the message *what* with *error*, at *now_ns* (CLOCK_MONOTONIC)."""
+    def warn(self, message: str, error: BaseException, now_ns: int) -> None:
+        """Logs the message *message* with *error*, at *now_ns* (CLOCK_MONOTONIC)."""
         with self._lock:
-            if len(self._heard) >= _MOST and what not in self._heard:
-                del self._heard[next(iter(self._heard))]
-            heard = self._heard.setdefault(what, _Heard())
-            heard.count += 1
-            if heard.count > _AT_ONCE and now_ns - heard.told_ns < _EVERY_NS:
-                heard.untold += 1
+            if len(self._counts) >= _MAX_MESSAGES and message not in self._counts:
+                del self._counts[next(iter(self._counts))]
+            entry = self._counts.setdefault(message, _MessageCount())
+            entry.count += 1
+            if entry.count > _BURST and now_ns - entry.logged_ns < _EVERY_NS:
+                entry.suppressed += 1
                 return
-            untold, heard.untold, heard.told_ns = heard.untold, 0, now_ns
-        more = f" (repeated {untold} times since the last report)" if untold else ""
-        self._log.warning("%s%s", what, more, exc_info=error)
+            suppressed, entry.suppressed, entry.logged_ns = entry.suppressed, 0, now_ns
+        suffix = f" (repeated {suppressed} times since the last report)" if suppressed else ""
+        self._log.warning("%s%s", message, suffix, exc_info=error)

@@ -42,7 +42,7 @@ _FORMATS = [re.compile(pattern, re.DOTALL) for pattern in (*_TEXT_FORMATS, *_BIN
 _JWK_TYPE = re.compile(rb"""["']kty\\?["']""")
 _JWK_SECRET = re.compile(rb"""["']d\\?["']\s*:\s*\\?["'][\w-]{40}""")
 _BASE64 = re.compile(rb"(?<![A-Za-z0-9+/])(?:[A-Za-z0-9+/]{60,}\s*)+[A-Za-z0-9+/]*")
-_LETTERS = re.sub(rb"[A-Za-z0-9+/]", b"a", bytes(range(256)))
+_BASE64_MASK = re.sub(rb"[A-Za-z0-9+/]", b"a", bytes(range(256)))
 _DECOMPRESSORS: dict[bytes, Callable[[Any], Any]] = {
     b"\x1f\x8b": gzip.open,
     b"BZh": bz2.open,
@@ -116,10 +116,12 @@ def _matches(data: bytes, encodings: int = 2) -> bool:
         return True
     if b"P\0R\0I\0V\0A\0T\0E" in data and _matches(data.replace(b"\0", b""), 0):  # UTF-16
         return True
-    if not encodings or b"a" * 60 not in data.translate(_LETTERS):  # far faster than the pattern
+    if not encodings or b"a" * 60 not in data.translate(
+        _BASE64_MASK
+    ):  # far faster than the pattern
         return False
     for text in _BASE64.findall(data):
-        letters = b"".join(text.split())
-        if _matches(binascii.a2b_base64(letters[: len(letters) // 4 * 4]), encodings - 1):
+        compact = b"".join(text.split())
+        if _matches(binascii.a2b_base64(compact[: len(compact) // 4 * 4]), encodings - 1):
             return True
     return False

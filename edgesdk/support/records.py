@@ -409,7 +409,7 @@ def print_line(document: Any) -> None:
     sys.stdout.flush()
 
 
-def map_pictures(
+def map_images(
     outputs: Mapping[str, Any], replace: Callable[[str, dict[str, Any]], dict[str, Any] | None]
 ) -> dict[str, Any]:
     """Returns *outputs* with each image document replaced by the result of *replace*, or removed if
@@ -417,20 +417,20 @@ def map_pictures(
 
     *replace* also receives the image's name: the output's name, or the field name in a measurement.
     """
-    found: dict[str, Any] = {}
+    mapped: dict[str, Any] = {}
     for name, value in outputs.items():
-        if is_picture(value):
+        if is_image(value):
             value = replace(name, value)
             if value is None:
                 continue
-        elif isinstance(value, Mapping) and any(map(is_picture, value.values())):
-            made = {k: replace(k, v) if is_picture(v) else v for k, v in value.items()}
-            value = {k: v for k, v in made.items() if v is not None or value[k] is None}
-        found[name] = value
-    return found
+        elif isinstance(value, Mapping) and any(map(is_image, value.values())):
+            fields = {k: replace(k, v) if is_image(v) else v for k, v in value.items()}
+            value = {k: v for k, v in fields.items() if v is not None or value[k] is None}
+        mapped[name] = value
+    return mapped
 
 
-def is_picture(value: object) -> bool:
+def is_image(value: object) -> bool:
     """Returns whether *value* is the document of a :class:`~edgesdk.values.Picture`,
     with its JPEG.
     """
@@ -447,9 +447,9 @@ def record_id(record: ResultRecord | Mapping[str, Any]) -> str:
     """
     if isinstance(record, ResultRecord):
         return record.id
-    given = record.get("id")
-    if isinstance(given, str) and given:
-        return given
+    stated = record.get("id")
+    if isinstance(stated, str) and stated:
+        return stated
     return _record_id(
         record["app"],
         record["camera"],

@@ -93,8 +93,8 @@ def split_url(url: str) -> SplitResult:
         raise ValueError(wrong) from None
     if not host:
         raise ValueError("it has no host" if _PLAIN_URL.match(url) else _NO_CLEAR_END)
-    before, at, _ = url.partition("://")[2].rpartition("@")
-    behind_host = at and len(before) >= len(parts.netloc)
+    before, separator, _ = url.partition("://")[2].rpartition("@")
+    behind_host = separator and len(before) >= len(parts.netloc)
     if behind_host and set(":#@") & set(before) and not _is_address(host):
         raise ValueError(_NO_CLEAR_END)
     return parts
@@ -118,8 +118,8 @@ def redact(text: str, secrets: Iterable[str] = ()) -> str:
     for secret in sorted({s for s in secrets if s not in HIDDEN}, key=len, reverse=True):
         # Redact a short secret only as a whole word, or a user called "me" would mangle every
         # message.
-        alone = re.escape(secret) if len(secret) > 3 else rf"(?<!\w){re.escape(secret)}(?!\w)"
-        text = re.sub(alone, HIDDEN, text)
+        pattern = re.escape(secret) if len(secret) > 3 else rf"(?<!\w){re.escape(secret)}(?!\w)"
+        text = re.sub(pattern, HIDDEN, text)
     text = _USER_INFO.sub(rf"\g<scheme>{HIDDEN}@", text)
     text = _HEADER.sub(rf"\g<key>{HIDDEN}", text)
     text = _SCHEME_TOKEN.sub(rf"\g<key>{HIDDEN}", text)
@@ -144,10 +144,14 @@ def _hide_user(url: str) -> str:
         parts = split_url(url)
     except ValueError:
         return f"{scheme}://{HIDDEN}@{rest.rpartition('@')[2]}"
-    user, at, place = parts.netloc.rpartition("@")
-    shown = url.replace(f"{user}@{place}", f"{HIDDEN}@{place}", 1) if at else url
+    user, separator, place = parts.netloc.rpartition("@")
+    redacted = url.replace(f"{user}@{place}", f"{HIDDEN}@{place}", 1) if separator else url
     # The parser strips tabs and line ends, so its result may not occur in the text.
-    return shown if shown != url or not at else f"{scheme}://{HIDDEN}@{rest.rpartition('@')[2]}"
+    return (
+        redacted
+        if redacted != url or not separator
+        else f"{scheme}://{HIDDEN}@{rest.rpartition('@')[2]}"
+    )
 
 
 def credentials(location: str) -> frozenset[str]:
@@ -158,7 +162,7 @@ def credentials(location: str) -> frozenset[str]:
     Basic has them; empty where there are none. Give them to :func:`redact` for messages of
     libraries that print a decoded password without its URI. Pure, thread-safe, never raises.
     """
-    pairs = {found[0][len(found["scheme"]) : -1] for found in _USER_INFO.finditer(location)}
+    pairs = {match[0][len(match["scheme"]) : -1] for match in _USER_INFO.finditer(location)}
     keys: list[str] = []
     if _ONE_URL.match(location):
         with contextlib.suppress(ValueError):
@@ -167,7 +171,7 @@ def credentials(location: str) -> frozenset[str]:
             keys = _STREAM_KEY.findall(url.path)
     parts = {*keys, *(part for pair in pairs for part in (pair, *pair.split(":", 1)))}
     for pattern in (_QUERY_VALUE, _PROPERTY_VALUE):
-        parts |= {found["value"].strip("\"'") for found in pattern.finditer(location)}
+        parts |= {match["value"].strip("\"'") for match in pattern.finditer(location)}
     spellings = {
         spelling
         for part in parts

@@ -356,7 +356,7 @@ class Preview(Protocol):
         """Ends the preview; idempotent."""
 
 
-class PastView(Protocol):
+class HistoryView(Protocol):
     """Defines the history interface of the web UI. Thread-safe; calls may take seconds.
 
     Times are UTC in nanoseconds, and return values are JSON-compatible. A UsageError's message is
@@ -377,15 +377,15 @@ class PastView(Protocol):
         """Returns each camera's recorded periods, and its detection counts per time step."""
         ...
 
-    def picture(self, camera: str, utc_ns: int) -> bytes | None:
+    def image(self, camera: str, utc_ns: int) -> bytes | None:
         """Returns the frame nearest to *utc_ns* as a JPEG, or None if there is no recording."""
         ...
 
-    def moment(self, camera: str, utc_ns: int) -> Mapping[str, Any] | None:
+    def frame_outputs(self, camera: str, utc_ns: int) -> Mapping[str, Any] | None:
         """Returns each operator's output for the frame nearest to *utc_ns*."""
         ...
 
-    def judge(self, said: bytes) -> None:
+    def judge(self, body: bytes) -> None:
         """Stores a user's annotation of a detection, given as JSON."""
         ...
 
@@ -428,21 +428,21 @@ class FrameRates:
     """Computes recent input and output frame rates from snapshots."""
 
     def __init__(self) -> None:
-        self._seen: deque[tuple[float, dict[object, int]]] = deque()
+        self._samples: deque[tuple[float, dict[object, int]]] = deque()
 
     def update(self, now: NodeSnapshot) -> None:
         counts: dict[object, int] = {name: view.frames for name, view in now.cameras.items()}
         for app, summary in now.applications.items():
-            for camera, found in summary.cameras.items():
-                counts[app, camera] = found.frames.ok + found.frames.late
-        self._seen.append((now.seconds, counts))
-        while len(self._seen) > 2 and now.seconds - self._seen[0][0] > _WINDOW_S:
-            self._seen.popleft()
+            for camera, camera_frames in summary.cameras.items():
+                counts[app, camera] = camera_frames.frames.ok + camera_frames.frames.late
+        self._samples.append((now.seconds, counts))
+        while len(self._samples) > 2 and now.seconds - self._samples[0][0] > _WINDOW_S:
+            self._samples.popleft()
 
     def of(self, key: object) -> float:
         """Returns the frame rate of a camera (its name) or of an (application, camera)."""
-        if len(self._seen) < 2:
+        if len(self._samples) < 2:
             return 0.0
-        (start, before), (end, after) = self._seen[0], self._seen[-1]
+        (start, before), (end, after) = self._samples[0], self._samples[-1]
         gained = after.get(key, 0) - before.get(key, 0)
         return gained / (end - start) if end > start else 0.0

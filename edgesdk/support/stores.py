@@ -38,12 +38,13 @@ class _Marked(msgspec.Struct):
 
 
 def check_version(
-    path: Path, found: int, supported: int, error: type[EdgeError] = UsageError
+    path: Path, version: int, supported: int, error: type[EdgeError] = UsageError
 ) -> None:
-    """Raises *error* if the store at *path*, of version *found*, is newer than *supported*."""
-    if found > supported:
+    """Raises *error* if the store at *path*, of version *version*, is newer than *supported*."""
+    if version > supported:
         raise error(
-            f"{path} has format version {found}, but this edgesdk reads up to version {supported}. "
+            f"{path} has format version {version}, but this edgesdk reads up to version "
+            f"{supported}. "
             "It was left unchanged: upgrade edgesdk, or move it away to start without it"
         )
 
@@ -51,8 +52,8 @@ def check_version(
 def check_document(file: Path, supported: int, error: type[EdgeError] = UsageError) -> None:
     """Checks the ``schema`` field of a JSON file; the reader reports a missing or damaged one."""
     with suppress(OSError, ValueError, RecursionError, msgspec.DecodeError), file.open("rb") as f:
-        found = msgspec.json.decode(f.read(_MAX_DOCUMENT_BYTES), type=_Marked)
-        check_version(file, found.schema, supported, error)
+        marked = msgspec.json.decode(f.read(_MAX_DOCUMENT_BYTES), type=_Marked)
+        check_version(file, marked.schema, supported, error)
 
 
 def read_document(

@@ -14,7 +14,7 @@ class Verb(NamedTuple):
         answer: Takes the request's body, which is untrusted, and returns plain data or structs. An
             EdgeError that it raises is sent to the caller. Called on any thread.
         for_nodes: Other nodes may send it too, not only administrators.
-        most_bytes: The largest request, if the transport's default is too small.
+        max_bytes: The largest request, if the transport's default is too small.
         close: Releases what the verb has opened, when the node stops.
         with_caller: *answer* takes a pair instead: the node name in the caller's certificate (empty
             for an administrator), and the body.
@@ -22,6 +22,6 @@ class Verb(NamedTuple):
 
     answer: Callable[[Any], Any]
     for_nodes: bool = False
-    most_bytes: int | None = None
+    max_bytes: int | None = None
     close: Callable[[], object] | None = None
     with_caller: bool = False

@@ -261,8 +261,8 @@ class BackendConformance:
     ) -> None:
         spec = session.describe()
         assert [i.name for i in spec.inputs] == ["image"]
-        one = stack(spec, 1)["image"]
-        assert {o.name for o in spec.outputs} == models.answer(one).keys()
+        single = stack(spec, 1)["image"]
+        assert {o.name for o in spec.outputs} == models.answer(single).keys()
         assert spec.batches[0] == 1
         assert list(spec.batches) == sorted(set(spec.batches))
         assert (spec.backend, spec.device) == (backend.name, on)
@@ -308,13 +308,13 @@ class BackendConformance:
             ({"image": [[0.0]]}, "list"),
         ]
         for dtype in ("uint8", "float64", "int32"):
-            says = rf"'image' is {dtype}; the model takes float32"
-            wrong.append(({"image": image.astype(dtype)}, says))
+            pattern = rf"'image' is {dtype}; the model takes float32"
+            wrong.append(({"image": image.astype(dtype)}, pattern))
         shapes = (image[0], image[:, :-1, :-1], image.transpose(0, 2, 3, 1), image[:0])
-        wrong += [({"image": one}, "'image'") for one in shapes]
-        for inputs, says in wrong:
+        wrong += [({"image": shape}, "'image'") for shape in shapes]
+        for inputs, pattern in wrong:
             for call in (session.infer, session.submit):
-                with pytest.raises(InputMismatch, match=says):
+                with pytest.raises(InputMismatch, match=pattern):
                     call(inputs)
 
     def test_a_strided_read_only_input_is_read_and_left_alone(
@@ -336,15 +336,15 @@ class BackendConformance:
     def test_each_ticket_gets_the_answer_to_its_own_inputs(
         self, backend: Backend, session: Session, models: ConformanceModels
     ) -> None:
-        asked = samples(session.describe().inputs, 12)
+        inputs = samples(session.describe().inputs, 12)
         ended: list[int] = []
-        tickets = [session.submit(one, lambda t: ended.append(t.number)) for one in asked]
-        for one, ticket in zip(asked, tickets, strict=True):
-            same(ticket.result(30), models.answer(one["image"]))
+        tickets = [session.submit(sample, lambda t: ended.append(t.number)) for sample in inputs]
+        for sample, ticket in zip(inputs, tickets, strict=True):
+            same(ticket.result(30), models.answer(sample["image"]))
         numbers = [t.number for t in tickets]
         assert numbers == list(range(numbers[0], numbers[0] + 12))
         # A ticket's callback runs just after its result becomes available.
-        session.submit(asked[0]).result(30)
+        session.submit(inputs[0]).result(30)
         assert sorted(ended) == numbers
         if backend.caps.in_order:
             assert ended == numbers
@@ -353,14 +353,14 @@ class BackendConformance:
         self, session: Session, models: ConformanceModels
     ) -> None:
         image = stack(session.describe(), 1)["image"]
-        want = models.answer(image.copy())
+        expected = models.answer(image.copy())
         tickets = []
         for _ in range(6):
             scratch = image.copy()
             tickets.append(session.submit({"image": scratch}))
             scratch[:] = -1e6
         for ticket in tickets:
-            same(ticket.result(30), want)
+            same(ticket.result(30), expected)
 
     def test_a_callback_that_raises_harms_nobody(self, session: Session) -> None:
         inputs = stack(session.describe(), 1)
@@ -448,10 +448,10 @@ class BackendConformance:
     def test_inferring_again_and_again_does_not_grow(self, fresh: Session) -> None:
         inputs = stack(fresh.describe(), 1)
         early = 0
-        for turn in range(self.inferences):
+        for iteration in range(self.inferences):
             fresh.infer(inputs)
             fresh.submit(inputs).result(30)
-            if turn == self.inferences // 4:
+            if iteration == self.inferences // 4:
                 early = resident_bytes()
         assert resident_bytes() - early < self.growth_limit // 4
 
@@ -530,9 +530,9 @@ class BackendConformance:
         (image,) = session.describe().inputs
         bomb = tuple(10**6 if (n or 0) > 3 else n or 1 for n in image.shape)
         before = resident_bytes()
-        said = {**models.card, "inputs": {"image": bomb}}
+        card_fields = {**models.card, "inputs": {"image": bomb}}
         with pytest.raises(ModelError, match="image"):
-            open_session(backend, ModelFile(models.cnn, **said), on)
+            open_session(backend, ModelFile(models.cnn, **card_fields), on)
         assert resident_bytes() - before < 256 << 20
 
     def test_prepare_can_be_cancelled(

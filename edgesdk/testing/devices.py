@@ -37,7 +37,7 @@ class StandInBackend(BaseBackend):
         self.name = name
         self.seconds = seconds
         self.inferences = 0
-        self._behind = get_backend(behind)
+        self._real_backend = get_backend(behind)
         self._fault: Fault = ""
         self._changed = threading.Condition()
 
@@ -59,8 +59,8 @@ class StandInBackend(BaseBackend):
 
     def load(self, artifact: Artifact, device: str, options: LoadOptions) -> Session:
         self.require(device)
-        one = replace(options, batches=(1,), threads=1)
-        return _StandInSession(self, self._behind.load(artifact, "CPU", one))
+        single_batch = replace(options, batches=(1,), threads=1)
+        return _StandInSession(self, self._real_backend.load(artifact, "CPU", single_batch))
 
     def wait(self) -> None:
         """Waits for the duration of one inference, or applies the current fault."""
@@ -74,17 +74,17 @@ class StandInBackend(BaseBackend):
 
 
 class _StandInSession(CheckedSession):
-    def __init__(self, backend: StandInBackend, behind: Session) -> None:
-        self._backend, self._behind = backend, behind
-        spec = behind.describe()
+    def __init__(self, backend: StandInBackend, real_session: Session) -> None:
+        self._backend, self._real_session = backend, real_session
+        spec = real_session.describe()
         super().__init__(replace(spec, backend=backend.name, device="chip", evidence="stand-in"))
 
     def _run(self, inputs: Tensors, batch: int) -> Tensors:
         ends = time.monotonic() + self._backend.seconds
         self._backend.wait()
-        outputs = self._behind.infer(inputs)
+        outputs = self._real_session.infer(inputs)
         time.sleep(max(0.0, ends - time.monotonic()))
         return outputs
 
     def _release(self) -> None:
-        self._behind.unload()
+        self._real_session.unload()

@@ -85,23 +85,23 @@ class Lan:
 
     def call(self, function: Callable[[], Any]) -> Any:
         """Calls *function* in the switch's namespace, which can reach every host."""
-        found: list[Any] = []
+        results: list[Any] = []
 
         def run() -> None:
             with open(f"/run/netns/{self._switch}") as space:
                 if ctypes.CDLL(None, use_errno=True).setns(space.fileno(), _NEWNET):
                     raise OSError(ctypes.get_errno(), "setns")
             try:
-                found.append(function())
+                results.append(function())
             except Exception as error:
-                found.append(error)
+                results.append(error)
 
         thread = threading.Thread(target=run)
         thread.start()
         thread.join()
-        if isinstance(found[0], Exception):
-            raise found[0]
-        return found[0]
+        if isinstance(results[0], Exception):
+            raise results[0]
+        return results[0]
 
     def cut(self, host: int) -> None:
         """Drops all traffic to and from *host* without taking an interface down."""

@@ -29,8 +29,8 @@ _TYPES = {
 def weights(*shape: int, seed: int) -> Floats:
     """Returns random weights scaled to preserve the magnitude of activations."""
     scale = 1.0 / np.sqrt(np.prod(shape[1:]) or 1)
-    made = np.random.default_rng(seed).standard_normal(shape) * scale
-    return np.asarray(made, np.float32)
+    values = np.random.default_rng(seed).standard_normal(shape) * scale
+    return np.asarray(values, np.float32)
 
 
 def tflite_cnn(size: int = 32, width: int = 8, dtype: str = "float32") -> bytes:
@@ -42,17 +42,17 @@ def tflite_cnn(size: int = 32, width: int = 8, dtype: str = "float32") -> bytes:
     w = TfliteWriter()
     shape = [1, size, size, 3]
     if dtype == "float32":
-        image = real = w.tensor("image", shape)
+        image = real_image = w.tensor("image", shape)
     else:
         image = w.tensor("image", shape, dtype, (1 / 128, 0 if dtype == "int8" else 128))
-        real = w.tensor("real", shape)
-        w.operator("DEQUANTIZE", [image], [real])
+        real_image = w.tensor("real", shape)
+        w.operator("DEQUANTIZE", [image], [real_image])
     first = w.tensor("first", [1, size // 2, size // 2, width])
     features = w.tensor("features", [1, size // 4, size // 4, 2 * width])
     pooled = w.tensor("pooled", [1, 2 * width])
     scores = w.tensor("scores", [1, CLASSES])
     for source, target, kernel, bias in (
-        (real, first, weights(width, 3, 3, 3, seed=1), weights(width, seed=2)),
+        (real_image, first, weights(width, 3, 3, 3, seed=1), weights(width, seed=2)),
         (first, features, weights(2 * width, 3, 3, width, seed=3), weights(2 * width, seed=4)),
     ):
         inputs = [
@@ -215,19 +215,19 @@ def cnn_answer(image: NDArray[Any], *, layout: str, width: int = 8) -> dict[str,
     Integer images are dequantised as in the models: zero point 128 for uint8 and 0 for int8, scale
     1/128. The two formats pad differently, so their outputs differ.
     """
-    real: NDArray[Any] = image.astype(np.float32)
+    real_values: NDArray[Any] = image.astype(np.float32)
     if image.dtype.kind in "iu":
-        real = (real - (128 if image.dtype == np.uint8 else 0)) / 128
+        real_values = (real_values - (128 if image.dtype == np.uint8 else 0)) / 128
     first = weights(width, 3, 3, 3, seed=1)
     second = weights(2 * width, 3, 3, width, seed=3)
     if layout == "NCHW":
-        real = real.transpose(0, 2, 3, 1)
+        real_values = real_values.transpose(0, 2, 3, 1)
         first = weights(width, 3, 3, 3, seed=1).transpose(0, 2, 3, 1)
         second = weights(2 * width, width, 3, 3, seed=3).transpose(0, 2, 3, 1)
         before, matrix = 1, weights(2 * width, CLASSES, seed=5)
     else:
         before, matrix = 0, weights(CLASSES, 2 * width, seed=5).T
-    hidden = _conv_relu(real, first, weights(width, seed=2), before)
+    hidden = _conv_relu(real_values, first, weights(width, seed=2), before)
     features = _conv_relu(hidden, second, weights(2 * width, seed=4), before)
     scores = features.mean(axis=(1, 2)) @ matrix + weights(CLASSES, seed=6)
     if layout == "NCHW":
@@ -240,8 +240,8 @@ def _conv_relu(x: NDArray[Any], kernel: NDArray[Any], bias: NDArray[Any], before
     padded = np.pad(x, ((0, 0), (before, 1), (before, 1), (0, 0)))
     windows = np.lib.stride_tricks.sliding_window_view(padded, (3, 3), axis=(1, 2))
     windows = windows[:, ::2, ::2][:, : x.shape[1] // 2, : x.shape[2] // 2]
-    made = np.einsum("nhwcij,oijc->nhwo", windows, kernel, optimize=True) + bias
-    return np.asarray(np.maximum(made, 0), np.float32)
+    output = np.einsum("nhwcij,oijc->nhwo", windows, kernel, optimize=True) + bias
+    return np.asarray(np.maximum(output, 0), np.float32)
 
 
 class TfliteWriter:
@@ -269,14 +269,14 @@ class TfliteWriter:
         quantisation: tuple[float, int] | None = None,
     ) -> int:
         """Adds a tensor that is computed or fed; *quantisation* is (scale, zero point)."""
-        made = self._schema.TensorT()
-        made.name, made.shape, made.type = name.encode(), list(shape), _TYPES[dtype]
-        made.buffer = 0
+        tensor = self._schema.TensorT()
+        tensor.name, tensor.shape, tensor.type = name.encode(), list(shape), _TYPES[dtype]
+        tensor.buffer = 0
         if quantisation is not None:
             parameters = self._schema.QuantizationParametersT()
             parameters.scale, parameters.zeroPoint = [quantisation[0]], [quantisation[1]]
-            made.quantization = parameters
-        self._tensors.append(made)
+            tensor.quantization = parameters
+        self._tensors.append(tensor)
         return len(self._tensors) - 1
 
     def constant(self, name: str, value: NDArray[Any]) -> int:
@@ -301,15 +301,15 @@ class TfliteWriter:
         builtin = getattr(schema.BuiltinOperator, name, None)
         key = (schema.BuiltinOperator.CUSTOM, name) if builtin is None else (builtin, "")
         index = self._codes.setdefault(key, len(self._codes))
-        made = schema.OperatorT()
-        made.opcodeIndex, made.inputs, made.outputs = index, list(inputs), list(outputs)
+        operator = schema.OperatorT()
+        operator.opcodeIndex, operator.inputs, operator.outputs = index, list(inputs), list(outputs)
         if options_type:
             table = getattr(schema, options_type + "T")()
             for field, value in (options or {}).items():
                 setattr(table, field, value)
-            made.builtinOptions = table
-            made.builtinOptionsType = getattr(schema.BuiltinOptions, options_type)
-        self._operators.append(made)
+            operator.builtinOptions = table
+            operator.builtinOptionsType = getattr(schema.BuiltinOptions, options_type)
+        self._operators.append(operator)
 
     def finish(self, inputs: Sequence[int], outputs: Sequence[int]) -> bytes:
         """Returns the file's bytes."""

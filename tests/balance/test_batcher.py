@@ -23,7 +23,7 @@ def batcher_of(cost_ns, peer_ms=0):
 def add(batcher, at_ms, *, camera="door", left_ms=1000, at_once=False, **options):
     deadline_ns = (at_ms + left_ms) * MS
     return batcher.add(
-        camera, (camera, at_ms), at_ms * MS, deadline_ns=deadline_ns, at_once=at_once, **options
+        camera, (camera, at_ms), at_ms * MS, deadline_ns=deadline_ns, immediately=at_once, **options
     )
 
 

@@ -70,19 +70,19 @@ def test_a_node_is_on_its_own_while_all_its_links_are_slow():
 def test_promises_of_several_peers_that_came_late_show_a_narrow_way_here():
     congestion = CongestionControl(Settings())
     for n in range(12):
-        congestion.record_arrival(n % 3, n * SECOND, kept=False)
+        congestion.record_arrival(n % 3, n * SECOND, on_time=False)
     assert congestion.is_constrained(12 * SECOND)
     assert not congestion.is_constrained(60 * SECOND)
     for _ in range(10):
-        congestion.record_arrival(1, 13 * SECOND, kept=True)
+        congestion.record_arrival(1, 13 * SECOND, on_time=True)
     assert not congestion.is_constrained(13 * SECOND)
 
 
 def test_one_peer_that_breaks_its_promises_says_nothing_of_the_network():
     congestion = CongestionControl(Settings())
     for n in range(1000):
-        congestion.record_arrival(7, n * MILLISECOND, kept=False)
-        congestion.record_arrival(8, n * MILLISECOND, kept=True)
+        congestion.record_arrival(7, n * MILLISECOND, on_time=False)
+        congestion.record_arrival(8, n * MILLISECOND, on_time=True)
     assert not congestion.is_constrained(SECOND)
 
 

@@ -84,7 +84,7 @@ def test_holders_of_needed_models_are_sought_until_there_are_six():
         balancer.run_timers(tenth * 100 * MILLISECOND)
         found += told(balancer, ExchangeMessage)
     assert found
-    assert all(peer == 2 and message.wanted == (77,) for peer, message in found[1:])
+    assert all(peer == 2 and message.needed_keys == (77,) for peer, message in found[1:])
 
 
 def test_a_named_holder_is_met_and_watched_once_it_has_authenticated_itself():

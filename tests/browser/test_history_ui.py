@@ -11,7 +11,7 @@ from playwright.sync_api import expect
 
 from edgesdk.history.node_history import LiveHistory
 from edgesdk.history.store.frame_annotations import read_verdicts
-from edgesdk.history.web_view import PastPage
+from edgesdk.history.web_view import HistoryPage
 from edgesdk.node.web import WebServer
 from edgesdk.runtime import Node
 from tests.browser.conftest import assert_fits
@@ -65,7 +65,7 @@ def recorded(film, cards, tmp_path_factory):  # noqa: F811
     history = LiveHistory(root, {"door": NEVER}, NEVER, 0)
     with Node([walkers(cards.cells, 0.5)], {"door": f"{film}?pace=fast"}, history=history) as node:
         assert node.wait(PATIENCE)
-    server = WebServer(node, "127.0.0.1:0", PastPage(root, lambda: node.plan))
+    server = WebServer(node, "127.0.0.1:0", HistoryPage(root, lambda: node.plan))
     server.start()
     yield server.url, root
     server.close()
@@ -212,7 +212,7 @@ def test_a_frame_is_explained_annotated_and_queried(page, recorded):
 
 def test_a_node_without_a_history_says_how_to_get_one(tabs):
     with Node(standing=True) as node:
-        server = WebServer(node, "127.0.0.1:0", PastPage(None, lambda: None, node))
+        server = WebServer(node, "127.0.0.1:0", HistoryPage(None, lambda: None, node))
         server.start()
         try:
             for path in ("/events", "/past"):

@@ -22,7 +22,7 @@ from numpy.typing import NDArray
 
 from edgesdk.capture import CameraStatus, CaptureSupervisor, parse_source, supervisor
 from edgesdk.capture.fork_server import ForkServer
-from edgesdk.capture.frames import SPARE_BYTES, DecodedPicture, row_bytes
+from edgesdk.capture.frames import SPARE_BYTES, DecodedFrame, row_bytes
 from edgesdk.capture.readers.synthetic import scene
 from edgesdk.capture.worker import open_reader
 from edgesdk.core.ring import Frame, RingMissing, RingReader
@@ -85,7 +85,7 @@ def make_video() -> Callable[..., Path]:
     return write_video
 
 
-def pictures(uri: str, count: int) -> list[DecodedPicture]:
+def pictures(uri: str, count: int) -> list[DecodedFrame]:
     """What a worker would read, without its process."""
     reader = open_reader(parse_source(uri), time.sleep)
     try:

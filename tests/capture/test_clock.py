@@ -17,19 +17,19 @@ MS = 1_000_000
 
 
 def test_a_real_pace_waits_until_each_frame_is_due() -> None:
-    pace = Pace(real=True)
+    pace = Pace(is_real_time=True)
     assert pace.place(500 * MS, 1000 * MS) == (1000 * MS, 0)
     assert pace.place(540 * MS, 1010 * MS) == (1040 * MS, 30 * MS)
 
 
 def test_capture_times_do_not_tremble_with_the_clock() -> None:
-    pace = Pace(real=True)
+    pace = Pace(is_real_time=True)
     times = [pace.place(i * 40 * MS, i * 40 * MS + jitter)[0] for i, jitter in enumerate([0, 9, 3])]
     assert times == [0, 40 * MS, 80 * MS]
 
 
 def test_a_decoder_that_is_too_slow_moves_the_present_and_not_the_past() -> None:
-    pace = Pace(real=True)
+    pace = Pace(is_real_time=True)
     pace.place(0, 0)
     assert pace.place(40 * MS, 2000 * MS) == (2000 * MS, 0)
     assert pace.place(80 * MS, 2000 * MS) == (2040 * MS, 40 * MS)
@@ -37,7 +37,7 @@ def test_a_decoder_that_is_too_slow_moves_the_present_and_not_the_past() -> None
 
 
 def test_the_first_frame_moves_with_those_that_follow_it() -> None:
-    pace = Pace(real=True)
+    pace = Pace(is_real_time=True)
     assert pace.origin_ns == 0
     assert pace.place(500 * MS, 1000 * MS)[0] == pace.origin_ns == 1000 * MS
     pace.shift(300 * MS)
@@ -47,7 +47,7 @@ def test_the_first_frame_moves_with_those_that_follow_it() -> None:
 
 @given(st.lists(st.integers(1, 10**9), min_size=1), st.lists(st.integers(0, 10**9), min_size=1))
 def test_a_fast_pace_never_waits_and_keeps_distances(steps: list[int], clock: list[int]) -> None:
-    pace, media = Pace(real=False), 0
+    pace, media = Pace(is_real_time=False), 0
     previous: tuple[int, int] | None = None
     for index, step in enumerate(steps):
         media += step
@@ -81,7 +81,7 @@ def test_live_pictures_are_never_taken_in_the_future_nor_out_of_order(
     for index, delay in enumerate(delays):
         now = max(now, 10**16 + index * 40 * MS + delay)
         clock.arrived(index * 40 * MS + skew, now)
-        taken = clock.taken(index * 40 * MS + skew, now)
+        taken = clock.capture_time(index * 40 * MS + skew, now)
         assert last < taken <= max(now, last + 1)
         last = taken
 
@@ -91,7 +91,7 @@ def test_jitter_of_the_network_leaves_no_mark_on_capture_times() -> None:
     for index, delay in enumerate([5, 0, 30, 7, 100, 2]):
         now = 10**15 + (index * 40 + delay) * MS
         clock.arrived(index * 40 * MS, now)
-        taken.append(clock.taken(index * 40 * MS, now))
+        taken.append(clock.capture_time(index * 40 * MS, now))
     assert np.allclose(np.diff(taken[1:]), 40 * MS, atol=0.5 * MS)
 
 
@@ -127,7 +127,7 @@ def test_capture_times_are_near_the_truth_when_the_cameras_clock(clock: str, fps
         now = truth + jitter.randrange(10 * MS)
         stamp = round(camera_time(index / fps, index) * 1e9)
         arrivals.arrived(stamp, now)
-        taken.append(arrivals.taken(stamp, now))
+        taken.append(arrivals.capture_time(stamp, now))
         errors.append(abs(taken[-1] - truth) / MS)
     assert (np.diff(taken) > 0).all()
     assert np.percentile(errors, 95) < 60
@@ -146,7 +146,7 @@ def test_b_frames_are_evenly_spaced_and_not_old_when_they_are_decoded() -> None:
         now = 10**15 + index * 100 * MS
         clock.arrived(number * 100 * MS, now, (index - 1) * 100 * MS)
         if index:  # the decoder holds one frame back
-            ages.append(now - clock.taken((index - 1) * 100 * MS, now))
+            ages.append(now - clock.capture_time((index - 1) * 100 * MS, now))
     assert set(ages[1:]) == {0}
 
 
@@ -154,7 +154,7 @@ def test_a_decoder_delay_without_b_frames_does_not_move_capture_times() -> None:
     clock = ArrivalClock()
     for index in range(5):
         clock.arrived(index * 500 * MS, 10**15 + index * 500 * MS, (index - 1) * 500 * MS)
-    assert clock.taken(1500 * MS, 10**15 + 2000 * MS) == 10**15 + 1500 * MS
+    assert clock.capture_time(1500 * MS, 10**15 + 2000 * MS) == 10**15 + 1500 * MS
 
 
 def test_pictures_that_a_link_held_back_keep_their_times() -> None:
@@ -163,7 +163,7 @@ def test_pictures_that_a_link_held_back_keep_their_times() -> None:
         truth = 10**15 + index * 100 * MS
         now = max(truth, 10**15 + 5800 * MS) if 50 <= index < 58 else truth
         arrivals.arrived(index * 100 * MS, now)
-        taken.append(arrivals.taken(index * 100 * MS, now))
+        taken.append(arrivals.capture_time(index * 100 * MS, now))
     assert np.allclose(np.diff(taken), 100 * MS, atol=MS)
 
 
@@ -196,7 +196,7 @@ def test_undecoded_packets_follow_real_time_in_display_order(stamped_ms: int) ->
     for position, number in enumerate(order):
         now_ns = 5000 * MS + max(order[: position + 1]) * 100 * MS
         stamps = number * stamped_ms * MS, (position - 1) * stamped_ms * MS
-        taken[number] = clock.taken(*stamps, now_ns)
+        taken[number] = clock.capture_time(*stamps, now_ns)
     times = np.array([taken[number] for number in range(301)])
     assert (np.diff(times) > 1000).all()
     assert np.abs(times - 5000 * MS - np.arange(301) * 100 * MS)[50:].max() < 300 * MS

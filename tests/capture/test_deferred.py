@@ -13,7 +13,7 @@ import pytest
 from edgesdk.capture import parse_source
 from edgesdk.capture.frames import (
     SPARE_BYTES,
-    DecodedPicture,
+    DecodedFrame,
     FrameConverter,
     luma_row_bytes,
     row_bytes,
@@ -35,7 +35,7 @@ STREAMS = {
 }
 
 
-def bgr(picture: DecodedPicture) -> Any:
+def bgr(picture: DecodedFrame) -> Any:
     stride = row_bytes(picture.width)
     slot = np.zeros(picture.height * stride + SPARE_BYTES, np.uint8)
     picture.write(slot, stride)
@@ -78,7 +78,7 @@ def test_deferred_frames_have_the_same_times_and_pixels(
             assert len(decoded) <= 3 * GOP + len(keys) + 1
 
 
-def i420(picture: DecodedPicture) -> YuvImage:
+def i420(picture: DecodedFrame) -> YuvImage:
     assert picture.write_i420 is not None
     stride = luma_row_bytes(picture.width)
     slot = np.zeros(picture.height * stride * 3 // 2 + SPARE_BYTES, np.uint8)
@@ -104,7 +104,7 @@ def test_i420_shows_the_same_image_as_bgr(
     frame = gradient(202, 150, form)
     frame.colorspace, frame.color_range = space, full
     monkeypatch.setattr("edgesdk.capture.frames._side_data", lambda _: (turn, -1))
-    picture = FrameConverter().picture(frame, aspect=aspect)
+    picture = FrameConverter().wrap(frame, aspect=aspect)
     difference = np.abs(i420(picture).to_bgr().astype(int) - bgr(picture))
     assert difference.mean() < 2
     assert difference.max() <= 8
@@ -115,4 +115,4 @@ def test_i420_shows_the_same_image_as_bgr(
     [(201, 150, "yuv420p"), (200, 151, "yuv420p"), (200, 150, "yuv422p"), (200, 150, "rgb24")],
 )
 def test_what_i420_cannot_hold_stays_bgr(width: int, height: int, form: str) -> None:
-    assert FrameConverter().picture(gradient(width, height, form)).write_i420 is None
+    assert FrameConverter().wrap(gradient(width, height, form)).write_i420 is None

@@ -44,7 +44,7 @@ def no_onvif(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_a_camera_that_works_is_said_to(
     lasting_server: Server, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("edgesdk.node.diagnostics.camera.LOOK_SECONDS", 0.3)
+    monkeypatch.setattr("edgesdk.node.diagnostics.camera.WATCH_SECONDS", 0.3)
     found = examine(f"http://admin:s3cret@127.0.0.1:{lasting_server.port}/stream", capsys)
     assert found.ready
     assert states(found) == dict.fromkeys(("connection", "login", "stream", "pictures"), "ok")

@@ -77,7 +77,7 @@ def test_pixels_are_those_of_the_formula_up_to_the_last_column(
     frame = coded(width, height, space, full)
     stride = row_bytes(width)
     slot = np.full(height * stride + SPARE_BYTES + 64, 77, np.uint8)
-    converted = FrameConverter().picture(frame)
+    converted = FrameConverter().wrap(frame)
     assert (converted.colour_space, converted.colour_range) == (space, full)
     converted.write(slot, stride)
     pixels = slot[: height * stride].reshape(height, stride)[:, : width * 3]
@@ -102,7 +102,7 @@ def test_what_a_stream_leaves_unsaid_is_what_players_assume(
 ) -> None:
     frame = av.VideoFrame(*size, form)
     frame.colorspace, frame.color_range = 2, 0
-    converted = FrameConverter().picture(frame)
+    converted = FrameConverter().wrap(frame)
     assert (converted.colour_space, converted.colour_range) == expected
 
 
@@ -114,7 +114,7 @@ def test_every_layout_of_planes_is_converted(form: str) -> None:
     red[:] = (200, 200, 200) if form == "gray" else (20, 40, 200)
     frame = av.VideoFrame.from_ndarray(red, "bgr24").reformat(format=form, dst_colorspace="ITU601")
     slot = np.zeros(64 * row_bytes(96), np.uint8)
-    FrameConverter().picture(frame).write(slot, row_bytes(96))
+    FrameConverter().wrap(frame).write(slot, row_bytes(96))
     assert np.abs(slot.reshape(64, 96, 3).astype(int) - red).max() <= 6
 
 
@@ -123,12 +123,12 @@ def test_one_converter_follows_a_stream_that_changes_its_size() -> None:
     for width, height in ((64, 48), (640, 360), (64, 48)):
         frame = coded(width, height, ColourSpace.BT601, ColourRange.LIMITED)
         slot = np.zeros(height * row_bytes(width) + SPARE_BYTES, np.uint8)
-        converter.picture(frame).write(slot, row_bytes(width))
+        converter.wrap(frame).write(slot, row_bytes(width))
         assert slot[: width * 3].any()
     converter.close()
 
 
-def pixels_of(converted: picture.DecodedPicture) -> NDArray[np.uint8]:
+def pixels_of(converted: picture.DecodedFrame) -> NDArray[np.uint8]:
     stride = row_bytes(converted.width)
     slot = np.zeros(converted.height * stride + SPARE_BYTES, np.uint8)
     converted.write(slot, stride)
@@ -151,7 +151,7 @@ def test_a_jpeg_that_wants_to_be_turned_or_mirrored_is(orientation: int) -> None
     decoder = av.CodecContext.create("mjpeg", "r")
     if orientation in (2, 4, 5, 7) and int(av.__version__.split(".")[0]) == 17:
         pytest.skip("PyAV 17 does not tell that a JPEG is mirrored")
-    shown = pixels_of(FrameConverter().picture(decoder.decode(av.Packet(data))[0]))
+    shown = pixels_of(FrameConverter().wrap(decoder.decode(av.Packet(data))[0]))
     expected = cv2.imdecode(np.frombuffer(data, np.uint8), cv2.IMREAD_COLOR)
     assert shown.shape == expected.shape
     assert np.median(np.abs(shown.astype(int) - expected)) <= 2
@@ -164,7 +164,7 @@ def test_a_jpeg_that_wants_to_be_turned_or_mirrored_is(orientation: int) -> None
 )
 def test_pixels_that_are_not_square_become_so(aspect: float, width: int) -> None:
     frame = coded(704, 576, ColourSpace.BT601, ColourRange.LIMITED)
-    converted = FrameConverter().picture(frame, aspect=aspect)
+    converted = FrameConverter().wrap(frame, aspect=aspect)
     assert (converted.width, converted.height) == (width, 576)
     assert pixels_of(converted)[:100].any(2).all()
 
@@ -182,7 +182,7 @@ def test_an_interlaced_picture_shows_one_moment() -> None:
     packets = [*encoder.encode(frame), *encoder.encode(None)]
     frames = [found for packet in [*packets, None] for found in decoder.decode(packet)]
     assert frames[0].interlaced_frame
-    grey = pixels_of(FrameConverter().picture(frames[0]))[20:-20].mean(2)
+    grey = pixels_of(FrameConverter().wrap(frames[0]))[20:-20].mean(2)
     assert grey[:, 110:130].min() > 180
     assert grey[:, 170:190].max() < 40
 

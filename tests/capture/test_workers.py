@@ -300,7 +300,9 @@ def test_an_agent_that_was_away_itself_does_not_take_its_workers_for_silent(
         time.sleep(2.5)  # stands for the time in which the process did not run
         worker = cameras.supervisor._cameras[name].worker
         assert worker is not None
-        worker.heard_at = time.monotonic() - 2.5  # nothing was heard before the clock was looked at
+        worker.last_report_at = (
+            time.monotonic() - 2.5
+        )  # nothing was heard before the clock was looked at
         away.set()
 
     cameras.supervisor._call(be_away)

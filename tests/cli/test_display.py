@@ -93,7 +93,7 @@ def test_the_summary_says_what_to_do_where_a_machine_was_too_slow() -> None:
 def test_long_work_says_how_far_it_is_and_that_other_programs_are_why(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(display, "_SAY_S", 0.0)
+    monkeypatch.setattr(display, "_PROGRESS_LINE_INTERVAL_S", 0.0)
     seconds = iter([(1.0, 1.0), (2.0, 1.5), (3.0, 9.0)])
     monkeypatch.setattr(display, "_processor_seconds", lambda: next(seconds))
     monkeypatch.setattr(display, "console", Console(width=100, force_terminal=False))

@@ -37,7 +37,12 @@ class Looking:
         self.found = []
         self._seen = threading.Condition()
         self.discovery = Discovery(
-            credentials, "127.0.0.1", port, found=self._note, version="0.1", look_seconds=0.1
+            credentials,
+            "127.0.0.1",
+            port,
+            on_discovered=self._note,
+            version="0.1",
+            poll_seconds=0.1,
         )
         self.discovery.start()
 
@@ -87,7 +92,7 @@ def test_a_network_that_knows_no_multicast_is_told_once(cluster, looking, monkey
 
 def test_the_record_says_nothing_but_version_id_cluster_and_port(cluster):
     credentials = cluster.credentials(1)
-    info = Discovery(credentials, "0.0.0.0", 7440, found=print, version="0.1").announcement(
+    info = Discovery(credentials, "0.0.0.0", 7440, on_discovered=print, version="0.1").announcement(
         ("10.0.0.1",)
     )
     assert info.properties == {
@@ -101,7 +106,7 @@ def test_the_record_says_nothing_but_version_id_cluster_and_port(cluster):
 
 
 def stranger_seen(looking):
-    return "node-2" in {stranger.node_id for stranger in looking.discovery.strangers()}
+    return "node-2" in {stranger.node_id for stranger in looking.discovery.foreign_nodes()}
 
 
 def test_strangers_and_nonsense_are_ignored(cluster, looking, tmp_path):

@@ -21,7 +21,7 @@ def checks(report):
 
 
 def look(bundle, *peers):
-    return diagnose(bundle, peers, look_seconds=0)
+    return diagnose(bundle, peers, discovery_seconds=0)
 
 
 def test_a_node_that_is_well_is_reported_so(cluster, start_node):
@@ -89,7 +89,7 @@ def test_the_advice_on_congestion_control_depends_on_what_is_used(cluster, tmp_p
         folder = tmp_path / used / "proc/sys/net/ipv4"
         folder.mkdir(parents=True)
         (folder / "tcp_congestion_control").write_text(f"{used}\n")
-        document = diagnose(cluster.bundle(1), [], look_seconds=0, root=tmp_path / used)
+        document = diagnose(cluster.bundle(1), [], discovery_seconds=0, root=tmp_path / used)
         found = {check.name: check for check in document.checks}["TCP congestion control"]
         assert ("bbr" in found.next_step) == advised
 

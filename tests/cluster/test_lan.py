@@ -50,13 +50,13 @@ def test_nodes_meet_by_discovery_alone(nodes: list[NodeProcess]) -> None:
 def test_doctor_finds_them_and_says_when_only_strangers_are_there(
     cluster: Cluster, lan: Lan, nodes: list[NodeProcess], tmp_path: Any
 ) -> None:
-    document = lan.call(lambda: diagnose(cluster.bundle(3), [], look_seconds=1))
+    document = lan.call(lambda: diagnose(cluster.bundle(3), [], discovery_seconds=1))
     assert document.ready
     assert {(p.node, p.address, p.found) for p in document.peers} == {
         (f"node-{host}", f"{lan.address(host)}:7440", "discovered") for host in (1, 2)
     }
     stranger = Authority.create(tmp_path / "other").add("stranger").bundle
-    document = lan.call(lambda: diagnose(stranger, [], look_seconds=1))
+    document = lan.call(lambda: diagnose(stranger, [], discovery_seconds=1))
     assert document.peers == []
     (heard,) = [check for check in document.checks if check.name == "discovery"]
     assert heard.cause == "another cluster"

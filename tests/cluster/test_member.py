@@ -135,8 +135,8 @@ def test_what_a_killed_peer_had_is_placed_again_at_once(pair: Pair) -> None:
     member = pair.member
 
     def in_flight() -> set[int]:
-        asked = list(member.offload_client._asked.values())
-        return {a.group.id for a in asked if a.call is not None and a.wanted is not None}
+        asked = list(member.offload_client._open_groups.values())
+        return {a.group.id for a in asked if a.call is not None and a.current_send is not None}
 
     wait_for(in_flight, "a group is on its way")
     pair.peer.kill()

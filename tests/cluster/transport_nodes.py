@@ -17,7 +17,7 @@ from edgesdk.cluster.transport.endpoint import (
     Reply,
     Transport,
 )
-from edgesdk.cluster.transport.group_format import EncodedPicture, GroupHeader
+from edgesdk.cluster.transport.group_format import EncodedImage, GroupHeader
 from tests.waiting import PATIENCE
 
 SECOND = 1_000_000_000
@@ -41,7 +41,7 @@ class Recorder:
         told: dict[str, Any] = {
             "received": lambda peer, data: self._note(self.said, (peer.node_id, data)),
             "joined": lambda peer: self._note(self.joined, peer),
-            "left": lambda peer, reason: self._note(self.left, (peer.node_id, reason)),
+            "on_left": lambda peer, reason: self._note(self.left, (peer.node_id, reason)),
             "arrived": lambda group: self._note(self.groups, group),
             "timer": lambda now, late: self._note(self.late, late),
         }
@@ -97,7 +97,7 @@ class Call:
         self.outcomes: list[Reply | CallFailure] = []
         self._ended = threading.Event()
         header = GroupHeader(
-            number, 5, 0, "raw", (EncodedPicture(1, 1, 0, len(payload)),), b"reading"
+            number, 5, 0, "raw", (EncodedImage(1, 1, 0, len(payload)),), b"reading"
         )
         self.call: GroupCall = transport.deliver(
             to,

@@ -73,10 +73,10 @@ def main() -> None:
         version="0.1.0",
         received=lambda peer, data: tell("received", peer.node_id, data[1:].decode()),
         joined=lambda peer: tell("joined", peer.node_id),
-        left=lambda peer, reason: tell("left", peer.node_id, reason),
+        on_left=lambda peer, reason: tell("left", peer.node_id, reason),
         timer=timer,
         arrived=Peer().arrived,
-        known=lambda number, token: not token.startswith(b"unknown"),
+        is_reserved=lambda number, token: not token.startswith(b"unknown"),
         limits=TransportLimits(keepalive_ns=SECOND // 2, silence_ns=SECOND * 3 // 2)
         if "patient" not in seeds
         else None,
@@ -87,7 +87,7 @@ def main() -> None:
             transport.credentials,
             host,
             transport.address[1],
-            found=lambda node: transport.meet(node.node_id, node.addresses, node.port),
+            on_discovered=lambda node: transport.meet(node.node_id, node.addresses, node.port),
         )
         discovery.start()
     for seed in seeds:

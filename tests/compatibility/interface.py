@@ -194,7 +194,7 @@ def routes() -> Facts:
     from edgesdk.node.web.app import make_app
 
     servers = {
-        "node": _mocked(make_app, host="localhost", past=mock.MagicMock()),
+        "node": _mocked(make_app, host="localhost", history=mock.MagicMock()),
         "portal": _mocked(make_portal_app),
         "codeproject": _mocked(make_codeproject_app),
     }

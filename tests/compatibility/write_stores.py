@@ -240,7 +240,7 @@ def node_state() -> dict[str, Any]:
     }
     agent.remember(state, assignment)
     account = Account(Path("manager/account.json"), 10)
-    account.rented("machine", 0.25, time.monotonic())
+    account.record_launch("machine", 0.25, time.monotonic())
     account.returned("machine", time.monotonic() + 60)
     return {
         "ladder": ladders.read_ladders(state)["door", "operator"],
@@ -305,8 +305,8 @@ def programs() -> dict[str, Any]:
     node = Credentials.load(state / "pool/node.bundle")
     first = Release(version=program.sha256, size=len(program.data), address=program.address)
     second = msgspec.structs.replace(first, cameras=("door*",), memory="1GB", timeout_ns=10**9)
-    record = DeploymentRecord(cluster=node.fingerprint, name="pixels").begun(1).finished(first)
-    record = record.begun(2).pinned("cam1", second)
+    record = DeploymentRecord(cluster=node.fingerprint, name="pixels").first_step(1).finished(first)
+    record = record.first_step(2).pinned("cam1", second)
     signed = sign(record, Credentials.load(state / "pool/authority/operator.bundle"))
     store = DeploymentStore(state, node)
     store.note_running(signed, second, ("door",))
@@ -347,7 +347,7 @@ def web_accounts() -> dict[str, Any]:
 def home_assistant() -> dict[str, Any]:
     """A device id with a suffix, which a node cannot derive from its name."""
     identity = DeviceIdentity("cam1", Path("state"))
-    identity.step_aside()
+    identity.take_unique_id()
     return {"id": identity.id, "since": identity.claim()}
 
 

@@ -23,7 +23,7 @@ class Site:
         self.operator = Credentials.load(self.authority.operator_bundle)
         self.node = Credentials.load(self.authority.add("gate").bundle)
         self.blank = DeploymentRecord(cluster=self.node.fingerprint, name="people")
-        self.first = self.blank.begun(1000).finished(ONE)
+        self.first = self.blank.first_step(1000).finished(ONE)
 
     def store(self) -> DeploymentStore:
         return DeploymentStore(self.folder / "state", self.node)
@@ -35,8 +35,8 @@ def site(tmp_path: Path) -> Site:
 
 
 def test_an_unfinished_rollout_names_only_the_nodes_that_passed(site: Site) -> None:
-    stopped = site.first.begun(0).pinned("a", TWO).pinned("b", TWO)
-    again = stopped.begun(0).pinned("a", THREE)
+    stopped = site.first.first_step(0).pinned("a", TWO).pinned("b", TWO)
+    again = stopped.first_step(0).pinned("a", THREE)
     assert [again.release_for(node) for node in "abc"] == [THREE, TWO, ONE]
     assert again.revision > stopped.revision > site.first.revision  # although the clock is behind
     assert site.blank.pinned("a", ONE).release_for("b") is None
@@ -66,14 +66,14 @@ def test_only_an_administrators_unaltered_record_is_accepted(site: Site, tmp_pat
 
 
 def test_an_earlier_record_never_returns_even_after_a_restart(site: Site) -> None:
-    site.store().offer(sign(site.first.begun(0).finished(None), site.operator))
+    site.store().offer(sign(site.first.first_step(0).finished(None), site.operator))
     assert not site.store().offer(sign(site.first, site.operator))
     assert site.store().entries["people"].signed.record().removed
 
 
 def test_a_revoked_administrator_neither_deploys_nor_blocks_the_others(site: Site) -> None:
     leaver = Credentials.load(site.authority.add("leaver", role="operator").bundle)
-    store, last = site.store(), site.first.begun(1 << 62).finished(TWO)
+    store, last = site.store(), site.first.first_step(1 << 62).finished(TWO)
     store.offer(sign(last, leaver))
     site.authority.remove("leaver")
     site.node.revocations.offer(site.authority.revoked_der)

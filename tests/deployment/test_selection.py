@@ -36,7 +36,7 @@ def test_a_needed_program_is_never_evicted(tmp_path: Path) -> None:
         digests.append(hashlib.sha256(packed.getvalue()).hexdigest())
         store.add(digests[-1], packed.getvalue())
         os.utime(tmp_path / digests[-1], (number, number))
-    assert [digest for digest in digests if not store.has(digest)] == [digests[1]]
+    assert [digest for digest in digests if not store.has_program(digest)] == [digests[1]]
     assert len(list(tmp_path.glob(".*.zip"))) == 65
 
 

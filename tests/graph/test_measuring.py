@@ -376,11 +376,11 @@ def test_the_top_of_a_classification(at: At) -> None:
 def test_tracks_long_gone_are_forgotten_and_those_held_still_are_not() -> None:
     memory: TrackMemory[None] = TrackMemory(lambda: None)
     minute = 60 * 10**9
-    memory.see([1, 2], 0)
-    memory.see([2], 90 * minute)  # a gate held everything in between
+    memory.observe([1, 2], 0)
+    memory.observe([2], 90 * minute)  # a gate held everything in between
     assert 1 in memory
     for k in range(2100):
-        memory.see([2], 90 * minute + k * 10**9)
+        memory.observe([2], 90 * minute + k * 10**9)
     assert 1 not in memory
     assert 2 in memory
 

@@ -51,7 +51,7 @@ def jpeg(grey: int, size: int = 0) -> bytes:
 
 
 def record(recorder: Recorder, clock: Clock, sequence: int, size: int = 0) -> None:
-    where = recorder.write_picture(jpeg(sequence % 200, size), "mjpeg", (64, 48))
+    where = recorder.write_image(jpeg(sequence % 200, size), "mjpeg", (64, 48))
     recorder.note(where, sequence, 1, properties(clock.now, sequence * 10**8), 0)
     clock.now += 10**8
     wait_for(lambda: not recorder.waiting, every=0.001)
@@ -68,7 +68,7 @@ def test_a_clock_that_is_set_back_loses_no_picture_and_mixes_none(
             clock.now = BEGIN  # over what is there already
         record(recorder, clock, sequence)
     recorder.close()
-    rows = Archive(tmp_path).pictures("door", 0, NEVER)
+    rows = Archive(tmp_path).frame_rows("door", 0, NEVER)
     assert rows["sequence"].tolist() == list(range(1, 121))
     greys = [int(pixels_of(tmp_path / "door", row).mean().round()) for row in rows]
     assert all(abs(grey - sequence) <= 2 for sequence, grey in enumerate(greys, 1))
@@ -105,7 +105,7 @@ def test_a_full_disk_costs_the_oldest_video_and_recording_goes_on(
     recorder.close()
     assert 0 < lost < 200
     assert "No space left" in (recorder.error or "No space left")
-    rows = archive.pictures("door", 0, NEVER)
+    rows = archive.frame_rows("door", 0, NEVER)
     assert int(rows["sequence"][-1]) > 300
     cut_off = 0
     for row in rows:
@@ -129,7 +129,7 @@ def test_a_half_row_of_a_full_disk_does_not_shift_those_behind_it(
         file.write(b"half a row")
     record(recorder, clock, 2)
     recorder.close()
-    assert Archive(tmp_path).pictures("door", 0, NEVER)["sequence"].tolist() == [1, 2]
+    assert Archive(tmp_path).frame_rows("door", 0, NEVER)["sequence"].tolist() == [1, 2]
 
 
 def test_the_numbers_of_frames_go_on_after_an_agent_was_killed(
@@ -143,5 +143,5 @@ def test_the_numbers_of_frames_go_on_after_an_agent_was_killed(
             record(recorder, clock, sequence)
         recorder.close()
         clock.now += HOUR
-    rows = Archive(tmp_path).pictures("door", 0, NEVER)
+    rows = Archive(tmp_path).frame_rows("door", 0, NEVER)
     assert rows["incarnation"].tolist() == [1, 1, 2, 2, 3, 3]

@@ -27,7 +27,7 @@ from edgesdk.history.node_history import LiveHistory
 from edgesdk.history.questions import answer_forget, answer_query
 from edgesdk.history.replay.diagnosis import explain
 from edgesdk.history.replay.evaluation import evaluate
-from edgesdk.history.replay.runner import node_of_the_past
+from edgesdk.history.replay.runner import replay_node
 from edgesdk.history.replay.segment_server import FillRequest, _unpack
 from edgesdk.history.retention.deletion import forget_span
 from edgesdk.history.sql.criteria import choose_cameras
@@ -66,7 +66,7 @@ def ask(
     """Runs *app* over all that is kept; returns its records, and what was inferred."""
     out = root.parent / "asked.jsonl"
     out.unlink(missing_ok=True)
-    past = node_of_the_past(Archive(root), [app], [], 0, NEVER, out=out, complete=complete)
+    past = replay_node(Archive(root), [app], [], 0, NEVER, out=out, complete=complete)
     with past as node, node:
         assert node.wait(PATIENCE)
     return [json.loads(line) for line in out.read_text().splitlines()], node.summary().inferences
@@ -155,9 +155,9 @@ def test_the_operator_that_lost_a_thing_is_named(
 ) -> None:
     records = keep(walkers(cards.cells, score))
     archive = Archive(tmp_path / "past")
-    with node_of_the_past(archive, [walkers(cards.cells, score)], [], 0, NEVER) as node:
+    with replay_node(archive, [walkers(cards.cells, score)], [], 0, NEVER) as node:
         plan = node.spec.compile(node.registry.resolve, {})
-    rows = archive.pictures("door", 0, NEVER)
+    rows = archive.frame_rows("door", 0, NEVER)
     moment = records[len(records) // 2]["captured"]["utc_ns"]
     frame = evaluate(plan, "door", archive.root / "door", rows, moment)
     assert frame.info.capture_utc_ns == moment
@@ -182,7 +182,7 @@ def test_recordings_of_others_are_read_where_they_are(
     for _ in range(2):
         archive = index_recordings(tmp_path / "theirs", tmp_path / "state", 0, NEVER)
         assert archive is not None
-        pictures = archive.pictures("door", 0, NEVER)
+        pictures = archive.frame_rows("door", 0, NEVER)
         assert (len(pictures), pictures["key"].sum()) == (FRAMES, FRAMES // 10)
         found.append(ask(archive.root, app))
     (first, inferred), (second, nothing) = found
@@ -200,7 +200,7 @@ def test_recordings_of_others_may_seem_to_overlap_and_go_when_they_are_deleted(
     def pictures() -> Any:
         archive = index_recordings(tmp_path / "theirs", tmp_path / "state", 0, NEVER)
         assert archive is not None
-        return archive.pictures("door", 0, NEVER)
+        return archive.frame_rows("door", 0, NEVER)
 
     first, second = folder / "26.05.mp4", folder / "26.08.mp4"  # each lasts four seconds
     for number, file in enumerate((first, second), 1):
@@ -270,7 +270,7 @@ def test_a_killed_recording_lacks_one_picture_at_most(
 def test_a_disk_that_refuses_costs_the_recording_and_not_the_camera(tmp_path: Path) -> None:
     (tmp_path / "door").write_text("a file where the folder should be")
     recorder = Recorder(tmp_path / "door")
-    recorder.write_picture(b"\xff\xd8", "mjpeg", (64, 48))
+    recorder.write_image(b"\xff\xd8", "mjpeg", (64, 48))
     recorder.close()
     assert recorder.lost == 1
     assert "not recorded" in (recorder.error or "")
@@ -284,7 +284,7 @@ def test_nothing_of_a_forgotten_span_is_left(keep: Keep, cards: Cards, tmp_path:
     gone = [r["id"].encode() for r in records if r["captured"]["utc_ns"] >= middle]
     files = [file.read_bytes() for file in archive.root.rglob("*") if file.is_file()]
     assert not [name for name in gone for data in files if name in data]
-    assert len(archive.pictures("door", middle, NEVER)) == 0
+    assert len(archive.frame_rows("door", middle, NEVER)) == 0
     forget_span(archive, ["door"], 0, NEVER)
     assert archive.cameras() == []
 
@@ -379,14 +379,14 @@ def test_a_frame_of_a_jpeg_camera_is_kept_as_the_jpeg_that_it_was(tmp_path: Path
         capture_utc_ns=7,
     )
     for sequence in (1, 2):
-        where = recorder.write_picture(jpeg, "mjpeg", (64, 48))
+        where = recorder.write_image(jpeg, "mjpeg", (64, 48))
         recorder.note(where, sequence, 1, properties, 0)
     recorder.close()
     (file,) = tmp_path.glob("yard/*/*/*.mp4")
     with av.open(str(file)) as kept:
         packets = [bytes(packet) for packet in kept.demux(video=0) if packet.size]
     assert packets == [jpeg, jpeg]
-    rows = Archive(tmp_path).pictures("yard", 0, NEVER)
+    rows = Archive(tmp_path).frame_rows("yard", 0, NEVER)
     assert [(int(r["incarnation"]), int(r["sequence"])) for r in rows] == [(4, 1), (4, 2)]
 
 
@@ -431,7 +431,7 @@ def test_runs_over_one_archive_do_not_disturb_each_other(
     with ExitStack() as stack:
         nodes = [
             stack.enter_context(
-                node_of_the_past(Archive(root), [sampled(cards.cells, fps)], [], 0, NEVER, out=out)
+                replay_node(Archive(root), [sampled(cards.cells, fps)], [], 0, NEVER, out=out)
             )
             for fps, out in outs.items()
         ]
@@ -475,7 +475,7 @@ def test_a_first_answer_takes_key_frames_where_nobody_has_looked_before(
     root = tmp_path / "past"
     app = walkers(cards.cells, 0.3)
     for inferred in (0, FRAMES // 10):  # a key frame in ten
-        with node_of_the_past(Archive(root), [app], [], 0, NEVER, quick=True) as node, node:
+        with replay_node(Archive(root), [app], [], 0, NEVER, quick=True) as node, node:
             assert node.wait(PATIENCE)
         summary = node.summary()
         assert sum(summary.inferences.values()) == inferred

@@ -18,7 +18,7 @@ from edgesdk.capture import CameraState, CameraStatus, parse_source
 from edgesdk.capture.readers.ffmpeg import FFmpegReader
 from edgesdk.capture.recording.recorder import Recorder
 from edgesdk.capture.recording.writer import RecordingWriter
-from edgesdk.capture.supervisor import _Camera, _tell_recording
+from edgesdk.capture.supervisor import _Camera, _log_recording_problem
 from edgesdk.graph.frames import FrameInfo
 from edgesdk.history.store.hour_files import hour_files
 from edgesdk.history.store.values import ValueWriter
@@ -119,14 +119,14 @@ def test_a_disk_that_hangs_costs_counted_frames_and_recording_resumes(
 ) -> None:
     recorder = Recorder(tmp_path)
     for _ in range(50):
-        recorder.write_picture(jpeg(90, 10_000), "mjpeg", (64, 48))
+        recorder.write_image(jpeg(90, 10_000), "mjpeg", (64, 48))
     assert 0 < recorder.waiting < 15, "the queue is bounded"
     assert recorder.lost == 50 - recorder.waiting
     assert "disk" in (recorder.error or "")
     disk_responds.set()
     wait_for(lambda: not recorder.waiting)
     for _ in range(3):
-        recorder.write_picture(jpeg(90), "mjpeg", (64, 48))
+        recorder.write_image(jpeg(90), "mjpeg", (64, 48))
     recorder.close()
     assert (frames_in(tmp_path), recorder.error) == (53 - recorder.lost, None)
 
@@ -135,7 +135,7 @@ def test_a_recorder_closes_although_its_disk_hangs(
     tmp_path: Path, disk_responds: threading.Event
 ) -> None:
     recorder = Recorder(tmp_path)
-    recorder.write_picture(jpeg(90), "mjpeg", (64, 48))
+    recorder.write_image(jpeg(90), "mjpeg", (64, 48))
     recorder.close(0.01)
     assert recorder.waiting == 1
 
@@ -167,7 +167,7 @@ def test_a_file_that_is_deleted_while_it_is_written_is_followed_by_another(tmp_p
     recorder = Recorder(tmp_path)
 
     def written() -> list[Path]:
-        recorder.write_picture(jpeg(90), "mjpeg", (64, 48))
+        recorder.write_image(jpeg(90), "mjpeg", (64, 48))
         return list(tmp_path.glob("*/*/*.mp4"))
 
     wait_for(written)[0].unlink()
@@ -201,7 +201,7 @@ def test_lost_video_is_logged_when_it_begins_and_with_its_count_when_it_ends(
     camera = _Camera("door", parse_source("synthetic:"), "ring", 4, {}, None)
     for now, (error, lost) in enumerate([(None, 0), ("hangs", 0), ("hangs", 9), (None, 12)]):
         camera.status = CameraStatus(state=CameraState.STREAMING, disk_error=error, unrecorded=lost)
-        _tell_recording(camera, now)
+        _log_recording_problem(camera, now)
     assert caplog.messages == [
         "camera door: hangs; 0 frames were lost so far",
         "camera door: recording resumed; 12 frames were lost so far",

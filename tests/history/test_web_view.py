@@ -13,7 +13,7 @@ import httpx
 import pytest
 
 from edgesdk.history.node_history import LiveHistory
-from edgesdk.history.web_view import PastPage
+from edgesdk.history.web_view import HistoryPage
 from edgesdk.node.web import WebServer
 from edgesdk.runtime import Node
 from tests.conftest import Cards
@@ -31,7 +31,7 @@ def page(film: Path, cards: Cards, tmp_path_factory: pytest.TempPathFactory) -> 
     uri = f"{film}?pace=fast"
     with Node([app], {"door": uri}, on_result=found.append, history=history) as node:
         assert node.wait(PATIENCE)
-    server = WebServer(node, "127.0.0.1:0", PastPage(root, lambda: node.plan))
+    server = WebServer(node, "127.0.0.1:0", HistoryPage(root, lambda: node.plan))
     server.start()
     with httpx.Client(base_url=server.url, timeout=PATIENCE) as client:
         yield client, next(r for r in found[5:] if r["outputs"]["tracks"]["items"])

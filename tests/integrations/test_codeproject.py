@@ -184,7 +184,7 @@ def test_half_a_picture_is_not_waited_for(tmp_path: Path) -> None:
         async def send(message: dict[str, Any]) -> None:
             said.append(message.get("body", b""))
 
-        app = make_codeproject_app(StandIn(), ModelRegistry(tmp_path), Any, patience_s=0.01)  # type: ignore[arg-type]
+        app = make_codeproject_app(StandIn(), ModelRegistry(tmp_path), Any, deadline_s=0.01)  # type: ignore[arg-type]
         await app({**post, "headers": headers}, receive, send)  # type: ignore[arg-type]
         return b"".join(said)
 

@@ -42,7 +42,7 @@ def fleet(namespace, proxy, told, tmp_path):
                 {"c5.xlarge@us-east-1": SHAPE, "box": SHAPE},
                 tmp_path / folder,
                 duration=duration,
-                told=told.append,
+                report=told.append,
                 api=KubernetesApi(file, page=2),
                 ask=lambda host, body: {},
             )

@@ -11,7 +11,7 @@ import pytest
 from edgesdk.errors import WireError
 from edgesdk.models.preprocess import Geometry
 from edgesdk.models.wire import (
-    MAX_PICTURES,
+    MAX_IMAGES,
     pack_reading,
     pack_values,
     unpack_reading,
@@ -100,7 +100,7 @@ def test_what_has_no_form_is_refused_at_the_origin() -> None:
         with pytest.raises(WireError):
             pack_values([value])
     with pytest.raises(WireError, match="exceed the limit"):
-        pack_values([Embedding(np.zeros(1, np.float32))] * (MAX_PICTURES + 1))
+        pack_values([Embedding(np.zeros(1, np.float32))] * (MAX_IMAGES + 1))
     with pytest.raises(WireError, match="exceed the limit"):
         pack_values([Embedding(np.zeros(5 << 20, np.float32))])
 

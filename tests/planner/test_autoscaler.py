@@ -7,12 +7,12 @@ from edgesdk.planner.autoscaler import (
     NOWHERE,
     Autoscaler,
     AutoscalerSettings,
-    RentableMachine,
+    LaunchableType,
     RunningFleet,
     in_order_of_preference,
 )
 
-KINDS = (RentableMachine("small", (4.0, 16.0), 0.2), RentableMachine("large", (8.0, 32.0), 0.4))
+KINDS = (LaunchableType("small", (4.0, 16.0), 0.2), LaunchableType("large", (8.0, 32.0), 0.4))
 
 
 def fleet_of(*machines, slots=8):
@@ -20,7 +20,7 @@ def fleet_of(*machines, slots=8):
     streams = [(m, need) for m, (_, needs) in enumerate(machines) for need in needs]
     fleet = RunningFleet(resources=2, streams=len(streams) + 4, machines=slots, groups=1)
     for m, (kind, _) in enumerate(machines):
-        fleet.there[m] = True
+        fleet.present[m] = True
         fleet.kind[m], fleet.price[m] = kind, KINDS[kind].price
         fleet.capacity[m] = KINDS[kind].capacity
     measured = np.zeros_like(fleet.need)
@@ -68,15 +68,15 @@ def test_a_machine_that_the_fleet_is_cheaper_without_is_emptied_and_released():
 
 def test_it_is_kept_while_its_paid_hour_lasts():
     fleet = fleet_of((0, [(0.5, 1.0)] * 3), (0, [(0.4, 1.0)] * 2))
-    fleet.began_s[:] = -1200.0
+    fleet.launched_s[:] = -1200.0
     assert autoscaler(paid_s=3600.0).step(0.0, fleet).releases == []
-    fleet.began_s[:] = -3300.0
+    fleet.launched_s[:] = -3300.0
     assert autoscaler(paid_s=3600.0).step(0.0, fleet).releases == [1]
 
 
 def test_streams_of_a_lost_machine_find_room_and_no_other_stream_moves():
     fleet = fleet_of((0, [(0.5, 1.0)] * 3), (0, [(0.4, 1.0)] * 2), (0, [(0.6, 2.0)] * 2))
-    fleet.there[1], fleet.capacity[1], fleet.price[1] = False, 0.0, 0.0
+    fleet.present[1], fleet.capacity[1], fleet.price[1] = False, 0.0, 0.0
     fleet.machine[3:5] = NOWHERE
     decisions = autoscaler().step(1e6, fleet)
     assert {move.stream for move in decisions.moves} == {3, 4}
@@ -84,7 +84,7 @@ def test_streams_of_a_lost_machine_find_room_and_no_other_stream_moves():
 
 def test_all_that_was_lost_at_once_finds_a_new_machine():
     fleet = fleet_of((0, [(0.5, 1.0)] * 3))
-    fleet.there[0], fleet.capacity[0], fleet.price[0] = False, 0.0, 0.0
+    fleet.present[0], fleet.capacity[0], fleet.price[0] = False, 0.0, 0.0
     fleet.machine[:3] = NOWHERE
     decisions = autoscaler().step(0.0, fleet)
     assert len(decisions.boots) == 1
@@ -92,7 +92,7 @@ def test_all_that_was_lost_at_once_finds_a_new_machine():
 
 
 def test_where_nothing_may_boot_lost_streams_run_slower_and_it_says_which():
-    limited = (RentableMachine("small", (4.0, 16.0), 0.2, limit=1),)
+    limited = (LaunchableType("small", (4.0, 16.0), 0.2, limit=1),)
     fleet = fleet_of((0, [(0.85, 1.0)] * 4))
     fleet.active[4], fleet.machine[4] = True, NOWHERE
     fleet.need[4] = (0.8, 1.0)

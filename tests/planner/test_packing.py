@@ -143,7 +143,7 @@ def test_random_problems_break_no_rule_and_are_never_dearer_than_first_fit(rules
         assert verify(problem, plan) == []
         items = make_items(problem)
         first = best_first_fit(items, quick=True)
-        if first.whole:
+        if first.is_complete:
             assert plan.microusd <= first.microusd
     assert solved > 4
 

@@ -66,7 +66,7 @@ class MockNode:
 
     def answer(self, at=0, dropped=None):
         request = self.pending.pop(at)
-        values = None if dropped else [mock_detect(image) for image in request.pictures]
+        values = None if dropped else [mock_detect(image) for image in request.images]
         self.inferences += len(values or ())
         request.done(Outcome(request, values=values, dropped=dropped))
 

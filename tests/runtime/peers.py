@@ -106,8 +106,8 @@ class PeerPlacer:
     def place(self, request: Request) -> None:
         self.requests.append(request)
         codec = request.model.codec
-        small = codec.shrink(request.pictures)
-        request.pictures = small
+        small = codec.shrink(request.images)
+        request.images = small
         self.pictures += len(small)
         reading = pack_reading([p.geometry for p in small], request.options, codec.form)
         shape = small[0].image.shape

@@ -294,7 +294,7 @@ def test_what_comes_before_an_operator_leaves_it_time() -> None:
     graph = StageGraph(plan_of(mine), "cam")
     at = {stage.planned.name: stage.index for stage in graph.stages.values()}
     times = StageLatencies()
-    times.look(graph, clocks_of(graph, shape=100, where=20, seen=10), 1)
+    times.update(graph, clocks_of(graph, shape=100, where=20, seen=10), 1)
     # The two behind it, one of another frame that may be in their thread, and some for handing on.
     assert 130 * MS <= times.after(at["shape"]) <= 150 * MS
     assert times.after(at["where"]) == 0
@@ -309,8 +309,8 @@ def test_an_operator_is_brief_once_it_was_seen_to_be() -> None:
     times = StageLatencies()
     assert not times.is_brief(at["where"])
     clocks = clocks_of(graph, where=1)
-    times.look(graph, clocks, 1)
+    times.update(graph, clocks, 1)
     assert times.is_brief(at["where"])
     clocks[at["where"]].latency.add(9 * MS)
-    times.look(graph, clocks, 10_000 * MS)
+    times.update(graph, clocks, 10_000 * MS)
     assert not times.is_brief(at["where"])

@@ -42,7 +42,9 @@ def test_waiting_follows_the_formula_of_a_queue_with_fixed_service() -> None:
     for job in range(6000):
         at += rng.expovariate(load / service)
         arrivals.append(at)
-        bench.engine.at(round(at * MS), bench.accelerator.submit, job, 0, 8, round((at + 1e5) * MS))
+        bench.engine.call_at(
+            round(at * MS), bench.accelerator.submit, job, 0, 8, round((at + 1e5) * MS)
+        )
     bench.engine.run(10**15)
     assert len(bench.ended) == 6000
     waited = [bench.ended[job][0] - at - service for job, at in enumerate(arrivals)]

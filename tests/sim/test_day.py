@@ -3,11 +3,11 @@
 import numpy as np
 import pytest
 
-from edgesdk.planner.autoscaler import Autoscaler, AutoscalerSettings, RentableMachine
+from edgesdk.planner.autoscaler import Autoscaler, AutoscalerSettings, LaunchableType
 from edgesdk.sim.fleet_day import Day, StreamKind, clairvoyant_usd, fluid_usd, run_day
 from edgesdk.sim.fleet_day_policies import PaperRules, StaticFleet, ffod_fleet, planned_fleet
 
-KINDS = (RentableMachine("m", (4.0, 16.0), 0.239), RentableMachine("c", (4.0, 7.5), 0.209))
+KINDS = (LaunchableType("m", (4.0, 16.0), 0.239), LaunchableType("c", (4.0, 7.5), 0.209))
 STREAMS = (
     StreamKind("DETECT", "detect", 60, 0.4, 0.024, 0.2, 921_600, True, 13.0),
     StreamKind("TRACK", "track", 240, 0.03, 0.14, 0.2, 307_200, False, 15.0),

@@ -7,7 +7,7 @@ from edgesdk.sim.baselines import BASELINES
 from edgesdk.sim.fluid_bound import pooled
 from edgesdk.sim.omniscient import Omniscient
 from edgesdk.sim.report import Figures, figures, run_balancer, run_omniscient, run_policy
-from edgesdk.sim.simulation import AWAY, LOST, OK, Simulation
+from edgesdk.sim.simulation import CAMERA_AWAY, LOST, OK, Simulation
 from edgesdk.sim.workload import CASES, Workload, case, draw
 
 POLICIES = {**BASELINES, "balancer": BalancerPolicy, "omniscient": Omniscient}
@@ -83,7 +83,7 @@ def test_every_group_ends_once_while_nodes_crash_and_return(name: str, chosen: s
     ends = simulation.ledger.ends
     assert len(ends) == len(workload.arrivals)
     assert all(ends)
-    assert ends.count(AWAY) > 0
+    assert ends.count(CAMERA_AWAY) > 0
     found = figures(chosen, simulation)
     assert found.groups == len(ends)
     # What ran nowhere cannot be ok, and what ran twice is told.

@@ -144,8 +144,8 @@ def test_a_retention_period_of_under_an_hour_gets_a_warning(caplog, keep, warns)
 
 
 def test_an_option_takes_a_duration_or_a_number_of_its_unit():
-    seconds = duration_option(help="", most=3600).parser
-    days = duration_option(help="", unit="d", whole=True).parser
+    seconds = duration_option(help="", maximum=3600).parser
+    days = duration_option(help="", unit="d", integer=True).parser
     assert [seconds("90"), seconds("10m"), days("30"), days("2w")] == [90, 600, 30, 14]
     for read, text in ((seconds, "2h"), (seconds, "nan"), (seconds, "soon"), (days, "12h")):
         with pytest.raises(typer.BadParameter):

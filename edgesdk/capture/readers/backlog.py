@@ -35,42 +35,44 @@ class Backlog:
 
     def __init__(self, depth: int) -> None:
         self.depth = depth
-        self._held: list[HeldPacket] = []
+        self._packets_held: list[HeldPacket] = []
         self._waiting: list[tuple[int, int, HeldPacket]] = []
         self._added = self._bytes = 0
 
     @property
     def is_full(self) -> bool:
-        return len(self._held) >= _MAX_PACKETS or self._bytes >= _MAX_BYTES
+        return len(self._packets_held) >= _MAX_PACKETS or self._bytes >= _MAX_BYTES
 
     @property
     def upcoming(self) -> HeldPacket | None:
         """The first packet in display order that :meth:`add` has not returned yet."""
         return self._waiting[0][2] if self._waiting else None
 
-    def keep(self, held: HeldPacket) -> None:
+    def keep(self, held_packet: HeldPacket) -> None:
         """Adds a packet whose frame is decoded anyway, because later frames may refer to it."""
-        self._held.append(held)
-        self._bytes += held.packet.size
+        self._packets_held.append(held_packet)
+        self._bytes += held_packet.packet.size
 
-    def add(self, held: HeldPacket) -> HeldPacket | None:
+    def add(self, held_packet: HeldPacket) -> HeldPacket | None:
         """Adds a packet in decoding order. Returns the one that is displayed next, if known."""
-        self.keep(held)
+        self.keep(held_packet)
         if self.depth:
             self._added += 1
-            heapq.heappush(self._waiting, (held.pts or 0, self._added, held))
+            heapq.heappush(self._waiting, (held_packet.pts or 0, self._added, held_packet))
             if len(self._waiting) <= self.depth:
                 return None
-            held = heapq.heappop(self._waiting)[2]
-        if held.key and held in self._held:
-            del self._held[: self._held.index(held)]
-            self._bytes = sum(one.packet.size for one in self._held)
-        return held
+            held_packet = heapq.heappop(self._waiting)[2]
+        if held_packet.key and held_packet in self._packets_held:
+            del self._packets_held[: self._packets_held.index(held_packet)]
+            self._bytes = sum(entry.packet.size for entry in self._packets_held)
+        return held_packet
 
     def packets(self) -> list[HeldPacket]:
         """Returns the packets since the last displayed keyframe, in decoding order.
 
         The leading frames of an open GOP are left out: they refer to the GOP before.
         """
-        first = self._held[0].pts or 0 if self._held else 0
-        return [one for one in self._held if not self.depth or (one.pts or 0) >= first]
+        first = self._packets_held[0].pts or 0 if self._packets_held else 0
+        return [
+            entry for entry in self._packets_held if not self.depth or (entry.pts or 0) >= first
+        ]

@@ -17,7 +17,7 @@ log = logging.getLogger(__name__)
 
 SOFTWARE = "software"
 # A hardware decoder buffers some frames. Without output after this many packets it has failed.
-_PATIENCE = 32
+_MAX_UNDECODED_PACKETS = 32
 
 
 class Interface(NamedTuple):
@@ -45,7 +45,7 @@ INTERFACES = (
 
 def interfaces_here(root: Path = Path("/")) -> list[Interface]:
     """Returns the interfaces whose driver is present. Only decoding shows whether one works."""
-    return [one for one in INTERFACES if any((root / "dev").glob(one.node))]
+    return [interface for interface in INTERFACES if any((root / "dev").glob(interface.node))]
 
 
 class VideoDecoder:
@@ -67,11 +67,11 @@ class VideoDecoder:
         """The active decoder: an interface name, or ``software``."""
         self._software = software
         self._prepare = prepare
-        self._left = iter(interfaces)
-        self._began = False
-        self._chip: VideoCodecContext | None = None
+        self._untried = iter(interfaces)
+        self._saw_keyframe = False
+        self._hardware_context: VideoCodecContext | None = None
         # Packets sent to the hardware decoder, kept for replay until its first frame.
-        self._given: list[Packet[Any]] | None = None
+        self._unconfirmed_packets: list[Packet[Any]] | None = None
         prepare(software)
 
     def decode(self, packet: Packet[Any]) -> list[VideoFrame]:
@@ -81,24 +81,26 @@ class VideoDecoder:
         """
         import av
 
-        if not self._began and packet.is_keyframe:
-            self._began = True
+        if not self._saw_keyframe and packet.is_keyframe:
+            self._saw_keyframe = True
             self._take_next()
-        if self._chip is None:
+        if self._hardware_context is None:
             return self._software.decode(packet if packet.size else None)
-        if self._given is not None:
-            self._given.append(packet)
+        if self._unconfirmed_packets is not None:
+            self._unconfirmed_packets.append(packet)
         try:
-            frames = self._chip.decode(packet if packet.size else None)
+            frames = self._hardware_context.decode(packet if packet.size else None)
         except (av.error.InvalidDataError, av.error.EOFError) as error:
-            if self._given is None:
+            if self._unconfirmed_packets is None:
                 raise
             return self._give_up(str(error))
         except av.error.FFmpegError as error:
             return self._give_up(str(error))
         if frames:
-            self._given = None
-        elif self._given is not None and (len(self._given) > _PATIENCE or not packet.size):
+            self._unconfirmed_packets = None
+        elif self._unconfirmed_packets is not None and (
+            len(self._unconfirmed_packets) > _MAX_UNDECODED_PACKETS or not packet.size
+        ):
             return self._give_up("the decoder produced no frame")
         return frames
 
@@ -114,20 +116,20 @@ class VideoDecoder:
         finally:
             self._software.flush_buffers()
 
-    def _give_up(self, why: str) -> list[VideoFrame]:
+    def _give_up(self, reason: str) -> list[VideoFrame]:
         """Switches to the next decoder and returns the frames of the replayed packets."""
-        log.warning("%s cannot decode this stream: %s", self.name, why)
-        given = self._given or []
+        log.warning("%s cannot decode this stream: %s", self.name, reason)
+        replayed = self._unconfirmed_packets or []
         self._take_next()
-        return [frame for packet in given for frame in self.decode(packet)]
+        return [frame for packet in replayed for frame in self.decode(packet)]
 
     def _take_next(self) -> None:
-        for interface in self._left:
-            self._chip = self._opened(interface)
-            if self._chip is not None:
-                self.name, self._given = interface.name, []
+        for interface in self._untried:
+            self._hardware_context = self._opened(interface)
+            if self._hardware_context is not None:
+                self.name, self._unconfirmed_packets = interface.name, []
                 return
-        self.name, self._chip, self._given = SOFTWARE, None, None
+        self.name, self._hardware_context, self._unconfirmed_packets = SOFTWARE, None, None
 
     def _opened(self, interface: Interface) -> VideoCodecContext | None:
         """Opens a hardware decoder. Returns None if FFmpeg, the driver or the device lacks it."""
@@ -135,24 +137,24 @@ class VideoDecoder:
 
         software, create = self._software, av.CodecContext.create
         name = software.codec.canonical_name
-        chip: Any
+        context: Any
         try:
             if interface.suffix:
-                chip = create(name + interface.suffix, "r")
+                context = create(name + interface.suffix, "r")
             else:
                 from av.codec.hwaccel import HWAccel
 
                 accelerator = HWAccel(interface.name, allow_software_fallback=False)
-                chip = create(name, "r", accelerator)
-                if not chip.is_hwaccel:
+                context = create(name, "r", accelerator)
+                if not context.is_hwaccel:
                     return None
-            chip.extradata, chip.codec_tag = software.extradata, software.codec_tag
-            chip.width, chip.height = software.width, software.height
-            self._prepare(chip)
-            chip.options = {**chip.options, **interface.options}
-            chip.open()
+            context.extradata, context.codec_tag = software.extradata, software.codec_tag
+            context.width, context.height = software.width, software.height
+            self._prepare(context)
+            context.options = {**context.options, **interface.options}
+            context.open()
         except (av.error.FFmpegError, ImportError, TypeError, ValueError, NotImplementedError) as e:
             log.info("%s cannot decode %s on this machine: %s", interface.name, name, e)
             return None
-        opened: VideoCodecContext = chip
+        opened: VideoCodecContext = context
         return opened

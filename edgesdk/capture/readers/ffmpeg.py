@@ -10,7 +10,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
 from edgesdk.capture.clock import ArrivalClock, PacketClock
-from edgesdk.capture.frames import DecodedPicture, FrameConverter, write_nothing
+from edgesdk.capture.frames import DecodedFrame, FrameConverter, write_nothing
 from edgesdk.capture.jpeg import DamagedJpeg, JpegCheck, read_header
 from edgesdk.capture.readers.backlog import Backlog, HeldPacket
 from edgesdk.capture.readers.decoder import SOFTWARE, VideoDecoder, interfaces_here
@@ -110,16 +110,16 @@ class FFmpegReader:
         self._step: int | None = None
         # After this long without a keyframe, either the stream has none or the decoder's errors are
         # harmless.
-        self._patience = 2 * source.timeout
+        self._stall_timeout_s = 2 * source.timeout
         self._container = open_container(source)
         try:
             self._stream = self._choose_stream()
             self._note_stream()
             # The quantisation of MJPEG is read from its headers, and its damage from the decoder.
-            on_chip = source.decode == "auto" and self._codec != "mjpeg" and not copy
-            interfaces = interfaces_here() if on_chip else []
+            use_hardware = source.decode == "auto" and self._codec != "mjpeg" and not copy
+            interfaces = interfaces_here() if use_hardware else []
             if recorder is not None:  # only software decoders map frames to their packets
-                interfaces = [one for one in interfaces if not one.suffix]
+                interfaces = [interface for interface in interfaces if not interface.suffix]
             context = self._stream.codec_context
             context = context if keys_only else _strict_decoder(context)
             # A bound method would create a reference cycle that keeps all frames alive.
@@ -135,19 +135,19 @@ class FFmpegReader:
         for stream in self._container.streams.video:
             if stream.codec_context is not None:
                 return stream
-        there = self._container.streams.video
-        words = (
+        video_streams = self._container.streams.video
+        message = (
             ("the video uses a codec that FFmpeg does not support")
-            if there
+            if video_streams
             else ("the source has no video stream")
         )
-        raise CaptureError(f"{self._source.redacted}: {words}")
+        raise CaptureError(f"{self._source.redacted}: {message}")
 
     @property
     def codec(self) -> str:
         """The codec name, followed by the decoder if the user configured decoding."""
-        said = self._source.decode and not self._copy
-        return f"{self._codec} ({self._decoder.name})" if said else self._codec
+        show_decoder = self._source.decode and not self._copy
+        return f"{self._codec} ({self._decoder.name})" if show_decoder else self._codec
 
     def _note_stream(self) -> None:
         context = self._stream.codec_context
@@ -160,47 +160,47 @@ class FFmpegReader:
         self._rate = rate if 0.0 < rate < 1000.0 else 0.0
         raw = os.path.splitext(self._source.location)[1].lower() in RAW_FORMATS
         self._by_index = self._source.kind is Kind.FILE and (raw or self._source.fps > 0.0)
-        found = self._container
-        ahead = bool("hls" in found.format.name or found.duration or found.size)
-        self._arrives = self._source.live and not (self._source.kind is Kind.HTTP and ahead)
+        container = self._container
+        is_buffered = bool("hls" in container.format.name or container.duration or container.size)
+        self._arrives = self._source.live and not (self._source.kind is Kind.HTTP and is_buffered)
 
-    def __iter__(self) -> Iterator[DecodedPicture]:
+    def __iter__(self) -> Iterator[DecodedFrame]:
         return self._copied() if self._copy else self._decoded()
 
-    def _copied(self) -> Iterator[DecodedPicture]:
+    def _copied(self) -> Iterator[DecodedFrame]:
         """Yields a frame without pixels for each frame passed to the recorder."""
         import av
 
         assert self._recorder is not None
-        heard, clock = time.monotonic(), PacketClock()
+        last_frame_s, clock = time.monotonic(), PacketClock()
         try:
             for packet, _ in self._packets():
-                heard = time.monotonic()
+                last_frame_s = time.monotonic()
                 if not packet.size:
                     continue
                 self._recorder.place(packet, self._stream)
                 media_ns = _nanoseconds(packet.dts, packet.time_base)
                 shown_ns = _nanoseconds(packet.pts, packet.time_base)
-                taken_ns = clock.taken(shown_ns, media_ns, time.monotonic_ns())
+                taken_ns = clock.capture_time(shown_ns, media_ns, time.monotonic_ns())
                 where = packet.opaque
                 self._recorder.write(packet)
-                picture = DecodedPicture(*self._recorder.size, write_nothing)
-                picture.media_ns = None if self._arrives else media_ns
-                picture.taken_ns = taken_ns if self._arrives else 0
-                picture.frame_rate, picture.recorded = self._rate, where
-                yield picture
+                decoded_frame = DecodedFrame(*self._recorder.size, write_nothing)
+                decoded_frame.media_ns = None if self._arrives else media_ns
+                decoded_frame.taken_ns = taken_ns if self._arrives else 0
+                decoded_frame.frame_rate, decoded_frame.recorded = self._rate, where
+                yield decoded_frame
         except av.error.FFmpegError as error:
-            raise capture_error(self._source, error, heard) from None
+            raise capture_error(self._source, error, last_frame_s) from None
 
-    def _decoded(self) -> Iterator[DecodedPicture]:
+    def _decoded(self) -> Iterator[DecodedFrame]:
         import av
 
-        barren, heard = 0, time.monotonic()
+        barren, last_frame_s = 0, time.monotonic()
         first = self._source.kind is Kind.RTSP
         try:
             for packet, lost in self._packets():
                 now = time.monotonic_ns()
-                heard = now / SECOND
+                last_frame_s = now / SECOND
                 if packet.pts is None and first and self._stamp is None:
                     packet.pts = 0  # FFmpeg's time origin, which it leaves unset
                 if self._arrives and packet.pts is not None:
@@ -222,7 +222,7 @@ class FFmpegReader:
                         f"frame; the stream is damaged or is not {self._codec}"
                     )
         except av.error.FFmpegError as error:
-            raise capture_error(self._source, error, heard) from None
+            raise capture_error(self._source, error, last_frame_s) from None
         if self._frames == 0:
             raise CaptureError(
                 f"{self._source.redacted}: no frame could be decoded; the stream is not "
@@ -230,11 +230,13 @@ class FFmpegReader:
             )
         self.note = self._missing(self._frames)
 
-    def _decode_now(self, packet: Packet[Any], lost: bool, now: int) -> Iterator[DecodedPicture]:
+    def _decode_now(self, packet: Packet[Any], lost: bool, now: int) -> Iterator[DecodedFrame]:
         if self._backlog is not None:
-            yield from self._pictures(self._catch_up(self._backlog, self._backlog.upcoming), now)
+            yield from self._intact_frames(
+                self._catch_up(self._backlog, self._backlog.upcoming), now
+            )
         if self._lead_in is not None and _can_hold(self._lead_in, packet):
-            self._lead_in.keep(self._held(packet, lost))
+            self._lead_in.keep(self._hold_packet(packet, lost))
         else:
             self._lead_in = None
         frames = self._decode(packet, lost)
@@ -244,11 +246,11 @@ class FFmpegReader:
         jpeg_qp = self._jpeg_qp(packet) if frames else -1
         if self._recorder is not None and packet.size:
             self._recorder.write(packet)
-        yield from self._pictures(frames, now, jpeg_qp)
+        yield from self._intact_frames(frames, now, jpeg_qp)
 
-    def _pictures(
+    def _intact_frames(
         self, frames: list[VideoFrame], now: int, jpeg_qp: int = -1
-    ) -> Iterator[DecodedPicture]:
+    ) -> Iterator[DecodedFrame]:
         """Yields the intact ones of *frames*, which came from a packet that arrived at *now*."""
         for frame in frames:
             if self._resume_pts is not None:
@@ -256,11 +258,11 @@ class FFmpegReader:
                     continue
                 self._resume_pts = None
             self._frames += 1
-            picture = self._picture(frame, jpeg_qp)
-            if picture is not None:
-                yield self._timed(picture, frame.pts, now)
+            decoded_frame = self._wrap_frame(frame, jpeg_qp)
+            if decoded_frame is not None:
+                yield self._timed(decoded_frame, frame.pts, now)
 
-    def _start_gop(self, now: int) -> Iterator[DecodedPicture]:
+    def _start_gop(self, now: int) -> Iterator[DecodedFrame]:
         """Starts deferring at a keyframe, if that is wanted and the last GOP showed it to be safe:
         one packet per frame, and no decoder delay beyond the stream's reordering."""
         lag, self._lag = self._lag, 0
@@ -274,45 +276,47 @@ class FFmpegReader:
         if depth and lead_in is None:
             self._lead_in = Backlog(depth)
         else:
-            yield from self._pictures(self._decoder.drain(), now)
+            yield from self._intact_frames(self._decoder.drain(), now)
             self._backlog = lead_in or Backlog(depth)
 
-    def _held(self, packet: Packet[Any], lost: bool) -> HeldPacket:
+    def _hold_packet(self, packet: Packet[Any], lost: bool) -> HeldPacket:
         if self._recorder is None:
             return HeldPacket(packet, packet.pts, packet.is_keyframe, lost, None)
         return HeldPacket(_copy(packet), packet.pts, packet.is_keyframe, lost, packet.opaque)
 
     def _hold(
         self, backlog: Backlog, packet: Packet[Any], lost: bool, now: int
-    ) -> Iterator[DecodedPicture]:
-        shown = backlog.add(self._held(packet, lost))
+    ) -> Iterator[DecodedFrame]:
+        displayed = backlog.add(self._hold_packet(packet, lost))
         if self._recorder is not None:
             self._recorder.write(packet)
-        if shown is None:
+        if displayed is None:
             return
         self._frames += 1
         self._whole_at = now / SECOND
-        picture = DecodedPicture(*self._size, write_nothing, key=shown.key, recorded=shown.place)
-        picture.load = partial(self._load, backlog, shown)
-        yield self._timed(picture, shown.pts, now)
+        decoded_frame = DecodedFrame(
+            *self._size, write_nothing, key=displayed.key, recorded=displayed.place
+        )
+        decoded_frame.load = partial(self._load, backlog, displayed)
+        yield self._timed(decoded_frame, displayed.pts, now)
         if self._caught_up:
             frames, self._caught_up = self._caught_up, []
-            yield from self._pictures(frames, now)
+            yield from self._intact_frames(frames, now)
 
-    def _load(self, backlog: Backlog, held: HeldPacket) -> DecodedPicture | None:
+    def _load(self, backlog: Backlog, held_packet: HeldPacket) -> DecodedFrame | None:
         """Decodes the deferred frame that was yielded last. Returns None if it is damaged."""
         import av
 
         try:
-            if held.key:
+            if held_packet.key:
                 self._step = None  # the step from the last decoded packet is no loss
-                frames = self._decode(held.packet, held.lost) + self._decoder.drain()
+                frames = self._decode(held_packet.packet, held_packet.lost) + self._decoder.drain()
             else:
-                frames = self._catch_up(backlog, held)
+                frames = self._catch_up(backlog, held_packet)
                 self._caught_up = frames[1:]
         except av.error.FFmpegError as error:
             raise capture_error(self._source, error, time.monotonic()) from None
-        return self._picture(frames[0], self._jpeg_qp(held.packet)) if frames else None
+        return self._wrap_frame(frames[0], self._jpeg_qp(held_packet.packet)) if frames else None
 
     def _catch_up(self, backlog: Backlog, first: HeldPacket | None) -> list[VideoFrame]:
         """Resumes full decoding. Returns the frames that are displayed from *first* on."""
@@ -320,9 +324,9 @@ class FFmpegReader:
         self._lag = 0
         since = first.pts if first is not None and backlog.depth else None
         frames = []
-        for held in backlog.packets():
-            for frame in self._decode(held.packet, held.lost):
-                if held is first if since is None else (frame.pts or 0) >= since:
+        for held_packet in backlog.packets():
+            for frame in self._decode(held_packet.packet, held_packet.lost):
+                if held_packet is first if since is None else (frame.pts or 0) >= since:
                     frames.append(frame)
                 else:
                     self._is_whole(frame)  # its damage affects the frames that follow
@@ -394,12 +398,12 @@ class FFmpegReader:
             return False
         if self._damaged_since is None:
             return True
-        waited = time.monotonic() - self._damaged_since > self._patience
+        waited = time.monotonic() - self._damaged_since > self._stall_timeout_s
         if frame.key_frame or frame.pict_type == _INTRA or waited:
             self._damaged_since = None
         return self._damaged_since is None
 
-    def _picture(self, frame: VideoFrame, qp: int) -> DecodedPicture | None:
+    def _wrap_frame(self, frame: VideoFrame, qp: int) -> DecodedFrame | None:
         """Wraps *frame*, or counts it and returns None if it is damaged."""
         if (frame.pts, bool(frame.key_frame)) == self._broken:
             self._broken = None  # counted with its packet
@@ -407,7 +411,7 @@ class FFmpegReader:
         if not self._is_whole(frame):
             self.damaged += 1
             waited = time.monotonic() - self._whole_at
-            if self._source.live and waited > self._patience + _DAMAGED_SECONDS:
+            if self._source.live and waited > self._stall_timeout_s + _DAMAGED_SECONDS:
                 raise CaptureError(
                     f"{self._source.redacted}: only damaged frames for {waited:.0f} s; check the "
                     "network for packet loss"
@@ -415,25 +419,25 @@ class FFmpegReader:
             return None
         self._whole_at = time.monotonic()
         self._source.refuse_bomb(frame.width, frame.height)
-        picture = self._converter.picture(frame, aspect=self._pixel_aspect(), qp=qp)
-        self._size = picture.width, picture.height
-        picture.recorded = frame.opaque
-        place = picture.recorded
+        decoded_frame = self._converter.wrap(frame, aspect=self._pixel_aspect(), qp=qp)
+        self._size = decoded_frame.width, decoded_frame.height
+        decoded_frame.recorded = frame.opaque
+        place = decoded_frame.recorded
         # Reprocessing reads the recording's flag, and must pick the same frames.
-        picture.key = bool(frame.key_frame if place is None else place.key)
-        return picture
+        decoded_frame.key = bool(frame.key_frame if place is None else place.key)
+        return decoded_frame
 
-    def _timed(self, picture: DecodedPicture, pts: int | None, now: int) -> DecodedPicture:
+    def _timed(self, decoded_frame: DecodedFrame, pts: int | None, now: int) -> DecodedFrame:
         """Sets the times of the newest frame."""
         presented = _nanoseconds(pts, self._time_base)
-        picture.frame_rate = self._rate
+        decoded_frame.frame_rate = self._rate
         if self._arrives:
-            picture.taken_ns = self._clock.taken(presented, now)
+            decoded_frame.taken_ns = self._clock.capture_time(presented, now)
         elif presented is None or self._by_index:
-            picture.media_ns = round((self._frames - 1) * SECOND / (self._rate or 25.0))
+            decoded_frame.media_ns = round((self._frames - 1) * SECOND / (self._rate or 25.0))
         else:
-            picture.media_ns = presented
-        return picture
+            decoded_frame.media_ns = presented
+        return decoded_frame
 
     def _pixel_aspect(self) -> float:
         # The pixel density in a JPEG header is meant for printing, not the pixel aspect ratio.

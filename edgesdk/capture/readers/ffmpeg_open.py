@@ -24,11 +24,11 @@ __all__ = ["capture_error", "listening", "open_container"]
 
 
 @contextlib.contextmanager
-def listening(wanted: bool, *, errors_only: bool = False) -> Iterator[list[tuple[int, str, str]]]:
-    """Captures FFmpeg's log within the block, if *wanted*."""
+def listening(enabled: bool, *, errors_only: bool = False) -> Iterator[list[tuple[int, str, str]]]:
+    """Captures FFmpeg's log within the block, if *enabled*."""
     import av
 
-    if not wanted:
+    if not enabled:
         yield []
         return
     av.logging.set_skip_repeated(False)
@@ -90,17 +90,17 @@ def open_container(source: Source) -> InputContainer:
     name = f"file:{source.location}" if source.kind is Kind.FILE else source.location
     try:
         while True:
-            began = time.monotonic()
+            start_s = time.monotonic()
             # An RTSP camera's responses are available only from FFmpeg's log.
             with listening(source.kind is Kind.RTSP) as log:
                 try:
                     container = av.open(name, format=form, options=options, timeout=limits)
                 except av.error.FFmpegError as error:
                     lines = [line for *_, line in log]
-                    again = _login_again(source, name, lines)
-                    if again is None:
-                        raise capture_error(source, error, began, lines) from None
-                    name = again
+                    retry_url = _login_again(source, name, lines)
+                    if retry_url is None:
+                        raise capture_error(source, error, start_s, lines) from None
+                    name = retry_url
                     continue
             return container
     except (OSError, ValueError) as error:
@@ -117,8 +117,8 @@ _ANSWERED = re.compile(
 
 def _redirected(log: Sequence[str]) -> str | None:
     """Returns the redirect target, if the camera sent one."""
-    found = [match[1] for line in log if (match := _REDIRECTED.match(line))]
-    return found[-1] if found else None
+    matches = [match[1] for line in log if (match := _REDIRECTED.match(line))]
+    return matches[-1] if matches else None
 
 
 def _login_again(source: Source, tried: str, log: Sequence[str]) -> str | None:
@@ -126,7 +126,7 @@ def _login_again(source: Source, tried: str, log: Sequence[str]) -> str | None:
 
     FFmpeg drops credentials on a redirect and does not support every authentication scheme.
     """
-    refused = [found[1] for line in log if (found := _FAILED.match(line))]
+    refused = [match[1] for line in log if (match := _FAILED.match(line))]
     if refused[-1:] not in (["401"], ["403"]) or "@" not in tried:
         return None
     home, moved = split_url(tried), split_url(_redirected(log) or tried)
@@ -135,11 +135,11 @@ def _login_again(source: Source, tried: str, log: Sequence[str]) -> str | None:
     if "@" not in moved.netloc:
         login = home.netloc.rpartition("@")[0]
         return moved._replace(netloc=f"{login}@{moved.netloc}").geturl()
-    asked = _CHALLENGE.findall("".join(line for line in log if line.startswith("CSeq:")))
-    if asked and refused[-1] == "403":  # credentials were sent
+    challenges = _CHALLENGE.findall("".join(line for line in log if line.startswith("CSeq:")))
+    if challenges and refused[-1] == "403":  # credentials were sent
         return None
-    digests = [one for one in asked if one.lower().startswith("digest")]
-    if len(asked) == 1 and _ANSWERED.match(asked[0]):
+    digests = [challenge for challenge in challenges if challenge.lower().startswith("digest")]
+    if len(challenges) == 1 and _ANSWERED.match(challenges[0]):
         return None
     basic = not digests or bool(_ANSWERED.match(digests[-1]))
     return RtspLogin(tried, basic=basic, timeout=source.timeout).location
@@ -161,7 +161,7 @@ _REFUSALS = {
     503: "the camera is busy (503)",
 }
 _NO_LOGIN = "authentication is required (401); add a user name and password to the URL"
-_ELSEWHERE = (
+_REDIRECTED_ADVICE = (
     "redirected to {}, which requires authentication (401); if that is the camera, use that "
     "address in the URL"
 )
@@ -187,17 +187,19 @@ def capture_error(
     if source.kind is Kind.RTSP and kind == "InvalidDataError" and silent >= source.timeout:
         # FFmpeg's own timeout, while it waited for the server's first words, ends as this too.
         return Silent(f"{source.redacted}: no RTSP answer within {source.timeout:g} s")
-    refused = [found for line in log if (found := _FAILED.match(line))]
+    refused = [match for line in log if (match := _FAILED.match(line))]
     status = int(refused[-1][1]) if refused else _STATUS.get(kind, 0)
     if status:
-        words = _REFUSALS.get(status) or f"the camera responded: {refused[-1][1]} {refused[-1][2]}"
+        message = (
+            _REFUSALS.get(status) or f"the camera responded: {refused[-1][1]} {refused[-1][2]}"
+        )
         if status == 401 and "@" not in source.redacted:
-            words = _NO_LOGIN
+            message = _NO_LOGIN
         moved = _redirected(log) or source.location
         if status == 401 and split_url(moved).hostname != split_url(source.location).hostname:
-            words = _ELSEWHERE.format(moved)
-        words = words.replace("{transport}", source.transport.upper())
-        return CameraRefusal(f"{source.redacted}: {source.conceal(words)}", status)
+            message = _REDIRECTED_ADVICE.format(moved)
+        message = message.replace("{transport}", source.transport.upper())
+        return CameraRefusal(f"{source.redacted}: {source.conceal(message)}", status)
     if any(line.startswith("Failed reading RTSP data") for line in log):
         return CaptureError(
             f"{source.redacted}: the server did not answer in RTSP and ended the connection"
@@ -206,5 +208,5 @@ def capture_error(
         return CaptureError(f"{source.redacted}: the host name is not known")
     if getattr(error, "errno", 0) == errno.EIO and source.kind in (Kind.RTSP, Kind.HTTP):
         kind = "EOFError"
-    said = _ADVICE.get(kind) or source.conceal(str(error.strerror or error))
-    return CaptureError(f"{source.redacted}: {said}")
+    message_text = _ADVICE.get(kind) or source.conceal(str(error.strerror or error))
+    return CaptureError(f"{source.redacted}: {message_text}")

@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from edgesdk.capture.frames import DecodedPicture, Reader, Silent
+from edgesdk.capture.frames import DecodedFrame, Reader, Silent
 from edgesdk.capture.source import Source
 from edgesdk.core.ring import ColourRange, ColourSpace
 from edgesdk.errors import CaptureError
@@ -65,22 +65,22 @@ class _GObjectReader:
         self._sink = self._pipeline.get_by_name("edgesdk")
         self._pipeline.set_state(gst.State.PLAYING)
 
-    def __iter__(self) -> Iterator[DecodedPicture]:
-        patience = round(self._source.timeout * 2 * SECOND)
+    def __iter__(self) -> Iterator[DecodedFrame]:
+        timeout_ns = round(self._source.timeout * 2 * SECOND)
         while True:
-            sample = self._sink.emit("try-pull-sample", patience)
+            sample = self._sink.emit("try-pull-sample", timeout_ns)
             if sample is None:
                 raise self._failure()
-            yield self._picture(sample, time.monotonic_ns())
+            yield self._wrap_sample(sample, time.monotonic_ns())
 
-    def _picture(self, sample: Any, arrival_ns: int) -> DecodedPicture:
+    def _wrap_sample(self, sample: Any, arrival_ns: int) -> DecodedFrame:
         structure = sample.get_caps().get_structure(0)
         # python3-gst-1.0 1.26.2 (Debian 13) returns a wrapper that only yields the structure.
         with nullcontext(structure) if hasattr(structure, "get_value") else structure as fields:
             width, height = fields.get_value("width"), fields.get_value("height")
             has_rate, numerator, denominator = fields.get_fraction("framerate")
         self._source.refuse_bomb(width, height)
-        return DecodedPicture(
+        return DecodedFrame(
             width=width,
             height=height,
             write=partial(self._write, sample.get_buffer(), width, height),
@@ -139,14 +139,14 @@ class _OpenCvReader:
             raise _error(source, "the pipeline failed to start")
         self._rate = float(self._capture.get(cv2.CAP_PROP_FPS))
 
-    def __iter__(self) -> Iterator[DecodedPicture]:
+    def __iter__(self) -> Iterator[DecodedFrame]:
         while True:
-            good, image = self._capture.read()
-            if not good:
+            has_frame, image = self._capture.read()
+            if not has_frame:
                 raise _error(self._source, "the pipeline ended or failed")
             height, width = image.shape[:2]
             self._source.refuse_bomb(width, height)
-            yield DecodedPicture(
+            yield DecodedFrame(
                 width=width,
                 height=height,
                 write=partial(_copy, np.asarray(image, np.uint8)),
@@ -165,5 +165,5 @@ def _copy(image: NDArray[np.uint8], slot: NDArray[np.uint8], stride: int) -> Non
     slot[: height * stride].reshape(height, stride)[:, : width * 3] = image.reshape(height, -1)
 
 
-def _error(source: Source, what: str) -> CaptureError:
-    return CaptureError(f"{source.redacted}: {source.conceal(what)}")
+def _error(source: Source, problem: str) -> CaptureError:
+    return CaptureError(f"{source.redacted}: {source.conceal(problem)}")

@@ -17,7 +17,7 @@ from urllib.parse import unquote
 import httpx
 
 from edgesdk.capture.authentication import CameraLogin, challenges
-from edgesdk.capture.frames import CameraRefusal, DecodedPicture, FrameConverter, Silent
+from edgesdk.capture.frames import CameraRefusal, DecodedFrame, FrameConverter, Silent
 from edgesdk.capture.jpeg import DamagedJpeg, JpegCheck, JpegSplitter, read_header
 from edgesdk.capture.private_network import connect_checked, refuse_private
 from edgesdk.capture.recording.recorder import Recorder
@@ -34,7 +34,7 @@ __all__ = ["CameraClient", "HttpReader", "NotJpeg"]
 BYTES_PER_PIXEL_MAX = 3
 SMALLEST_LIMIT = 1 << 20
 # Consecutive undecodable frames after which the connection is closed.
-GARBAGE_PICTURES = 30
+MAX_GARBAGE_IMAGES = 30
 REDIRECTS_MAX = 5
 # The maximum delay before retrying a busy camera, regardless of the snapshot interval.
 BUSY_WAIT = 1.0
@@ -119,15 +119,15 @@ class CameraClient:
         if response.is_success:
             return response
         response.close()
-        code, there = response.status_code, response.request.url
-        words = _ANSWERS.get(code) or f"{code} {response.reason_phrase}".strip()
-        words = _NO_LOGIN if code == 401 and login is None else words
-        if login is not None and _refuses(response) and not self._is_home(there):
-            words = (
-                f"redirected to {there.scheme}://{there.netloc.decode()}, which requires "
+        code, final_url = response.status_code, response.request.url
+        message = _ANSWERS.get(code) or f"{code} {response.reason_phrase}".strip()
+        message = _NO_LOGIN if code == 401 and login is None else message
+        if login is not None and _refuses(response) and not self._is_home(final_url):
+            message = (
+                f"redirected to {final_url.scheme}://{final_url.netloc.decode()}, which requires "
                 f"authentication ({code}); if that is the camera, use that address in the URL"
             )
-        raise CameraRefusal(f"the server responded: {words}", code)
+        raise CameraRefusal(f"the server responded: {message}", code)
 
     def _follow(self) -> httpx.Response:
         request: httpx.Request | None = self._client.build_request("GET", self._url)
@@ -146,7 +146,7 @@ class CameraClient:
                         response.close()
                         raise TimeoutError
                 except (httpx.HTTPError, httpx.InvalidURL, OSError) as error:
-                    raise _named(error, self._timeout, expired=deadline.expired) from None
+                    raise _capture_error(error, self._timeout, expired=deadline.expired) from None
                 request = response.next_request
                 if request is None:
                     return response
@@ -227,10 +227,10 @@ class _Answer(http.client.HTTPResponse):
         line = self.fp.readline(_LINE_MAX).decode("latin-1")
         if not line:
             raise ConnectionResetError("the server ended the connection without a response")
-        found = re.match(r"\s*(HTTP/1\.1)?(?:HTTP\S*|ICY)?\s+(\d{3})\s*(.*)", line, re.IGNORECASE)
-        if found is None:
+        match = re.match(r"\s*(HTTP/1\.1)?(?:HTTP\S*|ICY)?\s+(\d{3})\s*(.*)", line, re.IGNORECASE)
+        if match is None:
             raise http.client.BadStatusLine(line[:80])
-        return found[1] or "HTTP/1.0", int(found[2]), found[3].strip()
+        return match[1] or "HTTP/1.0", int(match[2]), match[3].strip()
 
 
 class _Body(httpx.SyncByteStream):
@@ -286,7 +286,7 @@ class _Deadline:
                 self._socket.shutdown(socket.SHUT_RDWR)
 
 
-def _named(error: Exception, timeout: float, *, expired: bool = False) -> CaptureError:
+def _capture_error(error: Exception, timeout: float, *, expired: bool = False) -> CaptureError:
     """Converts httpx's error to edgesdk's: its own text may hold the URL."""
     if expired or isinstance(error, TimeoutError):
         return Silent(f"silent for {timeout:g} s")
@@ -340,40 +340,40 @@ class HttpReader:
         self._client = CameraClient(
             source.location, timeout=source.timeout, verify=source.verify, private=source.private
         )
-        self._began = time.monotonic()
-        self._found = self._pictures()
+        self._start_s = time.monotonic()
+        self._images = self._read_images()
         try:
-            self._first = next(self._found)
+            self._first = next(self._images)
         except BaseException:
             self.close()
             raise
 
-    def __iter__(self) -> Iterator[DecodedPicture]:
-        for data, arrival_ns in itertools.chain([self._first], self._found):
+    def __iter__(self) -> Iterator[DecodedFrame]:
+        for data, arrival_ns in itertools.chain([self._first], self._images):
             decoded = self._decode(data)
             if decoded is None:
                 continue
-            picture = self._converter.picture(decoded[0], qp=decoded[1])
+            decoded_frame = self._converter.wrap(decoded[0], qp=decoded[1])
             if self._recorder is not None:
                 size = decoded[0].width, decoded[0].height
-                picture.recorded = self._recorder.write_picture(data, self.codec, size)
-            picture.taken_ns = arrival_ns
-            picture.frame_rate = 1.0 / self._source.interval if self._snapshots else 0.0
-            yield picture
+                decoded_frame.recorded = self._recorder.write_image(data, self.codec, size)
+            decoded_frame.taken_ns = arrival_ns
+            decoded_frame.frame_rate = 1.0 / self._source.interval if self._snapshots else 0.0
+            yield decoded_frame
 
-    def _pictures(self) -> Generator[tuple[bytes, int], None, None]:
+    def _read_images(self) -> Generator[tuple[bytes, int], None, None]:
         """Yields each image with the time at which it was fully received."""
-        source, ticks, good = self._source, 0, time.monotonic()
+        source, ticks, last_image_s = self._source, 0, time.monotonic()
         while True:
             count = 0
             try:
                 for data in self._body(self._get()):
-                    count, good = count + 1, time.monotonic()
+                    count, last_image_s = count + 1, time.monotonic()
                     yield data, time.monotonic_ns()
             except CaptureError:
                 # Fail if the first request fails or a stream breaks, so that it is reconnected. A
                 # snapshot camera may be temporarily busy.
-                if not self._snapshots or time.monotonic() - good > (
+                if not self._snapshots or time.monotonic() - last_image_s > (
                     source.interval + 2 * source.timeout
                 ):
                     raise
@@ -381,8 +381,8 @@ class HttpReader:
                 raise self._error("the server ended the stream")
             self._snapshots = True
             # Keep the original schedule: a slow response skips the ticks that it overlapped.
-            ticks = max(ticks + 1, int((time.monotonic() - self._began) / source.interval))
-            wait = max(0.0, self._began + ticks * source.interval - time.monotonic())
+            ticks = max(ticks + 1, int((time.monotonic() - self._start_s) / source.interval))
+            wait = max(0.0, self._start_s + ticks * source.interval - time.monotonic())
             self._sleep(wait if count else min(wait, BUSY_WAIT))
 
     def _get(self) -> httpx.Response:
@@ -393,55 +393,61 @@ class HttpReader:
 
     def _body(self, response: httpx.Response) -> Iterator[bytes]:
         """Yields the images of one response, including damaged ones."""
-        splitter, found, searched = JpegSplitter(self._bytes_max), 0, 0
-        patience = 2 * self._source.timeout
-        until = time.monotonic() + patience
+        splitter, image_count, searched = JpegSplitter(self._bytes_max), 0, 0
+        timeout_s = 2 * self._source.timeout
+        until = time.monotonic() + timeout_s
         kind = _kind(response)
         # Some cameras keep the connection open after a snapshot, or append a thumbnail.
         ends = self._snapshots or "content-length" in response.headers
-        one = ends and kind.startswith("image/")
+        is_single_image = ends and kind.startswith("image/")
         failure: CaptureError | None = None
-        still = bytearray()
+        still_image = bytearray()
         try:
             for chunk in response.iter_bytes():  # some compress, asked or not
-                if still or (not found and _still(chunk)):
-                    still += chunk
-                    if len(still) > self._bytes_max:
+                if still_image or (not image_count and _still_image_decoder(chunk)):
+                    still_image += chunk
+                    if len(still_image) > self._bytes_max:
                         raise CaptureError(f"an image is larger than {self._bytes_max} bytes")
                     continue
-                for picture in splitter.feed(chunk):
+                for jpeg in splitter.feed(chunk):
                     # Only a complete image resets the timeout, not a trickle of bytes.
-                    until, found = time.monotonic() + patience, found + 1
-                    yield picture
-                    if one:
+                    until, image_count = time.monotonic() + timeout_s, image_count + 1
+                    yield jpeg
+                    if is_single_image:
                         return
                 searched += len(chunk)
-                if searched > _SEARCHED_BYTES and not found and not splitter.begun:
+                if (
+                    searched > _SEARCHED_BYTES
+                    and not image_count
+                    and not splitter.has_partial_image
+                ):
                     break
                 if time.monotonic() > until:
-                    raise Silent(f"silent for {patience:g} s")
+                    raise Silent(f"silent for {timeout_s:g} s")
         except CaptureError as error:
             failure = error
         except (httpx.HTTPError, httpx.StreamError, OSError) as error:
-            failure = _named(error, patience)
+            failure = _capture_error(error, timeout_s)
         finally:
             response.close()
         # A short body or a connection that stays open also ends a snapshot. The decoder determines
         # whether it is complete.
-        for picture in [bytes(still)] if still else splitter.finish():
-            found += 1
-            yield picture
-        if failure is not None and (found != 1 or kind.startswith("multipart/")):
+        for jpeg in [bytes(still_image)] if still_image else splitter.finish():
+            image_count += 1
+            yield jpeg
+        if failure is not None and (image_count != 1 or kind.startswith("multipart/")):
             raise self._error(failure)
-        if not found:
-            words = f"no image in the response of type {kind!r}; expected JPEGs, a PNG, WebP or BMP"
-            raise self._error(NotJpeg(words))
+        if not image_count:
+            message = (
+                f"no image in the response of type {kind!r}; expected JPEGs, a PNG, WebP or BMP"
+            )
+            raise self._error(NotJpeg(message))
 
     def _decode(self, data: bytes) -> tuple[VideoFrame, int] | None:
         """Returns the frame and its mean quantisation (-1 if none), or None if it is damaged."""
         import av
 
-        codec, qp = _still(data) or "mjpeg", -1
+        codec, qp = _still_image_decoder(data) or "mjpeg", -1
         if codec != self.codec:
             self.codec, self._decoder = codec, _decoder(self._source, codec)
         with contextlib.suppress(av.error.FFmpegError, DamagedJpeg):
@@ -457,24 +463,24 @@ class HttpReader:
                 return frames[-1], qp
         self.damaged += 1
         self._garbage += 1
-        if self._garbage >= GARBAGE_PICTURES:
-            raise self._error(f"{GARBAGE_PICTURES} consecutive frames were damaged or truncated")
+        if self._garbage >= MAX_GARBAGE_IMAGES:
+            raise self._error(f"{MAX_GARBAGE_IMAGES} consecutive frames were damaged or truncated")
         return None
 
-    def _error(self, what: object) -> CaptureError:
-        text = f"{self._source.redacted}: {self._source.conceal(str(what))}"
-        if isinstance(what, CameraRefusal):
-            return CameraRefusal(text, what.status)
-        return type(what)(text) if isinstance(what, CaptureError) else CaptureError(text)
+    def _error(self, problem: object) -> CaptureError:
+        text = f"{self._source.redacted}: {self._source.conceal(str(problem))}"
+        if isinstance(problem, CameraRefusal):
+            return CameraRefusal(text, problem.status)
+        return type(problem)(text) if isinstance(problem, CaptureError) else CaptureError(text)
 
     def close(self) -> None:
         """Closes the connection and frees the decoder. Idempotent."""
-        self._found.close()
+        self._images.close()
         self._converter.close()
         self._client.close()
 
 
-def _still(data: bytes) -> str:
+def _still_image_decoder(data: bytes) -> str:
     """Returns the decoder for a non-JPEG image by its signature, if there is one."""
     return next((codec for begin, codec in _STILLS if re.match(begin, data, re.DOTALL)), "")
 

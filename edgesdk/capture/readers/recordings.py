@@ -16,7 +16,7 @@ from edgesdk.core.sampling import KeyframeClock
 from edgesdk.errors import CaptureError
 
 if TYPE_CHECKING:
-    from edgesdk.capture.frames import DecodedPicture
+    from edgesdk.capture.frames import DecodedFrame
 
 __all__ = [
     "SELECTED_ROW",
@@ -67,7 +67,7 @@ class RecordedFrames:
 def frame_of(row: np.void, keyframes: KeyframeClock | None = None) -> dict[str, Any]:
     """Returns the FrameInfo fields stored in *row*. *keyframes* has seen the rows before it."""
     mono_ns, incarnation = int(row["mono_ns"]), int(row["incarnation"])
-    interval_ns = keyframes.see(mono_ns, incarnation, key=bool(row["key"])) if keyframes else 0
+    interval_ns = keyframes.observe(mono_ns, incarnation, key=bool(row["key"])) if keyframes else 0
     return {
         "sequence": int(row["sequence"]),
         "incarnation": incarnation,
@@ -96,7 +96,7 @@ class RecordingReader:
         self._rows = read_selection(source)
         self._folder = Path(source.location).parent / VIDEO_FOLDER
 
-    def __iter__(self) -> Iterator[DecodedPicture]:
+    def __iter__(self) -> Iterator[DecodedFrame]:
         files = itertools.groupby(self._rows, key=lambda row: (row["hour"], int(row["file_ms"])))
         for (hour, file_ms), group in files:
             rows = list(group)
@@ -106,7 +106,7 @@ class RecordingReader:
             else:
                 yield from map(_blank, rows)
 
-    def _decoded(self, path: Path, wanted: dict[int, np.void]) -> Iterator[DecodedPicture]:
+    def _decoded(self, path: Path, rows_by_time: dict[int, np.void]) -> Iterator[DecodedFrame]:
         from edgesdk.capture.readers.ffmpeg import FFmpegReader  # a query needs no OpenCV
 
         file = Source(
@@ -116,33 +116,33 @@ class RecordingReader:
             max_pixels=self._source.max_pixels,
             threads=self._source.threads,
         )
-        keys = all(row["key"] for row in wanted.values())
+        keys = all(row["key"] for row in rows_by_time.values())
         try:
             reader = FFmpegReader(file, keys_only=keys, qp=False)
         except CaptureError as error:
-            self.damaged += len(wanted)
+            self.damaged += len(rows_by_time)
             self.note = str(error)
             return
         try:
-            for picture in reader:
-                row = wanted.pop(round((picture.media_ns or 0) / 1000), None)
+            for frame in reader:
+                row = rows_by_time.pop(round((frame.media_ns or 0) / 1000), None)
                 if row is not None:
-                    picture.media_ns, picture.taken_ns = None, int(row["mono_ns"])
-                    yield picture
+                    frame.media_ns, frame.taken_ns = None, int(row["mono_ns"])
+                    yield frame
         except CaptureError as error:
             self.note = str(error)
         finally:
-            self.damaged += len(wanted)
+            self.damaged += len(rows_by_time)
             reader.close()
 
     def close(self) -> None:
         """Does nothing: each file is closed at its end."""
 
 
-def _blank(row: np.void) -> DecodedPicture:
-    from edgesdk.capture.frames import DecodedPicture, write_nothing
+def _blank(row: np.void) -> DecodedFrame:
+    from edgesdk.capture.frames import DecodedFrame, write_nothing
 
     width, height = int(row["width"]), int(row["height"])
-    picture = DecodedPicture(width, height, write_nothing, taken_ns=int(row["mono_ns"]))
-    picture.write_i420 = None if (width | height) & 1 else write_nothing
-    return picture
+    decoded_frame = DecodedFrame(width, height, write_nothing, taken_ns=int(row["mono_ns"]))
+    decoded_frame.write_i420 = None if (width | height) & 1 else write_nothing
+    return decoded_frame

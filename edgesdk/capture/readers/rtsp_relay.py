@@ -52,7 +52,7 @@ def open_public_rtsp(source: Source, open_source: Callable[[Source], T]) -> T:
                 if redirects > _REDIRECTS_MAX:
                     raise _error(source, f"more than {_REDIRECTS_MAX} redirects") from None
                 url, basic = _redirected(source, url, relay.redirect), False
-            elif refused and relay.has_login and not basic and not relay.asked_for_digest:
+            elif refused and relay.has_login and not basic and not relay.digest_challenged:
                 basic = True  # some cameras refuse without naming a scheme
             else:
                 error.args = (source.conceal(str(error)),)
@@ -76,22 +76,22 @@ def _redirected(source: Source, url: str, location: str) -> str:
         raise _error(source, "the server redirects to an invalid address") from None
     if after.scheme not in ("rtsp", "rtsps"):
         raise _error(source, "the server redirects to a URL that is not RTSP")
-    login, at, _ = before.netloc.rpartition("@")
+    login, separator, _ = before.netloc.rpartition("@")
     home = after.hostname == before.hostname and after.scheme in (before.scheme, "rtsps")
     if home and "@" not in after.netloc:
-        after = after._replace(netloc=f"{login}{at}{after.netloc}")
+        after = after._replace(netloc=f"{login}{separator}{after.netloc}")
     return after.geturl()
 
 
-def _error(source: Source, words: str) -> CaptureError:
-    return CaptureError(f"{source.redacted}: {source.conceal(words)}")
+def _error(source: Source, message: str) -> CaptureError:
+    return CaptureError(f"{source.redacted}: {source.conceal(message)}")
 
 
 class _Relay(RtspLogin):
     """Relays one connection to a public address; a redirect ends it and sets :attr:`redirect`."""
 
     redirect: str | None = None
-    asked_for_digest = False
+    digest_challenged = False
 
     def _connect(self, place: tuple[str, int], timeout: float) -> socket.socket:
         return connect_checked(place, timeout, refuse_private)
@@ -108,15 +108,15 @@ class _Relay(RtspLogin):
         status = _STATUS_LINE.fullmatch(first)
         if not status and not _REQUEST_LINE.fullmatch(first):
             raise ConnectionAbortedError("not RTSP")
-        headers = [(found[1], found[2]) for line in rest if (found := _HEADER.fullmatch(line))]
+        headers = [(match[1], match[2]) for line in rest if (match := _HEADER.fullmatch(line))]
         if status and status[1].startswith(b"3"):
             location = next((value for name, value in headers if name.lower() == b"location"), b"")
             self.redirect = location.decode(errors="replace")
             raise ConnectionAbortedError("redirected")
-        kept = [first]
+        canonical_lines = [first]
         for name, value in headers:
             if name.lower() == b"www-authenticate" and b"digest" in value.lower():
-                self.asked_for_digest = True
+                self.digest_challenged = True
             if name.lower() not in (b"location", b"content-length"):
-                kept.append(name + b": " + value)
-        return b"\r\n".join([*kept, b"Content-Length: %d" % len(body), b"", body])
+                canonical_lines.append(name + b": " + value)
+        return b"\r\n".join([*canonical_lines, b"Content-Length: %d" % len(body), b"", body])

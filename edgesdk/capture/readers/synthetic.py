@@ -12,7 +12,7 @@ from functools import partial
 import numpy as np
 from numpy.typing import NDArray
 
-from edgesdk.capture.frames import DecodedPicture
+from edgesdk.capture.frames import DecodedFrame
 from edgesdk.capture.source import Source
 from edgesdk.core.ring import ColourRange, ColourSpace
 from edgesdk.support.time_units import SECOND
@@ -51,8 +51,8 @@ class SyntheticScene:
 
         Later rectangles are drawn over earlier ones.
         """
-        way = (self._start + self._speed * index) % (2 * self._range)
-        corner = np.floor(np.where(way > self._range, 2 * self._range - way, way))
+        travelled = (self._start + self._speed * index) % (2 * self._range)
+        corner = np.floor(np.where(travelled > self._range, 2 * self._range - travelled, travelled))
         return np.concatenate((corner, corner + self._size), 1)
 
     def draw(self, index: int, image: NDArray[np.uint8]) -> None:
@@ -94,10 +94,10 @@ class SyntheticReader:
         self._source = source
         self._scene = scene(source.seed, source.width, source.height)
 
-    def __iter__(self) -> Iterator[DecodedPicture]:
+    def __iter__(self) -> Iterator[DecodedFrame]:
         index, source = 0, self._source
         while not source.frames or index < source.frames:
-            yield DecodedPicture(
+            yield DecodedFrame(
                 width=source.width,
                 height=source.height,
                 write=partial(self._write, index),

@@ -37,8 +37,8 @@ _VIDEO_NAME = re.compile(r"([0-5][0-9])-([0-5][0-9])\.([0-9]{3})\.mp4")
 
 def hour_folder(camera: Path, utc_ns: int) -> Path:
     """Returns the folder of *camera* for the hour of *utc_ns*."""
-    at = time.gmtime(utc_ns // 1_000_000_000)
-    return camera / time.strftime("%Y-%m-%d", at) / f"{at.tm_hour:02}"
+    utc = time.gmtime(utc_ns // 1_000_000_000)
+    return camera / time.strftime("%Y-%m-%d", utc) / f"{utc.tm_hour:02}"
 
 
 def video_name(file_ms: int) -> str:
@@ -49,8 +49,8 @@ def video_name(file_ms: int) -> str:
 
 def video_ms(name: str) -> int | None:
     """Inverts :func:`video_name`; None for any other name."""
-    found = _VIDEO_NAME.fullmatch(name)
-    return found and (int(found[1]) * 60 + int(found[2])) * 1000 + int(found[3])
+    match = _VIDEO_NAME.fullmatch(name)
+    return match and (int(match[1]) * 60 + int(match[2])) * 1000 + int(match[3])
 
 
 def video_tag(file_ms: int) -> str:

@@ -48,7 +48,7 @@ class ParameterSets:
         self._template: VideoStream | None = None
 
     @staticmethod
-    def of(stream: VideoStream, max_pixels: int) -> ParameterSets | None:
+    def from_stream(stream: VideoStream, max_pixels: int) -> ParameterSets | None:
         """Returns the sets that *stream* begins with; None for other codecs, and for containers
         such as MP4, whose header always has them."""
         context = stream.codec_context
@@ -65,12 +65,12 @@ class ParameterSets:
         for kind, unit in self._leading_units(data):
             if kind not in syntax.sets or len(unit) > _LARGEST_SET:
                 continue
-            picture_set = kind == syntax.sets[-1]
-            key = kind, _first_number(unit[syntax.header_bytes :]) if picture_set else 0
+            is_pps = kind == syntax.sets[-1]
+            key = kind, _first_number(unit[syntax.header_bytes :]) if is_pps else 0
             content = bytes(unit).rstrip(b"\0")
             if self._sets.get(key) != content:
                 self._sets[key], self._template = content, None
-                self.version += not picture_set
+                self.version += not is_pps
 
     def before(self, key_frame: memoryview) -> bytes:
         """Returns *key_frame* prefixed with the parameter sets, so that it decodes on its own."""
@@ -87,24 +87,26 @@ class ParameterSets:
             data = io.BytesIO(self.before(key_frame))
             try:
                 # The stream keeps its container, which holds nothing but memory.
-                found = av.open(data, "r", format=self._codec, options=options).streams.video[0]
+                probed_stream = av.open(
+                    data, "r", format=self._codec, options=options
+                ).streams.video[0]
             except (av.error.FFmpegError, IndexError):
                 return None
-            if found.codec_context.width and found.codec_context.extradata:
-                self._template = found
+            if probed_stream.codec_context.width and probed_stream.codec_context.extradata:
+                self._template = probed_stream
         return self._template
 
     def _leading_units(self, data: memoryview) -> Iterator[tuple[int, memoryview]]:
         """Yields type and bytes of each NAL unit before the first slice, which is not searched."""
         syntax = self._syntax
-        found = _START_CODE.search(data)
-        while found and found.end() < len(data):
-            begin = found.end()
+        match = _START_CODE.search(data)
+        while match and match.end() < len(data):
+            begin = match.end()
             kind = data[begin] >> syntax.shift & syntax.mask
             if kind in syntax.slices:
                 return
-            found = _START_CODE.search(data, begin)
-            yield kind, data[begin : found.start() if found else len(data)]
+            match = _START_CODE.search(data, begin)
+            yield kind, data[begin : match.start() if match else len(data)]
 
 
 def _first_number(payload: memoryview) -> int:

@@ -188,7 +188,7 @@ class Recorder:
             self._writer.add_video(file, self._chunks.take(), self._muxed - 1)
             self._muxed = 1
 
-    def write_picture(self, data: bytes, codec: str, size: tuple[int, int]) -> FramePlace:
+    def write_image(self, data: bytes, codec: str, size: tuple[int, int]) -> FramePlace:
         """Appends a standalone image, such as a JPEG, of *size* (width, height).
 
         Returns its location, for :meth:`note`.
@@ -204,7 +204,7 @@ class Recorder:
 
     def taken_ns(self, place: FramePlace) -> int:
         """Returns the UTC time of the frame at *place* according to its file."""
-        return time.time_ns() if place.file is None else place.file.began_ns + place.file_us * 1000
+        return time.time_ns() if place.file is None else place.file.start_ns + place.file_us * 1000
 
     def note(
         self,
@@ -246,7 +246,7 @@ class Recorder:
             self._end_file()
             self._source, self._sets = stream, None
             if not isinstance(stream, tuple):
-                self._sets = ParameterSets.of(stream, self._max_pixels)
+                self._sets = ParameterSets.from_stream(stream, self._max_pixels)
         if self._sets is not None:
             self._sets.read(memoryview(packet))
 
@@ -254,7 +254,7 @@ class Recorder:
         if file.failed or not packet.is_keyframe:
             return file.failed
         changed = self._sets is not None and self._sets.version != self._version
-        return changed or not 0 <= now_ns - file.began_ns < FILE_SECONDS * 1e9
+        return changed or not 0 <= now_ns - file.start_ns < FILE_SECONDS * 1e9
 
     def _time_in(self, file: VideoFile, packet: Packet[Any], now_ns: int) -> int:
         """Returns when *packet* is shown in *file*, in microseconds."""
@@ -263,12 +263,12 @@ class Recorder:
         step = 0 if decoded_us is None else decoded_us + self._shift_us - self._last_us
         if not 0 < step <= _STEP_MAX_US or self._last_us < 0:
             # The first, or the camera's clock stands or jumps: the time of arrival counts.
-            arrived_us = (now_ns - file.began_ns) // 1000
+            arrived_us = (now_ns - file.start_ns) // 1000
             step = max(1, arrived_us - self._last_us)
             self._shift_us = self._last_us + step - (decoded_us or 0)
         self._last_us += step
         late = 0 if shown_us is None or decoded_us is None else max(0, shown_us - decoded_us)
-        self._decoded_ns = file.began_ns + self._last_us * 1000
+        self._decoded_ns = file.start_ns + self._last_us * 1000
         self._newest_ns = max(self._newest_ns, self._decoded_ns + late * 1000)
         return self._last_us + late
 

@@ -39,7 +39,7 @@ class VideoFile:
 
     hour: Path
     file_ms: int
-    began_ns: int
+    start_ns: int
     failed: bool = False
     created: bool = False
 

@@ -74,9 +74,9 @@ class CertificateKeeper:
         self._mounted_stamp: tuple[int, ...] | None = None
         self._upkeep_key: object = None
         self._early_since: float | None = None
-        self._asked_s, self._pause_s = float("-inf"), 0.0
+        self._last_request_s, self._pause_s = float("-inf"), 0.0
         self._backoff = Backoff(first=_FIRST_RETRY_S, cap=_RETRY_S)
-        self._asked_of: set[Address] = set()
+        self._tried_addresses: set[Address] = set()
         self._announced = credentials.keys, True
         self._failure = ""  # why the last renewal or reload failed
         self._expiring_s: dict[int, float] = {}  # since when a peer's certificate is due, by serial
@@ -105,12 +105,17 @@ class CertificateKeeper:
             return
         self._mounted_stamp = stamp
         data = read_bounded(mounted, MAX_BUNDLE_BYTES, private=True)
-        given = Credentials.parse(data, mounted)
+        mounted_credentials = Credentials.parse(data, mounted)
         with suppress(BundleError):
-            held = Credentials.read(self._file)
-            is_same = (held.fingerprint, held.number) == (given.fingerprint, given.number)
-            is_revoked = given.revocations.revoked(held.certificate.serial_number)
-            if is_same and held.expires > given.expires and not is_revoked:
+            working_copy = Credentials.read(self._file)
+            is_same = (working_copy.fingerprint, working_copy.number) == (
+                mounted_credentials.fingerprint,
+                mounted_credentials.number,
+            )
+            is_revoked = mounted_credentials.revocations.revoked(
+                working_copy.certificate.serial_number
+            )
+            if is_same and working_copy.expires > mounted_credentials.expires and not is_revoked:
                 return
         with suppress(OSError):  # the write reports it
             self._file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -183,11 +188,11 @@ class CertificateKeeper:
             elif time.monotonic() - self._early_since > _SETTLE_S:
                 authority.backdate(now)
             authority.renew_bundle(self._file, now)
-            seen = [
+            peer_certificates = [
                 (CertificateSubject(p.node_id, p.number, "node"), p.serial, p.expires)
                 for p in peers
             ]
-            authority.reconcile(own.revocations, seen, now)
+            authority.reconcile(own.revocations, peer_certificates, now)
             if authority.operator_bundle.exists():
                 authority.renew_bundle(authority.operator_bundle, now)
             self._failure = ""
@@ -218,10 +223,10 @@ class CertificateKeeper:
             return
         candidates = self._candidates()
         longest = _URGENT_RETRY_S if urgent else _RETRY_S
-        is_new = not self._asked_of.issuperset(candidates)
-        if time.monotonic() - self._asked_s < min(self._pause_s, longest) and not is_new:
+        is_new = not self._tried_addresses.issuperset(candidates)
+        if time.monotonic() - self._last_request_s < min(self._pause_s, longest) and not is_new:
             return
-        self._asked_s, self._asked_of = time.monotonic(), set(candidates)
+        self._last_request_s, self._tried_addresses = time.monotonic(), set(candidates)
         self._pause_s = self._backoff.next()
         for address in candidates:
             if self._closed.is_set() or self._ask_one(address):
@@ -230,7 +235,7 @@ class CertificateKeeper:
     def _ask_one(self, address: Address) -> bool:
         """Returns whether the node at *address* holds the CA."""
         try:
-            theirs = request_renewal(self._credentials, address)
+            reply = request_renewal(self._credentials, address)
         except PeerError as error:
             if error.cause == "identity":
                 self._failure = (
@@ -244,21 +249,26 @@ class CertificateKeeper:
             self._failure = f"the certificate cannot be renewed: {error}"
             return True
         self._failure = self._skew = ""
-        if abs(theirs - _now()) > _SKEW:
+        if abs(reply - _now()) > _SKEW:
             self._skew = (
-                f"the clock of {address[0]} is at {theirs:%Y-%m-%d %H:%M} UTC and this machine's "
+                f"the clock of {address[0]} is at {reply:%Y-%m-%d %H:%M} UTC and this machine's "
                 f"at {_now():%Y-%m-%d %H:%M} UTC: correct the wrong one (see timedatectl)"
             )
         return True
 
     def _candidates(self) -> list[Address]:
         """Returns where the CA may be. A pool's serving node has the lowest number."""
-        known = self._discovery.known() if self._discovery else []
-        announced = [(a, n.port) for n in known if n.has_authority for a in n.addresses[:2]]
+        discovered = self._discovery.members() if self._discovery else []
+        announced = [(a, n.port) for n in discovered if n.has_authority for a in n.addresses[:2]]
         peers = sorted(self._transport.peers() if self._transport else [], key=lambda p: p.number)
-        rejecting = [one.address for one in self._refusals(*_REJECTIONS) if one.dialled]
-        found = [*(peer.address for peer in peers[:1]), *self._seeds[:4], *announced, *rejecting]
-        return list(dict.fromkeys(found))[:_MAX_ASKED]
+        rejecting = [failure.address for failure in self._refusals(*_REJECTIONS) if failure.dialled]
+        candidates = [
+            *(peer.address for peer in peers[:1]),
+            *self._seeds[:4],
+            *announced,
+            *rejecting,
+        ]
+        return list(dict.fromkeys(candidates))[:_MAX_ASKED]
 
     def _announce(self) -> None:
         """Reconnects after a renewal, and once the certificate is valid again."""
@@ -270,21 +280,25 @@ class CertificateKeeper:
         self._transport.redial()
         for address in self._seeds:
             self._transport.reach(*address)
-        for node in self._discovery.known() if self._discovery else ():
+        for node in self._discovery.members() if self._discovery else ():
             self._transport.meet(node.node_id, node.addresses[:4], node.port)
 
     def _refusals(self, *causes: str) -> list[DialFailure]:
         """Returns the recent failed handshakes with nodes that are not connected now."""
         if self._transport is None:
             return []
-        met = {peer.address for peer in self._transport.peers()}
-        hosts, since = {host for host, _ in met}, time.monotonic_ns() - _RECENT_NS
+        connected = {peer.address for peer in self._transport.peers()}
+        hosts, since = {host for host, _ in connected}, time.monotonic_ns() - _RECENT_NS
         return [
-            one
-            for one in self._transport.failures()
-            if one.error.cause in causes and one.at_ns > since
+            failure
+            for failure in self._transport.failures()
+            if failure.error.cause in causes and failure.at_ns > since
             # An incoming connection does not show the port at which its node listens.
-            if (one.address not in met if one.dialled else one.address[0] not in hosts)
+            if (
+                failure.address not in connected
+                if failure.dialled
+                else failure.address[0] not in hosts
+            )
         ]
 
     def _inspect(self, now: datetime) -> MembershipView:
@@ -302,9 +316,9 @@ class CertificateKeeper:
         stopped = "cluster traffic is stopped, local processing continues"
         if own.is_revoked:
             yield "removed", f"{stopped}: {own.node_id} was removed; to return, {self._rejoin()}"
-        elif found := certificate_problem(own.certificate, now):
-            advice = f". If the clock is right: {self._advice()}" if found[0] == "expired" else ""
-            yield found[0], f"{stopped}: the certificate of {own.node_id} {found[1]}{advice}"
+        elif problem := certificate_problem(own.certificate, now):
+            advice = f". If the clock is right: {self._advice()}" if problem[0] == "expired" else ""
+            yield problem[0], f"{stopped}: the certificate of {own.node_id} {problem[1]}{advice}"
         elif own.expires - now < WARN_BEFORE:
             # The key changes weekly, so that the log repeats the warning.
             yield (
@@ -322,14 +336,14 @@ class CertificateKeeper:
     def _peer_warnings(self, transport: Transport, now: datetime) -> Iterator[tuple[str, str]]:
         own = self._credentials
         peers = {peer.number: peer for peer in transport.peers()}
-        for found in transport.duplicates(time.monotonic_ns()):
-            peer = peers.get(found.number)
+        for duplicate in transport.duplicates(time.monotonic_ns()):
+            peer = peers.get(duplicate.number)
             other = "this machine" if peer is None else format_address(peer.address)
             yield (
-                f"duplicate {found.number}",
-                f"duplicate identity: {format_address(found.address)} and {other} both run as "
-                f"{found.node_id} (a cloned disk?), so only one of them is used. On the copy, "
-                f"{self._rejoin(here=found.number == own.number)}",
+                f"duplicate {duplicate.number}",
+                f"duplicate identity: {format_address(duplicate.address)} and {other} both run as "
+                f"{duplicate.node_id} (a cloned disk?), so only one of them is used. On the copy, "
+                f"{self._rejoin(has_own_files=duplicate.number == own.number)}",
             )
         for peer in peers.values():
             # A node that has just returned renews within moments.
@@ -340,8 +354,8 @@ class CertificateKeeper:
                     "has not been renewed: upgrade edgesdk there, or see its log",
                 )
         if not own.problem(now):
-            for one in self._refusals("expired", "clock")[-_MAX_ASKED:]:
-                yield f"refused {one.address[0]}", f"no connection with {one.error}"
+            for failure in self._refusals("expired", "clock")[-_MAX_ASKED:]:
+                yield f"refused {failure.address[0]}", f"no connection with {failure.error}"
 
     def _is_in_pool(self) -> bool:
         """Returns whether the bundle is where ``edgesdk serve`` and ``join`` put it."""
@@ -356,12 +370,13 @@ class CertificateKeeper:
             f"{renewal_advice(self._credentials.node_id)}"
         )
 
-    def _rejoin(self, *, here: bool = True) -> str:
-        """Returns how a machine gets an identity of its own; *here*: it has this node's files."""
+    def _rejoin(self, *, has_own_files: bool = True) -> str:
+        """Returns how a machine gets an identity of its own; *has_own_files*: it has this node's
+        files."""
         if not self._is_in_pool():
             return "install a bundle from: edgesdk cluster add NAME"
-        command = f"rm {self._file if here else '~/.local/state/edgesdk/pool/node.bundle'}"
-        if here and self._authority is not None:
+        command = f"rm {self._file if has_own_files else '~/.local/state/edgesdk/pool/node.bundle'}"
+        if has_own_files and self._authority is not None:
             # Not deleted: run on the wrong machine, that would destroy the pool's CA.
             command = f"mv {self._file.parent} {self._file.parent}.old"
         return (

@@ -54,7 +54,7 @@ _MAX_OPEN = 16
 _BROWSE_S, _MAX_HOSTS = 2.0, 4
 _OTHER_ADDRESS = "edgesdk invite --address HOST prints a token for another address"
 _HANDSHAKE_S = 5.0
-_AT_ONCE = 8
+_MAX_CONCURRENT = 8
 _NO_WAY = (errno.EHOSTUNREACH, errno.ENETUNREACH, errno.EINVAL)
 # Guessing 68 bits of entropy is infeasible anyway. This limit protects the log and the CPU.
 _TRIES, _TRIES_S = 10, 60.0
@@ -81,12 +81,12 @@ class JoinToken(NamedTuple):
     @classmethod
     def parse(cls, text: str) -> JoinToken:
         """Reads a token, whatever its case and spaces. Raises UsageError."""
-        letters = re.sub(r"[\s-]", "", text).upper()
+        normalised = re.sub(r"[\s-]", "", text).upper()
         try:
-            if not letters.startswith(_PREFIX):
+            if not normalised.startswith(_PREFIX):
                 raise ValueError
-            letters = letters.removeprefix(_PREFIX)
-            packed = base64.b32decode(letters + "=" * (-len(letters) % 8))
+            normalised = normalised.removeprefix(_PREFIX)
+            packed = base64.b32decode(normalised + "=" * (-len(normalised) % 8))
             host, port, fingerprint, secret = _TOKEN.unpack(packed)
         except (ValueError, struct.error):
             raise UsageError(
@@ -119,11 +119,11 @@ class Invitations:
     def redeem(self, secret: bytes, now: float) -> bool:
         """Returns whether *secret* is open, and closes it."""
         self._expire(now)
-        wanted = hashlib.sha256(secret).digest()
-        found = next((d for d in self._open if hmac.compare_digest(d, wanted)), None)
-        if found is None:
+        secret_hash = hashlib.sha256(secret).digest()
+        match = next((d for d in self._open if hmac.compare_digest(d, secret_hash)), None)
+        if match is None:
             return False
-        del self._open[found]
+        del self._open[match]
         return True
 
     def proofs(self, certificate: bytes, now: float) -> bytes:
@@ -206,7 +206,7 @@ class JoinServer:
         self._invitations = Invitations()
         self._lock = threading.Lock()
         self._listener: socket.socket | None = None
-        self._busy = threading.BoundedSemaphore(_AT_ONCE)
+        self._busy = threading.BoundedSemaphore(_MAX_CONCURRENT)
         self._tries: deque[float] = deque(maxlen=_TRIES)
 
     def invite(self) -> JoinToken:
@@ -231,9 +231,9 @@ class JoinServer:
     def _listen(self) -> None:
         """Holds the lock."""
         try:
-            listener = socket.create_server((self._bind, self._port), backlog=_AT_ONCE)
+            listener = socket.create_server((self._bind, self._port), backlog=_MAX_CONCURRENT)
         except OSError:
-            listener = socket.create_server((self._bind, 0), backlog=_AT_ONCE)
+            listener = socket.create_server((self._bind, 0), backlog=_MAX_CONCURRENT)
             free = listener.getsockname()[1]  # the token names it
             log.warning("port %d is in use: nodes join on port %d instead", self._port, free)
         self._port = listener.getsockname()[1]
@@ -338,8 +338,8 @@ def _join(token: JoinToken, name: str, bundle: Path) -> list[str]:
     )
     try:
         with (
-            socket.create_connection((token.host, token.port), _HANDSHAKE_S) as plain,
-            context.wrap_socket(plain) as secure,
+            socket.create_connection((token.host, token.port), _HANDSHAKE_S) as tcp_socket,
+            context.wrap_socket(tcp_socket) as secure,
         ):
             _check_server(token, secure.getpeercert(binary_form=True) or b"", read_message(secure))
             application = _Application(token.secret, name, public_key)
@@ -392,9 +392,9 @@ def _check_server(token: JoinToken, certificate: bytes, greeting: bytes) -> None
     """
     try:
         issuer = x509.load_pem_x509_certificate(greeting)
-        found = hashlib.sha256(issuer.public_bytes(serialization.Encoding.DER)).digest()
+        issuer_hash = hashlib.sha256(issuer.public_bytes(serialization.Encoding.DER)).digest()
         x509.load_der_x509_certificate(certificate).verify_directly_issued_by(issuer)
-        trusted = hmac.compare_digest(found[:_FINGERPRINT_BYTES], token.fingerprint)
+        trusted = hmac.compare_digest(issuer_hash[:_FINGERPRINT_BYTES], token.fingerprint)
     except (ValueError, TypeError, InvalidSignature):
         trusted = False
     if not trusted:

@@ -55,18 +55,18 @@ def lease_verbs(
 
     def answer(body: Any) -> LeaseReply:
         try:
-            asked = msgspec.convert(body, LeaseRequest)
+            request = msgspec.convert(body, LeaseRequest)
         except msgspec.ValidationError as error:
             raise MalformedMessage(f"malformed lease request: {error}") from None
         reply = LeaseReply(
-            leaves_in_s=lease.renew(release=asked.release), undelivered=undelivered()
+            leaves_in_s=lease.renew(release=request.release), undelivered=undelivered()
         )
-        for host, port in asked.peers:
+        for host, port in request.peers:
             reach(host, port)
-        if asked.certificates:
-            _install(credentials, asked.certificates)
-        if asked.revoked:
-            credentials.revocations.offer(asked.revoked)
+        if request.certificates:
+            _install(credentials, request.certificates)
+        if request.revoked:
+            credentials.revocations.offer(request.revoked)
         return reply
 
     return {"lease": Verb(answer)}

@@ -138,9 +138,9 @@ def request_renewal(credentials: Credentials, address: Address) -> datetime:
     Returns the time of that clock. Raises PeerError if the node there is unreachable, has no CA or
     refuses, and BundleError if a file cannot be written; both leave the bundle as it was.
     """
-    with explained(address), socket.create_connection(address, HANDSHAKE_SECONDS) as plain:
-        plain.sendall(RENEWAL)
-        with anonymous_client_context().wrap_socket(plain) as connection:
+    with explained(address), socket.create_connection(address, HANDSHAKE_SECONDS) as tcp_socket:
+        tcp_socket.sendall(RENEWAL)
+        with anonymous_client_context().wrap_socket(tcp_socket) as connection:
             try:
                 return _exchange(credentials, connection)
             except _UNREADABLE as error:
@@ -166,7 +166,7 @@ def _exchange(credentials: Credentials, connection: ssl.SSLSocket) -> datetime:
         _DER, serialization.PublicFormat.SubjectPublicKeyInfo
     )
     signed = _signed(greeting.challenge, server, public_key)
-    signatures = (one.sign(signed, _ECDSA) for one in (credentials.key, key))
+    signatures = (signer.sign(signed, _ECDSA) for signer in (credentials.key, key))
     request = _Request(credentials.certificate.public_bytes(_DER), public_key, *signatures)
     connection.settimeout(_REPLY_S)
     write_message(connection, msgspec.msgpack.encode(request))
@@ -174,7 +174,10 @@ def _exchange(credentials: Credentials, connection: ssl.SSLSocket) -> datetime:
     if reply.cause == "clock":
         return greeting.now
     if reply.cause:
-        cause: Cause = next((one for one in get_args(Cause) if one == reply.cause), "refused")
+        cause: Cause = next(
+            (valid_cause for valid_cause in get_args(Cause) if valid_cause == reply.cause),
+            "refused",
+        )
         raise PeerError("".join(filter(str.isprintable, reply.message)), cause=cause)
     issued, authority = map(x509.load_pem_x509_certificate, (reply.certificate, reply.authority))
     if not is_issued_by(issued, credentials.authority) or (
@@ -199,6 +202,6 @@ def _pending_key(file: Path, credentials: Credentials) -> ec.EllipticCurvePrivat
         is_used = key.public_key() == credentials.key.public_key()
         if isinstance(key, ec.EllipticCurvePrivateKey) and not is_used:
             return key
-    fresh = make_key()
-    write_whole(file, key_pem(fresh), replace=True)
-    return fresh
+    new_key = make_key()
+    write_whole(file, key_pem(new_key), replace=True)
+    return new_key

@@ -41,7 +41,7 @@ class ModelPlacer:
         self._node, self._scheduler, self._changed = node, scheduler, changed
         self._cards: dict[int, ModelCard] = {}
         self._worker = PriorityWorker("model-loader")
-        self._look_ns = sys.maxsize  # not before :meth:`start`
+        self._next_scan_ns = sys.maxsize  # not before :meth:`start`
 
     def expect(self) -> None:
         """Announces the node's own models, which it loads by itself before :meth:`start`."""
@@ -56,7 +56,7 @@ class ModelPlacer:
     def start(self) -> None:
         self._scheduler.loading.clear()
         self._refresh_catalogue()
-        self._look_ns = 0
+        self._next_scan_ns = 0
         self._node.model_manager.on_loaded = self._changed
 
     def close(self) -> None:
@@ -65,11 +65,11 @@ class ModelPlacer:
 
     def poll(self, now_ns: int) -> None:
         """Periodically rescans the model files, in case some were added."""
-        if now_ns >= self._look_ns:
-            self._look_ns = now_ns + _REFRESH_NS
-            self.look_again()
+        if now_ns >= self._next_scan_ns:
+            self._next_scan_ns = now_ns + _REFRESH_NS
+            self.rescan()
 
-    def look_again(self) -> None:
+    def rescan(self) -> None:
         """Schedules a rescan of the model files after some were added. Thread-safe."""
         self._worker.submit(0, self._refresh_catalogue)
 
@@ -96,15 +96,15 @@ class ModelPlacer:
         return partial(self._worker.submit, 0, partial(self._load, action.model))
 
     def _refresh_catalogue(self) -> None:
-        found, costs = {}, {}
+        cards, costs = {}, {}
         for card in (*self._node.registry.cards(), *self._own()):
             if not any(map(card.is_present, card.variants)):
                 continue
             with suppress(EdgeError):  # the emulated accelerator has no cost for it
                 key, expected = model_key(card.digest), self._node.model_manager.costs_ns(card)
                 guess = tuple(_GUESS_NS * n for n in range(1, _LARGEST_BATCH + 1))
-                found[key], costs[key] = card, expected or guess
-        self._cards = found
+                cards[key], costs[key] = card, expected or guess
+        self._cards = cards
         self._scheduler.catalogue = dict(costs)
 
     def _own(self) -> list[ModelCard]:
@@ -134,8 +134,8 @@ class ModelPlacer:
         for digest, model in self._node.model_manager.models.items():
             if model_key(digest) == key:
                 # The balancer evicts only models that peers hold, so local work can be offloaded.
-                gone = self._node.model_manager.unload(digest, force=True)
-                how = "unloaded" if gone else "in use and stays loaded"
-                log.info("%s is %s", model.card.name, how)
+                was_unloaded = self._node.model_manager.unload(digest, force=True)
+                outcome = "unloaded" if was_unloaded else "in use and stays loaded"
+                log.info("%s is %s", model.card.name, outcome)
                 self._changed()
                 return

@@ -91,7 +91,7 @@ class ModelStream:
     files: Sequence[tuple[Path, int]]
 
     @staticmethod
-    def of(card: ModelCard) -> ModelStream:
+    def from_card(card: ModelCard) -> ModelStream:
         """Lists the files of *card*. Raises EdgeError if peers would not take one of them."""
         paths = files_of(card)
         files = [(place, place.stat().st_size) for place in map(card.directory.joinpath, paths)]
@@ -103,18 +103,20 @@ class ModelStream:
         entries = tuple(_FileEntry(p, size) for p, (_, size) in zip(paths, files, strict=True))
         header = encoded(_Header(form, text, entries))
         start = _LENGTH.pack(len(header)) + header
-        whole = len(start) + sum(size for _, size in files)
-        return ModelStream(hashlib.sha256(start).hexdigest()[:32], card.name, whole, start, files)
+        total_bytes = len(start) + sum(size for _, size in files)
+        return ModelStream(
+            hashlib.sha256(start).hexdigest()[:32], card.name, total_bytes, start, files
+        )
 
     def read(self, offset: int, length: int) -> bytes:
         data = self.start[offset : offset + length]
         begins = len(self.start)
         for path, size in self.files:
-            at = offset + len(data) - begins
-            if len(data) < length and 0 <= at < size:
+            file_offset = offset + len(data) - begins
+            if len(data) < length and 0 <= file_offset < size:
                 with path.open("rb") as file:
-                    file.seek(at)
-                    data += file.read(min(length - len(data), size - at))
+                    file.seek(file_offset)
+                    data += file.read(min(length - len(data), size - file_offset))
             begins += size
         return data
 
@@ -144,8 +146,8 @@ def unpacked(stream: Path, folder: Path, reference: str) -> ModelCard:
     try:
         with stream.open("rb") as file:
             card = load_card(_unpack(file, folder))
-        came = {str(path.relative_to(folder)) for path in folder.rglob("*") if path.is_file()}
-        if came != {card.path.name, *files_of(card)}:
+        received = {str(path.relative_to(folder)) for path in folder.rglob("*") if path.is_file()}
+        if received != {card.path.name, *files_of(card)}:
             raise DigestMismatch(
                 f"{card.name}: the files do not match those listed in its model card"
             )
@@ -170,16 +172,16 @@ def _unpack(file: IO[bytes], folder: Path) -> Path:
         path = folder / entry.path
         path.parent.mkdir(parents=True, exist_ok=True)
         with path.open("xb") as target:
-            left = entry.size
-            while left and (data := file.read(min(left, CHUNK_BYTES))):
+            remaining = entry.size
+            while remaining and (data := file.read(min(remaining, CHUNK_BYTES))):
                 target.write(data)
-                left -= len(data)
+                remaining -= len(data)
     return card_path
 
 
 def files_of(card: ModelCard) -> list[str]:
     """Returns the paths beside *card* of its present variants, labels and anchors."""
-    found = {
+    paths = {
         str(Path(variant.file).with_suffix(path.suffix))
         for variant in card.variants
         if card.is_present(variant)
@@ -188,7 +190,7 @@ def files_of(card: ModelCard) -> list[str]:
     texts = [card.document.labels_file]
     if isinstance(card.decode, SsdAnchors):
         texts.append(card.decode.anchors_file)
-    return sorted(found | {text for text in texts if text})
+    return sorted(paths | {text for text in texts if text})
 
 
 def _check_path(path: str) -> None:

@@ -59,18 +59,18 @@ _PIECES_A_SECOND = 8.0
 
 _ASK_S = 5.0
 _PAUSE_S = 0.2
-_PATIENCE_S = 60.0  # with a holder that has better to do
+_BUSY_HOLDER_WAIT_S = 60.0  # with a holder that has better to do
 _REFRESH_NS = 5_000_000_000
 _NEWS_NS = 500_000_000
 # Sending a chunk uses CPU and network, so it is deferred while this process runs late. An
 # occasional chunk is still sent, or a busy node would never share its model.
 _CALM_NS = 300_000_000
-_AT_LEAST_NS = 400_000_000
-_LOOK_NS = 2_000_000_000
+_MIN_INTERVAL_NS = 400_000_000
+_SCAN_INTERVAL_NS = 2_000_000_000
 _AGAIN_S, _SOON_S = 60.0, 5.0
 # Only some of the nodes that see the demand fetch at once, because a few may be enough.
 _CHANCE = 0.4
-_FEW = 3
+_FEW_PEERS = 3
 
 Ask = Callable[[Addressee, str, Any, float], Any]
 """Calls a peer: verb, body, seconds; returns its answer. Raises EdgeError."""
@@ -106,7 +106,7 @@ class ModelServer:
     def _read(self, body: Any) -> bytes:
         request = decoded(body, ChunkRequest)
         # Rescan in case the model was just added.
-        found = next(
+        stream = next(
             (
                 stream
                 for age_ns in (_REFRESH_NS, _NEWS_NS)
@@ -115,18 +115,18 @@ class ModelServer:
             ),
             None,
         )
-        if found is None:
+        if stream is None:
             raise ModelNotFound("this node does not have the model")
         with self._lock:
             wait = self._busy() or not self._rate.take(time.monotonic_ns())
         if wait:
-            return encoded(ModelChunk(found.id, found.size))
-        offset = request.offset if request.stream == found.id else 0
+            return encoded(ModelChunk(stream.id, stream.size))
+        offset = request.offset if request.stream == stream.id else 0
         try:
-            data = found.read(offset, CHUNK_BYTES)
+            data = stream.read(offset, CHUNK_BYTES)
         except OSError as error:
             raise ModelNotFound(f"this node cannot read the model: {error.strerror}") from None
-        return encoded(ModelChunk(found.id, found.size, offset, data))
+        return encoded(ModelChunk(stream.id, stream.size, offset, data))
 
     def _current(self, age_ns: int) -> Mapping[str, ModelStream]:
         """Returns the streams by digest, as they were *age_ns* ago at most."""
@@ -134,15 +134,15 @@ class ModelServer:
             now = time.monotonic_ns()
             if now - self._refreshed_ns >= age_ns:
                 self._refreshed_ns = now
-                found = {}
+                streams = {}
                 for card in self._registry.cards():
                     if not any(map(card.is_present, card.variants)):
                         continue
                     try:
-                        found[card.digest] = ModelStream.of(card)
+                        streams[card.digest] = ModelStream.from_card(card)
                     except (EdgeError, OSError) as error:
                         log.info("model %s is not shared with peers: %s", card.name, error)
-                self._streams = found
+                self._streams = streams
             return self._streams
 
 
@@ -170,21 +170,24 @@ class ModelSync:
         self._cancel = threading.Event()
         self._fetching = threading.Lock()  # one transfer at a time
         self._tried: dict[int | str, float] = {}  # when a model was sought last, by key or digest
-        self._look_ns = 0
-        self._late_ns = self._granted_ns = -_AT_LEAST_NS
+        self._next_scan_ns = 0
+        self._late_ns = self._granted_ns = -_MIN_INTERVAL_NS
 
-    def poll(self, seen: Mapping[int, PeerRecord], here: Sequence[int], now_ns: int) -> None:
+    def poll(
+        self, peer_records: Mapping[int, PeerRecord], local_keys: Sequence[int], now_ns: int
+    ) -> None:
         """Starts fetching a model with unmet demand on a peer, if any. Cheap; never blocks.
 
-        *seen* holds the balancer's peers, and *here* the keys of the loaded or loadable models.
+        *peer_records* holds the balancer's peers, and *local_keys* the keys of the loaded or
+        loadable models.
         """
-        if now_ns < self._look_ns or self._fetching.locked():
+        if now_ns < self._next_scan_ns or self._fetching.locked():
             return
-        self._look_ns = now_ns + _LOOK_NS
-        digests = [peer.digest for peer in seen.values() if peer.digest is not None]
+        self._next_scan_ns = now_ns + _SCAN_INTERVAL_NS
+        digests = [peer.digest for peer in peer_records.values() if peer.digest is not None]
         missed = {digest.missed for digest in digests if digest.missed and digest.missed_rate}
-        for key in missed - {key_of(model) for model in here}:
-            if random.random() <= chance_to_fetch(seen, key) and self._is_due(key):  # noqa: S311
+        for key in missed - {key_of(model) for model in local_keys}:
+            if random.random() <= chance_to_fetch(peer_records, key) and self._is_due(key):  # noqa: S311
                 work = partial(self._fetch_missed, key)
                 threading.Thread(target=work, name="model-sync", daemon=True).start()
                 return
@@ -235,20 +238,20 @@ class ModelSync:
         if *cancel* was set.
         """
         reference = reference.removeprefix("sha256:").lower()
-        told: list[str] = []
+        failures: list[str] = []
         with self._fetching:
-            known = _known_card(self._registry, reference)
-            if known is not None and all(map(known.is_present, known.variants)):
-                return known
+            local_card = _known_card(self._registry, reference)
+            if local_card is not None and all(map(local_card.is_present, local_card.variants)):
+                return local_card
             for holder in holders:
                 log.debug("requesting from %s the model %s", holder.node_id, reference)
                 try:
                     return self._fetch_from(holder, reference, cancel or self._cancel)
                 except (ClusterError, DigestMismatch, ModelNotFound, WireError) as error:
                     log.info("model transfer from %s failed: %s", holder.node_id, error)
-                    told.append(f"{holder.node_id}: {error}")
-        why = "; ".join(told) or "no known peer has it"
-        raise ModelNotFound(f"cannot fetch model {reference[:16]} from any peer: {why}")
+                    failures.append(f"{holder.node_id}: {error}")
+        reason = "; ".join(failures) or "no known peer has it"
+        raise ModelNotFound(f"cannot fetch model {reference[:16]} from any peer: {reason}")
 
     def _fetch_from(self, holder: Addressee, reference: str, cancel: threading.Event) -> ModelCard:
         place = self._registry.cache / "models" / "peers"
@@ -265,7 +268,7 @@ class ModelSync:
         self, holder: Addressee, reference: str, path: Path, cancel: threading.Event
     ) -> None:
         stream, size = "", 0
-        patience_ends = time.monotonic() + _PATIENCE_S
+        deadline = time.monotonic() + _BUSY_HOLDER_WAIT_S
         with path.open("wb") as file:
             while True:
                 while self._is_busy():
@@ -274,7 +277,7 @@ class ModelSync:
                 request = encoded(ChunkRequest(reference, size, stream))
                 piece = decoded(self._ask(holder, "model", request, _ASK_S), ModelChunk)
                 if not piece.data:
-                    if time.monotonic() > patience_ends:
+                    if time.monotonic() > deadline:
                         raise ModelNotFound("the peer is too busy to send the model")
                     _pause(cancel, _PAUSE_S)
                     continue
@@ -287,11 +290,11 @@ class ModelSync:
                 size += len(piece.data)
                 if size >= piece.size:
                     return
-                patience_ends = time.monotonic() + _PATIENCE_S
+                deadline = time.monotonic() + _BUSY_HOLDER_WAIT_S
 
     def _is_busy(self) -> bool:
         now = time.monotonic_ns()
-        if now - self._late_ns < _CALM_NS and now - self._granted_ns < _AT_LEAST_NS:
+        if now - self._late_ns < _CALM_NS and now - self._granted_ns < _MIN_INTERVAL_NS:
             return True
         self._granted_ns = now
         return False
@@ -308,11 +311,13 @@ class ModelSync:
 
     def _fetch_missed(self, key: int) -> None:
         try:
-            found = next((found for found in self._models() if key_of(found[0]) == key), None)
-            if found is None:
+            offered = next(
+                (candidate for candidate in self._models() if key_of(candidate[0]) == key), None
+            )
+            if offered is None:
                 self._tried[key] -= _AGAIN_S - _SOON_S  # a peer that has it may connect shortly
-            elif self._runs(found[1]):
-                card = self.fetch(f"{found[0]:016x}", self._peers())
+            elif self._runs(offered[1]):
+                card = self.fetch(f"{offered[0]:016x}", self._peers())
                 log.info("fetched model %s from a peer", card.name)
                 self._arrived()
         except Cancelled:
@@ -330,14 +335,16 @@ class ModelSync:
             except EdgeError as error:
                 log.debug("cannot list the models of %s: %s", peer.node_id, error)
                 continue
-            for one in offered[:_MAX_MODELS]:
-                yield int.from_bytes(one.key, "big"), one.name
+            for model in offered[:_MAX_MODELS]:
+                yield int.from_bytes(model.key, "big"), model.name
 
 
-def chance_to_fetch(seen: Mapping[int, PeerRecord], missed: int) -> float:
+def chance_to_fetch(peer_records: Mapping[int, PeerRecord], missed: int) -> float:
     """Returns the chance to fetch the model with the key *missed* now: 1 if few peers could."""
-    lack = sum(peer.digest is not None and missed not in peer.keys for peer in seen.values())
-    return max(_CHANCE, min(1.0, _FEW / (1 + lack)))
+    lack = sum(
+        peer.digest is not None and missed not in peer.keys for peer in peer_records.values()
+    )
+    return max(_CHANCE, min(1.0, _FEW_PEERS / (1 + lack)))
 
 
 def _install(registry: ModelRegistry, reference: str, stream: Path) -> ModelCard:
@@ -348,12 +355,12 @@ def _install(registry: ModelRegistry, reference: str, stream: Path) -> ModelCard
     """
     folder = stream.with_name("model")
     card = unpacked(stream, folder, reference)
-    known = _known_card(registry, card.digest)
-    if known is not None:  # its files were missing
+    local_card = _known_card(registry, card.digest)
+    if local_card is not None:  # its files were missing
         for path in files_of(card):
-            (known.directory / path).parent.mkdir(parents=True, exist_ok=True)
-            shutil.move(folder / path, known.directory / path)
-        return known
+            (local_card.directory / path).parent.mkdir(parents=True, exist_ok=True)
+            shutil.move(folder / path, local_card.directory / path)
+        return local_card
     is_taken = any(entry.name == card.name for entry in registry.list())
     target = (
         registry.unnamed_folder(card.digest) if is_taken else stream.parent.with_name(card.digest)

@@ -52,7 +52,7 @@ class OffloadEvents(Protocol):
     def ready(self, group: int) -> bool: ...
     def finished(self, group: int, wire_ns: int) -> None: ...
     def failed(self, group: int, *, own_fault: bool) -> None: ...
-    def misbehaved(self, number: int, what: str) -> None: ...
+    def misbehaved(self, number: int, offence: str) -> None: ...
 
 
 @dataclass(eq=False, slots=True)
@@ -65,7 +65,7 @@ class _OutgoingGroup:
     detached: list[Any] | None = None
     encoded: bool = False
     sought: bool = False  # a client's group that was offered to peers
-    wanted: SendGroup | None = None
+    current_send: SendGroup | None = None
     call: GroupCall | None = None
     error: PeerFailed | None = None  # from the last peer on which it failed
 
@@ -74,7 +74,7 @@ class _OutgoingGroup:
 class OffloadCounts:
     """Cumulative counters of this node's own groups. The mappings are keyed by peer number."""
 
-    kept: int = 0
+    local: int = 0
     offloaded: int = 0
     dropped: int = 0
     retried: int = 0
@@ -108,7 +108,7 @@ class OffloadClient:
         self.counts = OffloadCounts()
         self._scheduler, self._transport, self._events = scheduler, transport, events
         self._report, self._peer = report, peer
-        self._asked: dict[int, _OutgoingGroup] = {}
+        self._open_groups: dict[int, _OutgoingGroup] = {}
         self._numbers = count(1)
         self._worker = PriorityWorker("encode")
         # The unplaced requests that hold ring slots, oldest first, by camera and operator.
@@ -119,7 +119,7 @@ class OffloadClient:
         self._untransportable: set[int] = set()  # models whose data cannot be sent
 
     def open(self) -> int:
-        return len(self._asked)
+        return len(self._open_groups)
 
     def register(self, requests: Sequence[Request], hold_ns: int = 0) -> FrameGroup:
         """Creates and tracks a group of *requests*, which share one camera and operator.
@@ -130,11 +130,11 @@ class OffloadClient:
         terms = first.terms
         assert terms is not None
         key = model_key(first.model.digest)
-        counts = [len(request.pictures) for request in requests]
+        counts = [len(request.images) for request in requests]
         variant = self._scheduler.variant_of(first.model) if terms.exact else 0
         size = self._sizes.get((key, terms.exact))
         if size is None:
-            size = group_codec(first.model).expected_bytes(first.pictures[0], exact=terms.exact)
+            size = group_codec(first.model).expected_bytes(first.images[0], exact=terms.exact)
         size *= sum(counts)
         stays = (
             # Exact results require a known local variant to request from peers.
@@ -162,8 +162,10 @@ class OffloadClient:
             stream=0 if terms.interactive else hash(_stream_of(first)) or 1,
             hold_ns=hold_ns,
         )
-        left = group.deadline_ns - now
-        self._asked[group.id] = _OutgoingGroup(group, requests, counts, terms.exact, left)
+        remaining_ns = group.deadline_ns - now
+        self._open_groups[group.id] = _OutgoingGroup(
+            group, requests, counts, terms.exact, remaining_ns
+        )
         return group
 
     def hold(self, request: Request) -> None:
@@ -171,96 +173,99 @@ class OffloadClient:
         with self._ring_lock:
             self._in_ring.setdefault(_stream_of(request), {})[request] = None
 
-    def free_ring(self, stream: tuple[str, str], most: int) -> None:
-        """Copies the oldest frames of a camera and operator out of the ring, beyond *most*."""
+    def free_ring(self, stream: tuple[str, str], max_frames: int) -> None:
+        """Copies the oldest frames of a camera and operator out of the ring, beyond
+        *max_frames*."""
         with self._ring_lock:
             waiting = list(self._in_ring.get(stream, ()))
-        if len(waiting) > most:
-            newest = sorted({request.captured_ns for request in waiting})[-most:]
+        if len(waiting) > max_frames:
+            newest = sorted({request.captured_ns for request in waiting})[-max_frames:]
             self._detach_soon([request for request in waiting if request.captured_ns < newest[0]])
 
     def prepare(self, group: FrameGroup) -> None:
         """Encodes a client's group while its offer is pending, if it is likely to be accepted."""
-        asked = self._asked.get(group.id)
-        if asked is not None and group.interactive and group.reach != "node":
-            asked.sought = True
+        outgoing = self._open_groups.get(group.id)
+        if outgoing is not None and group.interactive and group.reach != "node":
+            outgoing.sought = True
             if self._accept_rate > _LIKELY:
-                self._worker.submit(Priority.AHEAD, lambda: self._encode_ahead(asked))
+                self._worker.submit(Priority.SPECULATIVE, lambda: self._encode_ahead(outgoing))
 
     def apply(
         self, action: RunLocally | SendGroup | CancelGroup | DropGroup
     ) -> Callable[[], None] | None:
         """Records a decision and returns the function to call after the lock is released."""
-        asked = self._asked.get(action.group.id)
-        if asked is None:
+        outgoing = self._open_groups.get(action.group.id)
+        if outgoing is None:
             return None
         if isinstance(action, CancelGroup):
-            call = asked.call
-            self._count_failure(asked, action.peer, action.reason)
+            call = outgoing.call
+            self._count_failure(outgoing, action.peer, action.reason)
             return None if call is None else call.cancel
-        if asked.sought:
+        if outgoing.sought:
             self._accept_rate += (isinstance(action, SendGroup) - self._accept_rate) / 16
         if isinstance(action, SendGroup):
-            asked.wanted = action
-            if asked.encoded:
-                return lambda: self._send(asked, action)
-            return lambda: self._worker.submit(Priority.SEND, lambda: self._send(asked, action))
-        self._forget(asked)
+            outgoing.current_send = action
+            if outgoing.encoded:
+                return lambda: self._send(outgoing, action)
+            return lambda: self._worker.submit(Priority.SEND, lambda: self._send(outgoing, action))
+        self._forget(outgoing)
         if isinstance(action, RunLocally):
-            self.counts.kept += 1
-            return lambda: self._run(asked, action)
+            self.counts.local += 1
+            return lambda: self._run(outgoing, action)
         self.counts.dropped += 1
-        return lambda: self._drop(asked, action)
+        return lambda: self._drop(outgoing, action)
 
     def close(self) -> None:
         """Reports open groups as dropped and stops encoding. Calls in flight end on their own."""
         self._worker.close()
-        left, self._asked, self._in_ring = list(self._asked.values()), {}, {}
-        outcomes = [Outcome(r, dropped="shutdown") for asked in left for r in asked.requests]
+        open_groups, self._open_groups, self._in_ring = list(self._open_groups.values()), {}, {}
+        outcomes = [
+            Outcome(r, dropped="shutdown") for outgoing in open_groups for r in outgoing.requests
+        ]
         if outcomes:
             self._report(outcomes)
 
-    def _forget(self, asked: _OutgoingGroup) -> None:
-        asked.wanted = None
-        self._asked.pop(asked.group.id, None)
-        if asked.detached is None:
-            self._left_ring(asked.requests)
+    def _forget(self, outgoing: _OutgoingGroup) -> None:
+        outgoing.current_send = None
+        self._open_groups.pop(outgoing.group.id, None)
+        if outgoing.detached is None:
+            self._left_ring(outgoing.requests)
 
-    def _drop(self, asked: _OutgoingGroup, action: DropGroup) -> None:
-        self._scheduler.reconsider(asked.group.model, asked.group.items, asked.left_ns)
+    def _drop(self, outgoing: _OutgoingGroup, action: DropGroup) -> None:
+        self._scheduler.reconsider(outgoing.group.model, outgoing.group.items, outgoing.left_ns)
         # A model error on a peer is reported as a failure, not as a missed deadline.
-        dropped = action.reason if asked.error is None else None
-        self._report([Outcome(r, dropped=dropped, error=asked.error) for r in asked.requests])
+        dropped = action.reason if outgoing.error is None else None
+        self._report([Outcome(r, dropped=dropped, error=outgoing.error) for r in outgoing.requests])
 
-    def _count_failure(self, asked: _OutgoingGroup, peer: int, reason: str) -> None:
-        asked.wanted = asked.call = None
+    def _count_failure(self, outgoing: _OutgoingGroup, peer: int, reason: str) -> None:
+        outgoing.current_send = outgoing.call = None
         self.counts.retried += 1
         self.counts.failures[peer][reason] += 1
 
     def _fail(
-        self, asked: _OutgoingGroup, action: SendGroup, reason: str, *, own_fault: bool
+        self, outgoing: _OutgoingGroup, action: SendGroup, reason: str, *, own_fault: bool
     ) -> None:
-        self._count_failure(asked, action.peer, reason)
-        self._events.failed(asked.group.id, own_fault=own_fault)
+        self._count_failure(outgoing, action.peer, reason)
+        self._events.failed(outgoing.group.id, own_fault=own_fault)
 
-    def _run(self, asked: _OutgoingGroup, action: RunLocally) -> None:
-        found = self._scheduler.take(action.reservation)
-        if found is not None:
-            executor, reserved = found
+    def _run(self, outgoing: _OutgoingGroup, action: RunLocally) -> None:
+        claim = self._scheduler.take(action.reservation)
+        if claim is not None:
+            executor, reserved = claim
             waits_ns = action.reservation.ends_ns - time.monotonic_ns()
-            group = asked.group
+            group = outgoing.group
             in_ring = not group.interactive
             if in_ring and waits_ns > _SOON_NS + self._scheduler.cost_ns(group.model, group.items):
-                self._detach_soon(asked.requests)
-            if executor.claim(asked.requests, reserved):
+                self._detach_soon(outgoing.requests)
+            if executor.claim(outgoing.requests, reserved):
                 return
         # The reservation was lost after the decision, so submit the requests as on a standalone
         # node.
-        executor_now = self._scheduler.executor_of(asked.requests[0].model)
+        executor_now = self._scheduler.executor_of(outgoing.requests[0].model)
         if executor_now is None:
-            self._report([Outcome(request, dropped="deadline") for request in asked.requests])
+            self._report([Outcome(request, dropped="deadline") for request in outgoing.requests])
             return
-        for request in asked.requests:
+        for request in outgoing.requests:
             executor_now.submit(request)
 
     def _left_ring(self, requests: Sequence[Request]) -> None:
@@ -277,50 +282,50 @@ class OffloadClient:
         for request in requests:
             self._worker.submit(Priority.DETACH, partial(_detach, request))
 
-    def _detach(self, asked: _OutgoingGroup) -> list[Any]:
+    def _detach(self, outgoing: _OutgoingGroup) -> list[Any]:
         """Returns the images to encode, which also replace those of the requests."""
-        if asked.detached is None:
-            self._left_ring(asked.requests)
-            lossy = not asked.exact
-            asked.detached = [
-                image for request in asked.requests for image in _detach(request, for_jpeg=lossy)
+        if outgoing.detached is None:
+            self._left_ring(outgoing.requests)
+            lossy = not outgoing.exact
+            outgoing.detached = [
+                image for request in outgoing.requests for image in _detach(request, for_jpeg=lossy)
             ]
-        return asked.detached
+        return outgoing.detached
 
-    def _encode_ahead(self, asked: _OutgoingGroup) -> None:
-        if asked.group.id in self._asked:
+    def _encode_ahead(self, outgoing: _OutgoingGroup) -> None:
+        if outgoing.group.id in self._open_groups:
             with suppress(WireError):  # it is reported when the group is sent
-                codec = group_codec(asked.requests[0].model)
-                codec.encode_ahead(self._detach(asked), exact=asked.exact)
-            asked.encoded = True
+                codec = group_codec(outgoing.requests[0].model)
+                codec.encode_ahead(self._detach(outgoing), exact=outgoing.exact)
+            outgoing.encoded = True
 
-    def _send(self, asked: _OutgoingGroup, action: SendGroup) -> None:
-        group, first = asked.group, asked.requests[0]
-        if asked.wanted is not action:
+    def _send(self, outgoing: _OutgoingGroup, action: SendGroup) -> None:
+        group, first = outgoing.group, outgoing.requests[0]
+        if outgoing.current_send is not action:
             return
         peer = self._peer(action.peer)
         if peer is None:
-            self._fail(asked, action, "unreachable", own_fault=False)
+            self._fail(outgoing, action, "unreachable", own_fault=False)
             return
-        if not all(_may_leave(request, peer.site) for request in asked.requests):
-            self._fail(asked, action, "private", own_fault=True)  # a reload came in between
+        if not all(_may_leave(request, peer.site) for request in outgoing.requests):
+            self._fail(outgoing, action, "private", own_fault=True)  # a reload came in between
             return
         try:
             header, parts = group_codec(first.model).encode(
-                group, self._detach(asked), first.options, exact=asked.exact
+                group, self._detach(outgoing), first.options, exact=outgoing.exact
             )
         except WireError as error:
-            self._keep_home(asked, str(error))
-            self._fail(asked, action, "unsendable", own_fault=True)
+            self._keep_home(outgoing, str(error))
+            self._fail(outgoing, action, "unsendable", own_fault=True)
             return
         size = sum(map(len, parts))
-        each, kind = size / group.items, (group.model, asked.exact)
-        self._sizes[kind] = 0.8 * self._sizes.get(kind, each) + 0.2 * each
-        if asked.wanted is not action or not self._events.ready(group.id):
+        bytes_per_item, kind = size / group.items, (group.model, outgoing.exact)
+        self._sizes[kind] = 0.8 * self._sizes.get(kind, bytes_per_item) + 0.2 * bytes_per_item
+        if outgoing.current_send is not action or not self._events.ready(group.id):
             return
         left_ns = group.deadline_ns - time.monotonic_ns()
         if left_ns <= 0:
-            self._fail(asked, action, "delayed", own_fault=True)
+            self._fail(outgoing, action, "delayed", own_fault=True)
             return
         call = self._transport.deliver(
             peer,
@@ -328,59 +333,61 @@ class OffloadClient:
             header,
             parts,
             time_left_ns=left_ns,
-            done=lambda outcome: self._done(asked, action, outcome),
+            done=lambda outcome: self._done(outgoing, action, outcome),
         )
         self.counts.bytes += size
         self.counts.sent[action.peer] += 1
-        asked.call = call
-        if asked.wanted is not action:
+        outgoing.call = call
+        if outgoing.current_send is not action:
             call.cancel()
 
-    def _done(self, asked: _OutgoingGroup, action: SendGroup, outcome: Reply | CallFailure) -> None:
-        current = asked.wanted is action
+    def _done(
+        self, outgoing: _OutgoingGroup, action: SendGroup, outcome: Reply | CallFailure
+    ) -> None:
+        current = outgoing.current_send is action
         if isinstance(outcome, Reply):
             try:
-                outcomes = _unpack(asked, outcome)
+                outcomes = _unpack(outgoing, outcome)
             except WireError as error:
                 outcome = CallFailure("malformed", str(error), sent=True)
             else:
                 # Report even if the call was abandoned in the meantime: the first result wins.
                 self._report(outcomes)
                 if current:
-                    self._forget(asked)
+                    self._forget(outgoing)
                     self.counts.offloaded += 1
                     self.counts.wire_ns[action.peer] = outcome.wire_ns
-                    self._events.finished(asked.group.id, outcome.wire_ns)
+                    self._events.finished(outgoing.group.id, outcome.wire_ns)
                 return
         if current:
             if outcome.reason == "unsendable":
-                self._keep_home(asked, outcome.message)
+                self._keep_home(outgoing, outcome.message)
             if outcome.reason in ("failed", "unsendable"):
                 peer = self._peer(action.peer)
                 name = str(action.peer) if peer is None else peer.node_id
-                asked.error = PeerFailed(outcome.message, node=name)
-            self._fail(asked, action, outcome.reason, own_fault=outcome.reason in _OWN_FAULTS)
+                outgoing.error = PeerFailed(outcome.message, node=name)
+            self._fail(outgoing, action, outcome.reason, own_fault=outcome.reason in _OWN_FAULTS)
         if outcome.reason == "malformed":
             self._events.misbehaved(action.peer, f"malformed response: {outcome.message}")
 
-    def _keep_home(self, asked: _OutgoingGroup, why: str) -> None:
+    def _keep_home(self, outgoing: _OutgoingGroup, reason: str) -> None:
         """Stops offloading a model or operator whose data cannot be sent."""
-        log.warning("%s runs on this node only: %s", asked.requests[0].model.name, why)
-        self._untransportable.add(asked.group.model)
+        log.warning("%s runs on this node only: %s", outgoing.requests[0].model.name, reason)
+        self._untransportable.add(outgoing.group.model)
 
 
-def _unpack(asked: _OutgoingGroup, reply: Reply) -> list[Outcome]:
+def _unpack(outgoing: _OutgoingGroup, reply: Reply) -> list[Outcome]:
     """Decodes a peer's response. Raises WireError if it is malformed or from the wrong variant."""
     outcomes = unpack_outcomes(
         reply.body,
         reply.provenance,
-        asked.requests,
-        asked.items,
+        outgoing.requests,
+        outgoing.items,
         wire_ns=reply.wire_ns,
-        subsampled=any(getattr(image, "subsampled", False) for image in asked.detached or ()),
+        subsampled=any(getattr(image, "subsampled", False) for image in outgoing.detached or ()),
     )
-    made = outcomes[0].execution
-    if asked.exact and made and execution_key(made) != asked.group.variant:
+    execution = outcomes[0].execution
+    if outgoing.exact and execution and execution_key(execution) != outgoing.group.variant:
         raise WireError("the result came from a different variant or runtime than requested")
     return outcomes
 
@@ -398,7 +405,7 @@ def _stream_of(request: Request) -> tuple[str, str]:
 
 def _detach(request: Request, *, for_jpeg: bool = False) -> list[Any]:
     """Copies the images of *request* out of the ring, and attaches them unless it has run."""
-    made = group_codec(request.model).detach(list(request.pictures), for_jpeg=for_jpeg)
-    if request.pictures:
-        request.pictures = made
-    return made
+    detached = group_codec(request.model).detach(list(request.images), for_jpeg=for_jpeg)
+    if request.images:
+        request.images = detached
+    return detached

@@ -20,13 +20,13 @@ from numpy.typing import NDArray
 
 from edgesdk.cluster.transport.group_format import (
     MAX_ARGUMENTS_BYTES,
-    MAX_PICTURES,
+    MAX_IMAGES,
     RAW,
-    EncodedPicture,
+    EncodedImage,
     GroupHeader,
     choose_codec,
-    decode_pictures,
-    encode_pictures,
+    decode_images,
+    encode_images,
     encodes_planes,
     jpeg_library,
 )
@@ -70,15 +70,15 @@ class GroupCodec(ABC):
     """Encodes the inputs of one model or operator, and decodes them on the peer. Thread-safe."""
 
     @abstractmethod
-    def expected_bytes(self, picture: Any, *, exact: bool) -> float:
-        """Estimates the encoded size of *picture* in bytes before a similar one has been sent.
+    def expected_bytes(self, image: Any, *, exact: bool) -> float:
+        """Estimates the encoded size of *image* in bytes before a similar one has been sent.
 
         Returns infinity if it is too large to send.
         """
 
     @abstractmethod
-    def detach(self, pictures: Sequence[Any], *, for_jpeg: bool = False) -> list[Any]:
-        """Copies the data to be sent out of *pictures*, once each, to release their ring slots.
+    def detach(self, images: Sequence[Any], *, for_jpeg: bool = False) -> list[Any]:
+        """Copies the data to be sent out of *images*, once each, to release their ring slots.
 
         The copies can still run locally. *for_jpeg* lets those of YUV frames stay YUV, with only
         the colour resolution that is sent.
@@ -137,20 +137,20 @@ def group_codec(model: ModelRef) -> GroupCodec:
     return ModelGroupCodec(model)
 
 
-class OutgoingPicture(ResizedImage):
+class OutgoingImage(ResizedImage):
     """An image resized to a model's input, with its encoded bytes once they are available.
 
     It is *subsampled* in JPEG if it comes from 4:2:0 video, which has little more colour to lose.
     """
 
-    encoded: tuple[EncodedPicture, bytes] | None = None
+    encoded: tuple[EncodedImage, bytes] | None = None
     subsampled = False
 
 
 class OutgoingPlanes(ResizedPlanes):
-    """Like :class:`OutgoingPicture`, for a YUV frame that is encoded without converting it."""
+    """Like :class:`OutgoingImage`, for a YUV frame that is encoded without converting it."""
 
-    encoded: tuple[EncodedPicture, bytes] | None = None
+    encoded: tuple[EncodedImage, bytes] | None = None
     subsampled = True
 
 
@@ -160,68 +160,70 @@ class ModelGroupCodec(GroupCodec):
     def __init__(self, model: KnownModel) -> None:
         self._codec = model.codec
 
-    def expected_bytes(self, picture: Any, *, exact: bool) -> float:
+    def expected_bytes(self, image: Any, *, exact: bool) -> float:
         return _expected_size(self._codec.picture_bytes, exact=exact)
 
-    def detach(self, pictures: Sequence[Any], *, for_jpeg: bool = False) -> list[Any]:
+    def detach(self, images: Sequence[Any], *, for_jpeg: bool = False) -> list[Any]:
         # A backbone's outputs stay on this node and occupy no ring slot.
         if self._codec.features:
-            return list(pictures)
+            return list(images)
         as_planes = for_jpeg and encodes_planes() and self._name(exact=False) != RAW
-        return [self._detach(image, as_planes) for image in pictures]
+        return [self._detach(image, as_planes) for image in images]
 
-    def _detach(self, image: Any, as_planes: bool) -> OutgoingPicture | OutgoingPlanes:
-        if isinstance(image, OutgoingPicture | OutgoingPlanes):
+    def _detach(self, image: Any, as_planes: bool) -> OutgoingImage | OutgoingPlanes:
+        if isinstance(image, OutgoingImage | OutgoingPlanes):
             return image
         if as_planes and (planes := self._codec.shrink_planes(image)) is not None:
             return OutgoingPlanes(*planes)
-        resized = OutgoingPicture(*self._codec.shrink([image])[0])
+        resized = OutgoingImage(*self._codec.shrink([image])[0])
         # A client's tensor is Frigate's, which cuts it from a 4:2:0 frame.
         resized.subsampled = isinstance(image, InputImage) or isinstance(image[0], YuvImage)
         return resized
 
-    def encode_ahead(self, detached: Sequence[OutgoingPicture], *, exact: bool) -> None:
-        missing = [picture for picture in detached if picture.encoded is None]
+    def encode_ahead(self, detached: Sequence[OutgoingImage], *, exact: bool) -> None:
+        missing = [image for image in detached if image.encoded is None]
         if missing:
             images, subsampled = [p.image for p in missing], any(p.subsampled for p in missing)
-            headers, parts = encode_pictures(images, self._name(exact=exact), subsampled=subsampled)
-            for picture, header, part in zip(missing, headers, parts, strict=True):
-                picture.encoded = header, part
+            headers, parts = encode_images(images, self._name(exact=exact), subsampled=subsampled)
+            for image, header, part in zip(missing, headers, parts, strict=True):
+                image.encoded = header, part
 
     def encode(
         self,
         group: FrameGroup,
-        detached: Sequence[OutgoingPicture],
+        detached: Sequence[OutgoingImage],
         options: Options,
         *,
         exact: bool,
     ) -> tuple[GroupHeader, list[bytes]]:
         self.encode_ahead(detached, exact=exact)
-        pictures, parts = zip(*(p.encoded for p in detached if p.encoded is not None), strict=True)
+        image_headers, parts = zip(
+            *(p.encoded for p in detached if p.encoded is not None), strict=True
+        )
         reading = pack_reading([p.geometry for p in detached], options, self._codec.form)
         name = self._name(exact=exact)
-        header = GroupHeader(group.id, group.model, group.variant, name, pictures, reading)
+        header = GroupHeader(group.id, group.model, group.variant, name, image_headers, reading)
         return header, list(parts)
 
     def decode(
         self, header: GroupHeader, parts: Sequence[bytes | memoryview]
     ) -> tuple[Sequence[ResizedImage], Options]:
         geometries, options = unpack_reading(header.reading, self._codec.form)
-        if not len(geometries) == len(header.pictures) == len(parts):
+        if not len(geometries) == len(header.image_headers) == len(parts):
             raise WireError(
-                f"{len(header.pictures)} images, but {len(geometries)} geometries and "
+                f"{len(header.image_headers)} images, but {len(geometries)} geometries and "
                 f"{len(parts)} parts"
             )
 
         def decode(indices: range) -> list[ResizedImage]:
-            wanted = slice(indices.start, indices.stop)
-            images = decode_pictures(parts[wanted], header.pictures[wanted], header.codec)
+            selection = slice(indices.start, indices.stop)
+            images = decode_images(parts[selection], header.image_headers[selection], header.codec)
             try:
                 for image in images:
                     self._codec.check(image)
             except InputMismatch as error:
                 raise WireError(str(error)) from None
-            return [ResizedImage(*pair) for pair in zip(images, geometries[wanted], strict=True)]
+            return [ResizedImage(*pair) for pair in zip(images, geometries[selection], strict=True)]
 
         return LazyImages(range(len(parts)), decode), options
 
@@ -249,13 +251,13 @@ class _Info(msgspec.Struct, frozen=True, array_like=True):
 
 
 class _Frame(msgspec.Struct, frozen=True, array_like=True):
-    """Marks the next image as argument number *at*.
+    """Marks the next image as argument number *position*.
 
     The image is a whole frame, or the region *box* (x1, y1, x2, y2) of a frame of *size* (height,
     width).
     """
 
-    at: Annotated[int, msgspec.Meta(ge=0, lt=MAX_PICTURES)]
+    position: Annotated[int, msgspec.Meta(ge=0, lt=MAX_IMAGES)]
     colour: Literal["BGR", "RGB", "GRAY"]
     size: tuple[_Side, _Side] | None = None
     box: tuple[_Place, _Place, _Place, _Place] | None = None
@@ -265,7 +267,7 @@ class _Arguments(msgspec.Struct, frozen=True, array_like=True):
     """A call's serialized arguments. *values* holds the packed non-frame arguments in order."""
 
     info: _Info
-    frames: Annotated[tuple[_Frame, ...], msgspec.Meta(max_length=MAX_PICTURES)]
+    frames: Annotated[tuple[_Frame, ...], msgspec.Meta(max_length=MAX_IMAGES)]
     values: bytes
 
 
@@ -275,7 +277,7 @@ _arguments_decoder = msgspec.msgpack.Decoder(_Arguments)
 class OutgoingCall(OperatorCall):
     """An operator call with a copy of its pixels, and its encoded bytes once they are available."""
 
-    encoded: tuple[str, tuple[EncodedPicture, ...], list[bytes]] | None = None
+    encoded: tuple[str, tuple[EncodedImage, ...], list[bytes]] | None = None
 
 
 class OperatorCallCodec(GroupCodec):
@@ -288,19 +290,19 @@ class OperatorCallCodec(GroupCodec):
     def __init__(self, operator: RemoteOperator) -> None:
         self._operator = operator
 
-    def expected_bytes(self, picture: OperatorCall, *, exact: bool) -> float:
-        frames = [value for value in picture.values if isinstance(value, FrameView)]
+    def expected_bytes(self, call: OperatorCall, *, exact: bool) -> float:
+        frames = [value for value in call.values if isinstance(value, FrameView)]
         size = sum(view.image.nbytes for view in frames)
-        if len(picture.values) > MAX_PICTURES or size > _MAX_CALL_FRAME_BYTES:
+        if len(call.values) > MAX_IMAGES or size > _MAX_CALL_FRAME_BYTES:
             return math.inf
         return _ARGUMENTS_GUESS + sum(
             _expected_size(view.pixels().nbytes, exact=exact) for view in frames
         )
 
-    def detach(self, pictures: Sequence[OperatorCall], *, for_jpeg: bool = False) -> list[Any]:
-        if all(isinstance(call, OutgoingCall) for call in pictures):
-            return list(pictures)
-        return [OutgoingCall(*call) for call in self._operator.shrink(pictures)]
+    def detach(self, calls: Sequence[OperatorCall], *, for_jpeg: bool = False) -> list[Any]:
+        if all(isinstance(call, OutgoingCall) for call in calls):
+            return list(calls)
+        return [OutgoingCall(*call) for call in self._operator.shrink(calls)]
 
     def encode_ahead(self, detached: Sequence[OutgoingCall], *, exact: bool) -> None:
         for call in detached:
@@ -310,9 +312,11 @@ class OperatorCallCodec(GroupCodec):
         self, group: FrameGroup, detached: Sequence[OutgoingCall], options: Options, *, exact: bool
     ) -> tuple[GroupHeader, list[bytes]]:
         (call,) = detached
-        name, pictures, parts = _encode_call(call, exact=exact)
+        name, image_headers, parts = _encode_call(call, exact=exact)
         size = len(parts[-1])
-        header = GroupHeader(group.id, group.model, group.variant, name, pictures, arguments=size)
+        header = GroupHeader(
+            group.id, group.model, group.variant, name, image_headers, arguments=size
+        )
         return header, parts
 
     def decode(
@@ -330,15 +334,17 @@ class OperatorCallCodec(GroupCodec):
             arguments = _arguments_decoder.decode(packed)
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
             raise WireError(f"malformed arguments: {error}") from None
-        pictures = decode_pictures(images, header.pictures, header.codec)
+        decoded_images = decode_images(images, header.image_headers, header.codec)
         frames = arguments.frames
-        if len(frames) != len(pictures):
-            raise WireError(f"{len(pictures)} images for {len(frames)} arguments")
+        if len(frames) != len(decoded_images):
+            raise WireError(f"{len(decoded_images)} images for {len(frames)} arguments")
         if sum(math.prod(f.size) for f in frames if f.size) * 3 > _MAX_CALL_FRAME_BYTES:
             raise WireError(f"frames of more than {_MAX_CALL_FRAME_BYTES >> 20} MB in one call")
-        views = {f.at: _view(f, picture) for f, picture in zip(frames, pictures, strict=True)}
+        views = {
+            f.position: _view(f, image) for f, image in zip(frames, decoded_images, strict=True)
+        }
         count = self._operator.arguments
-        if len(views) != len(pictures) or any(at >= count for at in views):
+        if len(views) != len(decoded_images) or any(position >= count for position in views):
             raise WireError(f"the frame positions do not match the operator's {count} arguments")
         others = iter(unpack_values(arguments.values, expected=count - len(views)))
         if not math.isfinite(arguments.info.frame_rate):
@@ -350,7 +356,7 @@ class OperatorCallCodec(GroupCodec):
 
 def _encode_call(
     call: OutgoingCall, *, exact: bool
-) -> tuple[str, tuple[EncodedPicture, ...], list[bytes]]:
+) -> tuple[str, tuple[EncodedImage, ...], list[bytes]]:
     """Returns the image codec, the image headers and the parts. Raises WireError."""
     if call.encoded is None:
         frames = [(i, v) for i, v in enumerate(call.values) if isinstance(v, FrameView)]
@@ -368,18 +374,18 @@ def _encode_call(
                 f"arguments of {len(arguments)} bytes: at most {MAX_ARGUMENTS_BYTES} can be sent"
             )
         try:
-            pictures, parts = encode_pictures(images, name) if images else ((), [])
+            image_headers, parts = encode_images(images, name) if images else ((), [])
         except ValueError as error:
             raise WireError(str(error)) from None
-        call.encoded = name, pictures, [*parts, arguments]
+        call.encoded = name, image_headers, [*parts, arguments]
     return call.encoded
 
 
-def _frame(at: int, view: FrameView) -> _Frame:
+def _frame(position: int, view: FrameView) -> _Frame:
     if view.box is None:
-        return _Frame(at, view.colour)
+        return _Frame(position, view.colour)
     height, width = view.image.shape[:2]
-    return _Frame(at, view.colour, (height, width), view.box)
+    return _Frame(position, view.colour, (height, width), view.box)
 
 
 def _view(frame: _Frame, pixels: NDArray[np.uint8]) -> FrameView:
@@ -423,11 +429,11 @@ def pack_outcome(outcome: Outcome, execution: Execution, codec: str) -> tuple[by
     *codec* is the codec of the group's images. Raises WireError if a value cannot be sent.
     """
     assert outcome.values is not None
-    way = None if codec == RAW else f"{codec}, decoded by {jpeg_library()}"
-    execution = msgspec.structs.replace(execution, codec=way)
+    codec_description = None if codec == RAW else f"{codec}, decoded by {jpeg_library()}"
+    execution = msgspec.structs.replace(execution, codec=codec_description)
     t = outcome.times
-    made = _Provenance(execution, t.queue, t.prepare, t.infer, t.decode)
-    return pack_values(outcome.values), _encoder.encode(made)
+    details = _Provenance(execution, t.queue, t.prepare, t.infer, t.decode)
+    return pack_values(outcome.values), _encoder.encode(details)
 
 
 def unpack_outcomes(
@@ -446,14 +452,16 @@ def unpack_outcomes(
     """
     values = iter(unpack_values(body, expected=sum(counts)))
     try:
-        made = _provenance_decoder.decode(provenance)
+        details = _provenance_decoder.decode(provenance)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
         raise WireError(f"malformed provenance in a response: {error}") from None
-    execution = made.execution
+    execution = details.execution
     if execution.codec is not None:
-        way = f"{execution.codec}, coded by {jpeg_library()}{' as 4:2:0' * subsampled}"[:256]
-        execution = msgspec.structs.replace(execution, codec=way)
-    times = Times(made.queue, made.prepare, made.infer, made.decode, wire_ns)
+        codec_description = (
+            f"{execution.codec}, coded by {jpeg_library()}{' as 4:2:0' * subsampled}"[:256]
+        )
+        execution = msgspec.structs.replace(execution, codec=codec_description)
+    times = Times(details.queue, details.prepare, details.infer, details.decode, wire_ns)
     return [
         Outcome(request, values=list(islice(values, count)), times=times, execution=execution)
         for request, count in zip(requests, counts, strict=True)

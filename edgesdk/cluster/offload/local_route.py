@@ -58,17 +58,19 @@ class LocalRoute:
         variant, queue = self._scheduler.variant(key) if terms.exact else 0, terms.queue
         with self._lock:
             if queue is not None:
-                alone = self._balancer.is_alone(key, variant, terms.reach, now_ns)
+                runs_locally = self._balancer.is_alone(key, variant, terms.reach, now_ns)
             else:
                 # On a busy device, the balancer shares the time among clients.
-                alone = terms.interactive and self._pool.executor.is_idle
-                alone = alone and not self._balancer.has_holder(key, variant, terms.reach)
-        if not alone:
+                runs_locally = terms.interactive and self._pool.executor.is_idle
+                runs_locally = runs_locally and not self._balancer.has_holder(
+                    key, variant, terms.reach
+                )
+        if not runs_locally:
             return False
         if queue is None and (queue := self._client_queues.get(key)) is None:
             queue = self._client_queues[key] = LocalQueue("", 1.0, NO_DEADLINE_NS, _CLIENT_DEPTH)
         done = request.done
-        request.done = partial(self._ended, key, len(request.pictures), done)
+        request.done = partial(self._ended, key, len(request.images), done)
         if self._pool.submit_queued(request, model, queue):
             return True
         request.done = done
@@ -80,7 +82,7 @@ class LocalRoute:
         done(outcome)
         now, served = time.monotonic_ns(), outcome.dropped is None
         with self._lock:
-            self._counts.kept += served
+            self._counts.local += served
             self._counts.dropped += not served
             if served:
                 self._served[key] = self._served.get(key, 0) + items

@@ -32,7 +32,7 @@ _SPREAD = 1.25  # an estimate of up to this multiple of the measured time is lef
 _STEPS = 32  # each lowers an estimate by an eighth
 
 
-class _Here(NamedTuple):
+class _LocalModel(NamedTuple):
     """A loaded model or a custom operator. *number* identifies its executor."""
 
     executor: Executor
@@ -69,30 +69,40 @@ class NodeScheduler(LocalScheduler):
         self._speed_check = SpeedCheck()
         self._numbers = count(1)
         self._reserved: dict[int, tuple[Executor, GroupReservation]] = {}
-        self._models: dict[int, _Here] = {}
+        self._models: dict[int, _LocalModel] = {}
         self._variants: dict[int, int] = {}
         self._presumed: dict[int, int] = {}  # for models that were never loaded here
 
     def refresh(self) -> bool:
         """Updates the models that the executors can run, and returns whether they changed."""
-        found: dict[int, _Here] = {}
-        every = [(at, model, _ACCELERATOR) for at in self._accelerators() for model in at.models()]
-        own = [(at, model, _number(at)) for at in self._own() for model in at.models()]
+        models: dict[int, _LocalModel] = {}
+        accelerator_models = [
+            (executor, model, _ACCELERATOR)
+            for executor in self._accelerators()
+            for model in executor.models()
+        ]
+        own = [
+            (executor, model, _number(executor))
+            for executor in self._own()
+            for model in executor.models()
+        ]
         # A digest lists a limited number of keys, so put the most expensive operators first.
-        every += sorted(own, key=lambda one: -one[0].cost_ns(one[1], 1))
-        for executor, model, number in every:
+        accelerator_models += sorted(own, key=lambda entry: -entry[0].cost_ns(entry[1], 1))
+        for executor, model, number in accelerator_models:
             key = model_key(model.digest)
-            if key not in found:
-                known = self._models.get(key)
-                same = known is not None and known.model is model
-                variant = known.variant if known and same else execution_key(model.execution())
-                found[key] = _Here(executor, model, variant, number)
-        changed = self._models.keys() != found.keys()
+            if key not in models:
+                previous = self._models.get(key)
+                same = previous is not None and previous.model is model
+                variant = (
+                    previous.variant if previous and same else execution_key(model.execution())
+                )
+                models[key] = _LocalModel(executor, model, variant, number)
+        changed = self._models.keys() != models.keys()
         if changed:
             self._presumed = {}
             self._speed_check.forget_all()
-        self._models = found
-        self._variants.update((key, here.variant) for key, here in found.items())
+        self._models = models
+        self._variants.update((key, entry.variant) for key, entry in models.items())
         return changed
 
     def variant_of(self, model: ModelRef) -> int:
@@ -102,36 +112,36 @@ class NodeScheduler(LocalScheduler):
         models share one runtime.
         """
         key = model_key(model.digest)
-        found = self._variants.get(key) or self._presumed.get(key)
-        if found is None:
-            found = self._presumed[key] = self._presume(model)
-        return found
+        variant = self._variants.get(key) or self._presumed.get(key)
+        if variant is None:
+            variant = self._presumed[key] = self._presume(model)
+        return variant
 
     def _presume(self, model: ModelRef) -> int:
         if not isinstance(model, KnownModel):
             return 0
-        here = {
-            replace(at.model.execution(), model="", node="")
-            for at in list(self._models.values())
-            if at.number == _ACCELERATOR
+        executions = {
+            replace(entry.model.execution(), model="", node="")
+            for entry in list(self._models.values())
+            if entry.number == _ACCELERATOR
         }
         files = sum(map(model.card.is_present, model.card.variants))
-        if len(here) != 1 or files != 1 or not model.fingerprint:
+        if len(executions) != 1 or files != 1 or not model.fingerprint:
             return 0
-        return execution_key(replace(here.pop(), model=model.fingerprint))
+        return execution_key(replace(executions.pop(), model=model.fingerprint))
 
     def names(self, models: Iterable[int]) -> list[str]:
-        here = self._models
-        return sorted(here[model].model.name for model in models if model in here)
+        entries = self._models
+        return sorted(entries[model].model.name for model in models if model in entries)
 
     def executor_of(self, model: ModelRef) -> Executor | None:
-        found = self._models.get(model_key(model.digest))
-        return None if found is None else found.executor
+        entry = self._models.get(model_key(model.digest))
+        return None if entry is None else entry.executor
 
     def loaded(self, key: int) -> Runnable | None:
         """Returns the model of *key* if it is loaded on an accelerator."""
-        found = self._models.get(key)
-        return found.model if found is not None and found.number == _ACCELERATOR else None
+        entry = self._models.get(key)
+        return entry.model if entry is not None and entry.number == _ACCELERATOR else None
 
     def idle(self, model: ModelRef) -> bool:
         executor = self.executor_of(model)
@@ -145,54 +155,54 @@ class NodeScheduler(LocalScheduler):
 
     # The :class:`LocalScheduler` interface. *when* holds release_ns, deadline_ns and now_ns.
 
-    def quote(self, model: int, items: int, **when: int) -> int | None:
-        found = self._models.get(model)
-        return None if found is None else found.executor.quote(found.model, items, **when)
+    def quote(self, model: int, items: int, **timing: int) -> int | None:
+        entry = self._models.get(model)
+        return None if entry is None else entry.executor.quote(entry.model, items, **timing)
 
-    def reserve(self, model: int, items: int, **when: int) -> Reservation | None:
-        found = self._models.get(model)
-        reserved = None if found is None else found.executor.reserve(found.model, items, **when)
-        if found is None or reserved is None:
+    def reserve(self, model: int, items: int, **timing: int) -> Reservation | None:
+        entry = self._models.get(model)
+        reserved = None if entry is None else entry.executor.reserve(entry.model, items, **timing)
+        if entry is None or reserved is None:
             return None
-        self._speed_check.used(found.model, when["now_ns"])
+        self._speed_check.used(entry.model, timing["now_ns"])
         with self._lock:
             number = next(self._numbers)
-            self._reserved[number] = found.executor, reserved
+            self._reserved[number] = entry.executor, reserved
         return Reservation(number, reserved.ends_ns)
 
     def cancel(self, reservation: Reservation) -> None:
-        found = self.take(reservation)
-        if found is not None:
-            found[0].cancel(found[1])
+        reserved = self.take(reservation)
+        if reserved is not None:
+            reserved[0].cancel(reserved[1])
 
     def cost_ns(self, model: int, items: int) -> int:
-        found = self._models.get(model)
-        return 0 if found is None else found.executor.cost_ns(found.model, items)
+        entry = self._models.get(model)
+        return 0 if entry is None else entry.executor.cost_ns(entry.model, items)
 
     def measure(self, model: int, now_ns: int) -> None:
-        found = self._models.get(model)
-        if found is not None:
-            self._speed_check.check(found.executor, found.model, now_ns)
+        entry = self._models.get(model)
+        if entry is not None:
+            self._speed_check.check(entry.executor, entry.model, now_ns)
 
     def reconsider(self, model: int, items: int, left_ns: int) -> None:
         """Notifies the executor that a group was dropped; see :meth:`Executor.reconsider`."""
-        found = self._models.get(model)
-        if found is not None:
-            found.executor.reconsider(found.model, items, left_ns)
+        entry = self._models.get(model)
+        if entry is not None:
+            entry.executor.reconsider(entry.model, items, left_ns)
 
     def residents(self) -> Sequence[int]:
-        return [key for key, at in self._models.items() if at.number == _ACCELERATOR]
+        return [key for key, entry in self._models.items() if entry.number == _ACCELERATOR]
 
     def installed(self) -> Sequence[int]:
-        return [key for key, at in self._models.items() if at.number != _ACCELERATOR]
+        return [key for key, entry in self._models.items() if entry.number != _ACCELERATOR]
 
     def executor_number(self, model: int) -> int:
-        found = self._models.get(model)
-        return _ACCELERATOR if found is None else found.number
+        entry = self._models.get(model)
+        return _ACCELERATOR if entry is None else entry.number
 
     def variant(self, model: int) -> int:
-        found = self._models.get(model)
-        return 0 if found is None else found.variant
+        entry = self._models.get(model)
+        return 0 if entry is None else entry.variant
 
     def backlog_ns(self, now_ns: int) -> int:
         return max((executor.backlog_ns(now_ns) for executor in self._executors()), default=0)
@@ -211,8 +221,8 @@ class NodeScheduler(LocalScheduler):
 
     def expected_ns(self, model: int, items: int) -> int:
         costs = self.catalogue.get(model) or (0,)
-        known = costs[min(items, len(costs)) - 1] * max(items, len(costs)) // len(costs)
-        return self.cost_ns(model, items) or known
+        scaled_cost = costs[min(items, len(costs)) - 1] * max(items, len(costs)) // len(costs)
+        return self.cost_ns(model, items) or scaled_cost
 
     def slots(self) -> int:
         return self._slots
@@ -228,7 +238,7 @@ def _number(executor: Executor) -> int:
 @dataclass(slots=True)
 class _Record:
     used_ns: int
-    took_ns: int = 0  # the measured time, until it has been applied
+    elapsed_ns: int = 0  # the measured time, until it has been applied
 
 
 class SpeedCheck:
@@ -256,10 +266,10 @@ class SpeedCheck:
         if model.card.task != "detect" or model.card.backbone is not None:
             return
         record = self._records.setdefault(model.digest, _Record(now_ns))
-        if record.took_ns:
+        if record.elapsed_ns:
             for _ in range(_STEPS):
-                executor.reconsider(model, 1, int(record.took_ns * _SPREAD))
-            record.took_ns = 0
+                executor.reconsider(model, 1, int(record.elapsed_ns * _SPREAD))
+            record.elapsed_ns = 0
         elif now_ns - record.used_ns >= _UNUSED_NS:
             record.used_ns = now_ns
             width, height = model.card.input_size
@@ -270,6 +280,6 @@ class SpeedCheck:
             executor.submit(Request(-1, model, [blank], deadline, done, origin="speed check"))
 
 
-def _measured(record: _Record, began_ns: int, outcome: Outcome) -> None:
+def _measured(record: _Record, start_ns: int, outcome: Outcome) -> None:
     if outcome.values is not None:
-        record.took_ns = time.monotonic_ns() - began_ns
+        record.elapsed_ns = time.monotonic_ns() - start_ns

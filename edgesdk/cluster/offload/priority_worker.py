@@ -17,7 +17,7 @@ class Priority(IntEnum):
 
     SEND = 0  # a peer has reserved time for it
     DETACH = 1  # a slot of the ring is held until then
-    AHEAD = 2  # speculative work
+    SPECULATIVE = 2  # speculative work
 
 
 class PriorityWorker:

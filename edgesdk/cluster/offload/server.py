@@ -25,7 +25,7 @@ class OffloadServer:
     """Runs the groups of peers in their reserved time and returns the results. Thread-safe.
 
     claimed: returns the balancer's reservation for an origin's number and token, only once.
-    who: returns the node id for a number, or an empty string.
+    peer_name: returns the node id for a number, or an empty string.
     """
 
     def __init__(
@@ -34,25 +34,25 @@ class OffloadServer:
         node: str,
         *,
         claimed: Callable[[int, bytes], Reservation | None],
-        who: Callable[[int], str],
+        peer_name: Callable[[int], str],
     ) -> None:
         self.counts: Counter[str] = Counter()
         """Counters of peers' groups. Each ``received`` group ends as ``returned`` or ``refused``.
         """
         self._scheduler, self._node = scheduler, node
-        self._claimed, self._who = claimed, who
+        self._claimed, self._peer_name = claimed, peer_name
 
     def arrived(self, incoming: IncomingGroup) -> None:
         self.counts["received"] += 1
         reservation = self._claimed(incoming.origin, incoming.token)
-        taken = None if reservation is None else self._scheduler.take(reservation)
-        if taken is None:
+        claim = None if reservation is None else self._scheduler.take(reservation)
+        if claim is None:
             self._refuse(incoming, "token")
             return
-        executor, reserved = taken
+        executor, reserved = claim
         try:
             request = self._request(incoming, reserved.model)
-            count = len(request.pictures)
+            count = len(request.images)
             if count != reserved.items:
                 raise EdgeError(f"{count} images received, but {reserved.items} were offered")
         except EdgeError as error:
@@ -72,12 +72,12 @@ class OffloadServer:
         return Request(
             stream=-1,
             model=model,
-            pictures=images,
+            images=images,
             deadline_ns=incoming.deadline_ns,
             done=partial(self._answer, incoming, model),
             options=options,
             captured_ns=time.monotonic_ns(),
-            origin=self._who(incoming.origin) or str(incoming.origin),
+            origin=self._peer_name(incoming.origin) or str(incoming.origin),
             abandoned=lambda: incoming.cancelled,
             exact=incoming.header.variant != 0,
         )
@@ -86,8 +86,8 @@ class OffloadServer:
         if outcome.values is not None:
             try:
                 # A group that ran on another device than the model's first has its own execution.
-                ran = replace(outcome.execution or model.execution(), node=self._node)
-                body, provenance = pack_outcome(outcome, ran, incoming.header.codec)
+                execution = replace(outcome.execution or model.execution(), node=self._node)
+                body, provenance = pack_outcome(outcome, execution, incoming.header.codec)
             except EdgeError as error:
                 self._refuse(incoming, "unsendable", str(error))
                 return
@@ -98,8 +98,8 @@ class OffloadServer:
         elif isinstance(outcome.error, WireError):  # the images are decoded when their turn comes
             self._refuse(incoming, "malformed", str(outcome.error))
         elif outcome.error is not None:
-            ran, broken = model.execution(), outcome.error
-            where = f"{ran.backend}:{ran.device}"
+            execution, broken = model.execution(), outcome.error
+            where = f"{execution.backend}:{execution.device}"
             self._refuse(incoming, "failed", f"{where}: {type(broken).__name__}: {broken}")
         else:
             self._refuse(incoming, "deadline", outcome.dropped or "")

@@ -117,7 +117,7 @@ class Authority:
     @staticmethod
     def create(folder: str | Path, name: str = "", *, now: datetime | None = None) -> Authority:
         """Makes a cluster in *folder*: CA, empty revocation list, operator's bundle."""
-        place, moment = Path(folder), _moment(now)
+        place, timestamp = Path(folder), _whole_seconds(now)
         called = name or place.resolve().name
         try:
             place.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -131,17 +131,19 @@ class Authority:
                         "never overwritten, so choose another directory"
                     )
             key = make_key()
-            authority = make_authority(key, called, moment)
-            revoked = make_revocation_list({}, 1, authority, key, moment)
-            registry = Registry(name=called, created=moment, fingerprint=fingerprint_of(authority))
+            authority = make_authority(key, called, timestamp)
+            revoked = make_revocation_list({}, 1, authority, key, timestamp)
+            registry = Registry(
+                name=called, created=timestamp, fingerprint=fingerprint_of(authority)
+            )
             write_whole(place / "ca.key", key_pem(key))
             write_whole(place / "ca.pem", pem(authority), mode=0o644)
             write_whole(place / "revoked.pem", pem(revoked), mode=0o644)
             write_whole(place / "cluster.json", _encode(registry))
-        made = Authority(place)
+        created = Authority(place)
         # As good as the CA's key beside it, so it need not be renewed every year.
-        made.add("operator", role="operator", days=_MAX_DAYS, now=now)
-        return made
+        created.add("operator", role="operator", days=_MAX_DAYS, now=now)
+        return created
 
     @property
     def revoked_der(self) -> bytes:
@@ -175,7 +177,7 @@ class Authority:
                 )
             target = out or self.folder / f"{name}.bundle"
             with self._new_member(name, role) as entry:
-                return self._issue(name, entry, days, target, _moment(now))
+                return self._issue(name, entry, days, target, _whole_seconds(now))
 
     def enroll(
         self, name: str, public_key: PublicKeyTypes, *, now: datetime | None = None
@@ -189,11 +191,11 @@ class Authority:
             raise UsageError("expected a P-256 public key")
         name = re.sub(r"[^A-Za-z0-9_-]+", "-", name).strip("-_")[:50] or "box"
         with self._changing():
-            names = (name, *(f"{name}-{turn}" for turn in range(2, 10_000)))
+            names = (name, *(f"{name}-{suffix}" for suffix in range(2, 10_000)))
             free = next(n for n in names if self._present(n) is None)
             with self._new_member(free, "node") as entry:
                 certificate = self._certify(
-                    free, entry, public_key, DAYS, _moment(now), backdated=True
+                    free, entry, public_key, DAYS, _whole_seconds(now), backdated=True
                 )
         return free, pem(certificate)
 
@@ -214,9 +216,9 @@ class Authority:
         with self._changing():
             entry = self._member(name)
             old = list(entry.certificates) if revoke else []
-            places = (self.folder / f"{name}-{turn}.bundle" for turn in range(1, 10_000))
+            places = (self.folder / f"{name}-{suffix}.bundle" for suffix in range(1, 10_000))
             target = out or next(place for place in places if not place.exists())
-            return self._issue(name, entry, days, target, _moment(now), revoking=old)
+            return self._issue(name, entry, days, target, _whole_seconds(now), revoking=old)
 
     def remove(self, name: str, *, now: datetime | None = None) -> MemberEntry:
         """Revokes every certificate of *name*; the list must then reach the nodes.
@@ -227,7 +229,7 @@ class Authority:
             if self._present(name) is None and self.registry.members.get(name):
                 return self.registry.members[name][-1]
             entry = self._member(name)
-            entry.removed = _moment(now)
+            entry.removed = _whole_seconds(now)
             self._revoke(entry.certificates, entry.removed)
             return entry
 
@@ -302,27 +304,27 @@ class Authority:
             certificate.revoked = certificate.revoked or now
         # Expired certificates stay on the list for a year, for nodes with a wrong clock, and so
         # that every node learns of the removal of one that has been off for long.
-        kept = now - timedelta(days=365)
-        serials = self._listed()
+        cutoff = now - timedelta(days=365)
+        serials = self._revoked_serials()
         for serial, certificate in self._certificates():
-            if certificate.revoked and max(certificate.expires, certificate.revoked) > kept:
+            if certificate.revoked and max(certificate.expires, certificate.revoked) > cutoff:
                 serials[serial] = certificate.revoked
             else:
                 serials.pop(serial, None)
         self._sign_list(serials, now)
 
-    def _listed(self) -> dict[int, datetime]:
-        return {one.serial_number: one.revocation_date_utc for one in self._revoked}
+    def _revoked_serials(self) -> dict[int, datetime]:
+        return {issued.serial_number: issued.revocation_date_utc for issued in self._revoked}
 
     def _certificates(self) -> Iterator[tuple[int, CertificateEntry]]:
         for members in self.registry.members.values():
             for member in members:
-                yield from ((int(one.serial, 16), one) for one in member.certificates)
+                yield from ((int(issued.serial, 16), issued) for issued in member.certificates)
 
     def _reissue_authority(self, now: datetime) -> None:
         self._authority = reissue_authority(self._authority, self._key(), now)
         # The list first: after a crash in between, the old ca.pem causes another attempt.
-        self._sign_list(self._listed(), now)
+        self._sign_list(self._revoked_serials(), now)
         write_whole(self.folder / "ca.pem", pem(self._authority), mode=0o644, replace=True)
 
     def _sign_list(self, serials: dict[int, datetime], now: datetime) -> None:
@@ -337,8 +339,8 @@ class Authority:
     def _member(self, name: str) -> MemberEntry:
         entry = self._present(name)
         if entry is None:
-            known = sorted(n for n in self.registry.members if self._present(n))
-            raise UsageError(f"{name!r} is not a member; members are: {', '.join(known) or 'none'}")
+            names = sorted(n for n in self.registry.members if self._present(n))
+            raise UsageError(f"{name!r} is not a member; members are: {', '.join(names) or 'none'}")
         return entry
 
     def _present(self, name: str) -> MemberEntry | None:
@@ -398,9 +400,9 @@ class Authority:
         return key
 
 
-def _moment(now: datetime | None) -> datetime:
-    moment = datetime.now(timezone.utc) if now is None else now
-    return moment.replace(microsecond=0)
+def _whole_seconds(now: datetime | None) -> datetime:
+    timestamp = datetime.now(timezone.utc) if now is None else now
+    return timestamp.replace(microsecond=0)
 
 
 def _encode(registry: Registry) -> bytes:

@@ -156,9 +156,12 @@ def make_revocation_list(
         .add_extension(x509.CRLNumber(number), critical=False)
         .add_extension(_issued_by(authority_key), critical=False)
     )
-    for serial, when in sorted(revoked.items()):
+    for serial, revoked_at in sorted(revoked.items()):
         builder = builder.add_revoked_certificate(
-            x509.RevokedCertificateBuilder().serial_number(serial).revocation_date(when).build()
+            x509.RevokedCertificateBuilder()
+            .serial_number(serial)
+            .revocation_date(revoked_at)
+            .build()
         )
     return builder.sign(authority_key, hashes.SHA256())
 

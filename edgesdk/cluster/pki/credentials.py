@@ -152,9 +152,9 @@ class Credentials:
 
     def problem(self, now: datetime) -> str:
         """Returns why peers reject these credentials at *now*, or an empty string."""
-        if found := certificate_problem(self.certificate, now):
-            remedy = f"; {renewal_advice(self.node_id)}" if found[0] == "expired" else ""
-            return f"the certificate of {self.node_id} {found[1]}{remedy}"
+        if problem := certificate_problem(self.certificate, now):
+            remedy = f"; {renewal_advice(self.node_id)}" if problem[0] == "expired" else ""
+            return f"the certificate of {self.node_id} {problem[1]}{remedy}"
         if self.is_revoked:
             return f"{self.node_id} was removed from the cluster, or has a newer bundle; {_REMEDY}"
         return ""
@@ -163,9 +163,9 @@ class Credentials:
         """Checks that *certificate* is a member's of this cluster at *now*; raises PeerError."""
         if not is_issued_by(certificate, self.authority):
             raise PeerError("its certificate belongs to another cluster", cause="another cluster")
-        if found := certificate_problem(certificate, now):
-            cause: Cause = "clock" if found[0] == "early" else "expired"
-            raise PeerError(f"its certificate {found[1]}", cause=cause)
+        if problem := certificate_problem(certificate, now):
+            cause: Cause = "clock" if problem[0] == "early" else "expired"
+            raise PeerError(f"its certificate {problem[1]}", cause=cause)
         if self.revocations.revoked(certificate.serial_number):
             raise PeerError("it was removed from the cluster", cause="removed")
 
@@ -175,7 +175,7 @@ class Revocations:
 
     Lists are signed by the CA, so they can come from any source: a bundle, a peer or an
     administrator. The highest *number* wins, and *der* is its wire form. Newer lists are written to
-    the file *kept*, unless that is None, so that they survive a restart.
+    the file *file*, unless that is None, so that they survive a restart.
     """
 
     def __init__(
@@ -183,36 +183,36 @@ class Revocations:
         authority: x509.Certificate,
         first: x509.CertificateRevocationList,
         *,
-        kept: Path | None = None,
+        file: Path | None = None,
     ) -> None:
         self._authority = authority
         self._lock = threading.Lock()
-        self._told: list[Callable[[], None]] = []
+        self._listeners: list[Callable[[], None]] = []
         self.number = 0
         self._take(first)
-        self.keep_in(kept)
+        self.keep_in(file)
 
-    def keep_in(self, kept: Path | None) -> None:
-        """Saves newer lists in the file *kept* from now on, and takes the list that is there."""
-        self._kept = kept
-        if kept is not None and kept.exists():
+    def keep_in(self, file: Path | None) -> None:
+        """Saves newer lists in the file *file* from now on, and takes the list that is there."""
+        self._file = file
+        if file is not None and file.exists():
             try:
-                data = read_bounded(kept, 2 * MAX_LIST_BYTES, private=False)
+                data = read_bounded(file, 2 * MAX_LIST_BYTES, private=False)
                 self._take(x509.load_pem_x509_crl(data))
             except (BundleError, MalformedMessage, ValueError) as error:
-                log.warning("%s is ignored: %s", kept, error)
+                log.warning("%s is ignored: %s", file, error)
 
     def revoked(self, serial: int) -> bool:
         return serial in self._serials
 
-    def subscribe(self, told: Callable[[], None]) -> None:
-        """Calls *told* after each newer list, on the thread that called :meth:`offer`."""
+    def subscribe(self, listener: Callable[[], None]) -> None:
+        """Calls *listener* after each newer list, on the thread that called :meth:`offer`."""
         with self._lock:
-            self._told.append(told)
+            self._listeners.append(listener)
 
-    def unsubscribe(self, told: Callable[[], None]) -> None:
+    def unsubscribe(self, listener: Callable[[], None]) -> None:
         with self._lock, contextlib.suppress(ValueError):
-            self._told.remove(told)
+            self._listeners.remove(listener)
 
     def offer(self, der: bytes) -> bool:
         """Takes a list in DER if it is newer than the one held; returns whether it was.
@@ -224,34 +224,38 @@ class Revocations:
                 f"a revocation list of {len(der)} bytes exceeds the limit of {MAX_LIST_BYTES}"
             )
         try:
-            found = x509.load_der_x509_crl(der)
+            revocation_list = x509.load_der_x509_crl(der)
         except (ValueError, TypeError) as error:
             raise MalformedMessage(f"not a revocation list: {error}") from None
         with self._lock:
-            if not self._take(found):
+            if not self._take(revocation_list):
                 return False
-            told = list(self._told)
-            if self._kept is not None:
+            listeners = list(self._listeners)
+            if self._file is not None:
                 try:
-                    write_whole(self._kept, pem(found), replace=True)
+                    write_whole(self._file, pem(revocation_list), replace=True)
                 except BundleError as error:
                     log.warning(
                         "cannot save the newer revocation list, which will be lost when this "
                         "node restarts: %s",
                         error,
                     )
-        for listener in told:
+        for listener in listeners:
             listener()
         return True
 
-    def _take(self, found: x509.CertificateRevocationList) -> bool:
-        """Holds *found* if it is newer; raises MalformedMessage unless the CA signed it."""
+    def _take(self, revocation_list: x509.CertificateRevocationList) -> bool:
+        """Holds *revocation_list* if it is newer; raises MalformedMessage unless the CA signed
+        it."""
         key = self._authority.public_key()
         if not isinstance(key, ec.EllipticCurvePublicKey):
             raise MalformedMessage("the cluster's CA key is not an EC key")
         try:
-            signed = found.issuer == self._authority.subject and found.is_signature_valid(key)
-            number = revocation_number(found)
+            signed = (
+                revocation_list.issuer == self._authority.subject
+                and revocation_list.is_signature_valid(key)
+            )
+            number = revocation_number(revocation_list)
         except (ValueError, TypeError) as error:
             raise MalformedMessage(f"not a revocation list: {error}") from None
         if not signed:
@@ -260,9 +264,9 @@ class Revocations:
             raise MalformedMessage("the revocation list has no number")
         if number <= self.number:
             return False
-        self._serials = frozenset(entry.serial_number for entry in found)
-        self.der = found.public_bytes(serialization.Encoding.DER)
-        self.current, self.number = found, number
+        self._serials = frozenset(entry.serial_number for entry in revocation_list)
+        self.der = revocation_list.public_bytes(serialization.Encoding.DER)
+        self.current, self.number = revocation_list, number
         return True
 
 
@@ -278,8 +282,8 @@ def subject_of(certificate: x509.Certificate) -> CertificateSubject:
     """Reads the member that *certificate* names. Raises BundleError if it names none."""
     names = (NameOID.COMMON_NAME, NameOID.SERIAL_NUMBER, NameOID.ORGANIZATIONAL_UNIT_NAME)
     try:
-        found = [certificate.subject.get_attributes_for_oid(name) for name in names]
-        node_id, number, role = (str(value.value) for (value,) in found)
+        attributes = [certificate.subject.get_attributes_for_oid(name) for name in names]
+        node_id, number, role = (str(value.value) for (value,) in attributes)
     except ValueError:
         raise BundleError(
             "the certificate was not issued by edgesdk: its subject lacks node id, number or role"
@@ -403,9 +407,9 @@ def write_whole(path: Path, data: bytes, *, mode: int = 0o600, replace: bool = F
 
 def _assemble(data: bytes, file: Path) -> Credentials:
     blocks: dict[bytes, list[bytes]] = {}
-    for found in _BLOCK.finditer(data):
-        blocks.setdefault(found[1].replace(b"EC ", b""), []).append(found[0])
-    counts = {kind: len(some) for kind, some in blocks.items()}
+    for block in _BLOCK.finditer(data):
+        blocks.setdefault(block[1].replace(b"EC ", b""), []).append(block[0])
+    counts = {kind: len(contents) for kind, contents in blocks.items()}
     if counts != {b"CERTIFICATE": 2, b"PRIVATE KEY": 1, b"X509 CRL": 1}:
         raise BundleError(
             "not a node bundle (certificate, key, CA and revocation list in one PEM file); "
@@ -435,6 +439,6 @@ def _assemble(data: bytes, file: Path) -> Credentials:
         role=subject.role,
         fingerprint=fingerprint_of(authority),
         keys=Keys(certificate, key, authority),
-        revocations=Revocations(authority, revoked, kept=file.with_name(f"{file.name}.revoked")),
+        revocations=Revocations(authority, revoked, file=file.with_name(f"{file.name}.revoked")),
         path=file,
     )

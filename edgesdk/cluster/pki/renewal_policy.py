@@ -62,14 +62,16 @@ class OnlineAuthority(Authority):
             raise PeerError("only the certificates of nodes are renewed", cause="role")
         with self._changing():
             entry = self._note(subject, serial, presented.not_valid_after_utc, now)
-            known = [] if entry is None else [int(one.serial, 16) for one in entry.certificates]
+            serials = (
+                [] if entry is None else [int(issued.serial, 16) for issued in entry.certificates]
+            )
             if entry is None or entry.removed or self._is_revoked(entry, serial):
                 raise PeerError(f"{subject.node_id} was removed from the cluster", cause="removed")
-            if entry.renewed and known[-2:-1] == [serial]:
+            if entry.renewed and serials[-2:-1] == [serial]:
                 successor = x509.load_pem_x509_certificate(entry.renewed.encode())
-                if successor.public_key() == key and successor.serial_number == known[-1]:
+                if successor.public_key() == key and successor.serial_number == serials[-1]:
                     return successor
-            if known[-1] != serial:
+            if serials[-1] != serial:
                 raise PeerError(f"{subject.node_id} has a newer certificate", cause="identity")
             if not is_due(presented, now) or now < self._authority.not_valid_before_utc:
                 raise PeerError("the certificate is not due for renewal", cause="clock")
@@ -83,18 +85,27 @@ class OnlineAuthority(Authority):
         It keeps its key. A revoked or foreign bundle is left alone, and so is any while the clock
         is before the start of the CA. Raises BundleError.
         """
-        held = Credentials.read(file)
-        if not is_due(held.certificate, now) or not is_issued_by(held.certificate, self._authority):
+        credentials = Credentials.read(file)
+        if not is_due(credentials.certificate, now) or not is_issued_by(
+            credentials.certificate, self._authority
+        ):
             return False
         with self._changing():
-            serial, entry = held.certificate.serial_number, self._present(held.node_id)
-            if entry is None or entry.number != held.number or self._is_revoked(entry, serial):
+            serial, entry = (
+                credentials.certificate.serial_number,
+                self._present(credentials.node_id),
+            )
+            if (
+                entry is None
+                or entry.number != credentials.number
+                or self._is_revoked(entry, serial)
+            ):
                 return False
             if now < self._authority.not_valid_before_utc:
                 return False
             # If this clock is behind, the certificate must still be valid once it is corrected.
-            days = max(DAYS, (held.expires - now).days + 1)
-            self._write_bundle(held.node_id, entry, held.key, days, file, now)
+            days = max(DAYS, (credentials.expires - now).days + 1)
+            self._write_bundle(credentials.node_id, entry, credentials.key, days, file, now)
         return True
 
     def replace_bundle(self, name: str, file: Path, now: datetime) -> None:
@@ -118,8 +129,8 @@ class OnlineAuthority(Authority):
         revocations: this node's list. Whichever is newer replaces the other.
         peers: subject, serial and expiry of the certificates that authenticated peers presented.
         """
-        known = {serial for serial, _ in self._certificates()}
-        unknown = [peer for peer in peers if peer[1] not in known]
+        serials = {serial for serial, _ in self._certificates()}
+        unknown = [peer for peer in peers if peer[1] not in serials]
         is_behind = revocations.number > revocation_number(self._revoked)
         # Earlier releases dated the list by the clock, which may have been ahead.
         is_early = self._authority.not_valid_before_utc <= now < self._revoked.last_update_utc
@@ -130,15 +141,15 @@ class OnlineAuthority(Authority):
                 if revocations.number > revocation_number(self._revoked):
                     self._take_list(revocations.current)
                 if is_early:
-                    self._sign_list(self._listed(), now)
+                    self._sign_list(self._revoked_serials(), now)
         revocations.offer(self.revoked_der)
 
     def _take_list(self, newer: x509.CertificateRevocationList) -> None:
         self._revoked, self.registry.list_number = newer, revocation_number(newer)
         write_whole(self.folder / "revoked.pem", pem(newer), mode=0o644, replace=True)
-        listed = self._listed()
+        revoked_serials = self._revoked_serials()
         for serial, certificate in self._certificates():
-            certificate.revoked = certificate.revoked or listed.get(serial)
+            certificate.revoked = certificate.revoked or revoked_serials.get(serial)
 
     def _write_bundle(
         self,
@@ -155,8 +166,10 @@ class OnlineAuthority(Authority):
 
     def _is_revoked(self, entry: MemberEntry, serial: int) -> bool:
         # The list forgets certificates that expired long ago; the registry does not.
-        in_registry = any(one.revoked for one in entry.certificates if one.serial == f"{serial:x}")
-        return in_registry or serial in self._listed()
+        in_registry = any(
+            issued.revoked for issued in entry.certificates if issued.serial == f"{serial:x}"
+        )
+        return in_registry or serial in self._revoked_serials()
 
     def _note(
         self, subject: CertificateSubject, serial: int, expires: datetime, now: datetime
@@ -174,10 +187,12 @@ class OnlineAuthority(Authority):
             entry = MemberEntry(number=subject.number, role=subject.role, certificates=[])
             members.setdefault(subject.node_id, []).append(entry)
             self.registry.next_number = max(self.registry.next_number, subject.number + 1)
-        if all(int(one.serial, 16) != serial for one in entry.certificates):
-            is_newest = all(one.expires < expires for one in entry.certificates)
-            found = CertificateEntry(serial=f"{serial:x}", issued=now, expires=expires)
-            entry.certificates.insert(len(entry.certificates) if is_newest else 0, found)
+        if all(int(issued.serial, 16) != serial for issued in entry.certificates):
+            is_newest = all(issued.expires < expires for issued in entry.certificates)
+            certificate_entry = CertificateEntry(serial=f"{serial:x}", issued=now, expires=expires)
+            entry.certificates.insert(
+                len(entry.certificates) if is_newest else 0, certificate_entry
+            )
             if entry.removed is not None:
-                self._revoke([found], now)
+                self._revoke([certificate_entry], now)
         return entry

@@ -77,7 +77,7 @@ class GroupCall:
         self.deadline_ns = self.handed_ns + time_left_ns
         self.node_id, self.token, self.header = node_id, token, header
         self.payload_bytes = sum(map(len, parts))
-        self.over = self.sent = False
+        self.has_ended = self.sent = False
         self._was_held_up = False
         self._parts: Sequence[bytes] = parts
         self._done, self._cancelled = done, cancelled
@@ -85,7 +85,7 @@ class GroupCall:
 
     def cancel(self) -> None:
         """Ends the call as ``cancelled`` and notifies the peer. No effect if it has ended."""
-        if not self.over:
+        if not self.has_ended:
             # End it first, so that aborting the connection is not reported as ``lost``.
             self.fail("cancelled", "cancelled")
             self._cancelled(self)
@@ -104,7 +104,7 @@ class GroupCall:
     def begin(self, now_ns: int) -> list[bytes] | None:
         """Returns the frame to write now, or None if the call has ended."""
         with self._lock:
-            if self.over:
+            if self.has_ended:
                 return None
             parts, self._parts, self.sent = self._parts, (), True
         header = CallHeader("group", self.header)
@@ -118,15 +118,15 @@ class GroupCall:
                 reason = "delayed"
             self.fail(reason, f"{self.node_id}: {header.message or header.reason}")
             return
-        took_ns = now_ns - self.handed_ns
-        held_ns = min(answer.held_us * 1000, took_ns)
-        self._end(Reply(answer.body, header.provenance, took_ns - held_ns, held_ns))
+        elapsed_ns = now_ns - self.handed_ns
+        held_ns = min(answer.held_us * 1000, elapsed_ns)
+        self._end(Reply(answer.body, header.provenance, elapsed_ns - held_ns, held_ns))
 
     def _end(self, outcome: Reply | CallFailure) -> None:
         with self._lock:
-            if self.over:
+            if self.has_ended:
                 return
-            self.over = True
+            self.has_ended = True
             self._parts = ()
         try:
             self._done(outcome)

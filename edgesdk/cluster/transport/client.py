@@ -41,7 +41,7 @@ _DIAL_SECONDS = 1.0
 _RETRY_NS = 100_000_000
 # A slightly late response does not cost the connection.
 _GRACE_NS = 100_000_000
-_RECORDS_AT_ONCE = 64  # so that a long answer does not delay the balancer's messages
+_RECORDS_PER_TURN = 64  # so that a long answer does not delay the balancer's messages
 _NO_WAY = {"unreachable", "silent", "not listening", "protocol", "refused"}
 
 
@@ -68,7 +68,7 @@ class _Link:
     capacity: int
     calls: dict[bytes, GroupCall] = field(default_factory=dict)  # by token
     received: bytearray = field(default_factory=bytearray)
-    heard_ns: int = 0
+    last_received_ns: int = 0
 
 
 @dataclass(eq=False, slots=True)
@@ -80,7 +80,7 @@ class _PeerCalls:
     waiting: deque[GroupCall] = field(default_factory=deque)
     links: list[_Link] = field(default_factory=list)
     dialling: int = 0
-    gone: bool = False
+    is_forgotten: bool = False
     failure: tuple[Reason, str] = ("unreachable", "")
     retry_ns: int = 0
 
@@ -90,7 +90,7 @@ class CallClient:
 
     loop: reads the answers, and must call :meth:`expire` regularly.
     connect: opens a connection to a peer, or raises PeerError.
-    tell_cancelled: sends the peer a cancel message for a token. Returns False if it could not.
+    send_cancel: sends the peer a cancel message for a token. Returns False if it could not.
     """
 
     def __init__(
@@ -98,9 +98,9 @@ class CallClient:
         loop: SocketLoop,
         *,
         connect: Callable[[Addressee, float], SecureConnection],
-        tell_cancelled: Callable[[str, bytes], bool],
+        send_cancel: Callable[[str, bytes], bool],
     ) -> None:
-        self._loop, self._connect, self._tell_cancelled = loop, connect, tell_cancelled
+        self._loop, self._connect, self._send_cancel = loop, connect, send_cancel
         self._lock = threading.Lock()
         self._peers: dict[str, _PeerCalls] = {}
         self._links: dict[_Link, _PeerCalls] = {}  # including those of forgotten peers
@@ -113,7 +113,7 @@ class CallClient:
 
     def deliver(
         self,
-        to: Addressee,
+        addressee: Addressee,
         token: bytes,
         header: GroupHeader,
         parts: Sequence[bytes],
@@ -121,7 +121,8 @@ class CallClient:
         time_left_ns: int,
         done: Callable[[Reply | CallFailure], None],
     ) -> GroupCall:
-        """Sends a group to the peer *to*, which accepted it with *token* (16 bytes). Never blocks.
+        """Sends a group to the peer *addressee*, which accepted it with *token* (16 bytes). Never
+        blocks.
 
         *parts* has one entry per image, with the sizes in *header*. *done* is called exactly once,
         on any thread and possibly before this method returns. It must not block.
@@ -137,21 +138,27 @@ class CallClient:
             raise ValueError("the part sizes do not match the header")
         ended = partial(self._ended, done)
         call = GroupCall(
-            to.node_id, token, header, parts, time_left_ns, done=ended, cancelled=self._cancelled
+            addressee.node_id,
+            token,
+            header,
+            parts,
+            time_left_ns,
+            done=ended,
+            cancelled=self._cancelled,
         )
-        known = self._peers.get(to.node_id)
-        if known is not None and known.address != to.address:
-            self.forget(to.node_id, "has moved")
+        peer_calls = self._peers.get(addressee.node_id)
+        if peer_calls is not None and peer_calls.address != addressee.address:
+            self.forget(addressee.node_id, "has moved")
         with self._lock:
-            refusal = self._enqueue(to, call)
+            refusal = self._enqueue(addressee, call)
         if refusal is not None:
             call.fail(*refusal)
         return call
 
-    def prepare(self, to: Addressee) -> None:
+    def prepare(self, addressee: Addressee) -> None:
         """Opens a call connection to a peer in the background, unless one exists."""
         with self._lock:
-            peer = self._calls_to(to)
+            peer = self._calls_to(addressee)
             is_unconnected = not (self._closed or peer.links or peer.dialling)
             if is_unconnected and time.monotonic_ns() >= peer.retry_ns:
                 self._dial(peer)
@@ -164,16 +171,16 @@ class CallClient:
         with self._lock:
             return [link.stream.connection for link in self._links]
 
-    def forget(self, node_id: str, why: str = "has left the cluster") -> None:
+    def forget(self, node_id: str, reason: str = "has left the cluster") -> None:
         """Closes the connections to a peer; calls in flight end as ``lost``."""
         with self._lock:
             peer = self._peers.pop(node_id, None)
             if peer is None:
                 return
-            peer.gone = True
+            peer.is_forgotten = True
             for link in peer.links:
                 link.stream.connection.abort()
-        self._fail_waiting(peer, "unreachable", f"{node_id} {why}")
+        self._fail_waiting(peer, "unreachable", f"{node_id} {reason}")
 
     def disconnect(self, condition: Callable[[SecureConnection], bool]) -> None:
         with self._lock:
@@ -193,7 +200,7 @@ class CallClient:
                 expired += late
                 # A peer answers every call by its deadline. If it does not, TCP may be backing off
                 # after an outage, from which a new connection recovers sooner.
-                is_stuck = any(link.heard_ns < call.deadline_ns for call in late)
+                is_stuck = any(link.last_received_ns < call.deadline_ns for call in late)
                 unused_seconds = now_ns / 1e9 - link.stream.connection.used
                 if is_stuck or (not link.calls and unused_seconds > _IDLE_SECONDS):
                     link.stream.connection.abort()
@@ -226,35 +233,35 @@ class CallClient:
         done(outcome)
 
     def _cancelled(self, call: GroupCall) -> None:
-        if call.sent and not self._tell_cancelled(call.node_id, call.token):
+        if call.sent and not self._send_cancel(call.node_id, call.token):
             with self._lock:
                 for link in self._links:
-                    if call.token in link.calls and all(c.over for c in link.calls.values()):
+                    if call.token in link.calls and all(c.has_ended for c in link.calls.values()):
                         link.stream.connection.abort()
 
-    def _enqueue(self, to: Addressee, call: GroupCall) -> tuple[Reason, str] | None:
+    def _enqueue(self, addressee: Addressee, call: GroupCall) -> tuple[Reason, str] | None:
         """Queues *call* for its peer, or returns the reason for refusing it. Requires the lock."""
         size = call.payload_bytes
         if self._closed:
             return "closed", "this node is closing"
         if size > MAX_GROUP_BYTES:
             return "overflow", f"a group of {size} bytes exceeds the limit of {MAX_GROUP_BYTES}"
-        peer = self._calls_to(to)
-        waiting_bytes = sum(other.payload_bytes for other in peer.waiting if not other.over)
+        peer = self._calls_to(addressee)
+        waiting_bytes = sum(other.payload_bytes for other in peer.waiting if not other.has_ended)
         if len(peer.waiting) >= MAX_CALLS or waiting_bytes + size > _QUEUED_BYTES:
-            return "overflow", f"the send queue for {to.node_id} is full"
+            return "overflow", f"the send queue for {addressee.node_id} is full"
         if any(call.token in link.calls for link in peer.links):
-            return "token", f"a group with this token is already in flight to {to.node_id}"
+            return "token", f"a group with this token is already in flight to {addressee.node_id}"
         if call.handed_ns < peer.retry_ns:
             return peer.failure
         peer.waiting.append(call)
         self._write_waiting(peer)
         return None
 
-    def _calls_to(self, to: Addressee) -> _PeerCalls:
-        peer = self._peers.get(to.node_id)
+    def _calls_to(self, addressee: Addressee) -> _PeerCalls:
+        peer = self._peers.get(addressee.node_id)
         if peer is None:
-            peer = self._peers[to.node_id] = _PeerCalls(to.node_id, to.address)
+            peer = self._peers[addressee.node_id] = _PeerCalls(addressee.node_id, addressee.address)
         return peer
 
     def _fail_waiting(self, peer: _PeerCalls, reason: Reason, message: str) -> None:
@@ -277,8 +284,8 @@ class CallClient:
                     self._counts["bytes"] += call.payload_bytes
                     if not link.stream.write(frame):
                         self._loop.post(self._watch, link)
-        most = _SERIAL_CONNECTIONS if peer.links and peer.links[0].capacity == 1 else 1
-        while peer.dialling < min(len(peer.waiting), most - len(peer.links)):
+        max_connections = _SERIAL_CONNECTIONS if peer.links and peer.links[0].capacity == 1 else 1
+        while peer.dialling < min(len(peer.waiting), max_connections - len(peer.links)):
             self._dial(peer)
 
     def _dial(self, peer: _PeerCalls) -> None:
@@ -303,7 +310,7 @@ class CallClient:
         link = _Link(CallStream(connection), min(connection.hello.calls, MAX_CALLS))
         with self._lock:
             peer.dialling -= 1
-            if self._closed or peer.gone:
+            if self._closed or peer.is_forgotten:
                 connection.close()
                 return
             self._counts["connections"] += 1
@@ -338,16 +345,16 @@ class CallClient:
                 self._write_waiting(peer)
 
     def _read_answers(self, link: _Link) -> None:
-        for _ in range(_RECORDS_AT_ONCE):
+        for _ in range(_RECORDS_PER_TURN):
             count = link.stream.receive(self._record)
             link.received += self._record[:count]
-            link.heard_ns = time.monotonic_ns()
+            link.last_received_ns = time.monotonic_ns()
             while (answer := take_answer(link.received, MAX_REPLY_BYTES)) is not None:
                 with self._lock:
                     call = link.calls.pop(answer.token, None)
                 if call is None:
                     raise MalformedMessage("a response belongs to no call")
-                call.answered(answer, link.heard_ns)
+                call.answered(answer, link.last_received_ns)
             if count < RECORD_BYTES:  # the selector reports any further records
                 return
 

@@ -131,8 +131,8 @@ class SecureConnection:
         """
         with explained(address):
             try:
-                left = max(0.001, deadline - time.monotonic())
-                plain = socket.create_connection(address, left, source)
+                remaining_s = max(0.001, deadline - time.monotonic())
+                tcp_socket = socket.create_connection(address, remaining_s, source)
             except socket.gaierror as error:
                 raise PeerError(
                     f"cannot resolve the host name ({error.strerror})", cause="unreachable"
@@ -143,13 +143,13 @@ class SecureConnection:
                     "TCP",
                     cause="unreachable",
                 ) from None
-        return cls.greet(contexts, plain, address, hello, deadline=deadline, expected=expected)
+        return cls.greet(contexts, tcp_socket, address, hello, deadline=deadline, expected=expected)
 
     @classmethod
     def greet(
         cls,
         contexts: TlsContexts,
-        plain: socket.socket,
+        tcp_socket: socket.socket,
         address: Address,
         hello: Hello,
         *,
@@ -157,19 +157,19 @@ class SecureConnection:
         expected: str | None = None,
     ) -> SecureConnection:
         """Does the client's part over a socket that is connected, and takes the socket over."""
-        sock = plain
+        sock = tcp_socket
         with explained(address):
             try:
-                plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-                plain.settimeout(max(0.001, deadline - time.monotonic()))
+                tcp_socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                tcp_socket.settimeout(max(0.001, deadline - time.monotonic()))
                 # The server name lets a proxy in front of several nodes route the connection.
                 name = _server_name(expected)
-                sock = secure = contexts.client().wrap_socket(plain, server_hostname=name)
+                sock = secure = contexts.client().wrap_socket(tcp_socket, server_hostname=name)
                 connection = cls(secure, address, contexts.credentials, hello)
-                found = connection.subject.node_id
-                if expected is not None and found != expected:
+                actual_id = connection.subject.node_id
+                if expected is not None and actual_id != expected:
                     raise PeerError(
-                        f"connected to {found}, but expected {expected}", cause="identity"
+                        f"connected to {actual_id}, but expected {expected}", cause="identity"
                     )
                 connection.hello = connection._read_hello(deadline)
                 connection._write_hello(hello, deadline)
@@ -232,10 +232,10 @@ class SecureConnection:
         _close_gently(self.sock)
 
     def _allow(self, deadline: float) -> None:
-        left = deadline - time.monotonic()
-        if left <= 0:
+        remaining_s = deadline - time.monotonic()
+        if remaining_s <= 0:
             raise TimeoutError("the deadline has passed")
-        self.sock.settimeout(left)
+        self.sock.settimeout(remaining_s)
 
     def _write_hello(self, hello: Hello, deadline: float) -> None:
         data = msgspec.msgpack.encode(hello)
@@ -269,7 +269,7 @@ class MessageLink:
         self._open = True
         self._received = b""
         # Unsent data. OpenSSL requires a retry with the same bytes.
-        self._kept = b""
+        self._unsent = b""
 
     def write(self, data: bytes) -> bool:
         """Sends a message without blocking. It is lost if the socket is full.
@@ -279,10 +279,10 @@ class MessageLink:
         with self._lock:
             if not self._open:
                 return True
-            if self._kept and not self._push():
+            if self._unsent and not self._push():
                 self._lost += 1
                 return True
-            self._kept = _LENGTH.pack(len(data)) + data
+            self._unsent = _LENGTH.pack(len(data)) + data
             self._messages_out += 1
             self.sent_ns = time.monotonic_ns()
             return self._push()
@@ -290,7 +290,7 @@ class MessageLink:
     def flush(self) -> bool:
         """Sends the buffered data, and returns whether all of it was sent."""
         with self._lock:
-            return not self._kept or not self._open or self._push()
+            return not self._unsent or not self._open or self._push()
 
     def read(self) -> tuple[list[bytes], bool]:
         """Returns the messages that are there, and whether the connection has ended.
@@ -324,28 +324,28 @@ class MessageLink:
 
     def _push(self) -> bool:
         try:
-            self.sock.send(self._kept)
+            self.sock.send(self._unsent)
         except (ssl.SSLWantWriteError, ssl.SSLWantReadError):
             return False
         except OSError:
             pass  # the loop detects the error on its next read
-        self._kept = b""
+        self._unsent = b""
         return True
 
     def _take_apart(self, data: bytes, messages: list[bytes]) -> None:
-        at = 0
-        while len(data) - at >= _LENGTH.size:
-            end = at + _LENGTH.size + _LENGTH.unpack_from(data, at)[0]
-            if end - at - _LENGTH.size > MAX_MESSAGE:
+        offset = 0
+        while len(data) - offset >= _LENGTH.size:
+            end = offset + _LENGTH.size + _LENGTH.unpack_from(data, offset)[0]
+            if end - offset - _LENGTH.size > MAX_MESSAGE:
                 raise MalformedMessage(
-                    f"a message of {end - at} bytes exceeds the limit of {MAX_MESSAGE}"
+                    f"a message of {end - offset} bytes exceeds the limit of {MAX_MESSAGE}"
                 )
             if len(data) < end:
                 break
-            messages.append(data[at + _LENGTH.size : end])
+            messages.append(data[offset + _LENGTH.size : end])
             self._messages_in += 1
-            at = end
-        self._received = data[at:]
+            offset = end
+        self._received = data[offset:]
 
     def counts(self) -> dict[str, int]:
         """Returns cumulative counts of messages, lost messages and wire bytes.
@@ -355,8 +355,8 @@ class MessageLink:
         """
         try:
             info = self.sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
-            whole = info.ljust(_TCP_INFO.size, b"\0")  # older kernels return fewer fields
-            received, segments_out, segments_in, sent = _TCP_INFO.unpack(whole)
+            padded = info.ljust(_TCP_INFO.size, b"\0")  # older kernels return fewer fields
+            received, segments_out, segments_in, sent = _TCP_INFO.unpack(padded)
         except OSError:
             received = segments_out = segments_in = sent = 0
         return {
@@ -384,8 +384,8 @@ def _close_gently(sock: ssl.SSLSocket) -> None:
     with suppress(OSError):
         socket.socket.shutdown(sock, socket.SHUT_WR)
         deadline = time.monotonic() + _LINGER_SECONDS
-        while (left := deadline - time.monotonic()) > 0:
-            sock.settimeout(left)
+        while (remaining_s := deadline - time.monotonic()) > 0:
+            sock.settimeout(remaining_s)
             if not socket.socket.recv(sock, _PIECE):
                 break
     sock.close()

@@ -27,7 +27,7 @@ from edgesdk.support.time_units import SECOND
 
 _CONNECT_SECONDS = 1.5
 _MAX_DIALS, _MAX_FAILURES = 128, 256
-_LOOK_UP_SECONDS = 30.0
+_RESOLVE_SECONDS = 30.0
 _FIRST_NS = 200_000_000
 _LONGEST_NS = 8 * SECOND
 _HURRY_NS = 2 * SECOND
@@ -85,10 +85,10 @@ class Dialer:
         self._dialling: Counter[Address] = Counter()
         self._failures: dict[Address, DialFailure] = {}
 
-    def dial_due(self, now: int, met: Container[Address]) -> None:
-        """Dials the addresses that are due, except those that are *met*."""
+    def dial_due(self, now: int, connected: Container[Address]) -> None:
+        """Dials the addresses that are due, except those that are *connected*."""
         for address in self.schedule.due(now):
-            if address not in met and not self.is_busy(address):
+            if address not in connected and not self.is_busy(address):
                 self.dial(address)
 
     def is_busy(self, address: Address) -> bool:
@@ -123,11 +123,11 @@ class Dialer:
         """Connects to *address* on a separate thread, and posts the outcome to the loop."""
         try:
             with explained(address):
-                plain = socket.create_connection(address, _CONNECT_SECONDS, self._source)
+                tcp_socket = socket.create_connection(address, _CONNECT_SECONDS, self._source)
             self._post(self._opened, address)
             deadline = time.monotonic() + HANDSHAKE_SECONDS
             connection = SecureConnection.greet(
-                self._contexts, plain, address, self._hello(), deadline=deadline
+                self._contexts, tcp_socket, address, self._hello(), deadline=deadline
             )
         except PeerError as error:
             self._post(self._dialled, address, partial(self._failed, address, error))
@@ -141,16 +141,17 @@ class Dialer:
         go_on()
 
 
-def look_up(
-    host: str, port: int, found: Callable[[Address], object], ended: threading.Event | None
+def resolve_host(
+    host: str, port: int, on_address: Callable[[Address], object], ended: threading.Event | None
 ) -> None:
-    """Calls *found* with the addresses of the name *host*: once, or every 30 s until *ended*."""
+    """Calls *on_address* with the addresses of the name *host*: once, or every 30 s until
+    *ended*."""
     while True:
         with suppress(OSError):
-            every = socket.getaddrinfo(host, port, socket.AF_INET, socket.SOCK_STREAM)
-            for *_, name in every[:4]:
-                found((str(name[0]), port))
-        if ended is None or ended.wait(_LOOK_UP_SECONDS):
+            address_infos = socket.getaddrinfo(host, port, socket.AF_INET, socket.SOCK_STREAM)
+            for *_, name in address_infos[:4]:
+                on_address((str(name[0]), port))
+        if ended is None or ended.wait(_RESOLVE_SECONDS):
             return
 
 
@@ -176,15 +177,17 @@ class DialSchedule:
         self._hurried_ns = -_HURRY_NS
         self._tries: OrderedDict[Address, _Try] = OrderedDict()
 
-    def want(self, address: Address, now_ns: int, *, forever: bool = False) -> None:
+    def add(self, address: Address, now_ns: int, *, forever: bool = False) -> None:
         """Adds *address*, due now. It is retried indefinitely or for 15 minutes."""
-        known = self._tries.get(address)
+        existing = self._tries.get(address)
         until = None if forever else now_ns + _HINT_NS
-        if known is not None:
-            if forever or known.until_ns is not None:
-                known.until_ns = until
+        if existing is not None:
+            if forever or existing.until_ns is not None:
+                existing.until_ns = until
             # News of it: not before the handshake that may be under way has had its time.
-            known.due_ns = min(known.due_ns, now_ns + (known.wait_ns if known.dialled else 0))
+            existing.due_ns = min(
+                existing.due_ns, now_ns + (existing.wait_ns if existing.dialled else 0)
+            )
             return
         self._tries[address] = _Try(now_ns, until_ns=until)
         if len(self._tries) > _MAX_HINTS:

@@ -27,27 +27,29 @@ class Duplicate(NamedTuple):
 
 @dataclass(slots=True)
 class _Standby:
-    who: Duplicate
+    duplicate: Duplicate
     incarnation: int
-    heard_ns: int
+    last_received_ns: int
     pinged_ns: int = 0
     answered: bool = False
 
 
 class DuplicateWatch:
-    """Holds the standby connections. Only :meth:`found` may be called outside the event loop."""
+    """Holds the standby connections. Only :meth:`running` may be called outside the event loop."""
 
     def __init__(self) -> None:
         self._standby: dict[MessageLink, _Standby] = {}
         self._own: tuple[Duplicate, int] | None = None
 
-    def found(self, now_ns: int) -> list[Duplicate]:
+    def running(self, now_ns: int) -> list[Duplicate]:
         """Returns the duplicates of this node and of its peers that are running."""
-        found = [one.who for one in list(self._standby.values()) if one.answered]
+        duplicates = [
+            standby.duplicate for standby in list(self._standby.values()) if standby.answered
+        ]
         own = self._own
         if own is not None and now_ns - own[1] < _SILENCE_NS:
-            found.append(own[0])
-        return list(dict.fromkeys(found))
+            duplicates.append(own[0])
+        return list(dict.fromkeys(duplicates))
 
     def met_own(self, duplicate: Duplicate, now_ns: int) -> None:
         """Notes a handshake with another process that has this node's identity."""
@@ -56,39 +58,48 @@ class DuplicateWatch:
     def hold(self, link: MessageLink, address: Address, now_ns: int) -> None:
         """Puts *link*, whose node listens at *address*, on standby."""
         subject, hello = link.connection.subject, link.connection.hello
-        who = Duplicate(subject.node_id, subject.number, address)
-        self._standby[link] = _Standby(who, hello.incarnation, now_ns, pinged_ns=now_ns)
+        duplicate = Duplicate(subject.node_id, subject.number, address)
+        self._standby[link] = _Standby(duplicate, hello.incarnation, now_ns, pinged_ns=now_ns)
         link.write(bytes([PING]))
 
     def holds(self, number: int, incarnation: int) -> bool:
         """Returns whether that process of member *number* is on standby."""
-        held = self._standby.values()
-        return any((one.who.number, one.incarnation) == (number, incarnation) for one in held)
+        standbys = self._standby.values()
+        return any(
+            (standby.duplicate.number, standby.incarnation) == (number, incarnation)
+            for standby in standbys
+        )
 
     def take(self, link: MessageLink, message: bytes, now_ns: int) -> Duplicate | None:
         """Handles a message on an ignored link. Returns the duplicate that it proves, if any."""
-        one = self._standby.get(link)
-        if one is None:
+        standby = self._standby.get(link)
+        if standby is None:
             return None
         if message[0] == PING:
             link.write(bytes([PONG]))
         if message[0] != PONG:
             return None  # a process that has exited may have sent it
-        one.heard_ns, one.answered = now_ns, True
-        return one.who
+        standby.last_received_ns, standby.answered = now_ns, True
+        return standby.duplicate
 
     def poll(self, now_ns: int) -> list[MessageLink]:
         """Pings the standby links, and returns those to close."""
-        for link, one in self._standby.items():
-            if now_ns - one.pinged_ns > _PING_NS:
-                one.pinged_ns = now_ns
+        for link, standby in self._standby.items():
+            if now_ns - standby.pinged_ns > _PING_NS:
+                standby.pinged_ns = now_ns
                 link.write(bytes([PING]))
         oldest = list(self._standby)[:-_MAX_STANDBY]
-        silent = (k for k, one in self._standby.items() if now_ns - one.heard_ns > _SILENCE_NS)
+        silent = (
+            k
+            for k, standby in self._standby.items()
+            if now_ns - standby.last_received_ns > _SILENCE_NS
+        )
         return list({*oldest, *silent})
 
     def links_of(self, number: int) -> list[MessageLink]:
-        return [link for link, one in self._standby.items() if one.who.number == number]
+        return [
+            link for link, standby in self._standby.items() if standby.duplicate.number == number
+        ]
 
     def forget(self, link: MessageLink) -> None:
         self._standby.pop(link, None)

@@ -82,7 +82,8 @@ class Transport:
     Four callbacks run on one thread with no locks held, and their exceptions are logged:
 
     * received(peer, data): a message arrived.
-    * joined(peer): a peer is reachable. It is called again, without *left* in between, when the
+    * joined(peer): a peer is reachable. It is called again, without *on_left* in between,
+    when the
       peer returns after a silence or its description changes.
     * left(peer, reason): the peer said goodbye ("closed"), was "removed", its certificate
       "expired", its port is closed ("not listening"), it was "silent" for ``limits.silence_ns``, it
@@ -112,17 +113,17 @@ class Transport:
         version: str = "",
         received: Callable[[Peer, bytes], object] = _ignore,
         joined: Callable[[Peer], object] = _ignore,
-        left: Callable[[Peer, str], object] = _ignore,
+        on_left: Callable[[Peer, str], object] = _ignore,
         timer: Callable[[int, int], int | None] = _ignore,
         arrived: Callable[[IncomingGroup], object] = _ignore,
-        known: Callable[[int, bytes], bool] | None = None,
+        is_reserved: Callable[[int, bytes], bool] | None = None,
         handlers: Mapping[str, Handler] | None = None,
         limits: TransportLimits | None = None,
     ) -> None:
         self.credentials = credentials
         self._site, self._version = site, version
         self._incarnation = secrets.randbits(62)
-        self._left = left
+        self._on_left = on_left
         self._closed = self._fetching = False
         contexts = self._contexts = TlsContexts(credentials)
         self._listener = Listener(
@@ -137,16 +138,18 @@ class Transport:
         specific = not ipaddress.ip_address(self.address[0]).is_unspecified
         self._source = (self.address[0], 0) if specific else None
         own = {
-            "who": Handler(self._who, BOTH_ROLES),
+            "who": Handler(self._identify, BOTH_ROLES),
             "revoke": Handler(self._revoke, BOTH_ROLES),
             "revocations": Handler(lambda caller, body: credentials.revocations.der, BOTH_ROLES),
         }
-        self._server = CallServer({**own, **(handlers or {})}, arrived=arrived, known=known)
+        self._server = CallServer(
+            {**own, **(handlers or {})}, arrived=arrived, is_reserved=is_reserved
+        )
         loop = SocketLoop()
         self._client = CallClient(
             loop,
             connect=self._connect,
-            tell_cancelled=lambda node_id, token: self._links.tell_cancelled(node_id, token),
+            send_cancel=lambda node_id, token: self._links.send_cancel(node_id, token),
         )
         self._links: PeerLinks = PeerLinks(
             credentials,
@@ -158,7 +161,7 @@ class Transport:
             limits=limits or TransportLimits(),
             received=received,
             joined=joined,
-            left=self._peer_left,
+            on_left=self._peer_left,
             timer=timer,
             cancelled=self._server.cancel,
             outdated=self._fetch_soon,
@@ -167,7 +170,7 @@ class Transport:
         links, client = self._links, self._client
         self.reach, self.send, self.wake = links.reach, links.send, links.wake
         self.peers, self.failures = links.peers, links.failures
-        self.redial, self.duplicates = links.redial, links.duplicates.found
+        self.redial, self.duplicates = links.redial, links.duplicates.running
         self.deliver, self.prepare = client.deliver, client.prepare
         self.connected, self.connections = client.connected, client.connections
         self.held, self.held_bytes = self._server.held, self._server.held_bytes
@@ -240,12 +243,12 @@ class Transport:
         * limited, crowded, refused_CAUSE: rejected connections.
         * ``in:...`` and ``out:...``: groups received and sent, by outcome.
         """
-        found = Counter(self._links.counters())
-        found.update(self._listener.counts)
-        found["strangers"] = self._listener.strangers()
-        found.update({f"in:{name}": n for name, n in self._server.counters().items()})
-        found.update({f"out:{name}": n for name, n in self._client.counters().items()})
-        return found
+        totals = Counter(self._links.counters())
+        totals.update(self._listener.counts)
+        totals["strangers"] = self._listener.handshake_count()
+        totals.update({f"in:{name}": n for name, n in self._server.counters().items()})
+        totals.update({f"out:{name}": n for name, n in self._client.counters().items()})
+        return totals
 
     def _hello(self, kind: int) -> Hello:
         number, port = self.credentials.revocations.number, self.address[1]
@@ -253,13 +256,13 @@ class Transport:
             PROTOCOL, kind, self._incarnation, number, port, self._site, self._version, MAX_CALLS
         )
 
-    def _connect(self, to: Addressee, deadline: float) -> SecureConnection:
+    def _connect(self, addressee: Addressee, deadline: float) -> SecureConnection:
         return SecureConnection.connect(
             self._contexts,
-            to.address,
+            addressee.address,
             self._hello(CALLS),
             deadline=deadline,
-            expected=to.node_id,
+            expected=addressee.node_id,
             source=self._source,
         )
 
@@ -271,7 +274,7 @@ class Transport:
 
     def _peer_left(self, peer: Peer, reason: str) -> None:
         self._client.forget(peer.node_id)
-        self._left(peer, reason)
+        self._on_left(peer, reason)
 
     def _revoked(self) -> None:
         """Closes the connections of revoked nodes, starting with calls, which carry images."""
@@ -301,7 +304,7 @@ class Transport:
         finally:
             self._fetching = False
 
-    def _who(self, caller: Caller, body: Any) -> dict[str, Any]:
+    def _identify(self, caller: Caller, body: Any) -> dict[str, Any]:
         return {
             "node": self.credentials.node_id,
             "number": self.credentials.number,

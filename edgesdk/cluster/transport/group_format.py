@@ -35,7 +35,7 @@ MAX_HEADER_BYTES = 8 << 10
 MAX_ARGUMENTS_BYTES = 1 << 20
 MAX_GROUP_BYTES = 12 << 20
 MAX_REPLY_BYTES = 8 << 20
-MAX_PICTURES = 32
+MAX_IMAGES = 32
 MAX_SIDE = 1 << 14
 
 RAW = "raw"
@@ -66,7 +66,7 @@ _STANDALONE = {0x01, *range(0xD0, 0xD8)}
 _Side = Annotated[int, msgspec.Meta(ge=1, le=MAX_SIDE)]
 
 
-class EncodedPicture(msgspec.Struct, frozen=True, array_like=True):
+class EncodedImage(msgspec.Struct, frozen=True, array_like=True):
     """One image of a group: u8, *height* x *width* x *channels*, or H x W if *channels* is 0.
 
     *size* is its length in the payload, compressed or raw. Images are stored back to back.
@@ -91,22 +91,22 @@ class GroupHeader(msgspec.Struct, frozen=True, array_like=True):
     model: Annotated[int, msgspec.Meta(ge=0)]
     variant: Annotated[int, msgspec.Meta(ge=0)]
     codec: Annotated[str, msgspec.Meta(min_length=1, max_length=32)]
-    pictures: Annotated[tuple[EncodedPicture, ...], msgspec.Meta(max_length=MAX_PICTURES)]
+    image_headers: Annotated[tuple[EncodedImage, ...], msgspec.Meta(max_length=MAX_IMAGES)]
     reading: Annotated[bytes, msgspec.Meta(max_length=4 << 10)] = b""
     arguments: Annotated[int, msgspec.Meta(ge=0, le=MAX_ARGUMENTS_BYTES)] = 0
 
     @property
     def sizes(self) -> list[int]:
-        sizes = [picture.size for picture in self.pictures]
+        sizes = [image.size for image in self.image_headers]
         return [*sizes, self.arguments] if self.arguments else sizes
 
 
 def split(payload: bytes | memoryview, sizes: Sequence[int]) -> list[memoryview]:
     """Splits *payload* into views. The caller must have checked *sizes* against its length."""
-    parts, at, whole = [], 0, memoryview(payload)
+    parts, offset, view = [], 0, memoryview(payload)
     for size in sizes:
-        parts.append(whole[at : at + size])
-        at += size
+        parts.append(view[offset : offset + size])
+        offset += size
     return parts
 
 
@@ -127,7 +127,7 @@ def jpeg_library() -> str:
 
 
 def encodes_planes() -> bool:
-    """Returns whether :func:`encode_pictures` takes YUV planes."""
+    """Returns whether :func:`encode_images` takes YUV planes."""
     return hasattr(_simplejpeg(), "encode_jpeg_yuv_planes")
 
 
@@ -142,13 +142,13 @@ def choose_codec(raw_bytes: int, *, exact: bool, colour: str = "RGB") -> str:
     return f"{DEFAULT_CODEC}-bgr" if colour == "BGR" else DEFAULT_CODEC
 
 
-def encode_pictures(
-    pictures: Sequence[NDArray[np.uint8] | YuvImage],
+def encode_images(
+    images: Sequence[NDArray[np.uint8] | YuvImage],
     codec: str = DEFAULT_CODEC,
     *,
     subsampled: bool = False,
-) -> tuple[tuple[EncodedPicture, ...], list[bytes]]:
-    """Encodes *pictures* and returns the description and bytes of each. Thread-safe.
+) -> tuple[tuple[EncodedImage, ...], list[bytes]]:
+    """Encodes *images* and returns the description and bytes of each. Thread-safe.
 
     The images are u8 with shape H x W x 3 (in the channel order of *codec*), H x W x 1 or H x W.
     JPEG also takes the planes of a ``ResizedPlanes``, and keeps their 4:2:0 sampling. Other images
@@ -157,10 +157,10 @@ def encode_pictures(
     Raises ValueError for any other type or shape, and WireError for an unknown codec.
     """
     jpeg = None if codec == RAW else _jpeg_of(codec, subsampled)
-    if not 0 < len(pictures) <= MAX_PICTURES:
-        raise ValueError(f"a group must have 1 to {MAX_PICTURES} images, not {len(pictures)}")
+    if not 0 < len(images) <= MAX_IMAGES:
+        raise ValueError(f"a group must have 1 to {MAX_IMAGES} images, not {len(images)}")
     headers: list[tuple[int, int, int]] = []
-    for p in pictures:
+    for p in images:
         if isinstance(p, YuvImage):
             headers.append((p.shape[0], p.shape[1], 3))
             continue
@@ -171,17 +171,17 @@ def encode_pictures(
             raise ValueError(f"an image of shape {p.shape} cannot be sent")
         headers.append((height, width, channels))
     if jpeg is None:
-        parts = [np.asarray(p).tobytes() for p in pictures]
+        parts = [np.asarray(p).tobytes() for p in images]
     else:
-        parts = [_encoded(pixels, jpeg) for pixels in pictures]
+        parts = [_encoded(pixels, jpeg) for pixels in images]
     sizes = zip(headers, parts, strict=True)
-    return tuple(EncodedPicture(*shape, len(part)) for shape, part in sizes), parts
+    return tuple(EncodedImage(*shape, len(part)) for shape, part in sizes), parts
 
 
-def decode_pictures(
-    parts: Sequence[bytes | memoryview], pictures: Sequence[EncodedPicture], codec: str
+def decode_images(
+    parts: Sequence[bytes | memoryview], image_headers: Sequence[EncodedImage], codec: str
 ) -> list[NDArray[np.uint8]]:
-    """Decodes *parts*, one for each entry of *pictures*. Thread-safe.
+    """Decodes *parts*, one for each entry of *image_headers*. Thread-safe.
 
     The caller owns the returned arrays; their memory is reused once the last reference is gone.
     Each part's dimensions are checked from its header before it is decoded. Only baseline JPEG is
@@ -190,15 +190,15 @@ def decode_pictures(
     Raises WireError if a part is damaged or does not match its description.
     """
     jpeg = None if codec == RAW else _jpeg_of(codec)
-    if len(parts) != len(pictures):
-        raise WireError(f"{len(parts)} parts for {len(pictures)} images")
-    shapes = [_shape_of(picture) for picture in pictures]
+    if len(parts) != len(image_headers):
+        raise WireError(f"{len(parts)} parts for {len(image_headers)} images")
+    shapes = [_shape_of(image) for image in image_headers]
     if sum(math.prod(shape) for shape in shapes) > MAX_DECODED_BYTES:
         raise WireError(f"images of more than {MAX_DECODED_BYTES >> 20} MB in one group")
     pairs = list(zip(parts, shapes, strict=True))
     if jpeg is None:
         return [_raw(part, shape) for part, shape in pairs]
-    return _each(lambda pair: _decoded(*pair, jpeg), pairs)
+    return _parallel_map(lambda pair: _decoded(*pair, jpeg), pairs)
 
 
 def jpeg_size(data: bytes | memoryview) -> tuple[int, int, int]:
@@ -206,40 +206,40 @@ def jpeg_size(data: bytes | memoryview) -> tuple[int, int, int]:
     view = memoryview(data)
     if bytes(view[:2]) != b"\xff\xd8":
         raise WireError("invalid JPEG: wrong signature")
-    at = 2
-    while at + 4 <= len(view):
-        if view[at] != 0xFF:
+    offset = 2
+    while offset + 4 <= len(view):
+        if view[offset] != 0xFF:
             break
-        marker = view[at + 1]
+        marker = view[offset + 1]
         if marker == 0xFF or marker in _STANDALONE:
-            at += 1 if marker == 0xFF else 2
+            offset += 1 if marker == 0xFF else 2
             continue
-        (length,) = struct.unpack_from(">H", view, at + 2)
+        (length,) = struct.unpack_from(">H", view, offset + 2)
         if marker in _SIZES:
             if marker != _BASELINE:
                 raise WireError("unsupported JPEG: not baseline")
-            if length < 8 or at + 2 + length > len(view):
+            if length < 8 or offset + 2 + length > len(view):
                 break
-            depth, height, width, components = struct.unpack_from(">BHHB", view, at + 4)
+            depth, height, width, components = struct.unpack_from(">BHHB", view, offset + 4)
             if depth != 8 or components not in (1, 3):
                 raise WireError(f"a JPEG of {depth} bits and {components} components")
             return height, width, components
         if length < 2 or marker in (0xD9, 0xDA):
             break
-        at += 2 + length
+        offset += 2 + length
     raise WireError("invalid JPEG: the header has no size")
 
 
 @lru_cache(maxsize=16)
 def _jpeg_of(codec: str, subsampled: bool = False) -> _Jpeg:
-    found = _NAME.fullmatch(codec)
-    if found is None:
+    match = _NAME.fullmatch(codec)
+    if match is None:
         raise WireError(f"unknown codec {codec[:32]!r}; expected raw or jpeg-1 to jpeg-100")
-    quality, order = int(found["quality"]), "BGR" if found["bgr"] else "RGB"
+    quality, order = int(match["quality"]), "BGR" if match["bgr"] else "RGB"
     return _Jpeg(quality, order, "420" if subsampled or quality < 90 else "444")
 
 
-def _each(call: Callable[[_Item], _Done], items: Sequence[_Item]) -> list[_Done]:
+def _parallel_map(call: Callable[[_Item], _Done], items: Sequence[_Item]) -> list[_Done]:
     """Applies *call* to each of *items*, in parallel if a core is free.
 
     The JPEG codec releases the GIL. The calling thread processes every item that no pool thread has
@@ -257,11 +257,11 @@ def _pool() -> ThreadPoolExecutor:
     return ThreadPoolExecutor(_HELPERS, "coding")
 
 
-def _shape_of(picture: EncodedPicture) -> tuple[int, ...]:
-    if picture.channels not in (0, 1, 3):
-        raise WireError(f"unsupported image with {picture.channels} channels")
-    plane = (picture.height, picture.width)
-    return (*plane, picture.channels) if picture.channels else plane
+def _shape_of(image: EncodedImage) -> tuple[int, ...]:
+    if image.channels not in (0, 1, 3):
+        raise WireError(f"unsupported image with {image.channels} channels")
+    plane = (image.height, image.width)
+    return (*plane, image.channels) if image.channels else plane
 
 
 def _buffer(shape: tuple[int, ...]) -> NDArray[np.uint8]:
@@ -271,12 +271,12 @@ def _buffer(shape: tuple[int, ...]) -> NDArray[np.uint8]:
             # Three references: the list, the loop variable and getrefcount's argument.
             if buffer.shape == shape and sys.getrefcount(buffer) == 3:
                 return buffer
-        fresh = np.empty(shape, np.uint8)
-        if fresh.nbytes <= _POOL_BYTES // 4:
-            _buffers.append(fresh)
+        allocated = np.empty(shape, np.uint8)
+        if allocated.nbytes <= _POOL_BYTES // 4:
+            _buffers.append(allocated)
             while sum(buffer.nbytes for buffer in _buffers) > _POOL_BYTES:
                 _buffers.pop(0)
-        return fresh
+        return allocated
 
 
 def _raw(part: bytes | memoryview, shape: tuple[int, ...]) -> NDArray[np.uint8]:
@@ -308,23 +308,23 @@ def _encoded(pixels: NDArray[np.uint8] | YuvImage, jpeg: _Jpeg) -> bytes:
         pixels = np.asarray(cv2.cvtColor(pixels, cv2.COLOR_RGB2BGR), np.uint8)
     factor = getattr(cv2, f"IMWRITE_JPEG_SAMPLING_FACTOR_{jpeg.subsampling}")
     options = [cv2.IMWRITE_JPEG_QUALITY, jpeg.quality, cv2.IMWRITE_JPEG_SAMPLING_FACTOR, factor]
-    good, coded = cv2.imencode(".jpg", pixels, options)
-    if not good:
+    succeeded, coded = cv2.imencode(".jpg", pixels, options)
+    if not succeeded:
         raise ValueError(f"cannot encode an image of shape {pixels.shape}")
     return coded.tobytes()
 
 
 def _decoded(part: bytes | memoryview, shape: tuple[int, ...], jpeg: _Jpeg) -> NDArray[np.uint8]:
     height, width, components = jpeg_size(part)
-    wanted = 3 if len(shape) == 3 and shape[2] == 3 else 1
-    if (height, width, components) != (shape[0], shape[1], wanted):
+    expected_channels = 3 if len(shape) == 3 and shape[2] == 3 else 1
+    if (height, width, components) != (shape[0], shape[1], expected_channels):
         raise WireError(
             f"a JPEG of {height} x {width} x {components} that was announced as {shape}"
         )
     if bytes(part[-2:]) != b"\xff\xd9":
         raise WireError("truncated JPEG")
     try:
-        pixels = _pixels(part, (height, width, wanted), jpeg)
+        pixels = _pixels(part, (height, width, expected_channels), jpeg)
     except Exception as error:
         raise WireError(f"a damaged JPEG: {error}") from None
     if pixels.size != math.prod(shape):

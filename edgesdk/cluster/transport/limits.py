@@ -21,9 +21,9 @@ _TOO_MANY = 20
 _BAN_NS = 30 * SECOND
 _LONGEST_BAN_NS = 600 * SECOND
 _LOG_NS = 30 * SECOND
-_KEPT = 1024
+_MAX_TRACKED = 1024
 # Each request costs a reply from the control traffic budget that this node's own groups need.
-_MESSAGES_A_SECOND, _AT_ONCE = 200, 100
+_MESSAGES_A_SECOND, _MESSAGE_BURST = 200, 100
 _KINDS = 8
 _OFFER_AND_REPLY = (1, 2)
 _FLOOD = 100
@@ -34,8 +34,8 @@ class _Record:
     count: int = 0
     unlogged: int = 0
     logged_ns: int = -_LOG_NS
-    began_ns: int = -_WINDOW_NS
-    lately: int = 0
+    window_start_ns: int = -_WINDOW_NS
+    in_window: int = 0
     banned_until_ns: int = 0
     bans: int = 0
     ignored: int = 0
@@ -45,18 +45,22 @@ class PeerBanList:
     """Counts the offences of peers, and temporarily bans repeat offenders. Thread-safe.
 
     Messages are authenticated and complete, so a malformed message or a flood is the peer's fault.
-    *who* returns the node id for a number. *banned* is called with each banned peer's number,
+    *peer_name* returns the node id for a number. *banned* is called with each banned peer's number,
     without a lock held.
     """
 
     def __init__(
-        self, now_ns: int, *, who: Callable[[int], str], banned: Callable[[int], object]
+        self, now_ns: int, *, peer_name: Callable[[int], str], banned: Callable[[int], object]
     ) -> None:
-        self._who, self._banned = who, banned
+        self._peer_name, self._banned = peer_name, banned
         self._lock = threading.Lock()
         self._records: dict[int, _Record] = {}
         self._rates = RateLimiter(
-            rate=_MESSAGES_A_SECOND, burst=_AT_ONCE, total=50_000, now_ns=now_ns, kept=_KEPT
+            rate=_MESSAGES_A_SECOND,
+            burst=_MESSAGE_BURST,
+            total=50_000,
+            now_ns=now_ns,
+            max_sources=_MAX_TRACKED,
         )
 
     def admits(self, number: int, data: bytes, now_ns: int) -> bool:
@@ -86,8 +90,8 @@ class PeerBanList:
         for kind in _OFFER_AND_REPLY:
             self._rates.give_back((number, kind))
 
-    def add_offence(self, number: int, what: str, now_ns: int) -> None:
-        """Counts an offence, and logs *what* at most every 30 s.
+    def add_offence(self, number: int, offence: str, now_ns: int) -> None:
+        """Counts an offence, and logs *offence* at most every 30 s.
 
         20 offences in 10 s ban the peer for 30 s. Each further ban doubles, up to 10 minutes.
         """
@@ -95,21 +99,21 @@ class PeerBanList:
             record = self._record(number)
             record.count += 1
             record.unlogged += 1
-            if now_ns - record.began_ns > _WINDOW_NS:
-                record.began_ns, record.lately = now_ns, 0
-            record.lately += 1
-            ban = record.lately >= _TOO_MANY and not record.banned_until_ns
-            words = what if record.unlogged == 1 else f"{what} ({record.unlogged} times)"
+            if now_ns - record.window_start_ns > _WINDOW_NS:
+                record.window_start_ns, record.in_window = now_ns, 0
+            record.in_window += 1
+            ban = record.in_window >= _TOO_MANY and not record.banned_until_ns
+            message = offence if record.unlogged == 1 else f"{offence} ({record.unlogged} times)"
             if ban:
                 record.bans += 1
                 ban_ns = int(backoff_delay(record.bans, _BAN_NS, _LONGEST_BAN_NS))
-                words += f"; banned for {ban_ns // SECOND} s"
+                message += f"; banned for {ban_ns // SECOND} s"
                 record.banned_until_ns = now_ns + ban_ns
-            tell = ban or now_ns - record.logged_ns >= _LOG_NS
-            if tell:
+            should_log = ban or now_ns - record.logged_ns >= _LOG_NS
+            if should_log:
                 record.logged_ns, record.unlogged = now_ns, 0
-        if tell:
-            log.warning("%s: %s", self._who(number) or f"node {number}", words)
+        if should_log:
+            log.warning("%s: %s", self._peer_name(number) or f"node {number}", message)
         if ban:
             self._banned(number)
 
@@ -117,7 +121,7 @@ class PeerBanList:
         """Returns the record of *number*; the caller holds the lock."""
         record = self._records.get(number)
         if record is None:
-            if len(self._records) >= _KEPT:
+            if len(self._records) >= _MAX_TRACKED:
                 del self._records[next(iter(self._records))]
             record = self._records[number] = _Record()
         return record
@@ -133,10 +137,10 @@ class PeerBanList:
     def lift_expired(self, now_ns: int) -> list[int]:
         """Lifts the bans whose time is over; returns the numbers of those peers."""
         with self._lock:
-            found = {n: r for n, r in self._records.items() if 0 < r.banned_until_ns <= now_ns}
-            for record in found.values():
-                record.banned_until_ns, record.lately = 0, 0
-        return list(found)
+            expired = {n: r for n, r in self._records.items() if 0 < r.banned_until_ns <= now_ns}
+            for record in expired.values():
+                record.banned_until_ns, record.in_window = 0, 0
+        return list(expired)
 
 
 class TokenBucket:
@@ -165,13 +169,13 @@ class TokenBucket:
 class RateLimiter:
     """Limits the *rate* of each source, with *burst* at once, and the *total* rate of all.
 
-    It tracks the *kept* most recent sources. Not thread-safe; time is passed in.
+    It tracks the *max_sources* most recent sources. Not thread-safe; time is passed in.
     """
 
     def __init__(
-        self, *, rate: float, burst: float, total: float, now_ns: int, kept: int = 1024
+        self, *, rate: float, burst: float, total: float, now_ns: int, max_sources: int = 1024
     ) -> None:
-        self._rate, self._burst, self._kept = rate, burst, kept
+        self._rate, self._burst, self._max_sources = rate, burst, max_sources
         self._sources: OrderedDict[Hashable, TokenBucket] = OrderedDict()
         self._total = TokenBucket(total, total, now_ns)
 
@@ -179,7 +183,7 @@ class RateLimiter:
         bucket = self._sources.get(source)
         if bucket is None:
             bucket = self._sources[source] = TokenBucket(self._rate, self._burst, now_ns)
-            if len(self._sources) > self._kept:
+            if len(self._sources) > self._max_sources:
                 self._sources.popitem(last=False)
         else:
             self._sources.move_to_end(source)

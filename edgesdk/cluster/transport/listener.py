@@ -29,7 +29,7 @@ log = logging.getLogger(__name__)
 
 # With a backlog of 128, a connection flood delays a legitimate node by a second.
 _BACKLOG = 1024
-_STRANGERS, _STRANGERS_A_HOST = 64, 16
+_MAX_HANDSHAKES, _STRANGERS_A_HOST = 64, 16
 _KNOWN_HOSTS = 1024
 
 _Key = TypeVar("_Key")
@@ -62,14 +62,14 @@ class Listener:
         self.renew: Callable[[ssl.SSLSocket], object] | None = None
         self._closed = False
         self._lock = threading.Lock()
-        self._strangers: OrderedDict[ssl.SSLSocket, str] = OrderedDict()
-        self._known: OrderedDict[str, None] = OrderedDict()
+        self._handshaking: OrderedDict[ssl.SSLSocket, str] = OrderedDict()
+        self._member_hosts: OrderedDict[str, None] = OrderedDict()
         now = time.monotonic_ns()
         self._first = RateLimiter(rate=1, burst=1, total=500, now_ns=now)
-        self._more = RateLimiter(rate=20, burst=20, total=100, now_ns=now)
+        self._member_rate = RateLimiter(rate=20, burst=20, total=100, now_ns=now)
         self._members = RateLimiter(rate=100, burst=200, total=1000, now_ns=now)
         # A persistent client must not fill the log.
-        self._words = TokenBucket(0.1, 20, now)
+        self._log_rate = TokenBucket(0.1, 20, now)
         self.counts: Counter[str] = Counter()
         """Rejected connections: ``limited``, ``crowded``, ``refused_CAUSE``."""
         family = socket.AF_INET6 if ":" in listen[0] else socket.AF_INET
@@ -96,12 +96,12 @@ class Listener:
             self._socket.shutdown(socket.SHUT_RDWR)  # or the port stays taken until accept returns
         self._socket.close()
         with self._lock:
-            strangers = list(self._strangers)
-        for stranger in strangers:
-            _abort(stranger)
+            sockets = list(self._handshaking)
+        for tls_socket in sockets:
+            _abort(tls_socket)
 
-    def strangers(self) -> int:
-        return len(self._strangers)
+    def handshake_count(self) -> int:
+        return len(self._handshaking)
 
     def _accept(self) -> None:
         """Starts a thread for a connection only once it has sent data, as nodes do immediately.
@@ -122,25 +122,32 @@ class Listener:
                     self._begin(speaking.sock, speaking.address)
                     continue
                 for new in self._accepted_now():
-                    hosts = {known: one.address[0] for known, one in silent.items()}
-                    oldest = _in_the_way(hosts, new.address[0])
+                    hosts = {
+                        pending_descriptor: pending.address[0]
+                        for pending_descriptor, pending in silent.items()
+                    }
+                    oldest = _client_to_evict(hosts, new.address[0])
                     if oldest is not None:
                         self.counts["crowded"] += 1
                         let_go(oldest).sock.close()
                     silent[new.sock.fileno()] = new
                     poll.register(new.sock, select.POLLIN)
             now = time.monotonic()
-            for descriptor in [known for known, one in silent.items() if one.until < now]:
+            for descriptor in [
+                pending_descriptor
+                for pending_descriptor, pending in silent.items()
+                if pending.until < now
+            ]:
                 self.counts["refused_silent"] += 1
                 let_go(descriptor).sock.close()
-        for one in silent.values():
-            one.sock.close()
+        for pending in silent.values():
+            pending.sock.close()
 
     def _accepted_now(self) -> Iterator[_Silent]:
         """Accepts up to 64 pending connections, and closes those over the limits."""
-        for _ in range(_STRANGERS):
+        for _ in range(_MAX_HANDSHAKES):
             try:
-                plain, name = self._socket.accept()
+                tcp_socket, name = self._socket.accept()
             except BlockingIOError:
                 return
             except OSError:
@@ -149,72 +156,74 @@ class Listener:
                 return
             if self._may_begin(name[0]):
                 until = time.monotonic() + HANDSHAKE_SECONDS
-                yield _Silent(plain, (name[0], name[1]), until)
+                yield _Silent(tcp_socket, (name[0], name[1]), until)
             else:
                 self.counts["limited"] += 1
-                plain.close()
+                tcp_socket.close()
 
     def _may_begin(self, host: str) -> bool:
         now = time.monotonic_ns()
-        if host in self._known:
+        if host in self._member_hosts:
             return self._members.take(host, now)
-        return self._first.take(host, now) or self._more.take(host, now)
+        return self._first.take(host, now) or self._member_rate.take(host, now)
 
-    def _begin(self, plain: socket.socket, address: Address) -> None:
+    def _begin(self, tcp_socket: socket.socket, address: Address) -> None:
         """Starts the handshake on a new thread."""
         try:
-            renews = plain.recv(1, socket.MSG_PEEK | socket.MSG_DONTWAIT) == RENEWAL
+            renews = tcp_socket.recv(1, socket.MSG_PEEK | socket.MSG_DONTWAIT) == RENEWAL
             if renews and self.renew is None:
-                plain.close()
+                tcp_socket.close()
                 return
             context = self._contexts.server()
             if renews:
-                plain.recv(1)
+                tcp_socket.recv(1)
                 context = anonymous_server_context(self._contexts.credentials)
-            stranger = context.wrap_socket(plain, server_side=True, do_handshake_on_connect=False)
+            tls_socket = context.wrap_socket(
+                tcp_socket, server_side=True, do_handshake_on_connect=False
+            )
         except OSError:  # it has gone again
-            plain.close()
+            tcp_socket.close()
             return
         with self._lock:
-            oldest = _in_the_way(self._strangers, address[0])
+            oldest = _client_to_evict(self._handshaking, address[0])
             if oldest is not None:
-                del self._strangers[oldest]
+                del self._handshaking[oldest]
                 self.counts["crowded"] += 1
                 _abort(oldest)
-            self._strangers[stranger] = address[0]
+            self._handshaking[tls_socket] = address[0]
         serve = self._renew if renews else self._greet
-        threading.Thread(target=serve, args=(stranger, address), daemon=True).start()
+        threading.Thread(target=serve, args=(tls_socket, address), daemon=True).start()
 
-    def _renew(self, stranger: ssl.SSLSocket, address: Address) -> None:
+    def _renew(self, tls_socket: ssl.SSLSocket, address: Address) -> None:
         assert self.renew is not None
         try:
-            stranger.settimeout(HANDSHAKE_SECONDS)
-            stranger.do_handshake()
-            self.renew(stranger)
+            tls_socket.settimeout(HANDSHAKE_SECONDS)
+            tls_socket.do_handshake()
+            self.renew(tls_socket)
         except OSError as error:  # also how a client leaves whose certificate is not due
             log.debug("the renewal connection of %s ended: %s", address[0], error)
         finally:
             with self._lock:
-                self._strangers.pop(stranger, None)
-            stranger.close()
+                self._handshaking.pop(tls_socket, None)
+            tls_socket.close()
 
-    def _greet(self, stranger: ssl.SSLSocket, address: Address) -> None:
+    def _greet(self, tls_socket: ssl.SSLSocket, address: Address) -> None:
         try:
-            connection = SecureConnection.accept(self._contexts, stranger, address, self._hello())
+            connection = SecureConnection.accept(self._contexts, tls_socket, address, self._hello())
         except PeerError as error:
             self.counts[f"refused_{error.cause.replace(' ', '_')}"] += 1
-            level = logging.INFO if self._words.take(time.monotonic_ns()) else logging.DEBUG
+            level = logging.INFO if self._log_rate.take(time.monotonic_ns()) else logging.DEBUG
             log.log(level, "refused: %s", error)
             self._refused(address, error)
             return
         finally:
             with self._lock:
-                self._strangers.pop(stranger, None)
+                self._handshaking.pop(tls_socket, None)
         with self._lock:
-            self._known[address[0]] = None
-            self._known.move_to_end(address[0])
-            if len(self._known) > _KNOWN_HOSTS:
-                self._known.popitem(last=False)
+            self._member_hosts[address[0]] = None
+            self._member_hosts.move_to_end(address[0])
+            if len(self._member_hosts) > _KNOWN_HOSTS:
+                self._member_hosts.popitem(last=False)
         self._accepted(connection)
 
 
@@ -227,15 +236,15 @@ class _Silent:
     until: float
 
 
-def _in_the_way(hosts: Mapping[_Key, str], host: str) -> _Key | None:
+def _client_to_evict(hosts: Mapping[_Key, str], host: str) -> _Key | None:
     """Returns the oldest client to evict before another from *host* is served, if any.
 
     *hosts* lists the hosts of the current unauthenticated clients, oldest first.
     """
-    same = [key for key, one in hosts.items() if one == host]
+    same = [key for key, client_host in hosts.items() if client_host == host]
     if len(same) >= _STRANGERS_A_HOST:
         return same[0]
-    return next(iter(hosts)) if len(hosts) >= _STRANGERS else None
+    return next(iter(hosts)) if len(hosts) >= _MAX_HANDSHAKES else None
 
 
 def _abort(sock: ssl.SSLSocket) -> None:

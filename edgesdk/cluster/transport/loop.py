@@ -12,7 +12,7 @@ from typing import Any
 
 
 class SocketLoop:
-    """Waits for sockets. Only :meth:`post` and :meth:`knock` may be called from other threads."""
+    """Waits for sockets. Only :meth:`post` and :meth:`wake` may be called from other threads."""
 
     def __init__(self) -> None:
         self._selector = selectors.DefaultSelector()
@@ -37,9 +37,9 @@ class SocketLoop:
     def post(self, call: Callable[..., object], *arguments: Any) -> None:
         """Queues a call for the loop's thread."""
         self._posted.append(partial(call, *arguments))
-        self.knock()
+        self.wake()
 
-    def knock(self) -> None:
+    def wake(self) -> None:
         """Ends the current or the next :meth:`wait`."""
         with suppress(OSError):
             self._wake_writer.send(b"\0")

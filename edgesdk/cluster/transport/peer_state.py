@@ -48,7 +48,7 @@ class PeerState:
 
     peer: Peer
     links: list[MessageLink]
-    heard_ns: int
+    last_received_ns: int
     used_ns: int
     revocations: int
     list_ns: int = 0  # earliest time to request its revocation list again
@@ -59,5 +59,5 @@ class PeerState:
 
     def is_unheard(self, now: int) -> bool:
         """Returns whether the peer has been silent since the last message sent to it."""
-        sent = bool(self.links) and self.links[-1].sent_ns > self.heard_ns
-        return sent and now - self.heard_ns > _UNHEARD_NS
+        sent = bool(self.links) and self.links[-1].sent_ns > self.last_received_ns
+        return sent and now - self.last_received_ns > _UNHEARD_NS

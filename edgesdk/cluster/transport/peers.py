@@ -35,7 +35,7 @@ from edgesdk.cluster.transport.connection import (
     MessageLink,
     SecureConnection,
 )
-from edgesdk.cluster.transport.dialer import Dialer, DialFailure, look_up
+from edgesdk.cluster.transport.dialer import Dialer, DialFailure, resolve_host
 from edgesdk.cluster.transport.duplicates import Duplicate, DuplicateWatch
 from edgesdk.cluster.transport.loop import SocketLoop
 from edgesdk.cluster.transport.peer_state import Peer, PeerState, TransportLimits
@@ -55,11 +55,11 @@ _TICK_NS, _BUSY_TICK_NS = 250 * MILLISECOND, 20 * MILLISECOND
 _BROKEN_NS, _REDIAL_NS = 300 * MILLISECOND, 10 * MILLISECOND
 _LISTENING_NS = int(HANDSHAKE_SECONDS * SECOND)
 # TCP backs off exponentially between retransmissions, so a second connection recovers sooner.
-_BESIDE_NS = 250 * MILLISECOND
+_SECOND_DIAL_NS = 250 * MILLISECOND
 _SPARE_NS = 1 * SECOND
 _EXPIRY_NS = 30 * SECOND
 _LIST_NS = 5 * SECOND
-_IDLE_PATIENCE = 12
+_IDLE_TIMEOUT_FACTOR = 12
 _WORTH_REDIALLING = {"silent", "not listening", "restarted"}
 
 
@@ -88,14 +88,19 @@ class PeerLinks:
         limits: TransportLimits,
         received: Callable[[Peer, bytes], object],
         joined: Callable[[Peer], object],
-        left: Callable[[Peer, str], object],
+        on_left: Callable[[Peer, str], object],
         timer: Callable[[int, int], int | None],
         cancelled: Callable[[int, bytes], object],
         outdated: Callable[[Peer], bool],
         tick: Callable[[int], object],
     ) -> None:
         self._credentials, self._limits = credentials, limits
-        self._received, self._joined, self._left, self._timer = received, joined, left, timer
+        self._received, self._joined, self._on_left, self._timer = (
+            received,
+            joined,
+            on_left,
+            timer,
+        )
         self._cancelled, self._outdated = cancelled, outdated
         self._incarnation = hello().incarnation
         self._loop, self._post, self._on_tick = loop, loop.post, tick
@@ -126,9 +131,9 @@ class PeerLinks:
         """Sends a goodbye to every peer. No callback runs afterwards. Idempotent."""
         if not self._ended.is_set():
             self._ended.set()
-            self._loop.knock()
+            self._loop.wake()
             if not self._thread.is_alive():
-                self._say_goodbye()
+                self._send_goodbye()
             elif threading.current_thread() is not self._thread:
                 self._thread.join(5)
 
@@ -153,11 +158,11 @@ class PeerLinks:
 
     def counters(self) -> Mapping[str, int]:
         """Returns cumulative message and byte counts, and the number of peers."""
-        found = Counter(self._totals)
+        totals = Counter(self._totals)
         for link in list(self._links):
-            found.update(link.counts())
-        found["peers"] = len(self._peers)
-        return found
+            totals.update(link.counts())
+        totals["peers"] = len(self._peers)
+        return totals
 
     def reach(self, host: str, port: int, *, forever: bool = False) -> None:
         """Keeps dialing this address: indefinitely for a seed, or for 15 minutes for a hint.
@@ -169,10 +174,12 @@ class PeerLinks:
             address = (str(ipaddress.ip_address(host)), port)
         except ValueError:
             ended = self._ended if forever else None
-            looking = partial(look_up, host, port, partial(self._post, self._want), ended)
+            looking = partial(
+                resolve_host, host, port, partial(self._post, self._add_address), ended
+            )
             threading.Thread(target=looking, daemon=True).start()
         else:
-            self._post(self._want, address, forever)
+            self._post(self._add_address, address, forever)
 
     def send(self, number: int, data: bytes) -> bool:
         """Sends *data* to a peer without blocking. Returns False if the peer is unreachable.
@@ -190,7 +197,7 @@ class PeerLinks:
 
     def wake(self) -> None:
         self._woken = True
-        self._loop.knock()
+        self._loop.wake()
 
     def peers(self) -> list[Peer]:
         return [state.peer for state in list(self._peers.values())]
@@ -199,10 +206,10 @@ class PeerLinks:
         """Returns the 256 most recent addresses whose last connection failed, with the cause."""
         return self._dialer.failures()
 
-    def tell_cancelled(self, node_id: str, token: bytes) -> bool:
+    def send_cancel(self, node_id: str, token: bytes) -> bool:
         """Notifies a peer that the call with *token* is cancelled. False if it is unreachable."""
-        found = (s for s in list(self._peers.values()) if s.peer.node_id == node_id)
-        return any(self._write(state, bytes([CANCEL]) + token) for state in found)
+        matching = (s for s in list(self._peers.values()) if s.peer.node_id == node_id)
+        return any(self._write(state, bytes([CANCEL]) + token) for state in matching)
 
     def _write(self, state: PeerState, data: bytes) -> bool:
         try:
@@ -226,7 +233,7 @@ class PeerLinks:
             if late <= _LATE_NS:  # normal jitter: the selector has millisecond resolution
                 late = 0
             else:
-                self._excuse(late)
+                self._extend_timeouts(late)
             if now >= self._next_ns:
                 # Reuse the same clock reading. If this thread stalls from here on, the next
                 # iteration sees the delay and extends the peers' timeouts before checking them.
@@ -238,7 +245,7 @@ class PeerLinks:
                 self._do(key.data, mask)
             for call in self._loop.posted():
                 self._do(call)
-        self._say_goodbye()
+        self._send_goodbye()
 
     def _do(self, call: Callable[..., Any], *arguments: Any) -> Any:
         """Calls a listener or a loop step, so that an error caused by one peer affects no others.
@@ -251,27 +258,27 @@ class PeerLinks:
             _log.exception("unexpected error in the cluster transport (a bug in edgesdk)")
             return time.monotonic_ns() + SECOND
 
-    def _excuse(self, late_ns: int) -> None:
+    def _extend_timeouts(self, late_ns: int) -> None:
         """Extends all peers' timeouts by the duration of this node's own stall."""
         for state in self._peers.values():
-            state.heard_ns += late_ns
+            state.last_received_ns += late_ns
             state.used_ns += late_ns
             state.until_ns += late_ns
 
-    def _say_goodbye(self) -> None:
+    def _send_goodbye(self) -> None:
         for link in list(self._links):
             link.write(bytes([BYE]))
             self._close(link)
         self._peers.clear()
         self._loop.close()
 
-    def _want(self, address: Address, forever: bool = False) -> None:
-        if forever or not (self._dialer.is_busy(address) or address in self._met()):
+    def _add_address(self, address: Address, forever: bool = False) -> None:
+        if forever or not (self._dialer.is_busy(address) or address in self._connected_addresses()):
             now = time.monotonic_ns()
-            self._dialer.schedule.want(address, now, forever=forever)
+            self._dialer.schedule.add(address, now, forever=forever)
             self._next_ns = min(self._next_ns, now)
 
-    def _met(self) -> set[Address]:
+    def _connected_addresses(self) -> set[Address]:
         return {state.peer.address for state in self._peers.values()}
 
     def _listens(self, address: Address) -> None:
@@ -341,7 +348,7 @@ class PeerLinks:
         # Announce a peer that is back after a silence, so that it gets offers immediately.
         is_news = is_news or peer != state.peer or state.is_unheard(now)
         state.peer = peer
-        state.heard_ns = now
+        state.last_received_ns = now
         state.revocations = max(state.revocations, hello.revocations)
         self._links[link] = state
         state.links.append(link)
@@ -356,19 +363,19 @@ class PeerLinks:
             self._dialer.own.add(address)
             self._dialer.schedule.forget(address)
             return
-        told = f"{address[0]}:{address[1]} uses this node's bundle: each node needs its own"
+        message = f"{address[0]}:{address[1]} uses this node's bundle: each node needs its own"
         own, now = self._credentials, time.monotonic_ns()
         self.duplicates.met_own(Duplicate(own.node_id, own.number, address), now)
-        self._dialer.schedule.want(address, now)  # to notice when it is gone
-        if self._unreached(address, PeerError(told, cause="identity")):
-            _log.warning("%s", told)
+        self._dialer.schedule.add(address, now)  # to notice when it is gone
+        if self._unreached(address, PeerError(message, cause="identity")):
+            _log.warning("%s", message)
 
     def _take_ignored(self, link: MessageLink, message: bytes) -> None:
         """Tells two machines with one identity about each other; each verifies it by dialing."""
-        found = self.duplicates.take(link, message, time.monotonic_ns())
-        if found is not None and (state := self._peers.get(found.number)) is not None:
+        duplicate = self.duplicates.take(link, message, time.monotonic_ns())
+        if duplicate is not None and (state := self._peers.get(duplicate.number)) is not None:
             link.write(bytes([DUPLICATE]) + pack_address(state.peer.address))
-            self._write(state, bytes([DUPLICATE]) + pack_address(found.address))
+            self._write(state, bytes([DUPLICATE]) + pack_address(duplicate.address))
 
     def _make_room(self) -> None:
         while len(self._peers) >= self._limits.max_peers:
@@ -393,7 +400,7 @@ class PeerLinks:
             messages, ended = [], True
         state = self._links[link]
         if messages and state is not None:
-            state.heard_ns = time.monotonic_ns()
+            state.last_received_ns = time.monotonic_ns()
         for message in messages:
             # A callback or a goodbye may have closed the link in the meantime.
             state = self._links.get(link)
@@ -407,7 +414,7 @@ class PeerLinks:
     def _take(self, state: PeerState, message: bytes) -> None:
         kind = message[0]
         if kind < PING:
-            state.used_ns = state.heard_ns
+            state.used_ns = state.last_received_ns
             self._do(self._received, state.peer, message)
         elif kind == PING:
             self._write(state, bytes([PONG]))
@@ -416,10 +423,10 @@ class PeerLinks:
         elif kind == CANCEL:
             self._cancelled(state.peer.number, message[1:])
         elif kind == DUPLICATE and (address := unpack_address(message[1:])) is not None:
-            self._want(address)
+            self._add_address(address)
         elif kind == REVOCATIONS and len(message) >= 1 + _NUMBER.size:
             state.revocations, state.list_ns = _NUMBER.unpack_from(message, 1)[0], 0
-            self._look_at_lists()
+            self._check_revocation_lists()
 
     def _broken(self, link: MessageLink) -> None:
         """Handles a connection that ended without a goodbye.
@@ -459,20 +466,20 @@ class PeerLinks:
             for link in self.duplicates.links_of(state.peer.number):
                 self._close(link)
         if reason in _WORTH_REDIALLING:
-            self._dialer.schedule.want(state.peer.address, time.monotonic_ns())
-        self._do(self._left, state.peer, reason)
+            self._dialer.schedule.add(state.peer.address, time.monotonic_ns())
+        self._do(self._on_left, state.peer, reason)
 
     def _refresh(self) -> None:
         """Disconnects newly revoked peers and announces the revocation list to the others."""
-        news = bytes([REVOCATIONS]) + _NUMBER.pack(self._credentials.revocations.number)
+        announcement = bytes([REVOCATIONS]) + _NUMBER.pack(self._credentials.revocations.number)
         for state in list(self._peers.values()):
             serials = [link.connection.certificate.serial_number for link in state.links]
             if any(map(self._credentials.revocations.revoked, serials)):
                 self._leave(state, "removed")
             else:
-                self._write(state, news)
+                self._write(state, announcement)
 
-    def _look_at_lists(self) -> None:
+    def _check_revocation_lists(self) -> None:
         """Reports a peer that has a newer revocation list."""
         now = time.monotonic_ns()
         for state in self._peers.values():
@@ -484,16 +491,16 @@ class PeerLinks:
     def _tick(self, now: int) -> None:
         busy = False
         for state in list(self._peers.values()):
-            busy = self._look_at(state, now) or busy
+            busy = self._check_liveness(state, now) or busy
         for link in self.duplicates.poll(now):
             self._close(link)
         self._on_tick(now)
-        self._dialer.dial_due(now, self._met())
-        self._look_at_lists()
+        self._dialer.dial_due(now, self._connected_addresses())
+        self._check_revocation_lists()
         if now >= self._expiry_ns:
             self._expiry_ns = now + _EXPIRY_NS
-            moment = datetime.now(timezone.utc)
-            for state in [s for s in self._peers.values() if s.peer.expires < moment]:
+            utc_now = datetime.now(timezone.utc)
+            for state in [s for s in self._peers.values() if s.peer.expires < utc_now]:
                 self._leave(state, "expired")
         following = now + (_BUSY_TICK_NS if busy else _TICK_NS)
         dial_ns = self._dialer.schedule.next_ns()
@@ -501,27 +508,27 @@ class PeerLinks:
             following if dial_ns is None else min(following, max(dial_ns, now + MILLISECOND))
         )
 
-    def _look_at(self, state: PeerState, now: int) -> bool:
+    def _check_liveness(self, state: PeerState, now: int) -> bool:
         """Checks whether a peer is alive, and returns whether to check again soon."""
         if not state.links:
             if now >= state.until_ns:
                 self._leave(state, "silent")
             elif now >= state.dial_ns:
-                state.dial_ns = now + _BESIDE_NS
+                state.dial_ns = now + _SECOND_DIAL_NS
                 self._dialer.dial(state.peer.address)
             return True
         limits = self._limits
-        patience = _IDLE_PATIENCE if now - state.used_ns > limits.idle_ns else 1
-        quiet_ns = now - state.heard_ns
-        keepalive_ns = limits.keepalive_ns * patience
-        if quiet_ns > limits.silence_ns * patience:
+        timeout_factor = _IDLE_TIMEOUT_FACTOR if now - state.used_ns > limits.idle_ns else 1
+        quiet_ns = now - state.last_received_ns
+        keepalive_ns = limits.keepalive_ns * timeout_factor
+        if quiet_ns > limits.silence_ns * timeout_factor:
             self._leave(state, "silent")
             return False
         if quiet_ns > keepalive_ns and now - state.pinged_ns > keepalive_ns // 4:
             state.pinged_ns = now
             self._write(state, bytes([PING]))
         if state.is_unheard(now) and now >= state.dial_ns and state.links[-1].retransmits() >= 2:
-            state.dial_ns = now + _BESIDE_NS
+            state.dial_ns = now + _SECOND_DIAL_NS
             self._dialer.dial(state.peer.address)
         if (
             len(state.links) > 1

@@ -63,7 +63,7 @@ class Handler:
 
     answer: Callable[[Caller, Any], Any]
     roles: frozenset[Role] = frozenset({"operator"})
-    most_bytes: int = MAX_REQUEST_BYTES
+    max_bytes: int = MAX_REQUEST_BYTES
 
 
 class IncomingGroup:
@@ -164,7 +164,7 @@ class CallServer:
     the thread that ends it, so answers may overtake each other.
 
     arrived: called on the connection's thread for each frame group, possibly concurrently.
-    known: called first, to check that the origin was given the token.
+    is_reserved: called first, to check that the origin was given the token.
 
     Groups may occupy 32 MiB in total; see :func:`edgesdk.balance.interface.fits_buffer`.
     """
@@ -174,12 +174,12 @@ class CallServer:
         handlers: Mapping[str, Handler],
         *,
         arrived: Callable[[IncomingGroup], object],
-        known: Callable[[int, bytes], bool] | None = None,
+        is_reserved: Callable[[int, bytes], bool] | None = None,
     ) -> None:
-        self._handlers, self._arrived, self._known = dict(handlers), arrived, known
+        self._handlers, self._arrived, self._is_reserved = dict(handlers), arrived, is_reserved
         self._lock = threading.Lock()
         self._connections: set[SecureConnection] = set()
-        self._held: dict[tuple[int, bytes], IncomingGroup] = {}
+        self._open_groups: dict[tuple[int, bytes], IncomingGroup] = {}
         self._held_bytes: Counter[int] = Counter()  # by origin
         self._unwanted: deque[tuple[int, bytes]] = deque(maxlen=_REMEMBERED)
         self._counts: Counter[str] = Counter()
@@ -213,7 +213,7 @@ class CallServer:
     def cancel(self, number: int, token: bytes) -> None:
         """Cancels the group that node *number* has sent, or is about to send, with *token*."""
         with self._lock:
-            group = self._held.get((number, token))
+            group = self._open_groups.get((number, token))
             if group is None:
                 self._unwanted.append((number, token))
         if group is not None:
@@ -221,8 +221,8 @@ class CallServer:
 
     def disconnect(self, condition: Callable[[SecureConnection], bool]) -> None:
         with self._lock:
-            found = [connection for connection in self._connections if condition(connection)]
-        for connection in found:
+            matching = [connection for connection in self._connections if condition(connection)]
+        for connection in matching:
             connection.abort()
 
     def close(self) -> None:
@@ -237,16 +237,16 @@ class CallServer:
     def held(self) -> tuple[int, int]:
         """Returns the number of groups that have not ended, and their bytes."""
         with self._lock:
-            return len(self._held), self._held_bytes.total()
+            return len(self._open_groups), self._held_bytes.total()
 
     def held_bytes(self, origin: int) -> tuple[int, int]:
         """Returns the bytes of the groups that have not ended: those of node *origin*, and all."""
         with self._lock:
             return self._held_bytes[origin], self._held_bytes.total()
 
-    def _count(self, how: str) -> None:
+    def _count(self, counter: str) -> None:
         with self._lock:
-            self._counts[how] += 1
+            self._counts[counter] += 1
 
     def _register(self, connection: SecureConnection) -> bool:
         """Adds *connection*, at a limit in place of the least recently used. False if closed."""
@@ -264,12 +264,12 @@ class CallServer:
         return True
 
     def _serve_one(self, session: _Session) -> bool:
-        found = read_call(
+        incoming = read_call(
             session.stream, idle_seconds=_IDLE_SECONDS, header_seconds=_HEADER_SECONDS
         )
-        if found is None:
+        if incoming is None:
             return False
-        left_us, token, call, payload_size = found
+        left_us, token, call, payload_size = incoming
         if call.group is None:
             self._serve_request(session, call.verb, payload_size)
             return True
@@ -299,20 +299,20 @@ class CallServer:
 
     def _admit(self, session: _Session, group: IncomingGroup) -> str:
         """Admits the group, or returns the reason for refusing it."""
-        if self._known is not None and not self._known(group.origin, group.token):
+        if self._is_reserved is not None and not self._is_reserved(group.origin, group.token):
             return "token"
         key, size = (group.origin, group.token), group.payload_bytes
         with self._lock:
             if self._closed:
                 return "closed"
-            if key in self._held:
+            if key in self._open_groups:
                 return "token"
             if key in self._unwanted:
                 return "cancelled"
             own, total = self._held_bytes[group.origin], self._held_bytes.total()
             if not fits_buffer(size, own, total, _HELD_BYTES):
                 return "busy"
-            self._held[key] = group
+            self._open_groups[key] = group
             self._held_bytes[group.origin] += size
             session.groups.add(group)
         session.expiry_ns = min(session.expiry_ns, group.deadline_ns)
@@ -321,14 +321,14 @@ class CallServer:
     def _ended(
         self, session: _Session, group: IncomingGroup, header: AnswerHeader, body: bytes
     ) -> None:
-        ending = f"refused:{header.reason}" if header.reason else "answered"
+        counter = f"refused:{header.reason}" if header.reason else "answered"
         with self._lock:
             session.groups.remove(group)
-            del self._held[group.origin, group.token]
+            del self._open_groups[group.origin, group.token]
             self._held_bytes[group.origin] -= group.payload_bytes
             if not self._held_bytes[group.origin]:
                 del self._held_bytes[group.origin]
-            self._counts[header.reason if group.cancelled else ending] += 1
+            self._counts[header.reason if group.cancelled else counter] += 1
         session.answer(time.monotonic_ns() - group.arrived_ns, group.token, header, body)
 
     def _serve_request(self, session: _Session, verb: str, size: int) -> None:
@@ -336,9 +336,9 @@ class CallServer:
         subject = connection.subject
         handler = self._handlers.get(verb)
         allowed = handler is not None and subject.role in handler.roles
-        most = handler.most_bytes if handler is not None and allowed else MAX_REQUEST_BYTES
-        if size > most:
-            raise MalformedMessage(f"a request of {size} bytes exceeds the limit of {most}")
+        max_bytes = handler.max_bytes if handler is not None and allowed else MAX_REQUEST_BYTES
+        if size > max_bytes:
+            raise MalformedMessage(f"a request of {size} bytes exceeds the limit of {max_bytes}")
         try:
             body = msgspec.msgpack.decode(session.stream.read(size, deadline))
         except (msgspec.MsgspecError, ValueError, RecursionError) as error:
@@ -347,8 +347,10 @@ class CallServer:
         if handler is None:
             header = AnswerHeader("protocol", f"{verb!r} {UNKNOWN_VERB}")
         elif not allowed:
-            wanted = " or ".join(sorted(handler.roles))
-            header = AnswerHeader("role", f"{verb} requires the role {wanted}, not {subject.role}")
+            allowed_roles = " or ".join(sorted(handler.roles))
+            header = AnswerHeader(
+                "role", f"{verb} requires the role {allowed_roles}, not {subject.role}"
+            )
         else:
             caller = Caller(subject.node_id, subject.number, subject.role, connection.address)
             try:
@@ -360,7 +362,7 @@ class CallServer:
                 header = AnswerHeader("refused", str(error)[:1000])
             except Exception as error:
                 log.exception("the request %s failed", verb)
-                told = f"{type(error).__name__}: {error} (a bug in edgesdk)"
-                header = AnswerHeader("refused", told[:1000])
+                message = f"{type(error).__name__}: {error} (a bug in edgesdk)"
+                header = AnswerHeader("refused", message[:1000])
         session.answer(0, NO_TOKEN, header, answer)
         session.stream.drain(time.monotonic() + _ANSWER_SECONDS)

@@ -26,7 +26,7 @@ class TlsContexts:
     def __init__(self, credentials: Credentials) -> None:
         self.credentials = credentials
         self._lock = threading.Lock()
-        self._made_for: tuple[int, Keys] | None = None
+        self._built_for: tuple[int, Keys] | None = None
         self._contexts: tuple[ssl.SSLContext, ssl.SSLContext]
 
     def client(self) -> ssl.SSLContext:
@@ -43,9 +43,9 @@ class TlsContexts:
     def _current(self) -> tuple[ssl.SSLContext, ssl.SSLContext]:
         with self._lock:
             current = self.credentials.revocations.number, self.credentials.keys
-            if current != self._made_for:
+            if current != self._built_for:
                 self._contexts = client_context(self.credentials), server_context(self.credentials)
-                self._made_for = current
+                self._built_for = current
             return self._contexts
 
 
@@ -96,21 +96,25 @@ def explain(error: OSError, where: str) -> PeerError:
             "protocol",
             f"the peer's certificate was rejected (OpenSSL verification error {code})",
         )
-        cause, words = _REFUSALS_OF_PEERS.get(code, _ANOTHER if code in _OF_ANOTHER else other)
+        cause, message = _REFUSALS_OF_PEERS.get(
+            code, _OTHER_CLUSTER if code in _OF_ANOTHER else other
+        )
     elif isinstance(error, (ssl.SSLEOFError, ssl.SSLZeroReturnError, ConnectionResetError)):
-        cause, words = "refused", "the peer closed the connection"
+        cause, message = "refused", "the peer closed the connection"
     elif isinstance(error, ssl.SSLError):
-        said = (error.reason or str(error)).lower().replace("_", " ")
-        cause, words = next((told for part, told in _REFUSALS_BY_PEERS.items() if part in said))
-        words = words.format(said=said)
+        reason = (error.reason or str(error)).lower().replace("_", " ")
+        cause, message = next(
+            (refusal for part, refusal in _REFUSALS_BY_PEERS.items() if part in reason)
+        )
+        message = message.format(said=reason)
     elif isinstance(error, ConnectionRefusedError):
         cause = "not listening"
-        words = "connection refused: check the port and that the agent is running"
+        message = "connection refused: check the port and that the agent is running"
     elif isinstance(error, TimeoutError):
-        cause, words = "silent", "no response: check the address and any firewalls"
+        cause, message = "silent", "no response: check the address and any firewalls"
     else:
-        cause, words = "unreachable", f"cannot be reached: {error.strerror or error}"
-    return PeerError(f"{where}: {words}", cause=cause)
+        cause, message = "unreachable", f"cannot be reached: {error.strerror or error}"
+    return PeerError(f"{where}: {message}", cause=cause)
 
 
 _WRONG_LIST = (
@@ -134,7 +138,7 @@ _REFUSALS_OF_PEERS: dict[int, tuple[Cause, str]] = {
 }
 """Why this side refuses a peer's certificate, by OpenSSL's X509_V_ERR code."""
 _OF_ANOTHER = {2, 7, 18, 19, 20, 21, 24, 26, 27, 28, 29, 30}
-_ANOTHER: tuple[Cause, str] = (
+_OTHER_CLUSTER: tuple[Cause, str] = (
     "another cluster",
     "the peer's certificate belongs to another cluster",
 )

@@ -77,7 +77,7 @@ def apply_plan(
     account: Budget,
     folder: Path,
     stop: threading.Event,
-    tell: Callable[[str], None],
+    report: Callable[[str], None],
     interruptibly: Callable[[Callable[[], object]], object] = lambda work: work(),
 ) -> ManageDocument:
     """Manages *machines* until *stop* is set or the duration ends, and returns *document* with the
@@ -87,11 +87,11 @@ def apply_plan(
     ProgramError if an application cannot be uploaded.
     """
     is_local, is_watched = document.provider == "local", isinstance(machines, WatchedProvider)
-    with collecting_results(machines, operator, folder, run.jobs, stop, tell) as (source, ask):
+    with collecting_results(machines, operator, folder, run.jobs, stop, report) as (source, ask):
         if isinstance(account, Account):
             account.begin(source.hosts(), ended_with_it=is_local)
         # Agents on this machine read the same files.
-        programs = None if is_local else ProgramSender(ask, tell)
+        programs = None if is_local else ProgramSender(ask, report)
         if programs is not None and run.duration != 0:  # a run of no duration only cleans up
             programs.pack(stream.app for stream in run.streams)  # before machines cost money
         journal = HandoverJournal(folder / "handovers" if is_watched else None)
@@ -101,38 +101,38 @@ def apply_plan(
             source,
             ask,
             account,
-            told=tell,
+            report=report,
             programs=programs,
             results=True,
             journal=journal,
         )
-        manage = partial(manage_fleet, live, run.plan, run.period, run.duration, stop, tell)
+        manage = partial(manage_fleet, live, run.plan, run.period, run.duration, stop, report)
         if isinstance(machines, WatchedProvider):
             machines.check_applications({stream.app for stream in run.streams})
             applied = _AppliedPlan(folder / "applied.sha256", run)
             manage = partial(
                 manage, changed=machines.changed, resume=applied.is_same, on_settled=applied.save
             )
-        began = time.monotonic()
+        start_s = time.monotonic()
         terminates = source.spends and run.duration is not None
         if terminates:  # pending launch requests must finish, or instances would leak
             try:
                 manage()
             finally:
-                release_machines(source, account, tell)
+                release_machines(source, account, report)
                 journal.clear()
                 waits = is_watched and not stop.is_set()
                 if waits and not cast(WatchedProvider, machines).wait_until_stopped(_STOPPED_S):
-                    tell("some machines are still shutting down")
+                    report("some machines are still shutting down")
         else:
             interruptibly(manage)  # an unresponsive machine must not block the exit
             if is_watched and live.machines:
-                tell(
+                report(
                     f"{len(live.machines)} machines keep running until their lease ends. Run this "
                     "command again to adopt them, or with --duration 0 to terminate them"
                 )
         document = msgspec.structs.replace(
-            final_report(document, live, time.monotonic() - began),
+            final_report(document, live, time.monotonic() - start_s),
             released=terminates or not source.spends,
         )
     if document.released and isinstance(account, Account):

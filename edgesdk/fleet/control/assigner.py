@@ -22,8 +22,8 @@ from edgesdk.runtime.pipeline.operator_state import StateBundle
 Address = tuple[str, int]
 
 _OPENING_S = 6.0
-_LOOK_S = 0.1
-_AT_ONCE = 4  # streams per request, to bound the size of the operator state
+_POLL_S = 0.1
+_STREAMS_PER_REQUEST = 4  # streams per request, to bound the size of the operator state
 _PAUSE_S = 30.0  # the old machine resumes if this manager dies before it removes the stream
 _DRAINED_S = 3600.0
 _RESTART_S = 120.0  # a camera waits this long for a drained state, in case this manager restarts
@@ -45,13 +45,13 @@ class FleetAssigner:
         self,
         state: FleetState,
         ask: Ask,
-        told: Callable[[str], None],
+        report: Callable[[str], None],
         programs: ProgramSender | None = None,
         results: bool = False,
         journal: HandoverJournal | None = None,
     ) -> None:
         self._state, self._streams = state, state.streams
-        self._ask, self._told = ask, told
+        self._ask, self._report = ask, report
         self._programs, self._results = programs, results
         self._revision = 0
         self._journal = journal or HandoverJournal()
@@ -71,7 +71,12 @@ class FleetAssigner:
                 undone.add(handover.target)
         for id_ in sorted(undone):
             self._send(hosts[id_], self.document(running[id_]))
-        staying = {s for id_, here in running.items() if hosts[id_].state == "ready" for s in here}
+        staying = {
+            s
+            for id_, running_here in running.items()
+            if hosts[id_].state == "ready"
+            for s in running_here
+        }
         for name in list(self._journal.open):
             if name not in slots or slots[name] in staying:
                 self._journal.finish(name)
@@ -83,16 +88,16 @@ class FleetAssigner:
         """Stops the streams *slots* on *host*, and holds their state until they are assigned."""
         for slot in slots:
             self._state.park(slot)
-        for some in _batches([self._named(s) for s in slots]) if host.live_address else ():
+        for batch in _batches([self._stream_key(s) for s in slots]) if host.live_address else ():
             assert host.address is not None
-            self._hold(some, _take(self._ask, host.address, some, _DRAINED_S, self._told))
+            self._hold(batch, _take(self._ask, host.address, batch, _DRAINED_S, self._report))
 
-    def _hold(self, some: Sequence[Stream], states: StateBundle, target: str = "") -> None:
-        for stream in some:
-            mine = _selected([states], [stream]) if states.states else None
-            self._journal.record("/".join(stream), target, mine)
+    def _hold(self, batch: Sequence[Stream], states: StateBundle, target: str = "") -> None:
+        for stream in batch:
+            own_state = _selected([states], [stream]) if states.states else None
+            self._journal.record("/".join(stream), target, own_state)
 
-    def _held(self, stream: int) -> StateBundle | None:
+    def _held_state(self, stream: int) -> StateBundle | None:
         return self._journal.state(self._streams[stream].name)
 
     def keeps_state(self, stream: int) -> bool:
@@ -100,11 +105,11 @@ class FleetAssigner:
         return (
             stream in self._state.sources
             or stream in self._state.temporary
-            or self._held(stream) is not None
+            or self._held_state(stream) is not None
         )
 
-    def _named(self, slot: int) -> Stream:
-        return self._streams[slot].klass, self._streams[slot].camera
+    def _stream_key(self, slot: int) -> Stream:
+        return self._streams[slot].class_name, self._streams[slot].camera
 
     def assign(self, hosts: Mapping[str, Host], now_s: float) -> None:
         """Updates the machines whose streams changed, a stream's new machine before its old one.
@@ -166,14 +171,14 @@ class FleetAssigner:
             rate = {"fps": stream.fps} if stream.fps else {}
             if stream.fps and stream.keyframes:
                 rate["keyframes"] = True  # earlier releases ignore it
-            app = apps.setdefault(stream.klass, {"app": stream.app, "cameras": [], **rate})
+            app = apps.setdefault(stream.class_name, {"app": stream.app, "cameras": [], **rate})
             app["cameras"].append(stream.camera)
             if stream.models:
                 app["models"] = dict(stream.models)  # earlier releases ignore it
-        found = {"schema": 1, "revision": self._revision, "cameras": cameras, "apps": apps}
+        assignment = {"schema": 1, "revision": self._revision, "cameras": cameras, "apps": apps}
         if self._results:
-            found["results"] = True
-        return {**found, "awaits": list(awaits)} if awaits else found
+            assignment["results"] = True
+        return {**assignment, "awaits": list(awaits)} if awaits else assignment
 
     def _sources(self, host: Host, new: set[int], hosts: Mapping[str, Host]) -> dict[str, set[int]]:
         """Groups the streams that are *new* on *host* by the machine that has their state."""
@@ -188,30 +193,30 @@ class FleetAssigner:
                 continue
             if id_ in hosts and hosts[id_].live_address:
                 sources.setdefault(id_, set()).add(stream)
-            elif not self._streams[stream].stateless and self._held(stream) is None:
+            elif not self._streams[stream].stateless and self._held_state(stream) is None:
                 name = self._streams[stream].name
-                self._told(f"{name}: starting without its previous state: {id_} is gone")
+                self._report(f"{name}: starting without its previous state: {id_} is gone")
         return sources
 
     def _assign_machine(
         self,
         host: Host,
-        mine: Sequence[int],
+        streams: Sequence[int],
         new: set[int],
         hosts: Mapping[str, Host],
     ) -> bool:
-        """Assigns the streams *mine* to *host*, with the state of those that are *new* there."""
+        """Assigns the streams *streams* to *host*, with the state of those that are *new* there."""
         assert host.address is not None  # it is ready
         sources = self._sources(host, new, hosts)
-        arriving = set().union(*sources.values(), (s for s in new if self._held(s)))
+        arriving = set().union(*sources.values(), (s for s in new if self._held_state(s)))
         joining = self._joining(host, self._state.machines[host.id], arriving, sources)
         awaited = {self._streams[s].camera for s in arriving - joining}
         is_repeated = any(self._target(s) == host.id for s in arriving)
         is_drained = not self._state.drained.isdisjoint(arriving - joining)
         for stream in arriving:
             self._journal.record(self._streams[stream].name, host.id)
-        self._transfer(host, joining, sources, hosts, ahead=True)
-        document = self.document(mine, sorted(awaited))
+        self._transfer(host, joining, sources, hosts, in_advance=True)
+        document = self.document(streams, sorted(awaited))
         if not self._send(host, document | ({"awaits_s": _RESTART_S} if is_drained else {})):
             self._resume(joining, sources, hosts)
             return False
@@ -220,11 +225,11 @@ class FleetAssigner:
         while (
             time.monotonic() < end and awaited and not awaited <= streaming(self._ask, host.address)
         ):
-            time.sleep(_LOOK_S)
+            time.sleep(_POLL_S)
         is_whole = self._transfer(host, arriving - joining, sources, hosts)
         if not is_whole and is_drained and not is_repeated:
             return False  # the state is held, for this machine or for its replacement
-        for stream in mine:
+        for stream in streams:
             self._state.finish_migration(stream, host.id)
             self._journal.finish(self._streams[stream].name)
         return True
@@ -244,7 +249,7 @@ class FleetAssigner:
             waiting = {cameras[s] for s in slots if self._target(s) == host.id}
             busy = _cameras(self._ask, host.address).keys() - waiting
         origins = (*sources.values(), slots.difference(*sources.values()))
-        parts = Counter(camera for some in origins for camera in {cameras[s] for s in some})
+        parts = Counter(camera for origin in origins for camera in {cameras[s] for s in origin})
         return {s for s, camera in cameras.items() if camera in busy or parts[camera] > 1}
 
     def _target(self, stream: int) -> str:
@@ -263,7 +268,7 @@ class FleetAssigner:
         except EdgeError as error:
             if self._rejections.get(host.id) != str(error):
                 self._rejections[host.id] = str(error)
-                self._told(f"{host.id} rejected its streams: {error}")
+                self._report(f"{host.id} rejected its streams: {error}")
             return False
         self._rejections.pop(host.id, None)
         return True
@@ -275,10 +280,10 @@ class FleetAssigner:
         sources: Mapping[str, set[int]],
         hosts: Mapping[str, Host],
         *,
-        ahead: bool = False,
+        in_advance: bool = False,
     ) -> bool:
         """Gives *host* the states of *slots*, from their *sources* or else from the journal;
-        returns whether it received them all. *ahead* is as in :func:`hand_over`."""
+        returns whether it received them all. *in_advance* is as in :func:`hand_over`."""
         assert host.address is not None
         machines = self._state.machines
         is_whole = True
@@ -290,17 +295,21 @@ class FleetAssigner:
                 self._ask,
                 source.address,
                 host.address,
-                [self._named(s) for s in sorted(moved & slots)],
-                self._told,
+                [self._stream_key(s) for s in sorted(moved & slots)],
+                self._report,
                 pause_s=_DRAINED_S if source.state == "leaving" else _PAUSE_S,
                 in_use={self._streams[s].camera for s in staying},
-                ahead=ahead,
-                taken=lambda some, states: self._hold(some, states, host.id),
+                in_advance=in_advance,
+                on_taken=lambda batch, states: self._hold(batch, states, host.id),
             )
-        parked = {self._named(s): self._held(s) for s in slots.difference(*sources.values())}
-        for some in _batches(list(parked)):
-            states = _selected([held for stream in some if (held := parked[stream])], some)
-            is_whole &= _give(self._ask, host.address, some, states, self._told, ahead=ahead)
+        parked = {
+            self._stream_key(s): self._held_state(s) for s in slots.difference(*sources.values())
+        }
+        for batch in _batches(list(parked)):
+            states = _selected([bundle for stream in batch if (bundle := parked[stream])], batch)
+            is_whole &= _give(
+                self._ask, host.address, batch, states, self._report, in_advance=in_advance
+            )
         return is_whole
 
     def _resume(
@@ -310,9 +319,9 @@ class FleetAssigner:
         for id_, moved in sources.items():
             address = hosts[id_].address
             assert address is not None
-            for some in _batches([self._named(s) for s in moved & slots]):
+            for batch in _batches([self._stream_key(s) for s in moved & slots]):
                 with suppress(EdgeError):
-                    _ask_for_states(self._ask, address, some, _RESUME_S)
+                    _ask_for_states(self._ask, address, batch, _RESUME_S)
             for stream in moved:
                 self._journal.finish(self._streams[stream].name)
 
@@ -322,93 +331,108 @@ def hand_over(
     source: Address,
     target: Address,
     streams: Sequence[Stream],
-    told: Callable[[str], None],
+    report: Callable[[str], None],
     *,
     pause_s: float = 0.0,
     in_use: AbstractSet[str] = frozenset(),
-    ahead: bool = False,
-    taken: Callable[[Sequence[Stream], StateBundle], object] = lambda some, states: None,
+    in_advance: bool = False,
+    on_taken: Callable[[Sequence[Stream], StateBundle], object] = lambda batch, states: None,
 ) -> bool:
     """Moves the state of *streams* (application, camera) from *source* to *target*, and returns
     whether *target* accepted all that was taken.
 
     The cameras on *target* wait for it (see ``Assignments.awaits``) and then start even if the
     transfer fails. Those on *source* pause for *pause_s*, except the cameras *in_use* by streams
-    that stay there. Lost state is reported through *told*, not raised.
+    that stay there. Lost state is reported through *report*, not raised.
 
-    ahead: the streams are not yet assigned to *target*, which keeps their state until they are.
-    taken: receives each part of the state before *target* does.
+    in_advance: the streams are not yet assigned to *target*, which keeps their state until they
+        are.
+    on_taken: receives each part of the state before *target* does.
     """
     is_whole = True
     for shared, seconds in ((False, pause_s), (True, 0.0)):
-        for some in _batches([stream for stream in streams if (stream[1] in in_use) == shared]):
-            states = _take(ask, source, some, seconds, told)
-            taken(some, states)
-            is_whole &= _give(ask, target, some, states, told, ahead=ahead)
+        for batch in _batches([stream for stream in streams if (stream[1] in in_use) == shared]):
+            states = _take(ask, source, batch, seconds, report)
+            on_taken(batch, states)
+            is_whole &= _give(ask, target, batch, states, report, in_advance=in_advance)
     return is_whole
 
 
 def _batches(streams: Sequence[Stream]) -> Iterator[list[Stream]]:
     """Splits *streams* into requests. A camera starts with its first state, so it is not split."""
-    some: list[Stream] = []
+    batch: list[Stream] = []
     for stream in sorted(streams, key=lambda stream: stream[1]):
-        if len(some) >= _AT_ONCE and some[-1][1] != stream[1]:
-            yield some
-            some = []
-        some.append(stream)
-    if some:
-        yield some
+        if len(batch) >= _STREAMS_PER_REQUEST and batch[-1][1] != stream[1]:
+            yield batch
+            batch = []
+        batch.append(stream)
+    if batch:
+        yield batch
 
 
-def _ask_for_states(ask: Ask, source: Address, some: Sequence[Stream], pause_s: float) -> Any:
-    return ask(source, "state.take", {"streams": [list(one) for one in some], "pause_s": pause_s})
+def _ask_for_states(ask: Ask, source: Address, batch: Sequence[Stream], pause_s: float) -> Any:
+    return ask(
+        source, "state.take", {"streams": [list(stream) for stream in batch], "pause_s": pause_s}
+    )
 
 
 def _take(
-    ask: Ask, source: Address, some: Sequence[Stream], pause_s: float, told: Callable[[str], None]
+    ask: Ask,
+    source: Address,
+    batch: Sequence[Stream],
+    pause_s: float,
+    report: Callable[[str], None],
 ) -> StateBundle:
     try:
-        return msgspec.convert(_ask_for_states(ask, source, some, pause_s), StateBundle)
+        return msgspec.convert(_ask_for_states(ask, source, batch, pause_s), StateBundle)
     except (EdgeError, msgspec.ValidationError) as error:
-        told(f"{', '.join(map('/'.join, some))}: its state is lost: {error}")
-        return StateBundle(cameras=sorted({camera for _, camera in some}))
+        report(f"{', '.join(map('/'.join, batch))}: its state is lost: {error}")
+        return StateBundle(cameras=sorted({camera for _, camera in batch}))
 
 
 def _give(
     ask: Ask,
     target: Address,
-    some: Sequence[Stream],
+    batch: Sequence[Stream],
     states: StateBundle,
-    told: Callable[[str], None],
+    report: Callable[[str], None],
     *,
-    ahead: bool,
+    in_advance: bool,
 ) -> bool:
-    if ahead:  # no camera waits for them
+    if in_advance:  # no camera waits for them
         states = msgspec.structs.replace(states, cameras=[])
     try:
         ask(target, "state.give", msgspec.to_builtins(states, builtin_types=(bytes,)))
     except EdgeError as error:
-        told(f"{', '.join(map('/'.join, some))}: its state was not delivered: {error}")
+        report(f"{', '.join(map('/'.join, batch))}: its state was not delivered: {error}")
         return False
     for state in states.states:
-        told(f"{state.camera}: migrated the state of {state.name}")
-    for one in states.anew:
-        told(f"{one.camera}: {one.name} is starting without its previous state: {one.why}")
+        report(f"{state.camera}: migrated the state of {state.name}")
+    for restart in states.anew:
+        report(
+            f"{restart.camera}: {restart.name} is starting without its previous state: "
+            f"{restart.why}"
+        )
     return True
 
 
-def _selected(held: Sequence[StateBundle], some: Sequence[Stream]) -> StateBundle:
-    """Returns the part of the bundles *held* that belongs to the streams *some*."""
-    cameras = {camera for _, camera in some}
+def _selected(bundles: Sequence[StateBundle], batch: Sequence[Stream]) -> StateBundle:
+    """Returns the part of the bundles *bundles* that belongs to the streams *batch*."""
+    cameras = {camera for _, camera in batch}
     states = {
         (s.camera, s.operator, s.apps): s
-        for one in held
-        for s in one.states
-        if any((app, s.camera) in some for app in s.apps) or (not s.apps and s.camera in cameras)
+        for bundle in bundles
+        for s in bundle.states
+        if any((app, s.camera) in batch for app in s.apps) or (not s.apps and s.camera in cameras)
     }
-    anew = {(s.camera, s.operator): s for one in held for s in one.anew if s.camera in cameras}
+    restarts = {
+        (s.camera, s.operator): s for bundle in bundles for s in bundle.anew if s.camera in cameras
+    }
     return msgspec.structs.replace(
-        held[0], states=list(states.values()), anew=list(anew.values()), cameras=sorted(cameras)
+        bundles[0],
+        states=list(states.values()),
+        anew=list(restarts.values()),
+        cameras=sorted(cameras),
     )
 
 
@@ -420,7 +444,7 @@ def streaming(ask: Ask, address: Address) -> set[str]:
 def _cameras(ask: Ask, address: Address) -> dict[str, str]:
     """Returns the state of each camera that the agent analyses."""
     try:
-        seen = STATUS.read_reply(ask(address, STATUS.verb, {}))
+        status = STATUS.read_reply(ask(address, STATUS.verb, {}))
     except EdgeError:
         return {}
-    return {s.camera: s.camera_state for s in seen.streams if s.camera_state not in ("", "ended")}
+    return {s.camera: s.camera_state for s in status.streams if s.camera_state not in ("", "ended")}

@@ -18,7 +18,7 @@ from edgesdk.support.stores import DamagedDocument, read_document
 log = logging.getLogger(__name__)
 
 _FORMAT = 1
-_MOST_BYTES = 4 << 20
+_MAX_BYTES = 4 << 20
 
 
 class Budget:
@@ -41,11 +41,11 @@ class Budget:
         self._running: dict[str, tuple[float, float]] = {}
         self._due: tuple[float, float] | None = None  # a time, and the dollars committed then
 
-    def may_rent(self, price: float, now_s: float) -> bool:
+    def may_launch(self, price: float, now_s: float) -> bool:
         """Returns whether the budget allows another machine at *price* dollars per hour."""
         return self.committed(now_s) + price * self.billed_s / 3600 <= self.usd + 1e-9
 
-    def rented(self, machine: str, price: float, now_s: float) -> None:
+    def record_launch(self, machine: str, price: float, now_s: float) -> None:
         if self._due is not None and self._due[0] == now_s and machine not in self._running:
             self._due = now_s, self._due[1] + self._cost(price, now_s, now_s)
         else:
@@ -57,7 +57,7 @@ class Budget:
         """Groups many changes, so that a stored budget is written once."""
         yield
 
-    def knows(self, machine: str) -> bool:
+    def is_billed(self, machine: str) -> bool:
         """Returns whether the machine is being paid for."""
         return machine in self._running
 
@@ -85,13 +85,13 @@ class Budget:
         Only periods that start within *within_s* seconds count. The most expensive machines come
         first, and no more are returned than necessary.
         """
-        then = now_s + within_s
-        due = self._ended + sum(self._cost(p, s, then) for p, s in self._running.values())
+        horizon_s = now_s + within_s
+        due = self._ended + sum(self._cost(p, s, horizon_s) for p, s in self._running.values())
         stop = []
         for machine, (price, since) in sorted(self._running.items(), key=lambda item: -item[1][0]):
             if due <= self.usd + 1e-9:
                 break
-            saved = self._cost(price, since, then) - self._cost(price, since, now_s)
+            saved = self._cost(price, since, horizon_s) - self._cost(price, since, now_s)
             if saved > 0:
                 due -= saved
                 stop.append(machine)
@@ -134,17 +134,18 @@ class Account(Budget):
             return
         now_s, now_utc_s = time.monotonic(), time.time()
 
-        def moment(utc_s: float) -> float:
+        def to_monotonic(utc_s: float) -> float:
             return now_s - max(0.0, now_utc_s - utc_s)
 
         self._ended = before.ended_usd
         self._running = {
-            id_: (paid.price, moment(paid.since_utc_s)) for id_, paid in before.running.items()
+            id_: (paid.price, to_monotonic(paid.since_utc_s))
+            for id_, paid in before.running.items()
         }
-        self._seen_s = moment(before.as_of_utc_s)
+        self._seen_s = to_monotonic(before.as_of_utc_s)
 
-    def begin(self, there: Collection[str], *, ended_with_it: bool) -> None:
-        """Settles machines that are not *there* any more.
+    def begin(self, existing: Collection[str], *, ended_with_it: bool) -> None:
+        """Settles machines that are not *existing* any more.
 
         With *ended_with_it*, they stopped with the previous manager and are charged until this
         account was last written. Otherwise their end is unknown, and they are charged until now.
@@ -152,12 +153,12 @@ class Account(Budget):
         :raises UsageError: the file cannot be written.
         """
         until_s = self._seen_s if ended_with_it else time.monotonic()
-        for id_ in [id_ for id_ in self._running if id_ not in there]:
+        for id_ in [id_ for id_ in self._running if id_ not in existing]:
             super().returned(id_, until_s)
         self._write()
 
-    def rented(self, machine: str, price: float, now_s: float) -> None:
-        super().rented(machine, price, now_s)
+    def record_launch(self, machine: str, price: float, now_s: float) -> None:
+        super().record_launch(machine, price, now_s)
         self.keep()
 
     def returned(self, machine: str, now_s: float) -> None:
@@ -204,7 +205,7 @@ class Account(Budget):
 
 def _read(path: Path) -> _File | None:
     try:
-        record = read_document(path, _File, _FORMAT, max_bytes=_MOST_BYTES)
+        record = read_document(path, _File, _FORMAT, max_bytes=_MAX_BYTES)
         if record is not None:
             amounts = [record.ended_usd, *(paid.price for paid in record.running.values())]
             if record.schema != _FORMAT or not all(amount >= 0 for amount in amounts):

@@ -26,9 +26,9 @@ class FleetDrainer:
     """
 
     def __init__(
-        self, state: FleetState, assigner: FleetAssigner, ask: Ask, told: Callable[[str], None]
+        self, state: FleetState, assigner: FleetAssigner, ask: Ask, report: Callable[[str], None]
     ) -> None:
-        self._state, self._assigner, self._ask, self._told = state, assigner, ask, told
+        self._state, self._assigner, self._ask, self._report = state, assigner, ask, report
         self.machines: dict[str, list[int]] = {}
         """The leaving machines, with the streams that still run there."""
         self._emptied_s: dict[str, float] = {}
@@ -36,7 +36,7 @@ class FleetDrainer:
     def begin(self, host: Host, streams: Iterable[int]) -> None:
         """Starts to drain *host*, which runs *streams*."""
         self.machines[host.id] = running = list(streams)
-        self._told(f"{host.id} is leaving ({host.reason}); {len(running)} streams move")
+        self._report(f"{host.id} is leaving ({host.reason}); {len(running)} streams move")
         for stream in running:
             self._state.begin_drain(stream, host.id)
 
@@ -49,7 +49,7 @@ class FleetDrainer:
             host = hosts.get(id_)
             if host is None or host.live_address is None:
                 if streams:
-                    self._told(f"{id_} ended before it handed over {len(streams)} streams")
+                    self._report(f"{id_} ended before it handed over {len(streams)} streams")
             elif self._waits(host, len(streams), now_s):
                 continue
             else:
@@ -79,8 +79,10 @@ class FleetDrainer:
         assert host.address is not None
         self._assigner.park(host, streams)
         if count := self._undelivered(host):
-            self._told(f"{host.id} ends with {count} records that its sinks could not deliver")
+            self._report(f"{host.id} ends with {count} records that its sinks could not deliver")
         with suppress(EdgeError):  # it ends the frames in flight, so that no result comes later
             self._ask(host.address, "assign", self._assigner.document([]))
-        held = f"; {len(streams)} wait for a machine, and their state is held" if streams else ""
-        self._told(f"{host.id} has handed over its streams{held}")
+        held_note = (
+            f"; {len(streams)} wait for a machine, and their state is held" if streams else ""
+        )
+        self._report(f"{host.id} has handed over its streams{held_note}")

@@ -25,7 +25,7 @@ from edgesdk.planner.autoscaler import (
     Autoscaler,
     AutoscalerSettings,
     Decisions,
-    RentableMachine,
+    LaunchableType,
     RunningFleet,
 )
 from edgesdk.planner.problem import Machine, Plan, Problem
@@ -46,7 +46,7 @@ class FleetController:
     Call :meth:`step` periodically with the current time in seconds.
 
     streams: in slot order.
-    told: receives a human-readable message for each action.
+    report: receives a human-readable message for each action.
     warm_s: a machine's use is ignored for this long after an assignment, because starting
         cameras and loading models costs more than running them.
     silent_s: a machine is lost after not responding for this long, to at least two requests.
@@ -59,7 +59,7 @@ class FleetController:
     ask: Ask
     budget: Budget = field(default_factory=Budget)
     settings: AutoscalerSettings = field(default_factory=AutoscalerSettings)
-    told: Callable[[str], None] = lambda message: None
+    report: Callable[[str], None] = lambda message: None
     warm_s: float = 15.0
     silent_s: float = 15.0
     programs: ProgramSender | None = None
@@ -72,13 +72,13 @@ class FleetController:
         self.state = FleetState(self.streams, _initial_arrays(self.problem, self.streams))
         self.migrations = 0
         self.losses: list[Loss] = []
-        self.trouble = ""
+        self.last_failure = ""
         """Why the most recent machine was lost or could not be started."""
-        self.observer = FleetObserver(self.problem, self.state, self.ask, self.told, self.warm_s)
+        self.observer = FleetObserver(self.problem, self.state, self.ask, self.report, self.warm_s)
         self.assigner = FleetAssigner(
-            self.state, self.ask, self.told, self.programs, self.results, self.journal
+            self.state, self.ask, self.report, self.programs, self.results, self.journal
         )
-        self.drainer = FleetDrainer(self.state, self.assigner, self.ask, self.told)
+        self.drainer = FleetDrainer(self.state, self.assigner, self.ask, self.report)
         self._is_hard_limit = np.array([r.name != "cpu" for r in self.problem.resources])
         # Machines, by id.
         self._scaling_down: set[str] = set()  # being emptied to save money
@@ -107,12 +107,12 @@ class FleetController:
         return rates
 
     @property
-    def troubled(self) -> bool:
+    def has_missed_response(self) -> bool:
         """Returns whether a machine missed its last response, so the next check should be soon."""
         return any(machine.unanswered for machine in self.machines.values())
 
     @property
-    def works(self) -> bool:
+    def has_started_streams(self) -> bool:
         """Returns whether any stream has been assigned to a machine, or the plan has none."""
         return not self.streams or any(machine.assigned for machine in self.machines.values())
 
@@ -211,7 +211,7 @@ class FleetController:
     ) -> dict[int, str]:
         """Matches the machines of *plan* with those that exist, launches the rest, and returns each
         stream's machine."""
-        classes = [stream.klass for stream in self.streams]
+        classes = [stream.class_name for stream in self.streams]
         existing = []
         for machine_id, machine_type in existing_types.items():
             class_counts = Counter(classes[stream] for stream in running[machine_id])
@@ -244,7 +244,7 @@ class FleetController:
             for stream, target_id in targets.items():
                 self.migrations += 1
                 self.state.begin_migration(stream, source_id)
-                self.told(f"{self.streams[stream].name}: {source_id} -> {target_id}")
+                self.report(f"{self.streams[stream].name}: {source_id} -> {target_id}")
 
     def _report_problem(self, message: str, now_s: float) -> None:
         """Reports a recurring problem at most once per minute."""
@@ -254,34 +254,34 @@ class FleetController:
             text: time_s for text, time_s in self._reported_s.items() if now_s - time_s < _REPEAT_S
         }
         self._reported_s[message] = now_s
-        self.told(message)
+        self.report(message)
 
     def _launch(self, machine_type: str, now_s: float) -> str | None:
         """Returns the new machine's id, or None after reporting why there is none."""
         price = self.kinds[machine_type].price
-        if price and not self.budget.may_rent(price, now_s):
+        if price and not self.budget.may_launch(price, now_s):
             message = (
                 f"cannot start a machine of type {machine_type}: the budget of "
                 f"${self.budget.usd:g} is used up"
             )
-            self.trouble = self.trouble or message
+            self.last_failure = self.last_failure or message
             self._report_problem(message, now_s)
             return None
         try:
             machine_id = self.provider.start(machine_type)
         except EdgeError as error:
-            self.trouble = str(error)
+            self.last_failure = str(error)
             self._report_problem(str(error), now_s)
             return None
-        self.told(f"started {machine_id} ({machine_type})")
+        self.report(f"started {machine_id} ({machine_type})")
         return machine_id
 
     def _adopt(self, machine_id: str, type_name: str, now_s: float) -> int:
         """Manages a machine from now on, and pays for it; returns its slot."""
         machine_type, type_index = self.kinds[type_name], list(self.kinds).index(type_name)
         slot = self.state.add_machine(machine_id, type_index, machine_type, now_s)
-        if machine_type.price and not self.budget.knows(machine_id):
-            self.budget.rented(machine_id, machine_type.price, now_s)
+        if machine_type.price and not self.budget.is_billed(machine_id):
+            self.budget.record_launch(machine_id, machine_type.price, now_s)
         return slot
 
     def _replace_leaving_machines(self, hosts: Mapping[str, Host], now_s: float) -> None:
@@ -304,15 +304,15 @@ class FleetController:
         for machine_id, machine in list(self.machines.items()):
             host = hosts.get(machine_id)
             if host is not None and host.state == "booting" and host.reason:
-                self.trouble = f"a machine of type {host.kind} is waiting: {host.reason}"
-                self._report_problem(self.trouble, now_s)
+                self.last_failure = f"a machine of type {host.kind} is waiting: {host.reason}"
+                self._report_problem(self.last_failure, now_s)
             reason = self._loss_reason(machine, host, now_s)
             if reason is None:
                 continue
 
             streams = set(self.state.streams_placed_on(machine_id))
-            self.trouble = f"{machine_id}: {reason}"
-            self.told(f"lost {self.trouble}; {len(streams)} streams move")
+            self.last_failure = f"{machine_id}: {reason}"
+            self.report(f"lost {self.last_failure}; {len(streams)} streams move")
             self._report_lost_state(machine_id, streams.intersection(machine.assigned or ()))
             self._new_losses[machine_id] = streams
             self._stranded_streams |= streams
@@ -330,7 +330,7 @@ class FleetController:
             if not self.streams[stream].stateless and not self.assigner.keeps_state(stream):
                 names.append(self.streams[stream].name)
         if names:
-            self.told(f"{', '.join(names)}: their state was on {machine_id} and is lost")
+            self.report(f"{', '.join(names)}: their state was on {machine_id} and is lost")
 
     def _loss_reason(self, machine: ManagedMachine, host: Host | None, now_s: float) -> str | None:
         """Returns why *machine* counts as lost; None if it does not."""
@@ -339,11 +339,11 @@ class FleetController:
         if host.state == "gone":
             return host.reason
         if host.state == "booting":
-            waited_s = now_s - machine.began_s
+            waited_s = now_s - machine.adopted_s
             if waited_s > (host.boot_limit_s or _BOOT_TIME_FACTOR * self.settings.boot_s):
                 return f"its agent did not start within {waited_s:.0f} s"
             return None
-        silent_s = now_s - machine.heard_s
+        silent_s = now_s - machine.last_response_s
         limit_s = self.silent_s * (_REFUSED_SHARE if machine.refuses else 1.0)
         if machine.unanswered > 1 and silent_s >= limit_s:
             return f"no response for {silent_s:.0f} s"
@@ -355,7 +355,7 @@ class FleetController:
         """Adopts new machines, and lost ones that have responded again."""
         for machine_id in sorted((self._unresponsive - silent) & self._unresponsive_before):
             self._unresponsive.discard(machine_id)
-            self.told(f"{machine_id} is responding again")
+            self.report(f"{machine_id} is responding again")
         self._unresponsive_before = set(self._unresponsive)
         for machine_id, host in hosts.items():
             is_new = machine_id not in self.machines and machine_id not in self._unresponsive
@@ -388,7 +388,7 @@ class FleetController:
                     self.state.begin_migration(move.stream, machine_ids[source])
             route = f"{machine_ids.get(source, 'nowhere')} -> {machine_ids.get(target, 'nowhere')}"
             degraded = ", degraded" if move.stream in decisions.degraded else ""
-            self.told(f"{self.streams[move.stream].name}: {route}{degraded}")
+            self.report(f"{self.streams[move.stream].name}: {route}{degraded}")
 
         if self.provider.spends:
             for slot in decisions.releases:
@@ -414,7 +414,7 @@ class FleetController:
         targets = failover_targets(self.fleet, waiting, sorted(ready_slots), self._is_hard_limit)
         for stream, slot in targets.items():
             self.state.begin_temporary(stream, machine_ids[slot])
-            self.told(f"{self.streams[stream].name}: runs on {machine_ids[slot]} until then")
+            self.report(f"{self.streams[stream].name}: runs on {machine_ids[slot]} until then")
         self._stranded_streams = waiting - targets.keys()
 
     def _report_losses(self, decisions: Decisions) -> None:
@@ -424,7 +424,7 @@ class FleetController:
             waiting = (streams & self._stranded_streams) - degraded
             in_free_capacity = len(streams) - len(degraded) - len(waiting)
             self.losses.append(Loss(machine_id, in_free_capacity, len(degraded), len(waiting)))
-            self.told(str(self.losses[-1]))
+            self.report(str(self.losses[-1]))
         self._new_losses.clear()
 
     def _enforce_budget(self, now_s: float) -> None:
@@ -442,7 +442,7 @@ class FleetController:
                 self._release(machine_id, now_s, "the fleet is cheaper without it")
 
     def _release(self, machine_id: str, now_s: float, reason: str) -> None:
-        self.told(f"released {machine_id}: {reason}")
+        self.report(f"released {machine_id}: {reason}")
         self.state.remove_machine(machine_id)
         self._to_terminate.add(machine_id)
         self._terminate_pending(now_s)
@@ -459,14 +459,14 @@ class FleetController:
             self.budget.returned(machine_id, now_s)
 
 
-def _machine_types(problem: Problem) -> dict[str, RentableMachine]:
+def _machine_types(problem: Problem) -> dict[str, LaunchableType]:
     """Returns the machine types of *problem* in the autoscaler's units, by name."""
     scale = np.array([resource.scale for resource in problem.resources], float)
     types = {}
     for machine in problem.machines:
         capacity = tuple(np.array(machine.capacity) / scale)
         usd_per_hour = machine.microusd / 1e6
-        types[machine.name] = RentableMachine(
+        types[machine.name] = LaunchableType(
             machine.name, capacity, usd_per_hour, limit=machine.limit
         )
     return types
@@ -474,7 +474,7 @@ def _machine_types(problem: Problem) -> dict[str, RentableMachine]:
 
 def _initial_arrays(problem: Problem, streams: Sequence[ManagedStream]) -> RunningFleet:
     """Returns the autoscaler's view of *streams*, without any machine."""
-    class_names = dict.fromkeys(stream.klass for stream in streams)
+    class_names = dict.fromkeys(stream.class_name for stream in streams)
     class_indices = {name: index for index, name in enumerate(class_names)}
     arrays = RunningFleet(
         resources=len(problem.resources),
@@ -482,7 +482,7 @@ def _initial_arrays(problem: Problem, streams: Sequence[ManagedStream]) -> Runni
         machines=_FREE_SLOTS,
         groups=max(len(class_indices), 1),
     )
-    arrays.group[:] = [class_indices[stream.klass] for stream in streams]
+    arrays.group[:] = [class_indices[stream.class_name] for stream in streams]
     arrays.fps[:] = [stream.fps for stream in streams]
     arrays.pixels[:] = [stream.pixels for stream in streams]
     arrays.stateless[:] = [stream.stateless for stream in streams]

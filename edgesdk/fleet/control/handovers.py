@@ -45,11 +45,11 @@ class HandoverJournal:
         check_folder(folder, _FORMAT)
         for file in folder.glob("*.msgpack"):
             try:
-                found = msgspec.msgpack.decode(file.read_bytes(), type=Handover)
+                handover = msgspec.msgpack.decode(file.read_bytes(), type=Handover)
             except (OSError, msgspec.MsgspecError) as error:
                 log.warning("%s: a stream starts without its previous state: %s", file, error)
                 continue
-            self.open[found.stream] = found
+            self.open[handover.stream] = handover
 
     def state(self, stream: str) -> StateBundle | None:
         return self.open[stream].state if stream in self.open else None

@@ -28,21 +28,21 @@ from edgesdk.planner import Plan
 from edgesdk.planner.autoscaler import AnalysisRate
 from edgesdk.planner.plan_file import PlanInput
 
-_TROUBLED_S = 2.0
+_RECHECK_S = 2.0
 _GATHER_S = 0.2  # changes within this time are handled together
 _END_S = 1.7
 # With --duration, give up after this many lost machines or seconds without a running stream.
 _TRIED, _NEVER_S, _NONE_S = 3, 1500.0, 60.0
 
 
-def managed_streams(given: PlanInput, file: Path) -> list[ManagedStream]:
-    """Returns one stream per camera of each class in *given*, which was read from *file*. Paths are
-    relative to the file's directory.
+def managed_streams(plan_input: PlanInput, file: Path) -> list[ManagedStream]:
+    """Returns one stream per camera of each class in *plan_input*, which was read from *file*.
+    Paths are relative to the file's directory.
 
     Raises UsageError if a class has no application or no cameras.
     """
-    found = []
-    for name, entry in given.streams.items():
+    streams = []
+    for name, entry in plan_input.streams.items():
         if not entry.count:
             continue
         if not entry.app or not entry.cameras:
@@ -59,9 +59,9 @@ def managed_streams(given: PlanInput, file: Path) -> list[ManagedStream]:
             place, mark, query = uri.partition("?")
             if "://" not in place and (file.parent / place).exists():
                 uri = f"{(file.parent / place).resolve()}{mark}{query}"
-            found.append(
+            streams.append(
                 ManagedStream(
-                    klass=name,
+                    class_name=name,
                     camera=camera,
                     uri=uri,
                     app=app,
@@ -71,17 +71,17 @@ def managed_streams(given: PlanInput, file: Path) -> list[ManagedStream]:
                     keyframes=entry.keyframes,
                 )
             )
-    return found
+    return streams
 
 
-def planned_cameras(found: Plan, streams: list[ManagedStream]) -> dict[str, str]:
+def planned_cameras(plan: Plan, streams: list[ManagedStream]) -> dict[str, str]:
     """Returns the machine of each ``class/camera``, as a new fleet would place them."""
-    left: dict[str, list[str]] = {}
+    unplaced: dict[str, list[str]] = {}
     for stream in streams:
-        left.setdefault(stream.klass, []).append(stream.camera)
+        unplaced.setdefault(stream.class_name, []).append(stream.camera)
     return {
-        f"{name}/{left[name].pop()}": machine.id
-        for machine in found.machines
+        f"{name}/{unplaced[name].pop()}": machine.id
+        for machine in plan.machines
         for name, count in machine.streams.items()
         for _ in range(count)
     }
@@ -89,18 +89,19 @@ def planned_cameras(found: Plan, streams: list[ManagedStream]) -> dict[str, str]
 
 def manage_fleet(
     live: FleetController,
-    found: Plan,
+    plan: Plan,
     period: float,
     duration: float | None,
     stop: threading.Event,
-    tell: Callable[[str], object],
+    report: Callable[[str], object],
     *,
     changed: threading.Event | None = None,
     resume: bool = False,
     on_settled: Callable[[], object] = lambda: None,
 ) -> None:
-    """Applies *found* and manages the fleet until *stop* is set, or for *duration* seconds after
-    the first stream starts. *period* is the interval of checks in seconds; *tell* receives events.
+    """Applies *plan* and manages the fleet until *stop* is set, or for *duration* seconds after
+    the first stream starts. *period* is the interval of checks in seconds; *report* receives
+    events.
 
     changed: is set when a machine changes its state, which is then handled at once.
     resume: see :meth:`FleetController.carry_out`.
@@ -108,31 +109,31 @@ def manage_fleet(
     """
     if duration == 0:
         return
-    live.carry_out(found, time.monotonic(), resume=resume)
-    began, settled, end = time.monotonic(), False, math.inf
+    live.carry_out(plan, time.monotonic(), resume=resume)
+    start_s, settled, end = time.monotonic(), False, math.inf
     # Each change causes a step, so querying every machine in each would cost their number squared.
     fresh_s = 0.0 if changed is None else 0.9 * period
     while time.monotonic() < end:
         live.step(time.monotonic(), fresh_s=fresh_s)
-        if duration is not None and end == math.inf and live.works:
+        if duration is not None and end == math.inf and live.has_started_streams:
             end = time.monotonic() + duration
         if duration is not None and end == math.inf:
-            _give_up(live, time.monotonic() - began)
+            _give_up(live, time.monotonic() - start_s)
         if isinstance(live.budget, Account):
             live.budget.keep()
         is_settled = live.settled
         if is_settled and not settled:
             settled = True
             on_settled()
-            tell(
+            report(
                 f"all {len(live.streams)} streams are assigned to a machine"
                 if live.streams
                 else "the plan has no streams: the assigned ones are removed from every machine"
             )
         # Poll faster while streams are starting.
         pause = period if settled else min(period, 0.5)
-        if live.troubled or not is_settled or live.drainer.machines:
-            pause = min(pause, _TROUBLED_S)
+        if live.has_missed_response or not is_settled or live.drainer.machines:
+            pause = min(pause, _RECHECK_S)
         if _wait(min(pause, max(0.0, end - time.monotonic())), stop, changed):
             break
 
@@ -152,40 +153,42 @@ def _give_up(live: FleetController, seconds: float) -> None:
     """Raises ProviderError if no stream has started after *seconds* and a retry is unlikely to
     help.
     """
-    most = _NEVER_S if live.machines else _NONE_S
-    if len(live.losses) >= _TRIED or seconds > most:
-        raise ProviderError(f"no machine took a stream within {seconds:.0f} s: {live.trouble}")
+    limit_s = _NEVER_S if live.machines else _NONE_S
+    if len(live.losses) >= _TRIED or seconds > limit_s:
+        raise ProviderError(f"no machine took a stream within {seconds:.0f} s: {live.last_failure}")
 
 
-def release_machines(source: Provider, account: Budget, tell: Callable[[str], object]) -> None:
+def release_machines(source: Provider, account: Budget, report: Callable[[str], object]) -> None:
     """Terminates all machines, retrying until it succeeds."""
-    given: set[str] = set()
+    terminated: set[str] = set()
     while True:
-        left, trouble = set[str](), ""
+        remaining, failure = set[str](), ""
         try:
-            left = source.hosts().keys() - given  # a stopped instance still has a billed disk
+            remaining = (
+                source.hosts().keys() - terminated
+            )  # a stopped instance still has a billed disk
         except ProviderError as error:
-            trouble = str(error)
+            failure = str(error)
         with account.batched():
-            for machine in sorted(left):
+            for machine in sorted(remaining):
                 try:
                     source.stop(machine)
                 except ProviderError as error:
-                    trouble = str(error)
+                    failure = str(error)
                     continue
-                given.add(machine)
+                terminated.add(machine)
                 account.returned(machine, time.monotonic())
-                tell(f"terminated {machine}")
-        if not trouble:
+                report(f"terminated {machine}")
+        if not failure:
             return
-        tell(f"{trouble}; the instances are still running and billed: retrying")
-        time.sleep(_TROUBLED_S)  # between two tries at a cloud that is down
+        report(f"{failure}; the instances are still running and billed: retrying")
+        time.sleep(_RECHECK_S)  # between two tries at a cloud that is down
 
 
 def final_report(document: ManageDocument, live: FleetController, seconds: float) -> ManageDocument:
     rates: dict[str, list[AnalysisRate]] = {}
     for slot, rate in live.rates.items():
-        rates.setdefault(live.streams[slot].klass, []).append(rate)
+        rates.setdefault(live.streams[slot].class_name, []).append(rate)
     return msgspec.structs.replace(
         document,
         where=live.where(),
@@ -193,11 +196,11 @@ def final_report(document: ManageDocument, live: FleetController, seconds: float
         eta=fmean(rate.eta for rate in live.rates.values()) if rates else None,
         programs={
             name: RateDocument(
-                eta=fmean(rate.eta for rate in found),
-                short_of_machine=sum(rate.cause == "machine" for rate in found),
-                short_outside=sum(rate.cause == "outside" for rate in found),
+                eta=fmean(rate.eta for rate in app_rates),
+                short_of_machine=sum(rate.cause == "machine" for rate in app_rates),
+                short_outside=sum(rate.cause == "outside" for rate in app_rates),
             )
-            for name, found in rates.items()
+            for name, app_rates in rates.items()
         },
         losses=live.losses,
         spent_usd=live.budget.committed(time.monotonic()),
@@ -212,16 +215,16 @@ def collecting_results(
     folder: Path,
     jobs: list[str],
     stop: threading.Event,
-    tell: Callable[[str], object],
+    report: Callable[[str], object],
 ) -> Iterator[tuple[Provider, Ask]]:
     """Collects the results of *jobs* from the machines of *source* into *folder*, and yields the
     provider and a request function. Closes *source* within two seconds of *stop*.
     """
-    asked_at: list[float] = []
+    stop_times: list[float] = []
 
     def note_stop() -> None:
         stop.wait()
-        asked_at.append(time.monotonic())
+        stop_times.append(time.monotonic())
 
     # An unresponsive machine may already have used part of the two seconds.
     threading.Thread(target=note_stop, daemon=True).start()
@@ -233,10 +236,10 @@ def collecting_results(
 
     file = folder / "results.jsonl"
     with closing(ResultFile(file)) as results:
-        tell(f"writing results to {file}")
+        report(f"writing results to {file}")
         fetching = ResultProvider(source, ask, jobs, results.keep)
         try:
             yield fetching, ask
         finally:
-            left = asked_at[0] + _END_S - time.monotonic() if asked_at else 1.6
-            fetching.close(max(0.3, left))
+            remaining_s = stop_times[0] + _END_S - time.monotonic() if stop_times else 1.6
+            fetching.close(max(0.3, remaining_s))

@@ -26,7 +26,7 @@ from edgesdk.planner.problem import Problem
 from edgesdk.support.node_requests import fan_out
 from edgesdk.support.snapshot import ApplicationHealth
 
-_LEAST_S = 4.0
+_MIN_INTERVAL_S = 4.0
 
 
 def status_of(ask: Ask, host: Host) -> MemberStatus:
@@ -43,12 +43,12 @@ def statuses(ask: Ask, hosts: Sequence[Host]) -> dict[str, MemberStatus | EdgeEr
     return {host.id: outcomes[host] for host in hosts}
 
 
-def has_restarted(before: MemberStatus, seen: MemberStatus, apart_s: float) -> bool:
+def has_restarted(before: MemberStatus, after: MemberStatus, apart_s: float) -> bool:
     """Returns whether two statuses, at least *apart_s* seconds apart, are of different processes.
 
     The uptime decides where the pid cannot: in a container it is always the same.
     """
-    return before.pid != seen.pid or seen.seconds < max(before.seconds, 0.9 * apart_s)
+    return before.pid != after.pid or after.seconds < max(before.seconds, 0.9 * apart_s)
 
 
 class FleetObserver:
@@ -65,15 +65,15 @@ class FleetObserver:
         problem: Problem,
         state: FleetState,
         ask: Ask,
-        told: Callable[[str], None],
+        report: Callable[[str], None],
         warm_s: float,
     ) -> None:
         streams = state.streams
         self._state, self._streams = state, streams
-        self._ask, self._told, self._warm_s = ask, told, warm_s
+        self._ask, self._report, self._warm_s = ask, report, warm_s
         scale = np.array([r.scale for r in problem.resources], float)
         classes = {c.name: c for c in problem.classes}
-        needs = np.array([classes[s.klass].needs for s in streams], float)
+        needs = np.array([classes[s.class_name].needs for s in streams], float)
         self.planned: NDArray[np.float64] = needs.reshape(len(streams), len(scale)) / scale
         self.measured = self.planned.copy()
         self.rates: dict[int, AnalysisRate] = {}
@@ -84,19 +84,21 @@ class FleetObserver:
 
     def running(self, hosts: Sequence[Host]) -> dict[str, list[int]]:
         """Returns the slots of the streams that an earlier manager gave to each of *hosts*."""
-        slots = {(stream.klass, stream.camera): slot for slot, stream in enumerate(self._streams)}
+        slots = {
+            (stream.class_name, stream.camera): slot for slot, stream in enumerate(self._streams)
+        }
         live = [host for host in hosts if host.live_address]
         answers = statuses(self._ask, live)
         # The streams of a machine that does not answer would be started elsewhere, so ask twice.
         answers |= statuses(self._ask, [h for h in live if isinstance(answers[h.id], EdgeError)])
-        found: dict[str, list[int]] = {host.id: [] for host in hosts}
-        for id_, seen in answers.items():
-            if isinstance(seen, MemberStatus):
-                here = {
-                    (s.app, s.camera) for s in seen.streams if s.camera_state not in ("", "ended")
+        streams_by_host: dict[str, list[int]] = {host.id: [] for host in hosts}
+        for id_, status in answers.items():
+            if isinstance(status, MemberStatus):
+                running_here = {
+                    (s.app, s.camera) for s in status.streams if s.camera_state not in ("", "ended")
                 }
-                found[id_] = sorted(slots[key] for key in here if key in slots)
-        return found
+                streams_by_host[id_] = sorted(slots[key] for key in running_here if key in slots)
+        return streams_by_host
 
     def poll(
         self,
@@ -117,111 +119,113 @@ class FleetObserver:
         ids = [
             id_
             for id_, machine in machines.items()
-            if not fresh_s or machine.unanswered or now_s - machine.heard_s >= fresh_s
+            if not fresh_s or machine.unanswered or now_s - machine.last_response_s >= fresh_s
         ]
         ids += sorted(also - machines.keys())
         ready = [hosts[id_] for id_ in ids if id_ in hosts and hosts[id_].state == "ready"]
         silent = set()
-        asked_s, answers = time.monotonic(), statuses(self._ask, ready)
+        request_s, answers = time.monotonic(), statuses(self._ask, ready)
         answered_s = time.monotonic()
         placed = self._state.arrays.streams_by_machine() if answers else {}
-        for id_, seen in answers.items():
+        for id_, status in answers.items():
             if id_ not in machines:
-                if isinstance(seen, EdgeError):
+                if isinstance(status, EdgeError):
                     silent.add(id_)
                 continue
             machine = machines[id_]
-            if isinstance(seen, EdgeError):
-                machine.refuses = isinstance(seen, PeerError) and seen.cause == "not listening"
+            if isinstance(status, EdgeError):
+                machine.refuses = isinstance(status, PeerError) and status.cause == "not listening"
                 machine.unanswered += 1
                 if machine.unanswered == 1:
-                    self._told(f"{id_} does not report its state: {seen}")
+                    self._report(f"{id_} does not report its state: {status}")
                 continue
-            machine.unanswered, machine.heard_s = 0, now_s
-            before, then = machine.seen, machine.at_s
+            machine.unanswered, machine.last_response_s = 0, now_s
+            before, before_s = machine.status, machine.at_s
             is_same = before is not None and not has_restarted(
-                before, seen, asked_s - machine.received_s
+                before, status, request_s - machine.received_s
             )
-            if is_same and now_s - then < _LEAST_S:
+            if is_same and now_s - before_s < _MIN_INTERVAL_S:
                 continue  # a few frames more or less would be a large share of so short a time
-            machine.seen, machine.at_s, machine.received_s = seen, now_s, answered_s
+            machine.status, machine.at_s, machine.received_s = status, now_s, answered_s
             if before is None:
                 continue
             if not is_same:
                 self._state.forget_assignment(id_)
             elif id_ not in standing_in:
-                self._compare(machine, placed.get(machine.slot, []), before, seen, now_s - then)
+                self._compare(
+                    machine, placed.get(machine.slot, []), before, status, now_s - before_s
+                )
         return silent
 
-    def _faulty(self, before: MemberStatus, seen: MemberStatus) -> dict[str, bool]:
+    def _faulty(self, before: MemberStatus, after: MemberStatus) -> dict[str, bool]:
         """Reports and returns the applications whose own code has failed between two statuses, each
         with whether it was quarantined all that time."""
-        found = {}
-        for app, now in seen.health.items():
-            then = before.health.get(app, ApplicationHealth())
-            key = seen.node, app
-            if now.is_faulty or then.is_faulty or now.restarts > then.restarts:
-                found[app] = now.state == then.state == "quarantined"
+        faulty = {}
+        for app, now in after.health.items():
+            earlier = before.health.get(app, ApplicationHealth())
+            key = after.node, app
+            if now.is_faulty or earlier.is_faulty or now.restarts > earlier.restarts:
+                faulty[app] = now.state == earlier.state == "quarantined"
                 if now.error and self._reported.get(key) != now.state:
                     self._reported[key] = now.state
                     state = now.state if now.is_faulty else "running again after a failure"
                     cause = ": ".join(filter(None, (now.operator, now.error)))
-                    self._told(
-                        f"application {app} is {state} on {seen.node} ({cause}); its own code is "
+                    self._report(
+                        f"application {app} is {state} on {after.node} ({cause}); its own code is "
                         "at fault, so it is not moved and no machine is added for it"
                     )
             else:
                 self._reported.pop(key, None)
-        return found
+        return faulty
 
     def _compare(
         self,
         machine: ManagedMachine,
-        mine: list[int],
+        slots: list[int],
         before: MemberStatus,
-        seen: MemberStatus,
+        after: MemberStatus,
         seconds: float,
     ) -> None:
-        if before.machine is None or seen.machine is None or not mine:
+        if before.machine is None or after.machine is None or not slots:
             return
-        then = {(s.app, s.camera): s for s in before.streams}
-        now = {(s.app, s.camera): s for s in seen.streams}
-        faulty = self._faulty(before, seen)
-        for slot in mine:
+        earlier = {(s.app, s.camera): s for s in before.streams}
+        now = {(s.app, s.camera): s for s in after.streams}
+        faulty = self._faulty(before, after)
+        for slot in slots:
             stream = self._streams[slot]
-            key = (stream.klass, stream.camera)
-            if key in then and key in now:
-                a, b = then[key], now[key]
-                looked = FramesSeen(
+            key = (stream.class_name, stream.camera)
+            if key in earlier and key in now:
+                a, b = earlier[key], now[key]
+                frames = FramesSeen(
                     seconds=seconds,
                     captured=b.captured - a.captured,
                     analysed=(b.ok + b.late + b.held) - (a.ok + a.late + a.held),
                     missed=(b.dropped + b.failed) - (a.dropped + a.failed),
                     streaming=b.camera_state == "streaming",
                 )
-                self.rates[slot] = analysis_rate(looked, stream.fps)
-                if stream.klass in faulty:
+                self.rates[slot] = analysis_rate(frames, stream.fps)
+                if stream.class_name in faulty:
                     self.rates[slot] = AnalysisRate(self.rates[slot].eta, "outside")
-        if any(self._streams[slot].klass in faulty for slot in mine):
+        if any(self._streams[slot].class_name in faulty for slot in slots):
             # A worker that spins or leaks distorts the whole machine's figures; one that is
             # quarantined uses nothing, and its streams keep their place for a corrected version.
             is_distorted = not all(faulty.values())
-            reset = [s for s in mine if is_distorted or self._streams[s].klass in faulty]
+            reset = [s for s in slots if is_distorted or self._streams[s].class_name in faulty]
             self.measured[reset] = self.planned[reset]
-            mine = sorted(set(mine) - set(reset))
-            if not mine:
+            slots = sorted(set(slots) - set(reset))
+            if not slots:
                 return
         used: dict[Any, float] = {
-            self._cpu: (seen.machine.cpu_seconds - before.machine.cpu_seconds) / seconds,
-            self._memory: seen.machine.memory / 1e9,
+            self._cpu: (after.machine.cpu_seconds - before.machine.cpu_seconds) / seconds,
+            self._memory: after.machine.memory / 1e9,
         }
         for resource, amount in used.items():
             if resource is None or machine.at_s - machine.assigned_s < self._warm_s:
                 continue
-            shares = self.planned[mine, resource]
+            shares = self.planned[slots, resource]
             total = float(shares.sum())
-            for slot, share in zip(mine, shares, strict=True):
-                part = amount * (float(share) / total if total else 1 / len(mine))
+            for slot, share in zip(slots, shares, strict=True):
+                part = amount * (float(share) / total if total else 1 / len(slots))
                 if resource == self._cpu and slot in self.rates:
                     part = hidden_need(part, self.rates[slot])
                 self.measured[slot, resource] = part
@@ -242,5 +246,5 @@ class Loss:
             (self.degraded, "run at a reduced rate, as do others, until a machine is available"),
             (self.waiting, "are waiting for a machine to boot"),
         )
-        said = [f"{count} {words}" for count, words in parts if count]
-        return f"{self.machine}: {', '.join(said) or 'it had no streams'}"
+        phrases = [f"{count} {phrase}" for count, phrase in parts if count]
+        return f"{self.machine}: {', '.join(phrases) or 'it had no streams'}"

@@ -10,7 +10,7 @@ from numpy.typing import NDArray
 
 from edgesdk.planner.autoscaler import RunningFleet
 
-_MOST_SHARE = 2.0
+_MAX_SHARE = 2.0
 """The maximum demand for a resource that can be throttled, such as CPU, relative to capacity."""
 
 
@@ -24,40 +24,42 @@ def failover_targets(
     """
     slots = np.array(ready, np.int64)
     used, capacity = fleet.used()[slots], np.maximum(fleet.capacity[slots], 1e-12)
-    most = np.where(hard, 1.0, _MOST_SHARE)
-    found: dict[int, int] = {}
+    max_share = np.where(hard, 1.0, _MAX_SHARE)
+    targets: dict[int, int] = {}
     for stream in sorted(lost, key=lambda s: float(fleet.need[s].sum())):
         share = (used + fleet.need[stream]) / capacity
-        worst = np.where((share <= most).all(axis=1), share.max(axis=1, initial=0.0), np.inf)
+        worst = np.where((share <= max_share).all(axis=1), share.max(axis=1, initial=0.0), np.inf)
         if np.isfinite(worst).any():
             best = int(np.argmin(worst))
-            found[stream] = ready[best]
+            targets[stream] = ready[best]
             used[best] += fleet.need[stream]
-    return found
+    return targets
 
 
 def planned_places(
-    classes: Sequence[str], wanted: Mapping[str, Counter[str]], running: Mapping[str, Sequence[int]]
+    classes: Sequence[str],
+    planned_counts: Mapping[str, Counter[str]],
+    running: Mapping[str, Sequence[int]],
 ) -> dict[int, str]:
     """Returns the machine of each stream, by slot. Streams without room are omitted.
 
     classes: the class of each stream.
-    wanted: how many streams of each class the plan gives each machine.
+    planned_counts: how many streams of each class the plan gives each machine.
     running: the streams that run on each machine. They stay where they are if the plan allows it.
     """
-    room = {id_: Counter(counts) for id_, counts in wanted.items()}
+    room = {id_: Counter(counts) for id_, counts in planned_counts.items()}
     places: dict[int, str] = {}
     for id_, counts in room.items():
         for stream in running.get(id_, ()):
             if stream not in places and counts[classes[stream]] > 0:
                 counts[classes[stream]] -= 1
                 places[stream] = id_
-    left: dict[str, list[int]] = {}
+    unplaced: dict[str, list[int]] = {}
     for stream, name in enumerate(classes):
         if stream not in places:
-            left.setdefault(name, []).append(stream)
+            unplaced.setdefault(name, []).append(stream)
     for id_, counts in room.items():
         for name, count in counts.items():
-            queue = left.get(name, [])
+            queue = unplaced.get(name, [])
             places.update((queue.pop(), id_) for _ in range(min(count, len(queue))))
     return places

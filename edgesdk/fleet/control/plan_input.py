@@ -22,28 +22,28 @@ def problem_and_input(file: Path) -> tuple[Problem, PlanInput]:
     """Reads a plan file and returns the problem with its parsed input. Raises ConfigError."""
     text = plan_file_text(file)
     form: Literal["json", "toml"] = "json" if _is_json(file, text) else "toml"
-    given = read_plan_input(text, file=str(file), form=form, prices=current_prices)
-    return problem_of(given, estimate=profile_estimator(file.parent)), given
+    plan_input = read_plan_input(text, file=str(file), form=form, prices=current_prices)
+    return problem_of(plan_input, estimate=profile_estimator(file.parent)), plan_input
 
 
 def read_problem(
-    file: Path, scenario: str | None, *, every: bool
+    file: Path, scenario: str | None, *, all_types: bool
 ) -> tuple[Problem, PlanInput | None]:
     """Returns the problem in *file* and its parsed input, which is None for a scenario file.
 
-    every: offer a scenario all machine types in the file, not only its own.
+    all_types: offer a scenario all machine types in the file, not only its own.
     """
     text = plan_file_text(file)
     if not (_is_json(file, text) and '"instance_types"' in text and '"scenarios"' in text):
-        found = problem_and_input(file)
+        problem_with_input = problem_and_input(file)
         if scenario is not None:
             raise UsageError(f"--scenario {scenario}: {file} has no scenarios")
-        return found
+        return problem_with_input
     scenarios = read_scenarios(text, file=str(file))
     names = list(scenarios.scenarios)
     if scenario is None and len(names) != 1:
         raise UsageError(f"{file} has scenarios {', '.join(names)}: name one with --scenario")
-    return scenario_problem(scenarios, scenario or names[0], all_types=every), None
+    return scenario_problem(scenarios, scenario or names[0], all_types=all_types), None
 
 
 def restrict_problem(
@@ -61,24 +61,31 @@ def restrict_problem(
                 f"--target {target}: expected a fraction above 0 and at most 1, such as 0.7"
             )
         problem = replace(problem, target_ppm=round(target * PPM))
-    known = [m.name for m in problem.machines]
-    given: dict[str, int] = {}
+    type_names = [m.name for m in problem.machines]
+    limit_by_type: dict[str, int] = {}
     for text in limits:
         name, _, number = text.rpartition("=")
         if not number.isdigit() or len(number) > 9:
             raise UsageError(f"--limit {text!r}: expected TYPE=N, such as c4.xlarge=5")
-        given[name] = int(number)
-    wanted = known if types in (None, "all") else [t.strip() for t in str(types).split(",")]
-    for name in (*wanted, *given):
-        if name not in known:
-            raise UsageError(f"there is no machine type {name!r} in {file}: {', '.join(known)}")
-    if types is None and given:  # the scenario's own types, plus those named in --limit
-        wanted = [*(m.name for m in read_problem(file, scenario, every=False)[0].machines), *given]
-    machines = [m for m in problem.machines if m.name in wanted]
+        limit_by_type[name] = int(number)
+    selected_types = (
+        type_names if types in (None, "all") else [t.strip() for t in str(types).split(",")]
+    )
+    for name in (*selected_types, *limit_by_type):
+        if name not in type_names:
+            raise UsageError(
+                f"there is no machine type {name!r} in {file}: {', '.join(type_names)}"
+            )
+    if types is None and limit_by_type:  # the scenario's own types, plus those named in --limit
+        selected_types = [
+            *(m.name for m in read_problem(file, scenario, all_types=False)[0].machines),
+            *limit_by_type,
+        ]
+    machines = [m for m in problem.machines if m.name in selected_types]
     names = frozenset(m.name for m in machines)
     return replace(
         problem,
-        machines=tuple(replace(m, limit=given.get(m.name, m.limit)) for m in machines),
+        machines=tuple(replace(m, limit=limit_by_type.get(m.name, m.limit)) for m in machines),
         classes=tuple(
             c if c.machines is None else replace(c, machines=c.machines & names)
             for c in problem.classes

@@ -12,11 +12,11 @@ from edgesdk.runtime.programs import PackedProgram, pack_program, upload_program
 class ProgramSender:
     """Deploys programs to machines. Not thread-safe.
 
-    *told* receives warnings, such as for a machine that does not accept programs.
+    *report* receives warnings, such as for a machine that does not accept programs.
     """
 
-    def __init__(self, ask: Ask, told: Callable[[str], None] = lambda words: None) -> None:
-        self._ask, self._told = ask, told
+    def __init__(self, ask: Ask, report: Callable[[str], None] = lambda message: None) -> None:
+        self._ask, self._report = ask, report
         self._packed: dict[str, PackedProgram | None] = {}
         self._refused: set[tuple[str, int]] = set()
 
@@ -27,7 +27,7 @@ class ProgramSender:
             if app not in self._packed:
                 self._packed[app] = packed = pack_program(app)
                 for path, reason in packed.left_out.items() if packed else ():
-                    self._told(f"{app}: {path} is not uploaded: {reason}")
+                    self._report(f"{app}: {path} is not uploaded: {reason}")
 
     def send(self, machine: tuple[str, int], app: str) -> str:
         """Deploys the application *app* to *machine*, and returns its name there.
@@ -47,6 +47,6 @@ class ProgramSender:
                 raise
             if machine not in self._refused:
                 self._refused.add(machine)
-                self._told(f"{error}; {app} must already be installed on that machine")
+                self._report(f"{error}; {app} must already be installed on that machine")
             return app
         return packed.address

@@ -38,14 +38,14 @@ class ResultFile:
     def __init__(self, path: Path) -> None:
         path.parent.mkdir(parents=True, exist_ok=True)
         # Results that an earlier manager wrote but did not acknowledge before it exited.
-        self._known = read_tail([str(path)]).keys
+        self._written_keys = read_tail([str(path)]).keys
         self._sink = JsonLinesSink(path)
         self._sink.start()
 
     def keep(self, records: Sequence[ResultRecord]) -> None:
         """Writes the *records* that are not yet in the file. Raises SinkError."""
         for record in records:
-            if key_of(record) not in self._known:
+            if key_of(record) not in self._written_keys:
                 self._sink.put(record)
         if not self._sink.flush(_WRITTEN_S):
             raise SinkError(f"results are waiting to be written: {self._sink.stats().last_error}")
@@ -70,7 +70,7 @@ class ResultProvider:
         self._hosts: Mapping[str, Host] = {}
         self._offsets: dict[tuple[str, str], int] = {}
         self._fetching: dict[str, threading.Lock] = {}
-        self._keeping = threading.Lock()
+        self._write_lock = threading.Lock()
         self._waits_s: dict[str, float] = {}  # until when a stop may be put off
         self._stopped: set[str] = set()  # since the last listing
         self._stop = threading.Event()
@@ -144,11 +144,13 @@ class ResultProvider:
             raise
         try:
             batch = msgspec.convert(answer, ResultBatch)
-            records = [msgspec.msgpack.decode(one, type=ResultRecord) for one in batch.records]
+            records = [
+                msgspec.msgpack.decode(packed, type=ResultRecord) for packed in batch.records
+            ]
         except msgspec.MsgspecError as error:
             raise SinkError(f"{host.id}: malformed results: {error}") from None
         if records:
-            with self._keeping:
+            with self._write_lock:
                 self._keep(records)
         self._offsets[key] = batch.offset
         if batch.discarded > self.discarded.get(key, 0):

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from edgesdk.cluster.status import MemberStatus
-from edgesdk.planner.autoscaler import NOWHERE, RentableMachine, RunningFleet
+from edgesdk.planner.autoscaler import NOWHERE, LaunchableType, RunningFleet
 
 
 @dataclass(frozen=True, slots=True)
@@ -20,7 +20,7 @@ class ManagedStream:
     chooses.
     """
 
-    klass: str
+    class_name: str
     camera: str
     uri: str
     app: str
@@ -32,27 +32,27 @@ class ManagedStream:
 
     @property
     def name(self) -> str:
-        return f"{self.klass}/{self.camera}"
+        return f"{self.class_name}/{self.camera}"
 
 
 @dataclass(eq=False)
 class ManagedMachine:
     """The state of a machine. The fields that describe its responses belong to the observer.
 
-    *unanswered* counts consecutive missed responses, *heard_s* is the time of the last response,
-    and *refuses* is true if the machine is up but no agent listens.
+    *unanswered* counts consecutive missed responses, *last_response_s* is the time of the last
+    response, and *refuses* is true if the machine is up but no agent listens.
     """
 
     slot: int
     assigned: tuple[int, ...] | None = None
     """The streams of its last assignment; None before the first."""
-    seen: MemberStatus | None = None
+    status: MemberStatus | None = None
     at_s: float = 0.0
     received_s: float = 0.0
-    """When *seen* had arrived, on the monotonic clock."""
+    """When *status* had arrived, on the monotonic clock."""
     assigned_s: float = 0.0
-    began_s: float = 0.0
-    heard_s: float = 0.0
+    adopted_s: float = 0.0
+    last_response_s: float = 0.0
     unanswered: int = 0
     refuses: bool = False
 
@@ -107,25 +107,25 @@ class FleetState:
         return placed
 
     def add_machine(
-        self, machine_id: str, type_index: int, machine_type: RentableMachine, now_s: float
+        self, machine_id: str, type_index: int, machine_type: LaunchableType, now_s: float
     ) -> int:
         """Returns the slot of the new machine."""
         arrays = self.arrays
         arrays.reserve(1)
-        slot = int(np.argmin(arrays.there))
-        arrays.there[slot] = True
+        slot = int(np.argmin(arrays.present))
+        arrays.present[slot] = True
         arrays.kind[slot] = type_index
         arrays.capacity[slot] = machine_type.capacity
         arrays.price[slot] = machine_type.price
-        arrays.began_s[slot] = now_s
-        self._machines[machine_id] = ManagedMachine(slot, began_s=now_s, heard_s=now_s)
+        arrays.launched_s[slot] = now_s
+        self._machines[machine_id] = ManagedMachine(slot, adopted_s=now_s, last_response_s=now_s)
         return slot
 
     def remove_machine(self, machine_id: str) -> None:
         """Removes a machine, which leaves its streams unplaced."""
         arrays, slot = self.arrays, self._machines.pop(machine_id).slot
         arrays.machine[arrays.machine == slot] = NOWHERE
-        arrays.there[slot] = False
+        arrays.present[slot] = False
         arrays.capacity[slot] = arrays.price[slot] = 0
 
     def place(self, stream: int, slot: int, *, moved_s: float | None = None) -> None:

@@ -36,7 +36,7 @@ class User(msgspec.Struct, frozen=True):
     most_usd: float | None = None
     tag: str = ""
 
-    def may(self, role: str) -> bool:
+    def has_role(self, role: str) -> bool:
         return ROLES.index(self.role) >= ROLES.index(role)
 
 
@@ -63,8 +63,10 @@ class Accounts(Passwords):
         query = "SELECT 1 FROM user WHERE role = 'admin' AND password IS NOT NULL"
         if self._database.read.execute(query).fetchone():
             return ""
-        found = self._database.read.execute("SELECT id FROM user WHERE name = 'admin'").fetchone()
-        return self.invite(found[0]) if found else self.add("admin", "admin")
+        user_row = self._database.read.execute(
+            "SELECT id FROM user WHERE name = 'admin'"
+        ).fetchone()
+        return self.invite(user_row[0]) if user_row else self.add("admin", "admin")
 
     def add(
         self,
@@ -98,8 +100,8 @@ class Accounts(Passwords):
         row = self._database.read.execute(
             "SELECT * FROM user WHERE token = ?", [hash_secret(token)]
         )
-        found = row.fetchone()
-        return _user(found) if found else None
+        user_row = row.fetchone()
+        return _user(user_row) if user_row else None
 
     def new_token(self, user: int) -> str:
         """Creates an API token, replacing the previous one."""
@@ -114,9 +116,9 @@ class Accounts(Passwords):
     def tags(self) -> set[str]:
         """Returns the tags to which accounts are confined."""
         rows = self._database.read.execute("SELECT tag FROM user WHERE role != 'admin'")
-        return {word for (tag,) in rows for word in tag.split()}
+        return {name for (tag,) in rows for name in tag.split()}
 
-    def listed(self) -> list[dict[str, Any]]:
+    def describe_all(self) -> list[dict[str, Any]]:
         """Describes all accounts, without secrets."""
         rows = self._database.read.execute("SELECT * FROM user ORDER BY name")
         return [
@@ -142,12 +144,12 @@ class Accounts(Passwords):
         The tag of an account that becomes an admin applies again if it loses that role. Raises
         PortalError, also where no admin would be left.
         """
-        given = {"role": role, "most_cameras": most_cameras, "most_usd": most_usd, "tag": tag}
+        requested = {"role": role, "most_cameras": most_cameras, "most_usd": most_usd, "tag": tag}
         with self._database.write() as rows:
             row = rows.execute("SELECT role FROM user WHERE id = ?", [user]).fetchone()
             if row is None:
                 raise PortalError(f"there is no account {user}", status=404)
-            changes = {name: value for name, value in given.items() if value is not UNSET}
+            changes = {name: value for name, value in requested.items() if value is not UNSET}
             settings = _checked(**{"role": row["role"], **changes})
             names = ", ".join(f"{name} = :{name}" for name in settings)
             done = rows.execute(f"UPDATE user SET {names} WHERE id = :id", {**settings, "id": user})
@@ -181,11 +183,11 @@ def _checked(**settings: Any) -> dict[str, Any]:
 def _check_left(rows: sqlite3.Connection, changed: int, user: int) -> None:
     if not changed:
         raise PortalError(f"there is no account {user}", status=404)
-    left = "SELECT 1 FROM user WHERE role = 'admin' AND password IS NOT NULL"
-    if not rows.execute(left).fetchone():
+    any_admin = "SELECT 1 FROM user WHERE role = 'admin' AND password IS NOT NULL"
+    if not rows.execute(any_admin).fetchone():
         raise PortalError("this would leave the portal without an admin: add another admin first")
 
 
 def _user(row: sqlite3.Row) -> User:
     user = User(*(row[name] for name in User.__struct_fields__))
-    return msgspec.structs.replace(user, tag="") if user.may("admin") else user
+    return msgspec.structs.replace(user, tag="") if user.has_role("admin") else user

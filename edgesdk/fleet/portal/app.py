@@ -49,7 +49,7 @@ def make_portal_app(portal: Portal, *, names: Iterable[str] = ()) -> ASGIApp:
     *names* are the host names under which a local reverse proxy serves the portal over HTTPS.
     Without them, only requests addressed to localhost are accepted.
     """
-    behind = {name.lower() for name in names}
+    proxy_hosts = {name.lower() for name in names}
 
     def page(name: str) -> Callable[[Request], Awaitable[Response]]:
         frame = Template(_read_file("frame.html").decode())
@@ -85,8 +85,10 @@ def make_portal_app(portal: Portal, *, names: Iterable[str] = ()) -> ASGIApp:
     async def failed(request: Request, error: Exception) -> Response:
         if isinstance(error, EdgeError):
             status = error.status if isinstance(error, PortalError) else 502
-            words = str(error) if isinstance(error, PortalError) else without_addresses(str(error))
-            return _json({"error": redact(words)}, status)
+            message = (
+                str(error) if isinstance(error, PortalError) else without_addresses(str(error))
+            )
+            return _json({"error": redact(message)}, status)
         _log.error("%s: %s: %s", request.url.path, type(error).__name__, redact(str(error)))
         return _json({"error": "internal error; see the portal's log"}, 500)
 
@@ -96,13 +98,13 @@ def make_portal_app(portal: Portal, *, names: Iterable[str] = ()) -> ASGIApp:
             routing.Route("/login", login_page),
             routing.Route("/page/{name}", static),
             routing.Route("/page/vendor/{name}", static),
-            *sign_in_routes(portal.accounts, _COOKIE, behind),
+            *sign_in_routes(portal.accounts, _COOKIE, proxy_hosts),
             *(
                 routing.Route(route.path, _endpoint(portal, route), methods=[route.method])
                 for route in ROUTES
             ),
         ],
-        middleware=[Middleware(TilePolicy), Middleware(HostGuard, names=behind)],
+        middleware=[Middleware(TilePolicy), Middleware(HostGuard, names=proxy_hosts)],
         exception_handlers={EdgeError: failed, Exception: failed},
     )
 
@@ -112,7 +114,7 @@ def _endpoint(portal: Portal, route: Route) -> Callable[[Request], Awaitable[Res
         user = _user(portal, request)
         if user is None:
             raise PortalError("sign in first", status=401)
-        if not user.may(route.role):
+        if not user.has_role(route.role):
             raise PortalError(
                 f"this requires the role {route.role}; your role is {user.role}", status=403
             )
@@ -126,8 +128,8 @@ def _endpoint(portal: Portal, route: Route) -> Callable[[Request], Awaitable[Res
             raise PortalError("there is no such id", status=404)
         if route.method != "GET":
             portal.ownership.check(call.user, route.changes(call))
-        found = route.answer(call)
-        return found if isinstance(found, Response) else _json(found)
+        result = route.answer(call)
+        return result if isinstance(result, Response) else _json(result)
 
     async def endpoint(request: Request) -> Response:
         if route.method == "GET":
@@ -136,7 +138,7 @@ def _endpoint(portal: Portal, route: Route) -> Callable[[Request], Awaitable[Res
             check_origin(request)
         # Authorise first, so that an unauthorised client cannot upload a large body.
         await run_in_threadpool(allowed, request)
-        return await run_in_threadpool(answer, request, await read_body(request, route.most_bytes))
+        return await run_in_threadpool(answer, request, await read_body(request, route.max_bytes))
 
     return endpoint
 

@@ -106,5 +106,5 @@ class Database(SqliteFile):
         """Returns what *query* selects as an array [rows, columns]; NULL is NaN."""
         cursor = self.read.cursor()
         cursor.row_factory = None
-        found = cursor.execute(query, values).fetchall()
-        return np.array(found, np.float64).reshape(len(found), len(cursor.description))
+        rows = cursor.execute(query, values).fetchall()
+        return np.array(rows, np.float64).reshape(len(rows), len(cursor.description))

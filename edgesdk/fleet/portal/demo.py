@@ -54,10 +54,10 @@ class _FilmedScene:
 
         with av.open(str(video)) as container:
             rate = float(container.streams.video[0].average_rate or 25)
-            pictures = [frame.to_ndarray(format="bgr24") for frame in container.decode(video=0)]
+            images = [frame.to_ndarray(format="bgr24") for frame in container.decode(video=0)]
         step = rate / FPS
-        chosen = [pictures[int(i * step)] for i in range(int(len(pictures) / step))]
-        self._frames = [cv2.imencode(".jpg", picture)[1].tobytes() for picture in chosen]
+        chosen = [images[int(i * step)] for i in range(int(len(images) / step))]
+        self._frames = [cv2.imencode(".jpg", image)[1].tobytes() for image in chosen]
 
     def jpeg(self, frame: int) -> bytes:
         return self._frames[frame % len(self._frames)]
@@ -74,7 +74,7 @@ class DemoCameras:
         self._places = list(_DRAWN)
         self._drawing = ThreadPoolExecutor(1, thread_name_prefix="demo")
         self._ended = threading.Event()
-        routes = [Route("/{name}.jpg", self._still), Route("/{name}.mjpg", self._stream)]
+        routes = [Route("/{name}.jpg", self._snapshot), Route("/{name}.mjpg", self._stream)]
         self._server = HttpServer(Starlette(routes=routes), "127.0.0.1:0")
         self._drawn = lru_cache(4 * len(_DRAWN))(self._draw)
 
@@ -86,12 +86,12 @@ class DemoCameras:
         self._server.close()
         self._drawing.shutdown(wait=False, cancel_futures=True)
 
-    def add_film(self, video: Path) -> None:
+    def add_video(self, video: Path) -> None:
         """Adds a camera that plays *video* in a loop."""
         self._scenes[str(len(_DRAWN))] = _FilmedScene(video)
         self._places.append(_FILMED)
 
-    def listed(self) -> CameraList:
+    def camera_list(self) -> CameraList:
         """Returns the cameras as a list to import. The server must be running."""
         rows = [
             {
@@ -113,27 +113,27 @@ class DemoCameras:
     def _draw(self, name: str, frame: int) -> bytes:
         return self._scenes[name].jpeg(frame)
 
-    async def _picture(self, name: str) -> bytes:
+    async def _render(self, name: str) -> bytes:
         loop = asyncio.get_running_loop()
         return await loop.run_in_executor(self._drawing, self._drawn, name, int(time.time() * FPS))
 
-    async def _still(self, request: Request) -> Response:
+    async def _snapshot(self, request: Request) -> Response:
         name = request.path_params["name"]
         if name not in self._scenes:
             return Response(status_code=404)
-        return Response(await self._picture(name), media_type="image/jpeg")
+        return Response(await self._render(name), media_type="image/jpeg")
 
     async def _stream(self, request: Request) -> Response:
         name = request.path_params["name"]
         if name not in self._scenes:
             return Response(status_code=404)
 
-        async def pictures() -> AsyncIterator[bytes]:
+        async def parts() -> AsyncIterator[bytes]:
             while not self._ended.is_set():
-                picture = await self._picture(name)
+                jpeg = await self._render(name)
                 head = b"--%s\r\nContent-Type: image/jpeg\r\nContent-Length: %d\r\n\r\n"
-                yield head % (_BOUNDARY, len(picture)) + picture + b"\r\n"
+                yield head % (_BOUNDARY, len(jpeg)) + jpeg + b"\r\n"
                 await asyncio.sleep(1 / FPS - time.time() % (1 / FPS))
 
         kind = f"multipart/x-mixed-replace; boundary={_BOUNDARY.decode()}"
-        return StreamingResponse(pictures(), media_type=kind)
+        return StreamingResponse(parts(), media_type=kind)

@@ -74,29 +74,29 @@ class DrawnScene:
 
     def jpeg(self, frame: int) -> bytes:
         """Returns frame *frame*, counted in 1/:data:`FPS` s since 1970, as a JPEG."""
-        at = frame / FPS
-        light = self._light(at)
-        minute = int(at // 60)
+        time_s = frame / FPS
+        light = self._light(time_s)
+        minute = int(time_s // 60)
         if self._background[0] != minute:
-            self._background = minute, self._still(light)
+            self._background = minute, self._draw_background(light)
         image = self._background[1].copy()
         if self._harbour:
-            self._ships(image, at)
+            self._ships(image, time_s)
         else:
-            self._traffic(image, at, light)
-        words = f"DEMO  {self._caption}  {time.strftime('%H:%M:%S', time.gmtime(at))} UTC"
+            self._traffic(image, time_s, light)
+        caption = f"DEMO  {self._caption}  {time.strftime('%H:%M:%S', time.gmtime(time_s))} UTC"
         cv2.rectangle(image, (0, 0), (WIDTH, 22), (24, 22, 20), -1)
         cv2.putText(
-            image, words, (9, 16), cv2.FONT_HERSHEY_SIMPLEX, 0.45, (235,) * 3, 1, cv2.LINE_AA
+            image, caption, (9, 16), cv2.FONT_HERSHEY_SIMPLEX, 0.45, (235,) * 3, 1, cv2.LINE_AA
         )
         return cv2.imencode(".jpg", image, (cv2.IMWRITE_JPEG_QUALITY, 82))[1].tobytes()
 
-    def _light(self, at: float) -> float:
+    def _light(self, time_s: float) -> float:
         """Returns 0 at night to 1 by day, by the place's solar time."""
-        hour = (at / 3600 + self._lon / 15) % 24
+        hour = (time_s / 3600 + self._lon / 15) % 24
         return float(np.clip(0.5 - 1.3 * np.cos(hour / 12 * np.pi), 0, 1))
 
-    def _still(self, light: float) -> Image:
+    def _draw_background(self, light: float) -> Image:
         top, low = _mix(_SKY_TOP, light), _mix(_SKY_LOW, light)
         part = np.linspace(0, 1, _HORIZON)[:, None, None]
         image = np.zeros((HEIGHT, WIDTH, 3), np.uint8)
@@ -128,11 +128,11 @@ class DrawnScene:
         for x in range(8, WIDTH, 56):
             _box(image, x, 281, 28, 3, np.array((225, 230, 232)) * ground)
 
-    def _traffic(self, image: Image, at: float, light: float) -> None:
+    def _traffic(self, image: Image, time_s: float, light: float) -> None:
         shade = 0.42 + 0.58 * light
         for speed, begin, paint in self._walkers:
-            x, foot = _place(speed, begin, at, 40), _HORIZON + 24
-            step = round(3 * np.sin(at * 7 + begin))
+            x, foot = _place(speed, begin, time_s, 40), _HORIZON + 24
+            step = round(3 * np.sin(time_s * 7 + begin))
             legs = (45 * shade,) * 3
             cv2.line(image, (x, foot - 11), (x - step, foot), legs, 2, cv2.LINE_AA)
             cv2.line(image, (x, foot - 11), (x + step, foot), legs, 2, cv2.LINE_AA)
@@ -140,10 +140,10 @@ class DrawnScene:
                 image, (x, foot - 17), (4, 8), 0, 0, 360, _dim(paint, shade), -1, cv2.LINE_AA
             )
             cv2.circle(image, (x, foot - 28), 4, _dim((130, 165, 205), shade), -1, cv2.LINE_AA)
-        for mover in sorted(self._movers, key=lambda one: one.speed > 0):
+        for mover in sorted(self._movers, key=lambda mover: mover.speed > 0):
             forward = mover.speed > 0
             length, height = (104, 40) if mover.long else (68, 17)
-            x, ground = _place(mover.speed, mover.begin, at, 140), _LANES[forward]
+            x, ground = _place(mover.speed, mover.begin, time_s, 140), _LANES[forward]
             paint = _dim(mover.paint, shade)
             cv2.ellipse(
                 image, (x, ground + 2), (length // 2 + 4, 5), 0, 0, 360, (40 * shade,) * 3, -1
@@ -172,17 +172,17 @@ class DrawnScene:
         depth = np.linspace(1, 0.62, HEIGHT - _HORIZON)[:, None, None]
         image[_HORIZON:] = (np.array((168, 132, 78)) * shade * depth).astype(np.uint8)
 
-    def _ships(self, image: Image, at: float) -> None:
-        shade = 0.42 + 0.58 * self._light(at)
+    def _ships(self, image: Image, time_s: float) -> None:
+        shade = 0.42 + 0.58 * self._light(time_s)
         for row in range(_HORIZON + 8, HEIGHT, 13):
             near = (row - _HORIZON) / (HEIGHT - _HORIZON)
-            for x in range(int(at * (8 + 22 * near) + row * 37) % 90 - 90, WIDTH, 90):
+            for x in range(int(time_s * (8 + 22 * near) + row * 37) % 90 - 90, WIDTH, 90):
                 end = x + 14 + int(26 * near)
                 cv2.line(image, (x, row), (end, row), _dim((205, 178, 128), shade), 1, cv2.LINE_AA)
         for index, mover in enumerate(self._movers[:4]):
             size = 0.7 + 0.35 * index
-            y = _HORIZON + 16 + 34 * index + round(2 * np.sin(at * 1.4 + index))
-            x = _place(mover.speed / 4, mover.begin, at, 160)
+            y = _HORIZON + 16 + 34 * index + round(2 * np.sin(time_s * 1.4 + index))
+            x = _place(mover.speed / 4, mover.begin, time_s, 160)
             hull = [(-46, -10), (50, -10), (38, 6), (-38, 6)]
             deck = [(-34, -10), (-34, -24), (2, -24), (8, -10)]
             funnel = [(-16, -24), (-16, -37), (-8, -37), (-8, -24)]
@@ -191,9 +191,9 @@ class DrawnScene:
             _shape(image, x, y, funnel, _dim((60, 70, 190), shade), size)
 
 
-def _place(speed: float, begin: float, at: float, margin: int) -> int:
+def _place(speed: float, begin: float, time_s: float, margin: int) -> int:
     """Returns the x position of an object that repeatedly crosses the frame."""
-    return int((begin + speed * at) % (WIDTH + 2 * margin + 300)) - margin
+    return int((begin + speed * time_s) % (WIDTH + 2 * margin + 300)) - margin
 
 
 def _mix(colours: tuple[Colour, Colour, Colour], light: float) -> Colour:

@@ -32,8 +32,8 @@ class MapTiles(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     def origins(self) -> str:
         """Returns the origins that serve the tiles, separated by spaces."""
-        found = _TEMPLATE.fullmatch(self.url)
-        hosts = [found[1].replace("{s}", subdomain) for subdomain in "abc"] if found else []
+        match = _TEMPLATE.fullmatch(self.url)
+        hosts = [match[1].replace("{s}", subdomain) for subdomain in "abc"] if match else []
         return " ".join(dict.fromkeys(hosts))
 
 

@@ -40,7 +40,7 @@ class Ownership:
 
     def check(self, user: User, target: Owned | None) -> None:
         """Raises PortalError (403) unless *user* may change *target*; None is the admins'."""
-        if user.may("admin"):
+        if user.has_role("admin"):
             return
         if target is None:
             raise PortalError(f"this requires the role admin; your role is {user.role}", status=403)
@@ -73,43 +73,53 @@ class Ownership:
         with self._database.write() as rows:
             if not self._exists(target):
                 raise PortalError(f"there is no {target.kind} {target.key!r}", status=404)
-            found = rows.execute("SELECT role FROM user WHERE id = ?", [user]).fetchone()
-            if user is not None and found is None:
+            account_row = rows.execute("SELECT role FROM user WHERE id = ?", [user]).fetchone()
+            if user is not None and account_row is None:
                 raise PortalError(f"there is no account {user}", status=404)
-            if found and found["role"] != "admin" and self._is_trusted(target):
+            if account_row and account_row["role"] != "admin" and self._is_trusted(target):
                 raise PortalError(
                     f"the list {target.key!r} was imported by an admin and may have private "
                     "addresses: let the author import it under another name"
                 )
             rows.execute("INSERT OR REPLACE INTO owner VALUES (?, ?, ?)", [*target, user])
 
-    def listed(self) -> list[dict[str, Any]]:
+    def describe_all(self) -> list[dict[str, Any]]:
         """Describes every list and script: ``kind``, ``name``, and the id of its ``owner``."""
         targets = [Owned("list", name) for name in self._cameras.summary()["sources"]]
-        targets += [Owned("script", one.name) for one in self._programs.listed() if one.script]
-        return [{"kind": one.kind, "name": one.key, "owner": self._owner(one)} for one in targets]
+        targets += [
+            Owned("script", program.name)
+            for program in self._programs.all_programs()
+            if program.script
+        ]
+        return [
+            {"kind": target.kind, "name": target.key, "owner": self._owner(target)}
+            for target in targets
+        ]
 
     def _check_named(self, user: User, target: Owned) -> None:
         if not self._exists(target):
             return
-        what, owner = f"the {target.kind} {target.key!r}", self._owner(target)
+        subject, owner = f"the {target.kind} {target.key!r}", self._owner(target)
         if self._is_trusted(target):
-            raise PortalError(f"{what} belongs to an admin: choose another name", status=403)
+            raise PortalError(f"{subject} belongs to an admin: choose another name", status=403)
         if owner is None or owner != user.id:
             raise PortalError(
-                f"{what} is not yours: choose another name, or ask an admin to assign it to you",
+                f"{subject} is not yours: choose another name, or ask an admin to assign it to you",
                 status=403,
             )
         # An import sets tags, so it would bring back a camera that an admin has hidden.
         if target.kind == "list" and self._cameras.tagged(user.tag).hides_some_of(str(target.key)):
             raise PortalError(
-                f"{what} has cameras without your tag {user.tag!r}: choose another name",
+                f"{subject} has cameras without your tag {user.tag!r}: choose another name",
                 status=403,
             )
 
     def _exists(self, target: Owned) -> bool:
         if target.kind == "script":
-            return any(one.script and one.name == target.key for one in self._programs.listed())
+            return any(
+                program.script and program.name == target.key
+                for program in self._programs.all_programs()
+            )
         query = "SELECT 1 FROM camera WHERE source = ? LIMIT 1"
         return self._database.read.execute(query, [target.key]).fetchone() is not None
 
@@ -118,5 +128,5 @@ class Ownership:
 
     def _owner(self, target: Owned) -> int | None:
         query = "SELECT user FROM owner WHERE kind = ? AND name = ?"
-        found = self._database.read.execute(query, target).fetchone()
-        return found[0] if found else None
+        owner_row = self._database.read.execute(query, target).fetchone()
+        return owner_row[0] if owner_row else None

@@ -28,13 +28,13 @@ class Program:
     """A program that jobs can run.
 
     address: the argument for ``edgesdk run``.
-    words: its description.
+    description: its description.
     script: the file, if it is a sandboxed script.
     """
 
     name: str
     address: str
-    words: str
+    description: str
     script: Path | None = None
 
 
@@ -47,38 +47,40 @@ class Programs:
 
     def __init__(self, folder: Path, addresses: Iterable[str] = ()) -> None:
         self._folder = folder
-        self._found: dict[str, Program] = {}
+        self._by_name: dict[str, Program] = {}
         module = importlib.import_module(_BUILT_IN)
         for name in module.__all__:
             self._add(f"{_BUILT_IN}:{name}", getattr(module, name))
         for address in addresses:
             file, _, name = address.rpartition(":")
             # A job runs in a folder of its own.
-            whole = f"{os.path.abspath(file)}:{name}" if file.endswith(".py") else address
-            self._add(whole, load_application(whole))
+            absolute_address = (
+                f"{os.path.abspath(file)}:{name}" if file.endswith(".py") else address
+            )
+            self._add(absolute_address, load_application(absolute_address))
 
     def _add(self, address: str, application: object) -> None:
         assert isinstance(application, Application)
-        words = " ".join((application.__doc__ or "").split())
-        title, colon, rest = words.partition(": ")
+        description = " ".join((application.__doc__ or "").split())
+        title, colon, rest = description.partition(": ")
         if colon and title.lower() == application.name.replace("_", " "):
-            words = rest[:1].upper() + rest[1:]  # the page already shows the name
-        self._found[application.name] = Program(application.name, address, words)
+            description = rest[:1].upper() + rest[1:]  # the page already shows the name
+        self._by_name[application.name] = Program(application.name, address, description)
 
-    def listed(self) -> list[Program]:
+    def all_programs(self) -> list[Program]:
         """Returns all programs, scripts last."""
         scripts = sorted(self._folder.glob("*.py")) if self._folder.is_dir() else []
-        return [*self._found.values(), *map(_script, scripts)]
+        return [*self._by_name.values(), *map(_script, scripts)]
 
-    def named(self, name: str) -> Program:
+    def find(self, name: str) -> Program:
         """Returns the program *name*. Raises PortalError."""
-        known = {program.name: program for program in self.listed()}
-        if name not in known:
-            there = ", ".join(known)
+        by_name = {program.name: program for program in self.all_programs()}
+        if name not in by_name:
+            available = ", ".join(by_name)
             raise PortalError(
-                f"there is no program {name[:60]!r}; available programs: {there}", status=404
+                f"there is no program {name[:60]!r}; available programs: {available}", status=404
             )
-        return known[name]
+        return by_name[name]
 
     def add_script(self, name: str, text: bytes) -> None:
         """Stores an OpenCV script under *name* without running it, replacing an earlier version.
@@ -87,7 +89,7 @@ class Programs:
         ProgramError if this machine has no sandbox.
         """
         check_sandbox()
-        if not _NAME.fullmatch(name) or name in self._found:
+        if not _NAME.fullmatch(name) or name in self._by_name:
             raise PortalError(
                 f"the name {name[:50]!r}: expected up to 40 letters, digits, '-' and '_', and not "
                 "the name of a built-in program"
@@ -103,9 +105,9 @@ class Programs:
                 "remove it from the script"
             )
         self._folder.mkdir(mode=0o700, exist_ok=True)
-        beside = self._folder / f"{name}.new"
-        beside.write_bytes(text)
-        beside.replace(self._folder / f"{name}.py")
+        temporary = self._folder / f"{name}.new"
+        temporary.write_bytes(text)
+        temporary.replace(self._folder / f"{name}.py")
 
 
 def script_name(file_name: str) -> str:
@@ -114,19 +116,19 @@ def script_name(file_name: str) -> str:
     stem = re.sub(r"\.py\Z", "", file_name.strip(), flags=re.IGNORECASE)
     if not stem or _NAME.fullmatch(stem) or "/" in stem:
         return stem
-    letters = "".join(
+    unaccented = "".join(
         c for c in unicodedata.normalize("NFKD", stem) if not unicodedata.combining(c)
     )
-    name = "_".join(re.findall(r"[A-Za-z0-9_-]+", letters))
+    name = "_".join(re.findall(r"[A-Za-z0-9_-]+", unaccented))
     if not name[:1].isalpha():
         name = f"script_{name}".rstrip("_")
-    if len(name) > 41 or any(c.isalnum() and not c.isascii() for c in letters):
+    if len(name) > 41 or any(c.isalnum() and not c.isascii() for c in unaccented):
         # Dropping characters must not make two files replace each other.
         name = f"{name[:34]}_{hashlib.sha256(stem.encode()).hexdigest()[:6]}"
     return name
 
 
 def _script(file: Path) -> Program:
-    words = "An uploaded script; it runs in a sandbox"
+    description = "An uploaded script; it runs in a sandbox"
     # The job uses a copy, so a later upload does not affect it.
-    return Program(file.stem, "script.py:script", words, file)
+    return Program(file.stem, "script.py:script", description, file)

@@ -17,7 +17,7 @@ from edgesdk.fleet.portal.cameras.store import Cameras
 from edgesdk.fleet.portal.database import Database
 from edgesdk.fleet.portal.demo import DemoCameras
 from edgesdk.fleet.portal.jobs.on_cluster import JobCluster
-from edgesdk.fleet.portal.jobs.on_launched_machines import Rental
+from edgesdk.fleet.portal.jobs.on_launched_machines import LaunchSettings
 from edgesdk.fleet.portal.jobs.supervisor import Jobs
 from edgesdk.fleet.portal.programs import Programs
 from edgesdk.models import ModelRegistry
@@ -35,7 +35,7 @@ def run_portal(
     names: Iterable[str] = (),
     programs: Iterable[str] = (),
     cluster: JobCluster | None = None,
-    rental: Rental | None = None,
+    launch_settings: LaunchSettings | None = None,
     demo: bool = False,
 ) -> Iterator[tuple[Portal, str]]:
     """Serves the portal in *folder* on *listen*, and yields its components and URL.
@@ -43,7 +43,7 @@ def run_portal(
     names: the host names of a local HTTPS reverse proxy.
     programs: the addresses of additional applications.
     cluster: runs the jobs that do not fit on this machine.
-    rental: launches instances for the remaining jobs.
+    launch_settings: launches instances for the remaining jobs.
     demo: add synthetic cameras and admit guests. Only a demo's jobs stop with the portal.
 
     Raises EdgeError if *folder* cannot be used or *listen* is in use.
@@ -55,7 +55,7 @@ def run_portal(
         cameras = Cameras(database)
         accounts = Accounts(database, guest=GUEST if demo else None)
         snapshots = Snapshots(cameras)
-        jobs = Jobs(database, cameras, offered, folder / "jobs", cluster, rental)
+        jobs = Jobs(database, cameras, offered, folder / "jobs", cluster, launch_settings)
         parts = Portal(accounts, cameras, snapshots, offered, jobs, demo=demo)
         server = HttpServer(make_portal_app(parts, names=names), listen)
         server.start()
@@ -85,13 +85,13 @@ def _occupy(folder: Path, stack: ExitStack) -> None:
 
 def _add_demo_cameras(cameras: Cameras, stack: ExitStack) -> None:
     """Serves and imports the demo cameras. The video camera is added once it is downloaded."""
-    shown = stack.enter_context(contextlib.closing(DemoCameras()))
-    shown.start()
-    cameras.store("demo", shown.listed(), trusted=True)
+    demo_cameras = stack.enter_context(contextlib.closing(DemoCameras()))
+    demo_cameras.start()
+    cameras.store("demo", demo_cameras.camera_list(), trusted=True)
 
-    def add_film() -> None:
+    def add_video() -> None:
         with contextlib.suppress(EdgeError):  # offline: the synthetic cameras are enough
-            shown.add_film(ModelRegistry().asset("bikes.mp4"))
-            cameras.store("demo", shown.listed(), trusted=True)
+            demo_cameras.add_video(ModelRegistry().asset("bikes.mp4"))
+            cameras.store("demo", demo_cameras.camera_list(), trusted=True)
 
-    threading.Thread(target=add_film, name="film", daemon=True).start()
+    threading.Thread(target=add_video, name="film", daemon=True).start()

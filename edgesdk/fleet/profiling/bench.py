@@ -104,7 +104,7 @@ def benchmark(
     devices: Sequence[str],
     options: LoadOptions,
     seconds: float,
-    progress: Callable[[str], object] = lambda what: None,
+    progress: Callable[[str], object] = lambda step: None,
 ) -> BenchDocument:
     """Measures *models* on *backends* and *devices*, each batch size for *seconds*.
 
@@ -113,9 +113,9 @@ def benchmark(
     chosen = _find_models(models)
     places = list(_places(backends, devices))
     if chosen and not places:
-        asked = ", ".join([*backends, *devices]) or "backends"
+        requested = ", ".join([*backends, *devices]) or "backends"
         raise BackendUnavailable(
-            f"{asked}: not available on this machine; run edgesdk doctor for the reason",
+            f"{requested}: not available on this machine; run edgesdk doctor for the reason",
             reason="package",
         )
     load = os.getloadavg()[0]
@@ -158,28 +158,28 @@ def _find_models(references: Sequence[str]) -> list[BenchModel]:
     """Resolves file paths and model references. With none, returns every installed model."""
     registry = ModelRegistry()
     cards = [] if references else [e.card for e in registry.list() if e.present and e.card]
-    found = []
+    bench_models = []
     for reference in references:
         path = Path(reference)
         if path.suffix not in _FILES:
             cards.append(registry.resolve(reference))
         elif path.is_file():
-            found.append(BenchModel(path.name, ModelFile.of(path)))
+            bench_models.append(BenchModel(path.name, ModelFile.of(path)))
         else:
             raise ModelInvalid(f"there is no model file at {path}")
     for card in cards:
         present = [v for v in card.variants if card.is_present(v)]
         if not present:
             card.check_file(card.variants[0])  # Raises, with download instructions.
-        found += [BenchModel(card.name, card.model_file(v), card, v) for v in present]
-    return found
+        bench_models += [BenchModel(card.name, card.model_file(v), card, v) for v in present]
+    return bench_models
 
 
 def _places(names: Sequence[str], devices: Sequence[str]) -> Iterator[tuple[Backend, str]]:
     """Returns the available backends and devices, limited to those asked for."""
     for entry in discover():
-        wanted = entry.backend is not None and (not names or entry.name in names)
-        if entry.backend is not None and wanted and entry.probe().available:
+        is_selected = entry.backend is not None and (not names or entry.name in names)
+        if entry.backend is not None and is_selected and entry.probe().available:
             for device in entry.backend.devices():
                 if not devices or device.name in devices:
                     yield entry.backend, device.name
@@ -195,12 +195,12 @@ def _measure(
         load_ns = time.perf_counter_ns() - start
         spec = session.describe()
         ramp = np.linspace(0, 255, _FRAME[1], dtype=np.uint8)
-        picture = np.broadcast_to(ramp[None, :, None], _FRAME).copy(), "BGR", None
+        image = np.broadcast_to(ramp[None, :, None], _FRAME).copy(), "BGR", None
         codec = Codec(model.card, model.variant, spec) if model.card and model.variant else None
 
         def inputs(batch: int) -> Tensors:
             if codec is not None:
-                return codec.encode([picture] * (batch * codec.batch))[0]
+                return codec.encode([image] * (batch * codec.batch))[0]
             rows = samples(spec.inputs, batch)
             return {name: np.concatenate([row[name] for row in rows]) for name in rows[0]}
 
@@ -208,7 +208,7 @@ def _measure(
         memory = max(0, resident_bytes() - before)
         timings = []
         for batch in spec.batches:
-            took = _timed(partial(session.infer, inputs(batch)), seconds)
+            durations_ns = _timed(partial(session.infer, inputs(batch)), seconds)
             timings.append(
                 ModelTiming(
                     model=model.name,
@@ -222,18 +222,18 @@ def _measure(
                     evidence=spec.evidence,
                     threads=spec.threads,
                     batch=batch,
-                    rounds=len(took),
-                    p50_ms=_ms(np.quantile(took, 0.5)),
-                    p99_ms=_ms(np.quantile(took, 0.99)),
-                    items_per_second=round(batch * len(took) * 1e9 / sum(took), 2),
+                    rounds=len(durations_ns),
+                    p50_ms=_ms(np.quantile(durations_ns, 0.5)),
+                    p99_ms=_ms(np.quantile(durations_ns, 0.99)),
+                    items_per_second=round(batch * len(durations_ns) * 1e9 / sum(durations_ns), 2),
                     load_ms=_ms(load_ns),
                     memory_mb=round(memory / 2**20, 1),
                 )
             )
         if codec is None:
             return timings, None
-        _, geometries = codec.encode([picture])
-        encoding = _timed(partial(codec.encode, [picture]), seconds / 2)
+        _, geometries = codec.encode([image])
+        encoding = _timed(partial(codec.encode, [image]), seconds / 2)
         decoding = _timed(partial(codec.decode, outputs, geometries), seconds / 2)
         return timings, CodecRow(
             model=model.name,
@@ -248,13 +248,13 @@ def _timed(call: Callable[[], object], seconds: float) -> list[int]:
     """Returns the duration of each call in nanoseconds, for *seconds* and at least five calls. Two
     warm-up calls are discarded.
     """
-    took: list[int] = []
+    durations_ns: list[int] = []
     until = time.monotonic() + seconds
-    while len(took) < 7 or time.monotonic() < until:
+    while len(durations_ns) < 7 or time.monotonic() < until:
         start = time.perf_counter_ns()
         call()
-        took.append(time.perf_counter_ns() - start)
-    return took[2:]
+        durations_ns.append(time.perf_counter_ns() - start)
+    return durations_ns[2:]
 
 
 def _ms(nanoseconds: Any) -> float:

@@ -107,18 +107,20 @@ def has_settled(runs: Sequence[ResourceUse]) -> bool:
     return abs(now - before) <= _SETTLED * max(now, 1e-3)
 
 
-def further_runs(lower: Sequence[float], held: int, most: int) -> list[tuple[int, float]]:
+def further_runs(
+    lower: Sequence[float], sustained: int, max_streams: int
+) -> list[tuple[int, float]]:
     """Returns the stream counts to run at the rates *lower* than the desired one.
 
-    *held* is the number of streams that the machine sustained at the desired rate. Each rate is run
-    with one stream and with several, to separate fixed costs from per-stream costs. If the machine
-    sustained only one stream, two are run at the lowest rate.
+    *sustained* is the number of streams that the machine sustained at the desired rate. Each rate
+    is run with one stream and with several, to separate fixed costs from per-stream costs. If the
+    machine sustained only one stream, two are run at the lowest rate.
     """
-    several = min(held, most)
+    stream_count = min(sustained, max_streams)
     runs = [(1, rate) for rate in lower]
-    if several > 1:
-        return [*runs, *((several, rate) for rate in lower)]
-    return [*runs, (2, min(lower))] if lower and most > 1 else runs
+    if stream_count > 1:
+        return [*runs, *((stream_count, rate) for rate in lower)]
+    return [*runs, (2, min(lower))] if lower and max_streams > 1 else runs
 
 
 def fit(runs: Sequence[ResourceUse]) -> Fit:
@@ -135,59 +137,59 @@ def fit_together(groups: Sequence[Sequence[ResourceUse]]) -> list[Fit]:
     Accelerator time per frame is the median of the runs with the fewest streams, in which no frame
     waits for another's batch. Raises UsageError if a group has no usable run.
     """
-    kept = [_kept(runs) for runs in groups]
-    runs = [run for group in kept for run in group]
-    of = np.repeat(np.arange(len(kept)), [len(group) for group in kept])
+    usable = [_unsaturated(runs) for runs in groups]
+    runs = [run for group in usable for run in group]
+    group_of_run = np.repeat(np.arange(len(usable)), [len(group) for group in usable])
     streams = np.array([run.streams for run in runs], dtype=np.float64)
     frames = np.array([run.streams * run.fps for run in runs], dtype=np.float64)
     cpu = np.array([run.cpu for run in runs], dtype=np.float64)
     memory = np.array([run.memory for run in runs], dtype=np.float64)
     accelerator = np.array([run.accelerator for run in runs], dtype=np.float64)
-    ones = np.ones_like(streams)
-    each = (of[:, None] == np.arange(len(kept))).astype(np.float64)
-    streams_of, frames_of = each * streams[:, None], each * frames[:, None]
-    terms = np.column_stack([ones, streams_of, frames_of])
-    cpu_found = _least_squares(*_relative(terms, cpu))
-    memory_terms = np.column_stack([ones, streams_of])
-    memory_found = _least_squares(*_relative(memory_terms, memory))
+    constant = np.ones_like(streams)
+    membership = (group_of_run[:, None] == np.arange(len(usable))).astype(np.float64)
+    streams_of, frames_of = membership * streams[:, None], membership * frames[:, None]
+    terms = np.column_stack([constant, streams_of, frames_of])
+    cpu_found = _solve_nnls(*_relative(terms, cpu))
+    memory_terms = np.column_stack([constant, streams_of])
+    memory_found = _solve_nnls(*_relative(memory_terms, memory))
     cpu_fitted, memory_fitted = terms @ cpu_found, memory_terms @ memory_found
     fits = []
-    for number in range(len(kept)):
-        here = of == number
-        few = here & (streams == streams[here].min())
+    for number in range(len(usable)):
+        in_group = group_of_run == number
+        smallest = in_group & (streams == streams[in_group].min())
         fits.append(
             Fit(
                 cpu_shared=cpu_found[0],
                 cpu_fixed=cpu_found[1 + number],
-                cpu_per_frame=cpu_found[1 + len(kept) + number],
+                cpu_per_frame=cpu_found[1 + len(usable) + number],
                 memory_shared=memory_found[0],
                 memory=memory_found[1 + number],
-                accelerator_per_frame=float(np.median(accelerator[few] / frames[few])),
-                cpu_error=_largest_deviation(cpu_fitted[here], cpu[here]),
-                memory_error=_largest_deviation(memory_fitted[here], memory[here]),
+                accelerator_per_frame=float(np.median(accelerator[smallest] / frames[smallest])),
+                cpu_error=_largest_deviation(cpu_fitted[in_group], cpu[in_group]),
+                memory_error=_largest_deviation(memory_fitted[in_group], memory[in_group]),
                 content_variation=float(
-                    np.median([_variation(run.cpu_seconds) for run in kept[number]])
+                    np.median([_variation(run.cpu_seconds) for run in usable[number]])
                 ),
             )
         )
     return fits
 
 
-def _kept(runs: Sequence[ResourceUse]) -> list[ResourceUse]:
-    kept = [run for run in runs if run.eta >= SATURATED_ETA]
-    if len({run.fps for run in kept}) == 1:
+def _unsaturated(runs: Sequence[ResourceUse]) -> list[ResourceUse]:
+    usable = [run for run in runs if run.eta >= SATURATED_ETA]
+    if len({run.fps for run in usable}) == 1:
         # A single rate cannot give the cost per frame. Runs that missed their rate still show it,
         # although they do not show the machine's capacity.
         short = (run for run in runs if _TELLING_ETA <= run.eta < SATURATED_ETA)
-        kept += [msgspec.structs.replace(run, fps=run.fps * run.eta) for run in short]
-    if not kept:
+        usable += [msgspec.structs.replace(run, fps=run.fps * run.eta) for run in short]
+    if not usable:
         best = max((run.eta for run in runs), default=0.0)
         rates = sorted({run.fps for run in runs})
         raise UsageError(
             f"this machine reached {best:.0%} of the desired rate at best (rates "
             f"{', '.join(f'{rate:g}' for rate in rates)} fps): measure at lower rates, with --fps"
         )
-    return kept
+    return usable
 
 
 def published_fit(
@@ -201,7 +203,7 @@ def published_fit(
     rates, cpu, memory, accelerator = (np.array(c, np.float64) for c in zip(*figures, strict=True))
     terms = np.column_stack([np.ones_like(rates), rates])
     if len(set(rates.tolist())) > 1:
-        fixed, per_frame = _least_squares(*_relative(terms, cpu))
+        fixed, per_frame = _solve_nnls(*_relative(terms, cpu))
     else:
         fixed, per_frame = 0.0, float(cpu.mean() / rates[0])
     return Fit(
@@ -223,8 +225,8 @@ def interpolate(low: tuple[int, Needs], high: tuple[int, Needs], pixels: int) ->
     Decoding and resizing scale with the pixel count and inference does not, so requirements are
     affine in it. Extrapolated values are never negative.
     """
-    (few, at_few), (many, at_many) = low, high
-    share = (pixels - few) / (many - few)
+    (low_pixels, at_few), (high_pixels, at_many) = low, high
+    share = (pixels - low_pixels) / (high_pixels - low_pixels)
 
     def on_line(a: float, b: float) -> float:
         return max(0.0, a + share * (b - a))
@@ -243,23 +245,23 @@ def _relative(
     return columns * weight[:, None], values * weight
 
 
-def _least_squares(columns: NDArray[np.float64], values: NDArray[np.float64]) -> list[float]:
+def _solve_nnls(columns: NDArray[np.float64], values: NDArray[np.float64]) -> list[float]:
     """Solves non-negative least squares by repeatedly removing the most negative column.
 
     Collinear columns (a single stream count or rate) share the cost: the result is the minimum-norm
     solution on normalised columns.
     """
     used = list(range(columns.shape[1]))
-    found = np.zeros(columns.shape[1])
+    coefficients = np.zeros(columns.shape[1])
     while used:
         part = columns[:, used]
         scale = np.linalg.norm(part, axis=0)
         solved = np.linalg.lstsq(part / scale, values, rcond=None)[0] / scale
         if (solved >= 0).all():
-            found[used] = solved
+            coefficients[used] = solved
             break
         used.pop(int(np.argmin(solved * scale)))
-    return [float(value) for value in found]
+    return [float(value) for value in coefficients]
 
 
 def _largest_deviation(fitted: NDArray[np.float64], measured: NDArray[np.float64]) -> float:

@@ -22,7 +22,7 @@ from edgesdk.fleet.profiling.estimation import (
     published_fit,
 )
 from edgesdk.support.toml import read_text
-from edgesdk.support.toml.structs import Mistakes, read_struct
+from edgesdk.support.toml.structs import ErrorList, read_struct
 
 _EXPECTED = "a profile from `edgesdk profile --json`"
 
@@ -48,16 +48,16 @@ class ResolutionProfile(msgspec.Struct, frozen=True, kw_only=True):
         cls, size: tuple[int, int], source_fps: float, runs: tuple[ResourceUse, ...]
     ) -> ResolutionProfile:
         """Fits the model to *runs*. Raises UsageError if no run reached its target rate."""
-        (found,) = fit_together([runs])
-        return cls(width=size[0], height=size[1], source_fps=source_fps, runs=runs, fit=found)
+        (fit,) = fit_together([runs])
+        return cls(width=size[0], height=size[1], source_fps=source_fps, runs=runs, fit=fit)
 
     @staticmethod
     def together(found: Sequence[ResolutionProfile]) -> tuple[ResolutionProfile, ...]:
         """Fits all resolutions of one application jointly; see ``estimation.fit_together``."""
-        fits = fit_together([one.runs for one in found])
+        fits = fit_together([resolution.runs for resolution in found])
         return tuple(
-            msgspec.structs.replace(one, fit=fitted)
-            for one, fitted in zip(found, fits, strict=True)
+            msgspec.structs.replace(resolution, fit=fitted)
+            for resolution, fitted in zip(found, fits, strict=True)
         )
 
 
@@ -108,20 +108,20 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True):
         UsageError if only one was measured.
         """
         basis: Basis = "published" if self.evidence == "published" else "measured"
-        known = {(r.width, r.height): r.fit for r in self.resolutions}
-        machine = known.get((width, height))
+        fits = {(r.width, r.height): r.fit for r in self.resolutions}
+        machine = fits.get((width, height))
         if machine is not None:
             needs = machine.needs(fps)
         else:
-            by_pixels = {w * h: fit for (w, h), fit in known.items()}
+            by_pixels = {w * h: fit for (w, h), fit in fits.items()}
             if len(by_pixels) < 2:
-                names = ", ".join(f"{w}x{h}" for w, h in known) or "none"
+                names = ", ".join(f"{w}x{h}" for w, h in fits) or "none"
                 raise UsageError(
                     f"{width}x{height} was not measured (only {names} was), and interpolation "
                     "needs two resolutions: add a camera with another resolution using --camera"
                 )
             pixels = width * height
-            low, high = sorted(sorted(by_pixels, key=lambda there: abs(there - pixels))[:2])
+            low, high = sorted(sorted(by_pixels, key=lambda size: abs(size - pixels))[:2])
             basis, machine = "interpolated", by_pixels[high]
             ends = (low, by_pixels[low].needs(fps)), (high, machine.needs(fps))
             needs = interpolate(*ends, pixels)
@@ -150,7 +150,7 @@ def load_profile(path: str | Path) -> Profile:
 PublishedAmount = Annotated[
     float, msgspec.Meta(ge=0, le=1e6, description="an amount per stream, 0 or more")
 ]
-Words = Annotated[str, msgspec.Meta(min_length=1, max_length=1024, description="a string")]
+ShortText = Annotated[str, msgspec.Meta(min_length=1, max_length=1024, description="a string")]
 
 
 class Figure(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -179,9 +179,11 @@ class PublishedFigures(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown
     """
 
     schema: Annotated[int, msgspec.Meta(ge=1, le=1, description="1")] = 1
-    source: Words
-    device: Words
-    applications: Annotated[tuple[Words, ...], msgspec.Meta(description="a list of strings")] = ()
+    source: ShortText
+    device: ShortText
+    applications: Annotated[
+        tuple[ShortText, ...], msgspec.Meta(description="a list of strings")
+    ] = ()
     machine_cpu: PublishedAmount = 0.0
     machine_memory: PublishedAmount = 0.0
     figures: tuple[Figure, ...]
@@ -190,29 +192,29 @@ class PublishedFigures(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown
 def read_published(file: Path) -> Profile:
     """Builds a profile from the figures in *file* (TOML). Raises ConfigError with all errors."""
     text = read_text(file, most_mib=1, expected="published figures in TOML")
-    found = read_struct(text, PublishedFigures, file=str(file), check=_check)
-    sizes = dict.fromkeys(figure.resolution for figure in found.figures)
+    published = read_struct(text, PublishedFigures, file=str(file), check=_check)
+    sizes = dict.fromkeys(figure.resolution for figure in published.figures)
     return Profile(
-        applications=found.applications,
+        applications=published.applications,
         operators=(),
-        device_class=found.device,
+        device_class=published.device,
         evidence="published",
-        source=found.source,
+        source=published.source,
         edgesdk=__version__,
-        resolutions=tuple(_resolution(found, size) for size in sizes),
+        resolutions=tuple(_resolution(published, size) for size in sizes),
     )
 
 
-def _check(found: PublishedFigures, mistakes: Mistakes) -> None:
-    if not found.figures:
-        mistakes.add(("figures",), "figures: expected at least one [[figures]] table")
+def _check(published: PublishedFigures, errors: ErrorList) -> None:
+    if not published.figures:
+        errors.add(("figures",), "figures: expected at least one [[figures]] table")
 
 
-def _resolution(found: PublishedFigures, size: str) -> ResolutionProfile:
-    mine = [figure for figure in found.figures if figure.resolution == size]
+def _resolution(published: PublishedFigures, size: str) -> ResolutionProfile:
+    figures = [figure for figure in published.figures if figure.resolution == size]
     fit = published_fit(
-        [(f.fps, f.cpu, f.memory * 1e9, f.accelerator) for f in mine],
-        machine=(found.machine_cpu, found.machine_memory * 1e9),
+        [(f.fps, f.cpu, f.memory * 1e9, f.accelerator) for f in figures],
+        machine=(published.machine_cpu, published.machine_memory * 1e9),
     )
     width, _, height = size.partition("x")
     return ResolutionProfile(
@@ -228,7 +230,7 @@ def _resolution(found: PublishedFigures, size: str) -> ResolutionProfile:
                 accelerator=f.accelerator,
                 eta=1.0,
             )
-            for f in mine
+            for f in figures
         ),
         fit=fit,
     )

@@ -30,8 +30,8 @@ from edgesdk.support.files import write_atomically
 from edgesdk.support.redaction import redact
 
 _WARM_SECONDS = 2
-_LEAST_FRAMES = 50
-_MOST_TIMES = 3
+_MIN_FRAMES = 50
+_MAX_LENGTH_FACTOR = 3
 _METHOD = 3  # increment when the measurement method changes, to invalidate the cache
 
 
@@ -60,7 +60,7 @@ class Profiler:
     def measure(self) -> Profile:
         """Runs the test; takes minutes. Raises EdgeError: a camera without frames, a missing model,
         ..."""
-        began = time.monotonic()
+        start_s = time.monotonic()
         if not self.fps:
             raise UsageError("no frame rate given: specify the target rate, such as --fps 10")
         config = Config() if self.config is None else load_config(self.config)
@@ -80,12 +80,12 @@ class Profiler:
             evidence="real" if config.emulated is None else "stand-in",
             edgesdk=__version__,
             resolutions=ResolutionProfile.together(resolutions),
-            seconds=round(time.monotonic() - began, 1),
+            seconds=round(time.monotonic() - start_s, 1),
         )
 
     def _operators(self) -> tuple[tuple[str, ...], tuple[str, ...]]:
         """Ids of all operators, and names of those that serve several applications."""
-        apps = [Muted.of(address, None) for address in self.apps]
+        apps = [Muted.load(address, None) for address in self.apps]
         config = Config() if self.config is None else load_config(self.config)
         cache = None if config.node.cache is None else Path(config.node.cache)
         registry = ModelRegistry() if cache is None else ModelRegistry(cache)
@@ -103,13 +103,13 @@ class Profiler:
         """Groups the cameras by frame size, and measures their rates, after reading some frames of
         each."""
         self.told("probing the cameras")
-        found: dict[tuple[int, int], tuple[list[str], float]] = {}
+        by_size: dict[tuple[int, int], tuple[list[str], float]] = {}
         with self._node(dict(self.cameras), min(self.fps)) as lines:
             ready = next(lines)
             assert isinstance(ready, Ready)
             for name, size in ready.sizes.items():
-                found.setdefault(size, ([], ready.rates[name]))[0].append(name)
-        return found
+                by_size.setdefault(size, ([], ready.rates[name]))[0].append(name)
+        return by_size
 
     def _resolution(
         self,
@@ -118,26 +118,34 @@ class Profiler:
         source_fps: float,
         identity: tuple[tuple[str, ...], str],
     ) -> ResolutionProfile:
-        wanted = [_METHOD, *identity, size, sorted(self.fps), self.seconds, self.most, __version__]
-        key = hashlib.sha256(json.dumps(wanted).encode()).hexdigest()[:32]
-        kept = None if self.cache is None else self.cache / f"{key}.json"
-        if kept is not None and not self.fresh:
-            earlier = _read(kept)
+        key_parts = [
+            _METHOD,
+            *identity,
+            size,
+            sorted(self.fps),
+            self.seconds,
+            self.most,
+            __version__,
+        ]
+        key = hashlib.sha256(json.dumps(key_parts).encode()).hexdigest()[:32]
+        cache_file = None if self.cache is None else self.cache / f"{key}.json"
+        if cache_file is not None and not self.fresh:
+            earlier = _read(cache_file)
             if earlier is not None:
                 return msgspec.structs.replace(earlier, cached=True)
         runs: list[ResourceUse] = []
         desired = self.fps[-1]
         while len(runs) < self.most and not has_settled(runs):
             runs.append(self._run(size, names, len(runs) + 1, desired))
-        held = max((r.streams for r in runs if r.eta >= SATURATED_ETA), default=1)
+        sustained = max((r.streams for r in runs if r.eta >= SATURATED_ETA), default=1)
         runs += [
             self._run(size, names, streams, rate)
-            for streams, rate in further_runs(self.fps[:-1], held, self.most)
+            for streams, rate in further_runs(self.fps[:-1], sustained, self.most)
         ]
-        found = ResolutionProfile.of(size, source_fps, tuple(runs))
-        if kept is not None:
-            _write(kept, found)
-        return found
+        profile = ResolutionProfile.of(size, source_fps, tuple(runs))
+        if cache_file is not None:
+            _write(cache_file, profile)
+        return profile
 
     def _run(
         self, size: tuple[int, int], names: Sequence[str], streams: int, fps: float
@@ -164,8 +172,8 @@ class Profiler:
     def _length(self, frames_a_second: float) -> int:
         """Returns the seconds of a run: longer at low rates, so that one frame more or less does
         not matter."""
-        wanted = math.ceil(_LEAST_FRAMES / frames_a_second)
-        return max(self.seconds, min(wanted, _MOST_TIMES * self.seconds))
+        needed_s = math.ceil(_MIN_FRAMES / frames_a_second)
+        return max(self.seconds, min(needed_s, _MAX_LENGTH_FACTOR * self.seconds))
 
     @contextmanager
     def _node(self, cameras: dict[str, str], fps: float) -> Iterator[Iterator[Ready | Second]]:
@@ -186,8 +194,8 @@ def _reports(child: Child) -> Iterator[Ready | Second]:
         try:
             reply = child.receive()
         except ChildFailure as failure:
-            ending = f"code {failure.exit_code}: {failure.last_error}"
-            raise EdgeError(redact(f"the test run's process exited with {ending}")) from None
+            exit_text = f"code {failure.exit_code}: {failure.last_error}"
+            raise EdgeError(redact(f"the test run's process exited with {exit_text}")) from None
         if reply.startswith(b'{"schema"'):
             raise EdgeError(json.loads(reply)["error"]["message"])
         yield msgspec.json.decode(reply, type=Ready | Second)
@@ -219,9 +227,9 @@ def _endless(uri: str) -> str:
     source = parse_source(uri)
     if source.kind != "file":
         return uri
-    kept, _, query = uri.partition("?")
+    path, _, query = uri.partition("?")
     options = [o for o in query.split("&") if o and not o.startswith(("loop=", "pace="))]
-    return f"{kept}?{'&'.join([*options, 'loop=1', 'pace=real'])}"
+    return f"{path}?{'&'.join([*options, 'loop=1', 'pace=real'])}"
 
 
 def _read(path: Path) -> ResolutionProfile | None:
@@ -231,5 +239,5 @@ def _read(path: Path) -> ResolutionProfile | None:
         return None
 
 
-def _write(path: Path, found: ResolutionProfile) -> None:
-    write_atomically(path, msgspec.json.encode(found))
+def _write(path: Path, profile: ResolutionProfile) -> None:
+    write_atomically(path, msgspec.json.encode(profile))

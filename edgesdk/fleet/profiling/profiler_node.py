@@ -72,15 +72,15 @@ class Muted(Application[Any]):
         return dataclasses.replace(super().build(camera), sinks=())
 
     @classmethod
-    def of(cls, address: str, fps: float | None) -> Muted:
-        found = load_application(address)
+    def load(cls, address: str, fps: float | None) -> Muted:
+        application = load_application(address)
         return cls(
-            found.function,
-            name=found.name,
-            deadline_ns=found.deadline_ns,
-            weight=found.weight,
+            application.function,
+            name=application.name,
+            deadline_ns=application.deadline_ns,
+            weight=application.weight,
             cameras=None,
-            place=found.place,
+            place=application.place,
             rate=fps,
         )
 
@@ -103,29 +103,31 @@ def _run(task: Task, report: Callable[[object], None]) -> None:
 
     config = Config() if task.config is None else load_config(task.config)
     config = msgspec.structs.replace(config, cameras={}, apps={}, cluster=None)
-    apps = [Muted.of(address, task.fps) for address in task.apps]
+    apps = [Muted.load(address, task.fps) for address in task.apps]
     ended = threading.Event()
 
-    def wait_for_the_end() -> None:
+    def wait_for_parent() -> None:
         wait_for_close()
         ended.set()
 
-    threading.Thread(target=wait_for_the_end, daemon=True).start()
+    threading.Thread(target=wait_for_parent, daemon=True).start()
     with Node(apps, task.cameras, config=config, assembled=True) as node:
         while not ended.wait(0.05):
-            seen = node.snapshot().cameras
-            if all(camera.frames and camera.width for camera in seen.values()):
+            camera_states = node.snapshot().cameras
+            if all(camera.frames and camera.width for camera in camera_states.values()):
                 break
-            dead = [name for name, camera in seen.items() if camera.state == "ended"]
-            if dead and not seen[dead[0]].frames:
-                raise EdgeError(f"camera {dead[0]} delivered no frame: {seen[dead[0]].reason}")
-        told = False
+            dead = [name for name, camera in camera_states.items() if camera.state == "ended"]
+            if dead and not camera_states[dead[0]].frames:
+                raise EdgeError(
+                    f"camera {dead[0]} delivered no frame: {camera_states[dead[0]].reason}"
+                )
+        is_ready_sent = False
         due = time.monotonic()
         while not ended.wait(max(0.0, due - time.monotonic())):
             due += _TICK_S
             snapshot = node.snapshot()
-            if not told:
-                told = True
+            if not is_ready_sent:
+                is_ready_sent = True
                 report(
                     Ready(
                         sizes={n: (c.width, c.height) for n, c in snapshot.cameras.items()},
@@ -141,19 +143,19 @@ def _second(node: Any) -> Second:
     workers = [node.supervisor.status(name).pid for name in snapshot.cameras]
     pids = [os.getpid(), *helpers, *(pid for pid in workers if pid)]
     models = {p.id for p in node.plan.operators if p.role == "inference"}
-    looked_at = {}
+    analysed = {}
     missed = {}
     for app, summary in snapshot.applications.items():
         for camera, frames in summary.cameras.items():
             counts = frames.frames
-            looked_at[f"{app} {camera}"] = counts.ok + counts.late + counts.held
+            analysed[f"{app} {camera}"] = counts.ok + counts.late + counts.held
             missed[f"{app} {camera}"] = counts.dropped + counts.failed
     return Second(
         at=time.monotonic(),
         cpu=sum(cpu_seconds(pid) for pid in pids),
         memory=_bytes_of(pids),
         accelerator=sum(o.seconds.sum for o in snapshot.operators if o.id in models),
-        looked_at=looked_at,
+        looked_at=analysed,
         missed=missed,
         machine=_machine_seconds(),
     )

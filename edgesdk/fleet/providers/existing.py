@@ -45,18 +45,18 @@ class ExistingNodes:
 
     def hosts(self) -> Mapping[str, Host]:
         try:
-            found = self._collector.collect()
+            status = self._collector.collect()
         except EdgeError as error:
             raise ProviderError(f"cluster: {error}") from error
-        for member in found.members:
+        for member in status.members:
             kind = self._kind_of(member)
             if kind is None:
                 self._hosts.pop(member.node, None)
             else:
                 address = self._collector.address_of(member)
                 self._hosts[member.node] = Host(member.node, kind, "ready", address)
-        known = {**self.members, **{member.node: member for member in found.members}}
-        self.members = {node: known[node] for node in self._hosts}
+        latest = {**self.members, **{member.node: member for member in status.members}}
+        self.members = {node: latest[node] for node in self._hosts}
         return dict(self._hosts)
 
     def start(self, kind: str) -> str:

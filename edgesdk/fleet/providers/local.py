@@ -114,8 +114,8 @@ class LocalProcesses:
         return pid
 
     def _seeds(self) -> tuple[str, ...]:
-        known = [h.address for h in self._hosts.values() if h.state != "gone" and h.address]
-        return tuple(f"{host}:{port}" for host, port in known[:3])
+        addresses = [h.address for h in self._hosts.values() if h.state != "gone" and h.address]
+        return tuple(f"{host}:{port}" for host, port in addresses[:3])
 
     def _answers(self, host: Host) -> bool:
         assert host.address is not None

@@ -62,12 +62,12 @@ def kubernetes_settings(
             settings = read_struct(text, KubernetesSettings, file=str(file), form="json")
         else:
             settings = read_struct(text, KubernetesSettings, file=str(file))
-    given = msgspec.structs.asdict(settings)
-    given |= {"image": image or settings.image, "namespace": namespace or settings.namespace}
+    values = msgspec.structs.asdict(settings)
+    values |= {"image": image or settings.image, "namespace": namespace or settings.namespace}
     if settings.kubeconfig and file is not None:
-        given["kubeconfig"] = str(file.parent / Path(settings.kubeconfig).expanduser())
+        values["kubeconfig"] = str(file.parent / Path(settings.kubeconfig).expanduser())
     try:
-        return msgspec.convert(given, KubernetesSettings)
+        return msgspec.convert(values, KubernetesSettings)
     except msgspec.ValidationError:
         raise UsageError(
             f"--image {image!r}, --namespace {namespace!r}: expected an image name without spaces, "
@@ -81,7 +81,7 @@ def kubernetes_jobs(
     entries: Mapping[str, MachineEntry],
     folder: Path,
     duration: float | None,
-    tell: Callable[[str], object],
+    report: Callable[[str], object],
 ) -> KubernetesJobs:
     """Opens the provider for the machine types of *problem*, whose plan file has *entries* under
     ``[machines]``. Its ``operator`` holds the credentials for its agents. Raises EdgeError."""
@@ -103,11 +103,11 @@ def kubernetes_jobs(
         parse_config(config, file="the agents' configuration")
     for name, entry in entries.items():
         if entry.capacity.get("accelerator") and entry.kubernetes == KubernetesEntry():
-            tell(
+            report(
                 f"machine type {name} has an accelerator that its pods do not request: set "
                 f'resources, such as {{ "nvidia.com/gpu" = 1 }}, in [machines.{name}.kubernetes]'
             )
-    return KubernetesJobs(settings, shapes, folder, duration=duration, told=tell)
+    return KubernetesJobs(settings, shapes, folder, duration=duration, report=report)
 
 
 def cloud_machines(
@@ -115,13 +115,13 @@ def cloud_machines(
     problem: Problem,
     driver: str,
     region: str | None,
-    rented: dict[str, Any],
+    cloud_options: dict[str, Any],
     folder: Path,
     seeds: list[str],
     duration: float | None,
     access: Ec2Access | None = None,
 ) -> Provider:
-    for option, value in rented.items():
+    for option, value in cloud_options.items():
         if value is None:
             raise UsageError(f"--provider cloud: --{option.replace('_', '-')} is missing")
 
@@ -134,9 +134,9 @@ def cloud_machines(
     return CloudMachines(
         driver_from_environment(driver, region),
         kinds={m.name: m.name for m in problem.machines if m.microusd},
-        image=rented["image"],
-        authority=Authority(rented["cluster_dir"]),
-        wheel=Wheel.parse_all(rented["wheel"]),
+        image=cloud_options["image"],
+        authority=Authority(cloud_options["cluster_dir"]),
+        wheel=Wheel.parse_all(cloud_options["wheel"]),
         folder=folder,
         seeds=tuple(seeds),
         off_after_s=None if duration is None else duration + _BEYOND_S,

@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 Vector = NDArray[np.float32]
 
 # The threshold until one has been learnt from tracks.
-_USUAL, _GUESSES = 0.9, 3
+_DEFAULT_THRESHOLD, _GUESSES = 0.9, 3
 _REMEMBERED = 1000
 # The mean embedding of all people is considered known after this many tracks.
 _COMMON = 5
@@ -29,13 +29,13 @@ class PersonSimilarity:
     lighting, background) is down-weighted by the inverse covariance within tracks (M. Koestinger et
     al., "Large scale metric learning from equivalence constraints", CVPR 2012).
 
-    *least* is the match threshold. None uses the mean similarity between a track's first image and
-    its later ones.
+    *threshold* is the match threshold. None uses the mean similarity between a track's first image
+    and its later ones.
     """
 
-    def __init__(self, least: float | None = None) -> None:
-        self.least = _USUAL if least is None else least
-        self._learns, self._compared = least is None, _GUESSES
+    def __init__(self, threshold: float | None = None) -> None:
+        self.threshold = _DEFAULT_THRESHOLD if threshold is None else threshold
+        self._learns, self._compared = threshold is None, _GUESSES
         self._sum: Vector = np.zeros(1, np.float32)
         self._tracks = 0
         self._changes: deque[Vector] = deque(maxlen=_CHANGES)
@@ -52,11 +52,13 @@ class PersonSimilarity:
             self._sum, self._tracks = self._sum + vector, self._tracks + 1
             return
         self._compared = min(self._compared + 1, _REMEMBERED)
-        self.least += (self.of(vector, [next(iter(track))]) - self.least) / self._compared
+        self.threshold += (
+            self.score(vector, [next(iter(track))]) - self.threshold
+        ) / self._compared
         self._changes.append(vector - np.mean(list(track), axis=0))
         self._weights = None
 
-    def of(self, vector: Vector, others: Collection[Vector]) -> float:
+    def score(self, vector: Vector, others: Collection[Vector]) -> float:
         """Returns the cosine similarity, in this metric, of *vector* and the mean of *others*.
 
         All are unit vectors. Vectors of another dimension, which a peer may send, never match.
@@ -65,11 +67,11 @@ class PersonSimilarity:
         if not same:
             return -1.0
         common = self._sum / (self._tracks + _COMMON)
-        both = np.stack([vector, np.mean(same, axis=0)]) - common
-        products = both @ both.T
+        pair = np.stack([vector, np.mean(same, axis=0)]) - common
+        products = pair @ pair.T
         if self._changes and self._changes[0].shape == vector.shape:
             changes, weights = self._weighted()
-            along = both @ changes.T
+            along = pair @ changes.T
             products = products - along @ weights @ along.T
         return float(products[0, 1] / max(1e-9, np.sqrt(products[0, 0] * products[1, 1])))
 
@@ -78,6 +80,6 @@ class PersonSimilarity:
         if self._weights is None:
             changes = np.stack(list(self._changes))
             products = changes @ changes.T
-            usual = max(1e-9, float(np.trace(products)) / len(changes))
-            self._weights = changes, np.linalg.inv(products + usual * np.eye(len(changes)))
+            mean_variance = max(1e-9, float(np.trace(products)) / len(changes))
+            self._weights = changes, np.linalg.inv(products + mean_variance * np.eye(len(changes)))
         return self._weights

@@ -23,7 +23,7 @@ _DENSE = 0.5
 # With fewer arrivals from a camera, its people are matched on all cameras.
 _LEARNT = 40
 # Beyond this total the counts are halved, because routes change.
-_MOST = 1000
+_MAX_OBSERVATIONS = 1000
 
 
 class TravelTimes:
@@ -47,7 +47,7 @@ class TravelTimes:
         spans = targets.setdefault(target, {})
         span = _span(seconds)
         spans[span] = spans.get(span, 0.0) + 1
-        if _total(targets) > _MOST:
+        if _total(targets) > _MAX_OBSERVATIONS:
             self._counts[origin] = {
                 name: {span: n / 2 for span, n in spans.items()} for name, spans in targets.items()
             }
@@ -99,11 +99,11 @@ def _dense_spans(targets: Mapping[str, Mapping[int, float]]) -> frozenset[tuple[
     longest = _FIRST_S * _RATIO ** max(span for _, span in smooth)
     even = total / (len(targets) * longest)
     dense = {key: n for key, n in smooth.items() if n / _seconds(key[1]) > _DENSE * even}
-    least = _COVERED * sum(dense.values())
+    required = _COVERED * sum(dense.values())
     chosen = set()
     covered = 0.0
     for key in sorted(dense, key=lambda key: (-dense[key] / _seconds(key[1]), key)):
-        if covered >= least:
+        if covered >= required:
             break
         covered += dense[key]
         chosen.add(key)

@@ -81,7 +81,9 @@ OPERATORS: Mapping[str, OperatorSpec] = {
 def numbers_of(kind: str) -> tuple[str, ...] | None:
     """Returns the numeric fields of the measurement *kind*; None unless it is a built-in one."""
     fields = OPERATORS[kind].fields if kind in OPERATORS else {}
-    return tuple(name for name, one in fields.items() if one in ("int", "float")) or None
+    return (
+        tuple(name for name, type_name in fields.items() if type_name in ("int", "float")) or None
+    )
 
 
 def version_of(kind: str, params: Mapping[str, Any]) -> int:

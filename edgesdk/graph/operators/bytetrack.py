@@ -95,7 +95,7 @@ class ByteTrack:
         self._lost_ns = lost_ns
         self._frames = 0
         # The last frame's incarnation (None: accept the next frame's) and time.
-        self._seen: tuple[int | None, int] = (0, 0)
+        self._last_frame: tuple[int | None, int] = (0, 0)
         self._step_ns = 0  # between the last two frames; 0 while it is not known
 
     def export_state(self) -> dict[str, Any]:
@@ -106,33 +106,35 @@ class ByteTrack:
             "v": 1,
             "last_id": self._tracks.last_id,
             "frames": self._frames,
-            "seen_ns": self._seen[1],
+            "seen_ns": self._last_frame[1],
             "tracks": [list(sane[i]) for i in sorted(latest[-_CARRIED:])],
         }
 
     def import_state(self, state: Any, ahead_ns: int = 0) -> None:
-        came = read_state(state, _TrackState)
-        ids = [track[0] for track in came.tracks if track[0]]
-        if len(set(ids)) < len(ids) or max(ids, default=0) > came.last_id:
+        imported = read_state(state, _TrackState)
+        ids = [track[0] for track in imported.tracks if track[0]]
+        if len(set(ids)) < len(ids) or max(ids, default=0) > imported.last_id:
             raise ValueError("the state has unknown or duplicate track ids")
-        numbers = np.array([track[5] for track in came.tracks], float).reshape(-1, 20)
+        numbers = np.array([track[5] for track in imported.tracks], float).reshape(-1, 20)
         check_finite(*numbers.ravel())
         if (np.abs(numbers) > _LARGEST).any() or (
             numbers[:, [8, 9, 10, 11, 16, 17, 18, 19]] < 0
         ).any():
             raise ValueError("the state has boxes with impossible coordinates")
-        rows = [TrackRow(*track)._replace(matched_ns=track[3] + ahead_ns) for track in came.tracks]
-        self._tracks.restore(rows, came.last_id)
-        self._frames = came.frames
-        self._seen = (None, came.seen_ns + ahead_ns)
+        rows = [
+            TrackRow(*track)._replace(matched_ns=track[3] + ahead_ns) for track in imported.tracks
+        ]
+        self._tracks.restore(rows, imported.last_id)
+        self._frames = imported.frames
+        self._last_frame = (None, imported.seen_ns + ahead_ns)
 
     def step(self, detections: Detections, info: FrameInfo) -> Detections:
         now = info.capture_mono_ns
-        incarnation, before = self._seen
-        another = incarnation not in (None, info.incarnation)
-        if self._frames and (another or now < before):
+        incarnation, before = self._last_frame
+        is_new_incarnation = incarnation not in (None, info.incarnation)
+        if self._frames and (is_new_incarnation or now < before):
             self._tracks.clear()
-        self._seen = (info.incarnation, now)
+        self._last_frame = (info.incarnation, now)
         self._frames += 1
         # The longer of two intervals may include held frames.
         usual_ns, self._step_ns = min(self._step_ns, now - before), now - before

@@ -29,8 +29,8 @@ from edgesdk.graph.operators.state import (
 from edgesdk.values import Detections, Measurement
 
 _Side = Annotated[int, msgspec.Meta(ge=-1, le=1)]
-_Listed = msgspec.Meta(max_length=MAX_TRACKS)
-_Seen = tuple[TrackId, NonNegative, Nanoseconds]  # id, steps since it was seen, and when
+_TrackListLimit = msgspec.Meta(max_length=MAX_TRACKS)
+_LastSighting = tuple[TrackId, NonNegative, Nanoseconds]  # id, steps since it was seen, and when
 
 _BOX_MARGIN = 0.05  # the minimum jitter of a detector's boxes, as a fraction of their height
 _END = 0.01  # as a fraction of a line's length: many lines end at the last pixel, not at the border
@@ -42,7 +42,7 @@ def _ids(tracks: Detections) -> list[int]:
 
 class _CountState(StateV1, frozen=True):
     total: NonNegative
-    tracks: Annotated[list[_Seen], _Listed]
+    tracks: Annotated[list[_LastSighting], _TrackListLimit]
 
 
 class TrackCount:
@@ -59,15 +59,15 @@ class TrackCount:
         return {"v": 1, "total": self._total, "tracks": tracks}
 
     def import_state(self, state: Any, ahead_ns: int = 0) -> None:
-        came = read_state(state, _CountState)
-        self._memory.restore([(*track, None) for track in came.tracks], ahead_ns)
-        self._total = came.total
+        imported = read_state(state, _CountState)
+        self._memory.restore([(*track, None) for track in imported.tracks], ahead_ns)
+        self._total = imported.total
 
     def step(self, tracks: Detections, info: FrameInfo) -> Measurement:
-        seen = self._memory.see(_ids(tracks), info.capture_mono_ns)
-        new = [sighting.track for sighting in seen if sighting.is_new]
+        sightings = self._memory.observe(_ids(tracks), info.capture_mono_ns)
+        new = [sighting.track for sighting in sightings if sighting.is_new]
         self._total += len(new)
-        return Measurement("count", {"now": len(seen), "total": self._total, "new": new})
+        return Measurement("count", {"now": len(sightings), "total": self._total, "new": new})
 
 
 class _Visit(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
@@ -80,7 +80,7 @@ class _Visit(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
 
 class _ZoneState(StateV2, frozen=True):
     total: NonNegative
-    tracks: Annotated[list[tuple[TrackId, NonNegative, Nanoseconds, _Visit]], _Listed]
+    tracks: Annotated[list[tuple[TrackId, NonNegative, Nanoseconds, _Visit]], _TrackListLimit]
 
 
 class ZoneCount:
@@ -97,15 +97,15 @@ class ZoneCount:
         return {"v": 2, "total": self._total, "tracks": self._memory.export()}
 
     def import_state(self, state: Any, ahead_ns: int = 0) -> None:
-        came = read_state(state, _ZoneState)
-        self._memory.restore(came.tracks, ahead_ns)
-        self._total = came.total
+        imported = read_state(state, _ZoneState)
+        self._memory.restore(imported.tracks, ahead_ns)
+        self._total = imported.total
 
     def step(self, tracks: Detections, info: FrameInfo) -> Measurement:
-        here = anchors_in(self._polygon, tracks, self._anchor, info).tolist()
+        inside_flags = anchors_in(self._polygon, tracks, self._anchor, info).tolist()
         now = 0
         for sighting, is_here in zip(
-            self._memory.see(_ids(tracks), info.capture_mono_ns), here, strict=True
+            self._memory.observe(_ids(tracks), info.capture_mono_ns), inside_flags, strict=True
         ):
             visit = sighting.entry
             if sighting.missed > self._confirm:
@@ -129,10 +129,10 @@ class _Stay(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
     counted_ns: NonNegative = 0
     open_ns: NonNegative = 0
 
-    def see(self, here: bool, elapsed_ns: int, confirm: int) -> None:
+    def observe(self, is_inside: bool, elapsed_ns: int, confirm: int) -> None:
         """Records whether the track is inside now, *elapsed_ns* after it was last seen."""
-        if here == self.inside:
-            if here:
+        if is_inside == self.inside:
+            if is_inside:
                 self.counted_ns += self.open_ns + elapsed_ns
             self.against = self.open_ns = 0
             return
@@ -140,13 +140,13 @@ class _Stay(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
             self.open_ns += elapsed_ns
         self.against += 1
         if self.against >= confirm:
-            if here:
+            if is_inside:
                 self.counted_ns += self.open_ns
-            self.inside, self.against, self.open_ns = here, 0, 0
+            self.inside, self.against, self.open_ns = is_inside, 0, 0
 
 
 class _DwellState(StateV2, frozen=True):
-    tracks: Annotated[list[tuple[TrackId, NonNegative, Nanoseconds, _Stay]], _Listed]
+    tracks: Annotated[list[tuple[TrackId, NonNegative, Nanoseconds, _Stay]], _TrackListLimit]
 
 
 class Dwell:
@@ -166,31 +166,31 @@ class Dwell:
         return {"v": 2, "tracks": self._memory.export()}
 
     def import_state(self, state: Any, ahead_ns: int = 0) -> None:
-        came = read_state(state, _DwellState)
-        self._memory.restore(came.tracks, ahead_ns)
+        imported = read_state(state, _DwellState)
+        self._memory.restore(imported.tracks, ahead_ns)
 
     def step(self, tracks: Detections, info: FrameInfo) -> Measurement:
-        here = [True] * len(tracks)
+        inside_flags = [True] * len(tracks)
         if self._polygon is not None:
-            here = anchors_in(self._polygon, tracks, self._anchor, info).tolist()
+            inside_flags = anchors_in(self._polygon, tracks, self._anchor, info).tolist()
         seconds: dict[int, float] = {}
-        seen = self._memory.see(_ids(tracks), info.capture_mono_ns)
-        for sighting, is_here in zip(seen, here, strict=True):
+        sightings = self._memory.observe(_ids(tracks), info.capture_mono_ns)
+        for sighting, is_here in zip(sightings, inside_flags, strict=True):
             stay = sighting.entry
             if sighting.missed > self._confirm:
                 stay.against = stay.open_ns = 0
             elapsed_ns = sighting.elapsed_ns if sighting.missed < self._confirm else 0
-            stay.see(is_here, elapsed_ns, self._confirm)
+            stay.observe(is_here, elapsed_ns, self._confirm)
             if stay.inside:
                 seconds[sighting.track] = round(stay.counted_ns / 1e9, 3)
-        known = seconds.values()
+        durations = seconds.values()
         return Measurement(
             "dwell",
             {
                 "tracks": [{"track_id": t, "seconds": stayed} for t, stayed in seconds.items()],
                 "now": len(seconds),
-                "mean": round(sum(known) / len(known), 3) if known else None,
-                "max": max(known, default=None),
+                "mean": round(sum(durations) / len(durations), 3) if durations else None,
+                "max": max(durations, default=None),
             },
         )
 
@@ -238,7 +238,7 @@ class _Line(NamedTuple):
 class _LineState(StateV2, frozen=True):
     came_in: NonNegative
     went_out: NonNegative
-    tracks: Annotated[list[tuple[TrackId, NonNegative, Nanoseconds, _Walk]], _Listed]
+    tracks: Annotated[list[tuple[TrackId, NonNegative, Nanoseconds, _Walk]], _TrackListLimit]
 
 
 class LineCount:
@@ -265,11 +265,11 @@ class LineCount:
         return {"v": 2, "came_in": self._in, "went_out": self._out, "tracks": tracks}
 
     def import_state(self, state: Any, ahead_ns: int = 0) -> None:
-        came = read_state(state, _LineState)
-        for *_, walk in came.tracks:
+        imported = read_state(state, _LineState)
+        for *_, walk in imported.tracks:
             check_finite(walk.x, walk.y, walk.next_x, walk.next_y)
-        self._memory.restore(came.tracks, ahead_ns)
-        self._in, self._out = came.came_in, came.went_out
+        self._memory.restore(imported.tracks, ahead_ns)
+        self._in, self._out = imported.came_in, imported.went_out
 
     def step(self, tracks: Detections, info: FrameInfo) -> Measurement:
         # Use the frame height as the unit on both axes, so that distances are isotropic.
@@ -280,13 +280,15 @@ class LineCount:
         line = _Line(start_x * aspect, start_y, end_x * aspect - start_x * aspect, end_y - start_y)
         length = math.hypot(line.along_x, line.along_y) or math.nan
         crossed = []
-        seen = self._memory.see(_ids(tracks), info.capture_mono_ns)
-        for sighting, box in zip(seen, tracks.boxes.tolist(), strict=True):
+        sightings = self._memory.observe(_ids(tracks), info.capture_mono_ns)
+        for sighting, box in zip(sightings, tracks.boxes.tolist(), strict=True):
             x, y = anchor_of(box, self._anchor, info)
             x, y = min(max(x, 0.0), 1.0) * aspect, min(max(y, 0.0), 1.0)
-            beyond = line.cross(x, y) / length
-            certain = abs(beyond) > max(_BOX_MARGIN * (box[3] - box[1]) / height, self._margin)
-            side = 0 if not certain else 1 if beyond > 0 else -1
+            distance = line.cross(x, y) / length
+            is_clear_of_line = abs(distance) > max(
+                _BOX_MARGIN * (box[3] - box[1]) / height, self._margin
+            )
+            side = 0 if not is_clear_of_line else 1 if distance > 0 else -1
             walk = sighting.entry
             if side in (0, walk.side):
                 walk.next_side = walk.frames = 0

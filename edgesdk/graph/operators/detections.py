@@ -59,10 +59,15 @@ class Top:
     def __init__(self, *, top: int) -> None:
         self._top = top
 
-    def step(self, found: Classification, info: FrameInfo) -> Classification:
+    def step(self, classification: Classification, info: FrameInfo) -> Classification:
         n = self._top
-        heads = {name: self.step(head, info) for name, head in found.heads.items()}
-        return Classification(found.label_ids[:n], found.labels[:n], found.scores[:n], heads)
+        heads = {name: self.step(head, info) for name, head in classification.heads.items()}
+        return Classification(
+            classification.label_ids[:n],
+            classification.labels[:n],
+            classification.scores[:n],
+            heads,
+        )
 
 
 class Attach:
@@ -79,22 +84,24 @@ class Attach:
     def step(
         self,
         detections: Detections,
-        found: Sequence[Classification | Embedding],
+        results: Sequence[Classification | Embedding],
         info: FrameInfo,
     ) -> Detections:
-        heads = found[0].heads if found and isinstance(found[0], Classification) else {}
+        heads = results[0].heads if results and isinstance(results[0], Classification) else {}
         for head in heads:
-            column = (self._entry(one.heads[head]) for one in found)  # type: ignore[union-attr]
+            column = (self._entry(result.heads[head]) for result in results)  # type: ignore[union-attr]
             name = f"{self._name}_{head}" if head in OWN_COLUMNS else head
             detections = detections.with_attribute(name, tuple(column))
         if heads:
             return detections
-        return detections.with_attribute(self._name, tuple(self._entry(one) for one in found))
+        return detections.with_attribute(
+            self._name, tuple(self._entry(result) for result in results)
+        )
 
-    def _entry(self, found: Classification | Embedding) -> JsonValue:
-        if isinstance(found, Embedding):
-            return [round(float(v), 6) for v in found.vector]
-        items = found.to_json()["items"][: self._top]
+    def _entry(self, result: Classification | Embedding) -> JsonValue:
+        if isinstance(result, Embedding):
+            return [round(float(v), 6) for v in result.vector]
+        items = result.to_json()["items"][: self._top]
         if self._top == 1:
             return items[0] if items else None
         return items

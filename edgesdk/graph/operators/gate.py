@@ -71,9 +71,9 @@ class Gate:
         self._contrast = self._light = 0.0
         self._intervals_ns = deque(_LEARNS_NS)
         self._recent: deque[tuple[int, NDArray[np.uint8]]] = deque()  # time and image
-        self._seen: tuple[int, int] = (0, 0)  # incarnation and time of the last frame
+        self._last_frame: tuple[int, int] = (0, 0)  # incarnation and time of the last frame
         self._pixels = 0  # the pixels that count: all, or those inside the zone
-        self._began_ns = 0  # the time of the first frame
+        self._first_frame_ns = 0  # the time of the first frame
         self._blobs: deque[tuple[int, NDArray[Any]]] = deque(maxlen=_RAIN_FRAMES)
         self._moved_ns = 0
         self._passed_ns = 0
@@ -85,8 +85,8 @@ class Gate:
         large = longest > _LARGE and self._threshold <= DEFAULT_THRESHOLD
         side = min(_MAX_SIDE, round(longest / _CELL)) if large else _SIDE
         small = small_grey(view, side, without_streaks=large)
-        incarnation, before = self._seen
-        self._seen = (info.incarnation, now)
+        incarnation, before = self._last_frame
+        self._last_frame = (info.incarnation, now)
         if (
             not self._recent
             or self._recent[0][1].shape != small.shape
@@ -107,17 +107,17 @@ class Gate:
     def _begin(self, small: NDArray[np.uint8], view: FrameView, now: int) -> None:
         import cv2
 
-        self._began_ns = now
+        self._first_frame_ns = now
         self._contrast = 0.0
         self._blobs.clear()
-        picture = self._without_light(small, 1.0)
+        image = self._without_light(small, 1.0)
         self._background = cv2.createBackgroundSubtractorMOG2(varThreshold=25, detectShadows=False)
         self._background.setBackgroundRatio(1 - _COMMON)
-        self._background.apply(picture)
-        self._recent = deque([(now, picture)])
-        self._inside = None if self._zone is None else _mask(self._zone, view, picture.shape)
-        self._pixels = picture.size if self._inside is None else int(self._inside.sum())
-        if max(picture.shape) > _SIDE:
+        self._background.apply(image)
+        self._recent = deque([(now, image)])
+        self._inside = None if self._zone is None else _mask(self._zone, view, image.shape)
+        self._pixels = image.size if self._inside is None else int(self._inside.sum())
+        if max(image.shape) > _SIDE:
             self._pixels = min(self._pixels, _REFERENCE_PIXELS)
         self._moved_ns = now - self._hold_ns  # the first frame does not start the hold period
 
@@ -129,33 +129,33 @@ class Gate:
         elapsed_ns = now - self._recent[-1][0]
         learns = elapsed_ns >= self._intervals_ns[0]
         # Learn faster at first. The cap keeps one frame after a long gap from becoming background.
-        memory_ns = min(2 * (now - self._began_ns), self._adapt_ns / _COMMON)
+        memory_ns = min(2 * (now - self._first_frame_ns), self._adapt_ns / _COMMON)
         weight = min(_COMMON / 2, elapsed_ns / memory_ns) if learns else 0.0
-        picture = self._without_light(small, weight)
+        image = self._without_light(small, weight)
         while len(self._recent) > 1 and self._recent[1][0] <= now - _RECENT_NS:
             self._recent.popleft()
-        moved = (cv2.absdiff(picture, self._recent[0][1]) > self._sensitivity).view(np.uint8)
+        moved = (cv2.absdiff(image, self._recent[0][1]) > self._sensitivity).view(np.uint8)
         if self._inside is not None:
             moved &= self._inside
         # A moving object changes two areas: its old position, which is background, and its new one.
-        least = self._threshold * self._pixels / 2
+        min_pixels = self._threshold * self._pixels / 2
         if learns:
-            self._recent.append((now, picture))
+            self._recent.append((now, image))
             self._intervals_ns.rotate()
-        elif cv2.countNonZero(moved) <= least:
+        elif cv2.countNonZero(moved) <= min_pixels:
             return False
-        moved &= self._background.apply(picture, learningRate=weight)
-        if cv2.countNonZero(moved) <= least:
+        moved &= self._background.apply(image, learningRate=weight)
+        if cv2.countNonZero(moved) <= min_pixels:
             return False
         solid = np.asarray(cv2.morphologyEx(moved, cv2.MORPH_OPEN, _SQUARE), np.uint8)
         count, _, stats, centres = cv2.connectedComponentsWithStats(solid)
         blobs = np.column_stack([centres, stats[:, cv2.CC_STAT_AREA]])[1:]
-        blobs = blobs[blobs[:, 2] > least]
-        if max(picture.shape) <= _SIDE or not len(blobs):
+        blobs = blobs[blobs[:, 2] > min_pixels]
+        if max(image.shape) <= _SIDE or not len(blobs):
             return len(blobs) > 0
         self._blobs[-1] = now, blobs
         is_raining = cv2.connectedComponents(moved)[0] - count >= _RAIN_SPECKS
-        is_large = blobs[:, 2].max() > self._threshold * picture.size
+        is_large = blobs[:, 2].max() > self._threshold * image.size
         return not is_raining or bool(is_large) or _persists(self._blobs)
 
     def _without_light(self, small: NDArray[np.uint8], weight: float) -> NDArray[np.uint8]:
@@ -164,13 +164,13 @@ class Gate:
 
         middle = small.shape[1] // 2
         medians = np.partition(small, middle, axis=1)[:, middle, None]
-        picture = np.subtract(small, medians, dtype=np.float32)
-        contrast = max(cv2.norm(picture, cv2.NORM_L1), 1.0)
+        image = np.subtract(small, medians, dtype=np.float32)
+        contrast = max(cv2.norm(image, cv2.NORM_L1), 1.0)
         self._contrast += weight * (contrast - self._contrast)
         gain = min(max(self._contrast / contrast, 0.6), 1.6)
         self._light += weight * (cv2.mean(small)[0] - self._light)
         gain *= min(max(_DARK / max(self._light, 1.0), 1.0), _GAIN_MAX)
-        return np.clip(picture * gain + 128, 0, 255).astype(np.uint8)
+        return np.clip(image * gain + 128, 0, 255).astype(np.uint8)
 
     def _pass(self, now: int) -> bool:
         self._passed_ns = now

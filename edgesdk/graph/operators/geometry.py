@@ -56,6 +56,6 @@ def inside(points: NDArray[np.float64], polygon: Points) -> NDArray[np.bool_]:
     spans = (corners[:, 1] > y) != (following[:, 1] > y)
     rise = following[:, 1] - corners[:, 1]
     run = following[:, 0] - corners[:, 0]
-    at = corners[:, 0] + (y - corners[:, 1]) * run / np.where(rise == 0, 1.0, rise)
-    crossings = np.count_nonzero(spans & (x < at), axis=1)
+    crossing_x = corners[:, 0] + (y - corners[:, 1]) * run / np.where(rise == 0, 1.0, rise)
+    crossings = np.count_nonzero(spans & (x < crossing_x), axis=1)
     return np.asarray(crossings % 2 == 1, np.bool_)

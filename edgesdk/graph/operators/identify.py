@@ -42,11 +42,11 @@ class Identify:
     def step(
         self, tracks: Detections, sample: Detections, embeddings: Any, info: FrameInfo
     ) -> Detections:
-        found: list[str | None] = [None] * len(tracks)
+        identities: list[str | None] = [None] * len(tracks)
         if self.identities is not None:
             vectors = dict(zip(_numbers(sample), _vectors(embeddings, len(sample)), strict=True))
-            found = self.identities.identify(_numbers(tracks), vectors, info.capture_utc_ns)
-        return tracks.with_attribute(self._name, tuple(found))
+            identities = self.identities.identify(_numbers(tracks), vectors, info.capture_utc_ns)
+        return tracks.with_attribute(self._name, tuple(identities))
 
 
 def _numbers(tracks: Detections) -> list[int]:
@@ -55,17 +55,17 @@ def _numbers(tracks: Detections) -> list[int]:
 
 def _vectors(embeddings: Any, count: int) -> list[Vector]:
     """Validates an embedder's output; a custom embedder may return anything."""
-    given = list(embeddings) if isinstance(embeddings, (list, tuple, np.ndarray)) else []
+    items = list(embeddings) if isinstance(embeddings, (list, tuple, np.ndarray)) else []
     try:
         vectors = [
-            np.asarray(one.vector if isinstance(one, Embedding) else one, np.float32).ravel()
-            for one in given
+            np.asarray(item.vector if isinstance(item, Embedding) else item, np.float32).ravel()
+            for item in items
         ]
     except (TypeError, ValueError):
         vectors = []
     if len(vectors) != count or len({len(vector) for vector in vectors}) > 1:
         raise GraphError(
-            f"identify: the embedder returned {len(given)} embeddings for {count} tracks; "
+            f"identify: the embedder returned {len(items)} embeddings for {count} tracks; "
             "expected a list with one numeric vector per track, all of equal length"
         )
     return vectors

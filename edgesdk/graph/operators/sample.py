@@ -17,10 +17,10 @@ class Sample:
         self._sampler = RateSampler(fps, keyframes=keyframes)
 
     def step(self, view: object, info: FrameInfo) -> bool:
-        at = info.capture_mono_ns - info.origin_ns, info.incarnation
-        passes = self._sampler.wants(*at, info.frame_rate, info.keyframe_interval_ns)
+        timing = info.capture_mono_ns - info.origin_ns, info.incarnation
+        passes = self._sampler.is_due(*timing, info.frame_rate, info.keyframe_interval_ns)
         if passes:
-            self._sampler.picked(*at)
+            self._sampler.picked(*timing)
         return passes
 
 

@@ -67,16 +67,18 @@ class Speed:
         first and last.
         """
         latest = list(self._memory.latest(_MOVED_TRACKS))
-        most = max(2, _MOVED_PLACES // max(len(latest), 1))
-        return {"v": 1, "ways": [[*head, _thinned(places, most)] for *head, places in latest]}
+        max_places = max(2, _MOVED_PLACES // max(len(latest), 1))
+        return {"v": 1, "ways": [[*head, _thinned(places, max_places)] for *head, places in latest]}
 
     def import_state(self, state: Any, ahead_ns: int = 0) -> None:
-        came = read_state(state, _SpeedState)
-        check_finite(*(number for way in came.ways for place in way[3] for number in place[1:]))
+        imported = read_state(state, _SpeedState)
+        check_finite(
+            *(number for track in imported.ways for place in track[3] for number in place[1:])
+        )
         self._memory.restore(
             (
-                (t, ago, seen, deque(_later(places, ahead_ns), _MAX_PLACES))
-                for t, ago, seen, places in came.ways
+                (t, ago, last_ns, deque(_later(places, ahead_ns), _MAX_PLACES))
+                for t, ago, last_ns, places in imported.ways
             ),
             ahead_ns,
         )
@@ -86,7 +88,7 @@ class Speed:
         ids = [] if tracks.track_ids is None else tracks.track_ids.tolist()
         speeds = []
         for sighting, (x, y) in zip(
-            self._memory.see(ids, info.capture_mono_ns), ground, strict=True
+            self._memory.observe(ids, info.capture_mono_ns), ground, strict=True
         ):
             places, now = sighting.entry, info.capture_mono_ns
             if places and now < places[-1][0]:
@@ -97,8 +99,8 @@ class Speed:
             places.append((now, x, y))
             while len(places) > 2 and places[1][0] <= now - self._over_ns:
                 places.popleft()
-            known = (now - places[0][0]) * 4 >= self._over_ns
-            speeds.append(round(_speed(places), 3) if known else None)
+            has_enough_history = (now - places[0][0]) * 4 >= self._over_ns
+            speeds.append(round(_speed(places), 3) if has_enough_history else None)
         return tracks.with_attribute(self._name, tuple(speeds))
 
     def _on_ground(self, points: NDArray[np.float64], info: FrameInfo) -> NDArray[np.float64]:
@@ -115,19 +117,21 @@ def _speed(places: Sequence[Place]) -> float:
     A fit is less sensitive to box and timestamp jitter than the first and last positions alone.
     """
     first = places[0][0]
-    seen = np.array([((at - first) / 1e9, x, y) for at, x, y in places])
-    seen -= seen.mean(axis=0)
-    times = seen[:, 0]
-    return float(np.hypot(*(times @ seen[:, 1:] / (times @ times))))
+    samples = np.array([((time_ns - first) / 1e9, x, y) for time_ns, x, y in places])
+    samples -= samples.mean(axis=0)
+    times = samples[:, 0]
+    return float(np.hypot(*(times @ samples[:, 1:] / (times @ times))))
 
 
-def _thinned(places: Sequence[Place], most: int) -> list[list[Any]]:
-    kept = np.unique(np.linspace(0, len(places) - 1, min(most, len(places))).round().astype(int))
-    return [list(places[i]) for i in kept]
+def _thinned(places: Sequence[Place], limit: int) -> list[list[Any]]:
+    indices = np.unique(
+        np.linspace(0, len(places) - 1, min(limit, len(places))).round().astype(int)
+    )
+    return [list(places[i]) for i in indices]
 
 
 def _later(places: Sequence[Place], ahead_ns: int) -> list[Place]:
-    return sorted((at + ahead_ns, x, y) for at, x, y in places)
+    return sorted((time_ns + ahead_ns, x, y) for time_ns, x, y in places)
 
 
 Homography = tuple[tuple[float, float, float], ...]
@@ -167,7 +171,7 @@ def ground_plane(
         image: Four points (x, y) in [0, 1] of the frame, no three of them on a line.
         metres: The same points on the ground, as (x, y) in metres.
     """
-    seen = checks.points("ground_plane", "image", image, least=4, exactly=True)
+    image_points = checks.points("ground_plane", "image", image, minimum=4, exactly=True)
     try:
         measured = [(float(x), float(y)) for x, y in metres]
     except (TypeError, ValueError):
@@ -175,7 +179,7 @@ def ground_plane(
     if len(measured) != 4 or not np.isfinite(measured).all():
         raise checks.wrong("ground_plane", "metres", metres, "4 points (x, y) in metres")
     rows = []
-    for (x, y), (u, v) in zip(seen, measured, strict=True):
+    for (x, y), (u, v) in zip(image_points, measured, strict=True):
         rows.append([x, y, 1, 0, 0, 0, -u * x, -u * y])
         rows.append([0, 0, 0, x, y, 1, -v * x, -v * y])
     system = np.asarray(rows, np.float64)

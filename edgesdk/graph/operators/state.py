@@ -79,8 +79,8 @@ class TrackMemory(Generic[E]):
     and a fast camera needs less than a minute for these frames.
     """
 
-    def __init__(self, fresh: Callable[[], E]) -> None:
-        self._fresh = fresh
+    def __init__(self, new_entry: Callable[[], E]) -> None:
+        self._new_entry = new_entry
         # Entry, last step, last time in ns; the track seen longest ago comes first.
         self._entries: dict[int, tuple[E, int, int]] = {}
         self._steps = 0
@@ -88,40 +88,40 @@ class TrackMemory(Generic[E]):
     def __contains__(self, track: int) -> bool:
         return track in self._entries
 
-    def see(self, tracks: Iterable[int], now_ns: int) -> list[Sighting[E]]:
+    def observe(self, tracks: Iterable[int], now_ns: int) -> list[Sighting[E]]:
         """Records the tracks of a frame, and returns a sighting for each, in order."""
         self._steps += 1
-        found = []
+        sightings = []
         for track in tracks:
-            known = self._entries.pop(track, None)
-            if known is None:
-                entry = self._fresh()
-                found.append(Sighting(track, entry, True, 0, 0))
+            previous = self._entries.pop(track, None)
+            if previous is None:
+                entry = self._new_entry()
+                sightings.append(Sighting(track, entry, True, 0, 0))
             else:
-                entry, step, seen_ns = known
+                entry, step, seen_ns = previous
                 missed = max(0, self._steps - step - 1)
-                found.append(Sighting(track, entry, False, missed, max(0, now_ns - seen_ns)))
+                sightings.append(Sighting(track, entry, False, missed, max(0, now_ns - seen_ns)))
             self._entries[track] = (entry, self._steps, now_ns)
         self._forget(now_ns)
-        return found
+        return sightings
 
-    def latest(self, most: int = MAX_TRACKS) -> Iterator[tuple[int, int, int, E]]:
-        """Returns (id, steps since, last time in ns, entry) of the *most* latest, oldest first."""
-        first = max(0, len(self._entries) - most)
-        for at, (track, (entry, step, seen_ns)) in enumerate(self._entries.items()):
-            if at >= first:
+    def latest(self, limit: int = MAX_TRACKS) -> Iterator[tuple[int, int, int, E]]:
+        """Returns (id, steps since, last time in ns, entry) of the *limit* latest, oldest first."""
+        first = max(0, len(self._entries) - limit)
+        for index, (track, (entry, step, seen_ns)) in enumerate(self._entries.items()):
+            if index >= first:
                 yield track, self._steps - step, seen_ns, entry
 
     def export(self) -> list[list[Any]]:
         """Returns the result of :meth:`latest` as plain data."""
-        found: list[list[Any]] = msgspec.to_builtins([list(track) for track in self.latest()])
-        return found
+        exported: list[list[Any]] = msgspec.to_builtins([list(track) for track in self.latest()])
+        return exported
 
     def restore(self, latest: Iterable[tuple[int, int, int, E]], ahead_ns: int = 0) -> None:
         """Replaces its content with the result of another memory's :meth:`latest`. The local clock
         is *ahead_ns* ahead of that memory's.
         """
-        self._entries = {t: (entry, -ago, seen + ahead_ns) for t, ago, seen, entry in latest}
+        self._entries = {t: (entry, -ago, last_ns + ahead_ns) for t, ago, last_ns, entry in latest}
         self._steps = 0
 
     def _forget(self, now_ns: int) -> None:

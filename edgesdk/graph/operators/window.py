@@ -39,8 +39,8 @@ class _Running(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
     def result(self, aggregate: str) -> float | None:
         if not self.n:
             return None
-        of = {"max": self.most, "min": self.least, "sum": self.total, "last": self.last}
-        return round(of.get(aggregate, self.total / self.n), 6)
+        aggregates = {"max": self.most, "min": self.least, "sum": self.total, "last": self.last}
+        return round(aggregates.get(aggregate, self.total / self.n), 6)
 
 
 class _WindowState(StateV1, frozen=True):
@@ -70,7 +70,7 @@ class Window:
         self._closed = _Running()
         self._phase_ns = 0
         self._begin_ns: int | None = None  # of the open window
-        self._came = False
+        self._was_imported = False
 
     def export_state(self) -> dict[str, Any]:
         return {
@@ -82,18 +82,18 @@ class Window:
         }
 
     def import_state(self, state: Any, ahead_ns: int = 0) -> None:
-        came = read_state(state, _WindowState)
-        if came.length_ns != self._nanoseconds:
+        imported = read_state(state, _WindowState)
+        if imported.length_ns != self._nanoseconds:
             raise ValueError("the state was saved with a different window length")
-        for sums in (came.open, came.closed):
+        for sums in (imported.open, imported.closed):
             check_finite(sums.total, sums.least, sums.most, sums.last)
-        self._open, self._closed = came.open, came.closed
-        self._came = came.begin_ns is not None
-        self._begin_ns = None if came.begin_ns is None else came.begin_ns + ahead_ns
+        self._open, self._closed = imported.open, imported.closed
+        self._was_imported = imported.begin_ns is not None
+        self._begin_ns = None if imported.begin_ns is None else imported.begin_ns + ahead_ns
 
     def step(self, value: Any, info: FrameInfo) -> Measurement:
-        if self._came and self._begin_ns is not None:
-            self._came = False
+        if self._was_imported and self._begin_ns is not None:
+            self._was_imported = False
             self._phase_ns = (self._begin_ns - info.origin_ns) % self._nanoseconds
             self._window = self._number(self._begin_ns, info)
         window = self._number(info.capture_mono_ns, info)
@@ -136,8 +136,12 @@ class Window:
             return [value.scores[0]] if value.scores else []
         if isinstance(value, Measurement):
             if field is not None:
-                found = value.fields.get(field)
-                return [float(found)] if found is not None and _is_number(found) else []
+                field_value = value.fields.get(field)
+                return (
+                    [float(field_value)]
+                    if field_value is not None and _is_number(field_value)
+                    else []
+                )
             numbers = [float(v) for v in value.fields.values() if _is_number(v)]
             if len(numbers) > 1:
                 raise GraphError(

@@ -109,11 +109,11 @@ class Layout:
     def _grouped(self, pieces: Sequence[Region], axis: int) -> list[Region]:
         groups: list[Region] = []
         for piece in sorted(pieces, key=lambda piece: piece.box[axis]):
-            for at, group in enumerate(groups):
+            for index, group in enumerate(groups):
                 a, b = group.box, piece.box
                 union = min(a[0], b[0]), min(a[1], b[1]), max(a[2], b[2]), max(a[3], b[3])
                 if self.fits(union):
-                    groups[at] = Region(union, group.kind)
+                    groups[index] = Region(union, group.kind)
                     break
             else:
                 groups.append(piece)

@@ -48,41 +48,41 @@ def merge(
         return found[0]
     if not any(map(len, found)):
         return Detections.empty()
-    every = Detections(
-        np.concatenate([one.boxes for one in found]),
-        np.concatenate([one.scores for one in found]),
-        np.concatenate([one.label_ids for one in found]),
-        tuple(label for one in found for label in one.labels),
+    combined = Detections(
+        np.concatenate([part.boxes for part in found]),
+        np.concatenate([part.scores for part in found]),
+        np.concatenate([part.label_ids for part in found]),
+        tuple(label for part in found for label in part.labels),
     )
-    order = np.argsort(-every.scores, kind="stable")[:_MAX_CANDIDATES]
-    source = np.repeat(np.arange(len(found)), [len(one) for one in found])[order]
-    every = every.select(order)
+    order = np.argsort(-combined.scores, kind="stable")[:_MAX_CANDIDATES]
+    source = np.repeat(np.arange(len(found)), [len(part) for part in found])[order]
+    combined = combined.select(order)
     windows = np.array([region.box for region in regions], np.float32)
-    cut = ~_within(every.boxes, _interiors(windows, area)[source])
+    cut = ~_within(combined.boxes, _interiors(windows, area)[source])
     is_whole = np.array([region.kind == "frame" for region in regions])
-    small = (every.boxes[:, 2:] - every.boxes[:, :2]).max(axis=1) < _COARSE * max(
+    small = (combined.boxes[:, 2:] - combined.boxes[:, :2]).max(axis=1) < _COARSE * max(
         area[2] - area[0], area[3] - area[1]
     )
     coarse = is_whole[source] & small
     # Another crop shows all of the box, so it is either found there or a misleading fragment.
-    superseded = (cut | coarse) & shown_by(every.boxes, crops, area)
-    same = _same_object(every, windows[source], source, cut)
+    superseded = (cut | coarse) & shown_by(combined.boxes, crops, area)
+    same = _same_object(combined, windows[source], source, cut)
     rows, boxes, scores, partial = [], [], [], []
     for members in _clusters(same, source):
         if superseded[members].all():
             continue
-        credible = members[every.scores[members] >= _CREDIBLE * every.scores[members[0]]]
+        credible = members[combined.scores[members] >= _CREDIBLE * combined.scores[members[0]]]
         complete = credible[~cut[credible]]
         precise = complete[~coarse[complete]]
         best = precise if len(precise) else complete
-        parts = every.boxes[best[:1] if len(best) else credible]
+        parts = combined.boxes[best[:1] if len(best) else credible]
         rows.append(members[0])
         boxes.append([*parts[:, :2].min(axis=0), *parts[:, 2:].max(axis=0)])
-        scores.append(every.scores[members[0]])
+        scores.append(combined.scores[members[0]])
         partial.append(not len(best))
-    merged = replace(every.select(rows), boxes=np.array(boxes, np.float32).reshape(-1, 4))
-    kept = np.flatnonzero(~_redundant(merged, np.array(partial, np.bool_)))
-    return merged.select(kept[:_MAX_DETECTIONS])
+    merged = replace(combined.select(rows), boxes=np.array(boxes, np.float32).reshape(-1, 4))
+    kept_rows = np.flatnonzero(~_redundant(merged, np.array(partial, np.bool_)))
+    return merged.select(kept_rows[:_MAX_DETECTIONS])
 
 
 def shown_by(boxes: Array, regions: Sequence[Region], area: Box) -> Array:
@@ -120,27 +120,27 @@ def iou(a: Array, b: Array) -> Array:
     return np.asarray(shared / np.maximum(_area(a) + _area(b) - shared, 1e-6))
 
 
-def _touching(found: Detections) -> tuple[Array, Array]:
+def _touching(detections: Detections) -> tuple[Array, Array]:
     """Returns the rows of all pairs of boxes that intersect, the better box first."""
-    x1, y1, x2, y2 = found.boxes.T
+    x1, y1, x2, y2 = detections.boxes.T
     touch = (x1[:, None] < x2) & (x1 < x2[:, None]) & (y1[:, None] < y2) & (y1 < y2[:, None])
     first, second = np.nonzero(np.triu(touch, 1))
     return first, second
 
 
 def _same_object(
-    found: Detections, windows: Array, source: Array, cut: Array
+    detections: Detections, windows: Array, source: Array, cut: Array
 ) -> list[tuple[int, int]]:
     """Returns the pairs of rows that show one object in two regions, the most certain first."""
-    i, j = _touching(found)
-    related = (found.label_ids[i] == found.label_ids[j]) & (source[i] != source[j])
+    i, j = _touching(detections)
+    related = (detections.label_ids[i] == detections.label_ids[j]) & (source[i] != source[j])
     i, j = i[related], j[related]
-    a, b = found.boxes[i], found.boxes[j]
+    a, b = detections.boxes[i], detections.boxes[j]
     # Only a box that was cut justifies ignoring the part of the other one beyond its region.
     a = np.where(cut[j, None], _clipped(a, windows[j]), a)
     b = np.where(cut[i, None], _clipped(b, windows[i]), b)
     overlap = iou(a, b)
-    order = np.argsort(-overlap * found.scores[j], kind="stable")
+    order = np.argsort(-overlap * detections.scores[j], kind="stable")
     order = order[overlap[order] > _SAME]
     return list(zip(i[order].tolist(), j[order].tolist(), strict=True))
 
@@ -153,24 +153,26 @@ def _clusters(pairs: Sequence[tuple[int, int]], source: Array) -> list[Array]:
     cluster = [[row] for row in range(len(source))]
     region = source.tolist()
     for i, j in pairs:
-        mine, theirs = cluster[i], cluster[j]
-        if {region[row] for row in mine}.isdisjoint(region[row] for row in theirs):
-            mine += theirs
-            for row in theirs:
-                cluster[row] = mine
+        first_cluster, second_cluster = cluster[i], cluster[j]
+        if {region[row] for row in first_cluster}.isdisjoint(region[row] for row in second_cluster):
+            first_cluster += second_cluster
+            for row in second_cluster:
+                cluster[row] = first_cluster
     return [np.array(sorted(rows)) for row, rows in enumerate(cluster) if row == min(rows)]
 
 
-def _redundant(found: Detections, partial: Array) -> Array:
+def _redundant(detections: Detections, partial: Array) -> Array:
     """Marks duplicates of a better box, and *partial* boxes that lie within a credible one."""
-    i, j = _touching(found)
-    a, b = found.boxes[i], found.boxes[j]
+    i, j = _touching(detections)
+    a, b = detections.boxes[i], detections.boxes[j]
     shared = _area(_clipped(a, b))
-    alike = found.label_ids[i] == found.label_ids[j]
-    redundant = np.zeros(len(found), np.bool_)
-    redundant[j[alike & (iou(a, b) > 0.65)]] = True
+    same_label = detections.label_ids[i] == detections.label_ids[j]
+    redundant = np.zeros(len(detections), np.bool_)
+    redundant[j[same_label & (iou(a, b) > 0.65)]] = True
     # Of any class: a fragment of a bus is often taken for a train or a truck.
     redundant[j[partial[j] & (shared > 0.75 * _area(b))]] = True
-    credible = alike & ~redundant[j] & (found.scores[j] >= _CREDIBLE * found.scores[i])
+    credible = (
+        same_label & ~redundant[j] & (detections.scores[j] >= _CREDIBLE * detections.scores[i])
+    )
     redundant[i[partial[i] & credible & (shared > 0.75 * _area(a))]] = True
     return redundant

@@ -69,7 +69,7 @@ class RegionPlanner:
         self._known_ns = 0  # capture time of the frame that the objects are from
         self._lost: list[tuple[Sequence[float], int]] = []  # box, and retries left
         self._due = 0.0  # tiles that the sweep has yet to cover
-        self._turn = 0
+        self._next_tile = 0
 
     def plan(self, view: FrameView, info: FrameInfo, limit: int = MAX_REGIONS) -> FramePlan:
         """Returns at most *limit* regions for a frame; none in mode ``motion`` if nothing moves."""
@@ -103,32 +103,36 @@ class RegionPlanner:
         area = plan.layout.area
         if self.mode != "auto" or plan.layout is not self._layout or plan.layout.is_small:
             return merge(found, plan.regions, area)
-        known = self._objects
-        still = np.zeros(len(known), np.bool_)
+        remembered = self._objects
+        is_unchanged = np.zeros(len(remembered), np.bool_)
         if plan.moving is not None:
             crops = [region for region in plan.regions if region.kind != "frame"]
-            still = ~_touches(known.boxes, plan.moving) & ~shown_by(known.boxes, crops, area)
+            is_unchanged = ~_touches(remembered.boxes, plan.moving) & ~shown_by(
+                remembered.boxes, crops, area
+            )
             # Only an object that a crop can confirm is repeated; a weak one for one sweep at most.
             layout = self._layout
-            still &= np.array([layout.fits(layout.padded(b)) for b in known.boxes.tolist()], bool)
-            still &= (known.scores >= _CREDIBLE) | ~self._overdue(plan.captured_ns)
-        merged = merge(found, plan.regions, area, known.select(still))
+            is_unchanged &= np.array(
+                [layout.fits(layout.padded(b)) for b in remembered.boxes.tolist()], bool
+            )
+            is_unchanged &= (remembered.scores >= _CREDIBLE) | ~self._overdue(plan.captured_ns)
+        merged = merge(found, plan.regions, area, remembered.select(is_unchanged))
         if plan.captured_ns >= self._known_ns:
-            self._remember(merged, still, plan.captured_ns)
+            self._remember(merged, is_unchanged, plan.captured_ns)
         return merged
 
-    def _remember(self, merged: Detections, still: NDArray[np.bool_], now_ns: int) -> None:
-        known = self._objects
+    def _remember(self, merged: Detections, is_unchanged: NDArray[np.bool_], now_ns: int) -> None:
+        remembered = self._objects
         credible = merged.boxes[merged.scores >= _CREDIBLE / 2]
-        lost = known.boxes[~still & (known.scores >= _CREDIBLE)].tolist()
+        lost = remembered.boxes[~is_unchanged & (remembered.scores >= _CREDIBLE)].tolist()
         searched = [
             *((box, n - 1) for box, n in self._lost if n > 1),
             *((b, _RETRIES) for b in lost),
         ]
-        gone = ~_touches(np.array([box for box, _ in searched]), credible)
-        self._lost = [one for one, is_gone in zip(searched, gone, strict=True) if is_gone]
-        repeated = map(tuple, known.boxes[still].tolist())
-        examined = dict(zip(repeated, self._examined_ns[still].tolist(), strict=True))
+        is_missing = ~_touches(np.array([box for box, _ in searched]), credible)
+        self._lost = [entry for entry, is_gone in zip(searched, is_missing, strict=True) if is_gone]
+        repeated = map(tuple, remembered.boxes[is_unchanged].tolist())
+        examined = dict(zip(repeated, self._examined_ns[is_unchanged].tolist(), strict=True))
         times = [examined.get(tuple(box), now_ns) for box in merged.boxes.tolist()]
         self._objects, self._examined_ns = merged, np.array(times, np.int64)
         self._known_ns = now_ns
@@ -139,19 +143,19 @@ class RegionPlanner:
 
     def _to_examine(self, moving: Sequence[Box], now_ns: int) -> list[Sequence[float]]:
         """Returns the boxes of known objects that need a region in this frame."""
-        known = self._objects
-        credible = known.scores >= _CREDIBLE
-        wanted = credible & _touches(known.boxes, moving)
-        wanted[np.flatnonzero(credible & self._overdue(now_ns))[:1]] = True
-        return [*known.boxes[wanted].tolist(), *(box for box, _ in self._lost)]
+        remembered = self._objects
+        credible = remembered.scores >= _CREDIBLE
+        needs_region = credible & _touches(remembered.boxes, moving)
+        needs_region[np.flatnonzero(credible & self._overdue(now_ns))[:1]] = True
+        return [*remembered.boxes[needs_region].tolist(), *(box for box, _ in self._lost)]
 
     def _sweep(self, elapsed_ns: int, crops: Sequence[Region], room: int) -> list[Region]:
         self._due = min(_MAX_SWEEP_TILES, self._due + elapsed_ns / _TILE_NS)
         swept: list[Region] = []
         while self._due >= 1 and len(swept) < room:
-            tile = self._tiles[self._turn % len(self._tiles)]
+            tile = self._tiles[self._next_tile % len(self._tiles)]
             self._due -= 1
-            self._turn += 1
+            self._next_tile += 1
             if not any(contains(crop.box, tile) for crop in crops):
                 swept.append(Region(tile, "sweep"))
         return swept

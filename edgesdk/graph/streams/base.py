@@ -13,7 +13,7 @@ from edgesdk.graph import parameters as check
 from edgesdk.graph.custom import Operator
 from edgesdk.graph.node import Build, DeclaredSink, GraphNode, Role
 from edgesdk.graph.operators import numbers_of
-from edgesdk.graph.place import Place, did_you_mean, mistake
+from edgesdk.graph.place import Place, did_you_mean, graph_error
 from edgesdk.support.redaction import split_url
 from edgesdk.values import Classification, Detections, Embedding, Measurement, RawOutputs
 
@@ -45,15 +45,15 @@ class CustomWriter:
 class Stream(Generic[V]):
     """Carries one value of type *V* for each frame that passes the stream's selectors."""
 
-    _what: ClassVar[str] = "values"
-    _of: ClassVar[dict[str, type[Stream[Any]]]] = {}
+    _noun: ClassVar[str] = "values"
+    _class_of_kind: ClassVar[dict[str, type[Stream[Any]]]] = {}
 
     __slots__ = ("_node", "_selectors")
 
-    def __init_subclass__(cls, gives: str = "", what: str = "") -> None:
-        cls._what = what or cls._what
-        if gives:
-            Stream._of[gives] = cls
+    def __init_subclass__(cls, output_kind: str = "", noun: str = "") -> None:
+        cls._noun = noun or cls._noun
+        if output_kind:
+            Stream._class_of_kind[output_kind] = cls
 
     def __init__(self, node: GraphNode, selectors: tuple[GraphNode, ...] = ()) -> None:
         object.__setattr__(self, "_node", node)
@@ -70,18 +70,20 @@ class Stream(Generic[V]):
             raise _no_such_operator(self, name)
 
     def __setattr__(self, name: str, value: object) -> NoReturn:
-        raise mistake(f"{name} = ...", "a stream is immutable: every operator returns a new stream")
+        raise graph_error(
+            f"{name} = ...", "a stream is immutable: every operator returns a new stream"
+        )
 
     def __repr__(self) -> str:
-        return f"<stream of {self._what} from {self._node.kind} at {self._node.place}>"
+        return f"<stream of {self._noun} from {self._node.kind} at {self._node.place}>"
 
     def __bool__(self) -> NoReturn:
-        raise mistake(
+        raise graph_error(
             "if", "a stream has no values while the graph is built; decide inside an operator"
         )
 
     def __iter__(self) -> NoReturn:
-        raise mistake(
+        raise graph_error(
             "for", "a stream has no values while the graph is built; loop inside an operator"
         )
 
@@ -89,7 +91,7 @@ class Stream(Generic[V]):
         self,
         kind: str,
         role: Role,
-        gives: str,
+        output_kind: str,
         params: Mapping[str, Any] | None = None,
         *,
         inputs: tuple[GraphNode, ...] | None = None,
@@ -98,15 +100,15 @@ class Stream(Generic[V]):
         custom: Operator[Any, Any] | None = None,
         written: str = "",
     ) -> GraphNode:
-        kept = self._selectors if selectors is None else selectors
+        effective_selectors = self._selectors if selectors is None else selectors
         return GraphNode(
             kind,
             role,
             self._node.build,
             Place.of_caller(),
-            gives,
+            output_kind,
             (self._node,) if inputs is None else inputs,
-            kept if role in ("selector", "stateful") else (),
+            effective_selectors if role in ("selector", "stateful") else (),
             params or {},
             model,
             custom,
@@ -144,7 +146,7 @@ class Stream(Generic[V]):
         """
         name = getattr(function, "__name__", type(function).__name__)
         if not isinstance(function, Operator):
-            raise mistake(
+            raise graph_error(
                 "apply",
                 f"{name} is not an operator; write @edge.operator(version=1) above it"
                 if callable(function)
@@ -152,14 +154,14 @@ class Stream(Generic[V]):
             )
         for other in others:
             if not isinstance(other, Stream):
-                raise mistake(
+                raise graph_error(
                     function.name,
                     f"expected a stream, not {other!r:.60}; pass parameters by name",
                 )
             _check_same_build(function.name, self._node.build, other._node.build)
         for key, value in params.items():
             if isinstance(value, Stream):
-                raise mistake(
+                raise graph_error(
                     function.name,
                     f"{key}= received a stream; pass streams as positional arguments",
                 )
@@ -167,8 +169,8 @@ class Stream(Generic[V]):
         node = self._add(
             "custom",
             "stateful" if function.stateful else "value",
-            function.gives(self._node.gives),
-            function.bind([stream._node.gives for stream in streams], params),
+            function.gives(self._node.output_kind),
+            function.bind([stream._node.output_kind for stream in streams], params),
             inputs=tuple(stream._node for stream in streams),
             selectors=(joined := join(streams)),
             custom=function,
@@ -191,13 +193,13 @@ class Stream(Generic[V]):
             field: The number to aggregate. For a measurement, a field name, which is required if it
                 has several. For detections, ``count`` (the default), ``score`` or an attribute.
         """
-        if self._node.gives == "frames":
+        if self._node.output_kind == "frames":
             raise _no_such_operator(self, "window")
         length = check.seconds("window", "seconds", seconds)
-        known = ("mean", "max", "min", "sum", "last")
+        aggregates = ("mean", "max", "min", "sum", "last")
         params = {
             "nanoseconds": length,
-            "aggregate": check.choice("window", "aggregate", aggregate, known),
+            "aggregate": check.choice("window", "aggregate", aggregate, aggregates),
             "field": _window_field(self._node, field),
         }
         return MeasurementStream(
@@ -271,7 +273,7 @@ class Stream(Generic[V]):
             )
         kind, target = getattr(writer, "kind", None), getattr(writer, "target", None)
         if not (kind and target and isinstance(kind, str) and isinstance(target, str)):
-            raise mistake(
+            raise graph_error(
                 "to_sink",
                 f"{type(writer).__name__} needs the strings kind and target, which identify its "
                 'outbox, such as kind = "sqlite" and target = "people.db"',
@@ -279,7 +281,7 @@ class Stream(Generic[V]):
         return self._sink("sink", {"custom": CustomWriter(kind, target, writer)}, name)
 
     def _sink(self, kind: str, params: dict[str, Any], name: str | None) -> Self:
-        if self._node.gives == "frames":
+        if self._node.output_kind == "frames":
             raise _no_such_operator(self, f"to_{kind}")
         chosen = None if name is None else check.text(f"to_{kind}", "name", name)
         build = self._node.build
@@ -289,25 +291,27 @@ class Stream(Generic[V]):
         return self
 
 
-class ClassificationStream(Stream[Classification], gives="classification", what="classifications"):
+class ClassificationStream(
+    Stream[Classification], output_kind="classification", noun="classifications"
+):
     """Carries one classification per frame."""
 
     __slots__ = ()
 
 
-class EmbeddingStream(Stream[Embedding], gives="embedding", what="embeddings"):
+class EmbeddingStream(Stream[Embedding], output_kind="embedding", noun="embeddings"):
     """Carries one embedding per frame."""
 
     __slots__ = ()
 
 
-class MeasurementStream(Stream[Measurement], gives="measurement", what="measurements"):
+class MeasurementStream(Stream[Measurement], output_kind="measurement", noun="measurements"):
     """Carries one measurement per frame."""
 
     __slots__ = ()
 
 
-class RawStream(Stream[RawOutputs], gives="raw", what="raw outputs"):
+class RawStream(Stream[RawOutputs], output_kind="raw", noun="raw outputs"):
     """Carries a model's undecoded outputs."""
 
     __slots__ = ()
@@ -315,7 +319,7 @@ class RawStream(Stream[RawOutputs], gives="raw", what="raw outputs"):
 
 def stream_of(node: GraphNode, selectors: tuple[GraphNode, ...]) -> Stream[Any]:
     """Wraps *node* in the stream class for its value type."""
-    return Stream._of.get(node.gives, Stream)(node, selectors)
+    return Stream._class_of_kind.get(node.output_kind, Stream)(node, selectors)
 
 
 def join(streams: Sequence[Stream[Any]]) -> tuple[GraphNode, ...]:
@@ -331,64 +335,69 @@ _FIRST = {
 
 
 def _no_such_operator(stream: Stream[Any], name: str) -> GraphError:
-    what = type(stream)._what
-    for gives in ("frames", "detections", "tracks"):
-        if hasattr(Stream._of[gives], name) and not isinstance(stream, Stream._of[gives]):
-            first = _FIRST.get((stream._node.gives, gives))
-            if stream._node.custom is not None and stream._node.gives == "value":
-                what = f"values of {stream._node.custom.name}"
+    noun = type(stream)._noun
+    for output_kind in ("frames", "detections", "tracks"):
+        if hasattr(Stream._class_of_kind[output_kind], name) and not isinstance(
+            stream, Stream._class_of_kind[output_kind]
+        ):
+            first = _FIRST.get((stream._node.output_kind, output_kind))
+            if stream._node.custom is not None and stream._node.output_kind == "value":
+                noun = f"values of {stream._node.custom.name}"
                 first = "annotate its return type, such as -> edge.Detections"
             elif first is None:
                 first = (
-                    f"call it on a stream of {gives}"
-                    if gives != "frames"
+                    f"call it on a stream of {output_kind}"
+                    if output_kind != "frames"
                     else "call it on the camera"
                 )
-            text = f"needs {gives}, and this is a stream of {what}; {first}"
+            text = f"needs {output_kind}, and this is a stream of {noun}; {first}"
             return UnknownOperator(f"{Place.of_caller()}: {name}: {text}")
-    known = [word for word in dir(type(stream)) if not word.startswith("_")]
-    if stream._node.gives == "frames":
-        known = [word for word in known if word != "window" and not word.startswith("to_")]
+    methods = [method for method in dir(type(stream)) if not method.startswith("_")]
+    if stream._node.output_kind == "frames":
+        methods = [
+            method for method in methods if method != "window" and not method.startswith("to_")
+        ]
     return UnknownOperator(
-        f"{Place.of_caller()}: {name}: a stream of {what} has no such operator"
-        f"{did_you_mean(name, known) or '; it has ' + ', '.join(known)}"
+        f"{Place.of_caller()}: {name}: a stream of {noun} has no such operator"
+        f"{did_you_mean(name, methods) or '; it has ' + ', '.join(methods)}"
     )
 
 
 def _window_field(node: GraphNode, field: str | None) -> str | None:
-    if node.gives in ("embedding", "raw"):
-        raise mistake("window", f"needs numbers, and this is a stream of {node.gives}s")
-    if node.gives == "classification" and field is not None:
+    if node.output_kind in ("embedding", "raw"):
+        raise graph_error("window", f"needs numbers, and this is a stream of {node.output_kind}s")
+    if node.output_kind == "classification" and field is not None:
         raise check.wrong(
             "window", "field", field, "no field: a classification has one number, its best score"
         )
-    known = numbers_of(node.kind) if node.gives == "measurement" else _columns(node)
-    if known is None:  # a custom operator
+    valid_fields = numbers_of(node.kind) if node.output_kind == "measurement" else _columns(node)
+    if valid_fields is None:  # a custom operator
         return None if field is None else check.text("window", "field", field)
-    if field is None and node.gives == "measurement":
-        text = f"{node.kind} produces several numbers: field= one of {', '.join(known)}"
-        raise mistake("window", text)
-    return None if field is None else check.choice("window", "field", field, known)
+    if field is None and node.output_kind == "measurement":
+        text = f"{node.kind} produces several numbers: field= one of {', '.join(valid_fields)}"
+        raise graph_error("window", text)
+    return None if field is None else check.choice("window", "field", field, valid_fields)
 
 
 def _columns(node: GraphNode) -> tuple[str, ...] | None:
     """Returns the detection fields that a window can read; None if a custom operator
     may add more.
     """
-    found = ["count", "score"]
-    while node.gives in ("detections", "tracks") and node.role != "inference":
+    fields = ["count", "score"]
+    while node.output_kind in ("detections", "tracks") and node.role != "inference":
         if node.custom is not None:
             return None
         if "name" in node.params:
-            found.append(node.params["name"])
+            fields.append(node.params["name"])
         node = node.inputs[0]
-    return tuple(found) if node.role == "inference" else None
+    return tuple(fields) if node.role == "inference" else None
 
 
-def _check_same_build(operator: str, here: Build, there: Build) -> None:
-    if here is not there:
-        raise mistake(
-            operator, f"a stream of {there} cannot be used in {here}; build it from this camera"
+def _check_same_build(operator: str, build: Build, other_build: Build) -> None:
+    if build is not other_build:
+        raise graph_error(
+            operator,
+            f"a stream of {other_build} cannot be used in {build}; build it from this camera",
         )
 
 
@@ -396,10 +405,10 @@ def _check_url(operator: str, url: object, expected: str) -> None:
     """Raises GraphError unless *url* has an *expected* scheme. The message omits the URL, which may
     contain credentials.
     """
-    schemes = tuple(f"{word.partition('//')[0]}//" for word in expected.split(" or "))
+    schemes = tuple(f"{form.partition('//')[0]}//" for form in expected.split(" or "))
     if not isinstance(url, str) or not url.startswith(schemes):
-        raise mistake(operator, f"url: expected {expected}")
+        raise graph_error(operator, f"url: expected {expected}")
     try:
         split_url(url)
     except ValueError as error:
-        raise mistake(operator, f"url: {error}; expected {expected}") from None
+        raise graph_error(operator, f"url: {error}; expected {expected}") from None

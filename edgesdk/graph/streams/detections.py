@@ -24,7 +24,7 @@ Point = tuple[float, float]
 _ANCHORS = ("bottom", "centre")
 
 
-class DetectionStream(Stream[Detections], gives="detections", what="detections"):
+class DetectionStream(Stream[Detections], output_kind="detections", noun="detections"):
     """Carries the objects detected in each frame."""
 
     __slots__ = ()
@@ -78,12 +78,12 @@ class DetectionStream(Stream[Detections], gives="detections", what="detections")
         params = {
             "classes": check.names("filter", "classes", classes),
             "score": check.number("filter", "score", score, low=0, high=1),
-            "zone": None if zone is None else check.points("filter", "zone", zone, least=3),
+            "zone": None if zone is None else check.points("filter", "zone", zone, minimum=3),
             "anchor": check.choice("filter", "anchor", anchor, _ANCHORS),
             "min_size": check.size("filter", "min_size", min_size),
             "max_size": check.size("filter", "max_size", max_size),
         }
-        node = self._add("filter", "value", self._node.gives, params)
+        node = self._add("filter", "value", self._node.output_kind, params)
         return type(self)(node, self._selectors)
 
     @check.call_checked
@@ -100,7 +100,7 @@ class DetectionStream(Stream[Detections], gives="detections", what="detections")
             name: The column name.
             pad: The margin added to each side of the crop, as a fraction of its width and height.
         """
-        best = int(check.number("classify", "top", top, low=1, high=1000, whole=True))
+        best = int(check.number("classify", "top", top, low=1, high=1000, integer=True))
         return self._on_crops("classify", model, {"top": best}, name, pad)
 
     @check.call_checked
@@ -117,7 +117,7 @@ class DetectionStream(Stream[Detections], gives="detections", what="detections")
         column = _column_name(kind, name)
         wider = check.number(kind, "pad", pad, low=0, high=2)
         reference = check.text(kind, "model", model, "a model's name, sha256:..., or requirements")
-        whole = camera_of(self._node)
+        camera_node = camera_of(self._node)
         boxes = self._node
         # Added columns change no box, so skipping them lets equal crops share one inference.
         while boxes.kind == "attach":
@@ -127,13 +127,13 @@ class DetectionStream(Stream[Detections], gives="detections", what="detections")
             "inference",
             f"{kind}-crops",
             {"pad": wider},
-            inputs=(whole, boxes),
+            inputs=(camera_node, boxes),
             model=reference,
         )
         node = self._add(
             "attach",
             "value",
-            self._node.gives,
+            self._node.output_kind,
             {"name": column, **params},
             inputs=(self._node, crops),
         )
@@ -180,7 +180,7 @@ class DetectionStream(Stream[Detections], gives="detections", what="detections")
         return TrackStream(self._add("track", "stateful", "tracks", params), self._selectors)
 
 
-class TrackStream(DetectionStream, gives="tracks", what="tracks"):
+class TrackStream(DetectionStream, output_kind="tracks", noun="tracks"):
     """Carries detections with track ids."""
 
     __slots__ = ()
@@ -217,7 +217,7 @@ class TrackStream(DetectionStream, gives="tracks", what="tracks"):
             anchor: The point of the box that must cross: ``bottom`` or ``centre``.
             confirm: The number of consecutive frames in which the track must be beyond the line.
         """
-        ends = check.points("line_count", "line", line, least=2, exactly=True)
+        ends = check.points("line_count", "line", line, minimum=2, exactly=True)
         frames = check.count("line_count", "confirm", confirm)
         build = self._node.build
         fps = _sampled_fps(self._selectors) / build.pace  # the rate as written, before degradation
@@ -249,7 +249,7 @@ class TrackStream(DetectionStream, gives="tracks", what="tracks"):
             confirm: The number of consecutive frames that confirm an entry or an exit.
         """
         params = {
-            "polygon": check.points("zone_count", "polygon", polygon, least=3),
+            "polygon": check.points("zone_count", "polygon", polygon, minimum=3),
             "anchor": check.choice("zone_count", "anchor", anchor, _ANCHORS),
             "confirm": check.count("zone_count", "confirm", confirm),
         }
@@ -275,7 +275,7 @@ class TrackStream(DetectionStream, gives="tracks", what="tracks"):
         """
         corners = None
         if polygon is not None:
-            corners = check.points("dwell", "polygon", polygon, least=3)
+            corners = check.points("dwell", "polygon", polygon, minimum=3)
         params = {
             "polygon": corners,
             "anchor": check.choice("dwell", "anchor", anchor, _ANCHORS),
@@ -320,17 +320,17 @@ class TrackStream(DetectionStream, gives="tracks", what="tracks"):
             "name": _column_name("identify", name),
         }
         wider = check.number("identify", "pad", pad, low=0, high=2)
-        whole = camera_of(self._node)
+        camera_node = camera_of(self._node)
         custom = embedder if isinstance(embedder, Operator) else None
         if custom is None:
             expected = "a model's name, or a function decorated with @edge.operator"
             model = reference = check.text("identify", "embedder", embedder, expected)
-            of: dict[str, Any] = {"pad": wider}
+            crop_params: dict[str, Any] = {"pad": wider}
         else:
             if custom.stateful:
                 raise check.wrong("identify", "embedder", custom, "a stateless operator")
             model, reference = None, custom.name
-            of = custom.bind(["frames", "tracks"], {})
+            crop_params = custom.bind(["frames", "tracks"], {})
         sample = self._add(
             "track_sample", "stateful", "tracks", {**params, "embedder": reference}, model=model
         )
@@ -338,8 +338,8 @@ class TrackStream(DetectionStream, gives="tracks", what="tracks"):
             "appearance",
             "inference" if custom is None else "value",
             "value",
-            of,
-            inputs=(whole, sample),
+            crop_params,
+            inputs=(camera_node, sample),
             model=model,
             custom=custom,
         )

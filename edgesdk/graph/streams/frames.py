@@ -20,7 +20,7 @@ from edgesdk.graph.streams.detections import DetectionStream, Point
 _SCORE_FLOORS = (0.05, 0.01, 0.001, 0.0)
 
 
-class Frames(Stream[NDArray[np.uint8]], gives="frames", what="frames"):
+class Frames(Stream[NDArray[np.uint8]], output_kind="frames", noun="frames"):
     """Carries the frames of one camera, or a region of each frame."""
 
     __slots__ = ()
@@ -81,7 +81,7 @@ class Frames(Stream[NDArray[np.uint8]], gives="frames", what="frames"):
             "sensitivity": check.number("gate", "sensitivity", sensitivity, low=1, high=255),
             "adapt_ns": check.seconds("gate", "adapt", adapt),
             "every_ns": None if every is None else check.seconds("gate", "every", every),
-            "zone": None if zone is None else check.points("gate", "zone", zone, least=3),
+            "zone": None if zone is None else check.points("gate", "zone", zone, minimum=3),
         }
         return self._select("gate", params)
 
@@ -92,19 +92,21 @@ class Frames(Stream[NDArray[np.uint8]], gives="frames", what="frames"):
     @check.call_checked
     def crop(self, *, box: Sequence[float]) -> Frames:
         """Crops each frame to *box*: ``(x1, y1, x2, y2)`` in [0, 1] of the whole frame."""
-        return self._look("crop", "box", box, check.box("crop", "box", box))
+        return self._region_stream("crop", "box", box, check.box("crop", "box", box))
 
     @check.call_checked
     def zone(self, *, polygon: Sequence[Point]) -> Frames:
         """Masks everything outside *polygon* with grey. Points are (x, y) in [0, 1]."""
-        corners = check.points("zone", "polygon", polygon, least=3)
-        return self._look("zone", "polygon", polygon, corners)
+        corners = check.points("zone", "polygon", polygon, minimum=3)
+        return self._region_stream("zone", "polygon", polygon, corners)
 
-    def _look(self, kind: str, parameter: str, given: object, value: tuple[Any, ...]) -> Frames:
+    def _region_stream(
+        self, kind: str, parameter: str, argument: object, value: tuple[Any, ...]
+    ) -> Frames:
         node = self._add(kind, "value", "frames", {parameter: value})
         if not box_of(node) is not None:
             raise check.wrong(
-                kind, parameter, given, "a region that overlaps the stream's current region"
+                kind, parameter, argument, "a region that overlaps the stream's current region"
             )
         return Frames(node, self._selectors)
 
@@ -136,7 +138,7 @@ class Frames(Stream[NDArray[np.uint8]], gives="frames", what="frames"):
                 objects.
         """
         threshold = check.number("detect", "score", score, low=0, high=1)
-        wanted = check.names("detect", "classes", classes)
+        class_names = check.names("detect", "classes", classes)
         params: dict[str, Any] = {
             "score": next(floor for floor in _SCORE_FLOORS if floor <= threshold),
             "iou": None if iou is None else check.number("detect", "iou", iou, low=0, high=1),
@@ -144,30 +146,32 @@ class Frames(Stream[NDArray[np.uint8]], gives="frames", what="frames"):
         # Absent by default: the parameters are hashed into ids that key stored values.
         if regions is not None and check.choice("detect", "regions", regions, MODES) != "frame":
             params["regions"] = regions
-        found = self._infer("detect", "detections", model, params)
+        inference = self._infer("detect", "detections", model, params)
         if keeps_state(params):
-            found = replace(found, selectors=self._selectors)
-        kept = {
-            "classes": wanted,
+            inference = replace(inference, selectors=self._selectors)
+        filter_params = {
+            "classes": class_names,
             "score": threshold,
             "zone": None,
             "anchor": "bottom",
             "min_size": None,
             "max_size": None,
         }
-        node = self._add("filter", "value", "detections", kept, inputs=(found,), written="detect")
+        node = self._add(
+            "filter", "value", "detections", filter_params, inputs=(inference,), written="detect"
+        )
         return DetectionStream(node, self._selectors)
 
-    def _infer(self, kind: str, gives: str, model: str, params: dict[str, Any]) -> GraphNode:
+    def _infer(self, kind: str, output_kind: str, model: str, params: dict[str, Any]) -> GraphNode:
         reference = check.text(kind, "model", model, "a model's name, sha256:..., or requirements")
-        return self._add(kind, "inference", gives, params, model=reference)
+        return self._add(kind, "inference", output_kind, params, model=reference)
 
     @check.call_checked
     def classify(self, model: str, *, top: int = 1) -> ClassificationStream:
         """Classifies each frame with *model* and keeps the *top* highest-scoring classes."""
-        best = int(check.number("classify", "top", top, low=1, high=1000, whole=True))
-        found = self._infer("classify", "classification", model, {})
-        node = self._add("top", "value", "classification", {"top": best}, inputs=(found,))
+        best = int(check.number("classify", "top", top, low=1, high=1000, integer=True))
+        inference = self._infer("classify", "classification", model, {})
+        node = self._add("top", "value", "classification", {"top": best}, inputs=(inference,))
         return ClassificationStream(node, self._selectors)
 
     @check.call_checked

@@ -79,17 +79,17 @@ _HEADER, _SUMMARY = msgspec.json.Decoder(CacheHeader), msgspec.json.Decoder(Even
 
 def result_files(folder: str) -> list[ResultFiles]:
     """Returns the results in an hour's *folder*, by application; none if it has expired."""
-    found: dict[str, ResultFiles] = {}
+    by_app: dict[str, ResultFiles] = {}
     for app, file in results_of(folder):
-        files = found.get(app) or ResultFiles(folder, app)
+        files = by_app.get(app) or ResultFiles(folder, app)
         with suppress(OSError):  # packed meanwhile
             status = os.stat(file)
             if file.endswith(".parquet"):
                 entry = os.path.basename(file), status.st_size, status.st_mtime_ns
-                found[app] = files._replace(packed=(*files.packed, entry))
+                by_app[app] = files._replace(packed=(*files.packed, entry))
             elif status.st_size:
-                found[app] = files._replace(lines=status.st_size)
-    return list(found.values())
+                by_app[app] = files._replace(lines=status.st_size)
+    return list(by_app.values())
 
 
 def read_header(files: ResultFiles) -> CacheHeader | None:
@@ -162,7 +162,9 @@ def save_cache(files: ResultFiles, cached: CachedEvents) -> None:
     """Writes the cache of *files*, unless results were deleted meanwhile. Raises OSError."""
     file = Path(files.path(EVENTS_SUFFIX))
     with locked_folder(file.parent):
-        now = next((one for one in result_files(files.folder) if one.app == files.app), None)
+        now = next(
+            (current for current in result_files(files.folder) if current.app == files.app), None
+        )
         if now is None or not applies_to(cached.header, now) or file.is_symlink():
             return
         with suppress(FileNotFoundError), file.open("rb") as stream:
@@ -179,7 +181,7 @@ def _of_packed(files: ResultFiles) -> CachedEvents:
         packed = [PackedResults(Path(files.folder, name)) for name, *_ in files.packed]
         if len(packed) == 1:
             return CachedEvents(header, summarise(packed[0].columns()))
-        results = (result for one in packed for result in one.results())
+        results = (result for packed_file in packed for result in packed_file.results())
         return CachedEvents(header, summarise(columns_of(results)))
     except HistoryError as error:
         return CachedEvents(replace(header, error=str(error).partition("\n")[0][:500]))

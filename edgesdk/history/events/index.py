@@ -41,7 +41,7 @@ from edgesdk.history.store.archive import Archive
 
 HOUR_US = 3_600_000_000
 LATEST_US = 1 << 52
-MOST_EVENTS = 5000
+MAX_EVENTS = 5000
 """The largest page."""
 
 # A search that takes longer returns what it has, and where to continue.
@@ -56,7 +56,7 @@ _Text = Annotated[str, msgspec.Meta(max_length=1000)]
 _Time = Annotated[int, msgspec.Meta(ge=0, le=LATEST_US)]
 Position = tuple[_Time, _Text]
 """The start time and id of an event. Events are listed in descending order of these."""
-_BLOCK_BYTES, _MOST_BYTES = 32 << 10, 4 << 20
+_BLOCK_BYTES, _MAX_TAIL_BYTES = 32 << 10, 4 << 20
 _SCAN_BYTES = 1 << 20
 _UNESCAPED = re.compile(r"[a-z0-9 _-]+")
 
@@ -70,7 +70,7 @@ class EventQuery(msgspec.Struct, frozen=True, kw_only=True):
     start_us: _Time = 0
     end_us: _Time = LATEST_US
     before: Position = (LATEST_US, "")
-    limit: Annotated[int, msgspec.Meta(ge=1, le=MOST_EVENTS)] = 50
+    limit: Annotated[int, msgspec.Meta(ge=1, le=MAX_EVENTS)] = 50
 
     def selects(self, event: StoredEvent) -> bool:
         """Returns whether *event* has the class, kind and start time that are sought."""
@@ -140,34 +140,36 @@ class EventIndex:
         until = time.monotonic() + _SEARCH_SECONDS
         end_us = min(query.end_us, query.before[0] + 1)
         hours = self._hours(cameras, query.start_us, end_us)
-        lacks = cache(partial(self._lacks, query.label.casefold()))
-        if recent := self._recent(query, hours, node, lacks):
+        lacks_label = cache(partial(self._lacks_label, query.label.casefold()))
+        if recent := self._recent(query, hours, node, lacks_label):
             return recent
         oldest_us = min(hours, default=0)
-        found: list[EventRow] = []
+        page: list[EventRow] = []
         labels: set[str] = set()
         notes: list[str] = []
         for begins_us, folders in hours.items():
             matches: list[tuple[ResultFiles, StoredEvent]] = []
             for files in _files_in(folders):
-                if lacks(files):
+                if lacks_label(files):
                     continue
                 # Reading ahead pays only once the newest hour has not filled the page.
                 is_first = begins_us == next(iter(hours))
-                older = (f for at, f in hours.items() if at <= begins_us)
+                older = (f for hour_us, f in hours.items() if hour_us <= begins_us)
                 header = self._header(files, islice(older, 2 if is_first else _BATCH_HOURS))
                 labels |= header.labels
                 notes += [header.error] if header.error else []
-                matches += ((files, one) for one in self._matching(files, header, query, begins_us))
-            for row, files, event in _newest(node, matches, query)[: query.limit + 1 - len(found)]:
+                matches += (
+                    (files, match) for match in self._matching(files, header, query, begins_us)
+                )
+            for row, files, event in _newest(node, matches, query)[: query.limit + 1 - len(page)]:
                 row.end_us = self._end_of(event, files, begins_us)
-                found.append(row)
-            if len(found) > query.limit:
-                return FoundEvents(found[:-1], found[-2].position, labels, notes)
+                page.append(row)
+            if len(page) > query.limit:
+                return FoundEvents(page[:-1], page[-2].position, labels, notes)
             has_more = begins_us != oldest_us and (begins_us, "") < query.before
             if has_more and time.monotonic() > until:
-                return FoundEvents(found, (begins_us, ""), labels, notes)
-        return FoundEvents(found, None, labels, notes)
+                return FoundEvents(page, (begins_us, ""), labels, notes)
+        return FoundEvents(page, None, labels, notes)
 
     def peaks(
         self, cameras: Sequence[str], start_us: int, end_us: int, step_us: int
@@ -176,25 +178,25 @@ class EventIndex:
         whether all hours could be read in time."""
         until = time.monotonic() + _SEARCH_SECONDS
         hours = self._hours(cameras, start_us, end_us)
-        found: dict[str, list[tuple[int, int]]] = {}
+        peaks_by_camera: dict[str, list[tuple[int, int]]] = {}
         for begins_us, folders in hours.items():
             if time.monotonic() > until:
-                return found, False
+                return peaks_by_camera, False
             for files in _files_in(folders):
-                older = (f for at, f in hours.items() if at <= begins_us)
+                older = (f for hour_us, f in hours.items() if hour_us <= begins_us)
                 summary = self._header(files, islice(older, _BATCH_HOURS)).outline
                 if summary.peaks and step_us < OUTLINE_PEAK_US:
                     summary = self._cached(files).summary
                 inside = [peak for peak in summary.peaks if start_us <= peak[0] < end_us]
-                found.setdefault(_camera(files), []).extend(inside)
-        return found, True
+                peaks_by_camera.setdefault(_camera(files), []).extend(inside)
+        return peaks_by_camera, True
 
     def _recent(
         self,
         query: EventQuery,
         hours: Mapping[int, list[str]],
         node: str,
-        lacks: Callable[[ResultFiles], bool],
+        lacks_label: Callable[[ResultFiles], bool],
     ) -> FoundEvents | None:
         """Returns a first page from the last minutes alone, if the caches are far behind."""
         if query.before[0] < LATEST_US or query.end_us < LATEST_US or not hours:
@@ -204,23 +206,29 @@ class EventIndex:
         for folder in hours[top_us]:
             for files in _files_in([folder, _other_hour(folder, top_us - HOUR_US)]):
                 pipelines.setdefault((_camera(files), files.app), []).append(files)
-        headers = {files: self._stored_header(files) for one in pipelines.values() for files in one}
+        headers = {
+            files: self._stored_header(files)
+            for pipeline_hours in pipelines.values()
+            for files in pipeline_hours
+        }
         unread = [files.lines - (header.read if header else 0) for files, header in headers.items()]
-        if sum(unread) <= _BACKLOG_BYTES or all(lacks(files) for files in headers if files.lines):
+        if sum(unread) <= _BACKLOG_BYTES or all(
+            lacks_label(files) for files in headers if files.lines
+        ):
             return None
         # Cameras that have stopped before the newest hour may still have the latest events.
         for files in _files_in(hours.get(top_us - HOUR_US, ())):
             pipelines.setdefault((_camera(files), files.app), [files])
-        last_us = max(newest_us(one[0]) for one in pipelines.values())
+        last_us = max(newest_us(pipeline_hours[0]) for pipeline_hours in pipelines.values())
         is_slow = max(unread) > _INLINE_BYTES
         for since_us in (last_us - span_us for span_us in _RECENT_US[: 1 + is_slow]):
             recent: list[tuple[ResultFiles, StoredEvent]] = []
-            for one in pipelines.values():
-                events = events_since(one, since_us)
+            for pipeline_hours in pipelines.values():
+                events = events_since(pipeline_hours, since_us)
                 if events is None or since_us - HIDDEN_US < top_us - HOUR_US:
                     return None
-                recent += ((one[0], event) for event in events)
-            matches = [one for one in recent if query.selects(one[1])]
+                recent += ((pipeline_hours[0], event) for event in events)
+            matches = [match for match in recent if query.selects(match[1])]
             rows = [row for row, *_ in _newest(node, matches, query)]
             labels = {event.label for _, event in recent}
             labels = labels.union(*(header.labels for header in headers.values() if header))
@@ -230,7 +238,7 @@ class EventIndex:
                 return FoundEvents(rows, (since_us, ""), labels, [])
         return None
 
-    def _lacks(self, label: str, files: ResultFiles) -> bool:
+    def _lacks_label(self, label: str, files: ResultFiles) -> bool:
         """Returns True if *files* have uncached lines, and certainly no event of class *label*."""
         if not label or not files.lines:
             return False
@@ -244,18 +252,20 @@ class EventIndex:
 
     def _stored_header(self, files: ResultFiles) -> CacheHeader | None:
         """Returns the most advanced header that applies to *files*, and reads no results."""
-        kept = self._summaries.get((files.folder, files.app))
-        found = (one for one in (kept and kept.header, read_header(files)) if one)
-        valid = (header for header in found if applies_to(header, files))
+        in_memory = self._summaries.get((files.folder, files.app))
+        candidates = (
+            header for header in (in_memory and in_memory.header, read_header(files)) if header
+        )
+        valid = (header for header in candidates if applies_to(header, files))
         return max(valid, key=lambda header: header.read, default=None)
 
     def _hours(self, cameras: Sequence[str], start_us: int, end_us: int) -> Mapping[int, list[str]]:
-        found: dict[int, list[str]] = {}
+        folders_by_hour: dict[int, list[str]] = {}
         for camera in cameras:
             for begins_ns, folder in self._archive.hour_paths(camera):
                 if start_us - HOUR_US < begins_ns // 1000 < end_us:
-                    found.setdefault(begins_ns // 1000, []).append(folder)
-        return dict(sorted(found.items(), reverse=True))
+                    folders_by_hour.setdefault(begins_ns // 1000, []).append(folder)
+        return dict(sorted(folders_by_hour.items(), reverse=True))
 
     def _matching(
         self, files: ResultFiles, header: CacheHeader, query: EventQuery, begins_us: int
@@ -267,12 +277,14 @@ class EventIndex:
             return
         if label and label not in map(str.casefold, header.labels):
             return
-        begun: list[StoredEvent] = []
+        earlier_events: list[StoredEvent] = []
         if header.outline.events:
             before = self._outline(files, begins_us - HOUR_US)
-            begun = before.events if before.is_continued_by(header.outline) else []
+            earlier_events = before.events if before.is_continued_by(header.outline) else []
         for event in self._cached(files).summary.events:
-            if query.selects(event) and not any(other.is_continued_by(event) for other in begun):
+            if query.selects(event) and not any(
+                other.is_continued_by(event) for other in earlier_events
+            ):
                 yield event
 
     def _end_of(self, event: StoredEvent, files: ResultFiles, begins_us: int) -> int:
@@ -287,32 +299,39 @@ class EventIndex:
             event = later
         return event.end_us
 
-    def _outline(self, like: ResultFiles, begins_us: int) -> EventSummary:
+    def _outline(self, current: ResultFiles, begins_us: int) -> EventSummary:
         """Returns the outline of the same camera and application in another hour."""
-        for files in result_files(_other_hour(like.folder, begins_us)):
-            if files.app == like.app:
+        for files in result_files(_other_hour(current.folder, begins_us)):
+            if files.app == current.app:
                 same_hour = self._archive.root.glob(f"*/{_hour_name(begins_us)}")
                 everywhere = ([str(folder)] for folder in same_hour)
                 return self._header(files, everywhere).outline
         return EventSummary()
 
-    def _header(self, files: ResultFiles, soon: Iterable[list[str]] = ()) -> CacheHeader:
+    def _header(self, files: ResultFiles, upcoming: Iterable[list[str]] = ()) -> CacheHeader:
         header = self._headers.get(files) or read_header(files)
         if header is None or header.read < files.lines or not applies_to(header, files):
-            return self._cached(files, soon).header
+            return self._cached(files, upcoming).header
         self._remember(files, header)
         return header
 
-    def _cached(self, files: ResultFiles, soon: Iterable[list[str]] = ()) -> CachedEvents:
+    def _cached(self, files: ResultFiles, upcoming: Iterable[list[str]] = ()) -> CachedEvents:
         """Returns the current events of *files*. If that takes a subprocess, it also reads the
-        folders that are needed *soon*."""
-        cached = self._known(files)
+        folders that are needed *upcoming*."""
+        cached = self._summary_in_memory(files)
         if _is_expensive(files, cached):
             with self._reading:
-                if _is_expensive(files, self._known(files)):
-                    others = (one for hour in soon for path in hour for one in result_files(path))
-                    self._read_apart([files, *(one for one in others if one != files)])
-            cached = self._known(files) or CachedEvents()
+                if _is_expensive(files, self._summary_in_memory(files)):
+                    others = (
+                        other_files
+                        for hour in upcoming
+                        for path in hour
+                        for other_files in result_files(path)
+                    )
+                    self._read_apart(
+                        [files, *(other_files for other_files in others if other_files != files)]
+                    )
+            cached = self._summary_in_memory(files) or CachedEvents()
         elif cached is None or cached.header.read < files.lines:
             try:
                 cached = updated(files, cached)
@@ -323,16 +342,18 @@ class EventIndex:
             self._keep(files, cached)
         return cached
 
-    def _known(self, files: ResultFiles) -> CachedEvents | None:
-        kept = self._summaries.get((files.folder, files.app))
-        if kept is not None and not applies_to(kept.header, files):
-            kept = None
-        if kept is not None and files.lines - kept.header.read <= _INLINE_BYTES:
-            return kept
-        return read_cache(files) or kept
+    def _summary_in_memory(self, files: ResultFiles) -> CachedEvents | None:
+        in_memory = self._summaries.get((files.folder, files.app))
+        if in_memory is not None and not applies_to(in_memory.header, files):
+            in_memory = None
+        if in_memory is not None and files.lines - in_memory.header.read <= _INLINE_BYTES:
+            return in_memory
+        return read_cache(files) or in_memory
 
-    def _read_apart(self, wanted: Sequence[ResultFiles]) -> None:
-        missing = [one for one in wanted if _is_expensive(one, self._known(one))][: _SUMMARIES // 2]
+    def _read_apart(self, requested: Sequence[ResultFiles]) -> None:
+        missing = [
+            files for files in requested if _is_expensive(files, self._summary_in_memory(files))
+        ][: _SUMMARIES // 2]
         for files, cached in zip(missing, summarise_apart(missing, _SEARCH_SECONDS), strict=False):
             self._keep(files, cached)
             if self._owns(_camera(files)):
@@ -384,8 +405,8 @@ def _newest(
         line = event.crossing and event.outputs
         key = row.camera, line, event.track, event.start_us, event.box
         rows.setdefault(key, (row, files, event))
-    later = (one for one in rows.values() if one[0].position < query.before)
-    return sorted(later, key=lambda one: one[0].position, reverse=True)
+    later = (entry for entry in rows.values() if entry[0].position < query.before)
+    return sorted(later, key=lambda entry: entry[0].position, reverse=True)
 
 
 def _camera(files: ResultFiles) -> str:
@@ -433,17 +454,17 @@ def events_since(hours: Sequence[ResultFiles], since_us: int) -> list[StoredEven
             if files.packed:
                 return None
             for number, block in enumerate(_blocks_backwards(files)):
-                if number * _BLOCK_BYTES > _MOST_BYTES:
+                if number * _BLOCK_BYTES > _MAX_TAIL_BYTES:
                     return None
                 results += block
-                earlier += sum(one.captured.utc_ns < before_ns for one in block if one.outputs)
+                earlier += sum(line.captured.utc_ns < before_ns for line in block if line.outputs)
                 if earlier > HIDDEN_FRAMES:
                     break
             if earlier > HIDDEN_FRAMES:
                 break
     except OSError:  # packed or deleted meanwhile
         return None
-    return [one for one in summarise(columns_of(results)).events if one.start_us >= since_us]
+    return [event for event in summarise(columns_of(results)).events if event.start_us >= since_us]
 
 
 def may_mention(files: ResultFiles, offset: int, label: str) -> bool:
@@ -451,11 +472,13 @@ def may_mention(files: ResultFiles, offset: int, label: str) -> bool:
     *offset* on. This is far quicker than decoding them."""
     if not _UNESCAPED.fullmatch(label):
         return True
-    wanted = f'"{label}"'.encode()
+    quoted_label = f'"{label}"'.encode()
     with suppress(OSError), open(files.path(".jsonl"), "rb") as stream:
         starts = range(offset, files.lines, _SCAN_BYTES)
-        parts = (os.pread(stream.fileno(), _SCAN_BYTES + len(wanted), at) for at in starts)
-        return any(wanted in part.lower() for part in parts)
+        parts = (
+            os.pread(stream.fileno(), _SCAN_BYTES + len(quoted_label), start) for start in starts
+        )
+        return any(quoted_label in part.lower() for part in parts)
     return True
 
 
@@ -465,5 +488,5 @@ def _blocks_backwards(files: ResultFiles) -> Iterator[list[ResultLine]]:
         for end in range(files.lines, 0, -_BLOCK_BYTES):
             start = stream.seek(max(0, end - _BLOCK_BYTES))
             lines = (stream.read(end - start) + rest).split(b"\n")
-            rest = lines.pop(0)[:_MOST_BYTES] if start else b""
+            rest = lines.pop(0)[:_MAX_TAIL_BYTES] if start else b""
             yield list(decode_lines(lines))

@@ -89,7 +89,9 @@ def decode_lines(lines: Iterable[bytes]) -> Iterator[ResultLine]:
 
 def columns_of(results: Iterable[ResultLine]) -> ResultColumns:
     """Returns the columns of the *results* that have outputs."""
-    ordered = sorted((one for one in results if one.outputs), key=lambda one: one.captured.utc_ns)
+    ordered = sorted(
+        (result for result in results if result.outputs), key=lambda result: result.captured.utc_ns
+    )
     frames, mentions = [], []
     tracks: dict[str, list[tuple[int, StoredItem]]] = {}
     lines: dict[str, Column] = {}
@@ -150,15 +152,15 @@ class PackedResults:
         except (duckdb.Error, msgspec.DecodeError, ValueError) as error:
             raise HistoryError(f"{file} cannot be read: {error}") from None
         self._types = {column: outputs[name] for name, column in column_names(outputs).items()}
-        self._detections = self._having("detections")
-        self._counts = self._having("count")
-        self._lines = self._having("line_count")
+        self._detections = self._columns_of_kind("detections")
+        self._counts = self._columns_of_kind("count")
+        self._lines = self._columns_of_kind("line_count")
         regular = {*self._detections, *self._counts, *self._lines}
         # Outputs that have those shapes in some records only.
         self._irregular = [
             name
-            for name, one in self._types.items()
-            if name not in regular and _may_hold_events(one)
+            for name, column_type in self._types.items()
+            if name not in regular and _may_hold_events(column_type)
         ]
 
     def results(self, start_ns: int = 0, end_ns: int = 1 << 62) -> Iterator[ResultLine]:
@@ -181,7 +183,9 @@ class PackedResults:
             return columns_of(self.results())
         totals = [f"coalesce({sql_name(name)}.total, 0)" for name in self._counts]
         lines = [
-            f'coalesce({sql_name(n)}."{way}", 0)' for n in self._lines for way in ("in", "out")
+            f'coalesce({sql_name(n)}."{direction}", 0)'
+            for n in self._lines
+            for direction in ("in", "out")
         ]
         lengths = [f"len({sql_name(name)}.items)" for name in self._detections]
         present = [f"{sql_name(name)} IS NOT NULL" for name in self._types]
@@ -199,8 +203,8 @@ class PackedResults:
         frame_of[order] = np.arange(len(order))
         table = [column[order].astype(np.int64) for column in head]
         counts = {
-            name: np.stack(table[7 + 2 * at : 9 + 2 * at], axis=1)
-            for at, name in enumerate(self._lines)
+            name: np.stack(table[7 + 2 * index : 9 + 2 * index], axis=1)
+            for index, name in enumerate(self._lines)
         }
         tracks = {name: self._sightings(name, frame_of) for name in self._detections}
         mentions = [
@@ -215,30 +219,34 @@ class PackedResults:
 
     def _sightings(self, output: str, frame_of: Column) -> Sightings:
         items = f"SELECT file_row_number AS row, unnest({sql_name(output)}.items) AS item"
-        corners = ", ".join(f"coalesce(item.box[{at}], 0)" for at in range(1, 5))
-        found = self._run(
+        corners = ", ".join(f"coalesce(item.box[{index}], 0)" for index in range(1, 5))
+        arrays = self._run(
             f"SELECT row, item.track_id, coalesce(item.label, ''), coalesce(item.score, 0), "
             f"{corners} FROM ({items} FROM {self._source}) WHERE item.track_id IS NOT NULL"
         )
-        rows, track, label, score, *box = found.fetchnumpy().values()
+        rows, track, label, score, *box = arrays.fetchnumpy().values()
         order = np.argsort(frame_of[rows], kind="stable")
         codes: dict[str, int] = {}
-        coded = np.array([codes.setdefault(one, len(codes)) for one in label.tolist()], np.int64)
+        coded = np.array([codes.setdefault(name, len(codes)) for name in label.tolist()], np.int64)
         columns = frame_of[rows], track, coded, score, np.stack(box, axis=1)
         return Sightings._make((*(np.asarray(column)[order] for column in columns), list(codes)))
 
-    def _having(self, kind: str) -> list[str]:
+    def _columns_of_kind(self, kind: str) -> list[str]:
         """Returns the columns with the fields of the built-in *kind*, and perhaps more."""
         declared = BUILT_IN[kind]
-        return [name for name, one in self._types.items() if _includes(one, declared)]
+        return [
+            name for name, column_type in self._types.items() if _includes(column_type, declared)
+        ]
 
     @property
     def _source(self) -> str:
         return parquet_source([str(self._file)], ", file_row_number=true")
 
     def _arrays(self, *expressions: str) -> list[Column]:
-        named = ", ".join(f"{one} AS c{at}" for at, one in enumerate(expressions))
-        return [np.asarray(column) for column in self._select(named).fetchnumpy().values()]
+        select_list = ", ".join(
+            f"{expression} AS c{index}" for index, expression in enumerate(expressions)
+        )
+        return [np.asarray(column) for column in self._select(select_list).fetchnumpy().values()]
 
     def _select(self, columns: str, rest: str = "") -> Any:
         return self._run(f"SELECT {columns} FROM {self._source} {rest}")
@@ -257,7 +265,10 @@ def _includes(column: ColumnType, declared: ColumnType) -> bool:
     if isinstance(column, ListType) and isinstance(declared, ListType):
         return _includes(column.item, declared.item)
     if isinstance(column, StructType) and isinstance(declared, StructType):
-        return all(_includes(column.fields.get(n), one) for n, one in declared.fields.items())
+        return all(
+            _includes(column.fields.get(n), column_type)
+            for n, column_type in declared.fields.items()
+        )
     return column == declared
 
 

@@ -41,10 +41,10 @@ class _Refresh(msgspec.Struct, tag=True):
 def summarise_apart(files: Sequence[ResultFiles], seconds: float) -> list[CachedEvents]:
     """Returns the events of as many of *files* as can be read in about *seconds*; at least of the
     first. Raises HistoryError."""
-    found: list[CachedEvents] = ask_reader(
+    summaries: list[CachedEvents] = ask_reader(
         f"{__name__}:_summarise", _Summarise(list(files), seconds), list[CachedEvents]
     )
-    return found
+    return summaries
 
 
 def _is_behind(files: ResultFiles) -> bool:
@@ -75,16 +75,24 @@ class CacheRefresher:
         """Starts on those hours' *folders* that need it, in order, unless it is still busy."""
         if self._process is not None and self._process.is_running:
             return
-        known, self._current = self._current, {}
-        for at, folder in enumerate(folders):
+        previous, self._current = self._current, {}
+        for index, folder in enumerate(folders):
             with suppress(OSError):
                 changed_ns = os.stat(folder).st_mtime_ns
-                found = [] if known.get(folder) == changed_ns else result_files(folder)
-                if any(map(_is_behind, found)):
-                    self._current = known | self._current
-                    self._launch([one for one in folders[at:] if one == folder or one not in known])
+                changed_files = [] if previous.get(folder) == changed_ns else result_files(folder)
+                if any(map(_is_behind, changed_files)):
+                    self._current = previous | self._current
+                    self._launch(
+                        [
+                            later
+                            for later in folders[index:]
+                            if later == folder or later not in previous
+                        ]
+                    )
                     return
-                if not any(files.lines for files in found):  # appending leaves a folder's time
+                if not any(
+                    files.lines for files in changed_files
+                ):  # appending leaves a folder's time
                     self._current[folder] = changed_ns
 
     def close(self) -> None:

@@ -381,10 +381,10 @@ def _direction(counts: Column, frame: int) -> str:
     change = counts[frame] - counts[frame - 1] if frame else counts[frame]
     if (change < 0).any():  # the counter has restarted
         change = counts[frame]
-    came_in, went_out = change > 0
-    if came_in == went_out:
+    entered, went_out = change > 0
+    if entered == went_out:
         return ""
-    return "in" if came_in else "out"
+    return "in" if entered else "out"
 
 
 def _merged(early: StoredEvent, late: StoredEvent) -> StoredEvent:

@@ -8,7 +8,7 @@ from typing import Any
 
 import msgspec
 
-_KEPT = 20
+_MAX_DIFFERENCES = 20
 
 
 class Difference(msgspec.Struct, frozen=True):
@@ -35,13 +35,13 @@ class CameraComparison(msgspec.Struct):
 
 def compare_results(file: Path, apps: tuple[str, str]) -> dict[str, CameraComparison]:
     """Returns by camera how the results of two *apps* in *file* (JSON lines) differ."""
-    found: dict[str, CameraComparison] = {}
+    comparisons: dict[str, CameraComparison] = {}
     sums: dict[tuple[str, str, int], float] = {}
     distance: dict[tuple[str, str], float] = {}
     for camera, utc_ns, sides in _pairs(file, apps):
-        one = found.setdefault(camera, CameraComparison(outputs={}, differences=[]))
-        one.frames += 1
-        one.differing += sides[0] != sides[1]
+        comparison = comparisons.setdefault(camera, CameraComparison(outputs={}, differences=[]))
+        comparison.frames += 1
+        comparison.differing += sides[0] != sides[1]
         numbers = [_numbers(outputs) for outputs in sides]
         for name in dict.fromkeys((*numbers[0], *numbers[1])):
             values = numbers[0].get(name), numbers[1].get(name)
@@ -49,18 +49,20 @@ def compare_results(file: Path, apps: tuple[str, str]) -> dict[str, CameraCompar
                 for side, value in enumerate(values):
                     key = camera, name, side
                     sums[key] = sums.get(key, 0.0) + (value or 0.0)
-                shown = tuple(round(sums[camera, name, side] / one.frames, 3) for side in (0, 1))
-                one.outputs[name] = shown[0], shown[1]
+                means = tuple(
+                    round(sums[camera, name, side] / comparison.frames, 3) for side in (0, 1)
+                )
+                comparison.outputs[name] = means[0], means[1]
             else:
-                one.outputs[name] = values
+                comparison.outputs[name] = values
             if values[0] is None or values[1] is None:
                 continue
-            apart = values[0] - values[1]
-            changed = apart != distance.get((camera, name), 0.0)
-            if changed and apart and len(one.differences) < _KEPT:
-                one.differences.append(Difference(utc_ns, name, (values[0], values[1])))
-            distance[camera, name] = apart
-    return found
+            difference = values[0] - values[1]
+            changed = difference != distance.get((camera, name), 0.0)
+            if changed and difference and len(comparison.differences) < _MAX_DIFFERENCES:
+                comparison.differences.append(Difference(utc_ns, name, (values[0], values[1])))
+            distance[camera, name] = difference
+    return comparisons
 
 
 _A_FRAME = " per frame"
@@ -68,17 +70,17 @@ _A_FRAME = " per frame"
 
 def _numbers(outputs: Mapping[str, Any]) -> dict[str, float]:
     """Returns the numbers in a record's outputs: ``people total``, ``tracks per frame``."""
-    found: dict[str, float] = {}
+    numbers: dict[str, float] = {}
     for name, value in outputs.items():
         if not isinstance(value, Mapping):
             continue
         if isinstance(value.get("items"), list):
-            found[f"{name}{_A_FRAME}"] = len(value["items"])
+            numbers[f"{name}{_A_FRAME}"] = len(value["items"])
             continue
         for field, number in value.items():
             if isinstance(number, int | float) and not isinstance(number, bool):
-                found[f"{name} {field}"] = number
-    return found
+                numbers[f"{name} {field}"] = number
+    return numbers
 
 
 def _pairs(

@@ -43,7 +43,7 @@ class _Chain(NamedTuple):
     foreign: bool = False
 
 
-class _Thing(NamedTuple):
+class _DetectedObject(NamedTuple):
     label: str
     score: float
     box: Any
@@ -53,24 +53,24 @@ class _Thing(NamedTuple):
 
 
 def explain(
-    plan: ExecutionPlan, frame: EvaluatedFrame, at: tuple[float, float], label: str = ""
+    plan: ExecutionPlan, frame: EvaluatedFrame, point: tuple[float, float], label: str = ""
 ) -> list[Finding]:
-    """Traces the object at *at*, (x, y) in [0, 1] of the frame, through the operators of *plan*, up
-    to those that lost it. *label* selects among several objects there.
+    """Traces the object at *point*, (x, y) in [0, 1] of the frame, through the operators of *plan*,
+    up to those that lost it. *label* selects among several objects there.
     """
-    if frame.held is not None:
-        why = "the gate held the frame: too little motion"
-        return [Finding(frame.held.name, frame.held.location, False, why)]
-    walk = _Walk(plan, frame, at, label)
+    if frame.holding_gate is not None:
+        reason = "the gate held the frame: too little motion"
+        return [Finding(frame.holding_gate.name, frame.holding_gate.location, False, reason)]
+    walk = _Walk(plan, frame, point, label)
     return walk.findings()
 
 
 class _Walk:
     def __init__(
-        self, plan: ExecutionPlan, frame: EvaluatedFrame, at: tuple[float, float], label: str
+        self, plan: ExecutionPlan, frame: EvaluatedFrame, point: tuple[float, float], label: str
     ) -> None:
         self._plan, self._frame, self._info = plan, frame, frame.info
-        self._at, self._label = at, label
+        self._point, self._label = point, label
         self._values = frame.detections
 
     def findings(self) -> list[Finding]:
@@ -90,58 +90,63 @@ class _Walk:
 
     def _from_detector(self, index: int) -> list[_Chain]:
         planned = self._plan.operators[index]
-        thing = self._pointed_at(self._values[index])
-        if thing is None:
+        detected = self._pointed_at(self._values[index])
+        if detected is None:
             return [_Chain((self._hidden(planned) or self._unseen(planned),))]
-        seen = Finding(planned.name, planned.location, True, f"{thing}{self._examined(index)}")
-        return self._behind(index, thing, (seen,))
+        detection_finding = Finding(
+            planned.name, planned.location, True, f"{detected}{self._examined(index)}"
+        )
+        return self._follow(index, detected, (detection_finding,))
 
-    def _behind(self, index: int, thing: _Thing, so_far: tuple[Finding, ...]) -> list[_Chain]:
-        """Follows *thing* from operator *index*, which produced it, to the ends of all branches."""
-        found: list[_Chain] = []
+    def _follow(
+        self, index: int, detected: _DetectedObject, so_far: tuple[Finding, ...]
+    ) -> list[_Chain]:
+        """Follows *detected* from operator *index*, which produced it, to the ends of all
+        branches."""
+        chains: list[_Chain] = []
         for planned in self._plan.operators:
             if index not in planned.inputs or planned.gives not in ("detections", "tracks"):
                 continue
             value = self._values.get(planned.index)
             if value is None:
                 if planned.custom is not None:
-                    why = "its output is not stored, because it reads pixels"
-                    unknown = Finding(planned.name, planned.location, None, why)
-                    found.append(_Chain((*so_far, unknown)))
+                    reason = "its output is not stored, because it reads pixels"
+                    unknown = Finding(planned.name, planned.location, None, reason)
+                    chains.append(_Chain((*so_far, unknown)))
                 continue
-            same = _same(value, thing)
+            same = _same(value, detected)
             if same is not None:
-                kept = Finding(planned.name, planned.location, True, str(same))
-                found += self._behind(planned.index, same, (*so_far, kept))
+                passed = Finding(planned.name, planned.location, True, str(same))
+                chains += self._follow(planned.index, same, (*so_far, passed))
                 continue
-            why = self._reason(planned, thing)
-            losses = [Finding(planned.name, planned.location, False, why)]
-            if planned.kind in ("filter", "track") and _is_weak(planned, thing):
-                losses.append(self._suspected(so_far[0], thing))
-            foreign = planned.kind == "filter" and _is_foreign(planned.params, thing)
-            found.append(_Chain((*so_far, *losses), foreign))
-        return found or [_Chain(so_far)]
+            reason = self._reason(planned, detected)
+            losses = [Finding(planned.name, planned.location, False, reason)]
+            if planned.kind in ("filter", "track") and _is_weak(planned, detected):
+                losses.append(self._suspected(so_far[0], detected))
+            foreign = planned.kind == "filter" and _is_foreign(planned.params, detected)
+            chains.append(_Chain((*so_far, *losses), foreign))
+        return chains or [_Chain(so_far)]
 
-    def _pointed_at(self, found: Detections) -> _Thing | None:
+    def _pointed_at(self, detections: Detections) -> _DetectedObject | None:
         """Returns the detection that *at* means: strong, and with the point near its middle."""
-        if not len(found):
+        if not len(detections):
             return None
-        boxes = found.boxes.astype(np.float64)
+        boxes = detections.boxes.astype(np.float64)
         middle, half = (boxes[:, :2] + boxes[:, 2:]) / 2, (boxes[:, 2:] - boxes[:, :2]) / 2
-        place = np.array(self._at) * (self._info.width, self._info.height)
-        away = np.abs(place - middle) / np.maximum(half, 1e-6)
-        weight = found.scores * (1 - 0.9 * np.square(away).max(axis=1))
-        weight[(away > _NEAR).any(axis=1)] *= 0.01
-        weight[(away > 1).any(axis=1)] = 0.0
-        wanted = {self._label.casefold()} if self._label else self._wanted_classes()
-        if wanted:
-            named = np.array([label.casefold() in wanted for label in found.labels])
-            if self._label or weight[named].any():
-                weight[~named] = 0.0
+        place = np.array(self._point) * (self._info.width, self._info.height)
+        distance = np.abs(place - middle) / np.maximum(half, 1e-6)
+        weight = detections.scores * (1 - 0.9 * np.square(distance).max(axis=1))
+        weight[(distance > _NEAR).any(axis=1)] *= 0.01
+        weight[(distance > 1).any(axis=1)] = 0.0
+        classes = {self._label.casefold()} if self._label else self._filtered_classes()
+        if classes:
+            has_class = np.array([label.casefold() in classes for label in detections.labels])
+            if self._label or weight[has_class].any():
+                weight[~has_class] = 0.0
         best = int(weight.argmax())
-        return _thing(found, best) if weight[best] > 0 else None
+        return _object_in_row(detections, best) if weight[best] > 0 else None
 
-    def _wanted_classes(self) -> set[str]:
+    def _filtered_classes(self) -> set[str]:
         filters = (p.params["classes"] for p in self._plan.operators if p.kind == "filter")
         return {name.casefold() for classes in filters for name in classes or ()}
 
@@ -153,12 +158,12 @@ class _Walk:
             waiting += before.inputs
             if before.kind == "crop":
                 x1, y1, x2, y2 = before.params["box"]
-                seen = x1 <= self._at[0] <= x2 and y1 <= self._at[1] <= y2
+                is_visible = x1 <= self._point[0] <= x2 and y1 <= self._point[1] <= y2
             elif before.kind == "zone":
-                seen = bool(inside(np.array([self._at]), before.params["polygon"])[0])
+                is_visible = bool(inside(np.array([self._point]), before.params["polygon"])[0])
             else:
                 continue
-            if not seen:
+            if not is_visible:
                 return Finding(
                     before.name, before.location, False, "the point is outside its region"
                 )
@@ -168,7 +173,7 @@ class _Walk:
         """Returns width, height and kind of the detector's regions that contain the point,
         smallest first."""
         regions = self._frame.regions[index]
-        x, y = self._at[0] * self._info.width, self._at[1] * self._info.height
+        x, y = self._point[0] * self._info.width, self._point[1] * self._info.height
         return sorted(
             (int(x2 - x1), int(y2 - y1), kind)
             for (x1, y1, x2, y2), kind in zip(regions.boxes.tolist(), regions.labels, strict=True)
@@ -177,102 +182,105 @@ class _Walk:
 
     def _examined(self, index: int) -> str:
         """Names the smallest region that contains the point; empty without regions."""
-        here = self._regions_here(index) if index in self._frame.regions else []
-        return " (in a {}x{} {} region)".format(*here[0]) if here else ""
+        regions = self._regions_here(index) if index in self._frame.regions else []
+        return " (in a {}x{} {} region)".format(*regions[0]) if regions else ""
 
     def _unseen(self, planned: PlannedOperator) -> Finding:
         floor = float(planned.params.get("score") or 0.0)
-        why = f"no detection at that point with a score of at least {floor:g}"
+        reason = f"no detection at that point with a score of at least {floor:g}"
         mode = planned.params.get("regions")
         scaled = downscale(planned, self._info.width, self._info.height) > MAX_DOWNSCALE
         if mode is None:
             if scaled:
-                why += '; the frame is scaled down too far for small objects: try regions="auto"'
-        elif not (here := self._regions_here(planned.index)):
-            why = 'nothing moved, so no region was examined; regions="auto" keeps still objects'
-        elif here[0][2] == "frame" and scaled:
-            why += (
+                reason += '; the frame is scaled down too far for small objects: try regions="auto"'
+        elif not (regions := self._regions_here(planned.index)):
+            reason = 'nothing moved, so no region was examined; regions="auto" keeps still objects'
+        elif regions[0][2] == "frame" and scaled:
+            reason += (
                 f'; regions="{mode}" placed no crop there, so only the scaled-down whole frame '
                 'covered it; regions="tiles" covers every place in every frame'
             )
         else:
-            why += self._examined(planned.index)
-        return Finding(planned.name, planned.location, False, why)
+            reason += self._examined(planned.index)
+        return Finding(planned.name, planned.location, False, reason)
 
-    def _suspected(self, detector: Finding, thing: _Thing) -> Finding:
-        usual = self._frame.usual.get(thing.label, 0.0)
-        why = f"or the model has low confidence: {thing}"
-        if usual > 1.5 * thing.score:
-            why += f", while others score {usual:.2f}"
-        return Finding(detector.operator, detector.where, None, why)
+    def _suspected(self, detector: Finding, detected: _DetectedObject) -> Finding:
+        typical_score = self._frame.typical_scores.get(detected.label, 0.0)
+        reason = f"or the model has low confidence: {detected}"
+        if typical_score > 1.5 * detected.score:
+            reason += f", while others score {typical_score:.2f}"
+        return Finding(detector.operator, detector.where, None, reason)
 
-    def _reason(self, planned: PlannedOperator, thing: _Thing) -> str:
-        """Explains why an operator that received *thing* did not output it."""
+    def _reason(self, planned: PlannedOperator, detected: _DetectedObject) -> str:
+        """Explains why an operator that received *detected* did not output it."""
         params = planned.params
         if planned.kind == "filter":
-            return f"{thing} {_filtered(params, thing, self._info)}"
+            return f"{detected} {_filtered(params, detected, self._info)}"
         if planned.kind == "track":
-            if thing.score < params["start"]:
-                least = "start" if thing.score >= params["low"] else "low"
+            if detected.score < params["start"]:
+                threshold_name = "start" if detected.score >= params["low"] else "low"
                 return (
-                    f"{thing} is too weak to start a track: the threshold is {params[least]:g} "
-                    f"({least}=)"
+                    f"{detected} is too weak to start a track: the threshold is "
+                    f"{params[threshold_name]:g} "
+                    f"({threshold_name}=)"
                 )
             frames = params["confirm"]
             return (
-                f"{thing} is not a confirmed track yet: it must be detected in {frames} "
+                f"{detected} is not a confirmed track yet: it must be detected in {frames} "
                 "consecutive frames"
             )
-        return f"{thing} was removed"
+        return f"{detected} was removed"
 
 
-def _filtered(params: Any, thing: _Thing, info: FrameInfo) -> str:
-    """Explains which condition of a filter *thing* does not meet."""
-    if thing.score < params["score"]:
+def _filtered(params: Any, detected: _DetectedObject, info: FrameInfo) -> str:
+    """Explains which condition of a filter *detected* does not meet."""
+    if detected.score < params["score"]:
         return (
             f"is below the threshold of {params['score']:g}; a lower threshold would keep it, "
             "along with other weak detections"
         )
-    if _is_foreign(params, thing):
+    if _is_foreign(params, detected):
         return f"is not among the classes {', '.join(params['classes'])}"
-    one = Detections(
-        np.array([thing.box], np.float32),
-        np.array([thing.score], np.float32),
+    single = Detections(
+        np.array([detected.box], np.float32),
+        np.array([detected.score], np.float32),
         np.zeros(1, np.int32),
-        (thing.label,),
+        (detected.label,),
     )
     zone, anchor = params["zone"], params["anchor"]
-    if zone is not None and not anchors_in(zone, one, anchor, info)[0]:
+    if zone is not None and not anchors_in(zone, single, anchor, info)[0]:
         where = "bottom centre" if anchor == "bottom" else "centre"
         return f"is outside the zone, measured at the {where} of its box"
-    x1, y1, x2, y2 = thing.box
+    x1, y1, x2, y2 = detected.box
     size = f"{(x2 - x1) / info.width:.2f} x {(y2 - y1) / info.height:.2f} of the frame"
     return f"is outside the size limits: {size}"
 
 
-def _is_weak(planned: PlannedOperator, thing: _Thing) -> bool:
-    least = planned.params["score" if planned.kind == "filter" else "start"]
-    return thing.score < float(least)
+def _is_weak(planned: PlannedOperator, detected: _DetectedObject) -> bool:
+    threshold = planned.params["score" if planned.kind == "filter" else "start"]
+    return detected.score < float(threshold)
 
 
-def _is_foreign(params: Any, thing: _Thing) -> bool:
+def _is_foreign(params: Any, detected: _DetectedObject) -> bool:
     classes = params["classes"]
-    return classes is not None and thing.label.casefold() not in map(str.casefold, classes)
+    return classes is not None and detected.label.casefold() not in map(str.casefold, classes)
 
 
-def _thing(found: Detections, row: int) -> _Thing:
-    return _Thing(found.labels[row], float(found.scores[row]), found.boxes[row].tolist())
+def _object_in_row(detections: Detections, row: int) -> _DetectedObject:
+    return _DetectedObject(
+        detections.labels[row], float(detections.scores[row]), detections.boxes[row].tolist()
+    )
 
 
-def _same(found: Detections, thing: _Thing) -> _Thing | None:
-    """Returns the detection in *found* that matches *thing*, or None."""
-    if not len(found):
+def _same(detections: Detections, detected: _DetectedObject) -> _DetectedObject | None:
+    """Returns the detection in *detections* that matches *detected*, or None."""
+    if not len(detections):
         return None
-    boxes, box = found.boxes.astype(np.float64), np.array(thing.box)
+    boxes, box = detections.boxes.astype(np.float64), np.array(detected.box)
     sides = np.minimum(boxes[:, 2:], box[2:]) - np.maximum(boxes[:, :2], box[:2])
     common = np.clip(sides, 0, None).prod(axis=1)
     areas = (boxes[:, 2:] - boxes[:, :2]).prod(axis=1) + (box[2:] - box[:2]).prod()
     overlap = common / np.maximum(areas - common, 1e-9)
-    overlap[[label != thing.label for label in found.labels]] = 0.0
+    overlap[[label != detected.label for label in detections.labels]] = 0.0
     best = int(overlap.argmax())
-    return _thing(found, best) if overlap[best] >= _SAME else None
+    return _object_in_row(detections, best) if overlap[best] >= _SAME else None

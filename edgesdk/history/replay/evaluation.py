@@ -24,17 +24,18 @@ from edgesdk.values import Detections
 
 
 class EvaluatedFrame(NamedTuple):
-    """Holds the operators' values for a frame by index, and the gate that *held* it, if any.
+    """Holds the operators' values for a frame by index, and the gate that *holding_gate* it, if
+    any.
 
-    *usual* is the median score of each label's best detection in the preceding frames. *regions*
-    holds the regions of detectors that run on regions, by operator index. *damage* names a file of
-    stored values that could not be read.
+    *typical_scores* is the median score of each label's best detection in the preceding frames.
+    *regions* holds the regions of detectors that run on regions, by operator index. *damage* names
+    a file of stored values that could not be read.
     """
 
     info: FrameInfo
-    held: PlannedOperator | None
+    holding_gate: PlannedOperator | None
     values: dict[int, Any]
-    usual: dict[str, float]
+    typical_scores: dict[str, float]
     regions: Mapping[int, Detections] = MappingProxyType({})
     damage: str = ""
 
@@ -57,24 +58,26 @@ def evaluate(
     nearest: EvaluatedFrame | None = None
     try:
         for frame in _frames(graph, rows, stored):
-            apart = abs(frame.info.capture_utc_ns - moment_ns)
-            looked = bool(frame.values or frame.held)
-            if nearest is None or (looked, -apart) > (
-                bool(nearest.values or nearest.held),
+            distance_ns = abs(frame.info.capture_utc_ns - moment_ns)
+            was_processed = bool(frame.values or frame.holding_gate)
+            if nearest is None or (was_processed, -distance_ns) > (
+                bool(nearest.values or nearest.holding_gate),
                 -abs(nearest.info.capture_utc_ns - moment_ns),
             ):
                 nearest = frame
             for value in frame.detections.values():
                 for label in set(value.labels):
                     scores = [
-                        s for s, one in zip(value.scores, value.labels, strict=True) if one == label
+                        s
+                        for s, row_label in zip(value.scores, value.labels, strict=True)
+                        if row_label == label
                     ]
                     best.setdefault(label, []).append(float(max(scores)))
     finally:
         stored.close()
     assert nearest is not None
-    usual = {label: float(np.median(scores)) for label, scores in best.items()}
-    return nearest._replace(usual=usual, damage=stored.damage)
+    typical_scores = {label: float(np.median(scores)) for label, scores in best.items()}
+    return nearest._replace(typical_scores=typical_scores, damage=stored.damage)
 
 
 def evaluate_all(
@@ -88,13 +91,13 @@ def evaluate_all(
 def _frames(
     graph: StageGraph, rows: NDArray[np.void], stored: ValueReader
 ) -> Iterator[EvaluatedFrame]:
-    nothing = FrameView(np.zeros((1, 1, 3), np.uint8))
+    blank_view = FrameView(np.zeros((1, 1, 3), np.uint8))
     keyframes = KeyframeClock()
     for row in rows:
         info = FrameInfo(**frame_of(row, keyframes))
         frame = info.incarnation, info.sequence
         gates = _Gates(stored)
-        active, _ = graph.look(info, nothing, gates)  # type: ignore[arg-type]
+        active, _ = graph.select(info, blank_view, gates)  # type: ignore[arg-type]
         values: dict[int, Any] = {}
         regions: dict[int, Detections] = {}
         for stage in active.stages:
@@ -103,21 +106,25 @@ def _frames(
                     continue
                 count = len(values[stage.boxes]) if stage.crops else 1
                 utc = info.capture_utc_ns
-                found = None
+                stored_value = None
                 for key in keys_of(stage.planned) if count else ():
-                    found = found or stored.value(key, frame, utc, stage.stored_count(count))
-                if found is not None:
-                    values[stage.index] = stage.gathered(found.values)
+                    stored_value = stored_value or stored.value(
+                        key, frame, utc, stage.stored_count(count)
+                    )
+                if stored_value is not None:
+                    values[stage.index] = stage.gathered(stored_value.values)
                     if stage.regions is not None:
-                        regions[stage.index] = found.values[1]
+                        regions[stage.index] = stored_value.values[1]
                 elif not count:
                     values[stage.index] = []
             elif not stage.takes_frames and all(i in values for i in stage.inputs):
                 values[stage.index] = stage.run([values[i] for i in stage.inputs], info)
-        held = None
-        if gates.held is not None and not active.stages:
-            held = next(s.planned for s in graph.stages.values() if s.planned.id == gates.held)
-        yield EvaluatedFrame(info, held, values, {}, regions)
+        holding_gate = None
+        if gates.holding_gate is not None and not active.stages:
+            holding_gate = next(
+                s.planned for s in graph.stages.values() if s.planned.id == gates.holding_gate
+            )
+        yield EvaluatedFrame(info, holding_gate, values, {}, regions)
 
 
 class _Gates:
@@ -125,10 +132,10 @@ class _Gates:
 
     def __init__(self, stored: ValueReader) -> None:
         self._stored = stored
-        self.held: str | None = None
+        self.holding_gate: str | None = None
 
     def gate(self, camera: str, operator: str, info: FrameInfo) -> bool:
         frame = info.incarnation, info.sequence
         passed = self._stored.gate(operator, frame, info.capture_utc_ns) is not False
-        self.held = self.held if passed else operator
+        self.holding_gate = self.holding_gate if passed else operator
         return passed

@@ -25,13 +25,13 @@ def trace_object(
     archive: Archive,
     name: str,
     camera: str,
-    when: int,
+    utc_ns: int,
     place: tuple[float, float],
     label: str,
     run: Callable[[Span, Application[Any]], ExecutionPlan],
 ) -> tuple[FrameInfo, list[Finding]]:
-    """Runs the application *name* up to *when*, including frames that were not processed live, and
-    traces the object at *place*. *run* processes a span, and returns the plan that it used.
+    """Runs the application *name* up to *utc_ns*, including frames that were not processed live,
+    and traces the object at *place*. *run* processes a span, and returns the plan that it used.
     """
     from edgesdk.capture.recording.recorder import hour_folder
     from edgesdk.graph import load_application
@@ -41,32 +41,37 @@ def trace_object(
 
     application = load_application(name)
 
-    def look(app: Application[Any], start: int, end: int) -> tuple[EvaluatedFrame, ExecutionPlan]:
+    def evaluate_span(
+        app: Application[Any], start: int, end: int
+    ) -> tuple[EvaluatedFrame, ExecutionPlan]:
         plan = run(Span(archive, start, end), app)
-        rows = archive.pictures(camera, start, end)
-        return evaluate(plan, camera, archive.root / camera, rows, when), plan
+        rows = archive.frame_rows(camera, start, end)
+        return evaluate(plan, camera, archive.root / camera, rows, utc_ns), plan
 
-    frame, plan = look(application, when - BEFORE_NS, when + AFTER_NS)
+    frame, plan = evaluate_span(application, utc_ns - BEFORE_NS, utc_ns + AFTER_NS)
     findings = explain(plan, frame, place, label)
     lost = next((finding for finding in findings if finding.kept is False), None)
-    rows = archive.pictures(camera, when - BEFORE_NS, when + AFTER_NS)
-    asked = int(rows[abs(rows["utc_ns"] - when).argmin()]["utc_ns"])
+    rows = archive.frame_rows(camera, utc_ns - BEFORE_NS, utc_ns + AFTER_NS)
+    requested_ns = int(rows[abs(rows["utc_ns"] - utc_ns).argmin()]["utc_ns"])
     samples = next((p for p in plan.operators if p.kind == "sample"), None)
-    apart = abs(asked - frame.info.capture_utc_ns)
-    if lost is not None and samples is not None and apart > _APART_NS:
+    distance_ns = abs(requested_ns - frame.info.capture_utc_ns)
+    if lost is not None and samples is not None and distance_ns > _APART_NS:
         # Sampling skipped the requested frame. Check whether the object survives in that frame.
-        meant, every = look(application.at_rate(1000), asked, asked + 1)
-        there = explain(every, meant, place, label)
-        if there and all(finding.kept for finding in there):
-            why = (
-                f"it skipped this frame, and the object is gone in the frame {apart / 1e9:.1f} s "
+        requested_frame, full_rate_plan = evaluate_span(
+            application.at_rate(1000), requested_ns, requested_ns + 1
+        )
+        requested_findings = explain(full_rate_plan, requested_frame, place, label)
+        if requested_findings and all(finding.kept for finding in requested_findings):
+            reason = (
+                "it skipped this frame, and the object is gone in the frame "
+                f"{distance_ns / 1e9:.1f} s "
                 "away"
             )
-            return meant.info, [Finding(samples.name, samples.location, False, why)]
+            return requested_frame.info, [Finding(samples.name, samples.location, False, reason)]
     if lost is None and findings:
         hour = hour_folder(archive.root / camera, frame.info.capture_utc_ns)
         end = live_end(hour, application.name, (frame.info.incarnation, frame.info.sequence))
         if end is not None and end[0] != "ok":
-            why = f"in the live run, this frame was {end[0]} ({end[1] or 'after its deadline'})"
-            findings.append(Finding("the node", application.name, False, why))
+            reason = f"in the live run, this frame was {end[0]} ({end[1] or 'after its deadline'})"
+            findings.append(Finding("the node", application.name, False, reason))
     return frame.info, findings

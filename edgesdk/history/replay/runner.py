@@ -22,7 +22,7 @@ from edgesdk.errors import UsageError
 from edgesdk.graph import Application
 from edgesdk.graph.frames import FrameInfo, FrameView
 from edgesdk.graph.plan import ExecutionPlan
-from edgesdk.history.replay.stored_history import PastHistory
+from edgesdk.history.replay.stored_history import ReplayHistory
 from edgesdk.history.store.archive import Archive
 from edgesdk.history.store.values import ValueReader
 from edgesdk.runtime import Node
@@ -39,7 +39,7 @@ _SOON_NS = 10_000_000_000
 
 
 @contextmanager
-def node_of_the_past(
+def replay_node(
     archive: Archive,
     apps: Sequence[Application[Any] | str],
     cameras: Sequence[str],
@@ -62,21 +62,23 @@ def node_of_the_past(
     Start, await and stop it like any other node; :func:`share_done` reports its progress. Raises
     UsageError if the period has no recording, and the errors of :class:`Node`.
     """
-    known = archive.cameras()
+    recorded = archive.cameras()
     for camera in cameras:
-        if camera not in known:
-            listed = ", ".join(known) or "none"
-            raise UsageError(f"camera {camera!r} has no recordings; recorded cameras: {listed}")
-    chosen = list(cameras or known)
+        if camera not in recorded:
+            camera_list = ", ".join(recorded) or "none"
+            raise UsageError(
+                f"camera {camera!r} has no recordings; recorded cameras: {camera_list}"
+            )
+    chosen = list(cameras or recorded)
     archive.check_version(chosen)
     spans = {camera: archive.bounds(camera, start_ns, end_ns) for camera in chosen}
-    there = [camera for camera, (start, end) in spans.items() if start < end]
-    if not there:
+    with_frames = [camera for camera, (start, end) in spans.items() if start < end]
+    if not with_frames:
         raise UsageError(f"{archive.root}: no frames were recorded in that period")
     # Not in the archive: it may be read-only, and other runs may be reading it.
     scratch = tempfile.TemporaryDirectory(prefix="edgesdk-selection-")
-    with scratch as folder, closing(PastHistory(archive.root)) as history:
-        files = {camera: Path(folder, camera, "selection") for camera in there}
+    with scratch as folder, closing(ReplayHistory(archive.root)) as history:
+        files = {camera: Path(folder, camera, "selection") for camera in with_frames}
         for camera, file in files.items():
             file.parent.mkdir()
             file.with_name(VIDEO_FOLDER).symlink_to((archive.root / camera).absolute())
@@ -89,10 +91,10 @@ def node_of_the_past(
                 continue
             selection = _Selection(plan, camera, archive, quick=quick, complete=complete)
 
-            def tell(share: float, before: int = number) -> None:
+            def report_progress(share: float, before: int = number) -> None:
                 progress("checking stored values", (before + share) / len(files))
 
-            history.gates[camera] = selection.write(file, *spans[camera], tell)
+            history.gates[camera] = selection.write(file, *spans[camera], report_progress)
             history.left_out += selection.left_out
             rows = read_selection(parse_source(uris[camera]))
             history.rows[camera] = rows
@@ -103,11 +105,11 @@ def node_of_the_past(
 def share_done(node: Node) -> float:
     """Returns the progress of a run over recordings, from 0 to 1."""
     history = node.inference.history
-    assert isinstance(history, PastHistory)
+    assert isinstance(history, ReplayHistory)
     frames = {name: view.frames for name, view in node.snapshot().cameras.items()}
-    begun = [(work, frames.get(c, 0)) for c, work in history.work.items() if len(work)]
-    done = sum(int(work[taken - 1]) for work, taken in begun if taken)
-    return done / max(1, sum(int(work[-1]) for work, _ in begun))
+    started = [(work, frames.get(c, 0)) for c, work in history.work.items() if len(work)]
+    done = sum(int(work[frames_done - 1]) for work, frames_done in started if frames_done)
+    return done / max(1, sum(int(work[-1]) for work, _ in started))
 
 
 class _GateNotStored(Exception):
@@ -117,24 +119,24 @@ class _GateNotStored(Exception):
 class _Gates:
     """Supplies a camera's gate decisions to the pipeline.
 
-    Without a *stored* decision, a frame passes and :attr:`asked` marks it for processing; with
-    *all_stored*, that raises instead. :attr:`decided` is set if a live run stored a decision.
+    Without a *stored* decision, a frame passes and :attr:`was_undecided` marks it for processing;
+    with *all_stored*, that raises instead. :attr:`decided` is set if a live run stored a decision.
     """
 
     def __init__(self, stored: ValueReader | None, *, all_stored: bool) -> None:
         self._stored, self._all_stored = stored, all_stored
-        self.asked = self.decided = False
+        self.was_undecided = self.decided = False
 
     def gate(self, camera: str, operator: str, info: FrameInfo) -> bool:
-        frame, found = (info.incarnation, info.sequence), None
+        frame, decision = (info.incarnation, info.sequence), None
         if self._stored is not None:
-            found = self._stored.gate(operator, frame, info.capture_utc_ns)
-        if found is None and self._all_stored:
+            decision = self._stored.gate(operator, frame, info.capture_utc_ns)
+        if decision is None and self._all_stored:
             raise _GateNotStored
-        self.asked = self.asked or found is None
-        if found is not None and self._stored is not None and not self.decided:
+        self.was_undecided = self.was_undecided or decision is None
+        if decision is not None and self._stored is not None and not self.decided:
             self.decided = not self._stored.is_replayed(operator, frame, info.capture_utc_ns)
-        return found is not False
+        return decision is not False
 
 
 def _continue_ids(rows: NDArray[np.void], last: tuple[int, int]) -> tuple[int, int]:
@@ -152,10 +154,10 @@ def _quick_ones(rows: NDArray[np.void], values: ValueReader) -> NDArray[np.void]
     """Returns the frames for a quick run: those already processed, and the key frames of files that
     have none.
     """
-    known = values.known(rows)
+    is_processed = values.has_any_value(rows)
     files = rows["utc_ns"] // HOUR * 10**7 + rows["file_ms"]
-    keys: NDArray[np.bool_] = rows["key"] & ~np.isin(files, files[known])
-    chosen: NDArray[np.void] = rows[known | keys]
+    keys: NDArray[np.bool_] = rows["key"] & ~np.isin(files, files[is_processed])
+    chosen: NDArray[np.void] = rows[is_processed | keys]
     return chosen
 
 
@@ -171,7 +173,7 @@ class _Selection:
         """Frames that a live run should have processed, but missed."""
 
     def write(
-        self, file: Path, start_ns: int, end_ns: int, tell: Callable[[float], None]
+        self, file: Path, start_ns: int, end_ns: int, report_progress: Callable[[float], None]
     ) -> frozenset[str]:
         """Writes the rows (SELECTED_ROW) to *file*, with ``decode`` set where pixels are needed.
         Returns the gates whose decisions are stored for all rows.
@@ -183,31 +185,34 @@ class _Selection:
         graph = StageGraph(self._plan, self._camera)
         gates = frozenset(s.planned.id for s in graph.stages.values() if s.planned.kind == "gate")
         quick = self._quick
-        for known in (True, False) if gates and not quick else (True,):
+        for use_stored_gates in (True, False) if gates and not quick else (True,):
             values = ValueReader(self._archive.root / self._camera)
             self.left_out = 0
             try:
                 with file.open("wb") as out:
                     graph, keyframes = StageGraph(self._plan, self._camera), KeyframeClock()
                     asks = _Gates(
-                        values if known else None, all_stored=known and self._complete and not quick
+                        values if use_stored_gates else None,
+                        all_stored=use_stored_gates and self._complete and not quick,
                     )
                     last = 0, 0
                     # A day at a time: a week of a camera has fifteen million frames.
                     for begin in range(start_ns, end_ns, DAY):
-                        rows = self._archive.pictures(self._camera, begin, min(end_ns, begin + DAY))
+                        rows = self._archive.frame_rows(
+                            self._camera, begin, min(end_ns, begin + DAY)
+                        )
                         last = _continue_ids(rows, last)
                         rows = _quick_ones(rows, values) if self._quick else rows
-                        tell((begin - start_ns) / (end_ns - start_ns))
+                        report_progress((begin - start_ns) / (end_ns - start_ns))
                         needed = self._needed(
-                            graph, rows, values, asks, keyframes, all_stored=known
+                            graph, rows, values, asks, keyframes, all_stored=use_stored_gates
                         )
                         out.write(needed.tobytes())
             except _GateNotStored:
                 continue
             finally:
                 values.close()
-            return gates if known and not self._quick else frozenset()
+            return gates if use_stored_gates and not self._quick else frozenset()
         raise AssertionError("without stored decisions a gate cannot lack one")
 
     def _needed(
@@ -221,30 +226,30 @@ class _Selection:
         all_stored: bool,
     ) -> NDArray[np.void]:
         looking = {s.index for s in graph.stages.values() if s.own and s.takes_frames}
-        nothing = FrameView(np.zeros((1, 1, 3), np.uint8))
-        needed, undecided, decided, missed, seen = np.zeros((5, len(rows)), np.bool_)
+        blank_view = FrameView(np.zeros((1, 1, 3), np.uint8))
+        needed, undecided, decided, missed, is_seen = np.zeros((5, len(rows)), np.bool_)
         for number, row in enumerate(rows):
             info = FrameInfo(**frame_of(row, keyframes))
-            gates.asked = gates.decided = False
-            active, _ = graph.look(info, nothing, gates)  # type: ignore[arg-type]
-            needed[number] = gates.asked or bool(active.stages)
+            gates.was_undecided = gates.decided = False
+            active, _ = graph.select(info, blank_view, gates)  # type: ignore[arg-type]
+            needed[number] = gates.was_undecided or bool(active.stages)
             frame = info.incarnation, info.sequence
-            known = {
+            stored_by_stage = {
                 stage.index: _is_stored(values, stage, frame, info.capture_utc_ns)
                 for stage in active.stages
                 if stage.planned.role == "inference" and stage.index not in graph.heads
             }
-            row["decode"] = gates.asked or any(
-                stage.index in looking or not known.get(stage.index, True)
+            row["decode"] = gates.was_undecided or any(
+                stage.index in looking or not stored_by_stage.get(stage.index, True)
                 for stage in active.stages
             )
-            undecided[number], decided[number] = gates.asked, gates.decided
-            missed[number] = bool(known) and not any(known.values())
+            undecided[number], decided[number] = gates.was_undecided, gates.decided
+            missed[number] = bool(stored_by_stage) and not any(stored_by_stage.values())
             # Another run over the recordings may sample them differently, or not have ended yet.
-            seen[number] = any(
-                has
+            is_seen[number] = any(
+                is_stored
                 and not values.is_replayed(graph.stages[i].planned.id, frame, info.capture_utc_ns)
-                for i, has in known.items()
+                for i, is_stored in stored_by_stage.items()
             )
         samplers = [s.planned.params for s in graph.stages.values() if s.planned.kind == "sample"]
         # Among another sampler's frames, the run must measure the same keyframe intervals.
@@ -254,8 +259,8 @@ class _Selection:
             # Incarnations are spaced apart, so that frames after a restart are not neighbours of
             # those before.
             rank = np.unique(rows["incarnation"], return_inverse=True)[1]
-            at = rows["utc_ns"] + rank * _SOON_NS
-            by_gates, by_models = _gaps(decided, at), _gaps(seen, at)
+            time_ns = rows["utc_ns"] + rank * _SOON_NS
+            by_gates, by_models = _gaps(decided, time_ns), _gaps(is_seen, time_ns)
             lost = np.where(undecided, by_gates, np.where(missed, by_models, _SOON_NS))
             left_out = (lost.max(axis=0) < _SOON_NS) & needed
             if (undecided & (by_gates.min(axis=0) >= _SOON_NS)).any():
@@ -266,10 +271,10 @@ class _Selection:
         return np.asarray(rows[needed | timing])
 
 
-def _gaps(seen: NDArray[np.bool_], utc_ns: NDArray[np.int64]) -> NDArray[np.int64]:
-    """Returns, in two rows, each frame's time since the last one that was *seen*, and to the
+def _gaps(is_seen: NDArray[np.bool_], utc_ns: NDArray[np.int64]) -> NDArray[np.int64]:
+    """Returns, in two rows, each frame's time since the last one that was *is_seen*, and to the
     next."""
-    times = np.r_[-_SOON_NS, np.sort(utc_ns[seen]), 1 << 62]
+    times = np.r_[-_SOON_NS, np.sort(utc_ns[is_seen]), 1 << 62]
     after = np.searchsorted(times[1:-1], utc_ns) + 1
     return np.stack([utc_ns - times[after - 1], times[after] - utc_ns])
 
@@ -279,8 +284,8 @@ def _is_stored(values: ValueReader, stage: Stage, frame: tuple[int, int], utc_ns
     reuse detections that a score head has changed."""
     key = stage.planned.id
     if not stage.planned.exact or stage.planned.kind != "detect":
-        return values.has(key, frame, utc_ns)
-    found = values.value(key, frame, utc_ns, stage.stored_count(1))
-    if found is None:
+        return values.has_value(key, frame, utc_ns)
+    stored = values.value(key, frame, utc_ns, stage.stored_count(1))
+    if stored is None:
         return False
-    return not is_rescored(found.made_by) or values.has(key + EXACT, frame, utc_ns)
+    return not is_rescored(stored.provenance) or values.has_value(key + EXACT, frame, utc_ns)

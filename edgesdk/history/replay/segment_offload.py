@@ -32,7 +32,7 @@ _LEAD_NS = 10_000_000_000
 _PIECE_NS = 60_000_000_000
 _BUSY_SECONDS = 2.0
 _FAILURES = 3
-_MOST_BYTES = 48 << 20
+_MAX_BYTES = 48 << 20
 
 
 class Piece(NamedTuple):
@@ -62,12 +62,12 @@ class Helpers:
         *,
         nodes: Sequence[Any],
         ask: Callable[[Any, Any], Any],
-        taken: Callable[[], int],
+        local_progress: Callable[[], int],
     ) -> None:
-        self.pictures = 0
+        self.frames_done = 0
         """The frames that peers have processed."""
         self._folder, self._app, self._operators = folder, app, list(operators)
-        self._ask, self._taken = ask, taken
+        self._ask, self._local_progress = ask, local_progress
         self._rows: NDArray[np.void] = np.memmap(selection, SELECTED_ROW, mode="r+")
         self._pieces = deque(_pieces(self._rows))
         self._lock = threading.Lock()
@@ -114,20 +114,20 @@ class Helpers:
             with self._lock:
                 # These frames no longer need decoding: see RecordingReader.
                 self._rows["decode"][piece.lead : done] = False
-                self.pictures += done - piece.lead
+                self.frames_done += done - piece.lead
             if done < piece.end:
                 self._return(_piece(self._rows, done, piece.end))
 
     def _store(self, answer: FillAnswer) -> None:
         by_hour: dict[Path, list[KeptValue]] = {}
-        for one in answer.values:
-            made_by = [answer.executions[number] for number in one.made_by]
-            content = one.value if isinstance(one.value, bool) else (one.value, made_by)
-            frame = one.utc_ns, one.incarnation, one.sequence
-            kept = KeptValue(self._folder.name, *frame, one.operator, content)
-            by_hour.setdefault(hour_folder(self._folder, one.utc_ns), []).append(kept)
-        for folder, found in by_hour.items():
-            write_values(folder, found, live=False)
+        for filled in answer.values:
+            provenance = [answer.executions[number] for number in filled.provenance]
+            content = filled.value if isinstance(filled.value, bool) else (filled.value, provenance)
+            frame = filled.utc_ns, filled.incarnation, filled.sequence
+            entry = KeptValue(self._folder.name, *frame, filled.operator, content)
+            by_hour.setdefault(hour_folder(self._folder, filled.utc_ns), []).append(entry)
+        for folder, entries in by_hour.items():
+            write_values(folder, entries, live=False)
 
     def _next(self) -> Piece | None:
         """Returns the last segment that this node will not reach soon."""
@@ -135,7 +135,7 @@ class Helpers:
             if not self._pieces:
                 return None
             piece = self._pieces.pop()
-            return piece if piece.first > self._taken() else None
+            return piece if piece.first > self._local_progress() else None
 
     def _return(self, piece: Piece) -> None:
         with self._lock:
@@ -147,15 +147,15 @@ class Helpers:
         for hour, file_ms in {(row["hour"].decode(), int(row["file_ms"])) for row in rows}:
             path = self._folder / hour / video_name(file_ms)
             files[f"{hour}/{file_ms}"] = path.read_bytes()
-        if sum(map(len, files.values())) > _MOST_BYTES:
+        if sum(map(len, files.values())) > _MAX_BYTES:
             raise HistoryError("one minute of its video exceeds the request size limit")
-        whole = rows.copy()
-        whole["decode"] = True
+        decoded_rows = rows.copy()
+        decoded_rows["decode"] = True
         request = FillRequest(
             self._app,
             self._folder.name,
             self._operators,
-            whole.tobytes(),
+            decoded_rows.tobytes(),
             piece.lead - piece.first,
             files,
         )
@@ -168,15 +168,15 @@ def _pieces(rows: NDArray[np.void]) -> list[Piece]:
         return []
     files = rows["utc_ns"] - rows["file_us"].astype(np.int64) * 1000  # when each began
     starts = np.flatnonzero(np.r_[True, np.diff(rows["file_ms"].astype(np.int64)) != 0])
-    found: list[Piece] = []
+    pieces: list[Piece] = []
     begin = 0
-    for at in [*starts[1:].tolist(), len(rows)]:
-        if at < len(rows) and files[at] - files[begin] < _PIECE_NS:
+    for end in [*starts[1:].tolist(), len(rows)]:
+        if end < len(rows) and files[end] - files[begin] < _PIECE_NS:
             continue
-        if rows["decode"][begin:at].any():
-            found.append(_piece(rows, begin, at))
-        begin = at
-    return found
+        if rows["decode"][begin:end].any():
+            pieces.append(_piece(rows, begin, end))
+        begin = end
+    return pieces
 
 
 def _piece(rows: NDArray[np.void], begin: int, end: int) -> Piece:

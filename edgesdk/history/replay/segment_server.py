@@ -55,7 +55,7 @@ _BUSY = 0.7
 _SECONDS = 60.0
 # After any live frame is lost, no segment is accepted for this long.
 _PAUSE_SECONDS = 10.0
-_LOOK_SECONDS = 0.5
+_POLL_SECONDS = 0.5
 # The number of crops that one frame may have queued.
 _CROPS = 64
 
@@ -87,7 +87,7 @@ class FilledValue(msgspec.Struct, frozen=True, array_like=True):
     sequence: int
     utc_ns: int
     value: bytes | bool
-    made_by: list[int] = []
+    provenance: list[int] = []
 
 
 class FillAnswer(msgspec.Struct, frozen=True):
@@ -133,19 +133,24 @@ class FillServer:
         whole node.
         """
         now, counts = time.monotonic(), [channel.counts for channel in node.ledger.channels()]
-        lost = sum(one.late + one.dropped for one in counts)
+        lost = sum(frame_counts.late + frame_counts.dropped for frame_counts in counts)
         if lost != self._lost:
             self._lost, self._lost_at = lost, now
         return now < self._lost_at + _PAUSE_SECONDS
 
     def _run(self, node: Node, request: FillRequest) -> FillAnswer:
         # The file may have another path on this node; the ids show whether it is the same.
-        files = [(Path(one.app.rpartition(":")[0]).name, one) for one in node.config.apps.values()]
+        files = [
+            (Path(app_config.app.rpartition(":")[0]).name, app_config)
+            for app_config in node.config.apps.values()
+        ]
         file, _, name = request.app.rpartition(":")
-        found = next((one for called, one in files if called == file), None)
-        if found is None:
+        configured = next((app_config for called, app_config in files if called == file), None)
+        if configured is None:
             raise UsageError(f"{file} is not among the applications of {node.name}")
-        entry = msgspec.structs.replace(found, app=f"{found.app.rpartition(':')[0]}:{name}")
+        entry = msgspec.structs.replace(
+            configured, app=f"{configured.app.rpartition(':')[0]}:{name}"
+        )
         with ApplicationWorkers() as workers:
             app = workers.load(name, entry) if is_isolated(entry) else load_application(entry.app)
             return self._fill(node, request, app)
@@ -178,11 +183,11 @@ class FillServer:
             feed = CameraFeed(request.camera, source, pipeline, supervisor, max_held=slots - 2)
             finished = threading.Event()
 
-            def look(now_ns: int) -> None:
+            def poll(now_ns: int) -> None:
                 if feed.ended:
                     finished.set()
 
-            dispatcher = FrameDispatcher(lambda: [feed], look)
+            dispatcher = FrameDispatcher(lambda: [feed], poll)
             stack.callback(dispatcher.stop, 1.0)
             services.post = dispatcher.post
             supervisor.add(
@@ -190,17 +195,17 @@ class FillServer:
             )
             dispatcher.start()
             until = time.monotonic() + _SECONDS
-            while not finished.wait(_LOOK_SECONDS) and time.monotonic() < until:
+            while not finished.wait(_POLL_SECONDS) and time.monotonic() < until:
                 if self._loses(node):
                     break
             open_frames: list[FrameInfo | None] = []
             dispatcher.call(lambda: open_frames.append(pipeline.oldest), 5.0)
-            taken = feed.frames
+            started_rows = feed.frames
             dispatcher.stop(1.0)
             services.runner.stop()
             if dispatcher.failure is not None or feed.status.failed or not open_frames:
                 raise UsageError(f"{node.name} did not finish: {feed.status.reason}")
-        return services.collected.answer(request, taken, open_frames[0])
+        return services.collected.answer(request, started_rows, open_frames[0])
 
     @staticmethod
     def _load(node: Node, graph: StageGraph) -> bool:
@@ -284,33 +289,33 @@ class _Services:
     def infer(
         self,
         port: Port,
-        pictures: Sequence[Any],
+        images: Sequence[Any],
         deadline_ns: int,
         done: Callable[[Outcome], None],
         captured_ns: int = 0,
         holds_frame: bool = False,
     ) -> None:
-        def told(outcome: Outcome) -> None:
+        def on_outcome(outcome: Outcome) -> None:
             self.post([partial(done, outcome)])
 
-        request = Request(port.stream, port.model, pictures, deadline_ns, told, port.options)
+        request = Request(port.stream, port.model, images, deadline_ns, on_outcome, port.options)
         # completed immediately, and not counted on this node
         request.origin, request.exact = "archive", port.exact
         self._node.executor_pool.executor.submit(request)
 
     def provenance(self, stage: Stage, camera: str) -> Provenance | None:
-        ran = self._node.model_manager.executions.get(stage.planned.card_digest or "")
-        if ran is None:
+        execution = self._node.model_manager.executions.get(stage.planned.card_digest or "")
+        if execution is None:
             return None
-        ran = msgspec.structs.replace(ran, node=self.name)
-        return provenance(stage.planned, ran, decoder=self._decoder)
+        execution = msgspec.structs.replace(execution, node=self.name)
+        return provenance(stage.planned, execution, decoder=self._decoder)
 
     def provenance_of(self, stage: Stage, camera: str, outcome: Outcome) -> Provenance:
         assert outcome.execution is not None
-        ran = msgspec.structs.replace(outcome.execution, node=self.name)
-        return provenance(stage.planned, ran, decoder=self._decoder)
+        execution = msgspec.structs.replace(outcome.execution, node=self.name)
+        return provenance(stage.planned, execution, decoder=self._decoder)
 
-    def observed(self, *shown: Any) -> None:
+    def observed(self, *frame_results: Any) -> None:
         pass
 
 
@@ -327,29 +332,35 @@ class _Collected(BlankHistory):
         operator: str,
         info: FrameInfo,
         values: Sequence[Any],
-        made_by: Sequence[Provenance],
+        provenance: Sequence[Provenance],
     ) -> None:
-        numbers = [self._executions.setdefault(one, len(self._executions)) for one in made_by]
+        numbers = [
+            self._executions.setdefault(entry, len(self._executions)) for entry in provenance
+        ]
         self._add(operator, info, pack_values(values), numbers)
 
     def keep_gate(self, camera: str, operator: str, info: FrameInfo, passed: bool) -> None:
         self._add(operator, info, passed, [])
 
-    def _add(self, operator: str, info: FrameInfo, value: bytes | bool, made_by: list[int]) -> None:
+    def _add(
+        self, operator: str, info: FrameInfo, value: bytes | bool, provenance: list[int]
+    ) -> None:
         frame = info.incarnation, info.sequence, info.capture_utc_ns
-        self._values.append(FilledValue(operator, *frame, value, made_by))
+        self._values.append(FilledValue(operator, *frame, value, provenance))
 
-    def answer(self, request: FillRequest, taken: int, oldest: FrameInfo | None) -> FillAnswer:
-        """Returns the values after the lead of *request*. *taken* rows were started, and all before
-        *oldest* have completed.
+    def answer(
+        self, request: FillRequest, started_rows: int, oldest: FrameInfo | None
+    ) -> FillAnswer:
+        """Returns the values after the lead of *request*. *started_rows* rows were started, and all
+        before *oldest* have completed.
         """
-        rows = np.frombuffer(request.rows, SELECTED_ROW)[:taken]
+        rows = np.frombuffer(request.rows, SELECTED_ROW)[:started_rows]
         frames = list(zip(rows["incarnation"].tolist(), rows["sequence"].tolist(), strict=True))
         if oldest is not None:
             frames = frames[: frames.index((oldest.incarnation, oldest.sequence))]
-        wanted = set(frames[request.lead :])
-        values = [v for v in self._values if (v.incarnation, v.sequence) in wanted]
-        return FillAnswer(done=len(wanted), values=values, executions=list(self._executions))
+        requested = set(frames[request.lead :])
+        values = [v for v in self._values if (v.incarnation, v.sequence) in requested]
+        return FillAnswer(done=len(requested), values=values, executions=list(self._executions))
 
     def close(self) -> None:
         pass

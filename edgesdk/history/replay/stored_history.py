@@ -18,23 +18,23 @@ _UNDER_WAY = 64
 _CLOSE_SECONDS = 15.0
 
 
-class PastHistory(BlankHistory):
+class ReplayHistory(BlankHistory):
     """Supplies stored values to a run over recordings, and stores the values that it computes.
 
     Attributes:
         gates: By camera, the gates whose decisions are all stored.
         work: By camera, the cumulative cost up to each frame.
         rows: By camera, its selection, part of which peers may process concurrently.
-        taken: The number of values that needed no inference.
+        reused: The number of values that needed no inference.
         left_out: The number of frames that live runs missed and that this run skips.
     """
 
     def __init__(self, root: Path) -> None:
-        self.taken = self.left_out = 0
+        self.reused = self.left_out = 0
         self.gates: dict[str, frozenset[str]] = {}
         self.work: dict[str, NDArray[np.int64]] = {}
         self.rows: dict[str, NDArray[np.void]] = {}
-        self._at: dict[str, int] = {}
+        self._position: dict[str, int] = {}
         self._root = root
         self._writer = ValueWriter(self.folder, live=False)
         # An interrupted run resumes where it stopped.
@@ -44,12 +44,12 @@ class PastHistory(BlankHistory):
     def value(self, camera: str, operator: str, info: FrameInfo, count: int) -> StoredValue | None:
         """Returns the stored values of *operator* for the *count* images of a frame, or None."""
         frame = info.incarnation, info.sequence
-        found = self._reader(camera).value(operator, frame, info.capture_utc_ns, count)
-        self.taken += found is not None
-        if found is None and self._is_blank(camera, info):
+        stored = self._reader(camera).value(operator, frame, info.capture_utc_ns, count)
+        self.reused += stored is not None
+        if stored is None and self._is_blank(camera, info):
             self._writer.delete(camera, operator, info)
             raise HistoryError("its stored value is damaged; repeat the command to recompute it")
-        return found
+        return stored
 
     def gate(self, camera: str, operator: str, info: FrameInfo) -> bool | None:
         """Returns whether a gate passed a frame; None if that is not stored."""
@@ -75,10 +75,10 @@ class PastHistory(BlankHistory):
             return False
         frame = info.incarnation, info.sequence
         # Frames arrive in order, except those that wait for an earlier stage.
-        for at in range(max(0, self._at.get(camera, 0) - _UNDER_WAY), len(rows)):
-            if (rows[at]["incarnation"], rows[at]["sequence"]) == frame:
-                self._at[camera] = at
-                return not rows[at]["decode"]
+        for index in range(max(0, self._position.get(camera, 0) - _UNDER_WAY), len(rows)):
+            if (rows[index]["incarnation"], rows[index]["sequence"]) == frame:
+                self._position[camera] = index
+                return not rows[index]["decode"]
         return False
 
     def _reader(self, camera: str) -> ValueReader:

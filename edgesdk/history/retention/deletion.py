@@ -69,14 +69,14 @@ class Erasure(msgspec.Struct, kw_only=True):
 def folders_of(archive: Archive, camera: str) -> dict[str, FolderMark | None]:
     """Returns the folders with recordings of *camera*, by name, and their marks: several nodes may
     have a camera of that name."""
-    found: dict[str, FolderMark | None] = {}
+    marks: dict[str, FolderMark | None] = {}
     for name in archive.cameras():
         mark = None
         with suppress(HistoryError, OSError):
             mark = read_mark(archive.root / name)
         if name == camera or (mark and (mark.camera, mark.folder) == (camera, name)):
-            found[name] = mark
-    return found
+            marks[name] = mark
+    return marks
 
 
 def forget_span(
@@ -100,8 +100,10 @@ def forget_span(
 
 def log_erasure(camera: str, erasure: Erasure) -> None:
     """Logs a deletion requested by an administrator, as retention logs its own."""
-    what = f"{erasure.frames} frames, {erasure.values} model outputs, {erasure.results} results"
-    log_deletion(camera, what, (erasure.first_ns, erasure.last_ns), erasure.video_bytes, "forget")
+    content = f"{erasure.frames} frames, {erasure.values} model outputs, {erasure.results} results"
+    log_deletion(
+        camera, content, (erasure.first_ns, erasure.last_ns), erasure.video_bytes, "forget"
+    )
 
 
 class _Eraser:
@@ -127,83 +129,90 @@ class _Eraser:
 
     def _erase(self, hour: Hour, before: Hour | None) -> None:
         files = hour_files(hour.folder)
-        whole = self._start_ns <= hour.begins_ns and hour.begins_ns + HOUR <= self._end_ns
+        whole_hour = self._start_ns <= hour.begins_ns and hour.begins_ns + HOUR <= self._end_ns
         rows = read_rows(hour.folder)
         rows = rows if files.frames else rows[:0]
-        self._erase_video(hour, files, rows, whole)  # first, since it frees space on a full disk
+        self._erase_video(
+            hour, files, rows, whole_hour
+        )  # first, since it frees space on a full disk
         if hour.begins_ns + HOUR <= self._start_ns:
             return
         self._erasure.kept += map(str, files.foreign)
         if files.values:
             indexed = rows if before is None else np.concatenate([read_rows(before.folder), rows])
-            self._erase_values(files, indexed, whole)
+            self._erase_values(files, indexed, whole_hour)
         for file in files.results:
             if file.suffix == ".parquet":
-                span = (0, 1 << 62) if whole else (self._start_ns, self._end_ns)
+                span = (0, 1 << 62) if whole_hour else (self._start_ns, self._end_ns)
                 self._erasure.results += forget_packed(file, *span, dry_run=self._dry_run)
             elif file.name == VERDICTS_FILE:
-                self._erasure.annotations += self._erase_lines(file, _annotated_ns, whole)
+                self._erasure.annotations += self._erase_lines(file, _annotated_ns, whole_hour)
             elif file.suffix == ".jsonl":
-                self._erasure.results += self._erase_lines(file, _captured_ns, whole)
+                self._erasure.results += self._erase_lines(file, _captured_ns, whole_hour)
             else:
                 self._delete([file])
 
     def _erase_video(
-        self, hour: Hour, files: HourFiles, rows: NDArray[np.void], whole: bool
+        self, hour: Hour, files: HourFiles, rows: NDArray[np.void], whole_hour: bool
     ) -> None:
-        erasure, gone = self._erasure, np.zeros(len(rows), np.bool_)
+        erasure, is_erased = self._erasure, np.zeros(len(rows), np.bool_)
         inside = (rows["utc_ns"] >= self._start_ns) & (rows["utc_ns"] < self._end_ns)
         for file in files.videos:
             file_ms = video_ms(file.name) or 0
-            its = rows["file_ms"] == file_ms
-            if its.any():
-                first_ns, last_ns = int(rows["utc_ns"][its].min()), int(rows["utc_ns"][its].max())
+            in_file = rows["file_ms"] == file_ms
+            if in_file.any():
+                first_ns, last_ns = (
+                    int(rows["utc_ns"][in_file].min()),
+                    int(rows["utc_ns"][in_file].max()),
+                )
             else:
                 first_ns = hour.begins_ns + file_ms * 1_000_000
                 last_ns = first_ns + int(FILE_SECONDS * SECOND)
-            if whole or (first_ns < self._end_ns and last_ns >= self._start_ns):
-                gone |= its
-                erasure.frames += int(its.sum())
-                erasure.frames_beyond += int((its & ~inside).sum())
+            if whole_hour or (first_ns < self._end_ns and last_ns >= self._start_ns):
+                is_erased |= in_file
+                erasure.frames += int(in_file.sum())
+                erasure.frames_beyond += int((in_file & ~inside).sum())
                 erasure.video_bytes += file.stat().st_size
                 erasure.first_ns = min(erasure.first_ns, first_ns)
                 erasure.last_ns = max(erasure.last_ns, last_ns)
                 self._delete([file])
-        gone |= inside | whole
-        if gone.any():
-            self._rewrite(files.frames[0], rows[~gone].tobytes())
+        is_erased |= inside | whole_hour
+        if is_erased.any():
+            self._rewrite(files.frames[0], rows[~is_erased].tobytes())
 
-    def _erase_values(self, files: HourFiles, rows: NDArray[np.void], whole: bool) -> None:
+    def _erase_values(self, files: HourFiles, rows: NDArray[np.void], whole_hour: bool) -> None:
         try:
             counts, times = stored_frames(files.values[0])
         # unreadable as a database, but its content could still be recovered
         except sqlite3.DatabaseError:
-            counts, times, whole = {}, {}, True
-        if not whole and counts.keys() - times.keys():
+            counts, times, whole_hour = {}, {}, True
+        if not whole_hour and counts.keys() - times.keys():
             # Release 9540f5f stored no times with them.
             columns = (rows[name].tolist() for name in ("incarnation", "sequence", "utc_ns"))
             indexed = {(i, s): utc_ns for i, s, utc_ns in zip(*columns, strict=True)}
             times = dict(_result_frames(files)) | indexed | times
         frames = (
-            list(counts) if whole else frames_in_span(counts, times, self._start_ns, self._end_ns)
+            list(counts)
+            if whole_hour
+            else frames_in_span(counts, times, self._start_ns, self._end_ns)
         )
         self._erasure.values += sum(counts[frame] for frame in frames)
-        if whole:
+        if whole_hour:
             self._delete(files.values)
         elif frames and not self._dry_run:
             delete_values(files.values[0], frames)
 
-    def _erase_lines(self, file: Path, time_of: Callable[[bytes], int], whole: bool) -> int:
-        kept, count = [], 0
+    def _erase_lines(self, file: Path, time_of: Callable[[bytes], int], whole_hour: bool) -> int:
+        remaining, count = [], 0
         lines = file.read_bytes().splitlines(keepends=True)
         for line in lines:
             with suppress(msgspec.DecodeError, ValueError):  # a torn line may be of the span
-                if self._start_ns <= time_of(line) < self._end_ns or whole:
+                if self._start_ns <= time_of(line) < self._end_ns or whole_hour:
                     count += 1
                 else:
-                    kept.append(line)
-        if len(kept) < len(lines):
-            self._rewrite(file, b"".join(kept))
+                    remaining.append(line)
+        if len(remaining) < len(lines):
+            self._rewrite(file, b"".join(remaining))
         return count
 
     def _rewrite(self, file: Path, data: bytes) -> None:
@@ -230,11 +239,11 @@ def frames_in_span(
     ordered = sorted(frames.keys() | times.keys())
 
     def nearest_known(order: list[FrameKey], unknown: int) -> dict[FrameKey, int]:
-        found, incarnation, last = {}, None, unknown
+        time_by_frame, incarnation, last = {}, None, unknown
         for frame in order:
             last = times.get(frame, last if frame[0] == incarnation else unknown)
-            found[frame], incarnation = last, frame[0]
-        return found
+            time_by_frame[frame], incarnation = last, frame[0]
+        return time_by_frame
 
     earliest, latest = nearest_known(ordered, 0), nearest_known(ordered[::-1], 1 << 62)
     return [frame for frame in frames if earliest[frame] < end_ns and latest[frame] >= start_ns]
@@ -272,19 +281,21 @@ def folders_to_forget(
     from edgesdk.history.store.ownership import read_owner_id
     from edgesdk.runtime.node_spec import state_directory
 
-    found = folders_of(archive, camera)
-    if not found:
-        listed = ", ".join(archive.cameras()) or "none"
+    folders = folders_of(archive, camera)
+    if not folders:
+        camera_list = ", ".join(archive.cameras()) or "none"
         raise UsageError(
-            f"there are no recordings of camera {camera!r}; recorded cameras: {listed}"
+            f"there are no recordings of camera {camera!r}; recorded cameras: {camera_list}"
         )
     note = None if as_node else read_note(settings)
     owner = (note and note.owner) or read_owner_id(state_directory(settings.node))
-    others = {name: mark for name, mark in found.items() if mark and mark.owner != owner}
-    if any_owner or (len(found) == 1 and not as_node):
+    others = {name: mark for name, mark in folders.items() if mark and mark.owner != owner}
+    if any_owner or (len(folders) == 1 and not as_node):
         others = {}
-    named = ", ".join(f"{archive.root / name} ({mark.node})" for name, mark in others.items())
-    words = f"another node recorded {named}; --any-owner deletes there too"
-    if len(others) == len(found):
-        raise UsageError(words)
-    return [name for name in found if name not in others], words if others else ""
+    other_folders = ", ".join(
+        f"{archive.root / name} ({mark.node})" for name, mark in others.items()
+    )
+    message = f"another node recorded {other_folders}; --any-owner deletes there too"
+    if len(others) == len(folders):
+        raise UsageError(message)
+    return [name for name in folders if name not in others], message if others else ""

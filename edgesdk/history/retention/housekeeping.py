@@ -66,7 +66,7 @@ class Housekeeper:
         )
         self._clock = RetentionClock(record)
         self._marks: dict[str, FolderMark] = {}
-        self._told: set[str] = set()
+        self._logged: set[str] = set()
         # A year of results is thousands of hours: each is read again only once it has changed.
         self._done: dict[tuple[Path, str], int] = {}
 
@@ -146,11 +146,13 @@ class Housekeeper:
                 if mark and mark.belongs_to(self._folders.owner, folder.name):
                     own[folder.name] = mark
                 else:
-                    self._tell(f"{folder} {_whose(mark, folder)}; this node never deletes from it")
+                    self._warn_once(
+                        f"{folder} {_describe_owner(mark, folder)}; this node never deletes from it"
+                    )
         for name, mark in own.items():
             if mark.keep_ns and name in recorded and not self._is_recorded(mark):
                 period = format_period(mark.keep_ns)
-                self._tell(
+                self._warn_once(
                     f"camera {name} is no longer recorded; its video is retained for {period}"
                 )
         return own
@@ -171,13 +173,13 @@ class Housekeeper:
     def _delete(self, hour: Hour, rule: str, *, results: bool, level: int = logging.INFO) -> bool:
         """Deletes the recording or the *results* of an hour; returns whether there were any."""
         with locked_folder(hour.folder):
-            found = hour_files(hour.folder)
-            files = found.results if results else found.recording
+            contents = hour_files(hour.folder)
+            files = contents.results if results else contents.recording
             size = delete_files(files)
         if files:
-            what = "results" if results else "video" if found.videos else "model outputs"
+            content = "results" if results else "video" if contents.videos else "model outputs"
             span = hour.begins_ns, hour.begins_ns + HOUR
-            log_deletion(hour.camera, what, span, size, rule, level)
+            log_deletion(hour.camera, content, span, size, rule, level)
         remove_if_empty(hour.folder)
         return bool(files)
 
@@ -196,7 +198,7 @@ class Housekeeper:
                     size = delete_files([file])
                     log_deletion(camera, "video", (begins_ns, ends_ns), size, rule, logging.WARNING)
         if any(is_full(self._folders.root / name) for name in self._marks):
-            self._tell(
+            self._warn_once(
                 f"free disk space is below {rule}, and this node has no older video to delete"
             )
 
@@ -209,7 +211,9 @@ class Housekeeper:
             with self._reporting():
                 with locked_folder(hour.folder):
                     videos = hour_files(hour.folder).videos
-                times = [hour.begins_ns + (video_ms(one.name) or 0) * 1_000_000 for one in videos]
+                times = [
+                    hour.begins_ns + (video_ms(video.name) or 0) * 1_000_000 for video in videos
+                ]
                 if videos and time.time() - (changed := videos[-1].stat().st_mtime) > closed_s:
                     times.append(max(times[-1], round(changed * SECOND)))
                 for file, (begins_ns, ends_ns) in zip(videos, pairwise(times), strict=False):
@@ -223,7 +227,9 @@ class Housekeeper:
         """Removes the folders in which only the mark is left, of cameras that are gone."""
         for name, mark in list(self._marks.items()):
             folder = self._folders.root / name
-            used = mark.camera in self._folders.settings.keep_ns or self._folders.known(mark.camera)
+            used = mark.camera in self._folders.settings.keep_ns or self._folders.claimed_folder(
+                mark.camera
+            )
             if not used and not folder.is_symlink():
                 with suppress(OSError):
                     if [entry.name for entry in folder.iterdir()] == [MARK_FILE]:
@@ -238,24 +244,29 @@ class Housekeeper:
         except FileNotFoundError:
             pass  # deleted meanwhile
         except (OSError, HistoryError) as error:
-            self._tell(f"retention: {error}")
+            self._warn_once(f"retention: {error}")
 
-    def _tell(self, words: str) -> None:
-        if words not in self._told:
-            self._told.add(words)
-            log.warning("%s", words)
+    def _warn_once(self, message: str) -> None:
+        if message not in self._logged:
+            self._logged.add(message)
+            log.warning("%s", message)
 
 
 def log_deletion(
-    camera: str, what: str, span: tuple[int, int], size: int, rule: str, level: int = logging.INFO
+    camera: str,
+    content: str,
+    span: tuple[int, int],
+    size: int,
+    rule: str,
+    level: int = logging.INFO,
 ) -> None:
-    """Logs that *size* bytes of *what*, of the time *span*, were deleted by *rule*."""
+    """Logs that *size* bytes of *content*, of the time *span*, were deleted by *rule*."""
     since, until = map(format_time, span)
-    words = "camera %s: deleted %s from %s to %s, %s (rule: %s)"
-    deletions.log(level, words, camera, what, since, until, format_size(size), rule)
+    message = "camera %s: deleted %s from %s to %s, %s (rule: %s)"
+    deletions.log(level, message, camera, content, since, until, format_size(size), rule)
 
 
-def _whose(mark: FolderMark | None, folder: Path) -> str:
+def _describe_owner(mark: FolderMark | None, folder: Path) -> str:
     if mark is None:
         return "has no owner and is not a configured camera"
     if mark.folder != folder.name:

@@ -53,7 +53,7 @@ def plan_retention(
         if (mark := marks.get(hour.camera)) and mark.belongs_to(owner, hour.camera)
     ]
     plan = RetentionPlan([], [], [])
-    for age_ns, hour, mark in sorted(aged, key=lambda one: (-one[0], one[1].camera)):
+    for age_ns, hour, mark in sorted(aged, key=lambda deletion: (-deletion[0], deletion[1].camera)):
         if mark.keep_ns is not None and age_ns > mark.keep_ns:
             plan.expired.append(Expiry(hour, "keep", mark.keep_ns))
         else:

@@ -41,10 +41,10 @@ class FileGroup(NamedTuple):
         return select_lines(self.app, self.files, self.outputs, self.longest_line)
 
 
-def common_outputs(each: Iterable[OutputTypes]) -> OutputTypes:
-    """Returns the outputs of a table that holds all of *each*."""
+def common_outputs(per_file: Iterable[OutputTypes]) -> OutputTypes:
+    """Returns the outputs of a table that holds all of *per_file*."""
     outputs: OutputTypes = {}
-    for own in each:
+    for own in per_file:
         for name, column in own.items():
             outputs[name] = common_type(outputs.get(name), column)
     return outputs
@@ -63,7 +63,7 @@ class ResultCatalog:
         self._database = database
         self.days: dict[int, list[str]] = {}
         self.unreadable: dict[str, str] = {}
-        self._listed = source if isinstance(source, list) else []
+        self._explicit_files = source if isinstance(source, list) else []
         self._hours: dict[str, list[tuple[str, str]]] = {}
         self._lines: dict[str, LineTypes] = {}
         self._packed: dict[str, OutputTypes] = {}
@@ -80,7 +80,9 @@ class ResultCatalog:
         if days is None:
             return None
         starts = sorted(self.days, reverse=True)[:days]
-        return frozenset(at for day_ns in starts for at in range(day_ns, day_ns + DAY, HOUR))
+        return frozenset(
+            hour_ns for day_ns in starts for hour_ns in range(day_ns, day_ns + DAY, HOUR)
+        )
 
     def applications(self, hours: Hours) -> list[str]:
         """Returns the names of the applications with results in *hours*."""
@@ -96,7 +98,7 @@ class ResultCatalog:
             if not file.endswith(".parquet"):
                 lines[file] = self._line_types(file)
             else:  # equal digits mean equal columns: reading each footer would take seconds
-                name = file if self._listed else file.rpartition("/")[2]
+                name = file if self._explicit_files else file.rpartition("/")[2]
                 packed.setdefault(name, []).append(file)
         groups = [self._packed_group(app, name, files) for name, files in packed.items()]
         lines = {file: types for file, types in lines.items() if app in types.apps}
@@ -107,7 +109,7 @@ class ResultCatalog:
 
     def _files(self, hours: Hours) -> Iterator[tuple[str, str]]:
         """Yields application and path of the result files of *hours*, the oldest first."""
-        for file in self._listed:
+        for file in self._explicit_files:
             if file.endswith(".parquet"):
                 yield application_of(os.path.basename(file)) or Path(file).stem, file
             else:
@@ -125,7 +127,7 @@ class ResultCatalog:
         if file not in self._lines:
             self._lines[file] = LineTypes()
             try:
-                self._lines[file] = line_types(file, remember=not self._listed)
+                self._lines[file] = line_types(file, remember=not self._explicit_files)
             except OSError as error:
                 self.unreadable[file] = str(error.strerror)
         return self._lines[file]

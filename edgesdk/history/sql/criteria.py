@@ -42,10 +42,10 @@ def choose_cameras(
             rows = camera_rows(
                 config, node_name(config.node), probe if needs_video(app.where) else None
             )
-            found = select_cameras(config, app.where, rows)
-            if unknown := found - config.cameras.keys():
+            selected = select_cameras(config, app.where, rows)
+            if unknown := selected - config.cameras.keys():
                 raise UsageError(f"there is no camera {min(unknown)}")
-            chosen[name] = tuple(camera for camera in config.cameras if camera in found)
+            chosen[name] = tuple(camera for camera in config.cameras if camera in selected)
         except UsageError as error:
             if strict and not (config.history and lacks_results(str(error))):
                 raise UsageError(f"where: {error}") from None
@@ -88,14 +88,14 @@ def select_cameras(
     if not _STATEMENT.match(where):
         # The user's own SQL: `ask` accepts a single SELECT that can read nothing but these tables.
         where = f"SELECT name, node FROM cameras WHERE (\n{where}\n)"
-    found = ask(results, where, cameras=[*own, *remote])
-    columns = [column.lower() for column in found.columns]
+    result = ask(results, where, cameras=[*own, *remote])
+    columns = [column.lower() for column in result.columns]
     if "node" in columns[1:]:
-        at = columns.index("node", 1)
-        return {str(row[0]) for row in found.rows if row[at] == own[0].node}
+        node_column = columns.index("node", 1)
+        return {str(row[0]) for row in result.rows if row[node_column] == own[0].node}
     names = {row.name for row in own}
     if any(row.name in names for row in remote):
         # A name without a node must not select a camera for its namesake's properties.
         distinct = [row for row in remote if row.name not in names]
-        found = ask(results, where, cameras=[*own, *distinct])
-    return {str(row[0]) for row in found.rows}
+        result = ask(results, where, cameras=[*own, *distinct])
+    return {str(row[0]) for row in result.rows}

@@ -30,7 +30,7 @@ from edgesdk.history.store.column_types import sql_text
 from edgesdk.support.child import Child, ChildFailure, ChildTimeout
 
 __all__ = [
-    "MOST_ROWS",
+    "MAX_ROWS",
     "CameraRow",
     "QueryResult",
     "ResultTables",
@@ -40,7 +40,7 @@ __all__ = [
     "pack_hour",
 ]
 
-MOST_ROWS = 10_000
+MAX_ROWS = 10_000
 """The maximum number of rows that :func:`ask` returns."""
 
 _TIMEOUT_S = 60.0
@@ -58,8 +58,8 @@ def lacks_results(reason: str) -> bool:
     """Returns whether a node that refused a query for *reason* has nothing to add to the answer: it
     stores no results, or none of that application. Nodes of every release use exactly these words.
     """
-    known = "keeps no results|no results are stored yet|Catalog Error: Table with name"
-    return re.search(known, reason) is not None
+    pattern = "keeps no results|no results are stored yet|Catalog Error: Table with name"
+    return re.search(pattern, reason) is not None
 
 
 def combined(answers: Mapping[str, QueryResult], sql: str = "SELECT * FROM rows") -> QueryResult:
@@ -124,7 +124,7 @@ def _answer(request: bytes) -> bytes:
     source = Path(paths) if isinstance(paths, str) else map(Path, paths)
     answer: QueryResult | str
     try:
-        answer = ResultTables(source, question.cameras).query(question.sql, MOST_ROWS)
+        answer = ResultTables(source, question.cameras).query(question.sql, MAX_ROWS)
     except UsageError as error:
         answer = str(error)
     return msgspec.json.Encoder(enc_hook=str, decimal_format="number").encode(answer)

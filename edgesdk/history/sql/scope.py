@@ -38,7 +38,7 @@ _PLAIN_TABLE_FUNCTIONS = {"unnest", "range", "generate_series", "json_each", "js
 _QUARTER_US = HOUR // 4000
 
 
-def both(first: Hours, second: Hours) -> Hours:
+def intersection(first: Hours, second: Hours) -> Hours:
     """Returns the hours that are in both."""
     return second if first is None else first if second is None else first & second
 
@@ -141,7 +141,7 @@ class _TableFinder:
             own = self._conditions.hours(select.get("where_clause"), is_time)
             is_alone = len(tables) == 1 and source is sources[0]
             if _passes_time(select, is_time, star_does=is_alone):
-                own = both(own, hours)
+                own = intersection(own, hours)
             self._source_hours[id(source)] = own
 
 
@@ -197,7 +197,11 @@ class _Conditions:
         if kind in ("CONJUNCTION_AND", "CONJUNCTION_OR"):
             first, *others = (self.hours(child, is_time) for child in condition["children"])
             for other in others:
-                first = both(first, other) if kind == "CONJUNCTION_AND" else either(first, other)
+                first = (
+                    intersection(first, other)
+                    if kind == "CONJUNCTION_AND"
+                    else either(first, other)
+                )
             return first
         if kind == "COMPARE_BETWEEN":
             value, lower, upper = condition["input"], condition["lower"], condition["upper"]
@@ -208,7 +212,7 @@ class _Conditions:
         else:
             return None
         above_lower = self._compare(_GREATER_OR_EQUAL, value, lower, is_time)
-        return both(above_lower, self._compare(_LESS_OR_EQUAL, value, upper, is_time))
+        return intersection(above_lower, self._compare(_LESS_OR_EQUAL, value, upper, is_time))
 
     def _compare(self, kind: str, left: _Node, right: _Node, is_time: _IsTime) -> Hours:
         import duckdb

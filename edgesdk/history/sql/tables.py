@@ -97,7 +97,7 @@ class ResultTables:
                 result = self._run(sql, limit, catalog, scope)
                 if all(map(os.path.lexists, catalog.unreadable)):
                     break
-        warnings = [f"{file} was skipped: {why}" for file, why in catalog.unreadable.items()]
+        warnings = [f"{file} was skipped: {reason}" for file, reason in catalog.unreadable.items()]
         if len(warnings) > _MAX_NOTES:
             warnings[_MAX_NOTES:] = [f"{len(warnings) - _MAX_NOTES} more files were skipped"]
         return QueryResult(result.columns, result.rows, warnings)
@@ -165,14 +165,14 @@ def _exclude_damaged(catalog: ResultCatalog, groups: list[FileGroup], error: Exc
         return False
     before = len(catalog.unreadable)
     # Most errors name the file, which saves reading all of them.
-    named = [g._replace(files=[f]) for g in groups for f in g.files if f in str(error)]
-    for suspects in named, list(groups):
+    blamed = [g._replace(files=[f]) for g in groups for f in g.files if f in str(error)]
+    for suspects in blamed, list(groups):
         while suspects:
             group = suspects.pop()
             if (reason := _read_error(group)) and len(group.files) == 1:
                 catalog.unreadable[group.files[0]] = reason
             elif reason:
-                suspects += (group._replace(files=group.files[at::2]) for at in (0, 1))
+                suspects += (group._replace(files=group.files[offset::2]) for offset in (0, 1))
         if len(catalog.unreadable) > before:
             return True
     return False
@@ -222,8 +222,8 @@ class _Views:
         """Returns the SELECT of the table *name*; empty if it is unknown, or ``cameras``."""
         is_cameras = has_cameras and name.lower() == "cameras"
         # An application may have that name, but `where` must not list the whole history for it.
-        listed = self._catalog.latest(1) if is_cameras else either(hours, self._searched)
-        apps = self._catalog.applications(listed)
+        listed_hours = self._catalog.latest(1) if is_cameras else either(hours, self._searched)
+        apps = self._catalog.applications(listed_hours)
         app = name if name in apps else next((a for a in apps if a.lower() == name.lower()), None)
         if app is not None:
             return self._application(app, hours)[0]

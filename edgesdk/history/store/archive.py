@@ -83,13 +83,13 @@ class Archive:
 
     def hours(self, camera: str | None = None) -> Iterator[Hour]:
         """Yields the hours of *camera*, or of all, the oldest first."""
-        found = [
+        hours = [
             Hour(name, Path(folder), begins_ns)
             for name in ([camera] if camera else names_in(self.root))
             for begins_ns, folder in self.hour_paths(name)
             if os.path.isdir(folder)
         ]
-        yield from sorted(found, key=lambda hour: (hour.begins_ns, hour.camera))
+        yield from sorted(hours, key=lambda hour: (hour.begins_ns, hour.camera))
 
     def hour_paths(self, camera: str) -> Iterator[tuple[int, str]]:
         """Yields start and path of each entry that is named like an hour of *camera*, in any order.
@@ -101,14 +101,14 @@ class Archive:
         """Returns the last incarnation of *camera* that has stored data, or 0."""
         files = [*self.root.glob(f"{camera}/????-??-??/??/{FRAMES_FILE}")]
         files += self.root.glob(f"{camera}/????-??-??/??/{VALUES_FILE}")
-        found = 0
+        last = 0
         # By when they were written: the clock may have been set back.
         for file in sorted(files, key=_written_ns)[-2:]:
             if file.name == FRAMES_FILE:
-                found = max(found, *read_rows(file.parent)["incarnation"].tolist(), 0)
+                last = max(last, *read_rows(file.parent)["incarnation"].tolist(), 0)
             else:
-                found = max(found, last_incarnation(file))
-        return found
+                last = max(last, last_incarnation(file))
+        return last
 
     def results(self, start_ns: int = 0, end_ns: int = 1 << 62) -> list[Path]:
         """Returns the files with the results of all applications, the oldest first; those of whole
@@ -152,7 +152,7 @@ class Archive:
 
     def nearest(self, camera: str, utc_ns: int) -> int | None:
         """Returns the capture time of *camera*'s recorded frame nearest to *utc_ns*, or None."""
-        near = self.pictures(camera, utc_ns - SECOND, utc_ns + SECOND)["utc_ns"]
+        near = self.frame_rows(camera, utc_ns - SECOND, utc_ns + SECOND)["utc_ns"]
         if len(near):
             return int(near[abs(near - utc_ns).argmin()])
         best: int | None = None
@@ -162,24 +162,28 @@ class Archive:
                 break
             times = _stored_rows(hour, 0, 1 << 62)["utc_ns"]
             if len(times):
-                found = int(times[abs(times - utc_ns).argmin()])
-                best = found if best is None else min(best, found, key=lambda t: abs(t - utc_ns))
+                nearest_ns = int(times[abs(times - utc_ns).argmin()])
+                best = (
+                    nearest_ns
+                    if best is None
+                    else min(best, nearest_ns, key=lambda t: abs(t - utc_ns))
+                )
         return best
 
     def bounds(self, camera: str, start_ns: int, end_ns: int) -> tuple[int, int]:
         """Returns the part of *start_ns* to *end_ns* in which *camera* may have recordings; two
         equal times if there is none.
         """
-        found = [
+        hour_starts = [
             hour.begins_ns
             for hour in self.hours(camera)
             if (hour.folder / FRAMES_FILE).exists() and len(_stored_rows(hour, start_ns, end_ns))
         ]
-        if not found:
+        if not hour_starts:
             return start_ns, start_ns
-        return max(start_ns, found[0]), min(end_ns, found[-1] + HOUR + _OVERLAP_NS)
+        return max(start_ns, hour_starts[0]), min(end_ns, hour_starts[-1] + HOUR + _OVERLAP_NS)
 
-    def pictures(self, camera: str, start_ns: int, end_ns: int) -> NDArray[np.void]:
+    def frame_rows(self, camera: str, start_ns: int, end_ns: int) -> NDArray[np.void]:
         """Returns the frames of *camera* from *start_ns* up to *end_ns*, as rows of SELECTED_ROW,
         in the order of their numbers.
         """
@@ -189,10 +193,10 @@ class Archive:
         indexes = {hour: rows for hour, rows in indexes.items() if len(rows)}
         if not indexes:
             return np.zeros(0, SELECTED_ROW)
-        known: dict[int, int] = {}
+        incarnation_at: dict[int, int] = {}
         for hour in indexes:
-            known |= sample_incarnations(hour.folder / VALUES_FILE)
-        incarnations = live_incarnations(list(indexes.values()), known)
+            incarnation_at |= sample_incarnations(hour.folder / VALUES_FILE)
+        incarnations = live_incarnations(list(indexes.values()), incarnation_at)
         parts = []
         for hour, rows in indexes.items():
             own, incarnations = incarnations[: len(rows)], incarnations[len(rows) :]
@@ -205,28 +209,30 @@ class Archive:
     def _hours_of(self, camera: str, start_ns: int, end_ns: int) -> list[Hour]:
         """Returns the hours whose files may reach into the period."""
         since_ns = start_ns - HOUR - _OVERLAP_NS
-        found = sorted(one for one in self.hour_paths(camera) if since_ns < one[0] < end_ns)
-        return [Hour(camera, Path(folder), begins_ns) for begins_ns, folder in found]
+        hours = sorted(entry for entry in self.hour_paths(camera) if since_ns < entry[0] < end_ns)
+        return [Hour(camera, Path(folder), begins_ns) for begins_ns, folder in hours]
 
 
 def _named_periods(hour: Hour) -> Iterator[tuple[int, int]]:
     """Yields the periods of an hour's video files, and looks up only the ends before a pause."""
     starts = sorted(ms for ms in map(video_ms, names_in(hour.folder)) if ms is not None)
     ends = [
-        at
-        for at, (ms, later) in enumerate(zip(starts, [*starts[1:], 1 << 40], strict=False))
+        index
+        for index, (ms, later) in enumerate(zip(starts, [*starts[1:], 1 << 40], strict=False))
         if (later - ms) * 1_000_000 > _USUAL_FILE_NS
     ]
     with suppress(OSError, ValueError):  # no index, or an empty one
         index = hour.folder / FRAMES_FILE
         rows = np.memmap(index, FRAME_ROW, "r", shape=index.stat().st_size // FRAME_ROW.itemsize)
         files, times = np.asarray(rows["file_ms"]), np.asarray(rows["utc_ns"])
-        for first, last in zip([0, *(at + 1 for at in ends)], ends, strict=False):
-            begin_ns, least_ns = (hour.begins_ns + starts[at] * 1_000_000 for at in (first, last))
+        for first, last in zip([0, *(index + 1 for index in ends)], ends, strict=False):
+            begin_ns, min_end_ns = (
+                hour.begins_ns + starts[index] * 1_000_000 for index in (first, last)
+            )
             row = bisect_right(files, starts[last]) - 1
             yield (
                 begin_ns,
-                max(least_ns, int(times[row])) if files[row] == starts[last] else least_ns,
+                max(min_end_ns, int(times[row])) if files[row] == starts[last] else min_end_ns,
             )
 
 
@@ -308,12 +314,15 @@ def live_incarnations(
     # Ids also go back at the B-frames of a stream that is not decoded, and between two hours that
     # were recorded before and after the clock was set back.
     restarts = goes_back & (mono_ns[1:] > mono_ns[:-1])
-    for at in np.cumsum([len(rows) for rows in hours[:-1]]):
-        if abs(utc_ns[at] - mono_ns[at] - utc_ns[at - 1] + mono_ns[at - 1]) > _SAME_CLOCK_NS:
-            restarts[at - 1] = False
+    for index in np.cumsum([len(rows) for rows in hours[:-1]]):
+        if (
+            abs(utc_ns[index] - mono_ns[index] - utc_ns[index - 1] + mono_ns[index - 1])
+            > _SAME_CLOCK_NS
+        ):
+            restarts[index - 1] = False
     restored: NDArray[np.uint64] = indexed.copy()
-    for at in np.flatnonzero(np.isin(utc_ns, list(incarnation_at))):
-        restored[at] = max(int(indexed[at]), incarnation_at[int(utc_ns[at])])
+    for index in np.flatnonzero(np.isin(utc_ns, list(incarnation_at))):
+        restored[index] = max(int(indexed[index]), incarnation_at[int(utc_ns[index])])
     if restarts.any() or (restored != indexed).any():
         previous = 0
         for run in np.split(restored, np.flatnonzero(restarts | ~is_same) + 1):

@@ -212,19 +212,19 @@ def with_untyped_nulls(value: str, column: ColumnType) -> str:
 
 
 def _struct_literal(unless_null: str, fields: dict[str, str]) -> str:
-    listed = ", ".join(f"{sql_name(name)} := {value}" for name, value in fields.items())
-    return f"CASE WHEN {unless_null} IS NOT NULL THEN struct_pack({listed}) END"
+    field_list = ", ".join(f"{sql_name(name)} := {value}" for name, value in fields.items())
+    return f"CASE WHEN {unless_null} IS NOT NULL THEN struct_pack({field_list}) END"
 
 
 def distinct_names(names: Iterable[str], reserved: Collection[str]) -> dict[str, str]:
     """Returns an SQL name for each of *names*: itself, with ``_`` added while that is taken. SQL
     ignores letter case, so a name in lower case has priority."""
-    taken, chosen = set(reserved), dict.fromkeys(names, "")
+    used, chosen = set(reserved), dict.fromkeys(names, "")
     for name in sorted(chosen, key=lambda name: (name != name.lower(), name)):
         free = "".join(letter if letter.isprintable() else "_" for letter in name) or "_"
-        while free.lower() in taken:
+        while free.lower() in used:
             free += "_"
-        taken.add(free.lower())
+        used.add(free.lower())
         chosen[name] = free
     return chosen
 

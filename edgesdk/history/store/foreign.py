@@ -38,7 +38,9 @@ class _File(NamedTuple):
     camera: str
     path: Path
     begins_ns: int
-    certain: bool = True  # False if it is far from the period, and its time zone was not determined
+    is_time_exact: bool = (
+        True  # False if it is far from the period, and its time zone was not determined
+    )
 
 
 def index_recordings(
@@ -57,19 +59,23 @@ def index_recordings(
         return None
     name = hashlib.sha256(str(root.absolute()).encode()).hexdigest()[:16]
     archive = Archive(state / "recordings" / name)
-    next_of = {one.path: after for one, after in pairwise(files) if one.camera == after.camera}
-    wanted = [f for f in files if start_ns - HOUR < f.begins_ns < end_ns]
+    next_of = {
+        recording.path: after
+        for recording, after in pairwise(files)
+        if recording.camera == after.camera
+    }
+    in_period = [f for f in files if start_ns - HOUR < f.begins_ns < end_ns]
     archive.root.mkdir(parents=True, exist_ok=True)
     with locked_folder(archive.root):  # concurrent runs share the index
-        begins = {str(file.path.absolute()): file.begins_ns for file in files if file.certain}
+        begins = {str(file.path.absolute()): file.begins_ns for file in files if file.is_time_exact}
         for hour in list(archive.hours()):
             _drop_misplaced(hour.folder, begins)
             if not any(link.exists() for link in hour.folder.glob("*.mp4")):
                 shutil.rmtree(hour.folder)  # its recordings have been deleted
-        if not wanted:
+        if not in_period:
             raise UsageError(f"{root}: no recording exists for that period")
-        for number, file in enumerate(wanted):
-            progress("reading the recordings' index", number / len(wanted))
+        for number, file in enumerate(in_period):
+            progress("reading the recordings' index", number / len(in_period))
             with suppress(FileNotFoundError):  # deleted meanwhile
                 _index(archive.root / _safe(file.camera), file, next_of.get(file.path))
     return archive
@@ -78,16 +84,16 @@ def index_recordings(
 def _find(root: Path, start_ns: int, end_ns: int) -> list[_File]:
     files, near = [], []
     for path in (*root.rglob("*.mp4"), *root.rglob("*.ts")):
-        if found := _FRIGATE.fullmatch(str(path.relative_to(root))):
-            day, hour, camera, minute, second = found.groups()
+        if match := _FRIGATE.fullmatch(str(path.relative_to(root))):
+            day, hour, camera, minute, second = match.groups()
             with suppress(ValueError):
-                at = datetime.fromisoformat(f"{day} {hour}:{minute}:{second}+00:00")
-                files.append(_File(camera, path, int(at.timestamp()) * 1_000_000_000))
+                start_time = datetime.fromisoformat(f"{day} {hour}:{minute}:{second}+00:00")
+                files.append(_File(camera, path, int(start_time.timestamp()) * 1_000_000_000))
         elif (segment := parse_name(root, path)) is not None:
             if start_ns - _MARGIN_NS < segment.named_ns < end_ns + _MARGIN_NS:
                 near.append(segment)
             else:
-                files.append(_File(segment.camera, path, segment.named_ns, certain=False))
+                files.append(_File(segment.camera, path, segment.named_ns, is_time_exact=False))
     starts = zip(near, start_times(near), strict=True)
     return files + [_File(segment.camera, segment.path, start) for segment, start in starts]
 
@@ -99,8 +105,12 @@ def _drop_misplaced(folder: Path, begins: Mapping[str, int]) -> None:
         start = begins.get(os.readlink(link)) if link.is_symlink() else None
         if start is not None and link != _link(camera, start):
             rows = read_rows(folder)
-            gone = [ms for ms in np.unique(rows["file_ms"]) if video_name(int(ms)) == link.name]
-            write_atomically(folder / FRAMES_FILE, rows[~np.isin(rows["file_ms"], gone)].tobytes())
+            misplaced_ms = [
+                ms for ms in np.unique(rows["file_ms"]) if video_name(int(ms)) == link.name
+            ]
+            write_atomically(
+                folder / FRAMES_FILE, rows[~np.isin(rows["file_ms"], misplaced_ms)].tobytes()
+            )
             link.unlink()
 
 
@@ -121,7 +131,7 @@ def _index(camera: Path, file: _File, after: _File | None) -> None:
     link = _link(camera, file.begins_ns)
     folder, file_ms = link.parent, file.begins_ns % HOUR // 1_000_000
     if link.is_symlink():
-        written = max(one.path.stat().st_mtime_ns for one in (file, after or file))
+        written = max(recording.path.stat().st_mtime_ns for recording in (file, after or file))
         if written <= link.lstat().st_mtime_ns:
             return
         rows = read_rows(folder)  # it has grown since, or another one has followed
@@ -132,22 +142,22 @@ def _index(camera: Path, file: _File, after: _File | None) -> None:
         with open_video(file.path) as (container, stream):
             size = stream.codec_context.width, stream.codec_context.height
             rate = float(stream.average_rate or 0)
-            found = sorted(
+            packets = sorted(
                 (presentation_us(packet, stream), packet.is_keyframe)
                 for packet in container.demux(stream)
                 if packet.size and packet.pts is not None and packet.pts >= 0 and packet.time_base
             )
     except CaptureError:
         return  # being written, or damaged
-    rows = np.zeros(len(found), FRAME_ROW)
+    rows = np.zeros(len(packets), FRAME_ROW)
     rows["file_ms"], rows["rate"] = file_ms, rate
-    rows["file_us"], rows["key"] = zip(*found, strict=True) if found else ((), ())
+    rows["file_us"], rows["key"] = zip(*packets, strict=True) if packets else ((), ())
     rows["width"], rows["height"], rows["incarnation"] = *size, 1
     times_ns = rows["file_us"].astype(np.float64) * 1000
-    if file.path.suffix == ".ts" and found:
+    if file.path.suffix == ".ts" and packets:
         times_ns -= times_ns[0]  # MPEG-TS timestamps continue from the previous segment
-    if after is not None and len(found) > 1:
-        lasts_ns = times_ns[-1] * len(found) / (len(found) - 1)
+    if after is not None and len(packets) > 1:
+        lasts_ns = times_ns[-1] * len(packets) / (len(packets) - 1)
         times_ns *= min(1.0, (after.begins_ns - file.begins_ns) / max(lasts_ns, 1.0))
     rows["utc_ns"] = rows["mono_ns"] = file.begins_ns + times_ns.astype(np.int64)
     rows["sequence"] = rows["utc_ns"] // 1000  # increasing, and the same whenever it is indexed

@@ -44,12 +44,14 @@ def keep_verdict(root: Path, verdict: Verdict) -> None:
 
 def read_verdicts(files: Iterable[Path]) -> list[Verdict]:
     """Returns the latest annotation of each box in *files*."""
-    found: dict[Any, Verdict] = {}
+    latest: dict[Any, Verdict] = {}
     for file in files:
         for line in file.read_bytes().splitlines():
             try:
-                one = msgspec.json.decode(line, type=Verdict)
+                annotation = msgspec.json.decode(line, type=Verdict)
             except msgspec.MsgspecError:
                 continue  # half a line of a killed process
-            found[one.camera, one.incarnation, one.sequence, one.box] = one
-    return list(found.values())
+            latest[
+                annotation.camera, annotation.incarnation, annotation.sequence, annotation.box
+            ] = annotation
+    return list(latest.values())

@@ -75,26 +75,28 @@ def hour_files(folder: Path) -> HourFiles:
     """Sorts the entries of *folder*. Raises HistoryError where its values are of a newer format,
     and OSError."""
     with os.scandir(folder) as entries:
-        listed = {entry.name: entry.is_file(follow_symlinks=False) for entry in entries}
-    found = HourFiles([], [], [], [], [])
+        is_file_by_name = {entry.name: entry.is_file(follow_symlinks=False) for entry in entries}
+    sorted_files = HourFiles([], [], [], [], [])
     indexed: set[int] = set()
-    if listed.get(FRAMES_FILE) and _is_index(rows := read_rows(folder), folder / FRAMES_FILE):
-        found.frames.append(folder / FRAMES_FILE)
+    if is_file_by_name.get(FRAMES_FILE) and _is_index(
+        rows := read_rows(folder), folder / FRAMES_FILE
+    ):
+        sorted_files.frames.append(folder / FRAMES_FILE)
         indexed = set(np.unique(rows["file_ms"]).tolist())
-    has_values = listed.get(VALUES_FILE) and is_value_store(folder / VALUES_FILE)
-    for name, regular in sorted(listed.items()):
+    has_values = is_file_by_name.get(VALUES_FILE) and is_value_store(folder / VALUES_FILE)
+    for name, regular in sorted(is_file_by_name.items()):
         file, file_ms = folder / name, video_ms(name)
-        if file in found.frames:
+        if file in sorted_files.frames:
             continue
         if regular and file_ms is not None and (file_ms in indexed or _is_tagged(file, file_ms)):
-            found.videos.append(file)
+            sorted_files.videos.append(file)
         elif regular and has_values and re.fullmatch(rf"{VALUES_FILE}(-wal|-shm|-journal)?", name):
-            found.values.append(file)
+            sorted_files.values.append(file)
         elif regular and is_results_file(file):
-            found.results.append(file)
+            sorted_files.results.append(file)
         else:
-            found.foreign.append(file)
-    return found
+            sorted_files.foreign.append(file)
+    return sorted_files
 
 
 def read_rows(folder: Path) -> NDArray[np.void]:
@@ -132,9 +134,9 @@ def delete_files(files: Iterable[Path]) -> int:
     size = 0
     for file in files:
         with suppress(FileNotFoundError):
-            held = file.lstat().st_size
+            file_size = file.lstat().st_size
             file.unlink()
-            size += held
+            size += file_size
     return size
 
 

@@ -39,7 +39,7 @@ def read_note(config: Config) -> HistoryNote | None:
         return None
 
 
-def kept_applications(config: Config) -> list[str]:
+def recorded_applications(config: Config) -> list[str]:
     """Returns the applications of *config*, or of the last node with a history on this machine.
     Raises UsageError if there are none.
     """

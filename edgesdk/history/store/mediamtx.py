@@ -51,20 +51,20 @@ class Segment(NamedTuple):
 
 def parse_name(root: Path, path: Path) -> Segment | None:
     """Returns the segment that *path*, below *root*, is named as; None for another file."""
-    found = _NAME.fullmatch(str(path.relative_to(root)))
-    if found is None:
+    match = _NAME.fullmatch(str(path.relative_to(root)))
+    if match is None:
         return None
-    if found["unix"]:
-        seconds = int(found["unix"])
+    if match["unix"]:
+        seconds = int(match["unix"])
     else:
-        digits = re.sub(r"\D", "", found["date"] + found["time"])
+        digits = re.sub(r"\D", "", match["date"] + match["time"])
         try:
-            at = datetime.strptime(digits + (found["zone"] or "Z"), "%Y%m%d%H%M%S%z")
+            start_time = datetime.strptime(digits + (match["zone"] or "Z"), "%Y%m%d%H%M%S%z")
         except ValueError:
             return None
-        seconds = int(at.timestamp())
-    named_ns = seconds * SECOND + int(found["micro"] or 0) * 1000
-    return Segment(found["camera"], path, named_ns, bool(found["unix"] or found["zone"]))
+        seconds = int(start_time.timestamp())
+    named_ns = seconds * SECOND + int(match["micro"] or 0) * 1000
+    return Segment(match["camera"], path, named_ns, bool(match["unix"] or match["zone"]))
 
 
 def start_times(segments: Sequence[Segment]) -> list[int]:
@@ -77,8 +77,8 @@ def start_times(segments: Sequence[Segment]) -> list[int]:
     """
     unzoned = [segment for segment in segments if not segment.exact]
     zone = _stated_zone()
-    known = {} if zone else _evidence(unzoned)
-    if unzoned and not known and not zone:
+    exact_starts = {} if zone else _evidence(unzoned)
+    if unzoned and not exact_starts and not zone:
         log.warning(
             "the time zone of recordings such as %s is unknown, so this machine's is assumed; if "
             "MediaMTX runs in another, set %s, for example to UTC",
@@ -89,10 +89,12 @@ def start_times(segments: Sequence[Segment]) -> list[int]:
     def offset_ns(segment: Segment) -> int:
         if segment.exact:
             return 0
-        if segment in known:
-            return known[segment]
-        if known:
-            return known[min(known, key=lambda other: abs(other.named_ns - segment.named_ns))]
+        if segment in exact_starts:
+            return exact_starts[segment]
+        if exact_starts:
+            return exact_starts[
+                min(exact_starts, key=lambda other: abs(other.named_ns - segment.named_ns))
+            ]
         seconds = segment.named_ns // SECOND
         wall = datetime.fromtimestamp(seconds, timezone.utc).replace(tzinfo=zone)
         return (seconds - int(wall.timestamp())) * SECOND
@@ -142,8 +144,12 @@ def _header_ns(path: Path) -> int | None:
             header = file.read(_HEADER_BYTES)
     except OSError:
         return None
-    at = header.find(b"mtxi")
-    return int(_MTXI.unpack_from(header, at)[1]) if 0 <= at <= len(header) - _MTXI.size else None
+    offset = header.find(b"mtxi")
+    return (
+        int(_MTXI.unpack_from(header, offset)[1])
+        if 0 <= offset <= len(header) - _MTXI.size
+        else None
+    )
 
 
 def _written_from_ns(path: Path) -> int | None:

@@ -115,9 +115,10 @@ class CameraFolders:
     """Finds and marks the folders under *root* that the node *owner*, named *node*, writes to.
 
     A camera's folder has the camera's name. Where that belongs to another node it is
-    ``CAMERA.ID``, so that two nodes never share one. Thread-safe; all methods but :meth:`known`
-    wait for the disk, and raise OSError where it cannot be read. ``settings`` may be replaced at
-    any time. No mark is written unless ``is_owner_stored``: the next process would have another id.
+    ``CAMERA.ID``, so that two nodes never share one. Thread-safe; all methods but
+    :meth:`claimed_folder` wait for the disk, and raise OSError where it cannot be read.
+    ``settings`` may be replaced at any time. No mark is written unless ``is_owner_stored``: the
+    next process would have another id.
     """
 
     def __init__(self, root: Path, owner: str, node: str, settings: RetentionSettings) -> None:
@@ -130,47 +131,52 @@ class CameraFolders:
         # space.
         self._unsaved: dict[Path, FolderMark] = {}
 
-    def known(self, camera: str) -> Path | None:
+    def claimed_folder(self, camera: str) -> Path | None:
         """Returns the folder of *camera* if it was claimed before. Never waits."""
         return self._folders.get(camera)
 
     def folder(self, camera: str) -> Path:
         """Returns the folder of *camera*, and claims it the first time."""
-        return self.known(camera) or self.claim(camera)
+        return self.claimed_folder(camera) or self.claim(camera)
 
     def mark(self, folder: Path) -> FolderMark | None:
         """Returns the mark of *folder*, as :func:`read_mark`; also one that could not be saved."""
-        found, unsaved = read_mark(folder), self._unsaved.get(folder)
-        return unsaved if unsaved and (found is None or found.owner == self.owner) else found
+        saved, unsaved = read_mark(folder), self._unsaved.get(folder)
+        return unsaved if unsaved and (saved is None or saved.owner == self.owner) else saved
 
     def claim(self, camera: str) -> Path:
         """Marks the folder of *camera* with this node and the present periods, and returns it. An
         unmarked folder is adopted. Raises HistoryError where no folder is available."""
         with self._lock:
-            taken = ""
-            known = self.known(camera)
-            for folder in dict.fromkeys((known or self.root / camera, self._beside(camera))):
+            conflict = ""
+            claimed = self.claimed_folder(camera)
+            for folder in dict.fromkeys(
+                (claimed or self.root / camera, self._alternative_folder(camera))
+            ):
                 try:
                     self._mark(folder, camera)
                 except HistoryError as error:
-                    taken = taken or str(error)
+                    conflict = conflict or str(error)
                     continue
-                if taken:
-                    log.warning("camera %s is stored in %s, because %s", camera, folder, taken)
+                if conflict:
+                    log.warning("camera %s is stored in %s, because %s", camera, folder, conflict)
                 self._folders[camera] = folder
                 return folder
-            raise HistoryError(taken)
+            raise HistoryError(conflict)
 
     def refresh(self, camera: str) -> None:
         """Claims the folder of *camera* if it is recorded, or has a folder already; and updates
         the periods of the one beside it, which an earlier process may have used."""
-        if self.settings.keep_ns.get(camera) or (self.known(camera) or self.root / camera).exists():
+        if (
+            self.settings.keep_ns.get(camera)
+            or (self.claimed_folder(camera) or self.root / camera).exists()
+        ):
             self.claim(camera)
-        if (self._beside(camera) / MARK_FILE).exists():
+        if (self._alternative_folder(camera) / MARK_FILE).exists():
             with self._lock:
-                self._mark(self._beside(camera), camera)
+                self._mark(self._alternative_folder(camera), camera)
 
-    def _beside(self, camera: str) -> Path:
+    def _alternative_folder(self, camera: str) -> Path:
         return self.root / f"{camera[:55]}.{self.owner[:8]}"
 
     def _mark(self, folder: Path, camera: str) -> None:

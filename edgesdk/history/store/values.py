@@ -62,14 +62,14 @@ _BATCH_SECONDS = 0.5
 _FRAMES = """
 SELECT incarnation, sequence FROM vals UNION SELECT incarnation, sequence FROM gates
 """
-_TELL_SECONDS = 60.0
+_LOG_INTERVAL_S = 60.0
 
 
 class StoredValue(NamedTuple):
     """Holds one operator's values for a frame, one per input image."""
 
     values: list[Any]
-    made_by: list[Provenance]
+    provenance: list[Provenance]
 
 
 class KeptValue(NamedTuple):
@@ -97,7 +97,7 @@ class ValueWriter:
         self._folder_of, self._live = folder_of, live
         self._queue: queue.Queue[KeptValue | None] = queue.Queue(_WAITING)
         self._writing = 0
-        self._tell_at = 0.0
+        self._next_log_at = 0.0
         self._closed = False
         self._thread = threading.Thread(target=self._run, name="history", daemon=True)
         self._thread.start()
@@ -108,10 +108,10 @@ class ValueWriter:
         operator: str,
         info: FrameInfo,
         values: Sequence[Any],
-        made_by: Sequence[Provenance],
+        provenance: Sequence[Provenance],
     ) -> None:
         """Stores an operator's values for a frame, one per image. Never blocks or raises."""
-        self._put(camera, operator, info, (values, made_by))
+        self._put(camera, operator, info, (values, provenance))
 
     def keep_gate(self, camera: str, operator: str, info: FrameInfo, passed: bool) -> None:
         """Stores whether a gate passed a frame. Never blocks or raises."""
@@ -130,7 +130,7 @@ class ValueWriter:
             self._queue.put(None, timeout=timeout)
         self._thread.join(max(0.0, until - time.monotonic()))
         if self._thread.is_alive():
-            self._tell_at = 0.0
+            self._next_log_at = 0.0
             self._lose(self._writing + max(0, self._queue.qsize() - 1), "the disk is too slow")
 
     def _put(self, camera: str, operator: str, info: FrameInfo, content: Any) -> None:
@@ -142,8 +142,8 @@ class ValueWriter:
 
     def _lose(self, count: int, reason: object) -> None:
         self.lost += count
-        if count and time.monotonic() >= self._tell_at:
-            self._tell_at = time.monotonic() + _TELL_SECONDS
+        if count and time.monotonic() >= self._next_log_at:
+            self._next_log_at = time.monotonic() + _LOG_INTERVAL_S
             log.warning("%d model outputs could not be stored so far: %s", self.lost, reason)
 
     def _run(self) -> None:
@@ -154,17 +154,17 @@ class ValueWriter:
             by_hour: dict[tuple[str, int], list[KeptValue]] = {}
             for entry in entries:
                 by_hour.setdefault((entry.camera, entry.utc_ns // HOUR), []).append(entry)
-            for found in by_hour.values():
-                self._write(found)
+            for hour_entries in by_hour.values():
+                self._write(hour_entries)
             self._writing = 0
 
     def _gathered(self) -> tuple[list[KeptValue], bool]:
         """Returns the entries queued within half a second, and whether they are the last."""
         entries: list[KeptValue] = []
         until = time.monotonic() + _BATCH_SECONDS
-        while (left := until - time.monotonic()) > 0 and len(entries) < _WAITING:
+        while (remaining_s := until - time.monotonic()) > 0 and len(entries) < _WAITING:
             try:
-                entry = self._queue.get(timeout=left)
+                entry = self._queue.get(timeout=remaining_s)
             except queue.Empty:
                 break
             if entry is None:
@@ -210,9 +210,9 @@ def _store(database: sqlite3.Connection, key: tuple[str, int, int], entry: KeptV
         # Keep the live decision: a gate started at another frame may decide differently.
         sql = "INSERT OR IGNORE INTO gates VALUES(?,?,?,?)"
         return database.execute(sql, (*key, entry.content)).rowcount > 0
-    values, made_by = entry.content
+    values, provenance = entry.content
     data = values if isinstance(values, bytes) else pack_values(values)
-    numbers = ",".join(str(_execution(database, one)) for one in made_by)
+    numbers = ",".join(str(_execution(database, entry)) for entry in provenance)
     database.execute("INSERT OR REPLACE INTO vals VALUES(?,?,?,?,?)", (*key, numbers, data))
     return True
 
@@ -232,8 +232,10 @@ def _open_to_read(file: Path, *, locked: bool = False) -> sqlite3.Connection:
     """Opens *file*, also on a read-only disk. *locked*: nobody writes meanwhile. Raises
     sqlite3.Error, and HistoryError where it has a newer format."""
     # Otherwise SQLite creates its side files first, and fails where it cannot.
-    alone = (locked or not os.access(file.parent, os.W_OK)) and not os.path.exists(f"{file}-wal")
-    uri = f"{file.absolute().as_uri()}?mode=ro&immutable={int(alone)}"
+    is_immutable = (locked or not os.access(file.parent, os.W_OK)) and not os.path.exists(
+        f"{file}-wal"
+    )
+    uri = f"{file.absolute().as_uri()}?mode=ro&immutable={int(is_immutable)}"
     database = sqlite3.connect(uri, uri=True, check_same_thread=False)
     try:
         _version(database, file)
@@ -262,9 +264,9 @@ def _open_on_full_disk(file: Path) -> sqlite3.Connection:
 
 def _version(database: sqlite3.Connection, file: Path) -> int:
     """Returns the format version, 0 if unmarked. Raises HistoryError for a newer one."""
-    found = int(database.execute("PRAGMA user_version").fetchone()[0])
-    check_version(file, found, VALUES_VERSION, HistoryError)
-    return found
+    version = int(database.execute("PRAGMA user_version").fetchone()[0])
+    check_version(file, version, VALUES_VERSION, HistoryError)
+    return version
 
 
 def _tables(database: sqlite3.Connection) -> set[str]:
@@ -293,7 +295,7 @@ def stored_frames(file: Path) -> tuple[dict[FrameKey, int], dict[FrameKey, int]]
         for table in tables & {"vals", "gates"}:
             counts.update(database.execute(f"SELECT incarnation, sequence FROM {table}"))  # noqa: S608
         rows = database.execute("SELECT * FROM frame_times") if "frame_times" in tables else ()
-        return counts, {(incarnation, sequence): at for incarnation, sequence, at in rows}
+        return counts, {(incarnation, sequence): utc_ns for incarnation, sequence, utc_ns in rows}
 
 
 def delete_values(file: Path, frames: Sequence[FrameKey]) -> None:
@@ -318,8 +320,8 @@ def delete_values(file: Path, frames: Sequence[FrameKey]) -> None:
 def _execution(database: sqlite3.Connection, provenance: Provenance) -> int:
     data = msgspec.json.encode(provenance)
     database.execute("INSERT OR IGNORE INTO executions(provenance) VALUES(?)", (data,))
-    found = database.execute("SELECT id FROM executions WHERE provenance = ?", (data,))
-    return int(found.fetchone()[0])
+    cursor = database.execute("SELECT id FROM executions WHERE provenance = ?", (data,))
+    return int(cursor.fetchone()[0])
 
 
 def sample_incarnations(file: Path) -> dict[int, int]:
@@ -341,8 +343,8 @@ def last_incarnation(file: Path) -> int:
     """Returns the highest incarnation in a file of values; 0 where it has none."""
     try:
         with contextlib.closing(_open_to_read(file)) as database:
-            found = database.execute("SELECT max(incarnation) FROM vals").fetchone()
-            return int(found[0] or 0)
+            cursor = database.execute("SELECT max(incarnation) FROM vals").fetchone()
+            return int(cursor[0] or 0)
     except (sqlite3.Error, HistoryError):
         return 0
 
@@ -370,24 +372,28 @@ class ValueReader:
         from edgesdk.models.wire import unpack_values
 
         folder = hour_folder(self._camera, utc_ns)
-        found = self._one(
+        row = self._fetch_one(
             folder,
             "SELECT executions, value FROM vals WHERE operator=? AND incarnation=? AND sequence=?",
             (operator, *frame),
         )
-        if found is None:
+        if row is None:
             return None
         try:
-            made_by = [self._made_by(folder, number) for number in found[0].split(",") if number]
-            return StoredValue(unpack_values(found[1], expected=expected), made_by)
+            provenance = [
+                self._read_provenance(folder, number) for number in row[0].split(",") if number
+            ]
+            return StoredValue(unpack_values(row[1], expected=expected), provenance)
         except (WireError, LookupError, msgspec.MsgspecError) as error:
             log.warning("history: a value of %s is damaged: %s", folder, error)
             return None
 
-    def has(self, operator: str, frame: tuple[int, int], utc_ns: int) -> bool:
+    def has_value(self, operator: str, frame: tuple[int, int], utc_ns: int) -> bool:
         """Returns whether a value of *operator* is stored for *frame*."""
         sql = "SELECT 1 FROM vals WHERE operator=? AND incarnation=? AND sequence=?"
-        return self._one(hour_folder(self._camera, utc_ns), sql, (operator, *frame)) is not None
+        return (
+            self._fetch_one(hour_folder(self._camera, utc_ns), sql, (operator, *frame)) is not None
+        )
 
     def is_replayed(self, operator: str, frame: tuple[int, int], utc_ns: int) -> bool:
         """Returns whether a run over recordings stored this value or decision, not a live one."""
@@ -395,28 +401,28 @@ class ValueReader:
         if self._open(folder) is None or "replayed" not in self._tables[folder]:
             return False
         sql = "SELECT 1 FROM replayed WHERE operator=? AND incarnation=? AND sequence=?"
-        return self._one(folder, sql, (operator, *frame)) is not None
+        return self._fetch_one(folder, sql, (operator, *frame)) is not None
 
-    def known(self, rows: NDArray[np.void]) -> NDArray[np.bool_]:
+    def has_any_value(self, rows: NDArray[np.void]) -> NDArray[np.bool_]:
         """Returns for each of *rows* (SELECTED_ROW) whether any value or gate decision
         is stored.
         """
-        found = np.zeros(len(rows), np.bool_)
+        is_stored = np.zeros(len(rows), np.bool_)
         frames = list(zip(rows["incarnation"].tolist(), rows["sequence"].tolist(), strict=True))
         hours = rows["utc_ns"] // HOUR
         for hour in np.unique(hours).tolist():
             database = self._open(hour_folder(self._camera, hour * HOUR))
             if database is not None:
                 stored = set(database.execute(_FRAMES))
-                at = np.flatnonzero(hours == hour)
-                found[at] = [frames[index] in stored for index in at]
-        return found
+                indices = np.flatnonzero(hours == hour)
+                is_stored[indices] = [frames[index] in stored for index in indices]
+        return is_stored
 
     def gate(self, operator: str, frame: tuple[int, int], utc_ns: int) -> bool | None:
         """Returns whether gate *operator* let *frame* pass; None if it never saw it."""
         sql = "SELECT passed FROM gates WHERE operator=? AND incarnation=? AND sequence=?"
-        found = self._one(hour_folder(self._camera, utc_ns), sql, (operator, *frame))
-        return None if found is None else bool(found[0])
+        row = self._fetch_one(hour_folder(self._camera, utc_ns), sql, (operator, *frame))
+        return None if row is None else bool(row[0])
 
     def close(self) -> None:
         """Closes the files. Idempotent."""
@@ -441,7 +447,7 @@ class ValueReader:
                     self._report(file, error)
         return self._hours[folder]
 
-    def _one(self, folder: Path, sql: str, key: tuple[Any, ...]) -> Any:
+    def _fetch_one(self, folder: Path, sql: str, key: tuple[Any, ...]) -> Any:
         database = self._open(folder)
         try:
             return None if database is None else database.execute(sql, key).fetchone()
@@ -454,11 +460,11 @@ class ValueReader:
         self.damage = f"{file} cannot be read: {error}"
         log.warning("history: %s", self.damage)
 
-    def _made_by(self, folder: Path, number: str) -> Provenance:
+    def _read_provenance(self, folder: Path, number: str) -> Provenance:
         key = folder, number
         if key not in self._provenance:
-            found = self._one(folder, "SELECT provenance FROM executions WHERE id=?", (number,))
-            if found is None:
+            row = self._fetch_one(folder, "SELECT provenance FROM executions WHERE id=?", (number,))
+            if row is None:
                 raise LookupError(f"execution {number} is missing")
-            self._provenance[key] = msgspec.json.decode(found[0], type=Provenance)
+            self._provenance[key] = msgspec.json.decode(row[0], type=Provenance)
         return self._provenance[key]

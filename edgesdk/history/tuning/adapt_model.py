@@ -13,7 +13,7 @@ from edgesdk.errors import UsageError
 from edgesdk.history.store.archive import Archive
 from edgesdk.history.store.location import history_root
 from edgesdk.history.store.spans import parse_span
-from edgesdk.history.tuning.adaptation import film_pictures, learn, recorded_pictures, teacher_of
+from edgesdk.history.tuning.adaptation import learn, recorded_samples, teacher_of, video_samples
 from edgesdk.models import ModelRegistry
 from edgesdk.runtime.models.manager import Progress, no_progress, open_sessions
 from edgesdk.runtime.node_spec import cache_directory, state_directory
@@ -47,7 +47,7 @@ def adapt_model(
     camera: str,
     *,
     since: str,
-    pictures: int,
+    max_frames: int,
     until: str | None = None,
     history: Path | None = None,
     teacher: str | None = None,
@@ -61,29 +61,34 @@ def adapt_model(
     state, registry = state_directory(settings.node), ModelRegistry(cache_directory(settings.node))
     check_heads(state)
     card = registry.resolve(name)
-    camera, film, uri = camera.partition("=")
-    known = read_heads(state, camera).get(card.digest, AdaptedModel(name=card.name))
+    camera, is_video, uri = camera.partition("=")
+    adapted = read_heads(state, camera).get(card.digest, AdaptedModel(name=card.name))
     if undo:
-        if known.trial is None and known.head is None:
+        if adapted.trial is None and adapted.head is None:
             raise UsageError(f"{card.name} is not adapted to {camera}, so there is nothing to undo")
         done, master = None, None
     else:
-        if film:
-            chosen = film_pictures(uri, pictures)
+        if is_video:
+            chosen = video_samples(uri, max_frames)
         else:
             archive = Archive(history_root(settings, history))
-            chosen = recorded_pictures(archive, camera, *parse_span(since, until), pictures)
+            chosen = recorded_samples(archive, camera, *parse_span(since, until), max_frames)
         master = teacher_of(card, registry) if teacher is None else None
         if teacher not in (None, "none"):
             master = registry.resolve(teacher)
         with (
             closing(open_sessions(registry, settings.node)) as loader,
         ):
-            words = f"processing {camera}" + (f", with {master.name}" if master else "")
+            step = f"processing {camera}" + (f", with {master.name}" if master else "")
             done = learn(
-                known, card, master, loader, chosen, lambda n: progress(words, min(1, n / pictures))
+                adapted,
+                card,
+                master,
+                loader,
+                chosen,
+                lambda n: progress(step, min(1, n / max_frames)),
             )
-    model, judged = (known.undo(), None) if done is None else (done.model, done.judgement)
+    model, judged = (adapted.undo(), None) if done is None else (done.model, done.judgement)
     return AdaptDocument(
         camera=camera,
         model=card.name,

@@ -11,7 +11,7 @@ from edgesdk.capture import Kind, parse_source
 from edgesdk.config import Config
 from edgesdk.graph import Application, load_application
 from edgesdk.graph.ladders import Ladder
-from edgesdk.history.replay.runner import node_of_the_past
+from edgesdk.history.replay.runner import replay_node
 from edgesdk.history.store.archive import Archive
 from edgesdk.history.store.location import history_root
 from edgesdk.history.tuning.ladder import Excerpt, LadderSearch
@@ -49,12 +49,12 @@ def measure_ladders(
         if isinstance(source, str):
             yield Node([compared], {camera: source}, config=machine, frames=frames)
             return
-        some = Excerpt(Archive(history_root(settings, history)), frames)
-        with node_of_the_past(some, [compared], [camera], *source, config=machine) as node:
+        excerpt = Excerpt(Archive(history_root(settings, history)), frames)
+        with replay_node(excerpt, [compared], [camera], *source, config=machine) as node:
             yield node
 
-    wanted = load_application(application)
-    ladders = LadderSearch(wanted, camera, open_node, settings.node, frames, progress).run(
+    loaded = load_application(application)
+    ladders = LadderSearch(loaded, camera, open_node, settings.node, frames, progress).run(
         full=full
     )
     return ladders, write_ladders(state, camera, ladders)

@@ -19,7 +19,7 @@ import msgspec
 from edgesdk.config import Config, read_value
 from edgesdk.errors import EdgeError
 from edgesdk.graph import Application
-from edgesdk.history.replay.runner import node_of_the_past
+from edgesdk.history.replay.runner import replay_node
 from edgesdk.history.store.archive import Archive
 from edgesdk.history.tuning.adaptation import judge_trials
 from edgesdk.history.tuning.ladder import Excerpt, LadderSearch
@@ -30,7 +30,7 @@ from edgesdk.support.time_units import HOUR
 
 log = logging.getLogger(__name__)
 
-_PICTURES = 600
+_MAX_FRAMES = 600
 
 
 def renew_ladders(root: Path, config: Config) -> None:
@@ -46,12 +46,12 @@ def renew_ladders(root: Path, config: Config) -> None:
             @contextmanager
             def open_node(compared: Application[Any], camera: str = camera) -> Iterator[Node]:
                 machine = Config(node=config.node)
-                excerpt = Excerpt(archive, _PICTURES)
+                excerpt = Excerpt(archive, _MAX_FRAMES)
                 span = now - HOUR, now
-                with node_of_the_past(excerpt, [compared], [camera], *span, config=machine) as node:
+                with replay_node(excerpt, [compared], [camera], *span, config=machine) as node:
                     yield node
 
-            search = LadderSearch(app, camera, open_node, config.node, _PICTURES)
+            search = LadderSearch(app, camera, open_node, config.node, _MAX_FRAMES)
             try:
                 if not search.is_done():
                     write_ladders(state, camera, search.run())

@@ -68,9 +68,13 @@ class ClipEncoder:
 
     def begin(self, size: tuple[int, int], start_us: int, end_us: int) -> None:
         """Prepares for frames of the displayed *size*, captured in a period of UTC microseconds."""
-        scale = min(whole / max(1, side) for whole, side in zip(self._size, size, strict=True))
+        scale = min(
+            full_side / max(1, side) for full_side, side in zip(self._size, size, strict=True)
+        )
         self._inner = _even(size, scale)
-        if all(whole - side <= 2 for whole, side in zip(self._size, self._inner, strict=True)):
+        if all(
+            full_side - side <= 2 for full_side, side in zip(self._size, self._inner, strict=True)
+        ):
             self._inner = self._size
         if self._overlay_of is not None:
             self._overlay = self._overlay_of(start_us * 1000, end_us * 1000)
@@ -133,10 +137,12 @@ def _draw(pixels: Any, box: OverlayBox) -> None:
     colour = [255 * part for part in colorsys.hsv_to_rgb(number * 0.618034 % 1, 0.7, 1.0)]
     scale = max(1.0, height / 540)
     cv2.rectangle(pixels, (x1, y1), (x2, y2), colour, round(2 * scale))
-    words = f"{box.label} {box.score:.2f}" if box.track is None else f"{box.label} #{box.track}"
-    words = words.encode("ascii", "replace").decode()  # the font is ASCII only
-    (length, tall), below = cv2.getTextSize(words, _FONT, 0.45 * scale, round(scale))
+    caption = f"{box.label} {box.score:.2f}" if box.track is None else f"{box.label} #{box.track}"
+    caption = caption.encode("ascii", "replace").decode()  # the font is ASCII only
+    (length, tall), below = cv2.getTextSize(caption, _FONT, 0.45 * scale, round(scale))
     top = max(0, y1 - tall - below - 4)
     cv2.rectangle(pixels, (x1, top), (x1 + length + 6, top + tall + below + 4), colour, cv2.FILLED)
     place = x1 + 3, top + tall + 2
-    cv2.putText(pixels, words, place, _FONT, 0.45 * scale, (20, 20, 20), round(scale), cv2.LINE_AA)
+    cv2.putText(
+        pixels, caption, place, _FONT, 0.45 * scale, (20, 20, 20), round(scale), cv2.LINE_AA
+    )

@@ -80,11 +80,11 @@ def find_segments(archive: Archive, camera: str, start_ns: int, end_ns: int) -> 
     """Returns the recorded video of *camera* in a period, in order. Raises UsageError if there is
     none."""
     if camera not in archive.cameras():
-        listed = ", ".join(archive.cameras()) or "none"
+        camera_list = ", ".join(archive.cameras()) or "none"
         raise UsageError(
-            f"there are no recordings of camera {camera!r}; recorded cameras: {listed}"
+            f"there are no recordings of camera {camera!r}; recorded cameras: {camera_list}"
         )
-    found = []
+    segments = []
     previous: FrameTimes | None = None
     for hour, rows in archive.indexes(camera, start_ns - _CONTEXT_NS, end_ns + _CONTEXT_NS):
         rows = rows[np.lexsort((rows["file_us"], rows["file_ms"]))]
@@ -99,7 +99,7 @@ def find_segments(archive: Archive, camera: str, start_ns: int, end_ns: int) -> 
             first, times = part[0], part["file_us"].astype(np.int64)
             step_us = 1e6 / first["rate"] if 0.1 <= first["rate"] <= 1000 else 1e5
             step_us = max(1, int(np.median(np.diff(times)) if len(times) > 1 else step_us))
-            found.append(
+            segments.append(
                 VideoSegment(
                     hour.folder / video_name(int(first["file_ms"])),
                     frame_times,
@@ -109,7 +109,7 @@ def find_segments(archive: Archive, camera: str, start_ns: int, end_ns: int) -> 
                     (int(first["width"]), int(first["height"])),
                 )
             )
-    if not found:
+    if not segments:
         nearest = archive.nearest(camera, start_ns)
         hint = "it has no video; set keep in its configuration to record it"
         if nearest is not None:
@@ -118,7 +118,7 @@ def find_segments(archive: Archive, camera: str, start_ns: int, end_ns: int) -> 
             f"camera {camera} has no video from {format_time(start_ns)} to "
             f"{format_time(end_ns)}: {hint}"
         )
-    return sorted(found, key=lambda segment: segment.times.captured_us(segment.first_us))
+    return sorted(segments, key=lambda segment: segment.times.captured_us(segment.first_us))
 
 
 def stream_format(segment: VideoSegment) -> tuple[str, int, int, bytes] | None:
@@ -150,7 +150,7 @@ def write_clip(
     av.logging.set_level(None)
     formats = {segment: stream_format(segment) for segment in segments}
     readable = [segment for segment in segments if formats[segment]]
-    different = {found for found in formats.values() if found}
+    different = {segment_format for segment_format in formats.values() if segment_format}
     if not different:
         raise HistoryError(f"{segments[0].path} is damaged or has just been deleted")
     codec, reason = min(different)[0], ""
@@ -167,7 +167,9 @@ def write_clip(
             encoder = None
             if reason:
                 readable = _as_displayed(readable)
-                size = max((one.size for one in readable), key=lambda size: size[0] * size[1])
+                size = max(
+                    (segment.size for segment in readable), key=lambda size: size[0] * size[1]
+                )
                 step_us = readable[0].real_step_us
                 encoder = ClipEncoder(output, size, step_us, overlay, preview=preview)
             for number, segment in enumerate(readable):
@@ -203,18 +205,18 @@ def clip_file(target: Path, *, overwrite: bool) -> Iterator[Path]:
         raise UsageError(f"{target} is not a regular file; name the clip, such as clip.mp4")
     if os.path.lexists(target) and not overwrite:
         raise UsageError(f"{target} exists; choose another name, or replace it with --force")
-    beside = target.with_name(f".{secrets.token_hex(8)}.part").absolute()
+    temporary = target.with_name(f".{secrets.token_hex(8)}.part").absolute()
     try:
-        beside.touch(exist_ok=False)
-        yield beside
+        temporary.touch(exist_ok=False)
+        yield temporary
         if os.path.lexists(target) and not overwrite:
             raise UsageError(f"{target} was created by another program meanwhile, and is kept")
-        beside.replace(target)
+        temporary.replace(target)
     except OSError as error:
         raise UsageError(f"{target} cannot be written: {error.strerror}") from None
     finally:
         with suppress(OSError):
-            beside.unlink()
+            temporary.unlink()
 
 
 def _as_displayed(segments: Sequence[VideoSegment]) -> list[VideoSegment]:
@@ -249,11 +251,11 @@ class _ClipClock:
         for shown_us, captured_us in segment.times.marks(first_us, segment.end_us):
             self.marks.append(((shown_us + self.shift_us) / 1e6, captured_us / 1000))
 
-    def ticks(self, file_us: int, *, shown: bool = True) -> int:
+    def ticks(self, file_us: int, *, is_displayed: bool = True) -> int:
         """Converts a time in the current file to the clip's time base."""
         assert self._segment is not None
         clip_us = self._segment.times.shown_us(file_us) + self.shift_us
-        if shown:
+        if is_displayed:
             self.end_us = max(self.end_us, clip_us + self._segment.real_step_us)
         return round(clip_us * CLOCK.denominator / 1e6)
 
@@ -283,7 +285,7 @@ def _packets(video: Any, segment: VideoSegment, damaged: list[str]) -> Iterator[
     stream = video.streams.video[0]
     lead: list[Any] = []
     # Half an interval: the times of other NVRs' frames are approximate.
-    begun, last_us = False, segment.end_us - segment.step_us // 2
+    has_started, last_us = False, segment.end_us - segment.step_us // 2
     try:
         for packet in video.demux(stream):
             if not packet.size or packet.pts is None:
@@ -291,14 +293,14 @@ def _packets(video: Any, segment: VideoSegment, damaged: list[str]) -> Iterator[
             if packet.is_corrupt:  # the end of a file that is being written, or was cut off
                 return
             shown_us = _microseconds(packet.pts, stream.time_base)
-            if not begun and packet.is_keyframe and shown_us <= segment.first_us:
+            if not has_started and packet.is_keyframe and shown_us <= segment.first_us:
                 lead.clear()
-            if begun or lead or packet.is_keyframe:
+            if has_started or lead or packet.is_keyframe:
                 lead.append(packet)
             if segment.first_us <= shown_us <= last_us and lead:
                 # With B-frames this includes later frames, and then all frames before those.
-                latest = max(one.pts for one in lead)
-                begun, last_us = True, max(last_us, _microseconds(latest, stream.time_base))
+                latest = max(lead_packet.pts for lead_packet in lead)
+                has_started, last_us = True, max(last_us, _microseconds(latest, stream.time_base))
                 yield from lead
                 lead.clear()
             elif _microseconds(packet.dts or 0, stream.time_base) > last_us:
@@ -326,7 +328,7 @@ def _copy(
             clock.begin(segment, min(first_us, segment.first_us) if is_continued else first_us)
         elif shown_us < first_us and not is_continued:
             continue  # in an open GOP, it depends on frames that the clip lacks
-        dts = clock.ticks(_microseconds(decoded, source.time_base), shown=False)
+        dts = clock.ticks(_microseconds(decoded, source.time_base), is_displayed=False)
         clock.last_tick = max(dts, clock.last_tick + 1)
         copy = av.Packet(bytes(packet))  # the reader still needs the original's times
         copy.stream, copy.time_base = output.streams[0], CLOCK
@@ -339,14 +341,14 @@ def _copy(
 def _encode(
     video: Any, segment: VideoSegment, encoder: ClipEncoder, clock: _ClipClock, damaged: list[str]
 ) -> None:
-    begun = False
+    has_started = False
     for frame in _frames(video, segment, damaged):
         shown_us = _microseconds(frame.pts, video.streams.video[0].time_base)
         if not segment.first_us <= shown_us <= segment.end_us - segment.step_us // 2:
             continue
         captured_us = segment.times.captured_us(shown_us)
-        if not begun:
-            begun = True
+        if not has_started:
+            has_started = True
             clock.begin(segment, shown_us)
             encoder.begin(segment.size, captured_us, segment.times.captured_us(segment.end_us))
         clock.last_tick = max(clock.ticks(shown_us), clock.last_tick + 1)

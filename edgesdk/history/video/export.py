@@ -22,7 +22,7 @@ class OverlayReader:
     """
 
     def __init__(self, camera: Path, end_ns: int) -> None:
-        self.found = False
+        self.has_boxes = False
         self._camera, self._end_ns = camera, end_ns
         self._span = 0, 0
         self._overlay: Overlay = {}
@@ -31,7 +31,7 @@ class OverlayReader:
         if not self._span[0] <= start_ns <= end_ns <= self._span[1]:
             self._span = start_ns, max(end_ns, min(start_ns + _OVERLAY_NS, self._end_ns)) + 10**9
             self._overlay = stored_overlay(self._camera, *self._span)
-            self.found |= bool(self._overlay)
+            self.has_boxes |= bool(self._overlay)
         return self._overlay
 
 
@@ -56,7 +56,7 @@ def export_clip(
     with clip_file(target, overwrite=overwrite) as file:
         clip = write_clip(segments, file, overlay=overlay, progress=progress)
     warnings = [f"{file} is damaged; some of its frames are missing" for file in clip.damaged]
-    if overlay is not None and not overlay.found:
+    if overlay is not None and not overlay.has_boxes:
         warnings.append("no boxes were drawn: no stored result of that period has detections")
     since, until = (format_time(round(ms) * 1_000_000) for ms in (clip.marks[0][1], clip.end_ms))
     facts = [f"{clip.seconds:.1f} s", format_size(target.stat().st_size), clip.codec]

@@ -34,7 +34,7 @@ class FrameTimes:
         elapsed = _without_clock_changes(self._captured, rows["mono_ns"] / 1000)
         self.rate = _rate(self._file, elapsed)
         """The usual real time per unit of the file's time."""
-        self._shown = _without_delays(self._file, elapsed, self.rate)
+        self._display_times = _without_delays(self._file, elapsed, self.rate)
 
     def captured_us(self, file_us: int) -> int:
         """Returns the UTC capture time of the frame at *file_us*, which its results have too."""
@@ -47,7 +47,7 @@ class FrameTimes:
 
     def shown_us(self, file_us: int) -> int:
         """Returns when to show the frame at *file_us*: close to UTC, but smooth and increasing."""
-        return self._convert(file_us, self._shown)
+        return self._convert(file_us, self._display_times)
 
     def marks(self, first_us: int, end_us: int) -> Iterator[tuple[int, int]]:
         """Yields the shown and the capture time of the frame at *first_us*, and of each later one
@@ -56,7 +56,7 @@ class FrameTimes:
         yield shown_us, captured_us
         difference = captured_us - shown_us
         later = (first_us < self._file) & (self._file < end_us)
-        pairs = np.column_stack([self._shown[later], self._captured[later]]).round()
+        pairs = np.column_stack([self._display_times[later], self._captured[later]]).round()
         for shown_us, captured_us in pairs.astype(np.int64).tolist():
             if abs(captured_us - shown_us - difference) > _MARK_US:
                 difference = captured_us - shown_us
@@ -65,15 +65,15 @@ class FrameTimes:
     def end_before(self, later: FrameTimes) -> None:
         """Removes the delay of a stall that lasts into the next file, *later*."""
         step = float(np.median(np.diff(self._file))) if len(self._file) > 1 else 0.0
-        start = later._origin - self._origin + later._shown[0]
-        if _MIN_STALL_US < self._shown[-1] - start < _STALL_US:
+        start = later._origin - self._origin + later._display_times[0]
+        if _MIN_STALL_US < self._display_times[-1] - start < _STALL_US:
             latest = start - (self._file[-1] + step - self._file) * self.rate
-            self._shown = np.minimum(self._shown, latest)
+            self._display_times = np.minimum(self._display_times, latest)
 
     def _convert(self, file_us: int, times: NDArray[np.float64]) -> int:
         inside = min(max(file_us, self._file[0]), self._file[-1])
-        beyond = (file_us - inside) * self.rate
-        return self._origin + round(float(np.interp(inside, self._file, times) + beyond))
+        overshoot = (file_us - inside) * self.rate
+        return self._origin + round(float(np.interp(inside, self._file, times) + overshoot))
 
 
 def _without_clock_changes(

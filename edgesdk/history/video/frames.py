@@ -62,6 +62,6 @@ def displayed_size(file: Path) -> tuple[int, int] | None:
     """Returns the width and height at which a player shows *file*; None if it is unreadable."""
     with suppress(CaptureError), open_video(file) as (container, stream):
         for frame in container.decode(stream):
-            picture = FrameConverter().picture(frame, aspect=pixel_aspect(stream))
-            return picture.width, picture.height
+            decoded = FrameConverter().wrap(frame, aspect=pixel_aspect(stream))
+            return decoded.width, decoded.height
     return None

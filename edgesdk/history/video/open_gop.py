@@ -30,9 +30,9 @@ def preceding_gop(file: Path) -> list[Any]:
         hour = datetime.strptime(name, "%Y-%m-%d %H").replace(tzinfo=timezone.utc)
         hour_ms = int(hour.timestamp()) * 1000
         starts = {
-            at + ms: path
-            for at in (hour_ms - HOUR_MS, hour_ms)
-            for path in hour_folder(file.parents[2], at * 1_000_000).glob("*.mp4")
+            start_of_hour_ms + ms: path
+            for start_of_hour_ms in (hour_ms - HOUR_MS, hour_ms)
+            for path in hour_folder(file.parents[2], start_of_hour_ms * 1_000_000).glob("*.mp4")
             if (ms := video_ms(path.name)) is not None
         }
         start_ms = hour_ms + (video_ms(file.name) or 0)

@@ -17,7 +17,7 @@ from edgesdk.support.time_units import HOUR, SECOND
 HOLD_MS = 2000
 """How long a frame's boxes stay visible if no later frame was analysed."""
 
-_MOST_BOXES = 100
+_MAX_BOXES = 100
 # Late results are stored out of order.
 _DISORDER_NS = 30 * SECOND
 
@@ -40,32 +40,34 @@ Overlay = Mapping[str, Sequence[tuple[float, Sequence[OverlayBox]]]]
 
 def results_between(camera: Path, start_ns: int, end_ns: int) -> dict[str, list[ResultLine]]:
     """Returns the results in the *camera* folder by application, in order. Raises HistoryError."""
-    found: dict[str, list[ResultLine]] = {}
+    by_app: dict[str, list[ResultLine]] = {}
     packed: list[tuple[str, Path]] = []
     for begins_ns in range(start_ns - start_ns % HOUR, end_ns, HOUR):
         for files in result_files(str(hour_folder(camera, begins_ns))):
             packed += [(files.app, Path(files.folder, name)) for name, *_ in files.packed]
             with suppress(FileNotFoundError), open(files.path(".jsonl"), "rb") as stream:
-                found.setdefault(files.app, []).extend(_lines_between(stream, start_ns, end_ns))
+                by_app.setdefault(files.app, []).extend(_lines_between(stream, start_ns, end_ns))
     read = read_packed([file for _, file in packed], start_ns, end_ns)
     for (app, _), results in zip(packed, read, strict=True):
-        found.setdefault(app, []).extend(results)
-    return {app: sorted(one, key=lambda line: line.captured.utc_ns) for app, one in found.items()}
+        by_app.setdefault(app, []).extend(results)
+    return {
+        app: sorted(lines, key=lambda line: line.captured.utc_ns) for app, lines in by_app.items()
+    }
 
 
 def stored_overlay(camera: Path, start_ns: int, end_ns: int) -> Overlay:
     """Returns the boxes of the applications that output detections. Raises HistoryError."""
-    found = {}
+    overlay = {}
     for app, results in results_between(camera, start_ns - HOLD_MS * 1_000_000, end_ns).items():
         frames = [(result.captured.utc_ns / 1e6, _boxes(result)) for result in results]
-        if shown := [(at, boxes) for at, boxes in frames if boxes is not None]:
-            found[app] = shown
-    return found
+        if with_boxes := [(time_ms, boxes) for time_ms, boxes in frames if boxes is not None]:
+            overlay[app] = with_boxes
+    return overlay
 
 
 def boxes_at(overlay: Overlay, utc_ms: float) -> list[OverlayBox]:
     """Returns the boxes for the frame at *utc_ms*. Tracks move evenly between analysed frames."""
-    found: dict[tuple[float, ...], OverlayBox] = {}
+    unique: dict[tuple[float, ...], OverlayBox] = {}
     for frames in overlay.values():
         after = bisect_right(frames, utc_ms + 1, key=lambda frame: frame[0])
         if not after or utc_ms - frames[after - 1][0] > HOLD_MS:
@@ -78,21 +80,21 @@ def boxes_at(overlay: Overlay, utc_ms: float) -> list[OverlayBox]:
                 share = max(0.0, utc_ms - since) / (until - since)
                 pairs = zip(box[:4], targets[box.track][:4], strict=True)
                 moved = OverlayBox._make((*(a + (b - a) * share for a, b in pairs), *box[4:]))
-            found.setdefault(box[:4], moved)
-    return list(found.values())
+            unique.setdefault(box[:4], moved)
+    return list(unique.values())
 
 
 def _boxes(result: ResultLine) -> list[OverlayBox] | None:
     """Returns each box of *result* once; None if it has no output with detections."""
     outputs = [output.items for _, output in result.decoded_outputs() if output.items is not None]
-    found: dict[object, OverlayBox] = {}
+    unique: dict[object, OverlayBox] = {}
     size = [max(1, result.width), max(1, result.height)] * 2
     for item in (item for items in outputs for item in items):
-        if item.box is not None and (item.track_id is not None or item.box not in found):
+        if item.box is not None and (item.track_id is not None or item.box not in unique):
             corners = (round(value / side, 4) for value, side in zip(item.box, size, strict=True))
-            found[item.box] = OverlayBox._make((*corners, item.label, item.score, item.track_id))
-    best = sorted(found.values(), key=lambda box: -box.score)
-    return best[:_MOST_BOXES] if outputs else None
+            unique[item.box] = OverlayBox._make((*corners, item.label, item.score, item.track_id))
+    best = sorted(unique.values(), key=lambda box: -box.score)
+    return best[:_MAX_BOXES] if outputs else None
 
 
 def _lines_between(stream: BinaryIO, start_ns: int, end_ns: int) -> Iterator[ResultLine]:

@@ -31,7 +31,7 @@ _WAIT_SECONDS = 15.0
 _USE_COMMAND = "choose a shorter period, or run edgesdk export on the node"
 
 
-class _Held:
+class _OpenClip:
     """Keeps the file at *path* open, and closes it once the last reader has dropped it."""
 
     def __init__(self, camera: str, path: Path, sources: Sequence[Path]) -> None:
@@ -57,7 +57,7 @@ class ClipStore:
         self._archive = archive
         self._players, self._exports = threading.Semaphore(2), threading.Semaphore(1)
         self._lock = threading.Lock()
-        self._held: dict[str, _Held] = {}
+        self._open_clips: dict[str, _OpenClip] = {}
         self._timer: threading.Timer | None = None
 
     def playback(
@@ -70,14 +70,14 @@ class ClipStore:
         ``next_ms`` is where the following clip begins.
         """
         if seek:
-            at = self._archive.nearest(camera, utc_ns)
+            nearest_ns = self._archive.nearest(camera, utc_ns)
         else:
             later = self._archive.indexes(camera, utc_ns, 1 << 62)
-            at = next((int(rows["utc_ns"].min()) for _, rows in later), None)
-        if at is None:
+            nearest_ns = next((int(rows["utc_ns"].min()) for _, rows in later), None)
+        if nearest_ns is None:
             return None
-        found = find_segments(self._archive, camera, at, at + _WINDOW_NS)
-        segments = _first_stretch(found, codecs, _FIRST_TRANSCODED_US if seek else _TRANSCODED_US)
+        stretch = find_segments(self._archive, camera, nearest_ns, nearest_ns + _WINDOW_NS)
+        segments = _first_stretch(stretch, codecs, _FIRST_TRANSCODED_US if seek else _TRANSCODED_US)
         if not self._players.acquire(timeout=_WAIT_SECONDS):
             raise UsageError("the node is busy with other clips; try again")
         try:
@@ -88,7 +88,7 @@ class ClipStore:
         # Just after the last frame, because the next may have arrived in the same burst.
         last = segments[-1]
         next_ms = last.times.last_captured_us(last.end_us - last.step_us // 2) / 1000 + 1
-        return {**clip, "start_ms": at / 1e6, "next_ms": next_ms}
+        return {**clip, "start_ms": nearest_ns / 1e6, "next_ms": next_ms}
 
     def export(
         self, camera: str, start_ns: int, end_ns: int, overlay: Callable[[int, int], Any] | None
@@ -117,14 +117,14 @@ class ClipStore:
         """Returns the ``size`` of a *clip* of *camera* and a part of its ``data``; None once it has
         expired."""
         with self._lock:
-            held = self._held.get(clip)
-            if held is None or held.camera != camera:
+            open_clip = self._open_clips.get(clip)
+            if open_clip is None or open_clip.camera != camera:
                 return None
-            held.used = time.monotonic()
-        if held.is_deleted():
+            open_clip.used = time.monotonic()
+        if open_clip.is_deleted():
             self._expire()
             return None
-        return {"size": held.size, "data": os.pread(held.descriptor, length, offset)}
+        return {"size": open_clip.size, "data": os.pread(open_clip.descriptor, length, offset)}
 
     def _cut(
         self, camera: str, segments: Sequence[VideoSegment], nice: int, **options: Any
@@ -132,8 +132,8 @@ class ClipStore:
         until = time.monotonic() + _EXPORT_SECONDS
         sources = [segment.path for segment in segments if segment.path.exists()]
         try:
-            with tempfile.NamedTemporaryFile(prefix="edgesdk-clip-") as named:
-                path = Path(named.name)
+            with tempfile.NamedTemporaryFile(prefix="edgesdk-clip-") as temporary:
+                path = Path(temporary.name)
 
                 def check(share: float) -> None:
                     if not threading.main_thread().is_alive():  # the exit waits for this thread
@@ -144,7 +144,7 @@ class ClipStore:
                 with ThreadPoolExecutor(1, "clip", _lower_priority, (nice,)) as thread:
                     facts = thread.submit(write_clip, segments, path, progress=check, **options)
                 clip = facts.result()
-                held = _Held(camera, path, sources)
+                open_clip = _OpenClip(camera, path, sources)
         except OSError as error:
             folder = tempfile.gettempdir()
             raise HistoryError(
@@ -152,22 +152,24 @@ class ClipStore:
             ) from None
         name = secrets.token_hex(16)
         with self._lock:
-            self._held[name] = held
+            self._open_clips[name] = open_clip
         self._expire()
-        return {"id": name, "size": held.size, **clip._asdict(), "damaged": len(clip.damaged)}
+        return {"id": name, "size": open_clip.size, **clip._asdict(), "damaged": len(clip.damaged)}
 
     def _expire(self) -> None:
         with self._lock:
-            newest = sorted(self._held.items(), key=lambda one: -one[1].used)[:_HELD_CLIPS]
-            self._held, size = {}, 0
-            for name, held in newest:
-                size += held.size
-                is_recent = time.monotonic() - held.used < _HELD_SECONDS
-                if size <= _HELD_BYTES and is_recent and not held.is_deleted():
-                    self._held[name] = held
+            newest = sorted(self._open_clips.items(), key=lambda entry: -entry[1].used)[
+                :_HELD_CLIPS
+            ]
+            self._open_clips, size = {}, 0
+            for name, open_clip in newest:
+                size += open_clip.size
+                is_recent = time.monotonic() - open_clip.used < _HELD_SECONDS
+                if size <= _HELD_BYTES and is_recent and not open_clip.is_deleted():
+                    self._open_clips[name] = open_clip
             if self._timer is not None:
                 self._timer.cancel()
-            if self._held:
+            if self._open_clips:
                 self._timer = threading.Timer(_HELD_SECONDS / 10, self._expire)
                 self._timer.daemon = True
                 self._timer.start()
@@ -183,19 +185,19 @@ def _first_stretch(
     segments: Sequence[VideoSegment], codecs: Sequence[str], transcoded_us: int
 ) -> list[VideoSegment]:
     """Returns the leading *segments* that have one format and no gap, skipping unreadable ones."""
-    found: list[VideoSegment] = []
-    wanted, length_us = None, 0
+    stretch: list[VideoSegment] = []
+    first_format, length_us = None, 0
     for segment in segments:
-        its = stream_format(segment)
-        if found and (its != wanted or not found[-1].is_followed_by(segment)):
+        segment_format = stream_format(segment)
+        if stretch and (segment_format != first_format or not stretch[-1].is_followed_by(segment)):
             break
-        if its is None:
+        if segment_format is None:
             continue
-        wanted, is_copied = its, its[0] in codecs
+        first_format, is_copied = segment_format, segment_format[0] in codecs
         frames = max(1, (transcoded_us - length_us) // segment.real_step_us)
         end_us = min(segment.end_us, segment.first_us + frames * segment.step_us)
-        found.append(segment if is_copied else segment._replace(end_us=end_us))
+        stretch.append(segment if is_copied else segment._replace(end_us=end_us))
         length_us += round((segment.end_us - segment.first_us) * segment.times.rate)
         if length_us >= (_COPIED_US if is_copied else transcoded_us):
             break
-    return found or list(segments[:1])
+    return stretch or list(segments[:1])

@@ -48,7 +48,7 @@ class ModelBinding:
         cards: The card, or the error, for each request format; None while it is being prepared.
         expected: The format for which the model was loaded during the handshake.
         requested: The format of its requests, if that is another one.
-        asked_s: When it was asked for the upload that has not arrived yet; otherwise 0.
+        handshake_s: When it was asked for the upload that has not arrived yet; otherwise 0.
         active: Whether it has shown that it did not give up on an earlier handshake.
         refusal: Why its handshake failed.
         variants: The added files that *cards* include.
@@ -61,7 +61,7 @@ class ModelBinding:
     cards: dict[InputForm, ModelCard | EdgeError | None] = field(default_factory=dict)
     expected: InputForm | None = None
     requested: InputForm | None = None
-    asked_s: float = 0.0
+    handshake_s: float = 0.0
     active: bool = False
     refusal: str = ""
     variants: list[Path] = field(default_factory=list)
@@ -76,7 +76,7 @@ class _Handshake:
     reply: Callable[[bool], object]
     deadline_s: float
     card: ModelCard | None = None
-    certain: bool = False
+    is_certain: bool = False
 
 
 class ModelBindings:
@@ -116,7 +116,7 @@ class ModelBindings:
 
     def upload(self, binding: ModelBinding, data: bytes, reply: Callable[[bool], object]) -> None:
         """Binds *binding* to the file *data*, and calls *reply* with whether the model can run."""
-        binding.asked_s, binding.active = 0.0, True
+        binding.handshake_s, binding.active = 0.0, True
         self._work.put(partial(self._store, self._begin(binding, reply), data))
 
     def select(self, binding: ModelBinding, reply: Callable[[bool], object]) -> None:
@@ -131,17 +131,18 @@ class ModelBindings:
         """Binds a detector that outlived the previous process and made no handshake with this one.
         Returns False unless exactly one earlier model fits its requests."""
         fitting = {
-            one.key: one
-            for one in self._outage.earlier
-            if not (one.received and one.received.form) or one.received.form[:5] == form[:5]
+            detector_record.key: detector_record
+            for detector_record in self._outage.earlier
+            if not (detector_record.received and detector_record.received.form)
+            or detector_record.received.form[:5] == form[:5]
         }
         if len(fitting) != 1:
             return False
-        (found,) = fitting.values()
-        if found.received is not None and not self._models.has(found.received):
+        (record,) = fitting.values()
+        if record.received is not None and not self._models.has_file(record.received):
             return False
-        binding.name, binding.detector = found.name, KnownDetector(found.name, found.received)
-        binding.expected = found.received.form if found.received else None
+        binding.name, binding.detector = record.name, KnownDetector(record.name, record.received)
+        binding.expected = record.received.form if record.received else None
         return True
 
     def card(self, binding: ModelBinding, form: InputForm, wait_s: float) -> ModelCard | None:
@@ -152,16 +153,16 @@ class ModelBindings:
             return None
         if form not in binding.cards:
             # The previous card stays listed, so that it is not unloaded if it is needed again.
-            kept = {key: card for key, card in binding.cards.items() if key == binding.expected}
-            binding.cards = {**kept, form: None}
+            retained = {key: card for key, card in binding.cards.items() if key == binding.expected}
+            binding.cards = {**retained, form: None}
             prepared = threading.Event()
             self._work.put(partial(self._prepare, binding, form))
             self._work.put(prepared.set)
             prepared.wait(wait_s)
-        found = binding.cards.get(form)
-        if isinstance(found, EdgeError):
-            raise found.with_traceback(None)
-        return found
+        outcome = binding.cards.get(form)
+        if isinstance(outcome, EdgeError):
+            raise outcome.with_traceback(None)
+        return outcome
 
     def confirm_overdue(self) -> None:
         """Confirms the models that are still loading when Frigate is about to give up."""
@@ -217,10 +218,10 @@ class ModelBindings:
             self._last_error = str(error)
 
     def _preload(self) -> None:
-        for one in self._outage.earlier:
-            if one.expected or one is self._outage.earlier[-1]:
+        for detector_record in self._outage.earlier:
+            if detector_record.expected or detector_record is self._outage.earlier[-1]:
                 with suppress(EdgeError):  # the handshake reports it
-                    self._load(self._card_for(one, None))
+                    self._load(self._card_for(detector_record, None))
 
     def _store(self, handshake: _Handshake, data: bytes) -> None:
         binding, models = handshake.binding, self._models
@@ -240,12 +241,14 @@ class ModelBindings:
             return
         binding.cards = {**binding.cards, binding.expected: card}
         # Without a size, a failure of the predicted card says nothing about the real one.
-        handshake.certain = bool(received.form or input_size(signature))
+        handshake.is_certain = bool(received.form or input_size(signature))
         if signature is None and not self._service.peers:
             # Rockchip's runtime also rejects a good file if the predicted size is wrong.
-            handshake.certain |= not (received.suffix == ".rknn" and self._service.has("rknn"))
+            handshake.is_certain |= not (
+                received.suffix == ".rknn" and self._service.has_backend("rknn")
+            )
         self._attempt(self._clean_up)  # first: an accelerator may have no room for two models
-        self._load(card, again=True)
+        self._load(card, retry=True)
         handshake.card = card
 
     def _obtain(self, handshake: _Handshake) -> None:
@@ -266,8 +269,8 @@ class ModelBindings:
             return
         binding.cards, binding.expected = {_ANY_FORM: card}, _ANY_FORM
         self._attempt(self._clean_up)
-        self._load(card, again=True)
-        handshake.card, handshake.certain = card, True
+        self._load(card, retry=True)
+        handshake.card, handshake.is_certain = card, True
 
     def _advance(self, handshake: _Handshake) -> None:
         if (card := handshake.card) is None:
@@ -275,13 +278,13 @@ class ModelBindings:
         self._service.announce(handshake.binding.client, card)
         if self._service.can_run(card):
             self._end(handshake)
-        elif why := self._service.failure(card):
+        elif failure := self._service.failure(card):
             detector = handshake.binding.detector
             has_run = bool(detector and detector.received and detector.received.has_run)
             # A refusal lasts until Frigate is restarted, so a model that only lacks its node or its
             # accelerator at the moment is confirmed; the pool's status shows that it cannot run.
-            if handshake.certain and not has_run and not self._service.is_emulated:
-                self._end(handshake, why)
+            if handshake.is_certain and not has_run and not self._service.is_emulated:
+                self._end(handshake, failure)
             elif not has_run:
                 self._end(handshake)
 
@@ -289,12 +292,12 @@ class ModelBindings:
         if (detector := binding.detector) is None:
             return
         try:
-            found = self._card_for(detector, form)
-            self._load(found)
+            prepared = self._card_for(detector, form)
+            self._load(prepared)
         except EdgeError as error:
             binding.cards = {**binding.cards, form: error}
         else:
-            binding.cards, binding.expected, binding.requested = {form: found}, form, form
+            binding.cards, binding.expected, binding.requested = {form: prepared}, form, form
 
     def _card_for(self, detector: KnownDetector, form: InputForm | None) -> ModelCard:
         if (received := detector.received) is None:
@@ -306,9 +309,9 @@ class ModelBindings:
         form = form or self._models.expected_form(received)
         return self._models.card(detector.name, form, received)
 
-    def _load(self, card: ModelCard, *, again: bool = False) -> None:
+    def _load(self, card: ModelCard, *, retry: bool = False) -> None:
         self._cards[card.digest] = card
-        self._service.load(card, again=again)
+        self._service.load(card, retry=retry)
 
     def _review(self) -> None:
         """Runs every second."""
@@ -349,7 +352,7 @@ class ModelBindings:
     def _is_idle(self) -> bool:
         """Returns whether a connection may be a working detector that has had no motion yet."""
         bindings = list(self._bindings)
-        unproven = any(one.detector and not one.active for one in bindings)
+        unproven = any(binding.detector and not binding.active for binding in bindings)
         return unproven or self.connections > len(bindings)
 
     def _save(self) -> None:
@@ -358,37 +361,43 @@ class ModelBindings:
 
     def _report(self) -> None:
         bindings, now = list(self._bindings), time.monotonic()
-        refusals = [one.refusal for one in (self._refused, *bindings) if one and one.refusal]
-        silent = [one.name for one in bindings if one.asked_s and now - one.asked_s > _UPLOAD_S]
+        refusals = [
+            binding.refusal for binding in (self._refused, *bindings) if binding and binding.refusal
+        ]
+        silent = [
+            binding.name
+            for binding in bindings
+            if binding.handshake_s and now - binding.handshake_s > _UPLOAD_S
+        ]
         missing = self._outage.missing(idle=self._is_idle())
         errors = [c for b in bindings for c in list(b.cards.values()) if isinstance(c, EdgeError)]
-        why = ""
+        problem = ""
         if refusals:
-            why = f"Frigate has given up until it is restarted: {refusals[0]}"
+            problem = f"Frigate has given up until it is restarted: {refusals[0]}"
         elif errors:
-            why = f"{errors[0]}; then restart Frigate"
+            problem = f"{errors[0]}; then restart Frigate"
         elif missing:
-            why = (
+            problem = (
                 f"Frigate's detector for {', '.join(missing)} has not returned since edgesdk was "
                 f"started; restart Frigate (if it no longer uses this pool, stop edgesdk and "
                 f"delete {self._record})"
             )
         elif silent:
             missing = (silent[0],)
-            why = (
+            problem = (
                 f"Frigate asked for the model {silent[0]} but did not upload it; restart Frigate, "
                 "and check that model.path exists in its container"
             )
-        self._service.given_up, self._service.missing = why, missing
+        self._service.given_up, self._service.missing = problem, missing
         self._service.required = [card for b in bindings if not b.refusal for card in _cards_of(b)]
 
     def _unload_unused(self) -> None:
         bindings = list(self._bindings)
         used = {card.digest for b in bindings for card in (*_cards_of(b), b.upcoming) if card}
         awaited = {
-            self._models.file(one.received).parent.resolve()
-            for one in self._outage.awaited(idle=self._is_idle())
-            if one.received
+            self._models.file(detector_record.received).parent.resolve()
+            for detector_record in self._outage.awaited(idle=self._is_idle())
+            if detector_record.received
         }
         for digest, card in list(self._cards.items()):
             # A model of the registry may also serve HTTP clients.
@@ -409,7 +418,12 @@ class ModelBindings:
         detectors = [binding.detector for binding in list(self._bindings)]
         detectors += self._outage.awaited(idle=self._is_idle())
         self._models.prune(
-            [one.received for one in detectors if one and one.received], self._unload
+            [
+                detector_record.received
+                for detector_record in detectors
+                if detector_record and detector_record.received
+            ],
+            self._unload,
         )
 
 

@@ -79,19 +79,19 @@ def card_document(name: str, files: Sequence[VariantFile], form: InputForm) -> d
             f"types: {', '.join(MODEL_TYPES)}"
         )
     # A runtime that returns finished boxes ignores the decoder, so the other files select it.
-    raw = [one for one in files if not (one.signature is None or one.signature.decoded)]
-    raw = raw or [one for one in files if one.format != ".hef"]
+    raw = [file for file in files if not (file.signature is None or file.signature.decoded)]
+    raw = raw or [file for file in files if file.format != ".hef"]
     outputs = raw[0].signature.outputs if raw and raw[0].signature else ()
     decode = _decoder(form.model_type, raw[0].format, outputs) if raw else MODEL_TYPES["ssd"]
-    size = next(filter(None, (input_size(one.signature) for one in files)), form[1:3])
+    size = next(filter(None, (input_size(file.signature) for file in files)), form[1:3])
     variants = [
         {
-            "file": one.file,
-            "backend": _backends(one.format, decode["kind"]),
-            "sha256": one.sha256,
-            "inputs": _inputs(one, form, size),
+            "file": file.file,
+            "backend": _backends(file.format, decode["kind"]),
+            "sha256": file.sha256,
+            "inputs": _inputs(file, form, size),
         }
-        for one in files
+        for file in files
     ]
     card: dict[str, Any] = {"schema": 1, "task": "detect", "variants": variants, "decode": decode}
     if decode["kind"] == "boxes-scores" and len(files) == 1:  # variants may name them differently
@@ -156,15 +156,15 @@ def _likely_type(file: VariantFile, cells: int) -> str:
 def _decoder(model_type: str, file_format: str, outputs: Sequence[TensorShape]) -> dict[str, Any]:
     ranks = {len(tensor.shape) for tensor in outputs}
     # Without a signature, an .rknn file is taken for one of Frigate's presets.
-    several = len(outputs) > 1 if outputs else file_format == ".rknn"
+    has_several_outputs = len(outputs) > 1 if outputs else file_format == ".rknn"
     if model_type == "yologeneric" and len(outputs) > 1:
         widths = {tensor.shape[-1] for tensor in outputs if tensor.shape}
         if ranks == {3} and _DFL_WIDTH in widths and len(widths) > 1:  # YOLOv9 for the Edge TPU
             return {**_DFL, "activation": "sigmoid", **_NMS}
         return {"kind": "yolo-anchors", "version": "v7", "activation": "none", **_NMS}
-    if model_type == "yolox" and several:
+    if model_type == "yolox" and has_several_outputs:
         return {"kind": "yolo-anchors", "version": "x", "activation": "none", **_NMS}
-    if model_type == "yolonas" and several:
+    if model_type == "yolonas" and has_several_outputs:
         return {"kind": "boxes-scores", "normalised": False, **_NMS}
     if model_type == "ssd" and len(outputs) == 1:
         if outputs[0].shape[-1:] not in ((7,), (0,)):  # ssd is also Frigate's default
@@ -201,9 +201,9 @@ def _inputs(file: VariantFile, form: InputForm, size: tuple[int, int]) -> list[d
         image["scale"] = scale
     elif tensor and tensor.quantisation and tensor.dtype in ("uint8", "int8"):
         convention = convention_of(MODEL_TYPES[form.model_type]["kind"])
-        real = input_range(tensor.dtype, tensor.quantisation, convention)
-        if convention and not real.is_plain:
-            for key, numbers in real.normalisation._asdict().items():
+        real_range = input_range(tensor.dtype, tensor.quantisation, convention)
+        if convention and not real_range.is_plain:
+            for key, numbers in real_range.normalisation._asdict().items():
                 image[key] = list(numbers) if len(numbers) > 1 else numbers[0]
     if form.model_type != "dfine":
         return [image]

@@ -27,7 +27,7 @@ _SECTIONS = ("detectors", "model", "models", "version")
 _OTHER_SECTIONS = ("cameras", "mqtt")  # Frigate requires them
 
 _Text = Annotated[str, Meta(max_length=1024, pattern=r"^[^\x00-\x1f]*\Z")]
-_Word = Annotated[str, Meta(pattern=r"^[\w.-]{1,64}\Z")]
+_Identifier = Annotated[str, Meta(pattern=r"^[\w.-]{1,64}\Z")]
 _Side = Annotated[int, Meta(ge=1, le=4096)]
 Labels = Annotated[dict[int, _Text], Meta(max_length=4096)]
 Attributes = Annotated[
@@ -41,7 +41,7 @@ class ModelSection(msgspec.Struct, kw_only=True, omit_defaults=True):
     scene: _Text | None = None
     devices: Annotated[list[_Text], Meta(max_length=64)] | None = None
     path: _Text | None = None
-    model_type: _Word | None = None
+    model_type: _Identifier | None = None
     width: _Side | None = None
     height: _Side | None = None
     input_tensor: Literal["nhwc", "nchw", "hwnc", "hwcn"] | None = None
@@ -55,7 +55,7 @@ class ModelSection(msgspec.Struct, kw_only=True, omit_defaults=True):
 class DetectorEntry(msgspec.Struct, kw_only=True):
     """One of Frigate's detectors. *endpoint* and the timeout apply to the type ``zmq``."""
 
-    type: _Word = "cpu"
+    type: _Identifier = "cpu"
     device: Any = None  # only compared
     model_path: _Text | None = None
     endpoint: _Text | None = None
@@ -126,8 +126,8 @@ def read_frigate_config(path: Path) -> FrigateConfig:
     """Reads Frigate's configuration file, or the one in the directory *path*. Raises UsageError."""
     try:
         if path.is_dir():
-            found = (path / name for name in ("config.yml", "config.yaml"))
-            path = next((file for file in found if file.exists()), path / "config.yml")
+            candidates = (path / name for name in ("config.yml", "config.yaml"))
+            path = next((file for file in candidates if file.exists()), path / "config.yml")
         with path.open("rb") as file:
             raw = file.read(_MAX_BYTES + 1)
         owner = path.stat().st_uid or path.absolute().parent.stat().st_uid
@@ -143,9 +143,14 @@ def read_frigate_config(path: Path) -> FrigateConfig:
         raise UsageError(f"{path}: {key} has a value that Frigate does not accept") from None
     folder, tracked = path.absolute().parent, document["tracked"]
     if sections.models:
-        listed = [(one, list(map(_detector_of, one.devices or ["cpu"]))) for one in sections.models]
-        return FrigateConfig(folder, listed, lists_models=True, tracked=tracked, owner=owner)
-    detectors = [one or DetectorEntry() for one in (sections.detectors or {"": None}).values()]
+        models_with_detectors = [
+            (model_entry, list(map(_detector_of, model_entry.devices or ["cpu"])))
+            for model_entry in sections.models
+        ]
+        return FrigateConfig(
+            folder, models_with_detectors, lists_models=True, tracked=tracked, owner=owner
+        )
+    detectors = [entry or DetectorEntry() for entry in (sections.detectors or {"": None}).values()]
     version = document.get("version")
     numbers = re.findall(r"\d{1,4}", str(version)) if isinstance(version, str | float) else []
     release = tuple(map(int, numbers[:2]))
@@ -195,5 +200,7 @@ def _tracked(loader: _Loader, root: yaml.Node | None) -> tuple[str, ...]:
 def _detector_of(device: str) -> DetectorEntry:
     """Parses an entry of ``devices:``, such as ``edgetpu:usb`` or ``zmq:tcp://mac:5555``."""
     kind, _, address = device.partition(":")
-    known = kind if re.fullmatch(r"\w{1,64}", kind) else "unknown"
-    return DetectorEntry(type=known, device=address, endpoint=address if kind == "zmq" else None)
+    valid_kind = kind if re.fullmatch(r"\w{1,64}", kind) else "unknown"
+    return DetectorEntry(
+        type=valid_kind, device=address, endpoint=address if kind == "zmq" else None
+    )

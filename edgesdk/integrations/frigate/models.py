@@ -36,11 +36,11 @@ log = logging.getLogger(__name__)
 MAX_MODEL_BYTES = 512 << 20
 _MAX_INDEX_BYTES = 1 << 20
 _FOLDER = re.compile(r"[0-9a-f]{16}")
-_ENDING = "|".join(map(re.escape, BACKENDS))
-_VARIANT = re.compile(rf"variant-([0-9a-f]{{64}})({_ENDING})")
+_SUFFIX_PATTERN = "|".join(map(re.escape, BACKENDS))
+_VARIANT = re.compile(rf"variant-([0-9a-f]{{64}})({_SUFFIX_PATTERN})")
 # The files that this module writes for an upload; the last are the cards of release 9540f5f.
 _OWN_FILE = re.compile(
-    rf"model({_ENDING})(\.signature)?|model\.bin|frigate-.+\.json|\w+-\d+x\d+-\w+-\d+\.json"
+    rf"model({_SUFFIX_PATTERN})(\.signature)?|model\.bin|frigate-.+\.json|\w+-\d+x\d+-\w+-\d+\.json"
 )
 _T = TypeVar("_T")
 
@@ -53,7 +53,7 @@ class ReceivedModel(msgspec.Struct):
     """
 
     sha256: Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{64}\Z")]
-    suffix: Annotated[str, msgspec.Meta(pattern=rf"^({_ENDING})\Z")]
+    suffix: Annotated[str, msgspec.Meta(pattern=rf"^({_SUFFIX_PATTERN})\Z")]
     form: InputForm | None = None
     has_run: bool = False
 
@@ -72,8 +72,8 @@ class FrigateModels:
         self._cards: dict[Path, ModelCard] = {}
         self._signatures: dict[Path, Signature | None] = {}
         # Frigate uploads again whatever is missing here.
-        found = read_json(self._index, dict[str, ReceivedModel]) or {}
-        self._received = {name: one for name, one in found.items() if self.has(one)}
+        index = read_json(self._index, dict[str, ReceivedModel]) or {}
+        self._received = {name: stored for name, stored in index.items() if self.has_file(stored)}
         self._saved = msgspec.json.encode(self._received)
 
     def __contains__(self, name: str) -> bool:
@@ -89,7 +89,7 @@ class FrigateModels:
         """Returns the names of the stored files, most recently used or uploaded last."""
         return list(self._received)
 
-    def has(self, received: ReceivedModel) -> bool:
+    def has_file(self, received: ReceivedModel) -> bool:
         return os.path.isfile(self.file(received))
 
     def file(self, received: ReceivedModel) -> Path:
@@ -121,10 +121,12 @@ class FrigateModels:
             self.signature(target)
         except ModelInvalid as error:
             self._delete(target.parent)
-            why = str(error).replace(str(target), name)
-            raise ModelInvalid(f"Frigate's model {name} is damaged: {why}") from None
+            message = str(error).replace(str(target), name)
+            raise ModelInvalid(f"Frigate's model {name} is damaged: {message}") from None
         self._adopt_waiting(name, target)
-        return next((one for one in self._received.values() if _same(one, received)), received)
+        return next(
+            (stored for stored in self._received.values() if _same(stored, received)), received
+        )
 
     def waiting_folder(self, name: str) -> Path:
         """Returns the folder of the variants for the next upload of *name*."""
@@ -168,38 +170,41 @@ class FrigateModels:
         """Records the requests that Frigate's configuration implies for the file *name*. Raises
         ModelError."""
         others = read_json(self._forms, dict[str, InputForm]) or {}
-        forms = {name: form, **{key: one for key, one in others.items() if key != name}}
+        forms = {
+            name: form,
+            **{key: other_form for key, other_form in others.items() if key != name},
+        }
         write_if_changed(self._forms, msgspec.json.encode(dict(list(forms.items())[:16])))
 
     def _weights_of(self, name: str, xml: bytes) -> bytes:
-        found = set()
+        contents = set()
         paths = [Path(path) for path in read_json(self._ir_paths, list[str]) or ()]
         for path in [path for path in paths if path.name == name]:
             with suppress(OSError):
                 weights = path.with_suffix(".bin")
                 if path.read_bytes() == xml and weights.stat().st_size <= MAX_MODEL_BYTES:
-                    found.add(weights.read_bytes())
-        if len(found) > 1:
+                    contents.add(weights.read_bytes())
+        if len(contents) > 1:
             raise ModelInvalid(
                 f"several OpenVINO models named {name} have different weights; rename the files of "
                 "the current one, and run edgesdk serve --frigate-config again"
             )
-        if not found:
+        if not contents:
             raise ModelInvalid(
                 f"Frigate sends the OpenVINO model {name} without its weights; run edgesdk serve "
                 "--frigate-config with Frigate's config.yml, and use the printed settings"
             )
-        return found.pop()
+        return contents.pop()
 
     def signature(self, file: Path) -> Signature | None:
         """Returns the tensors of a stored *file*, if known. Raises ModelInvalid."""
         if file not in self._signatures:
             # Saved, because an accelerator that is in use cannot open the file for another process.
             saved = file.with_name(f"{file.name}.signature")
-            found = read_json(saved, Signature) or read_signature(file)
-            if found is not None:
-                write_if_changed(saved, msgspec.json.encode(found))
-            self._signatures[file] = found
+            signature = read_json(saved, Signature) or read_signature(file)
+            if signature is not None:
+                write_if_changed(saved, msgspec.json.encode(signature))
+            self._signatures[file] = signature
         return self._signatures[file]
 
     def variant_paths(self, received: ReceivedModel) -> list[Path]:
@@ -209,18 +214,18 @@ class FrigateModels:
     def files(self, received: ReceivedModel) -> list[VariantFile]:
         """Describes an upload, followed by its variants. Raises ModelError."""
         first = self.file(received)
-        found = [VariantFile(first.name, received.suffix, received.sha256, self.signature(first))]
+        files = [VariantFile(first.name, received.suffix, received.sha256, self.signature(first))]
         for path in self.variant_paths(received):
             digest, suffix = _VARIANT.findall(path.name)[0]
-            found.append(VariantFile(path.name, suffix, digest, self.signature(path)))
-        return found
+            files.append(VariantFile(path.name, suffix, digest, self.signature(path)))
+        return files
 
     def expected_form(self, received: ReceivedModel) -> InputForm:
         """Returns the format in which an upload last ran, or else the likeliest one."""
         if received.form:
             return received.form
         forms = read_json(self._forms, dict[str, InputForm]) or {}
-        names = [name for name, one in self._received.items() if _same(one, received)]
+        names = [name for name, stored in self._received.items() if _same(stored, received)]
         configured = next((forms[name] for name in reversed(names) if name in forms), None)
         return likely_form(self.files(received)[0], configured)
 
@@ -243,13 +248,15 @@ class FrigateModels:
 
         unload: takes a card out of service; if it returns False, the upload stays.
         """
-        kept = {self.file(received).parent for received in used}
+        used_folders = {self.file(received).parent for received in used}
         with suppress(OSError):
             for folder in list(self._folder.iterdir()):
                 is_ours = _FOLDER.fullmatch(folder.name) and not folder.is_symlink()
-                if is_ours and folder not in kept and not _variants_in(folder):
+                if is_ours and folder not in used_folders and not _variants_in(folder):
                     self._retire(folder, unload)
-        self._received = {name: one for name, one in self._received.items() if self.has(one)}
+        self._received = {
+            name: stored for name, stored in self._received.items() if self.has_file(stored)
+        }
         self.flush()
 
     def flush(self) -> None:
@@ -264,8 +271,8 @@ class FrigateModels:
         return card.directory.parent == self._folder.resolve()
 
     def _retire(self, folder: Path, unload: Callable[[ModelCard], bool]) -> None:
-        real = folder.resolve()
-        entries = [entry for entry in self.registry.list() if entry.path.parent == real]
+        resolved = folder.resolve()
+        entries = [entry for entry in self.registry.list() if entry.path.parent == resolved]
         if any(not _OWN_FILE.fullmatch(entry.path.name) for entry in entries):
             return  # the administrator wrote a card for this file
         if all([entry.card is None or unload(entry.card) for entry in entries]):  # noqa: C419
@@ -288,8 +295,8 @@ class FrigateModels:
 def read_json(path: Path, kind: type[_T]) -> _T | None:
     """Returns the content of a small JSON file; None if it is missing or is not a *kind*."""
     with suppress(OSError, ValueError, msgspec.DecodeError), path.open("rb") as file:
-        found: Any = msgspec.json.decode(file.read(_MAX_INDEX_BYTES), type=kind)
-        return found  # type: ignore[no-any-return]
+        document: Any = msgspec.json.decode(file.read(_MAX_INDEX_BYTES), type=kind)
+        return document  # type: ignore[no-any-return]
     return None
 
 
@@ -308,5 +315,5 @@ def _variants_in(folder: Path) -> list[Path]:
     return sorted(path for path in folder.glob("variant-*") if _VARIANT.fullmatch(path.name))
 
 
-def _same(one: ReceivedModel, other: ReceivedModel) -> bool:
-    return (one.sha256, one.suffix) == (other.sha256, other.suffix)
+def _same(first: ReceivedModel, other: ReceivedModel) -> bool:
+    return (first.sha256, first.suffix) == (other.sha256, other.suffix)

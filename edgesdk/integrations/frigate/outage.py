@@ -54,20 +54,20 @@ class OutageWatch:
     def __init__(self, file: Path, unlisted: Sequence[KnownDetector] = ()) -> None:
         self._file = file
         self._started = self._touched = time.monotonic()
-        found = read_json(file, list[KnownDetector])
-        self.earlier = list(unlisted) if found is None else found
+        saved = read_json(file, list[KnownDetector])
+        self.earlier = list(unlisted) if saved is None else saved
         """The detectors of the previous process, which may send requests without a handshake."""
-        self._absent = [one.name for one in self.earlier if one.expected]
-        self._seen = {one.name for one in self.earlier}
+        self._absent = [detector.name for detector in self.earlier if detector.expected]
+        self._seen_names = {detector.name for detector in self.earlier}
         self._was_brief = False
         with suppress(OSError):
             self._was_brief = 0 <= time.time() - file.stat().st_mtime < _HARMLESS_OUTAGE_S
 
     def returned(self, name: str) -> None:
         """Notes that a detector of the model *name* is working."""
-        if name not in self._seen and self._absent:
+        if name not in self._seen_names and self._absent:
             self._absent.pop()  # the model was changed during the outage
-        self._seen.add(name)
+        self._seen_names.add(name)
         self._absent = [other for other in self._absent if other != name]
 
     def missing(self, *, idle: bool) -> tuple[str, ...]:
@@ -78,19 +78,21 @@ class OutageWatch:
 
     def awaited(self, *, idle: bool) -> list[KnownDetector]:
         """Returns those of :attr:`earlier` that may still send a request."""
-        return [one for one in self.earlier if idle or one.name in self._absent]
+        return [detector for detector in self.earlier if idle or detector.name in self._absent]
 
     def save(self, connected: Collection[KnownDetector], *, idle: bool) -> None:
         """Records the detectors. If none is *connected*, Frigate is stopped and still expected."""
         if connected:
-            listed = {
-                one.key: KnownDetector(one.name, one.received, one.name in self._absent)
-                for one in self.awaited(idle=idle)
+            by_key = {
+                detector.key: KnownDetector(
+                    detector.name, detector.received, detector.name in self._absent
+                )
+                for detector in self.awaited(idle=idle)
             }
-            listed |= {one.key: one for one in connected}
+            by_key |= {detector.key: detector for detector in connected}
             alive = self._modified()
             try:
-                write_if_changed(self._file, msgspec.json.encode(list(listed.values())))
+                write_if_changed(self._file, msgspec.json.encode(list(by_key.values())))
             except EdgeError as error:
                 log.debug("Frigate's detectors were not recorded: %s", error)
             if alive and self._is_waiting(idle):
@@ -107,6 +109,6 @@ class OutageWatch:
             return self._file.stat().st_mtime
         return 0.0
 
-    def _touch(self, when: float) -> None:
+    def _touch(self, timestamp: float) -> None:
         with suppress(OSError):
-            os.utime(self._file, (when, when))
+            os.utime(self._file, (timestamp, timestamp))

@@ -65,9 +65,15 @@ def read_tensor(header: RequestHeader, frames: Sequence[memoryview]) -> NDArray[
     if shape is None or header.dtype not in _DTYPES:
         raise UsageError(f"Frigate sent a tensor of shape {shape} and type {header.dtype!r}")
     dtype = np.dtype(header.dtype)
-    came = len(frames[1]) if len(frames) > 1 else 0
-    if shape[0] != 1 or 3 not in (shape[1], shape[3]) or came != dtype.itemsize * math.prod(shape):
-        raise UsageError(f"Frigate sent {came} bytes for one image of shape {list(shape)}")
+    received_bytes = len(frames[1]) if len(frames) > 1 else 0
+    if (
+        shape[0] != 1
+        or 3 not in (shape[1], shape[3])
+        or received_bytes != dtype.itemsize * math.prod(shape)
+    ):
+        raise UsageError(
+            f"Frigate sent {received_bytes} bytes for one image of shape {list(shape)}"
+        )
     return np.frombuffer(frames[1], np.uint8 if dtype.kind == "i" else dtype).reshape(shape)
 
 
@@ -103,11 +109,16 @@ def image_of(tensor: NDArray[Any], form: InputForm, card: ModelCard) -> InputIma
 
 def rows_of(answer: Answer, form: InputForm) -> bytes:
     """Encodes Frigate's response: ``[20, 6]`` float32 of class, score, ymin, xmin, ymax, xmax."""
-    found = answer.detections
-    if found is None or not len(found):
+    detections = answer.detections
+    if detections is None or not len(detections):
         return EMPTY_RESPONSE
-    each = zip(found.scores.tolist(), found.label_ids.tolist(), found.boxes.tolist(), strict=True)
-    best = sorted(each, key=itemgetter(0), reverse=True)
+    entries = zip(
+        detections.scores.tolist(),
+        detections.label_ids.tolist(),
+        detections.boxes.tolist(),
+        strict=True,
+    )
+    best = sorted(entries, key=itemgetter(0), reverse=True)
     if form.model_type == "dfine":
         best = _suppressed(best)
     height, width = form.height, form.width
@@ -120,11 +131,13 @@ def rows_of(answer: Answer, form: InputForm) -> bytes:
 
 def _suppressed(ranked: list[tuple[float, int, _Box]]) -> list[tuple[float, int, _Box]]:
     """Applies the class-agnostic NMS of Frigate's ``post_process_dfine``."""
-    kept: list[tuple[float, int, _Box]] = []
-    for one in ranked:
-        if len(kept) < _ROWS and all(_overlap(one[2], box) <= _DFINE_IOU for *_, box in kept):
-            kept.append(one)
-    return kept
+    survivors: list[tuple[float, int, _Box]] = []
+    for candidate in ranked:
+        if len(survivors) < _ROWS and all(
+            _overlap(candidate[2], box) <= _DFINE_IOU for *_, box in survivors
+        ):
+            survivors.append(candidate)
+    return survivors
 
 
 def _overlap(a: _Box, b: _Box) -> float:

@@ -84,8 +84,8 @@ def verdict(checks: Sequence[ReadinessCheck]) -> str:
     failures = [f"- {check.text}" for check in checks if not check.passed]
     if not failures:
         return "\n".join(["Ready to switch Frigate:", *(f"- {check.text}" for check in checks)])
-    again = "Then check again with the same command; add --print-only while the pool runs."
-    return "\n".join(["Do not switch yet:", *failures, again])
+    recheck_advice = "Then check again with the same command; add --print-only while the pool runs."
+    return "\n".join(["Do not switch yet:", *failures, recheck_advice])
 
 
 class _Tester:
@@ -192,12 +192,12 @@ class _Tester:
         place = f"{backend.name}:{device}"
         if not isinstance(error, DeviceUnavailable) or backend.name not in _SINGLE_USER:
             return ReadinessCheck(False, f"{name} fails on {place}: {error}")
-        for chip in find_accelerators(Path("/"), {}, {backend.name: [device]}, {}):
-            if chip.ways and chip.obstacle:
-                cause = f"{chip.obstacle}; {chip.remedy}"
+        for accelerator in find_accelerators(Path("/"), {}, {backend.name: [device]}, {}):
+            if accelerator.routes and accelerator.obstacle:
+                cause = f"{accelerator.obstacle}; {accelerator.remedy}"
                 return ReadinessCheck(False, f"{name} needs {place}: {cause}")
-        if hasattr(backend, "doubt_about") and (doubt := backend.doubt_about(device)):
-            return ReadinessCheck(False, f"{name} needs {place}: {error}; {doubt}")
+        if hasattr(backend, "doubt_about") and (concern := backend.doubt_about(device)):
+            return ReadinessCheck(False, f"{name} needs {place}: {error}; {concern}")
         return ReadinessCheck(
             True,
             f"{name} has its runtime, which lists {place}. The model was not run: the device does "

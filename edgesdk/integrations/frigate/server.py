@@ -53,7 +53,7 @@ ANSWER_S = 0.185
 """Frigate's default ``request_timeout_ms``, minus the time to deliver a response."""
 # libzmq's constants as integers: pyzmq's enums take a tenth of a request's CPU time.
 _FD, _EVENTS, _POLLIN, _DONTWAIT, _SNDMORE = 14, 15, 1, 1, 2
-_TELL_NS = 60_000_000_000
+_LOG_INTERVAL_NS = 60_000_000_000
 _UNKNOWN_MODEL_NS = 2_000_000_000  # doubled until it exceeds the client's request_timeout_ms
 _MAX_DOUBLINGS = 9
 _CARD_WAIT_S = 0.03  # enough to look up a card that exists, and short for the other clients
@@ -106,7 +106,7 @@ class FrigateServer:
         self._deadlines: list[tuple[int, int, tuple[int, bytes]]] = []
         self._numbers = count(1)
         self._finished: deque[Callable[[], object]] = deque()
-        self._told: dict[str, int] = {}
+        self._logged_ns: dict[str, int] = {}
         self._stopping = False
         self._wake, self._woken = socket.socketpair()
         self._wake.setblocking(False)
@@ -196,8 +196,8 @@ class FrigateServer:
                     self._follow_connections()
                 while self._serve_sockets() and not self._stopping:
                     pass
-                patience_ms = self._patience_ms()
-            ready = {descriptor for descriptor, _ in poller.poll(patience_ms)}
+                timeout_ms = self._poll_timeout_ms()
+            ready = {descriptor for descriptor, _ in poller.poll(timeout_ms)}
             if woken in ready:
                 self._woken.recv(4096)
             self._empty_ns = dict.fromkeys(self._empty_ns, time.monotonic_ns())
@@ -221,15 +221,15 @@ class FrigateServer:
                 self._empty_ns[number] = time.monotonic_ns()
         return busy
 
-    def _patience_ms(self) -> int:
+    def _poll_timeout_ms(self) -> int:
         while self._deadlines and not self._is_open(*self._deadlines[0][1:]):
             heapq.heappop(self._deadlines)  # it would only cause a needless wake-up
         if not self._deadlines:
             return 1000
         return max(0, -(-(self._deadlines[0][0] - time.monotonic_ns()) // 1_000_000))
 
-    def _is_open(self, number: int, at: tuple[int, bytes]) -> bool:
-        return at in self._clients and self._clients[at].waiting == number
+    def _is_open(self, number: int, client_key: tuple[int, bytes]) -> bool:
+        return client_key in self._clients and self._clients[client_key].waiting == number
 
     def _receive(self, number: int, router: Any) -> None:
         import zmq
@@ -240,23 +240,27 @@ class FrigateServer:
                 frames.append(router.recv(_DONTWAIT, copy=False))
         except zmq.Again:
             return
-        at = number, bytes(frames[0].buffer)
+        client_key = number, bytes(frames[0].buffer)
         try:
-            if at not in self._clients:
-                self._admit(at, frames[-1].get(zmq.SRCFD))
-            self._take(at, self._clients[at], [frame.buffer for frame in frames[2:]])
+            if client_key not in self._clients:
+                self._admit(client_key, frames[-1].get(zmq.SRCFD))
+            self._take(
+                client_key, self._clients[client_key], [frame.buffer for frame in frames[2:]]
+            )
         except Exception:
             # Even after a bug, this client needs a response and the others must be served.
             log.exception("internal error while handling a request from Frigate")
-            self._reply(at, EMPTY_RESPONSE)
+            self._reply(client_key, EMPTY_RESPONSE)
 
-    def _admit(self, at: tuple[int, bytes], descriptor: int) -> None:
+    def _admit(self, client_key: tuple[int, bytes], descriptor: int) -> None:
         self._follow_connections()  # the descriptor and the name may be those of a closed one
-        self._clients[at] = _Client(self._bindings.open(self._free_name(at)), descriptor)
+        self._clients[client_key] = _Client(
+            self._bindings.open(self._free_name(client_key)), descriptor
+        )
 
-    def _free_name(self, at: tuple[int, bytes]) -> str:
-        taken = {client.name for other, client in self._clients.items() if other != at}
-        return next(name for n in count(1) if (name := f"frigate/{n}") not in taken)
+    def _free_name(self, client_key: tuple[int, bytes]) -> str:
+        used_names = {client.name for other, client in self._clients.items() if other != client_key}
+        return next(name for n in count(1) if (name := f"frigate/{n}") not in used_names)
 
     def _follow_connections(self) -> None:
         """Counts the open connections, and forgets the clients of closed ones."""
@@ -269,50 +273,56 @@ class FrigateServer:
                     self._descriptors.add(descriptor)
                 else:
                     self._descriptors.discard(descriptor)
-                    for at in [a for a, c in self._clients.items() if c.descriptor == descriptor]:
-                        self._forget(at)
+                    for client_key in [
+                        a for a, c in self._clients.items() if c.descriptor == descriptor
+                    ]:
+                        self._forget(client_key)
         self._bindings.connections = len(self._descriptors)
 
-    def _forget(self, at: tuple[int, bytes]) -> None:
-        if (client := self._clients.pop(at, None)) is not None:
+    def _forget(self, client_key: tuple[int, bytes]) -> None:
+        if (client := self._clients.pop(client_key, None)) is not None:
             self._bindings.release(client.binding)
 
-    def _take(self, at: tuple[int, bytes], client: _Client, frames: Sequence[memoryview]) -> None:
+    def _take(
+        self, client_key: tuple[int, bytes], client: _Client, frames: Sequence[memoryview]
+    ) -> None:
         try:
             header = read_header(frames)
         except UsageError as error:
-            self._refuse(at, client, "malformed", str(error))
+            self._refuse(client_key, client, "malformed", str(error))
             return
         if not (header.model_request or header.model_data):
             # The request may have been queued, and the client's timeout is already running.
-            came = max(self._empty_ns[at[0]], client.answered_ns)
-            self._detect(at, client, header, frames, came + self._answer_ns)
+            earliest_arrival_ns = max(self._empty_ns[client_key[0]], client.answered_ns)
+            self._detect(client_key, client, header, frames, earliest_arrival_ns + self._answer_ns)
             return
         binding = client.binding
         binding.name, client.scale = header.model_name, 0
         if header.model_data:
             # After a timeout, the detector's previous connection may have closed only just now.
-            binding.client = self._free_name(at)
+            binding.client = self._free_name(client_key)
             data = bytes(frames[1]) if len(frames) > 1 else b""
-            self._bindings.upload(binding, data, partial(self._confirm, at, "model_saved"))
+            self._bindings.upload(binding, data, partial(self._confirm, client_key, "model_saved"))
         elif binding.name.endswith(REGISTRY_SUFFIX):
-            self._bindings.select(binding, partial(self._confirm, at, "model_available"))
+            self._bindings.select(binding, partial(self._confirm, client_key, "model_available"))
         else:
-            binding.detector, binding.asked_s = None, time.monotonic()
-            self._reply(at, _handshake_reply("model_available", False))
+            binding.detector, binding.handshake_s = None, time.monotonic()
+            self._reply(client_key, _handshake_reply("model_available", False))
 
-    def _confirm(self, at: tuple[int, bytes], field: str, loaded: bool) -> None:
+    def _confirm(self, client_key: tuple[int, bytes], field: str, loaded: bool) -> None:
         """Ends a handshake. Thread-safe."""
-        self._finish(partial(self._reply, at, _handshake_reply(field, loaded)))
+        self._finish(partial(self._reply, client_key, _handshake_reply(field, loaded)))
 
-    def _refuse(self, at: tuple[int, bytes], client: _Client, reason: str, words: str) -> None:
+    def _refuse(
+        self, client_key: tuple[int, bytes], client: _Client, reason: str, message: str
+    ) -> None:
         self._service.refuse(client.name, reason)
-        self._tell(words, words)
-        self._reply(at, EMPTY_RESPONSE)
+        self._log_throttled(message, message)
+        self._reply(client_key, EMPTY_RESPONSE)
 
     def _detect(
         self,
-        at: tuple[int, bytes],
+        client_key: tuple[int, bytes],
         client: _Client,
         header: RequestHeader,
         frames: Sequence[memoryview],
@@ -320,105 +330,114 @@ class FrigateServer:
     ) -> None:
         binding = client.binding
         if deadline <= time.monotonic_ns():
-            why = (
+            message = (
                 "Frigate received an empty response: this machine was too busy to read its request"
             )
-            self._refuse(at, client, "busy", why)
+            self._refuse(client_key, client, "busy", message)
             return
         try:
             tensor = read_tensor(header, frames)
         except UsageError as error:
-            self._refuse(at, client, "malformed", str(error))
+            self._refuse(client_key, client, "malformed", str(error))
             return
         if not client.scale and tensor.dtype.kind == "f":
             client.scale = scale_of(tensor)
         form = form_of(header, tensor, client.scale or _assumed_scale(binding, header))
         if not binding.name and not self._bindings.resume(binding, form):
-            self._force_handshake(at, client)
+            self._force_handshake(client_key, client)
             return
-        if binding.refusal or binding.asked_s:
-            why = binding.refusal or f"Frigate has not uploaded {binding.name}; restart Frigate"
-            self._refuse(at, client, "failed" if binding.refusal else "no model", why)
+        if binding.refusal or binding.handshake_s:
+            message = binding.refusal or f"Frigate has not uploaded {binding.name}; restart Frigate"
+            self._refuse(client_key, client, "failed" if binding.refusal else "no model", message)
             return
         try:
             card = self._bindings.card(binding, form, _CARD_WAIT_S)
         except EdgeError as error:
-            self._refuse(at, client, "failed", str(error))
+            self._refuse(client_key, client, "failed", str(error))
             return
         if card is None:
-            why = f"Frigate received an empty response: {binding.name} is being loaded"
-            self._refuse(at, client, "loading", why)
+            message = f"Frigate received an empty response: {binding.name} is being loaded"
+            self._refuse(client_key, client, "loading", message)
             return
         self._service.detect(
             card,
             image_of(tensor, form, card),
             client=client.name,
             deadline_ns=deadline,
-            done=partial(self._done, at, self._expect(at, client, deadline), form),
+            done=partial(self._done, client_key, self._expect(client_key, client, deadline), form),
         )
 
-    def _expect(self, at: tuple[int, bytes], client: _Client, deadline: int) -> int:
+    def _expect(self, client_key: tuple[int, bytes], client: _Client, deadline: int) -> int:
         """Schedules the empty response for a request, and returns the request's number."""
         number = client.waiting = next(self._numbers)
-        heapq.heappush(self._deadlines, (deadline, number, at))
+        heapq.heappush(self._deadlines, (deadline, number, client_key))
         return number
 
-    def _force_handshake(self, at: tuple[int, bytes], client: _Client) -> None:
+    def _force_handshake(self, client_key: tuple[int, bytes], client: _Client) -> None:
         """Responds too late to a detector whose model is unknown. Only a timeout makes Frigate
         repeat the handshake."""
         self._service.refuse(client.name, "no model")
-        self._tell("no model", "the model of a Frigate detector is unknown; waiting for its upload")
-        self._expect(at, client, time.monotonic_ns() + (_UNKNOWN_MODEL_NS << client.delays))
+        self._log_throttled(
+            "no model", "the model of a Frigate detector is unknown; waiting for its upload"
+        )
+        self._expect(client_key, client, time.monotonic_ns() + (_UNKNOWN_MODEL_NS << client.delays))
         client.delays = min(client.delays + 1, _MAX_DOUBLINGS)
 
-    def _done(self, at: tuple[int, bytes], number: int, form: InputForm, answer: Answer) -> None:
+    def _done(
+        self, client_key: tuple[int, bytes], number: int, form: InputForm, answer: Answer
+    ) -> None:
         """Runs in one of the node's threads."""
         if answer.detections is None:
-            self._tell(answer.reason, f"Frigate received an empty response: {answer.why}")
-        self._finish(partial(self._answer, at, number, rows_of(answer, form)))
+            self._log_throttled(
+                answer.reason, f"Frigate received an empty response: {answer.message}"
+            )
+        self._finish(partial(self._answer, client_key, number, rows_of(answer, form)))
 
-    def _answer(self, at: tuple[int, bytes], number: int, rows: bytes) -> bool:
+    def _answer(self, client_key: tuple[int, bytes], number: int, rows: bytes) -> bool:
         """Responds to request *number*. Returns False if it was already answered."""
-        if not self._is_open(number, at):
+        if not self._is_open(number, client_key):
             return False
-        self._clients[at].waiting = 0
-        self._reply(at, rows)
+        self._clients[client_key].waiting = 0
+        self._reply(client_key, rows)
         return True
 
     def _send_overdue(self) -> bool:
         sent = False
         while self._deadlines and self._deadlines[0][0] <= time.monotonic_ns():
-            _, number, at = heapq.heappop(self._deadlines)
-            is_bound = at in self._clients and self._clients[at].binding.detector is not None
-            if self._answer(at, number, EMPTY_RESPONSE):
+            _, number, client_key = heapq.heappop(self._deadlines)
+            is_bound = (
+                client_key in self._clients
+                and self._clients[client_key].binding.detector is not None
+            )
+            if self._answer(client_key, number, EMPTY_RESPONSE):
                 sent = True
                 if is_bound:
-                    why = "Frigate received an empty response: no node finished in time"
-                    self._tell("late", why)
+                    message = "Frigate received an empty response: no node finished in time"
+                    self._log_throttled("late", message)
         return sent
 
-    def _reply(self, at: tuple[int, bytes], body: bytes) -> None:
+    def _reply(self, client_key: tuple[int, bytes], body: bytes) -> None:
         import zmq
 
-        if at in self._clients:
-            self._clients[at].answered_ns = time.monotonic_ns()
+        if client_key in self._clients:
+            self._clients[client_key].answered_ns = time.monotonic_ns()
         try:
-            router = self._sockets[at[0]]
-            router.send(at[1], _DONTWAIT | _SNDMORE)
+            router = self._sockets[client_key[0]]
+            router.send(client_key[1], _DONTWAIT | _SNDMORE)
             router.send(b"", _DONTWAIT | _SNDMORE)
             router.send(body, _DONTWAIT)
         except zmq.ZMQError as error:
             log.debug("a Frigate client has disconnected: %s", error)
-            self._forget(at)
+            self._forget(client_key)
 
-    def _tell(self, cause: str, words: str) -> None:
-        """Logs *words* once a minute for each *cause*."""
+    def _log_throttled(self, cause: str, message: str) -> None:
+        """Logs *message* once a minute for each *cause*."""
         now = time.monotonic_ns()
-        if now - self._told.get(cause, -_TELL_NS) >= _TELL_NS:
-            if len(self._told) > 100:
-                self._told.clear()
-            self._told[cause] = now
-            log.warning("%s", words)
+        if now - self._logged_ns.get(cause, -_LOG_INTERVAL_NS) >= _LOG_INTERVAL_NS:
+            if len(self._logged_ns) > 100:
+                self._logged_ns.clear()
+            self._logged_ns[cause] = now
+            log.warning("%s", message)
 
 
 def _handshake_reply(field: str, loaded: bool) -> bytes:

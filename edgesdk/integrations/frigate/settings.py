@@ -122,7 +122,9 @@ class FrigateSettings:
             count = max(2, len(endpoints), detectors)
             used = [endpoints[number % len(endpoints)] for number in range(count)]
             if self.lists_models:
-                first, *rest = _lines(replace(model, devices=[f"zmq:{one}" for one in used]))
+                first, *rest = _lines(
+                    replace(model, devices=[f"zmq:{endpoint}" for endpoint in used])
+                )
                 lines += [f"  - {first}", *(f"    {line}" for line in rest)]
                 continue
             timeout = f", request_timeout_ms: {self.timeout_ms}"
@@ -165,9 +167,14 @@ def settings_for(config: FrigateConfig, registry: ModelRegistry) -> FrigateSetti
         if form := configured_form(new):
             with suppress(EdgeError):  # the first request reveals it too
                 FrigateModels(registry).add_form(upload_name(new), form)
-    remote = [one for _, detectors in config.models for one in detectors if one.type == "zmq"]
+    remote = [
+        detector
+        for _, detectors in config.models
+        for detector in detectors
+        if detector.type == "zmq"
+    ]
     if remote and not config.lists_models:
-        timeouts = [one.request_timeout_ms or DEFAULT_TIMEOUT_MS for one in remote]
+        timeouts = [detector.request_timeout_ms or DEFAULT_TIMEOUT_MS for detector in remote]
         settings.timeout_ms = max(2 * MARGIN_MS, *timeouts)
     settings.servers = [*dict.fromkeys(filter(_is_remote, (d.endpoint or "" for d in remote)))]
     for server in settings.servers:
@@ -205,8 +212,12 @@ class _Converter:
     def convert(self, model: ModelSection, detectors: Sequence[DetectorEntry]) -> ModelSection:
         # An accelerator's file is the one to upload; the others become its variants.
         ranked = sorted(detectors, key=lambda d: (d.type not in _ACCELERATORS, d.type == "cpu"))
-        usable = [one for one in ranked if one.type in _SUPPORTED or one.type.endswith("_tfl")]
-        for kind in dict.fromkeys(one.type for one in ranked if one not in usable):
+        usable = [
+            detector
+            for detector in ranked
+            if detector.type in _SUPPORTED or detector.type.endswith("_tfl")
+        ]
+        for kind in dict.fromkeys(detector.type for detector in ranked if detector not in usable):
             self._note(f"The pool cannot use the model or the hardware of the {kind} detector.")
         if not usable:
             return self._substitute(model)
@@ -216,11 +227,15 @@ class _Converter:
             new = replace(new, input_tensor="nhwc")  # the pool transposes it as the file requires
         if kind in _ACCELERATORS:
             self._note(f"The pool takes over the {_ACCELERATORS[kind]} when Frigate restarts.")
-        twins = [one.model_path for one in usable[1:] if one.model_path not in (None, new.path)]
+        twins = [
+            detector.model_path
+            for detector in usable[1:]
+            if detector.model_path not in (None, new.path)
+        ]
         if new.path == CORAL_MODEL and CPU_MODEL not in twins:
             twins.append(CPU_MODEL)
-        for twin in dict.fromkeys(twins):
-            self._offer_variant(new.path or "", twin or "")
+        for variant_path in dict.fromkeys(twins):
+            self._offer_variant(new.path or "", variant_path or "")
         return new
 
     def _for_detector(self, model: ModelSection, kind: str) -> ModelSection:
@@ -231,8 +246,8 @@ class _Converter:
         if kind == "rknn":
             return self._rknn(model)
         if not model.path and kind == "openvino":
-            given = msgspec.to_builtins(replace(model, path=None))
-            model = replace(_OPENVINO_MODEL, **given)
+            fields = msgspec.to_builtins(replace(model, path=None))
+            model = replace(_OPENVINO_MODEL, **fields)
         if not model.path:
             return replace(model, path=CORAL_MODEL if kind == "edgetpu" else CPU_MODEL)
         return self._openvino(model, model.path) if model.path.lower().endswith(".xml") else model
@@ -277,10 +292,10 @@ class _Converter:
         # Only the file's name: a URL may hold credentials.
         name = PurePosixPath(urlsplit(path).path).name if path.endswith(".hef") else _HAILO_MODEL
         places = (f"{_CACHE}/{name}", f"{_CACHE}/hailo/{name}")
-        found = next(filter(self._config.on_host, places), None)
-        if found is None:
+        host_path = next(filter(self._config.on_host, places), None)
+        if host_path is None:
             self._note(f"Check that Frigate has downloaded {places[0]}; it was not found here.")
-        model = replace(model, path=found or places[0])
+        model = replace(model, path=host_path or places[0])
         if name != _HAILO_MODEL:
             return model
         labels = model.labelmap_path or _COCO_80
@@ -377,12 +392,12 @@ class _Converter:
         else:  # the previous model had the COCO classes too
             self._note(f"{text}.")
 
-    def _offer_variant(self, uploaded: str, twin: str) -> None:
-        name = PurePosixPath(twin).name
-        if "://" in twin or not name:
+    def _offer_variant(self, uploaded: str, variant_path: str) -> None:
+        name = PurePosixPath(variant_path).name
+        if "://" in variant_path or not name:
             return
-        file = self._config.on_host(twin)
-        copy = "" if file else shlex.join(["docker", "cp", f"frigate:{twin}", "."]) + " && "
+        file = self._config.on_host(variant_path)
+        copy = "" if file else shlex.join(["docker", "cp", f"frigate:{variant_path}", "."]) + " && "
         add = ["edgesdk", "models", "variant", PurePosixPath(uploaded).name, str(file or name)]
         if not FrigateModels(self._registry).variants_for(add[3]):
             self._note(
@@ -429,12 +444,12 @@ def _lines(model: ModelSection) -> list[str]:
 
 def _is_remote(endpoint: str) -> bool:
     """Returns whether *endpoint* is a server on another machine, and so cannot be this pool."""
-    found = _SERVER.fullmatch(endpoint)
-    if found is None or found[1].endswith(".internal") or "." not in found[1]:
+    match = _SERVER.fullmatch(endpoint)
+    if match is None or match[1].endswith(".internal") or "." not in match[1]:
         return False  # a name that only containers can resolve
     try:
         with socket.socket() as probe:
-            probe.bind((found[1], 0))
+            probe.bind((match[1], 0))
     except (OSError, UnicodeError):
         return True
     return False

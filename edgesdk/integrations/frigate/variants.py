@@ -50,7 +50,7 @@ def add_variant(registry: ModelRegistry, model: str, file: Path) -> AddedVariant
         raise ModelInvalid(f"{file} is the file that Frigate uploaded; expected another format")
     folder, form = models.file(received).parent, models.expected_form(received)
     names = (f"variant-{digest}{suffix}", f"variant-{digest}.bin")
-    earlier = [one for one in models.files(received) if one.sha256 != digest]
+    earlier = [stored for stored in models.files(received) if stored.sha256 != digest]
     # The pool watches the upload's folder, so the trial has its own.
     with tempfile.TemporaryDirectory(dir=folder) as trial:
         for path in folder.iterdir():
@@ -62,25 +62,27 @@ def add_variant(registry: ModelRegistry, model: str, file: Path) -> AddedVariant
             new = VariantFile(names[0], suffix, digest, read_signature(Path(trial, names[0])))
         except ModelInvalid as error:
             raise ModelInvalid(str(error).replace(f"{trial}/{names[0]}", str(file))) from None
-        sizes = {size for one in (*earlier, new) if (size := input_size(one.signature))}
+        sizes = {size for stored in (*earlier, new) if (size := input_size(stored.signature))}
         if len(sizes) > 1:
-            shown = " and ".join(f"{width}x{height}" for height, width in sorted(sizes))
-            raise ModelInvalid(f"{file} and {name} have different input sizes: {shown}")
+            size_list = " and ".join(f"{width}x{height}" for height, width in sorted(sizes))
+            raise ModelInvalid(f"{file} and {name} have different input sizes: {size_list}")
         card = Path(trial, "trial.json")
         write_if_changed(card, json.dumps(card_document(name, [*earlier, new], form)).encode())
         results = list(verify(load_card(card)))
-    ours = [result for result in results if result.file == new.file]
-    ran = [result for result in ours if result.outcome in ("runs", "agrees")]
-    for result in ours:
+    own_results = [result for result in results if result.file == new.file]
+    successes = [result for result in own_results if result.outcome in ("runs", "agrees")]
+    for result in own_results:
         # A file for an accelerator may fail only because the pool has that device open.
-        is_broken = result.outcome == "failed" and not ran and suffix in _CPU_FORMATS
+        is_broken = result.outcome == "failed" and not successes and suffix in _CPU_FORMATS
         if result.outcome == "disagrees" or is_broken:
             detail = result.detail.replace(f"{trial}/{names[0]}", str(file))
             raise ModelInvalid(f"{file} was not added to {name}: on {result.backend}: {detail}")
     for part, data in reversed(list(zip(names, parts, strict=False))):  # the weights first
         write_if_changed(folder / part, data)
-    others_ran = any(one.outcome in ("runs", "agrees") for one in results if one not in ours)
-    compared = others_ran and any(result.outcome == "agrees" for result in ours)
+    others_ran = any(
+        other.outcome in ("runs", "agrees") for other in results if other not in own_results
+    )
+    compared = others_ran and any(result.outcome == "agrees" for result in own_results)
     return AddedVariant(models.card(name, form, received), results, compared)
 
 
@@ -112,8 +114,8 @@ def add_waiting_variant(registry: ModelRegistry, name: str, file: Path) -> list[
     if suffix in _CPU_FORMATS and "failed" in outcomes and not outcomes & {"runs", "agrees"}:
         detail = next(result.detail for result in results if result.outcome == "failed")
         raise ModelInvalid(f"{file} was not added to {name}: {detail}")
-    for ending, data in reversed(list(zip((suffix, ".bin"), parts, strict=False))):
-        write_if_changed(models.waiting_folder(name) / f"variant-{digest}{ending}", data)
+    for part_suffix, data in reversed(list(zip((suffix, ".bin"), parts, strict=False))):
+        write_if_changed(models.waiting_folder(name) / f"variant-{digest}{part_suffix}", data)
     return results
 
 
@@ -143,9 +145,9 @@ def _find(models: FrigateModels, model: str) -> tuple[str, ReceivedModel]:
         received = models[name]
         if model == name or models.file(received).with_name(f"{Path(model).name}.json").is_file():
             return name, received
-    known = ", ".join(models.names()) or "none yet; run edgesdk serve --frigate-config first"
+    uploads = ", ".join(models.names()) or "none yet; run edgesdk serve --frigate-config first"
     raise ModelNotFound(
-        f"Frigate has not uploaded a model {model!r} to this machine and user; uploads: {known}"
+        f"Frigate has not uploaded a model {model!r} to this machine and user; uploads: {uploads}"
     )
 
 

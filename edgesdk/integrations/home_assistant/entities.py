@@ -65,7 +65,7 @@ def components(
     Each has its own availability: Home Assistant would add a device-wide ``avty_t`` to those with
     an ``avty`` list too, and then reject them for having both.
     """
-    found = {
+    by_key = {
         key: {
             "uniq_id": f"{device}_{key}",
             "val_tpl": f"{{{{ value_json.{key} }}}}",
@@ -75,18 +75,18 @@ def components(
         for key, entity in _ENTITIES.items()
         if key in state
     }
-    if "blind" in found:
-        found["blind"]["json_attr_t"] = state_topic(device)
+    if "blind" in by_key:
+        by_key["blind"]["json_attr_t"] = state_topic(device)
     for name, stream in outputs.items():
-        found[_key(name)] = {
+        by_key[_key(name)] = {
             **_MEASURED,
             "name": name,
             "uniq_id": f"{device}_{_key(name)}",
             "val_tpl": f"{{{{ value_json.outputs[{json.dumps(name)}] }}}}",
-            "avty": [{"t": availability_topic(device, one)} for one in (None, stream)],
+            "avty": [{"t": availability_topic(device, scope)} for scope in (None, stream)],
             "avty_mode": "all",
         }
-    return found
+    return by_key
 
 
 def _key(name: str) -> str:
@@ -96,8 +96,8 @@ def _key(name: str) -> str:
 
 def stream_of(name: str, streams: Collection[StreamName]) -> StreamName | None:
     """Returns the stream whose output has the entity name *name*."""
-    found = (one for one in streams if name.startswith(f"{one[1]} {one[0]} "))
-    return max(found, key=lambda one: len(one[0] + one[1]), default=None)
+    matching = (stream for stream in streams if name.startswith(f"{stream[1]} {stream[0]} "))
+    return max(matching, key=lambda stream: len(stream[0] + stream[1]), default=None)
 
 
 def is_live(now: NodeSnapshot, stream: StreamName) -> bool:
@@ -109,14 +109,14 @@ def is_live(now: NodeSnapshot, stream: StreamName) -> bool:
 
 def stream_outputs(now: NodeSnapshot) -> dict[StreamName, dict[str, float]]:
     """Returns the numbers in each stream's last outputs, by names such as ``door people now``."""
-    found: dict[StreamName, dict[str, float]] = {}
+    by_stream: dict[StreamName, dict[str, float]] = {}
     for app, summary in now.applications.items():
         for camera, frames in summary.cameras.items():
-            numbers = found[app, camera] = {}
+            numbers = by_stream[app, camera] = {}
             for output, value in frames.outputs.items():
                 place = f"{camera} {app}" if output == app else f"{camera} {app} {output}"
                 numbers.update({f"{place} {field}": n for field, n in _numbers(value)})
-    return found
+    return by_stream
 
 
 def home_assistant_state(

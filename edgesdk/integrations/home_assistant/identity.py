@@ -83,7 +83,7 @@ class DeviceIdentity:
                 log.warning("%s cannot be written: %s", self._file, error.strerror)
         return self._since
 
-    def step_aside(self) -> None:
+    def take_unique_id(self) -> None:
         """Switches to an id that no other node has."""
         self.id, self._since = f"{self._base}_{secrets.token_hex(3)}", None
 

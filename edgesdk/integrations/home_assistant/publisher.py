@@ -76,7 +76,7 @@ class _Discovery(msgspec.Struct):
 class _Session:
     """What the broker holds for the device, as far as one connection has shown."""
 
-    began_s: float
+    start_s: float
     is_publishing: bool = False
     has_stale_state: bool = False
     entities: dict[str, _Component] = field(default_factory=dict)
@@ -193,7 +193,9 @@ class HomeAssistant:
             client.loop_stop()
         self._inbox.clear()
 
-    def _connected(self, client: Client, _data: Any, _flags: Any, reason: Any, _more: Any) -> None:
+    def _connected(
+        self, client: Client, _data: Any, _flags: Any, reason: Any, _details: Any
+    ) -> None:
         self._has_responded = True
         if reason.is_failure:
             self._warn(f"refuses the connection: {reason}")
@@ -252,9 +254,11 @@ class HomeAssistant:
             self._take_state(session, message)
         elif topic.endswith("/config"):
             with suppress(msgspec.DecodeError):
-                found = msgspec.json.decode(payload, type=_Discovery).cmps
+                announced = msgspec.json.decode(payload, type=_Discovery).cmps
                 # While publishing, this may be a rival's, whose entities must be removed again.
-                session.entities |= {key: one for key, one in found.items() if one.name}
+                session.entities |= {
+                    key: component for key, component in announced.items() if component.name
+                }
         elif topic.endswith("/available"):
             # Also corrects the late last will of a previous connection.
             is_device = topic == availability_topic(self._identity.id)
@@ -274,7 +278,7 @@ class HomeAssistant:
             session.announced = session.state = None
         elif verdict == "yield":
             self._disconnect()  # cleanly, so that the last will does not affect the other node
-            self._identity.step_aside()
+            self._identity.take_unique_id()
             log.warning(
                 "another node with the same name, %s, uses this MQTT broker, so this one is the "
                 "device %s in Home Assistant; set [node] name to choose a name",
@@ -287,7 +291,7 @@ class HomeAssistant:
         """Returns whether the broker has had time to show that another node uses this id."""
         is_online = session.availability.get(availability_topic(self._identity.id)) == "online"
         wait_s = _RIVAL_S if session.has_stale_state and is_online else _RETAINED_S
-        return session.is_publishing or time.monotonic() - session.began_s >= wait_s
+        return session.is_publishing or time.monotonic() - session.start_s >= wait_s
 
     def _cameras(self) -> list[str]:
         return sorted({camera for _, camera in self._streams()})
@@ -305,15 +309,15 @@ class HomeAssistant:
             publisher = StateSender(self._identity.claim(), self._identity.session, self._cameras())
             payload = json.dumps(state | {"publisher": msgspec.to_builtins(publisher)})
             client.publish(state_topic(device), payload, qos=1, retain=True)
-        wanted = dict.fromkeys(session.availability, "")  # an empty message clears a topic
+        payloads = dict.fromkeys(session.availability, "")  # an empty message clears a topic
         for stream in streams:
-            works = numbers.get(stream) and is_live(now, stream)
-            wanted[availability_topic(device, stream)] = "online" if works else "offline"
-        wanted[availability_topic(device)] = "online"
-        for topic, value in wanted.items():
+            is_available = numbers.get(stream) and is_live(now, stream)
+            payloads[availability_topic(device, stream)] = "online" if is_available else "offline"
+        payloads[availability_topic(device)] = "online"
+        for topic, value in payloads.items():
             if session.availability.get(topic) != value:
                 client.publish(topic, value, qos=1, retain=True)
-        session.availability = wanted
+        session.availability = payloads
 
     def _update_outputs(
         self,
@@ -328,9 +332,9 @@ class HomeAssistant:
             if numbers.get(stream):
                 self._outputs |= dict.fromkeys(numbers[stream], stream)
         for entity in session.entities.values():
-            found = stream_of(entity.name or "", streams)
-            if entity.name and found is not None and not numbers.get(found):
-                self._outputs[entity.name] = found
+            owner = stream_of(entity.name or "", streams)
+            if entity.name and owner is not None and not numbers.get(owner):
+                self._outputs[entity.name] = owner
 
     def _announce(self, client: Client, session: _Session, current: dict[str, Any]) -> None:
         if current == session.announced and session.entities.keys() <= current.keys():
@@ -338,15 +342,21 @@ class HomeAssistant:
         device, suffix = self._identity.id, self._identity.suffix
         name = f"edgesdk {self._node}" + (f" ({suffix})" if suffix else "")
         # A component with only a platform removes the entity. A second message then omits it.
-        gone = {key: {"p": one.p} for key, one in session.entities.items() if key not in current}
-        for listed in [current | gone, current] if gone else [current]:
+        removed = {
+            key: {"p": component.p}
+            for key, component in session.entities.items()
+            if key not in current
+        }
+        for payload_components in [current | removed, current] if removed else [current]:
             document = {
                 "dev": {"ids": [device], "name": name, "sw": __version__},
                 "o": {"name": "edgesdk", "sw": __version__},
-                "cmps": listed,
+                "cmps": payload_components,
                 "stat_t": state_topic(device),
             }
             topic = f"homeassistant/device/{device}/config"
             client.publish(topic, json.dumps(document), qos=1, retain=True)
         session.announced = current
-        session.entities = {key: _Component(one["p"], one["name"]) for key, one in current.items()}
+        session.entities = {
+            key: _Component(component["p"], component["name"]) for key, component in current.items()
+        }

@@ -13,7 +13,7 @@ from edgesdk.support.toml import TOMLDecodeError, loads, read_text
 from edgesdk.support.toml.structs import read_document
 
 _FORMAT = 1  # the schema version of the pool's node.toml
-_OURS = "# edgesdk serve and join overwrite this part."
+_GENERATED_HEADER = "# edgesdk serve and join overwrite this part."
 _OUR_LINE = "# written by edgesdk"
 MARKER = "# Add your own settings below this line; edgesdk keeps them."
 """The line between the two parts. Existing files are split at it, so its wording is a format."""
@@ -23,25 +23,25 @@ _MARKER_OF_9540F5F = "# What stands below this line is yours, and stays."
 def _parts(file: Path) -> tuple[str, str]:
     """Returns the generated part and the user's part of *file*. Raises ConfigError."""
     text = read_text(file, most_mib=1, expected="a configuration file") if file.exists() else ""
-    ours, _, theirs = text.replace(_MARKER_OF_9540F5F, MARKER).rpartition(MARKER)
-    return ours, theirs
+    generated_part, _, user_part = text.replace(_MARKER_OF_9540F5F, MARKER).rpartition(MARKER)
+    return generated_part, user_part
 
 
 def user_tables(file: Path) -> dict[str, Any]:
     """Returns the user's part of *file*, parsed. Raises ConfigError."""
-    ours, theirs = _parts(file)
+    generated_part, user_part = _parts(file)
     # The empty lines keep the line numbers in errors correct.
-    return dict(read_document("\n" * ours.count("\n") + theirs, file=str(file)))
+    return dict(read_document("\n" * generated_part.count("\n") + user_part, file=str(file)))
 
 
 def read_tables(file: Path) -> dict[str, dict[str, Any]]:
     """Returns the merged tables of *file*; the user's part takes precedence. Raises ConfigError."""
-    found: dict[str, dict[str, Any]] = {}
+    tables: dict[str, dict[str, Any]] = {}
     for part in (read_document(_parts(file)[0], file=str(file)), user_tables(file)):
         for name, keys in part.items():
             if isinstance(keys, dict):
-                found[name] = found.get(name, {}) | keys
-    return found
+                tables[name] = tables.get(name, {}) | keys
+    return tables
 
 
 def check_schema(file: Path) -> None:
@@ -49,8 +49,8 @@ def check_schema(file: Path) -> None:
     # Each part on its own: the user may repeat a generated table, which is invalid in one document.
     for part in _parts(file):
         with suppress(TOMLDecodeError):  # reported when the tables are read
-            if isinstance(found := loads(part).get("schema"), int):
-                check_version(file, found, _FORMAT)
+            if isinstance(version := loads(part).get("schema"), int):
+                check_version(file, version, _FORMAT)
 
 
 def write_tables(file: Path, tables: Mapping[str, Mapping[str, Any]]) -> None:
@@ -62,20 +62,20 @@ def write_tables(file: Path, tables: Mapping[str, Mapping[str, Any]]) -> None:
     import tomlkit
 
     user_tables(file)  # reports syntax errors with their lines
-    theirs: Any = tomlkit.parse(_parts(file)[1].strip("\n") + "\n")
-    for table in (one for one in theirs.values() if isinstance(one, tomlkit.items.Table)):
+    user_part: Any = tomlkit.parse(_parts(file)[1].strip("\n") + "\n")
+    for table in (item for item in user_part.values() if isinstance(item, tomlkit.items.Table)):
         for marked, item in list(table.value.body):
             if marked is not None and item.trivia.comment == _OUR_LINE:
                 del table[marked]
-    theirs = tomlkit.parse(tomlkit.dumps(theirs))  # drops the placeholders of deleted keys
-    ours = tomlkit.parse(f"{_OURS}\n")
-    ours["schema"] = _FORMAT
+    user_part = tomlkit.parse(tomlkit.dumps(user_part))  # drops the placeholders of deleted keys
+    generated_part = tomlkit.parse(f"{_GENERATED_HEADER}\n")
+    generated_part["schema"] = _FORMAT
     for name, entries in tables.items():
-        if name not in theirs:
-            ours[name] = entries
-        elif isinstance(theirs[name], tomlkit.items.Table):
-            _add_marked(theirs[name], entries)
-    text = f"{tomlkit.dumps(ours)}\n{MARKER}\n{tomlkit.dumps(theirs)}"
+        if name not in user_part:
+            generated_part[name] = entries
+        elif isinstance(user_part[name], tomlkit.items.Table):
+            _add_marked(user_part[name], entries)
+    text = f"{tomlkit.dumps(generated_part)}\n{MARKER}\n{tomlkit.dumps(user_part)}"
     if file.exists() and file.read_bytes() == text.encode() and not file.stat().st_mode & 0o077:
         return  # a full disk must not prevent a restart
     # Only its owner may read it: it may hold the broker's password.

@@ -18,20 +18,21 @@ _MISMATCH = re.compile(r"\w[^:;]*; decoding '[^;]*")  # every backend repeats it
 _DELIVERY_MS = 5.0  # the part of the answer limit that a device cannot use
 
 
-def with_device_status(box: BoxView, wanted: Mapping[str, float]) -> BoxView:
+def with_device_status(box: BoxView, model_limits: Mapping[str, float]) -> BoxView:
     """Returns *box* with ``in_use`` and ``problem`` of its devices set.
 
-    wanted: the clients' models, each with its answer limit in milliseconds, or 0 if it has none.
+    model_limits: the clients' models, each with its answer limit in milliseconds, or 0 if it has
+        none.
     """
 
     def judged(device: PoolDevice) -> PoolDevice:
         problems, in_use = [], False
-        for model, limit_ms in wanted.items():
-            took_ms = device.inference_ms.get(model)
-            if took_ms is None:
+        for model, limit_ms in model_limits.items():
+            inference_ms = device.inference_ms.get(model)
+            if inference_ms is None:
                 problems += [device.unused[model]] if model in device.unused else []
-            elif _exceeds(took_ms, limit_ms):
-                problems.append(f"too slow: {_slowness(model, took_ms, limit_ms)}")
+            elif _exceeds(inference_ms, limit_ms):
+                problems.append(f"too slow: {_slowness(model, inference_ms, limit_ms)}")
             else:
                 in_use = True
         # A device that is lost, or has no working runtime, has one reason for all models.
@@ -45,9 +46,15 @@ def device_state(device: PoolDevice, model: str) -> str:
     """Describes a judged *device* in one line. *model* is the most requested one."""
     if not device.in_use:
         return f"not in use: {device.problem or 'no requested model is loaded yet'}"
-    took_ms = device.inference_ms.get(model)
-    took = "" if took_ms is None else ", under 1 ms" if took_ms < 1 else f", {took_ms:.0f} ms"
-    return f"in use{took}" + (f"; for another model: {device.problem}" if device.problem else "")
+    inference_ms = device.inference_ms.get(model)
+    timing = (
+        ""
+        if inference_ms is None
+        else ", under 1 ms"
+        if inference_ms < 1
+        else f", {inference_ms:.0f} ms"
+    )
+    return f"in use{timing}" + (f"; for another model: {device.problem}" if device.problem else "")
 
 
 def too_slow(boxes: Sequence[BoxView], model: str, limit_ms: float) -> str:
@@ -93,14 +100,15 @@ def with_remedy(card: ModelCard, error: str) -> str:
     )
 
 
-def _exceeds(took_ms: float, limit_ms: float) -> bool:
-    return 0 < limit_ms < took_ms + _DELIVERY_MS
+def _exceeds(inference_ms: float, limit_ms: float) -> bool:
+    return 0 < limit_ms < inference_ms + _DELIVERY_MS
 
 
-def _slowness(model: str, took_ms: float, limit_ms: float) -> str:
-    timeout = 100 * math.ceil(1.5 * took_ms / 100)
+def _slowness(model: str, inference_ms: float, limit_ms: float) -> str:
+    timeout = 100 * math.ceil(1.5 * inference_ms / 100)
     return (
-        f"{model} takes {took_ms:.0f} ms, and the answer limit is {limit_ms:.0f} ms. Use a smaller "
+        f"{model} takes {inference_ms:.0f} ms, and the answer limit is {limit_ms:.0f} ms. Use a "
+        "smaller "
         f"model, or set request_timeout_ms: {timeout} in Frigate and run edgesdk serve with "
         f"--answer-limit {timeout - 15}ms"
     )

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from edgesdk.integrations.frigate.settings import FrigateSettings, default_settings
 from edgesdk.integrations.pool.setup import CONTAINER_SOCKET, FRIGATE_ENDPOINT
 
-_EVERYBODY = ("0.0.0.0", "*")  # noqa: S104
+_ALL_INTERFACES = ("0.0.0.0", "*")  # noqa: S104
 
 
 def frigate_instructions(
@@ -22,28 +22,28 @@ def frigate_instructions(
         folder = endpoints[-1].removeprefix("ipc://").removesuffix("/zmq_detector")
         where = f"Frigate: add the volume {folder}:/socket to its container, and in its config.yml:"
         endpoints = [f"ipc://{CONTAINER_SOCKET}"]
-    shown = (settings or default_settings()).with_answer_limit(answer_limit_ms)
-    sections = shown.to_yaml([_reachable(endpoint) for endpoint in endpoints])
+    effective = (settings or default_settings()).with_answer_limit(answer_limit_ms)
+    sections = effective.to_yaml([_reachable(endpoint) for endpoint in endpoints])
     if settings is None:
         sections += "\n# To keep your own model or a Coral: edgesdk serve --frigate-config FILE"
     else:
-        replaced = "models:" if shown.lists_models else "detectors: and model:"
+        replaced = "models:" if effective.lists_models else "detectors: and model:"
         sections = f"# Replaces {replaced}\n{sections}"
-    return "\n\n".join([where, sections, *(f"Note: {note}" for note in shown.notes)])
+    return "\n\n".join([where, sections, *(f"Note: {note}" for note in effective.notes)])
 
 
 def http_instructions(listen: str) -> str:
     """Returns the line for clients of the HTTP API at *listen*."""
     host, _, port = _reachable(listen).rpartition(":")
-    everybody = "" if listen == f"{host}:{port}" else " (open to everybody on the network)"
-    return f"Blue Iris, Agent DVR and others: CodeProject.AI at {host}, port {port}{everybody}"
+    exposure_note = "" if listen == f"{host}:{port}" else " (open to everybody on the network)"
+    return f"Blue Iris, Agent DVR and others: CodeProject.AI at {host}, port {port}{exposure_note}"
 
 
 def _reachable(address: str) -> str:
     """Replaces a wildcard host, to which no client can connect, by this machine's address."""
     scheme, slashes, rest = address.rpartition("//")
     host, _, port = rest.rpartition(":")
-    if host not in _EVERYBODY:
+    if host not in _ALL_INTERFACES:
         return address
     from edgesdk.cluster.discovery import address_for_others
 

@@ -28,12 +28,12 @@ _MINUTE = 60
 _SHORT = 0.8  # losing requests above this fraction of capacity means too few nodes
 
 
-class _Moment(NamedTuple):
+class _CounterSample(NamedTuple):
     """Cumulative counters at one point in time."""
 
     at_s: float
     answered: Mapping[str, int]
-    nothing: Mapping[str, int]
+    empty_by_reason: Mapping[str, int]
     detections: Mapping[str, int]
 
 
@@ -47,19 +47,19 @@ class PoolMonitor:
 
     def __init__(self, node: Node, service: DetectionService, boxes: AskBoxes | None) -> None:
         self._node, self._service, self._boxes = node, service, boxes
-        self.unheard: Callable[[], str] = str
+        self.outage_warning: Callable[[], str] = str
         """Returns why publishing to Home Assistant fails."""
         self.is_removed: Callable[[str], bool] = lambda name: False
         """Returns whether a node was removed from the cluster, so that it is no longer listed."""
-        self._moments: deque[_Moment] = deque(maxlen=_MINUTE + 1)
-        self._known: dict[str, BoxView] = {}
+        self._moments: deque[_CounterSample] = deque(maxlen=_MINUTE + 1)
+        self._peer_views: dict[str, BoxView] = {}
         self._view = PoolView()
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._run, name="pool", daemon=True)
 
     def start(self) -> None:
         """Starts polling. :meth:`view` is complete when this returns."""
-        self.look()
+        self.poll()
         self._thread.start()
 
     def close(self) -> None:
@@ -72,16 +72,16 @@ class PoolMonitor:
 
     def _run(self) -> None:
         while not self._stop.wait(_PERIOD_S):
-            self.look()
+            self.poll()
 
-    def look(self) -> None:
+    def poll(self) -> None:
         if self._boxes is not None:
             self._remember(self._boxes(self._service.models()))
-        self._service.peers = [box for box in self._known.values() if not box.away]
+        self._service.peers = [box for box in self._peer_views.values() if not box.away]
         self._service.retry()
         clients = sorted(self._service.clients(), key=lambda client: client.name)
-        boxes = [self._node.inference.box(), *self._known.values()]
-        now = _Moment(
+        boxes = [self._node.inference.box(), *self._peer_views.values()]
+        now = _CounterSample(
             time.monotonic(),
             {client.name: client.answered for client in clients},
             {client.name: sum(client.nothing.values()) for client in clients},
@@ -92,18 +92,18 @@ class PoolMonitor:
         seconds = max(0.1, now.at_s - recent.at_s)
         latest = _grown(now.answered, recent.answered)
         done = _grown(now.detections, recent.detections)
-        unanswered = _grown(now.nothing, recent.nothing)
+        unanswered = _grown(now.empty_by_reason, recent.empty_by_reason)
         answered, lost = latest.total(), unanswered.total()
         in_time = _grown(now.answered, minute.answered).total()
-        asked = in_time + _grown(now.nothing, minute.nothing).total()
+        requests = in_time + _grown(now.empty_by_reason, minute.empty_by_reason).total()
         models = Counter[str]()
         for client in clients:
             models[client.model] += latest[client.name] + unanswered[client.name] + 1
         model = max(filter(None, models), key=models.__getitem__, default="")
         limit_ms = self._service.answer_limit_ns / 1e6
         limits = {card.name: limit_ms for card in self._service.required}
-        wanted = {name: limits.get(name, 0.0) for name in (model, *limits) if name}
-        boxes = [with_device_status(box, wanted) for box in boxes]
+        model_limits = {name: limits.get(name, 0.0) for name in (model, *limits) if name}
+        boxes = [with_device_status(box, model_limits) for box in boxes]
         possible = sum(_possible(box, model) for box in boxes)
         # Losses from a loading model or a node that just left do not indicate low capacity.
         short = lost > 0 and (answered + lost) / seconds > _SHORT * possible
@@ -117,63 +117,72 @@ class PoolMonitor:
                 model=model,
                 per_second=round(answered / seconds, 1),
                 possible=round(possible, 1),
-                in_time=in_time / asked if asked else None,
+                in_time=in_time / requests if requests else None,
                 lost_per_second=round(lost / seconds, 1),
-                nothing=sum((Counter(client.nothing) for client in clients), self._service.gone),
+                nothing=sum(
+                    (Counter(client.nothing) for client in clients), self._service.departed_counts
+                ),
                 one_more=_one_more(boxes, model) if short else {},
-                blind=self._blind(boxes, wanted, silent=() if answered else +unanswered),
-                unheard=self.unheard(),
+                blind=self._blind(boxes, model_limits, silent=() if answered else +unanswered),
+                unheard=self.outage_warning(),
                 missing=self._service.missing,
             ),
         )
         _log_changes(before, self._view)
 
-    def _remember(self, found: Sequence[BoxView]) -> None:
+    def _remember(self, peer_views: Sequence[BoxView]) -> None:
         """Updates the peers. Nodes that have left stay listed with their last figures."""
-        present = {box.name: box for box in found}
-        for name, before in self._known.items():
+        present = {box.name: box for box in peer_views}
+        for name, before in self._peer_views.items():
             box = present.get(name)
             if box is None or box.away:
-                why = "it has left" if box is None else box.away
-                present[name] = replace(before, away=why, load=0.0, loading=())
-        self._known = {n: b for n, b in present.items() if not (b.away and self.is_removed(n))}
+                reason = "it has left" if box is None else box.away
+                present[name] = replace(before, away=reason, load=0.0, loading=())
+        self._peer_views = {n: b for n, b in present.items() if not (b.away and self.is_removed(n))}
 
     def _blind(
-        self, boxes: Sequence[BoxView], wanted: Mapping[str, float], *, silent: Collection[str]
+        self,
+        boxes: Sequence[BoxView],
+        model_limits: Mapping[str, float],
+        *,
+        silent: Collection[str],
     ) -> str:
-        """Returns why detection with one of the *wanted* models is unavailable, or an empty string.
+        """Returns why detection with one of the *model_limits* models is unavailable, or an empty
+        string.
 
-        wanted: the answer limit in milliseconds, or 0, by model.
+        model_limits: the answer limit in milliseconds, or 0, by model.
         silent: the clients of the recent requests, if none of them was answered.
         """
         if self._service.given_up:
             return self._service.given_up
-        for model, limit_ms in wanted.items():
+        for model, limit_ms in model_limits.items():
             if any(_possible(box, model) for box in boxes):
-                if why := self._service.run_error(model) or too_slow(boxes, model, limit_ms):
-                    return why
+                if reason := self._service.run_error(model) or too_slow(boxes, model, limit_ms):
+                    return reason
             elif problems := self._service.problems(model):
                 return problems[0]
             elif any(model in box.loading for box in boxes):
                 return f"the model {model} is being loaded"
             else:
                 return f"no node runs the model {model}; edgesdk top shows each device's status"
-        needs_default = not wanted and not all(name.startswith("frigate/") for name in silent)
-        why = self._service.no_default if needs_default else ""
-        return (why or "none of the last requests was answered") if silent else ""
+        needs_default = not model_limits and not all(name.startswith("frigate/") for name in silent)
+        reason = self._service.no_default if needs_default else ""
+        return (reason or "none of the last requests was answered") if silent else ""
 
 
 def _log_changes(before: PoolView, now: PoolView) -> None:
     if before.boxes:
-        were, are = ({b.name for b in view.boxes if not b.away} for view in (before, now))
-        together = "1 node online" if len(are) == 1 else f"{len(are)} nodes online"
-        for name in sorted(are - were):
-            log.info("%s has joined: %s", name, together)
-        for name in sorted(were - are):
-            log.warning("%s is offline: %s", name, together)
-    known = {client.name for client in before.clients}
+        online_before, online_now = (
+            {b.name for b in view.boxes if not b.away} for view in (before, now)
+        )
+        online_text = "1 node online" if len(online_now) == 1 else f"{len(online_now)} nodes online"
+        for name in sorted(online_now - online_before):
+            log.info("%s has joined: %s", name, online_text)
+        for name in sorted(online_before - online_now):
+            log.warning("%s is offline: %s", name, online_text)
+    previous_clients = {client.name for client in before.clients}
     for client in now.clients:
-        if client.name not in known:
+        if client.name not in previous_clients:
             log.info("new client: %s", client.name)
     problems = {(b.name, d.name, d.problem) for b in before.boxes for d in b.device_status}
     for box in now.boxes:
@@ -193,12 +202,12 @@ def _possible(box: BoxView, model: str) -> float:
 
 def _one_more(boxes: Sequence[BoxView], model: str) -> dict[str, float]:
     """Returns the best detections per second among the known nodes, by device combination."""
-    found: dict[str, float] = {}
+    rates: dict[str, float] = {}
     for box in boxes:
         kind = " + ".join(box.devices)
         if rate := box.possible.get(model, 0.0):
-            found[kind] = max(found.get(kind, 0.0), round(rate, 1))
-    return found
+            rates[kind] = max(rates.get(kind, 0.0), round(rate, 1))
+    return rates
 
 
 def _grown(now: Mapping[str, int], before: Mapping[str, int]) -> Counter[str]:

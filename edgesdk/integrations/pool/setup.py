@@ -77,8 +77,8 @@ def set_up_server(
                 f"or rm -r {folder} to leave that pool"
             )
         folder.mkdir(parents=True, exist_ok=True)
-        made = Authority.create(authority, socket.gethostname())
-        made.add(_host_name(), out=folder / "node.bundle")
+        created = Authority.create(authority, socket.gethostname())
+        created.add(_host_name(), out=folder / "node.bundle")
     if not frigate_users:
         frigate_users = read_tables(folder / "node.toml").get("serve", {}).get("frigate_users", ())
     devices = [f"zmq:{server}" for server in dict.fromkeys(detector_servers)]
@@ -116,7 +116,7 @@ def set_up_member(token: str | None, *, restarts: bool = False) -> None:
             f"run edgesdk join on another machine, or rm -r {folder} to delete the pool"
         )
     if token is not None:
-        wanted = JoinToken.parse(token)
+        join_token = JoinToken.parse(token)
         if bundle.exists():
             raise UsageError(
                 f"this machine is in a pool already; run edgesdk join without a token to continue, "
@@ -124,7 +124,7 @@ def set_up_member(token: str | None, *, restarts: bool = False) -> None:
             )
         check_port(restarts=restarts)  # before the token is used up
         folder.mkdir(parents=True, exist_ok=True)
-        seeds = join_cluster(wanted, _host_name(), bundle)
+        seeds = join_cluster(join_token, _host_name(), bundle)
     elif not bundle.exists():
         raise UsageError(
             "this machine is in no pool yet: run edgesdk invite on the machine where edgesdk "
@@ -174,7 +174,7 @@ def pool_status() -> PoolDocument:
                 f"{url} needs the node's token: run edgesdk top as the node's user or root, or set "
                 "EDGESDK_WEB_TOKEN to the content of web.token in the node's state directory"
             )
-        found = msgspec.json.decode(answer.content, type=PoolDocument)
+        document = msgspec.json.decode(answer.content, type=PoolDocument)
     except httpx.HTTPError:
         raise UsageError(
             "neither edgesdk serve nor edgesdk join is running on this machine; to show another "
@@ -182,7 +182,7 @@ def pool_status() -> PoolDocument:
         ) from None
     except msgspec.DecodeError:
         raise UsageError(f"the server at {url} is not this version of edgesdk") from None
-    return found
+    return document
 
 
 def pool_registry() -> ModelRegistry:
@@ -249,13 +249,13 @@ def checked_servers(addresses: Sequence[str]) -> list[str]:
     Raises UsageError."""
     endpoints = []
     for address in addresses:
-        found = re.fullmatch(r"(?:(?:zmq:)?tcp://)?([\w.-]{1,200})(?::([0-9]{1,5}))?", address)
-        if found is None or not 0 < int(found[2] or 5555) < 1 << 16:
+        match = re.fullmatch(r"(?:(?:zmq:)?tcp://)?([\w.-]{1,200})(?::([0-9]{1,5}))?", address)
+        if match is None or not 0 < int(match[2] or 5555) < 1 << 16:
             raise UsageError(
                 f"--detector-server {address}: expected tcp://HOST:PORT, such as "
                 "tcp://192.168.1.20:5555"
             )
-        endpoints.append(f"tcp://{found[1]}:{found[2] or 5555}")
+        endpoints.append(f"tcp://{match[1]}:{match[2] or 5555}")
     return endpoints
 
 
@@ -275,8 +275,8 @@ def _container_endpoint(folder: Path) -> list[str]:
     host's 127.0.0.1. Returns an empty list if there is no container runtime.
     """
     socket_file = f"{folder}{CONTAINER_SOCKET}"
-    found = any(Path(runtime).exists() for runtime in _RUNTIMES)
-    return [f"ipc://{socket_file}"] if found and len(socket_file) < _SOCKET_PATH_MAX else []
+    has_runtime = any(Path(runtime).exists() for runtime in _RUNTIMES)
+    return [f"ipc://{socket_file}"] if has_runtime and len(socket_file) < _SOCKET_PATH_MAX else []
 
 
 def check_format(folder: Path) -> None:
@@ -304,12 +304,12 @@ def check_port(*, restarts: bool) -> None:
     file = pool_folder() / "node.toml"
     file.parent.mkdir(parents=True, exist_ok=True)
     listen = f'listen = "{host}:{port + 10}"'
-    how = f"printf '[cluster]\\n{listen}\\n' >> {file}"
+    command = f"printf '[cluster]\\n{listen}\\n' >> {file}"
     if "cluster" in user_tables(file):  # TOML allows each table only once
-        how = f"{listen} in [cluster] of {file}"
+        command = f"{listen} in [cluster] of {file}"
     raise UsageError(
         f"another program is using TCP port {port} (see sudo ss -ltnp): stop it, or use another "
-        f"port: {how}"
+        f"port: {command}"
     )
 
 

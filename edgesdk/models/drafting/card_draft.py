@@ -32,7 +32,7 @@ from edgesdk.models.input_range import (
     input_range,
 )
 from edgesdk.models.labels import parse_labels
-from edgesdk.models.metadata import ExportedFacts, facts_of, metadata_beside
+from edgesdk.models.metadata import ExportedFacts, facts_of, sidecar_metadata
 from edgesdk.models.postprocess.outputs import real_values
 from edgesdk.models.signature import input_quantisation
 
@@ -42,12 +42,12 @@ _PRECISIONS = {"fp32+int8": "int8"}
 
 @dataclass(frozen=True, slots=True)
 class Draft:
-    """Holds a drafted card's text. *lacking* lists the keys that the user must still fill in, and
-    *doubtful* the assumed values that work as written.
+    """Holds a drafted card's text. *missing_keys* lists the keys that the user must still fill in,
+    and *doubtful* the assumed values that work as written.
     """
 
     text: str
-    lacking: tuple[str, ...]
+    missing_keys: tuple[str, ...]
     doubtful: tuple[str, ...] = ()
 
 
@@ -57,8 +57,8 @@ def write_draft(model: Path) -> tuple[Path, Draft]:
     An Edge TPU file and its CPU counterpart share one card. Raises CardError if the card exists or
     the directory is not writable.
     """
-    twin = model.with_name(model.name.replace(EDGE_TPU_SUFFIX, ".tflite"))
-    model = twin if twin.exists() else model
+    source_model = model.with_name(model.name.replace(EDGE_TPU_SUFFIX, ".tflite"))
+    model = source_model if source_model.exists() else model
     target = model.with_name(f"{model.stem}.card.toml")
     if target.exists():
         raise CardError(f"{model} has a card already; run: edgesdk models add {target}")
@@ -96,8 +96,10 @@ class _Drafting:
         self._file = file
         self._backends = backends
         self._spec: IOSpec = session.describe()
-        self._facts: ExportedFacts = facts_of({**metadata_beside(file.path), **self._spec.metadata})
-        self._lacking: list[str] = []
+        self._facts: ExportedFacts = facts_of(
+            {**sidecar_metadata(file.path), **self._spec.metadata}
+        )
+        self._missing_keys: list[str] = []
         self._doubtful: list[str] = []
         self._image, self._layout = _image_of(self._spec.inputs)
         self._shape: list[int] = []
@@ -105,8 +107,8 @@ class _Drafting:
 
     def draft(self) -> Draft:
         path, facts, decoding = self._file.path, self._facts, self._decoding
-        if decoding.doubt:
-            self._doubtful.append(decoding.doubt)
+        if decoding.assumption:
+            self._doubtful.append(decoding.assumption)
         # Hugging Face calls each file "model", in a folder with the model's name
         folder = path.parent.parent if path.parent.name == "onnx" else path.parent
         stem = folder.resolve().name if path.stem == "model" else path.stem
@@ -143,14 +145,16 @@ class _Drafting:
                 lines.append(f"score = {facts.score:.4g}")
             if facts.iou is not None and decoding.kind.startswith("yolo-v"):
                 lines.append(f"iou = {facts.iou:.4g}")
-        return Draft("\n".join(lines).rstrip() + "\n", tuple(self._lacking), tuple(self._doubtful))
+        return Draft(
+            "\n".join(lines).rstrip() + "\n", tuple(self._missing_keys), tuple(self._doubtful)
+        )
 
     def _edge_tpu(self) -> list[str]:
         """The variant that edgetpu_compiler made of the file, where it lies beside it."""
-        twin = self._file.path.with_name(f"{self._file.path.stem}{EDGE_TPU_SUFFIX}")
-        if self._file.path.suffix != ".tflite" or not twin.exists():
+        compiled = self._file.path.with_name(f"{self._file.path.stem}{EDGE_TPU_SUFFIX}")
+        if self._file.path.suffix != ".tflite" or not compiled.exists():
             return []
-        return ["[[variants]]", f"file = {_toml(twin.name)}", 'backend = "coral"', ""]
+        return ["[[variants]]", f"file = {_toml(compiled.name)}", 'backend = "coral"', ""]
 
     def _recognised(self, session: Session) -> OutputFormat:
         """Infers the decoder from the model's outputs for noise, or from zeros if it cannot run.
@@ -159,12 +163,14 @@ class _Drafting:
         """
         roles = {t.role: t.name for t in self._spec.outputs if t.role}
         shape = [n or 0 for n in self._image.shape] if self._image else []
-        at = (-3, -2) if self._layout == "NHWC" else (-2, -1)
-        is_open = bool(shape) and min(shape[i] for i in at) < 1
-        usual = [(side, side) for side in ([] if self._facts.yolo else [224]) + [640]]
-        for size in ([self._facts.size] if self._facts.size else usual) if is_open else [(0, 0)]:
+        axes = (-3, -2) if self._layout == "NHWC" else (-2, -1)
+        is_open = bool(shape) and min(shape[i] for i in axes) < 1
+        default_sizes = [(side, side) for side in ([] if self._facts.yolo else [224]) + [640]]
+        for size in (
+            ([self._facts.size] if self._facts.size else default_sizes) if is_open else [(0, 0)]
+        ):
             self._shape = [n or (3 if len(shape) + i - 4 else 1) for i, n in enumerate(shape)]
-            for i, side in zip(at if is_open else (), size, strict=False):
+            for i, side in zip(axes if is_open else (), size, strict=False):
                 self._shape[i] = shape[i] or side
             outputs = self._tried(session)
             arrays = outputs or {
@@ -173,7 +179,7 @@ class _Drafting:
             if len(self._shape) == 4 and self._shape[0] > 1:  # one image of a batch is enough
                 arrays = {n: a[:1] for n, a in arrays.items()}
             batched = len(self._shape) != 3
-            found = OutputFormatDetector(
+            output_format = OutputFormatDetector(
                 arrays,
                 self._facts,
                 self._size(),
@@ -182,20 +188,20 @@ class _Drafting:
                 name=self._file.path.stem,
             ).detect()
             if roles:
-                found = OutputFormat("detect", "tflite-postprocess", roles)
-            elif outputs and found.task in ("classify", "embed"):
+                output_format = OutputFormat("detect", "tflite-postprocess", roles)
+            elif outputs and output_format.task in ("classify", "embed"):
                 break
         if is_open and not self._facts.size and not self._facts.yolo:
             width, height = self._size()
             self._doubtful.append(
                 f"inputs.shape (the file accepts any size; {width} x {height} is assumed)"
             )
-        return found
+        return output_format
 
     def _size(self) -> tuple[int, int]:
         """Width and height of the image input."""
-        at = (-2, -3) if self._layout == "NHWC" else (-1, -2)
-        return (self._shape[at[0]], self._shape[at[1]]) if self._shape else (0, 0)
+        axes = (-2, -3) if self._layout == "NHWC" else (-1, -2)
+        return (self._shape[axes[0]], self._shape[axes[1]]) if self._shape else (0, 0)
 
     def _tried(self, session: Session) -> Tensors:
         """Returns the model's outputs for noise; empty if it cannot run."""
@@ -214,11 +220,11 @@ class _Drafting:
                 shape = self._constant_shape(spec)
                 feeds[spec.name] = np.resize(np.array(constant, spec.dtype), shape)
         try:
-            found = session.infer(feeds)
+            outputs = session.infer(feeds)
         except EdgeError:
             return {}
         codes = {t.name: t.quantisation for t in self._spec.outputs}
-        return {name: real_values(array, codes.get(name)) for name, array in found.items()}
+        return {name: real_values(array, codes.get(name)) for name, array in outputs.items()}
 
     def _constant_shape(self, spec: TensorSpec) -> list[int]:
         """An input's shape beside the image, whose height and width it has where it is as large."""
@@ -266,19 +272,21 @@ class _Drafting:
     def _inputs(self, decoding: OutputFormat) -> list[str]:
         tensors, facts, image = self._spec.inputs, self._facts, self._image
         if image is None:
-            told = ", ".join(f"{t.name!r} {list(t.shape)}" for t in tensors) or "nothing"
-            self._lacking.append(f"inputs (the file declares {told}; an image is expected)")
+            tensor_list = ", ".join(f"{t.name!r} {list(t.shape)}" for t in tensors) or "nothing"
+            self._missing_keys.append(
+                f"inputs (the file declares {tensor_list}; an image is expected)"
+            )
             return ["[[inputs]]", "shape = []", ""]
         yolo = decoding.kind.startswith("yolo") or facts.yolo
         pixels = decoding.pixels
         ir = "MO_version" in self._spec.metadata  # with the normalisation inside
         # pixels as OpenCV has them: OpenVINO's zoo, YOLOX and YuNet
-        plain = (
+        takes_raw_pixels = (
             decoding.kind in ("yolox", "openvino-detection-output")
             or (decoding.kind == "anchor-free" and not decoding.options)
             or (ir and decoding.options.get("version") in ("v3", "v4"))
         )
-        zoo = plain or (ir and not yolo)
+        zoo = takes_raw_pixels or (ir and not yolo)
         channels = self._shape[self._layout.index("C") - 4]
         colour = "GRAY" if channels == 1 else facts.colour or ("BGR" if zoo else "RGB")
         normalisation, quantised_lines = self._quantised(image, decoding, channels)
@@ -302,7 +310,7 @@ class _Drafting:
         elif image.dtype.startswith("float"):
             if facts.mean:
                 lines.append(f"mean = {_toml(facts.mean)}")
-            if facts.scale or (yolo and not plain):
+            if facts.scale or (yolo and not takes_raw_pixels):
                 lines.append(f"scale = {_toml(facts.scale or 255.0)}")
             elif not facts.mean and not zoo:
                 lines += self._usual_scale(decoding)
@@ -313,7 +321,7 @@ class _Drafting:
             constant = self._constant(spec)
             if constant is None:
                 text = f"inputs.constant (the value of the input {spec.name!r} {list(spec.shape)})"
-                self._lacking.append(text)
+                self._missing_keys.append(text)
             lines += [
                 "[[inputs]]",
                 f"name = {_toml(spec.name)}",
@@ -338,21 +346,22 @@ class _Drafting:
         elif facts.yolo:
             convention = convention or UNIT
         elif decoding.pixels.keys() & {"mean", "scale"}:
-            usual: dict[str, Any] = {"mean": 0.0, "scale": 1.0, **decoding.pixels}
+            defaults: dict[str, Any] = {"mean": 0.0, "scale": 1.0, **decoding.pixels}
             convention = Normalisation(
-                *(tuple(np.ravel(usual[k]).tolist()) for k in ("mean", "scale"))
+                *(tuple(np.ravel(defaults[k]).tolist()) for k in ("mean", "scale"))
             )
-        real = input_range(image.dtype, quantisation, convention, channels)
+        real_range = input_range(image.dtype, quantisation, convention, channels)
         is_declared = facts.yolo or bool(facts.mean or facts.scale)
-        if not real.is_certain or not (real.is_plain or is_declared):
+        if not real_range.is_certain or not (real_range.is_plain or is_declared):
             self._doubtful.append(
-                f"inputs.mean and scale ({real}, so {real.normalisation} is assumed; compare it "
+                f"inputs.mean and scale ({real_range}, so {real_range.normalisation} is assumed; "
+                "compare it "
                 "with the preprocessing in training, or run edgesdk models eval)"
             )
-        if real.is_plain:
+        if real_range.is_plain:
             return None, []
-        mean, scale = real.normalisation
-        return real.normalisation, [
+        mean, scale = real_range.normalisation
+        return real_range.normalisation, [
             *([f"mean = {_toml(mean)}"] if any(mean) else []),
             f"scale = {_toml(scale)}",
             f"quantisation = {{ scale = {quantisation.scale!r}, "
@@ -364,22 +373,22 @@ class _Drafting:
         one.
         """
         if self._shape[self._layout.index("C") - 4] != 3:
-            usual = ["scale = 255.0"]
+            lines = ["scale = 255.0"]
         elif decoding.kind == "anchor-free" or (
             self._layout == "NHWC" and decoding.task != "detect"
         ):  # SCRFD, Keras
-            usual = ["mean = 127.5", "scale = 127.5"]
+            lines = ["mean = 127.5", "scale = 127.5"]
         elif decoding.task == "detect" and not {"pred_boxes", "dets"} & {
             *decoding.outputs.values()
         }:
-            usual = ["scale = 255.0"]
+            lines = ["scale = 255.0"]
         else:  # PyTorch's classifiers, and MMDetection's and DETR's detectors
-            usual = [f"mean = {_toml(IMAGENET.mean)}", f"scale = {_toml(IMAGENET.scale)}"]
+            lines = [f"mean = {_toml(IMAGENET.mean)}", f"scale = {_toml(IMAGENET.scale)}"]
         self._doubtful.append(
             "inputs.mean and scale (the file has none, so common values are assumed; if few "
             "objects are detected, try scale = 255, mean = 127.5 with scale = 127.5, or neither)"
         )
-        return usual
+        return lines
 
 
 _IMAGE_DTYPES = ("uint8", "int8", "float16", "float32")  # a model gets others all the same

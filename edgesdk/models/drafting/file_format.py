@@ -62,7 +62,7 @@ def read_signature(path: Path) -> Signature | None:
 
 
 def _loaded_signature(file: ModelFile) -> Signature:
-    def plain(tensor: TensorSpec) -> TensorShape:
+    def shape_of(tensor: TensorSpec) -> TensorShape:
         return TensorShape(tensor.name, tuple(n or 0 for n in tensor.shape), tensor.dtype)
 
     session, _ = open_model_file(file)
@@ -70,4 +70,6 @@ def _loaded_signature(file: ModelFile) -> Signature:
         spec = session.describe()
     finally:
         session.unload()
-    return Signature(tuple(map(plain, spec.inputs)), tuple(map(plain, spec.outputs)), spec.decoded)
+    return Signature(
+        tuple(map(shape_of, spec.inputs)), tuple(map(shape_of, spec.outputs)), spec.decoded
+    )

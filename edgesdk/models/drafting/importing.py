@@ -21,7 +21,7 @@ import msgspec
 
 from edgesdk.errors import DigestMismatch, ModelError, ModelInvalid, ModelNotFound, UsageError
 from edgesdk.inference.model_file import fingerprint, model_files
-from edgesdk.models.download import locked, storage_error, weights_beside
+from edgesdk.models.download import locked, storage_error, weights_location
 from edgesdk.models.drafting.card_draft import Draft, draft_card
 from edgesdk.models.metadata import timm_settings
 from edgesdk.models.remote import (
@@ -95,18 +95,20 @@ def import_address(address: str, cache: Path, progress: Progress) -> tuple[Path,
         with locked(root, "import"):
             fetch = _from_hub if address.startswith("hf://") else _from_url
             model, name, source = fetch(address, cache, progress)
-            if fragment and (found := fingerprint(model)) != fragment[7:].lower():
+            if fragment and (actual := fingerprint(model)) != fragment[7:].lower():
                 if not any(model.parent.glob("*.card.toml")):  # else an added model uses it
                     shutil.rmtree(model.parent)
-                raise DigestMismatch(f"{model.name} has sha256 {found}, not {fragment[7:]}")
+                raise DigestMismatch(f"{model.name} has sha256 {actual}, not {fragment[7:]}")
             draft = draft_card(model)
             name = re.sub(r"[^A-Za-z0-9._-]+", "-", name).strip("-._")[:100] or "model"
-            return _keep(model, replace(draft, text=_named(draft.text, name, source)))
+            return _keep(
+                model, replace(draft, text=_with_name_and_source(draft.text, name, source))
+            )
     except OSError as error:
         raise storage_error(error, root) from None
 
 
-def _named(card: str, name: str, source: str | None) -> str:
+def _with_name_and_source(card: str, name: str, source: str | None) -> str:
     """Sets the model's *name* and its first variant's *source* in the draft *card*."""
     import tomlkit
 
@@ -125,7 +127,7 @@ def _keep(model: Path, draft: Draft) -> tuple[Path, Draft]:
     """Writes the card beside *model*. One from an earlier import stays: it may have been edited."""
     card = model.with_name(f"{model.stem}.card.toml")
     if card.exists():
-        return card, replace(draft, lacking=())
+        return card, replace(draft, missing_keys=())
     write_atomically(card, draft.text.encode())
     return card, draft
 
@@ -137,11 +139,11 @@ def _from_url(url: str, cache: Path, progress: Progress) -> tuple[Path, str, str
     _check_kind(file, redact(url))
     # The content of a URL may change, so nothing of an earlier run is reused.
     with tempfile.TemporaryDirectory(dir=cache / "models" / "added") as temporary:
-        fresh = Path(temporary, file)
-        _download_model(url, fresh, progress)
-        model = _folder(cache, fingerprint(fresh)) / file
+        downloaded = Path(temporary, file)
+        _download_model(url, downloaded, progress)
+        model = _folder(cache, fingerprint(downloaded)) / file
         model.parent.mkdir(exist_ok=True)
-        for part in model_files(fresh):
+        for part in model_files(downloaded):
             part.replace(model.with_name(part.name))
     # Credentials and signed queries are secrets, and expire: they do not belong in a card.
     return model, file.stem, "" if parts.username or parts.query else url.replace(" ", "%20")
@@ -157,7 +159,7 @@ def _check_kind(file: PurePosixPath, address: str) -> None:
 
 def _download_model(url: str, target: Path, progress: Progress) -> None:
     if target.suffix == ".xml":
-        _download(weights_beside(url), target.with_suffix(".bin"), progress)
+        _download(weights_location(url), target.with_suffix(".bin"), progress)
     _download(url, target, progress)
 
 
@@ -177,7 +179,7 @@ def _from_hub(address: str, cache: Path, progress: Progress) -> tuple[Path, str,
         listing = msgspec.json.decode(read_document(url, _MAX_LISTING_BYTES), type=_HubModel)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise ModelError(f"{redact(url)} did not describe a model: {error}") from None
-    files = [one.rfilename for one in listing.siblings]
+    files = [sibling.rfilename for sibling in listing.siblings]
     hub = replace(hub, revision=listing.sha, file=_model_among(hub, files))
     folder, name = _folder(cache, str(hub)), hub.repository.partition("/")[2]
     if hub.file:
@@ -198,25 +200,25 @@ def _from_hub(address: str, cache: Path, progress: Progress) -> tuple[Path, str,
 def _model_among(hub: HubAddress, files: list[str]) -> str:
     """Returns the repository's model file that *hub* means; empty if it has no ONNX file."""
     onnx = [file for file in files if file.endswith(".onnx")]
-    some = ", ".join(onnx[:10]) or "no ONNX file"
+    examples = ", ".join(onnx[:10]) or "no ONNX file"
     if hub.file and hub.file not in files:
-        raise ModelNotFound(f"{hub.repository} has no file {hub.file!r}; it has {some}")
-    usual = [file for file in ("onnx/model.onnx", "model.onnx") if file in onnx]
-    if not hub.file and not usual and len(onnx) > 1:
-        raise UsageError(f"{hub.repository} has {some}; name one: hf://{hub.repository}/FILE")
-    return next(filter(None, [hub.file, *usual, *onnx]), "")
+        raise ModelNotFound(f"{hub.repository} has no file {hub.file!r}; it has {examples}")
+    conventional = [file for file in ("onnx/model.onnx", "model.onnx") if file in onnx]
+    if not hub.file and not conventional and len(onnx) > 1:
+        raise UsageError(f"{hub.repository} has {examples}; name one: hf://{hub.repository}/FILE")
+    return next(filter(None, [hub.file, *conventional, *onnx]), "")
 
 
 def _check_exportable(hub: HubAddress, listing: _HubModel, files: list[str]) -> None:
-    lacks = f"{hub.repository} has no ONNX file"
+    problem = f"{hub.repository} has no ONNX file"
     if not {_WEIGHTS, _CONFIGS[0]} <= set(files) or listing.pipeline_tag not in _EXPORT_TASKS:
         raise ModelNotFound(
-            f"{lacks}, and cannot be exported: that needs {_WEIGHTS}, {_CONFIGS[0]} and the task "
+            f"{problem}, and cannot be exported: that needs {_WEIGHTS}, {_CONFIGS[0]} and the task "
             f"{' or '.join(_EXPORT_TASKS)} (it has {listing.pipeline_tag!r}). Name another model "
             f"file with hf://{hub.repository}/FILE, or export it with its own tools"
         )
     if find_spec("optimum") is None:
-        raise UsageError(f"{lacks}; to export it, install the extra: pip install '.[export]'")
+        raise UsageError(f"{problem}; to export it, install the extra: pip install '.[export]'")
 
 
 def _export(hub: HubAddress, task: str, folder: Path, progress: Progress) -> Path:

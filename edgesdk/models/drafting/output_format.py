@@ -25,16 +25,16 @@ from edgesdk.models.postprocess.strides import grid_of, maps_of
 class OutputFormat:
     """Holds a card's task, its ``[outputs]`` by role, and the kind and options of its ``[decode]``.
 
-    *doubt* lists the guesses that the user should check. *classes* is a detector's class count, or
-    0 if the outputs do not show it. *pixels* holds the usual ``[[inputs]]`` keys for such models,
-    if any.
+    *assumption* lists the guesses that the user should check. *classes* is a detector's class
+    count, or 0 if the outputs do not show it. *pixels* holds the usual ``[[inputs]]`` keys for such
+    models, if any.
     """
 
     task: str
     kind: str = ""
     outputs: Mapping[str, str] = field(default_factory=dict)
     options: Mapping[str, object] = field(default_factory=dict)
-    doubt: str = ""
+    assumption: str = ""
     classes: int = 0
     pixels: Mapping[str, object] = field(default_factory=dict)
 
@@ -105,14 +105,21 @@ class OutputFormatDetector:
 
     def detect(self) -> OutputFormat:
         """Returns the likeliest decoding; of the task ``raw`` where no kind fits."""
-        found = self._rows() or self._classifier() or self._dense() or self._by_stride()
-        found = found or self._maps() or self._binned() or self._by_anchors() or self._apart()
-        if found is not None:
-            return found
-        told = ", ".join(f"{n!r} {list(a.shape)}" for n, a in self._arrays.items()) or "none"
+        output_format = self._rows() or self._classifier() or self._dense() or self._by_stride()
+        output_format = (
+            output_format
+            or self._maps()
+            or self._binned()
+            or self._by_anchors()
+            or self._separate_tensors()
+        )
+        if output_format is not None:
+            return output_format
+        tensor_list = ", ".join(f"{n!r} {list(a.shape)}" for n, a in self._arrays.items()) or "none"
         return OutputFormat(
             "raw",
-            doubt=f"[decode], if a kind in docs/model-cards.md fits the outputs ({told}); with the "
+            assumption=f"[decode], if a kind in docs/model-cards.md fits the outputs "
+            f"({tensor_list}); with the "
             'current task = "raw", they are passed undecoded to your program or operator',
         )
 
@@ -123,9 +130,9 @@ class OutputFormatDetector:
             return None
         # a single number beside them is an age, or the best class, which the scores also give
         arrays = {n: a for n, a in self._arrays.items() if a.size > 1}
-        named = [n for n, a in arrays.items() if a.size == len(facts.labels)]
-        if len(named) == 1:  # features, or another head's scores, have no names
-            arrays = {named[0]: arrays[named[0]]}
+        matching_labels = [n for n, a in arrays.items() if a.size == len(facts.labels)]
+        if len(matching_labels) == 1:  # features, or another head's scores, have no names
+            arrays = {matching_labels[0]: arrays[matching_labels[0]]}
         widths = {n: a.size for n, a in arrays.items() if a.size == max(a.shape, default=0)}
         if len(widths) == 1 and not facts.labels:
             ((name, _),) = widths.items()
@@ -133,26 +140,32 @@ class OutputFormatDetector:
                 return OutputFormat("embed", "embed", {"vector": name})
         if not widths or len(widths) != len(arrays) or any("box" in n.lower() for n in arrays):
             return None
-        real = [a for a in arrays.values() if a.dtype.kind == "f"]
-        if not facts.task and not facts.labels and any(abs(a).max() > _MAX_LOGIT for a in real):
+        float_arrays = [a for a in arrays.values() if a.dtype.kind == "f"]
+        if (
+            not facts.task
+            and not facts.labels
+            and any(abs(a).max() > _MAX_LOGIT for a in float_arrays)
+        ):
             return None
         if len(arrays) > 1:
             heads = {re.sub(r"\W+", "_", name): name for name in arrays}
-            doubt = (
+            assumption = (
                 "task (each output is assumed to be the scores of one classification head; "
                 'otherwise use "raw")'
             )
-            return OutputFormat("classify", "classify", heads, doubt=doubt)
+            return OutputFormat("classify", "classify", heads, assumption=assumption)
         ((name, width),) = widths.items()
         values = arrays[name].astype(np.float64)
         likely = self._tried and values.min() >= 0 and abs(values.sum() - 1) < 0.01
         if facts.task or likely or width in (len(facts.labels), 1000, 1001):
             return OutputFormat("classify", "classify", {"scores": name})
         if width >= 128 and width % 32 == 0:
-            doubt = f'task ({width} numbers are usually an embedding; otherwise use "classify")'
-            return OutputFormat("embed", "embed", {"vector": name}, doubt=doubt)
-        doubt = f'task ({width} numbers are usually class scores; otherwise use "raw")'
-        return OutputFormat("classify", "classify", {"scores": name}, doubt=doubt)
+            assumption = (
+                f'task ({width} numbers are usually an embedding; otherwise use "classify")'
+            )
+            return OutputFormat("embed", "embed", {"vector": name}, assumption=assumption)
+        assumption = f'task ({width} numbers are usually class scores; otherwise use "raw")'
+        return OutputFormat("classify", "classify", {"scores": name}, assumption=assumption)
 
     def _rows(self) -> OutputFormat | None:
         """Recognises boxes after built-in NMS, one row per box with its score and class."""
@@ -166,28 +179,28 @@ class OutputFormatDetector:
         if array.ndim > 2 and {self._cells, 3 * self._cells} & {*array.shape[-2:]}:
             return None
         facts, rows = self._facts, array.reshape(-1, width)
-        found = bool(rows.any())
+        has_rows = bool(rows.any())
         fitting = [
             columns
             for axes, count, columns in _ROWS
             if axes == array.ndim
             and (count == width or (axes == 3 and count == 6))
             and (not facts.yolo or ("angle" in columns) == (facts.extra == 1))
-            and (_fits(columns, rows) if found else width in (7, 6 + facts.extra))
+            and (_fits(columns, rows) if has_rows else width in (7, 6 + facts.extra))
         ]
         if not fitting:
             return None
         if _is_table(array):
             return OutputFormat("detect", "openvino-detection-output", {"detections": name})
         columns = next((c for c in fitting if "flat" in name and "score class" in c), fitting[0])
-        usual = columns == "x1 y1 x2 y2 score class"
-        options = {} if usual else {"columns": columns}
-        doubt = (
+        is_default_order = columns == "x1 y1 x2 y2 score class"
+        options = {} if is_default_order else {"columns": columns}
+        assumption = (
             ""
-            if found or len(fitting) == 1
+            if has_rows or len(fitting) == 1
             else "decode.columns (the test image produced no detections)"
         )
-        return OutputFormat("detect", "yolo-nmsfree", {"predictions": name}, options, doubt)
+        return OutputFormat("detect", "yolo-nmsfree", {"predictions": name}, options, assumption)
 
     def _dense(self) -> OutputFormat | None:
         """All boxes of a YOLO in one tensor, maybe beside masks or what the boxes were made of."""
@@ -217,8 +230,10 @@ class OutputFormatDetector:
             kind, scores = "yolo-v5" if v6 else "yolox", rows.shape[1] - 5
             return OutputFormat("detect", kind, {"predictions": name}, options, classes=scores)
         fixed = 4 if boxes == cells else 5
-        beyond = np.flatnonzero(((rows < -0.01) | (rows > 1.01)).any(0)[fixed + 1 :])
-        scores = labels or (int(beyond[0]) + 1 if len(beyond) else rows.shape[1] - fixed)
+        non_score_columns = np.flatnonzero(((rows < -0.01) | (rows > 1.01)).any(0)[fixed + 1 :])
+        scores = labels or (
+            int(non_score_columns[0]) + 1 if len(non_score_columns) else rows.shape[1] - fixed
+        )
         extra = {"extra": n} if (n := rows.shape[1] - fixed - scores) > 0 else {}
         kind = "yolo-v8" if fixed == 4 else "yolo-v5"
         return OutputFormat("detect", kind, {"predictions": name}, extra, classes=scores)
@@ -229,8 +244,8 @@ class OutputFormatDetector:
         boxes.sort(key=lambda a: -a.shape[-2])
         width, height = self._size
         cells = [(width // s) * (height // s) for s in (8, 16, 32)]
-        each = {a.shape[-2] / n for a, n in zip(boxes, cells, strict=False) if n}
-        if len(boxes) != 3 or len(each) != 1 or not min(each).is_integer():
+        anchors_per_cell = {a.shape[-2] / n for a, n in zip(boxes, cells, strict=False) if n}
+        if len(boxes) != 3 or len(anchors_per_cell) != 1 or not min(anchors_per_cell).is_integer():
             return None
         distances = float(np.mean([(a < 0).mean() for a in boxes])) < 0.02
         coding = {"box_coding": "distances"} if distances else {}
@@ -239,18 +254,18 @@ class OutputFormatDetector:
     def _maps(self) -> OutputFormat | None:
         """Maps of each stride, decoded no further: what exporters for NPUs leave of a YOLO."""
         maps = maps_of([a[0] for a in self._arrays.values() if a.ndim > 3], self._size)
-        layers = [[m.reshape(-1, math.prod(m.shape[2:])) for m in of] for of in maps.values()]
-        widths = {tuple(sorted(a.shape[1] for a in of)) for of in layers}
+        layers = [[m.reshape(-1, math.prod(m.shape[2:])) for m in layer] for layer in maps.values()]
+        widths = {tuple(sorted(a.shape[1] for a in layer)) for layer in layers}
         if len(layers) < 2 or len(widths) != 1:
             return None
         (width, *others) = widths.pop()
         labels = len(self._facts.labels) or 80
         if others or width == 64 + labels:
-            return self._distances([a for of in layers for a in of], labels)
+            return self._distances([a for layer in layers for a in layer], labels)
         boxes = 1 if width == 5 + labels else 3
         if width % boxes or width < 6 * boxes:
             return None
-        codes = np.concatenate([of[0].reshape(-1, width // boxes) for of in layers])
+        codes = np.concatenate([layer[0].reshape(-1, width // boxes) for layer in layers])
         options = _activation_of(codes[:, 4:], "sigmoid")
         if options is None:
             return None
@@ -261,12 +276,12 @@ class OutputFormatDetector:
                 "detect", "yolo-anchors", options=options, classes=labels, pixels=_YOLOX
             )
         exponents = bool(options) and (codes[:, 2:4].min() < 0 or codes[:, 2:4].max() > 1)
-        said = re.search(r"v([345]|7(?!.*tiny))", self._name.lower())
-        version = f"v{said[1]}" if said else "v3" if exponents else "v5"
-        doubt = f"decode.version (the file has no anchors; those of YOLO{version} are assumed)"
+        version_match = re.search(r"v([345]|7(?!.*tiny))", self._name.lower())
+        version = f"v{version_match[1]}" if version_match else "v3" if exponents else "v5"
+        assumption = f"decode.version (the file has no anchors; those of YOLO{version} are assumed)"
         options = {"version": version, **options}
         return OutputFormat(
-            "detect", "yolo-anchors", {}, options, doubt, classes=width // boxes - 5
+            "detect", "yolo-anchors", {}, options, assumption, classes=width // boxes - 5
         )
 
     def _distances(self, arrays: list[NDArray[Any]], labels: int) -> OutputFormat | None:
@@ -318,7 +333,7 @@ class OutputFormatDetector:
             return OutputFormat("detect", "ssd-anchors", outputs, options, "", classes, pixels)
         return None
 
-    def _apart(self) -> OutputFormat | None:
+    def _separate_tensors(self) -> OutputFormat | None:
         """Recognises boxes and scores in separate tensors, and classes in a third after built-in
         NMS.
         """
@@ -335,8 +350,10 @@ class OutputFormatDetector:
         if "boxes" not in roles:
             return None
         boxes = arrays[roles["boxes"]]
-        each = "classes" in roles and arrays[roles["classes"]].size == math.prod(boxes.shape[:-1])
-        if each and ("scores" in roles or boxes.shape[-1] == 5):
+        has_class_per_box = "classes" in roles and arrays[roles["classes"]].size == math.prod(
+            boxes.shape[:-1]
+        )
+        if has_class_per_box and ("scores" in roles or boxes.shape[-1] == 5):
             y_first = "detection_boxes" in roles["boxes"] or "Identity" in roles["boxes"]
             order = "yxyx" if y_first else "xyxy"
             return OutputFormat("detect", "ssd-nms", roles, {"box_order": order})
@@ -364,11 +381,14 @@ class OutputFormatDetector:
         raw, last = bool(scores.min() < 0 or scores.max() > 1), scores.shape[-1] - 1
         # Most boxes in a noise image have no real class. In DETR, "nothing" is the last class.
         everywhere = np.median(scores.reshape(-1, last + 1), axis=0) > (0 if raw else 0.5)
-        nothing = [c for c in (0, last) if everywhere[c]]
+        background_columns = [c for c in (0, last) if everywhere[c]]
         if raw and last + 1 in (92, len(self._facts.labels) + 1):
-            nothing = [last]
-        if nothing and last:
-            options |= {"activation": "softmax" if raw else "none", "background": nothing[0]}
+            background_columns = [last]
+        if background_columns and last:
+            options |= {
+                "activation": "softmax" if raw else "none",
+                "background": background_columns[0],
+            }
         elif raw:
             options["activation"] = "sigmoid"
         if detr:  # it predicts one box per object
@@ -378,15 +398,15 @@ class OutputFormatDetector:
         return OutputFormat("detect", "boxes-scores", outputs, options, classes=classes)
 
 
-def _activation_of(scores: NDArray[Any], usual: str) -> dict[str, object] | None:
-    """Returns the activation that *scores* need, if not the *usual* one. Returns None if they
+def _activation_of(scores: NDArray[Any], default: str) -> dict[str, object] | None:
+    """Returns the activation that *scores* need, if not the *default* one. Returns None if they
     cannot be scores, because most are high although the noise image shows nothing.
     """
     done = bool(scores.min() >= 0 and scores.max() <= 1)
     if np.median(scores) > (0.2 if done else -1):
         return None
     activation = "none" if done else "sigmoid"
-    return {} if activation == usual else {"activation": activation}
+    return {} if activation == default else {"activation": activation}
 
 
 def _is_table(array: NDArray[Any]) -> bool:
@@ -398,17 +418,21 @@ def _fits(columns: str, rows: NDArray[Any]) -> bool:
     """Returns whether *rows* fit *columns*: image and class numbers are integers, scores are in [0,
     1], and corners are ordered.
     """
-    at = dict(zip(columns.split(), rows.T, strict=False))
-    whole = not (at["class"] % 1).any()
-    if "image" in at:  # of one image; -1 ends the list
-        whole &= bool((at["image"] <= 0).all() and not (at["image"] % 1).any())
-    scores = at["score"].min() >= -0.001 and at["score"].max() <= 1.001
-    if "x1" not in at or (columns.startswith("x1") and len(rows) > 1):
-        return whole and scores
-    ordered = ((at["x2"] > at["x1"]) & (at["y2"] > at["y1"]))[at["score"] > 0]
+    column_values = dict(zip(columns.split(), rows.T, strict=False))
+    has_integer_classes = not (column_values["class"] % 1).any()
+    if "image" in column_values:  # of one image; -1 ends the list
+        has_integer_classes &= bool(
+            (column_values["image"] <= 0).all() and not (column_values["image"] % 1).any()
+        )
+    scores = column_values["score"].min() >= -0.001 and column_values["score"].max() <= 1.001
+    if "x1" not in column_values or (columns.startswith("x1") and len(rows) > 1):
+        return has_integer_classes and scores
+    ordered = (
+        (column_values["x2"] > column_values["x1"]) & (column_values["y2"] > column_values["y1"])
+    )[column_values["score"] > 0]
     # no boxes: -1 ends an empty list, and one row of zeros and a one is a classifier's
     right = ordered.mean() > 0.5 if ordered.size else rows[0, 0] == -1
-    return whole and scores and bool(right)
+    return has_integer_classes and scores and bool(right)
 
 
 def _order_of(boxes: NDArray[Any], size: tuple[int, int]) -> str:

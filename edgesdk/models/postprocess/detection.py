@@ -37,14 +37,16 @@ from edgesdk.models.postprocess.boxes import (
     to_corners,
 )
 from edgesdk.models.postprocess.strides import (
-    Found,
+    Candidates,
     decode_anchors_of_cells,
     decode_cells,
     grid_of,
 )
 
 MAX_COLUMNS = 256  # x1, y1, x2, y2, score, class, and what a mask or key points add
-_NOTHING = ScoredBoxes(np.empty((0, 4), np.float32), np.empty(0, np.float32), np.empty(0, np.int32))
+_NO_BOXES = ScoredBoxes(
+    np.empty((0, 4), np.float32), np.empty(0, np.float32), np.empty(0, np.int32)
+)
 
 
 class Detector:
@@ -96,7 +98,7 @@ class Detector:
         :raises ModelInvalid: the outputs do not have the shape that the card's kind implies.
         """
         if any(roles[role].size == 0 for role in self._needed if role in roles):
-            return [_NOTHING] * len(mappings)  # whatever shape a runtime gives to no boxes
+            return [_NO_BOXES] * len(mappings)  # whatever shape a runtime gives to no boxes
         if iou is None or self._iou is None:
             iou = self._iou
         if self._yolo is not None:
@@ -104,8 +106,10 @@ class Detector:
             return self._selector.decode_yolo(self._yolo, outputs, mappings, score, iou)
         candidates = (self._candidates(roles, i, score) for i in range(len(mappings)))
         return [
-            self._selector.select(found, mapping, iou) if len(found.scores) else found
-            for found, mapping in zip(candidates, mappings, strict=True)
+            self._selector.select(image_candidates, mapping, iou)
+            if len(image_candidates.scores)
+            else image_candidates
+            for image_candidates, mapping in zip(candidates, mappings, strict=True)
         ]
 
     def _candidates(
@@ -131,7 +135,7 @@ class Detector:
                 normalised = False
                 boxes, scores, classes = self._by_stride(kind, roles, image, score)
         if not len(boxes):
-            return _NOTHING
+            return _NO_BOXES
         if normalised is None:  # in pixels they span the input, in [0, 1] they never reach 2
             normalised = bool(np.nanmax(boxes[:, :4]) <= 2.0)
         if normalised:
@@ -139,13 +143,13 @@ class Detector:
             boxes = boxes * np.array([*sides, *sides, 1][: boxes.shape[1]], np.float32)
         return finite_boxes(to_corners(boxes, order), scores, classes)
 
-    def _thinned(self, roles: Mapping[str, NDArray[Any]], image: int, score: float) -> Found:
+    def _thinned(self, roles: Mapping[str, NDArray[Any]], image: int, score: float) -> Candidates:
         """Decodes boxes after built-in NMS, of which the first ``count`` are valid."""
 
         def column(role: str) -> NDArray[Any]:
             array = roles[role]  # [batch, n] or [batch, n, 1]
-            one = array[..., 0] if array.ndim == 3 and array.shape[2] == 1 else array
-            return self._image_of(one, image, 2)
+            values = array[..., 0] if array.ndim == 3 and array.shape[2] == 1 else array
+            return self._image_of(values, image, 2)
 
         boxes = self._image_of(roles["boxes"], image, 3)
         if boxes.shape[-1] not in ((4, 5) if "scores" in roles else (5,)):
@@ -155,14 +159,14 @@ class Detector:
         n = min(len(boxes), len(scores), len(classes))
         count = roles.get("count")
         if count is not None and count.size > image:
-            said = float(count.flat[image])
-            n = min(n, int(said)) if 0 < said < np.inf else 0
+            stated_count = float(count.flat[image])
+            n = min(n, int(stated_count)) if 0 < stated_count < np.inf else 0
         rows = np.flatnonzero(scores[:n] >= score)
         return boxes[rows, :4], scores[rows], classes[rows]
 
     def _by_class(
         self, kind: BoxesAndScores, roles: Mapping[str, NDArray[Any]], image: int, score: float
-    ) -> Found:
+    ) -> Candidates:
         boxes, scores = (
             # YOLOv4's boxes are [n, boxes, 1, 4]
             self._image_of(a.reshape(a.shape[0], -1, a.shape[-1]) if a.ndim == 4 else a, image, 3)
@@ -173,8 +177,8 @@ class Detector:
         if len(scores) != len(boxes):
             scores = scores.T
         if boxes.shape[1] != 4 or len(scores) != len(boxes):
-            wanted = "[n, boxes, 4], as many boxes as there are rows of scores"
-            raise self._misfit("boxes", roles["boxes"].shape, wanted)
+            expected = "[n, boxes, 4], as many boxes as there are rows of scores"
+            raise self._misfit("boxes", roles["boxes"].shape, expected)
         if kind.activation != "none":
             scores = sigmoid(scores) if kind.activation == "sigmoid" else softmax(scores)
         if kind.background is not None:
@@ -185,15 +189,15 @@ class Detector:
 
     def _by_anchors(
         self, kind: SsdAnchors, roles: Mapping[str, NDArray[Any]], image: int, score: float
-    ) -> Found:
+    ) -> Candidates:
         assert self._anchors is not None
         count = len(self._anchors)
         parts = []
-        for role, least in (("boxes", 4), ("scores", 1)):
+        for role, min_width in (("boxes", 4), ("scores", 1)):
             part = self._image_of(roles[role], image, 3)
-            if part.size % count or part.size < least * count:
-                wanted = f"as many as the {count} anchors of the card"
-                raise self._misfit(role, roles[role].shape, wanted)
+            if part.size % count or part.size < min_width * count:
+                expected = f"as many as the {count} anchors of the card"
+                raise self._misfit(role, roles[role].shape, expected)
             parts.append(part.reshape(count, -1))
         return decode_anchors(parts[0], parts[1], self._anchors, kind, score)
 
@@ -203,17 +207,17 @@ class Detector:
         outputs: Mapping[str, NDArray[Any]],
         image: int,
         score: float,
-    ) -> Found:
+    ) -> Candidates:
         """All outputs, which have something for each cell of the strides' grids."""
         arrays = [self._image_of(a, image, max(a.ndim, 3)) for a in outputs.values() if a.ndim > 1]
         if isinstance(kind, YoloAnchors):
-            found = decode_anchors_of_cells(kind, arrays, self._size, score)
+            candidates = decode_anchors_of_cells(kind, arrays, self._size, score)
         else:
-            found = decode_cells(kind, arrays, self._size, self._classes, score)
-        if found is None:
-            wanted = f"boxes for each cell of an input of {self._size[0]} x {self._size[1]}"
-            raise self._misfit("an output", next(iter(outputs.values())).shape, wanted)
-        return found
+            candidates = decode_cells(kind, arrays, self._size, self._classes, score)
+        if candidates is None:
+            expected = f"boxes for each cell of an input of {self._size[0]} x {self._size[1]}"
+            raise self._misfit("an output", next(iter(outputs.values())).shape, expected)
+        return candidates
 
     def _rows(
         self,
@@ -226,8 +230,10 @@ class Detector:
         ((role, rows),) = roles.items()
         columns = kind.columns if isinstance(kind, YoloNmsFree) else "image class score x1 y1 x2 y2"
         if columns is None:
-            several = rows.ndim == 2 and rows.shape[1] == 7
-            columns = "image x1 y1 x2 y2 class score" if several else "x1 y1 x2 y2 score class"
+            has_image_column = rows.ndim == 2 and rows.shape[1] == 7
+            columns = (
+                "image x1 y1 x2 y2 class score" if has_image_column else "x1 y1 x2 y2 score class"
+            )
         names = columns.split()
         if not len(names) <= rows.shape[-1] <= MAX_COLUMNS:
             raise self._misfit(role, rows.shape, f"rows of {columns!r}")
@@ -259,18 +265,18 @@ class Detector:
         columns = None if self._classes is None else fixed + self._classes + extra
         boxes = boxes_of_strides(self._size) * (3 if isinstance(self._kind, YoloV5) else 1)
         if columns is not None and (tall == columns) != (wide == columns):
-            lies = tall == columns
+            is_transposed = tall == columns
         elif (tall == boxes) != (wide == boxes):
-            lies = wide == boxes
+            is_transposed = wide == boxes
         else:
-            lies = tall < wide or (tall == wide and isinstance(self._kind, YoloV8))
-        rows = rows.T if lies else rows
+            is_transposed = tall < wide or (tall == wide and isinstance(self._kind, YoloV8))
+        rows = rows.T if is_transposed else rows
         if rows.shape[1] - extra <= 4:
-            wanted = f"at least {fixed + 1} numbers per box"
-            raise self._misfit("predictions", roles["predictions"].shape, wanted)
+            expected = f"at least {fixed + 1} numbers per box"
+            raise self._misfit("predictions", roles["predictions"].shape, expected)
         if layout.cells is not None and len(rows) != len(layout.cells):
-            wanted = f"{len(layout.cells)} boxes for its strides"
-            raise self._misfit("predictions", rows.shape, wanted)
+            expected = f"{len(layout.cells)} boxes for its strides"
+            raise self._misfit("predictions", rows.shape, expected)
         return rows
 
     def _image_of(self, array: NDArray[Any], image: int, dimensions: int) -> NDArray[Any]:
@@ -283,10 +289,10 @@ class Detector:
             raise self._misfit("an output", array.shape, f"{dimensions} dimensions, batch first")
         return np.asarray(array[image])
 
-    def _misfit(self, role: str, shape: Sequence[int], wanted: str) -> ModelInvalid:
+    def _misfit(self, role: str, shape: Sequence[int], expected: str) -> ModelInvalid:
         return ModelInvalid(
             f"{self._name}: {role} has shape {list(shape)}; "
-            f"decoding {type(self._kind).__struct_config__.tag!r} expects {wanted}"
+            f"decoding {type(self._kind).__struct_config__.tag!r} expects {expected}"
         )
 
 

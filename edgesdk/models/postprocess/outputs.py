@@ -37,13 +37,13 @@ def bind_outputs(card: ModelCard, variant: Variant, tensors: Mapping[str, Any]) 
     names: dict[str, str] = {}
     quantisation: dict[str, Quantisation] = {}
     for role, output in card.outputs_of(variant).items():
-        found = _find(output.name, tensors)
-        if found is None:
+        tensor_name = _find(output.name, tensors)
+        if tensor_name is None:
             raise CardError(
                 f"{card.path}: outputs.{role} = {output.name!r} is not in {variant.file}, "
                 f"which has {_listing(tensors)}"
             )
-        names[role] = found
+        names[role] = tensor_name
         if output.quantisation is not None:
             quantisation[role] = output.quantisation
     needed, optional = roles_of(card.decode)
@@ -54,8 +54,10 @@ def bind_outputs(card: ModelCard, variant: Variant, tensors: Mapping[str, Any]) 
     inferred = {r: n for n, t in free.items() if (r := getattr(t, "role", "")) in missing}
     inferred |= {r: n for r in missing if (n := _find(r, free)) and card.heads}
     if len(inferred) < len(missing):
-        left = [r for r in missing if r not in inferred]
-        inferred |= infer_roles(left, {n: t for n, t in free.items() if n not in inferred.values()})
+        unresolved = [r for r in missing if r not in inferred]
+        inferred |= infer_roles(
+            unresolved, {n: t for n, t in free.items() if n not in inferred.values()}
+        )
     boxes = {**names, **inferred}.get("boxes")
     width = tensors[boxes].shape[-1:] if boxes else (4,)
     if width == (5,) and "scores" in inferred:  # the fifth number is the score; these are masks
@@ -72,19 +74,19 @@ def bind_outputs(card: ModelCard, variant: Variant, tensors: Mapping[str, Any]) 
     # Decoders without roles take all outputs, by name.
     by_name = {name: name for name in tensors if isinstance(card.decode, AnchorFree | YoloAnchors)}
     for role, name in (bound or by_name).items():
-        said = getattr(tensors[name], "quantisation", None)
-        if said is not None:
-            quantisation.setdefault(role, said)
+        stated = getattr(tensors[name], "quantisation", None)
+        if stated is not None:
+            quantisation.setdefault(role, stated)
     return Binding(bound, inferred, quantisation)
 
 
 def real_values(array: NDArray[Any], quantisation: Quantisation | None) -> NDArray[Any]:
     """Returns an output's real values, as float32 if it was quantised or float16."""
     if quantisation is not None and array.dtype.kind in "iu":
-        real = array.astype(np.float32)
-        real -= quantisation.zero_point
-        real *= quantisation.scale
-        return real
+        values = array.astype(np.float32)
+        values -= quantisation.zero_point
+        values *= quantisation.scale
+        return values
     return array.astype(np.float32) if array.dtype == np.float16 else array
 
 
@@ -97,7 +99,7 @@ def _find(name: str, tensors: Mapping[str, Any]) -> str | None:
 
 
 # What exporters call boxes after suppression, whatever else they give: raw ones, masks.
-_NAMED = (
+_CONVENTIONAL_NAMES = (
     {
         "boxes": "detection_boxes",
         "scores": "detection_scores",
@@ -110,10 +112,12 @@ _NAMED = (
 
 def infer_roles(missing: Sequence[str], tensors: Mapping[str, Any]) -> dict[str, str]:
     """Roles by shape and dtype; a role that could be more than one tensor stays out."""
-    plain = {name.removesuffix(":0"): name for name in tensors}
-    for named in _NAMED:
-        if set(named.values()) <= set(plain):
-            return {role: plain[name] for role, name in named.items() if role in missing}
+    by_short_name = {name.removesuffix(":0"): name for name in tensors}
+    for convention in _CONVENTIONAL_NAMES:
+        if set(convention.values()) <= set(by_short_name):
+            return {
+                role: by_short_name[name] for role, name in convention.items() if role in missing
+            }
     shapes = {n: tuple(t.shape) for n, t in tensors.items()}
     if len(missing) == 1 and len(shapes) == 1 and "count" not in missing:  # masks are no count
         return {missing[0]: next(iter(shapes))}
@@ -131,17 +135,17 @@ def infer_roles(missing: Sequence[str], tensors: Mapping[str, Any]) -> dict[str,
         "vector": lambda n: len(shapes[n]) >= 2,
     }
     inferred: dict[str, str] = {}
-    left = set(shapes)
+    unassigned = set(shapes)
     for role in rules:
         if role in missing:
-            fitting = [n for n in left if rules[role](n)]
+            fitting = [n for n in unassigned if rules[role](n)]
             if len(fitting) > 1:
                 fitting = [n for n in fitting if _hinted(role, n)]
             if len(fitting) == 1:
                 inferred[role] = fitting[0]
-                left.discard(fitting[0])
+                unassigned.discard(fitting[0])
         if role == "boxes" and role in inferred:  # masks are deeper
-            left = {n for n in left if len(shapes[n]) <= len(shapes[inferred[role]])}
+            unassigned = {n for n in unassigned if len(shapes[n]) <= len(shapes[inferred[role]])}
     return inferred
 
 

@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 from edgesdk.models.card_schema import AnchorFree, YoloAnchors
 from edgesdk.models.postprocess.boxes import best_class, logit, sigmoid, softmax
 
-Found = tuple[NDArray[Any], NDArray[Any], NDArray[Any]]
+Candidates = tuple[NDArray[Any], NDArray[Any], NDArray[Any]]
 """Boxes ``[n, 4]`` as the model has them, scores and classes ``[n]``."""
 
 # Widths and heights in pixels, three per stride, the finest first.
@@ -39,7 +39,7 @@ def maps_of(arrays: Sequence[NDArray[Any]], size: tuple[int, int]) -> dict[int, 
     as ``[rows, columns, ...]`` by stride, the finest first."""
     width, height = size
     strides = {(math.ceil(height / s), math.ceil(width / s)): s for s in (128, 64, 32, 16, 8)}
-    found: dict[int, list[NDArray[Any]]] = {}
+    best_maps: dict[int, list[NDArray[Any]]] = {}
     for axis in (-2, -3, -4):  # channels before the rows, behind them, and in two axes
         maps: dict[int, list[NDArray[Any]]] = {}
         for array in arrays:
@@ -49,9 +49,9 @@ def maps_of(arrays: Sequence[NDArray[Any]], size: tuple[int, int]) -> dict[int, 
                 turned = np.moveaxis(array, (axis, axis + 1), (0, 1))
                 maps.setdefault(stride, []).append(turned)
         # as many classes as columns look like another layout, in one of them
-        if sum(map(len, maps.values())) > sum(map(len, found.values())):
-            found = maps
-    return dict(sorted(found.items()))
+        if sum(map(len, maps.values())) > sum(map(len, best_maps.values())):
+            best_maps = maps
+    return dict(sorted(best_maps.items()))
 
 
 def from_offsets(codes: NDArray[Any], cells: NDArray[np.float32]) -> NDArray[Any]:
@@ -66,26 +66,28 @@ def decode_cells(
     size: tuple[int, int],
     classes: int | None,
     score: float,
-) -> Found | None:
+) -> Candidates | None:
     """Decodes boxes and scores that *arrays*, all of one image, have for each cell; None if they do
     not fit. Strides are distinguished by their cell count. classes: how many there are at least, if
     known.
     """
     maps = maps_of(arrays, size)
-    parts = [a.reshape(a.shape[0] * a.shape[1], -1) for of in maps.values() for a in of]
+    parts = [a.reshape(a.shape[0] * a.shape[1], -1) for layer in maps.values() for a in layer]
     parts = parts or [a for a in arrays if a.ndim == 2]
     wide, grid = 4 * kind.bins, grid_of(kind.strides, size)
     if not any(part.shape[1] == wide for part in parts):  # boxes and scores in one
-        at = -wide if kind.scores_first else wide
-        parts = [half for part in parts for half in np.split(part, [at], axis=1)]
+        split = -wide if kind.scores_first else wide
+        parts = [half for part in parts for half in np.split(part, [split], axis=1)]
     codes = sorted((a for a in parts if a.shape[1] == wide), key=len, reverse=True)
     rows = sum(map(len, codes))
     if not rows or rows % len(grid):
         return None
-    beside = [[a for a in parts if len(a) == len(code) and a.shape[1] != wide] for code in codes]
-    width = _class_count(kind, beside, classes or 1)
+    score_arrays = [
+        [a for a in parts if len(a) == len(code) and a.shape[1] != wide] for code in codes
+    ]
+    width = _class_count(kind, score_arrays, classes or 1)
     layers = []
-    for arrays_of_layer in beside:
+    for arrays_of_layer in score_arrays:
         of_layer = [a for a in arrays_of_layer if a.shape[1] in (1, width)]
         if not any(a.shape[1] == width for a in of_layer):
             return None
@@ -94,9 +96,9 @@ def decode_cells(
         else:
             layers.append(np.prod(np.broadcast_arrays(*of_layer), 0) ** (1 / len(of_layer)))
     raw = kind.activation == "sigmoid"
-    found, ids, best = best_class(np.concatenate(layers), logit(score) if raw else score)
-    boxes = np.concatenate([code.astype(np.float32, copy=False) for code in codes])[found]
-    cells = grid.repeat(rows // len(grid), 0)[found]
+    passing_rows, ids, best = best_class(np.concatenate(layers), logit(score) if raw else score)
+    boxes = np.concatenate([code.astype(np.float32, copy=False) for code in codes])[passing_rows]
+    cells = grid.repeat(rows // len(grid), 0)[passing_rows]
     scores = sigmoid(best) if raw else best
     if kind.box_coding == "offsets":
         return from_offsets(boxes, cells), scores, ids
@@ -106,22 +108,22 @@ def decode_cells(
     return corners * cells[:, 2:], scores, ids
 
 
-def _class_count(kind: AnchorFree, layers: Sequence[Sequence[NDArray[Any]]], least: int) -> int:
+def _class_count(kind: AnchorFree, layers: Sequence[Sequence[NDArray[Any]]], min_width: int) -> int:
     """Returns the width of the class scores among each layer's arrays ``[cells, width]``; 0 if none
     fits.
 
-    Labels may name only some classes, so they give the *least* width. Beside the scores a model may
-    have their sum or an objectness (width 1), mask coefficients and key points.
+    Labels may name only some classes, so they give the *min_width* width. Beside the scores a model
+    may have their sum or an objectness (width 1), mask coefficients and key points.
     """
     widths = [a.shape[1] for a in layers[0]]
-    several = set(widths) - {1}
-    if not several:
+    wider = set(widths) - {1}
+    if not wider:
         return 1
-    fitting = {width for width in several if width >= least}
+    fitting = {width for width in wider if width >= min_width}
     if len(fitting) > 1:
         fitting.discard(_MASK_COEFFICIENTS)
-    width = least if least in fitting else max(fitting, default=0)
-    if least > 1 or 1 not in widths:
+    width = min_width if min_width in fitting else max(fitting, default=0)
+    if min_width > 1 or 1 not in widths:
         return width
     # One class with key points or masks, or several classes: only the values can tell.
     if kind.activation != "none" or (kind.box_coding == "offsets" and widths.count(1) > 1):
@@ -136,14 +138,14 @@ def _class_count(kind: AnchorFree, layers: Sequence[Sequence[NDArray[Any]]], lea
     single, wide = max(pairs, key=lambda pair: float(pair[0].max()))
     cell = int(single.argmax())
     row, total = wide[cell], float(single[cell, 0])
-    most = total + _ROUNDING if kind.box_coding == "distances" else 1.0
-    are_scores = row.min() >= -_ROUNDING and row.max() <= most and row.sum() >= total / 2
+    max_value = total + _ROUNDING if kind.box_coding == "distances" else 1.0
+    are_scores = row.min() >= -_ROUNDING and row.max() <= max_value and row.sum() >= total / 2
     return width if are_scores else 1
 
 
 def decode_anchors_of_cells(
     kind: YoloAnchors, arrays: Sequence[NDArray[Any]], size: tuple[int, int], score: float
-) -> Found | None:
+) -> Candidates | None:
     """Decodes maps of one image against the anchors of their strides; None if they do not fit."""
     maps = maps_of(arrays, size)
     anchors: Sequence[float]
@@ -151,28 +153,28 @@ def decode_anchors_of_cells(
         anchors = np.repeat(list(maps), 2).tolist()
     else:
         anchors = kind.anchors or (_TINY if len(maps) == 2 else _ANCHORS[kind.version])
-    if not maps or len(anchors) % (2 * len(maps)) or any(len(of) > 1 for of in maps.values()):
+    if not maps or len(anchors) % (2 * len(maps)) or any(len(layer) > 1 for layer in maps.values()):
         return None
     squared, done = kind.version in ("v5", "v7"), kind.activation == "none"
     parts = []
     for (stride, (cells,)), sizes in zip(
         maps.items(), np.reshape(np.array(anchors, np.float32), (len(maps), -1, 2)), strict=True
     ):
-        each, left = divmod(math.prod(cells.shape[2:]), len(sizes))
-        if left or each < 5:
+        per_anchor, remainder = divmod(math.prod(cells.shape[2:]), len(sizes))
+        if remainder or per_anchor < 5:
             return None
-        codes = cells.reshape(*cells.shape[:2], len(sizes), each)
+        codes = cells.reshape(*cells.shape[:2], len(sizes), per_anchor)
         y, x, box = np.nonzero(codes[..., 4] >= (score if done else logit(score)))
         codes = codes[y, x, box].astype(np.float32, copy=False)
         active = codes if done else sigmoid(codes)
-        scores = active[:, 5:] * active[:, 4:5] if each > 5 else active[:, 4:]
-        found, ids, best = best_class(scores, score)
-        grid, codes, active = np.stack([x, y], 1)[found], codes[found], active[found]
+        scores = active[:, 5:] * active[:, 4:5] if per_anchor > 5 else active[:, 4:]
+        rows, ids, best = best_class(scores, score)
+        grid, codes, active = np.stack([x, y], 1)[rows], codes[rows], active[rows]
         # how far a centre may lie beyond its cell
         reach = 2.0 if squared else 1 + 1.6 / stride if kind.version == "v4" else 1.0
         offsets = codes[:, :2] if kind.version == "x" else active[:, :2]
         centres = (offsets * reach - (reach - 1) / 2 + grid) * stride
         factors = (2 * active[:, 2:4]) ** 2 if squared else np.exp(np.minimum(codes[:, 2:4], 50))
-        parts.append((np.concatenate([centres, factors * sizes[box[found]]], 1), best, ids))
+        parts.append((np.concatenate([centres, factors * sizes[box[rows]]], 1), best, ids))
     boxes, bests, classes = (np.concatenate(part) for part in zip(*parts, strict=True))
     return boxes, bests, classes

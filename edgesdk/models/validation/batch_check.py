@@ -107,7 +107,7 @@ def _choose_probes(codec: Codec, run: Run) -> tuple[_Probe, _Probe] | None:
         probes.append(_Probe(image, outputs, boxes))
     if is_raw:  # where an output differs between two images, it is not empty for both
         first = probes[0]
-        return next(((first, one) for one in probes if _all_differ(first, one)), None)
+        return next(((first, other) for other in probes if _all_differ(first, other)), None)
     probes.sort(key=lambda probe: probe.best)
     return (probes[-1], probes[0]) if probes[-1].boxes else None
 
@@ -121,9 +121,11 @@ def _compare(codec: Codec, run: Run, rows: Sequence[_Probe]) -> tuple[bool, bool
     feeds, geometries = codec.encode([row.image for row in rows], len(rows) * codec.batch)
     outputs = run(feeds)
     expected = {name: [row.outputs[name] for row in rows] for name in outputs}
-    if any(len({a.shape[1:] for a in each}) > 1 or not each[0].ndim for each in expected.values()):
+    if any(
+        len({a.shape[1:] for a in arrays}) > 1 or not arrays[0].ndim for arrays in expected.values()
+    ):
         return False, False
-    pairs = [(outputs[name], np.concatenate(each)) for name, each in expected.items()]
+    pairs = [(outputs[name], np.concatenate(arrays)) for name, arrays in expected.items()]
     # A file exported for several images has padding rows, which a batch lays out differently.
     comparable = codec.batch == 1
     identical = comparable and all(np.array_equal(*pair) for pair in pairs)
@@ -133,9 +135,9 @@ def _compare(codec: Codec, run: Run, rows: Sequence[_Probe]) -> tuple[bool, bool
     return all(map(_same_boxes, (row.boxes for row in rows), decoded)), identical
 
 
-def _same_boxes(alone: list[ProbeBox], batched: list[ProbeBox]) -> bool:
-    least = max((box.score for box in alone + batched), default=0.0) / 2
+def _same_boxes(single: list[ProbeBox], batched: list[ProbeBox]) -> bool:
+    min_score = max((box.score for box in single + batched), default=0.0) / 2
     return not any(
-        unmatched(ours, theirs, least=least, tolerance=_TOLERANCE)
-        for ours, theirs in ((alone, batched), (batched, alone))
+        unmatched(boxes, others, min_score=min_score, tolerance=_TOLERANCE)
+        for boxes, others in ((single, batched), (batched, single))
     )

@@ -96,15 +96,17 @@ def read_dataset(path: Path, images: Path | None, model_labels: Mapping[int, str
 
 def _description_in(folder: Path) -> Path:
     """Returns the file that describes the dataset in *folder*; *folder* itself if there is none."""
-    found = [*folder.glob("*.yaml"), *folder.glob("*.yml")]
-    if not found and not (folder / "labels").is_dir():
-        found = [*folder.glob("*.json"), *folder.glob("annotations/*.json")]
-    preferred = [p for p in found if p.stem in ("data", "dataset") or "instances_val" in p.stem]
-    found = sorted(preferred or found)
-    if len(found) > 1:
-        names = ", ".join(str(path.relative_to(folder)) for path in found[:5])
+    candidates = [*folder.glob("*.yaml"), *folder.glob("*.yml")]
+    if not candidates and not (folder / "labels").is_dir():
+        candidates = [*folder.glob("*.json"), *folder.glob("annotations/*.json")]
+    preferred = [
+        p for p in candidates if p.stem in ("data", "dataset") or "instances_val" in p.stem
+    ]
+    candidates = sorted(preferred or candidates)
+    if len(candidates) > 1:
+        names = ", ".join(str(path.relative_to(folder)) for path in candidates[:5])
         raise UsageError(f"{folder} has several annotation files ({names}); name one of them")
-    return found[0] if found else folder
+    return candidates[0] if candidates else folder
 
 
 def _read(path: Path, limit: int) -> bytes:
@@ -157,17 +159,22 @@ def _read_coco(file: Path, folder: Path | None) -> Dataset:
     objects: dict[str, list[TrueObject]] = {str(image.id): [] for image in coco.images}
     if len(objects) < len(coco.images):
         raise UsageError(f"{file}: several images have the same id")
-    for index, one in enumerate(coco.annotations):
-        if str(one.image_id) not in objects or one.category_id not in classes:
+    for index, annotation in enumerate(coco.annotations):
+        if str(annotation.image_id) not in objects or annotation.category_id not in classes:
             raise UsageError(
-                f"{file}: annotations[{index}] has image_id {one.image_id!r} and category_id "
-                f"{one.category_id}; both must be listed in the file"
+                f"{file}: annotations[{index}] has image_id {annotation.image_id!r} and "
+                "category_id "
+                f"{annotation.category_id}; both must be listed in the file"
             )
-        found = TrueObject(one.category_id, one.bbox, bool(one.iscrowd), one.area)
-        objects[str(one.image_id)].append(found)
-    here, split = file.absolute().parent, file.stem.rpartition("_")[2]
-    usual = [r / name for r in (here, here.parent) for name in (split, f"images/{split}", "images")]
-    folders = [folder] if folder else [here, *usual, here / "data", here.parent]
+        true_object = TrueObject(
+            annotation.category_id, annotation.bbox, bool(annotation.iscrowd), annotation.area
+        )
+        objects[str(annotation.image_id)].append(true_object)
+    parent, split = file.absolute().parent, file.stem.rpartition("_")[2]
+    image_folders = [
+        r / name for r in (parent, parent.parent) for name in (split, f"images/{split}", "images")
+    ]
+    folders = [folder] if folder else [parent, *image_folders, parent / "data", parent.parent]
     images = []
     for image in coco.images:
         name = image.file_name.replace("\\", "/")
@@ -189,11 +196,13 @@ def _read_yolo(path: Path, folder: Path | None, model_labels: Mapping[int, str])
         classes, places = _read_yaml(path, folder)
     images = []
     for file in (file for place in places for file in _images_in(place)):
-        beside = [path / "labels" / f"{file.stem}.txt", path / f"{file.stem}.txt"] if folder else []
-        labels = next(filter(os.path.isfile, [*_label_files(file), *beside]), None)
+        label_candidates = (
+            [path / "labels" / f"{file.stem}.txt", path / f"{file.stem}.txt"] if folder else []
+        )
+        labels = next(filter(os.path.isfile, [*_label_files(file), *label_candidates]), None)
         images.append(DatasetImage(file, _yolo_objects(labels) if labels else [], normalised=True))
     classes = classes or dict(enumerate(name for _, name in sorted(model_labels.items())))
-    used = {one.class_id for image in images for one in image.objects}
+    used = {true_object.class_id for image in images for true_object in image.objects}
     if classes and (unnamed := used - classes.keys()):
         raise UsageError(
             f"{path}: the labels use class {min(unnamed)}, but only {len(classes)} classes have "
@@ -211,21 +220,27 @@ def _names_near(folder: Path) -> dict[int, str]:
             except CardError as error:
                 raise UsageError(f"{file}: {error}") from None
     above = (parent / "data.yaml" for parent in folder.absolute().parents[:2])
-    found = next(filter(Path.is_file, above), None)
-    return {} if found is None else _read_yaml(found, folder)[0]
+    names_file = next(filter(Path.is_file, above), None)
+    return {} if names_file is None else _read_yaml(names_file, folder)[0]
 
 
 def _read_yaml(file: Path, folder: Path | None) -> tuple[dict[int, str], list[Path]]:
     """Returns the class names and the places of the validation images; *folder* replaces those."""
     try:
         # This loader keeps every scalar as text: "no" and "null" can be class names.
-        said: Any = yaml.load(_text(file), yaml.BaseLoader)  # noqa: S506
-        names = said["names"]
+        document: Any = yaml.load(_text(file), yaml.BaseLoader)  # noqa: S506
+        names = document["names"]
         pairs = enumerate(names) if isinstance(names, list) else names.items()
         classes = {int(number): name.strip() for number, name in pairs}
-        split = said.get("val") or said.get("valid") or said.get("test") or said.get("train") or []
+        split = (
+            document.get("val")
+            or document.get("valid")
+            or document.get("test")
+            or document.get("train")
+            or []
+        )
         entries = [Path(entry) for entry in ([split] if isinstance(split, str) else split)]
-        roots = [file.parent / said.get("path", ""), file.parent]
+        roots = [file.parent / document.get("path", ""), file.parent]
     except yaml.YAMLError as error:
         raise UsageError(f"{file} is not valid YAML: {' '.join(str(error).split())}") from None
     except (LookupError, TypeError, ValueError, AttributeError, RecursionError):
@@ -246,23 +261,23 @@ def _images_in(place: Path) -> list[Path]:
     """Lists the images below a folder, or those that a text file names."""
     if not place.is_dir():
         return [place.parent / line.strip() for line in _text(place).splitlines() if line.strip()]
-    found = (p for p in place.rglob("*") if p.suffix.lower() in _IMAGE_SUFFIXES and p.is_file())
-    return sorted(path for path in found if not path.name.startswith("."))
+    images = (p for p in place.rglob("*") if p.suffix.lower() in _IMAGE_SUFFIXES and p.is_file())
+    return sorted(path for path in images if not path.name.startswith("."))
 
 
 def _label_files(image: Path) -> list[Path]:
     """Returns where YOLO tools keep the labels of *image*."""
-    beside = image.absolute().with_suffix(".txt")
-    above, found, below = str(beside).rpartition("/images/")
-    return [Path(above, "labels", below), beside] if found else [beside]
+    sibling = image.absolute().with_suffix(".txt")
+    above, separator, below = str(sibling).rpartition("/images/")
+    return [Path(above, "labels", below), sibling] if separator else [sibling]
 
 
 def _yolo_objects(file: Path) -> list[TrueObject]:
     objects = []
     for number, line in enumerate(_text(file).splitlines(), 1):
-        if words := line.partition("#")[0].split():
+        if fields := line.partition("#")[0].split():
             try:
-                objects.append(_yolo_object([float(word) for word in words]))
+                objects.append(_yolo_object([float(field) for field in fields]))
             except ValueError:
                 raise UsageError(
                     f"{file}:{number}: {line[:80]!r}: expected a class number, then centre x, "

@@ -81,14 +81,16 @@ def targets_of(card: ModelCard, backends: Sequence[str] = ()) -> Iterator[EvalTa
     """Yields each present variant on each device here that can run it, of *backends* if given."""
     for variant in filter(card.is_present, card.variants):
         for entry in discover():
-            able = {entry.name, *getattr(entry.backend, "runs_variants_of", ())}
-            wanted = able & set(variant.backends) and (not backends or entry.name in backends)
-            if wanted and entry.backend is not None and entry.probe().available:
+            runnable_backends = {entry.name, *getattr(entry.backend, "runs_variants_of", ())}
+            is_selected = runnable_backends & set(variant.backends) and (
+                not backends or entry.name in backends
+            )
+            if is_selected and entry.backend is not None and entry.probe().available:
                 try:
                     devices = entry.backend.devices()
                 except EdgeError:  # edgesdk doctor reports why
                     continue
-                yield from (EvalTarget(variant, entry.backend, one.name) for one in devices)
+                yield from (EvalTarget(variant, entry.backend, device.name) for device in devices)
 
 
 def evaluate_model(
@@ -109,14 +111,14 @@ def evaluate_model(
     """
     ids = {name.casefold(): number for number, name in reversed(dataset.classes.items())}
     merged = {number: ids[name.casefold()] for number, name in dataset.classes.items()}
-    known = {name.casefold() for name in card.classes}
-    if known and not known & ids.keys():
+    model_classes = {name.casefold() for name in card.classes}
+    if model_classes and not model_classes & ids.keys():
         raise UsageError(
             f"{card.name} has none of the dataset's classes ({', '.join(list(ids)[:8])}); it has "
             f"{', '.join(card.classes[:8])}. Classes match by name"
         )
     truths: list[dict[str, Any]] = []
-    found: list[dict[str, Any]] = []
+    predictions: list[dict[str, Any]] = []
     seconds = []
     options = LoadOptions(threads, precision="fast")
     session = open_session(target.backend, card.model_file(target.variant), target.device, options)
@@ -125,30 +127,39 @@ def evaluate_model(
         codec = Codec(card, target.variant, described)
         for image_id, image in enumerate(dataset.images):
             pixels = image.read()
-            began = time.perf_counter()
+            start_s = time.perf_counter()
             feeds, geometries = codec.encode([(pixels, "BGR", None)], codec.batch)
             outputs = session.infer(feeds)
             codec.decode(outputs, geometries, score=score)
-            seconds.append(time.perf_counter() - began)
+            seconds.append(time.perf_counter() - start_s)
             (value,) = codec.decode(outputs, geometries, score=min(score, LOWEST_SCORE))
             assert isinstance(value, Detections)
-            known |= {label.casefold() for label in value.labels}  # a card may have no labels
-            found += _rows(value, image_id, ids)
+            model_classes |= {
+                label.casefold() for label in value.labels
+            }  # a card may have no labels
+            predictions += _rows(value, image_id, ids)
             scale = np.tile(pixels.shape[1::-1], 2) if image.normalised else 1
-            for one in image.objects:
-                row = _row(image_id, merged[one.class_id], (np.array(one.box) * scale).tolist())
-                truths.append(row | {"iscrowd": int(one.crowd), "area": one.area or row["area"]})
+            for true_object in image.objects:
+                row = _row(
+                    image_id,
+                    merged[true_object.class_id],
+                    (np.array(true_object.box) * scale).tolist(),
+                )
+                truths.append(
+                    row
+                    | {"iscrowd": int(true_object.crowd), "area": true_object.area or row["area"]}
+                )
             progress((image_id + 1) / len(dataset.images))
     finally:
         session.unload()
-    classes = _class_figures(dataset, truths, found, known, score)
+    classes = _class_figures(dataset, truths, predictions, model_classes, score)
     return ModelAccuracy(
         precision=described.precision,
         milliseconds=round(statistics.median(seconds) * 1e3, 2),
-        map=_mean([one.ap for one in classes]),
-        map50=_mean([one.ap50 for one in classes]),
-        map_known=_mean([one.ap for one in classes if one.known]),
-        recall=_mean([one.recall for one in classes]),
+        map=_mean([class_result.ap for class_result in classes]),
+        map50=_mean([class_result.ap50 for class_result in classes]),
+        map_known=_mean([class_result.ap for class_result in classes if class_result.known]),
+        recall=_mean([class_result.recall for class_result in classes]),
         classes=classes,
     )
 
@@ -169,8 +180,8 @@ def _rows(value: Detections, image_id: int, ids: dict[str, int]) -> Iterator[dic
 def _class_figures(
     dataset: Dataset,
     truths: list[dict[str, Any]],
-    found: list[dict[str, Any]],
-    known: set[str],
+    predictions: list[dict[str, Any]],
+    model_classes: set[str],
     score: float,
 ) -> list[ClassAccuracy]:
     """Returns the figures of each class that has objects, the most frequent class first."""
@@ -179,25 +190,30 @@ def _class_figures(
     if not class_ids:
         return []
     images = len(dataset.images)
-    precision, _ = _coco_eval(images, class_ids, truths, found)
-    _, recall = _coco_eval(images, class_ids, truths, [r for r in found if r["score"] >= score])
+    precision, _ = _coco_eval(images, class_ids, truths, predictions)
+    _, recall = _coco_eval(
+        images, class_ids, truths, [r for r in predictions if r["score"] >= score]
+    )
     figures = [
         ClassAccuracy(
             name=dataset.classes[number],
             objects=counts[number],
-            known=dataset.classes[number].casefold() in known,
-            ap=_mean(precision[:, :, at].ravel().tolist()),
-            ap50=_mean(precision[0, :, at].tolist()),
-            recall=round(float(recall[0, at]), 4),
-            curve=precision[0, :, at].round(4).tolist(),
+            known=dataset.classes[number].casefold() in model_classes,
+            ap=_mean(precision[:, :, index].ravel().tolist()),
+            ap50=_mean(precision[0, :, index].tolist()),
+            recall=round(float(recall[0, index]), 4),
+            curve=precision[0, :, index].round(4).tolist(),
         )
-        for at, number in enumerate(class_ids)
+        for index, number in enumerate(class_ids)
     ]
-    return sorted(figures, key=lambda one: (-one.objects, one.name))
+    return sorted(figures, key=lambda class_result: (-class_result.objects, class_result.name))
 
 
 def _coco_eval(
-    images: int, class_ids: list[int], truths: list[dict[str, Any]], found: list[dict[str, Any]]
+    images: int,
+    class_ids: list[int],
+    truths: list[dict[str, Any]],
+    predictions: list[dict[str, Any]],
 ) -> tuple[Any, Any]:
     """Returns precision ``[IoU, recall, class]`` and recall ``[IoU, class]``."""
     from faster_coco_eval import COCO, COCOeval_faster  # type: ignore[import-untyped]
@@ -213,7 +229,7 @@ def _coco_eval(
             }
         )
 
-    evaluator = COCOeval_faster(indexed(truths), indexed(found), "bbox")
+    evaluator = COCOeval_faster(indexed(truths), indexed(predictions), "bbox")
     evaluator.params.maxDets = [_MAX_DETECTIONS]
     evaluator.evaluate()
     evaluator.accumulate()

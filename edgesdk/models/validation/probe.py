@@ -41,32 +41,35 @@ def probe_boxes(
     images = []
     # At this threshold every class appears, including those that the card does not name.
     decoded = codec.decode(outputs, geometries, score=_LOWEST_SCORE, named=False)
-    for found, geometry in zip(decoded, geometries, strict=True):
-        assert isinstance(found, Detections)
-        boxes = found.boxes / np.tile([geometry.frame_width, geometry.frame_height], 2)
+    for detections, geometry in zip(decoded, geometries, strict=True):
+        assert isinstance(detections, Detections)
+        boxes = detections.boxes / np.tile([geometry.frame_width, geometry.frame_height], 2)
         rows = zip(
-            found.label_ids.tolist(), found.scores.tolist(), boxes.round(4).tolist(), strict=True
+            detections.label_ids.tolist(),
+            detections.scores.tolist(),
+            boxes.round(4).tolist(),
+            strict=True,
         )
         images.append([ProbeBox(i, float(f"{score:.4g}"), tuple(box)) for i, score, box in rows])
     return images
 
 
 def unmatched(
-    ours: Sequence[ProbeBox], theirs: Sequence[ProbeBox], *, least: float, tolerance: float
+    boxes: Sequence[ProbeBox], others: Sequence[ProbeBox], *, min_score: float, tolerance: float
 ) -> list[ProbeBox]:
-    """Returns those of the best of *ours*, from the score *least*, that *theirs* lacks.
+    """Returns those of the best of *boxes*, from the score *min_score*, that *others* lacks.
 
     A match has the same class, overlaps, and scores lower by at most *tolerance* and at most half.
     """
     return [
-        one
-        for one in ours[:_COMPARED]
-        if one.score >= least
+        box
+        for box in boxes[:_COMPARED]
+        if box.score >= min_score
         and not any(
-            other.label_id == one.label_id
-            and other.score >= max(one.score - tolerance, one.score / 2)
-            and same_object(one.box, other.box)
-            for other in theirs
+            other.label_id == box.label_id
+            and other.score >= max(box.score - tolerance, box.score / 2)
+            and same_object(box.box, other.box)
+            for other in others
         )
     ]
 
@@ -88,11 +91,11 @@ def golden_image(width: int, height: int) -> NDArray[np.uint8]:
     v, u = y * 1000 // max(1, height), x * 1000 // max(1, width)
     texture = (x * x * 7 + y * y * 13 + x * y * 3) % 23
     wall = np.where(v < 700, 190 - v // 20, 110 - v // 30) + texture
-    picture = np.stack([wall, wall, wall], axis=-1)
+    image = np.stack([wall, wall, wall], axis=-1)
     for centre in (300, 680):
         for part, colour in _figure(u - centre, v):
-            picture[part] = np.array(colour) + (texture[part] * 3 // 5)[:, None]
-    return _blurred(np.clip(picture, 0, 255), max(1, width // 60) | 1).astype(np.uint8)
+            image[part] = np.array(colour) + (texture[part] * 3 // 5)[:, None]
+    return _blurred(np.clip(image, 0, 255), max(1, width // 60) | 1).astype(np.uint8)
 
 
 def distant_image(width: int, height: int, distance: int) -> NDArray[np.uint8]:
@@ -109,21 +112,27 @@ def _figure(
     u: NDArray[np.int64], v: NDArray[np.int64]
 ) -> list[tuple[NDArray[np.bool_], tuple[int, int, int]]]:
     """Masks and colours of a standing figure around u = 0, in thousandths of the image."""
-    away = abs(u)
+    distance = abs(u)
     return [
         (u**2 * 3600 + (v - 120) ** 2 * 1296 < 4665600, (190, 150, 125)),
-        ((away < 14) & (v > 160) & (v < 200), (180, 140, 115)),
-        ((away * 1000 < 76000 - abs(v - 310) * 96) & (v > 190) & (v < 480), (45, 60, 110)),
-        ((abs(away * 100 - 9200 - (v - 210) * 6) < 1800) & (v > 210) & (v < 490), (45, 60, 105)),
-        ((abs(away * 100 - 3600 - (v - 480) * 3) < 2900) & (v >= 480) & (v < 840), (40, 40, 48)),
-        ((abs(away - 48) < 36) & (v >= 820) & (v < 860), (20, 20, 20)),
+        ((distance < 14) & (v > 160) & (v < 200), (180, 140, 115)),
+        ((distance * 1000 < 76000 - abs(v - 310) * 96) & (v > 190) & (v < 480), (45, 60, 110)),
+        (
+            (abs(distance * 100 - 9200 - (v - 210) * 6) < 1800) & (v > 210) & (v < 490),
+            (45, 60, 105),
+        ),
+        (
+            (abs(distance * 100 - 3600 - (v - 480) * 3) < 2900) & (v >= 480) & (v < 840),
+            (40, 40, 48),
+        ),
+        ((abs(distance - 48) < 36) & (v >= 820) & (v < 860), (20, 20, 20)),
     ]
 
 
-def _blurred(picture: NDArray[np.int64], size: int) -> NDArray[np.int64]:
+def _blurred(image: NDArray[np.int64], size: int) -> NDArray[np.int64]:
     """A box filter of *size*, odd, in integers."""
     half = size // 2
-    padded = np.pad(picture, ((half + 1, half), (half + 1, half), (0, 0)), "edge")
+    padded = np.pad(image, ((half + 1, half), (half + 1, half), (0, 0)), "edge")
     sums = padded.cumsum(0).cumsum(1)
     added = sums[size:, size:] - sums[:-size, size:] - sums[size:, :-size] + sums[:-size, :-size]
     blurred: NDArray[np.int64] = added // (size * size)

@@ -104,8 +104,12 @@ def verify(card: ModelCard, *, threads: int = 0, recording: bool = False) -> Ite
     the first run. recording: the golden file is about to be written, so it may be missing. Yields
     as each run ends; failures are yielded as results, not raised.
     """
-    named = card.document.golden
-    is_new = recording and named is not None and not (card.path.parent / named.outputs).exists()
+    golden_entry = card.document.golden
+    is_new = (
+        recording
+        and golden_entry is not None
+        and not (card.path.parent / golden_entry.outputs).exists()
+    )
     reference = None if is_new else load_golden(card)
     for variant in card.variants:
         for verdict in _run_everywhere(card, variant, threads):
@@ -150,58 +154,67 @@ def record_golden(verdict: VerifyResult) -> bytes:
 
 def golden_of(verdict: VerifyResult) -> GoldenDocument:
     """Returns the outputs and detections of *verdict* as a reference for other runs."""
-    made_by = f"{verdict.backend} {verdict.backend_version}"
-    return GoldenDocument(1, made_by, verdict.outputs, verdict.detections)
+    producer = f"{verdict.backend} {verdict.backend_version}"
+    return GoldenDocument(1, producer, verdict.outputs, verdict.detections)
 
 
 def judged(
-    card: ModelCard, verdict: VerifyResult, reference: GoldenDocument | None, least: float = 0.0
+    card: ModelCard,
+    verdict: VerifyResult,
+    reference: GoldenDocument | None,
+    min_tolerance: float = 0.0,
 ) -> VerifyResult:
     """Returns *verdict*, which ran, with the outcome of comparing it with *reference*, within the
-    card's tolerance or *least*, whichever is larger.
+    card's tolerance or *min_tolerance*, whichever is larger.
     """
-    expected, found = None if reference is None else reference.detections, verdict.detections
-    has_boxes = found is not None and any(box.score >= EVIDENT for box in expected or ())
-    tolerance = max(least, card.document.golden.tolerance if card.document.golden else TOLERANCE)
-    apart = None
+    expected, actual = None if reference is None else reference.detections, verdict.detections
+    has_boxes = actual is not None and any(box.score >= EVIDENT for box in expected or ())
+    tolerance = max(
+        min_tolerance, card.document.golden.tolerance if card.document.golden else TOLERANCE
+    )
+    difference = None
     if reference is not None and reference.outputs and verdict.outputs:
-        apart = largest_difference(reference.outputs, verdict.outputs)
-    if apart == math.inf and has_boxes:  # a variant may lay out its outputs differently
-        apart = None
-    verdict = replace(verdict, difference=None if apart == math.inf else apart)
+        difference = largest_difference(reference.outputs, verdict.outputs)
+    if difference == math.inf and has_boxes:  # a variant may lay out its outputs differently
+        difference = None
+    verdict = replace(verdict, difference=None if difference == math.inf else difference)
     if reference is not None:
         fault = ""
-        if expected is not None and found is not None:
-            fault = _detection_fault(card, expected, found, max(tolerance, _SCORE_TOLERANCE))
-        if not fault and apart is not None and apart > tolerance:
-            shown = "outputs of another shape" if apart == math.inf else f"{apart:.2g} of the range"
-            fault = f"by {shown} (allowed: {tolerance:g})"
+        if expected is not None and actual is not None:
+            fault = _detection_fault(card, expected, actual, max(tolerance, _SCORE_TOLERANCE))
+        if not fault and difference is not None and difference > tolerance:
+            difference_text = (
+                "outputs of another shape"
+                if difference == math.inf
+                else f"{difference:.2g} of the range"
+            )
+            fault = f"by {difference_text} (allowed: {tolerance:g})"
         if fault:
             detail = f"differs from {reference.made_by} {fault}"
             return replace(verdict, outcome="disagrees", detail=detail)
-    if found == []:
+    if actual == []:
         if verdict.outputs and not isinstance(card.decode, BUILT_IN_NMS):
             detail = f"every score is zero: the conversion may have rounded them away; or {_REMEDY}"
             return replace(verdict, outcome="failed", detail=detail)
         return replace(verdict, detail=f"no detections to compare; {_REMEDY}")
-    if has_boxes or apart is not None:
+    if has_boxes or difference is not None:
         return replace(verdict, outcome="agrees", detail="")
     return verdict
 
 
 def _detection_fault(
-    card: ModelCard, expected: list[ProbeBox], found: list[ProbeBox], tolerance: float
+    card: ModelCard, expected: list[ProbeBox], actual: list[ProbeBox], tolerance: float
 ) -> str:
-    """Describes how *found* differs from *expected*; empty if they agree."""
-    best = max((box.score for box in expected + found), default=0.0)
+    """Describes how *actual* differs from *expected*; empty if they agree."""
+    best = max((box.score for box in expected + actual), default=0.0)
     # Without a detection above the card's threshold, the best one below it is the evidence.
-    least = max(EVIDENT, min(getattr(card.decode, "score", 0.0), best))
-    for word, ours, theirs in (("missing", expected, found), ("additional", found, expected)):
-        if odd := unmatched(ours, theirs, least=least, tolerance=tolerance):
-            name = card.labels.get(odd[0].label_id) or f"class {odd[0].label_id}"
+    min_score = max(EVIDENT, min(getattr(card.decode, "score", 0.0), best))
+    for fault, boxes, others in (("missing", expected, actual), ("additional", actual, expected)):
+        if differing := unmatched(boxes, others, min_score=min_score, tolerance=tolerance):
+            name = card.labels.get(differing[0].label_id) or f"class {differing[0].label_id}"
             return (
-                f"in its detections: {word} {name} with score {odd[0].score:.2f}; "
-                f"its best score is {found[0].score if found else 0:.2f}"
+                f"in its detections: {fault} {name} with score {differing[0].score:.2f}; "
+                f"its best score is {actual[0].score if actual else 0:.2f}"
             )
     return ""
 
@@ -209,7 +222,7 @@ def _detection_fault(
 def _run_everywhere(card: ModelCard, variant: Variant, threads: int) -> Iterator[VerifyResult]:
     """Runs *variant* on each device of each backend that may run it."""
 
-    def lacks(backend: str, outcome: Outcome, detail: str) -> VerifyResult:
+    def not_run(backend: str, outcome: Outcome, detail: str) -> VerifyResult:
         return VerifyResult(variant.file, backend, outcome, detail)
 
     entries = {entry.name: entry for entry in discover()}
@@ -220,18 +233,20 @@ def _run_everywhere(card: ModelCard, variant: Variant, threads: int) -> Iterator
     ]
     for name in (*variant.backends, *others):
         if not card.is_present(variant):
-            way = f"edgesdk models pull {card.name}" if variant.source else "copy it to that path"
-            yield lacks(name, "absent", f"the file is missing: {way}")
+            remedy = (
+                f"edgesdk models pull {card.name}" if variant.source else "copy it to that path"
+            )
+            yield not_run(name, "absent", f"the file is missing: {remedy}")
             continue
         if name not in entries:
-            known = ", ".join(entries)
-            yield lacks(name, "unavailable", f"no such backend; available: {known}")
+            available = ", ".join(entries)
+            yield not_run(name, "unavailable", f"no such backend; available: {available}")
             continue
         backend, probe = entries[name].backend, entries[name].probe()
         if backend is None or not probe.available:
             if name not in others:
                 detail = f"{probe.detail}; {probe.next_step}" if probe.next_step else probe.detail
-                yield lacks(name, "unavailable", detail)
+                yield not_run(name, "unavailable", detail)
             continue
         try:
             devices = [device.name for device in backend.devices()]
@@ -239,7 +254,7 @@ def _run_everywhere(card: ModelCard, variant: Variant, threads: int) -> Iterator
         except EdgeError as error:
             devices, why_none = [], str(error)
         if not devices and name not in others:
-            yield lacks(name, "unavailable", why_none)
+            yield not_run(name, "unavailable", why_none)
         for device in devices:
             verdict = run_variant(card, variant, backend, device, threads)
             yield replace(verdict, backend_version=probe.version, device=device)
@@ -292,11 +307,11 @@ def measure(
     else:
         (boxes,) = probe_boxes(codec, outputs, geometries)
         detections = boxes[:1] + [box for box in boxes[1:] if box.score >= EVIDENT / 2]
-    took = []
+    durations = []
     for _ in range(rounds):
-        began = time.perf_counter()
+        start_s = time.perf_counter()
         session.infer(feeds)
-        took.append(time.perf_counter() - began)
+        durations.append(time.perf_counter() - start_s)
     roles = codec.by_role(outputs)
     return VerifyResult(
         variant.file,
@@ -305,7 +320,7 @@ def measure(
         "no golden outputs to compare with",
         executed_on=described.executed_on,
         precision=described.precision,
-        milliseconds=round(min(took) * 1e3, 2) if took else None,
+        milliseconds=round(min(durations) * 1e3, 2) if durations else None,
         inferred=dict(codec.inferred),
         # Boxes that a runtime decodes itself correspond to no output of the file.
         outputs={} if described.decoded else sample_outputs(card, roles),
@@ -353,21 +368,27 @@ def _sample(array: NDArray[Any], *, ranked: bool) -> GoldenOutput:
     flat = array.astype(np.float64).ravel()
     if ranked:
         flat = -np.sort(-flat)
-    at = np.linspace(0, flat.size - 1, min(SAMPLES, flat.size)).round().astype(np.intp)
-    samples = [round(float(v), 7) for v in flat[at]]
+    indices = np.linspace(0, flat.size - 1, min(SAMPLES, flat.size)).round().astype(np.intp)
+    samples = [round(float(v), 7) for v in flat[indices]]
     return GoldenOutput(list(array.shape), float(flat.min()), float(flat.max()), samples)
 
 
 def largest_difference(
-    expected: Mapping[str, GoldenOutput], found: Mapping[str, GoldenOutput]
+    expected: Mapping[str, GoldenOutput], actual: Mapping[str, GoldenOutput]
 ) -> float:
     """Returns the largest difference, as a part of an output's range; inf for other shapes."""
     worst = 0.0
-    for role, want in expected.items():
-        have = found.get(role)
-        if have is None or have.shape != want.shape or len(have.samples) != len(want.samples):
+    for role, reference in expected.items():
+        measured = actual.get(role)
+        if (
+            measured is None
+            or measured.shape != reference.shape
+            or len(measured.samples) != len(reference.samples)
+        ):
             return float("inf")
-        extent = max(want.high - want.low, 1e-6)
-        apart = np.abs(np.array(have.samples) - np.array(want.samples)).max(initial=0.0)
-        worst = max(worst, float(apart) / extent) if np.isfinite(apart) else float("inf")
+        extent = max(reference.high - reference.low, 1e-6)
+        difference = np.abs(np.array(measured.samples) - np.array(reference.samples)).max(
+            initial=0.0
+        )
+        worst = max(worst, float(difference) / extent) if np.isfinite(difference) else float("inf")
     return worst

@@ -66,18 +66,21 @@ class DemoAgent:
 class DemoCluster:
     """Runs one agent per scene, with its files under *folder*. All listen on loopback only.
 
-    real: run the detector at its real speed instead of padding it to the scene's service time.
+    real_devices: run the detector at its real speed instead of padding it to the scene's service
+        time.
     web: the address of the first node's web UI.
     newest: each node's latest status.
     reachable: the nodes that responded to the latest poll.
     """
 
-    def __init__(self, folder: Path, *, real: bool, cache: Path, web: str | None = None) -> None:
+    def __init__(
+        self, folder: Path, *, real_devices: bool, cache: Path, web: str | None = None
+    ) -> None:
         from edgesdk.cluster.pki.authority import Authority
         from edgesdk.cluster.pki.credentials import Credentials
         from edgesdk.cluster.status import MemberStatus, StatusCollector
 
-        self.real, self.cache, self._web = real, cache, web
+        self.real_devices, self.cache, self._web = real_devices, cache, web
         self.model = MODEL
         """The name of the detector; set it before :meth:`start`."""
         self.agents: list[DemoAgent] = []
@@ -126,8 +129,10 @@ class DemoCluster:
             elif (code := agent.process.exit_code) is not None:
                 agent.running, agent.died_at = False, time.monotonic()
                 agent.video = None  # it would replay frames that this half has already counted
-                how = signal.Signals(-code).name if code < 0 else ""
-                agent.deaths.append(f"killed by {how}" if how else f"ended with code {code}")
+                signal_name = signal.Signals(-code).name if code < 0 else ""
+                agent.deaths.append(
+                    f"killed by {signal_name}" if signal_name else f"ended with code {code}"
+                )
                 died.append(agent)
         return died
 
@@ -184,7 +189,7 @@ class DemoCluster:
             cameras=cameras,
             apps=apps,
             emulated=None
-            if self.real
+            if self.real_devices
             else EmulatedConfig(name=service, models={self.model: model}),
         )
         agent.process.configure(config)
@@ -197,25 +202,25 @@ class Collector:
     half are not counted. *half_s* is the length of the scenes.
 
     crowds: the record with the most people, by camera.
-    twice: the number of duplicate results.
+    duplicates: the number of duplicate results.
     """
 
     def __init__(self, agents: Sequence[DemoAgent], target: Path, half_s: float) -> None:
         self.crowds: dict[str, ResultRecord] = {}
-        self.twice = 0
-        self._begun: list[int] = []
+        self.duplicates = 0
+        self._start_times: list[int] = []
         # By half and camera: frames by state, and those that another node computed.
         self._counts: list[dict[str, Counter[str]]] = [{}, {}]
         self._offered = {a.scene.name: len(a.scene.offered_frames(half_s)) for a in agents}
         self._playing: set[str] = set()
         self._offsets = {agent.folder / "results.jsonl": 0 for agent in agents}
-        self._seen: set[tuple[str, int, int]] = set()
+        self._seen_frames: set[tuple[str, int, int]] = set()
         self._decoder = msgspec.json.Decoder(ResultRecord)
         self._target = target
 
     def begin(self, mono_ns: int) -> None:
         """Starts the next half: frames captured from *mono_ns* on belong to it."""
-        self._begun.append(mono_ns)
+        self._start_times.append(mono_ns)
         self._playing = set(self._offered)
 
     def is_playing(self, camera: str) -> bool:
@@ -226,7 +231,7 @@ class Collector:
         """Ends the half. Frames without a record, such as those of a killed node, are dropped."""
         self._playing = set()
         for camera, offered in self._offered.items():
-            counts = self._counts[len(self._begun) - 1].setdefault(camera, Counter())
+            counts = self._counts[len(self._start_times) - 1].setdefault(camera, Counter())
             counts["dropped"] += offered - _passed(counts)
 
     def poll(self) -> None:
@@ -254,21 +259,21 @@ class Collector:
 
     def _count(self, record: ResultRecord) -> None:
         key = (record.camera, record.incarnation, record.sequence)
-        if key in self._seen:
-            self.twice += 1
+        if key in self._seen_frames:
+            self.duplicates += 1
             return
-        self._seen.add(key)
+        self._seen_frames.add(key)
         # Results are in frame order. One that arrives after its half has ended counts as dropped.
-        if not self.is_playing(record.camera) or record.captured.mono_ns < self._begun[-1]:
+        if not self.is_playing(record.camera) or record.captured.mono_ns < self._start_times[-1]:
             return
         if record.sequence == self._offered[record.camera]:
             self._playing.remove(record.camera)
-        counts = self._counts[len(self._begun) - 1].setdefault(record.camera, Counter())
+        counts = self._counts[len(self._start_times) - 1].setdefault(record.camera, Counter())
         counts[record.state] += 1
         if record.outputs is not None:
             counts["elsewhere"] += node_of(record) != record.camera
-            known = self.crowds.get(record.camera)
-            if known is None or _people(record) > _people(known):
+            record_so_far = self.crowds.get(record.camera)
+            if record_so_far is None or _people(record) > _people(record_so_far):
                 self.crowds[record.camera] = record
 
     def half(self, number: int) -> DemoHalf:
@@ -291,8 +296,8 @@ class Collector:
 
 def node_of(record: ResultRecord) -> str:
     """Returns the node that computed a result. Each node has the name of its camera."""
-    made = record.provenance
-    return made[0].executed_on.partition("/")[0] if made else record.camera
+    provenance = record.provenance
+    return provenance[0].executed_on.partition("/")[0] if provenance else record.camera
 
 
 def _people(record: ResultRecord) -> float:

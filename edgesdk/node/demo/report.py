@@ -10,7 +10,7 @@ import msgspec
 
 from edgesdk.errors import SinkError
 from edgesdk.node.demo.cluster import Collector, DemoCluster, node_of
-from edgesdk.node.demo.scenes import picture_of
+from edgesdk.node.demo.scenes import read_frame
 from edgesdk.support.records import (
     ApplicationSummary,
     CameraFrames,
@@ -55,7 +55,7 @@ def draw_crowds(collector: Collector, cluster: DemoCluster, path: Path) -> Path 
         name = agent.scene.name
         crowd = collector.crowds.get(name)
         items = crowd.outputs["tracks"]["items"] if crowd and crowd.outputs else []
-        found = Detections(
+        detections = Detections(
             np.array([item["box"] for item in items], np.float32).reshape(-1, 4),
             np.array([item["score"] for item in items], np.float32),
             np.array([item["label_id"] for item in items], np.int32),
@@ -63,17 +63,17 @@ def draw_crowds(collector: Collector, cluster: DemoCluster, path: Path) -> Path 
             np.array([item["track_id"] for item in items], np.int64),
         )
         sequence = crowd.sequence if crowd else 1
-        pixels = picture_of(agent.folder / "scene.mp4", sequence - 1)
-        jpeg = draw(PreviewFrame(0, sequence, 0, pixels, {"people.tracks": found}))
-        picture = np.asarray(cv2.imdecode(np.frombuffer(jpeg, np.uint8), cv2.IMREAD_COLOR))
-        height = min(_TILE[0], _TILE[1] * picture.shape[0] // picture.shape[1])
-        width = height * picture.shape[1] // picture.shape[0]
+        pixels = read_frame(agent.folder / "scene.mp4", sequence - 1)
+        jpeg = draw(PreviewFrame(0, sequence, 0, pixels, {"people.tracks": detections}))
+        image = np.asarray(cv2.imdecode(np.frombuffer(jpeg, np.uint8), cv2.IMREAD_COLOR))
+        height = min(_TILE[0], _TILE[1] * image.shape[0] // image.shape[1])
+        width = height * image.shape[1] // image.shape[0]
         left, top = (_TILE[1] - width) // 2, (_TILE[0] - height) // 2
         tile = np.full((_TILE[0] + 40, _TILE[1], 3), 28, np.uint8)
-        tile[top : top + height, left : left + width] = cv2.resize(picture, (width, height))
-        words = f"{name}: analysed on {node_of(crowd) if crowd else name}"
+        tile[top : top + height, left : left + width] = cv2.resize(image, (width, height))
+        caption = f"{name}: analysed on {node_of(crowd) if crowd else name}"
         place = (12, _TILE[0] + 27)
-        cv2.putText(tile, words, place, cv2.FONT_HERSHEY_SIMPLEX, 0.7, (230,) * 3, 1, cv2.LINE_AA)
+        cv2.putText(tile, caption, place, cv2.FONT_HERSHEY_SIMPLEX, 0.7, (230,) * 3, 1, cv2.LINE_AA)
         tiles.append(tile)
     rows = [np.hstack(tiles[first : first + 2]) for first in range(0, len(tiles), 2)]
     try:
@@ -84,30 +84,30 @@ def draw_crowds(collector: Collector, cluster: DemoCluster, path: Path) -> Path 
 
 
 def summarise_demo(
-    cluster: DemoCluster, collector: Collector, results: Path, picture: Path | None
+    cluster: DemoCluster, collector: Collector, results: Path, image_file: Path | None
 ) -> DemoSummary:
     """Sums the summaries that the agents printed on exit."""
     applications: dict[str, dict[str, CameraFrames]] = {}
     inferences: Counter[str] = Counter()
-    whole = DemoSummary(seconds=0, applications={}, cameras={}, inferences={}, operators={})
+    total = DemoSummary(seconds=0, applications={}, cameras={}, inferences={}, operators={})
     overshoots: list[float] = []
-    accounted = collector.twice == 0
+    accounted = collector.duplicates == 0
     for agent in cluster.agents:
         printed = agent.folder / "summary.json"
         lines = printed.read_bytes().splitlines() if printed.exists() else []
         if not lines:  # it was killed, or never ran
             continue
         run = msgspec.json.decode(lines[-1], type=RunSummary, strict=False)
-        for app, found in run.applications.items():
-            applications.setdefault(app, {}).update(found.cameras)
+        for app, app_summary in run.applications.items():
+            applications.setdefault(app, {}).update(app_summary.cameras)
             if not agent.deaths:
-                accounted = accounted and all(map(_adds_up, found.cameras.values()))
-        whole = msgspec.structs.replace(
-            whole,
-            seconds=max(whole.seconds, run.seconds),
-            cameras=whole.cameras | run.cameras,
-            operators=run.operators | whole.operators,
-            sinks=whole.sinks | {f"{agent.scene.name}/{n}": s for n, s in run.sinks.items()},
+                accounted = accounted and all(map(_adds_up, app_summary.cameras.values()))
+        total = msgspec.structs.replace(
+            total,
+            seconds=max(total.seconds, run.seconds),
+            cameras=total.cameras | run.cameras,
+            operators=run.operators | total.operators,
+            sinks=total.sinks | {f"{agent.scene.name}/{n}": s for n, s in run.sinks.items()},
         )
         inferences.update(run.inferences)
         if run.emulated is not None and run.emulated.overshoot_p99_ms is not None:
@@ -120,13 +120,13 @@ def summarise_demo(
         nodes[agent.scene.name] = DemoNode(**counts, deaths=agent.deaths)
     people = [record.outputs["tracks"]["items"] for record in collector.crowds.values()]  # type: ignore[index]
     return msgspec.structs.replace(
-        whole,
+        total,
         applications={name: ApplicationSummary(cameras=c) for name, c in applications.items()},
         inferences=dict(inferences),
         results=str(results),
-        picture=str(picture) if picture else None,
+        picture=str(image_file) if image_file else None,
         people=sum(map(len, people)),
-        accelerators="real" if cluster.real else "emulated",
+        accelerators="real" if cluster.real_devices else "emulated",
         overshoot_ms=max(overshoots, default=None),
         nodes=nodes,
         with_cluster=collector.half(0),

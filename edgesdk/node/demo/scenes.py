@@ -49,23 +49,23 @@ class Scene:
 
     shot: the start and end of the clip in the video, in seconds.
     service_ms: the emulated accelerator's time per frame.
-    every: the seconds between bursts of motion outside the spike; 0 means constant motion.
+    period_s: the seconds between bursts of motion outside the spike; 0 means constant motion.
     """
 
     name: str
-    words: str
+    description: str
     asset: str
     shot: tuple[float, float]
     size: tuple[int, int]
     service_ms: int
-    every: float
+    period_s: float
     spike: bool = False
 
-    def moves(self, at: float, length: float) -> bool:
-        """Returns whether the video plays at second *at* of a scene of *length* seconds."""
-        if self.in_spike(at, length):
+    def moves(self, time_s: float, length: float) -> bool:
+        """Returns whether the video plays at second *time_s* of a scene of *length* seconds."""
+        if self.in_spike(time_s, length):
             return True
-        return self.every == 0 or at % self.every < _GLIMPSE
+        return self.period_s == 0 or time_s % self.period_s < _GLIMPSE
 
     def offered_frames(self, length: float) -> list[int]:
         """Returns the indices, at :data:`FPS`, of the frames that the camera delivers."""
@@ -75,8 +75,8 @@ class Scene:
             if index % (_MOVING_STEP if self.moves(index / FPS, length) else _STILL_STEP) == 0
         ]
 
-    def in_spike(self, at: float, length: float) -> bool:
-        return self.spike and SPIKE[0] <= at / length < SPIKE[1]
+    def in_spike(self, time_s: float, length: float) -> bool:
+        return self.spike and SPIKE[0] <= time_s / length < SPIKE[1]
 
 
 SCENES = (
@@ -87,28 +87,28 @@ SCENES = (
 )
 
 
-def film(
+def write_video(
     scene: Scene,
     source: Path,
     target: Path,
     seconds: float,
     *,
-    still: bool = False,
+    frozen: bool = False,
     sparse: bool = False,
 ) -> int:
     """Writes *seconds* of *scene* to *target* as H.264 and returns the number of frames.
 
-    still: repeat the first frame. sparse: write only :meth:`Scene.offered_frames`. Raises
+    frozen: repeat the first frame. sparse: write only :meth:`Scene.offered_frames`. Raises
     CaptureError if *source* cannot be read or *target* cannot be written.
     """
     import av
 
     from edgesdk.errors import CaptureError
 
-    wanted = max(1, round(seconds * FPS))
-    numbers = scene.offered_frames(seconds) if sparse else range(wanted)
+    frame_count = max(1, round(seconds * FPS))
+    numbers = scene.offered_frames(seconds) if sparse else range(frame_count)
     try:
-        pictures = list(islice(_shot(source, scene), 1 if still else None))
+        images = list(islice(_shot(source, scene), 1 if frozen else None))
         with av.open(str(target), "w") as container:
             stream = container.add_stream("libx264", rate=FPS)
             stream.width, stream.height = scene.size
@@ -116,9 +116,9 @@ def film(
             # Frequent key frames start decoding quickly, and still frames compress to almost
             # nothing.
             stream.options = {"preset": "ultrafast", "crf": "20", "g": str(FPS), "bf": "0"}
-            indices = _indices(scene, wanted, len(pictures), seconds)
+            indices = _indices(scene, frame_count, len(images), seconds)
             for number in numbers:
-                frame = av.VideoFrame.from_ndarray(pictures[indices[number]], format="bgr24")
+                frame = av.VideoFrame.from_ndarray(images[indices[number]], format="bgr24")
                 frame.pts = number
                 container.mux(stream.encode(frame))
             container.mux(stream.encode())
@@ -127,19 +127,19 @@ def film(
     return len(numbers)
 
 
-def picture_of(video: Path, index: int) -> NDArray[np.uint8]:
+def read_frame(video: Path, index: int) -> NDArray[np.uint8]:
     """Reads frame *index* of *video* as BGR ``[h, w, 3]``."""
     import av
 
-    picture = None
+    image = None
     with av.open(str(video)) as container:
         for number, frame in enumerate(container.decode(video=0)):
-            picture = frame.to_ndarray(format="bgr24")
+            image = frame.to_ndarray(format="bgr24")
             if number == index:
                 break
-    if picture is None:
+    if image is None:
         raise ValueError(f"{video} has no frame")
-    return np.ascontiguousarray(picture, np.uint8)
+    return np.ascontiguousarray(image, np.uint8)
 
 
 def _shot(source: Path, scene: Scene) -> Iterator[NDArray[np.uint8]]:
@@ -150,23 +150,23 @@ def _shot(source: Path, scene: Scene) -> Iterator[NDArray[np.uint8]]:
     due, end = scene.shot
     with av.open(str(source)) as container:
         for frame in container.decode(video=0):
-            at = frame.time or 0.0
-            if at >= end:
+            time_s = frame.time or 0.0
+            if time_s >= end:
                 return
-            if at >= due:
+            if time_s >= due:
                 due += 1 / FPS
                 yield np.asarray(cv2.resize(frame.to_ndarray(format="bgr24"), scene.size), np.uint8)
 
 
-def _indices(scene: Scene, wanted: int, there: int, seconds: float) -> Sequence[int]:
+def _indices(scene: Scene, frame_count: int, clip_frames: int, seconds: float) -> Sequence[int]:
     """Returns the clip index of each frame. Plays back and forth, because a cut looks like
     motion.
     """
-    found = []
-    at = 0
-    for number in range(wanted):
+    indices = []
+    position = 0
+    for number in range(frame_count):
         if scene.moves(number / FPS, seconds):
-            at += 1
-        turn = at % max(1, 2 * there - 2)
-        found.append(turn if turn < there else 2 * there - 2 - turn)
-    return found
+            position += 1
+        phase = position % max(1, 2 * clip_frames - 2)
+        indices.append(phase if phase < clip_frames else 2 * clip_frames - 2 - phase)
+    return indices

@@ -10,15 +10,17 @@ from functools import partial
 
 from edgesdk.errors import Cancelled, EdgeError
 from edgesdk.node.demo.cluster import THREADS, DemoCluster
-from edgesdk.node.demo.scenes import FPS, MODEL, SCENES, film
+from edgesdk.node.demo.scenes import FPS, MODEL, SCENES, write_video
 
 log = logging.getLogger(__name__)
 
-Tell = Callable[[str, "float | None"], None]
+ShowProgress = Callable[[str, "float | None"], None]
 _READY_S = 240.0  # the first run compiles the detector, on four nodes at once
 
 
-def start_demo(cluster: DemoCluster, seconds: float, tell: Tell, cancel: threading.Event) -> None:
+def start_demo(
+    cluster: DemoCluster, seconds: float, show_progress: ShowProgress, cancel: threading.Event
+) -> None:
     """Prepares and starts the nodes, and returns once they have discovered each other.
 
     Downloads the detector and videos if they are not cached, compiles the detector once for all
@@ -32,10 +34,10 @@ def start_demo(cluster: DemoCluster, seconds: float, tell: Tell, cancel: threadi
     from edgesdk.models.requirements import DEFAULT_DETECTOR
     from edgesdk.runtime.models.manager import open_sessions
 
-    def progress(what: str, done: int, total: int | None) -> None:
+    def progress(title: str, done: int, total: int | None) -> None:
         if cancel.is_set():
             raise Cancelled("stopped while fetching")
-        tell(f"fetching {what}", done / total if total else None)
+        show_progress(f"fetching {title}", done / total if total else None)
 
     registry = ModelRegistry(cluster.cache)
     obtained = registry.obtain(DEFAULT_DETECTOR, progress, fallback=MODEL)
@@ -45,25 +47,27 @@ def start_demo(cluster: DemoCluster, seconds: float, tell: Tell, cancel: threadi
     cluster.model = card.name
     videos = [registry.asset(scene.asset, progress) for scene in SCENES]
     sessions = open_sessions(registry, NodeConfig(threads=THREADS))
-    tell("compiling the detector (first run only) and preparing the videos", None)
+    show_progress("compiling the detector (first run only) and preparing the videos", None)
     with ThreadPoolExecutor(2) as pool:
-        works = [pool.submit(partial(sessions.load, card, cancel=cancel))]
+        tasks = [pool.submit(partial(sessions.load, card, cancel=cancel))]
         for agent, video in zip(cluster.agents, videos, strict=True):
-            cut = partial(film, agent.scene, video)
-            works += [
+            cut = partial(write_video, agent.scene, video)
+            tasks += [
                 pool.submit(cut, agent.folder / "still.mp4", 1 / FPS, still=True),  # type: ignore[arg-type]
                 pool.submit(cut, agent.folder / "scene.mp4", seconds, sparse=True),  # type: ignore[arg-type]
             ]
-        for work in works:
+        for work in tasks:
             work.result()
     sessions.close()
     cluster.start()
-    _await_members(cluster, tell, cancel)
+    _await_members(cluster, show_progress, cancel)
 
 
-def _await_members(cluster: DemoCluster, tell: Tell, cancel: threading.Event) -> None:
+def _await_members(
+    cluster: DemoCluster, show_progress: ShowProgress, cancel: threading.Event
+) -> None:
     """Returns once every agent has received a frame and is connected to all others."""
-    wanted = len(cluster.agents)
+    node_count = len(cluster.agents)
     end = time.monotonic() + _READY_S
     while True:
         if cancel.wait(0.05):
@@ -71,19 +75,22 @@ def _await_members(cluster: DemoCluster, tell: Tell, cancel: threading.Event) ->
         cluster.poll()
         members = [cluster.newest[name] for name in cluster.reachable]
         ready = sum(
-            len(member.links) >= wanted - 1 and any(stream.captured for stream in member.streams)
+            len(member.links) >= node_count - 1
+            and any(stream.captured for stream in member.streams)
             for member in members
         )
-        tell(f"starting {wanted} nodes", ready / wanted)
-        if ready == wanted:
+        show_progress(f"starting {node_count} nodes", ready / node_count)
+        if ready == node_count:
             return
         for agent in cluster.watch():
             last = agent.process.last_line() or "its log is empty"
             raise EdgeError(f"node {agent.scene.name} {agent.deaths[-1]}: {last}")
         if time.monotonic() > end:
-            seen = ", ".join(f"{member.node} has {len(member.links)} peers" for member in members)
+            link_counts = ", ".join(
+                f"{member.node} has {len(member.links)} peers" for member in members
+            )
             raise EdgeError(
                 f"the nodes did not find each other within {_READY_S:.0f} s "
-                f"({seen or 'none ran'}); discovery uses multicast on loopback: run edgesdk "
+                f"({link_counts or 'none ran'}); discovery uses multicast on loopback: run edgesdk "
                 "doctor to check it"
             )

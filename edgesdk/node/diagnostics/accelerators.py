@@ -31,46 +31,46 @@ def check_accelerators(
 
     For the arguments, see :func:`edgesdk.inference.bus.find_accelerators`.
     """
-    told: set[tuple[str, str]] = set()
-    for one in find_accelerators(root, unavailable, devices, places or {}):
-        best = best_trial(t for t in trials if (t.backend, t.device) in one.ways)
-        if one.obstacle and (best is None or best.outcome not in _HAS_RUN):
-            told.update(one.ways)
-            yield _blocked(one)
+    reported: set[tuple[str, str]] = set()
+    for accelerator in find_accelerators(root, unavailable, devices, places or {}):
+        best = best_trial(t for t in trials if (t.backend, t.device) in accelerator.routes)
+        if accelerator.obstacle and (best is None or best.outcome not in _HAS_RUN):
+            reported.update(accelerator.routes)
+            yield _blocked(accelerator)
         else:
-            way = one.ways[0] if best is None else (best.backend, best.device)
-            told.add(way)
-            yield _tried(one.name, f"{one.where}: ", way, best)
+            route = accelerator.routes[0] if best is None else (best.backend, best.device)
+            reported.add(route)
+            yield _tried(accelerator.name, f"{accelerator.where}: ", route, best)
     # Some devices are known only to the runtime: a second one of a type, one in a container without
     # bus access, or a remote server.
     for backend, names in devices.items():
         for device in names:
-            if (way := (backend, device)) not in told:
-                best = best_trial(t for t in trials if (t.backend, t.device) == way)
-                yield _tried(f"{backend} device", "", way, best)
+            if (route := (backend, device)) not in reported:
+                best = best_trial(t for t in trials if (t.backend, t.device) == route)
+                yield _tried(f"{backend} device", "", route, best)
 
 
-def _blocked(one: Accelerator) -> Check:
-    step = one.remedy
-    if one.closed is not None:
-        group = _group(one.closed)
+def _blocked(accelerator: Accelerator) -> Check:
+    step = accelerator.remedy
+    if accelerator.closed is not None:
+        group = _group(accelerator.closed)
         step = f"add this user to the group {group}"
         if group == "root":  # no group has been granted access
-            whose = "libedgetpu's" if one.backend == "coral" else "the driver's"
-            step = f"install {whose} udev rule and join the group that it grants access to"
-    detail = f"{one.where}: {one.obstacle}"
-    if one.ways and one.closed is None:
-        detail += f", so {':'.join(one.ways[0])} cannot run"
-    return Check(one.name, "limited", detail, step, level="present")
+            owner = "libedgetpu's" if accelerator.backend == "coral" else "the driver's"
+            step = f"install {owner} udev rule and join the group that it grants access to"
+    detail = f"{accelerator.where}: {accelerator.obstacle}"
+    if accelerator.routes and accelerator.closed is None:
+        detail += f", so {':'.join(accelerator.routes[0])} cannot run"
+    return Check(accelerator.name, "limited", detail, step, level="present")
 
 
-def _tried(name: str, where: str, way: tuple[str, str], trial: VerifyResult | None) -> Check:
-    """Reports *trial*, the test inference on the backend and device in *way*."""
-    device = ":".join(way)
+def _tried(name: str, where: str, route: tuple[str, str], trial: VerifyResult | None) -> Check:
+    """Reports *trial*, the test inference on the backend and device in *route*."""
+    device = ":".join(route)
     if trial is None:
         detail = f"{where}{device} is not tested: no installed model has a variant for it"
         step = (
-            f"add a model with variants for {way[0]} and for the CPU (edgesdk models add FILE), "
+            f"add a model with variants for {route[0]} and for the CPU (edgesdk models add FILE), "
             "then run edgesdk models verify NAME or edgesdk doctor"
         )
         return Check(name, "limited", detail, step, level="loads")
@@ -87,11 +87,11 @@ def _tried(name: str, where: str, way: tuple[str, str], trial: VerifyResult | No
     if trial.outcome not in _HAS_RUN:
         step = "unless a remedy is named above, check its power and that no other program uses it"
         return Check(name, "broken", failure, step, level="loads")
-    took = "" if trial.milliseconds is None else f" in {trial.milliseconds:.1f} ms"
-    ran = f"{where}{device} runs {trial.file}{took}"
+    timing = "" if trial.milliseconds is None else f" in {trial.milliseconds:.1f} ms"
+    summary = f"{where}{device} runs {trial.file}{timing}"
     if trial.outcome == "agrees":
-        return Check(name, "ok", f"{ran}, with the same result as the CPU", level="agrees")
-    detail = f"{ran}; agreement with the CPU is not confirmed"
+        return Check(name, "ok", f"{summary}, with the same result as the CPU", level="agrees")
+    detail = f"{summary}; agreement with the CPU is not confirmed"
     step = f"{trial.detail or 'add a variant for the CPU'}, then run edgesdk models verify NAME"
     return Check(name, "limited", detail, step, level="ran")
 

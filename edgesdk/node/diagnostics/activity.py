@@ -69,20 +69,25 @@ def counters_of(
     sent: the frame groups offloaded to each peer.
     pool_latency: the response times of the detector pool, if this node serves it.
     """
-    found: Counters = {("sent", peer): count for peer, count in sent.items()}
-    found["executed", ""] = now.placed.executed
+    counters: Counters = {("sent", peer): count for peer, count in sent.items()}
+    counters["executed", ""] = now.placed.executed
     for app, summary in now.applications.items():
-        for camera, one in summary.cameras.items():
-            found["done", (app, camera)] = one.frames.ok + one.frames.late
-            found["dropped", (app, camera)] = one.frames.dropped + one.frames.failed
+        for camera, camera_frames in summary.cameras.items():
+            counters["done", (app, camera)] = camera_frames.frames.ok + camera_frames.frames.late
+            counters["dropped", (app, camera)] = (
+                camera_frames.frames.dropped + camera_frames.frames.failed
+            )
     latency: dict[Hashable, HistogramView] = dict(now.latency.items())
     if pool_latency is not None and now.pool is not None:
         latency["pool"] = pool_latency
-        found["done", "pool"] = sum(pool_latency.counts)
-        found["dropped", "pool"] = sum(now.pool.nothing.values())
+        counters["done", "pool"] = sum(pool_latency.counts)
+        counters["dropped", "pool"] = sum(now.pool.nothing.values())
     for source, histogram in latency.items():
-        found["timed", source], found["seconds", source] = sum(histogram.counts), histogram.sum
-    return found
+        counters["timed", source], counters["seconds", source] = (
+            sum(histogram.counts),
+            histogram.sum,
+        )
+    return counters
 
 
 class ActivityLog:

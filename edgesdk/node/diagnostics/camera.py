@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from edgesdk.capture.frames import Reader
     from edgesdk.capture.onvif import OnvifCamera
 
-LOOK_SECONDS = 5.0
+WATCH_SECONDS = 5.0
 TRY_SECONDS = "2s"
 # Main stream paths by manufacturer.
 ADDRESSES = {
@@ -87,7 +87,7 @@ class _Examination:
 
     def run(self) -> CameraDoctorDocument:
         """Takes the steps in order, up to the first that fails."""
-        ready = (not self._network or self._connect()) and self._look(self._source)
+        ready = (not self._network or self._connect()) and self._read_stream(self._source)
         working: list[str] = []
         addresses: dict[str, str] = {}
         if self._network and not ready:
@@ -115,8 +115,8 @@ class _Examination:
         from edgesdk.support.redaction import split_url
 
         parts = split_url(self._source.location)
-        usual = {"rtsp": 554, "rtsps": 322, "http": 80, "https": 443}[parts.scheme]
-        host, port = parts.hostname or "", parts.port or usual
+        default_port = {"rtsp": 554, "rtsps": 322, "http": 80, "https": 443}[parts.scheme]
+        host, port = parts.hostname or "", parts.port or default_port
         try:
             address = str(socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0][4][0])
         except OSError as error:
@@ -130,16 +130,16 @@ class _Examination:
             detail = f"{host} answers, but nothing listens on port {port}"
             protocol = parts.scheme.upper()
             advice = f"enable {protocol} in the camera's settings, and check its port there"
-            if there := [str(other) for other in PORTS[parts.scheme] if _listens(host, other)]:
-                advice = f"try port {' or '.join(there)}, which is open; or {advice}"
+            if open_ports := [str(other) for other in PORTS[parts.scheme] if _listens(host, other)]:
+                advice = f"try port {' or '.join(open_ports)}, which is open; or {advice}"
             return self._step("connection", "broken", detail, advice)
         except OSError as error:
-            said = error.strerror or f"no answer within {self._source.timeout:g} s"
+            message = error.strerror or f"no answer within {self._source.timeout:g} s"
             advice = (
                 "check that the camera is on, in this network and not behind a firewall: ping "
                 + host
             )
-            return self._step("connection", "broken", f"{host}, port {port}: {said}", advice)
+            return self._step("connection", "broken", f"{host}, port {port}: {message}", advice)
         self._step("connection", "ok", f"port {port} is open")
         return not parts.scheme.endswith("s") or self._secure(host, port)
 
@@ -150,8 +150,8 @@ class _Examination:
             context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
         try:
             with (
-                socket.create_connection((host, port), self._source.timeout) as plain,
-                context.wrap_socket(plain, server_hostname=host) as secure,
+                socket.create_connection((host, port), self._source.timeout) as tcp_socket,
+                context.wrap_socket(tcp_socket, server_hostname=host) as secure,
             ):
                 return self._step("tls", "ok", str(secure.version()))
         except ssl.SSLCertVerificationError as error:
@@ -160,20 +160,20 @@ class _Examination:
             return self._step("tls", "broken", detail, advice)
         except OSError as error:
             scheme = self._source.location.partition("s://")[0]
-            said = (
+            message = (
                 str(getattr(error, "reason", None) or "connection closed").lower().replace("_", " ")
             )
-            detail = f"the TLS handshake on port {port} failed ({said})"
+            detail = f"the TLS handshake on port {port} failed ({message})"
             return self._step("tls", "broken", detail, f"try {scheme}:// instead")
 
-    def _look(self, source: Source) -> bool:
+    def _read_stream(self, source: Source) -> bool:
         """Authenticates, opens the stream and reads frames for a few seconds."""
         from edgesdk.capture import Kind
         from edgesdk.capture.frames import CameraRefusal, Silent
         from edgesdk.capture.worker import open_reader
         from edgesdk.errors import CaptureError
 
-        def words(error: Exception) -> str:
+        def error_text(error: Exception) -> str:
             return source.conceal(str(error)).removeprefix(f"{source.redacted}: ")
 
         reader: Reader | None = None
@@ -181,7 +181,7 @@ class _Examination:
             reader = open_reader(source, time.sleep)
             return self._watch(reader)
         except CameraRefusal as error:
-            said = words(error)
+            message = error_text(error)
             if error.status in (401, 403):
                 advice = (
                     "many cameras have a separate user for RTSP and ONVIF, set up in their app; "
@@ -189,23 +189,23 @@ class _Examination:
                 )
                 if "@" not in source.redacted:
                     advice = "add the credentials before the host: //USER:PASSWORD@HOST"
-                return self._step("login", "broken", said, advice)
+                return self._step("login", "broken", message, advice)
             if self._network:
                 self._step("login", "ok", "accepted, or not required")
             if error.status == 453 or error.status >= 500:
                 advice = "close other programs that stream from this camera, or restart it"
-                return self._step("pictures", "broken", said, advice)
+                return self._step("pictures", "broken", message, advice)
             advice = "the path after the host is wrong: try the addresses below"
             if error.status == 461:
                 other = "udp" if source.transport == "tcp" else "tcp"
                 advice = f"add edge.transport={other} to the URL, after a '?' or '&'"
                 self._other_path = False
-            return self._step("stream", "broken", said, advice)
+            return self._step("stream", "broken", message, advice)
         except Silent as error:
             advice = "the camera may have too many viewers: close other programs, or restart it"
             if source.kind is Kind.RTSP and source.transport == "tcp":
                 advice += "; some cameras send over UDP only: add edge.transport=udp"
-            return self._step("pictures", "broken", words(error), advice)
+            return self._step("pictures", "broken", error_text(error), advice)
         except CaptureError as error:
             advice = "check whether another program (VLC, ffplay) can play this URL"
             if "a codec" in str(error):
@@ -219,18 +219,18 @@ class _Examination:
                 )
             elif not self._network:
                 advice = ""
-            return self._step("stream", "broken", words(error), advice)
+            return self._step("stream", "broken", error_text(error), advice)
         finally:
             if reader is not None:
                 reader.close()
 
     def _watch(self, reader: Reader) -> bool:
-        began, count, size = time.monotonic(), 0, ""
-        for picture in reader:
-            count, size = count + 1, f"{picture.width}x{picture.height}"
-            if time.monotonic() - began > LOOK_SECONDS:
+        start_s, count, size = time.monotonic(), 0, ""
+        for frame in reader:
+            count, size = count + 1, f"{frame.width}x{frame.height}"
+            if time.monotonic() - start_s > WATCH_SECONDS:
                 break
-        seconds = max(time.monotonic() - began, 0.001)
+        seconds = max(time.monotonic() - start_s, 0.001)
         if self._network:
             self._step("login", "ok", "accepted, or not required")
         self._step("stream", "ok", f"{reader.codec}, {size}")
@@ -251,16 +251,18 @@ class _Examination:
         # Repeating a wrong password could lock the account.
         if self._failed("name") or self._failed("login"):
             return None
-        found = ask_onvif(self._source.location)
-        if found is None:
+        onvif_camera = ask_onvif(self._source.location)
+        if onvif_camera is None:
             self._step("onvif", "missing", "the camera does not support ONVIF, or it is disabled")
             return None
-        what = " ".join(filter(None, (found.make, found.model))) or "a camera"
-        if found.problem:
-            self._step("onvif", "limited", f"{what}: {self._source.conceal(found.problem)}")
+        product = " ".join(filter(None, (onvif_camera.make, onvif_camera.model))) or "a camera"
+        if onvif_camera.problem:
+            self._step(
+                "onvif", "limited", f"{product}: {self._source.conceal(onvif_camera.problem)}"
+            )
         else:
-            self._step("onvif", "ok", f"{what} reports {len(found.streams)} streams")
-        return found
+            self._step("onvif", "ok", f"{product} reports {len(onvif_camera.streams)} streams")
+        return onvif_camera
 
     def _suggestions(self, onvif: OnvifCamera | None) -> dict[str, str]:
         """Lists URLs to try: those that the camera reports, or else the manufacturers' defaults."""
@@ -273,12 +275,12 @@ class _Examination:
             }
         parts = split_url(self._source.location)
         place = parts.netloc.rpartition("@")[2]
-        known = ADDRESSES["rtsp" if parts.scheme.startswith("rtsp") else "http"]
+        paths_by_make = ADDRESSES["rtsp" if parts.scheme.startswith("rtsp") else "http"]
         make = onvif.make if onvif is not None else ""
-        made = {makes: path for makes, path in known.items() if make and make in makes}
+        matching = {makes: path for makes, path in paths_by_make.items() if make and make in makes}
         return {
             makes: f"{parts.scheme}://{parts.hostname if path[0] == ':' else place}{path}"
-            for makes, path in (made or known).items()
+            for makes, path in (matching or paths_by_make).items()
         }
 
     def _answers(self, address: str) -> bool:
@@ -288,11 +290,13 @@ class _Examination:
         from edgesdk.errors import EdgeError
         from edgesdk.support.redaction import split_url
 
-        user, at, _ = split_url(self._source.location).netloc.rpartition("@")
+        user, separator, _ = split_url(self._source.location).netloc.rpartition("@")
         scheme, _, rest = address.partition("://")
         mark = "&" if "?" in rest else "?"
         try:
-            source = parse_source(f"{scheme}://{user}{at}{rest}{mark}edge.timeout={TRY_SECONDS}")
+            source = parse_source(
+                f"{scheme}://{user}{separator}{rest}{mark}edge.timeout={TRY_SECONDS}"
+            )
             reader = open_reader(source, time.sleep)
         except EdgeError:
             return False

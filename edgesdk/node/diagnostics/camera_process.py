@@ -15,7 +15,7 @@ from edgesdk.node.diagnostics.camera import CameraDoctorDocument, diagnose_camer
 from edgesdk.support.child import Child, ChildFailure
 
 _TIMEOUT_S = 120
-_AT_ONCE = 2
+_MAX_CONCURRENT = 2
 # Repeated attempts with a wrong password make many cameras lock the account.
 _REUSE_S = 15.0
 
@@ -38,8 +38,8 @@ class CameraDiagnoses:
 
     def state(self, camera: str, uri: str) -> CameraDiagnosis:
         """Returns the latest test of *camera*, unless it was made with another *uri*."""
-        tested, _, found = self._latest.get(camera, ("", 0.0, CameraDiagnosis()))
-        return found if tested == uri else CameraDiagnosis()
+        tested, _, diagnosis = self._latest.get(camera, ("", 0.0, CameraDiagnosis()))
+        return diagnosis if tested == uri else CameraDiagnosis()
 
     def start(self, camera: str, uri: str) -> None:
         """Starts a test, unless one is running or has just ended. Raises UsageError."""
@@ -47,7 +47,7 @@ class CameraDiagnoses:
             tested, ended, _ = self._latest.get(camera, ("", 0.0, None))
             if camera in self._processes or (tested == uri and time.monotonic() - ended < _REUSE_S):
                 return
-            if len(self._processes) >= _AT_ONCE:
+            if len(self._processes) >= _MAX_CONCURRENT:
                 busy = " and ".join(self._processes)
                 raise UsageError(f"the cameras {busy} are being tested; try again in a minute")
             try:
@@ -67,20 +67,20 @@ class CameraDiagnoses:
     def _wait(self, camera: str, uri: str, process: Child) -> None:
         try:
             reply = process.call(msgspec.json.encode(uri), _TIMEOUT_S)
-            found = msgspec.json.decode(reply, type=CameraDiagnosis)
+            diagnosis = msgspec.json.decode(reply, type=CameraDiagnosis)
         except ChildFailure:  # its message is not shown: FFmpeg's may contain the password
-            found = CameraDiagnosis(
+            diagnosis = CameraDiagnosis(
                 error="the test did not finish; on the camera's node, run: edgesdk doctor URI"
             )
         with self._lock:
-            self._latest[camera] = uri, time.monotonic(), found
+            self._latest[camera] = uri, time.monotonic(), diagnosis
             del self._processes[camera]
 
 
 def _diagnose(request: bytes) -> bytes:
     try:
         uri = msgspec.json.decode(request, type=str)
-        found = CameraDiagnosis(report=diagnose_camera(uri))
+        diagnosis = CameraDiagnosis(report=diagnose_camera(uri))
     except EdgeError as error:
-        found = CameraDiagnosis(error=str(error))
-    return msgspec.json.encode(found)
+        diagnosis = CameraDiagnosis(error=str(error))
+    return msgspec.json.encode(diagnosis)

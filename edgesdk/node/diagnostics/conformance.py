@@ -22,22 +22,22 @@ from edgesdk.inference.session import rows_agree, samples
 from edgesdk.node.diagnostics.trials import installed_for
 
 _SUSTAINED = 100
-_PATIENCE_S = 60
+_TIMEOUT_S = 60
 
 
 def check_conformance(backend: Backend, device: str, cache: Path) -> dict[str, Any]:
     """Returns the ``outcome`` (``passed``, ``failed`` or ``not tested``) and each of the ``checks``
     for *device*. The model is its self-test, or else one from the model cache *cache*.
     """
-    found = {"backend": backend.name, "device": device}
+    target = {"backend": backend.name, "device": device}
     test = self_test_of(backend, device)
     if test is not None:
         with test.file() as model:
-            return found | _Suite(backend, device, model, test).run()
+            return target | _Suite(backend, device, model, test).run()
     for _, model in installed_for(backend, device, cache):
-        return found | _Suite(backend, device, model, None).run()
+        return target | _Suite(backend, device, model, None).run()
     detail = "no installed model has a variant for it: run edgesdk models add FILE"
-    return found | {"model": "", "outcome": "not tested", "detail": detail, "checks": []}
+    return target | {"model": "", "outcome": "not tested", "detail": detail, "checks": []}
 
 
 class _Suite:
@@ -110,7 +110,7 @@ class _Suite:
 
     def submitted_inferences_get_their_own_outputs(self) -> None:
         tickets = [self.session.submit(inputs) for inputs in self._inputs]
-        self._expect([ticket.result(_PATIENCE_S) for ticket in tickets])
+        self._expect([ticket.result(_TIMEOUT_S) for ticket in tickets])
 
     def threads_get_their_own_outputs(self) -> None:
         rules.threads_get_their_own_outputs(self.session, self._inputs, self._check_outputs)
@@ -150,7 +150,7 @@ class _Suite:
 
 
 def _checked(rule: Callable[[], None]) -> dict[str, Any]:
-    found = {"name": rule.__name__.replace("_", " "), "passed": True, "detail": ""}
+    result = {"name": rule.__name__.replace("_", " "), "passed": True, "detail": ""}
     try:
         rule()
     except Exception as error:  # a faulty adapter may raise anything
@@ -159,5 +159,5 @@ def _checked(rule: Callable[[], None]) -> dict[str, Any]:
             if isinstance(error, rules.RuleViolation)
             else f"{type(error).__name__}: {error}"
         )
-        found |= {"passed": False, "detail": text, "log": getattr(error, "detail", "")}
-    return found
+        result |= {"passed": False, "detail": text, "log": getattr(error, "detail", "")}
+    return result

@@ -40,14 +40,24 @@ def examine(*, conformance: bool = False) -> dict[str, Any]:
     devices = {b["name"]: [d.name for d in b["devices"] if d.kind != "cpu"] for b in backends}
     cache = cache_directory(NodeConfig())
     trials = try_devices(devices, cache)
-    away = {b["name"]: f"{b['detail']}; next: {b['next_step']}" for b in backends if b["reason"]}
+    unavailable = {
+        b["name"]: f"{b['detail']}; next: {b['next_step']}" for b in backends if b["reason"]
+    }
     agreeing = {(t.backend, t.device) for t in trials if t.outcome == "agrees"}
     located = [(d.pci, (b["name"], d.name)) for b in backends for d in b["devices"] if d.pci]
-    places = dict(sorted(located, key=lambda one: one[1] in agreeing))
-    found = check_accelerators(Path("/"), away, devices, trials, places=places)
-    findings += [msgspec.structs.replace(one, area="accelerators") for one in found]
+    places = dict(sorted(located, key=lambda entry: entry[1] in agreeing))
+    checks = check_accelerators(Path("/"), unavailable, devices, trials, places=places)
+    findings += [msgspec.structs.replace(finding, area="accelerators") for finding in checks]
     vital = any(f.area in ("core", "capture") and f.state == "broken" for f in findings)
-    kept = ("backend", "device", "outcome", "detail", "milliseconds", "difference", "precision")
+    trial_fields = (
+        "backend",
+        "device",
+        "outcome",
+        "detail",
+        "milliseconds",
+        "difference",
+        "precision",
+    )
     document = {
         "schema": 1,
         "command": "doctor",
@@ -60,7 +70,7 @@ def examine(*, conformance: bool = False) -> dict[str, Any]:
         "ready": working and not vital,  # a model can run on frames here
         "backends": backends,
         "findings": findings,
-        "trials": [{"model": t.file, **{k: getattr(t, k) for k in kept}} for t in trials],
+        "trials": [{"model": t.file, **{k: getattr(t, k) for k in trial_fields}} for t in trials],
     }
     if conformance:
         document["conformance"] = [
@@ -81,17 +91,21 @@ def backend_checks(document: dict[str, Any]) -> list[Check]:
     for backend in document["backends"]:
         name, detail, step = backend["name"], backend["detail"], backend["next_step"]
         versions = [f"{part} {version}" for part, version in backend["versions"].items()]
-        together = ", ".join(versions) if len(versions) > 1 else ""
-        works = [d for d in backend["devices"] if d.kind == "cpu" or (name, d.name) in agreeing]
-        others = ", ".join(d.name for d in backend["devices"] if d not in works)
-        state: CheckState = "ok" if works else "limited" if others else "missing"
+        version_list = ", ".join(versions) if len(versions) > 1 else ""
+        working_devices = [
+            d for d in backend["devices"] if d.kind == "cpu" or (name, d.name) in agreeing
+        ]
+        others = ", ".join(d.name for d in backend["devices"] if d not in working_devices)
+        state: CheckState = "ok" if working_devices else "limited" if others else "missing"
         if backend["devices"]:
-            detail = together or backend["version"]
-            detail += " on " * bool(works) + ", ".join(f"{d.name} ({d.full_name})" for d in works)
+            detail = version_list or backend["version"]
+            detail += " on " * bool(working_devices) + ", ".join(
+                f"{d.name} ({d.full_name})" for d in working_devices
+            )
             detail += f"; unconfirmed, see accelerators: {others}" * bool(others)
             step = backend["warning"] if others else ""
         else:
-            detail = f"{together}: " * bool(together) + (detail or "no device found")
+            detail = f"{version_list}: " * bool(version_list) + (detail or "no device found")
         checks.append(Check(name, state, detail, step))
     return checks
 
@@ -99,18 +113,19 @@ def backend_checks(document: dict[str, Any]) -> list[Check]:
 def conformance_checks(document: dict[str, Any]) -> list[Check]:
     """Returns one check for each device that :func:`examine` ran the conformance checks on."""
     checks = []
-    for one in document.get("conformance", ()):
-        name, count = f"{one['backend']}:{one['device']}", len(one["checks"])
-        if one["outcome"] != "passed":
-            state: CheckState = "broken" if one["checks"] else "limited"
-            checks.append(Check(name, state, f"{one['outcome']}: {one['detail']}"))
+    for result in document.get("conformance", ()):
+        name, count = f"{result['backend']}:{result['device']}", len(result["checks"])
+        if result["outcome"] != "passed":
+            state: CheckState = "broken" if result["checks"] else "limited"
+            checks.append(Check(name, state, f"{result['outcome']}: {result['detail']}"))
             continue
         # Consistent results may still be wrong ones.
-        is_right = any("the cpu" in check["name"] for check in one["checks"]) or any(
-            (t["backend"], t["device"], t["outcome"]) == (one["backend"], one["device"], "agrees")
+        is_right = any("the cpu" in check["name"] for check in result["checks"]) or any(
+            (t["backend"], t["device"], t["outcome"])
+            == (result["backend"], result["device"], "agrees")
             for t in document["trials"]
         )
-        detail = f"{count} checks passed with {one['model']}"
+        detail = f"{count} checks passed with {result['model']}"
         detail += "" if is_right else "; agreement with the CPU is not confirmed"
         checks.append(Check(name, "ok" if is_right else "limited", detail))
     return checks
@@ -118,10 +133,15 @@ def conformance_checks(document: dict[str, Any]) -> list[Check]:
 
 def _describe(entry: BackendEntry) -> dict[str, Any]:
     """Describes a backend, its devices, and why it is not available."""
-    found = {"name": entry.name, "origin": entry.origin, **asdict(entry.probe()), "devices": []}
-    if found["available"] and entry.backend is not None:
+    description = {
+        "name": entry.name,
+        "origin": entry.origin,
+        **asdict(entry.probe()),
+        "devices": [],
+    }
+    if description["available"] and entry.backend is not None:
         try:
-            found["devices"] = list(entry.backend.devices())
+            description["devices"] = list(entry.backend.devices())
         except Exception as error:
-            found |= {"detail": f"its devices cannot be listed: {error}", "reason": "driver"}
-    return found
+            description |= {"detail": f"its devices cannot be listed: {error}", "reason": "driver"}
+    return description

@@ -25,7 +25,7 @@ from edgesdk.support.records import Check
 
 _FRAME_1080P = 1920 * 1080 * 3
 _RINGS_WANTED = 8 * 4 * _FRAME_1080P  # eight cameras of 1080p with four slots each
-_CLOCK_AT_LEAST = 1_767_225_600  # 2026-01-01: this version did not exist before
+_EARLIEST_PLAUSIBLE_TIME = 1_767_225_600  # 2026-01-01: this version did not exist before
 
 
 def check_machine(root: Path = Path("/"), now: float | None = None) -> list[Check]:
@@ -53,17 +53,17 @@ def check_machine(root: Path = Path("/"), now: float | None = None) -> list[Chec
     findings = []
     for area, check in checks:
         try:
-            found = list(check())
+            results = list(check())
         except Exception as error:
             detail = f"the check itself failed: {type(error).__name__}: {error}"
-            found = [Check("check", "broken", detail, "report it as a bug")]
-        findings += [replace(one, area=area) for one in found]
+            results = [Check("check", "broken", detail, "report it as a bug")]
+        findings += [replace(finding, area=area) for finding in results]
     return findings
 
 
-def _usable(name: str, good: bool, detail: str, step: str) -> Check:
-    """Returns the check for an installed component. *step* is the remedy if it is not *good*."""
-    return Check(name, "ok" if good else "limited", detail, "" if good else step)
+def _usable(name: str, is_ok: bool, detail: str, step: str) -> Check:
+    """Returns the check for an installed component. *step* is the remedy if it is not *is_ok*."""
+    return Check(name, "ok" if is_ok else "limited", detail, "" if is_ok else step)
 
 
 def _core() -> Iterator[Check]:
@@ -77,10 +77,10 @@ def _core() -> Iterator[Check]:
         frame = np.arange(48, dtype=np.uint8)
         with RingWriter(name, slot_bytes=4096) as writer, RingReader(name) as reader:
             writer.publish(frame, FrameProperties(4, 4, PixelFormat.BGR, 12, now, time.time_ns()))
-            (taken,) = reader.take()
-            if not np.array_equal(taken.data, frame):
+            (ring_frame,) = reader.take()
+            if not np.array_equal(ring_frame.data, frame):
                 raise RuntimeError("a frame came back changed")
-            taken.release()
+            ring_frame.release()
     except Exception as error:
         step = "reinstall edgesdk from its source directory or wheel, not by package name: "
         step += "pip install --force-reinstall --no-deps PATH"
@@ -103,7 +103,7 @@ def _shared_memory(root: Path) -> Iterator[Check]:
 
 def _clock(now: float) -> Iterator[Check]:
     stamp = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(now))
-    if now < _CLOCK_AT_LEAST:
+    if now < _EARLIEST_PLAUSIBLE_TIME:
         step = "set the clock or start an NTP client: results have UTC timestamps"
         yield Check("clock", "broken", f"{stamp}, which is in the past", step)
     else:
@@ -117,12 +117,12 @@ def _video() -> Iterator[Check]:
     except Exception as error:
         yield Check("PyAV", "broken", f"cannot be imported: {error}", step)
         return
-    lacking = [codec for codec in ("h264", "hevc", "mjpeg") if codec not in av.codecs_available]
-    decodes = f"cannot decode {', '.join(lacking)}" if lacking else "decodes H.264, H.265, MJPEG"
-    yield _usable("PyAV", not lacking, f"{av.__version__}, {decodes}", step)
+    missing = [codec for codec in ("h264", "hevc", "mjpeg") if codec not in av.codecs_available]
+    decodes = f"cannot decode {', '.join(missing)}" if missing else "decodes H.264, H.265, MJPEG"
+    yield _usable("PyAV", not missing, f"{av.__version__}, {decodes}", step)
     if "libx264" in av.codecs_available:
-        found = _decodes() or "software: no hardware video decoder found"
-        yield Check("decode", "ok", f'"auto" is {found}')
+        decoders = _decodes() or "software: no hardware video decoder found"
+        yield Check("decode", "ok", f'"auto" is {decoders}')
 
 
 def _decodes() -> str:
@@ -170,11 +170,11 @@ def _gstreamer() -> Iterator[Check]:
 
 
 def _clients() -> Iterator[Check]:
-    for name, there, step in (
+    for name, is_installed, step in (
         ("pip", find_spec("pip") is not None, "python -m ensurepip"),
         ("npm", shutil.which("npm") is not None, "apt install npm"),
     ):
-        if there:
+        if is_installed:
             yield Check(name, "ok", "pulls models")
         else:
             detail = f"models that are published through {name} cannot be pulled"
@@ -203,10 +203,10 @@ def _cache() -> Iterator[Check]:
 
 def _cluster() -> Iterator[Check]:
     """Connects two nodes of a temporary cluster within this process."""
-    lacking = [name for name in ("cryptography", "zeroconf") if find_spec(name) is None]
-    if lacking:
-        detail = f"{', '.join(lacking)} not installed: this machine cannot join a cluster"
-        yield Check("two nodes", "missing", detail, f"pip install {' '.join(lacking)}")
+    missing = [name for name in ("cryptography", "zeroconf") if find_spec(name) is None]
+    if missing:
+        detail = f"{', '.join(missing)} not installed: this machine cannot join a cluster"
+        yield Check("two nodes", "missing", detail, f"pip install {' '.join(missing)}")
         return
     from edgesdk.cluster.diagnosis import check_two_nodes
     from edgesdk.errors import ClusterError
@@ -245,16 +245,16 @@ def _pool() -> Iterator[Check]:
 
 def _extras() -> Iterator[Check]:
     web = {"starlette": "starlette", "uvicorn": "uvicorn", "prometheus_client": "prometheus-client"}
-    for extra, packages, gives in (
+    for extra, packages, purpose in (
         ("web", web, "web UI, previews and metrics"),
         ("mqtt", {"paho": "paho-mqtt"}, "MQTT sinks"),
     ):
-        lacking = [package for module, package in packages.items() if find_spec(module) is None]
-        if lacking:
-            detail = f"{gives}: {', '.join(lacking)} not installed"
-            yield Check(extra, "missing", detail, f"pip install {' '.join(lacking)}")
+        missing = [package for module, package in packages.items() if find_spec(module) is None]
+        if missing:
+            detail = f"{purpose}: {', '.join(missing)} not installed"
+            yield Check(extra, "missing", detail, f"pip install {' '.join(missing)}")
         else:
-            yield Check(extra, "ok", gives)
+            yield Check(extra, "ok", purpose)
 
 
 def _impostors() -> Iterator[Check]:
@@ -269,9 +269,9 @@ def _impostors() -> Iterator[Check]:
     names = ("opencv-python", "opencv-contrib-python", "opencv-python-headless")
     rivals = [name for name in names if _installed(name)]
     if rivals:
-        wanted = "opencv-contrib-python-headless"
-        detail = f"{', '.join(rivals)}: writes the same files as {wanted}"
-        step = f"pip uninstall {' '.join(rivals)}, then pip install --force-reinstall {wanted}"
+        expected = "opencv-contrib-python-headless"
+        detail = f"{', '.join(rivals)}: writes the same files as {expected}"
+        step = f"pip uninstall {' '.join(rivals)}, then pip install --force-reinstall {expected}"
         yield Check("opencv", "limited", detail, step)
 
 

@@ -24,8 +24,8 @@ def try_devices(devices: Mapping[str, Sequence[str]], cache: Path) -> list[Verif
     installed in the model cache *cache*. A device without any suitable model has no result.
     """
     trials: list[VerifyResult] = []
-    for name, mine in devices.items():
-        for device in mine:
+    for name, backend_devices in devices.items():
+        for device in backend_devices:
             trials += _try(get_backend(name), device, cache)
     return trials
 
@@ -43,11 +43,13 @@ def installed_for(
     """
     from edgesdk.models import ModelRegistry
 
-    able = {backend.name, *getattr(backend, "runs_variants_of", ())}
+    runnable_backends = {backend.name, *getattr(backend, "runs_variants_of", ())}
     cards = [entry.card for entry in ModelRegistry(cache).list() if entry.card is not None]
     for card in sorted(cards, key=lambda card: -len(card.variants)):
-        mine = (v for v in card.variants if able & set(v.backends) and card.is_present(v))
-        files = (file for file in map(card.model_file, mine) if backend.supports(file, device))
+        variants = (
+            v for v in card.variants if runnable_backends & set(v.backends) and card.is_present(v)
+        )
+        files = (file for file in map(card.model_file, variants) if backend.supports(file, device))
         if (file := next(files, None)) is not None:
             yield card, file
 

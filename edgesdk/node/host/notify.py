@@ -19,16 +19,16 @@ class ServiceManager:
             self.watchdog_s = int(text) / 1e6
 
     def ready(self) -> None:
-        self._tell("READY=1")
+        self._notify("READY=1")
 
     def reloading(self) -> None:
-        self._tell(f"RELOADING=1\nMONOTONIC_USEC={time.monotonic_ns() // 1000}")
+        self._notify(f"RELOADING=1\nMONOTONIC_USEC={time.monotonic_ns() // 1000}")
 
     def stopping(self) -> None:
-        self._tell("STOPPING=1")
+        self._notify("STOPPING=1")
 
-    def says(self, status: str) -> None:
-        self._tell(f"STATUS={' '.join(status.split())[:500]}")
+    def set_status(self, status: str) -> None:
+        self._notify(f"STATUS={' '.join(status.split())[:500]}")
 
     def alive(self) -> None:
         """Resets systemd's watchdog. Call it more often than every ``watchdog_s`` while all is
@@ -36,9 +36,9 @@ class ServiceManager:
         now = time.monotonic()
         if self.watchdog_s and now >= self._next:
             self._next = now + self.watchdog_s / 3
-            self._tell("WATCHDOG=1")
+            self._notify("WATCHDOG=1")
 
-    def _tell(self, state: str) -> None:
+    def _notify(self, state: str) -> None:
         if not self._address:
             return
         address = "\0" + self._address[1:] if self._address[0] == "@" else self._address

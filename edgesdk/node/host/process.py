@@ -104,12 +104,14 @@ class NodeProcess:
         if self._child is not None:
             return self._child.pid if self._child.poll() is None else None
         try:
-            known = msgspec.json.decode(self._identity.read_bytes(), type=_Identity)
+            identity = msgspec.json.decode(self._identity.read_bytes(), type=_Identity)
         except (OSError, msgspec.DecodeError):
             return self._unrecorded()
-        stat = _stat(known.pid)
+        stat = _stat(identity.pid)
         return (
-            known.pid if stat and (stat.started, _boot()) == (known.started, known.boot) else None
+            identity.pid
+            if stat and (stat.started, _boot()) == (identity.started, identity.boot)
+            else None
         )
 
     @property
@@ -127,8 +129,8 @@ class NodeProcess:
         if pid is None or self._identity.exists():
             return None
         # A node of release 9540f5f writes no status file, and has only this line in its log.
-        words = self.log_end(4 * _LOG_END).partition("previews: ")[2].split()
-        return words[0] if words and words[0].startswith("http://127.0.0.1:") else None
+        tokens = self.log_end(4 * _LOG_END).partition("previews: ")[2].split()
+        return tokens[0] if tokens and tokens[0].startswith("http://127.0.0.1:") else None
 
     def pids(self) -> list[int]:
         """Returns the main process and then its descendants; nothing if it is not running."""
@@ -137,10 +139,10 @@ class NodeProcess:
         children: dict[int, list[int]] = {}
         for pid, stat in _processes().items():
             children.setdefault(stat.parent, []).append(pid)
-        found = [main]
-        for pid in found:
-            found += children.pop(pid, ())
-        return [main, *sorted(found[1:])]
+        tree = [main]
+        for pid in tree:
+            tree += children.pop(pid, ())
+        return [main, *sorted(tree[1:])]
 
     def terminate(self) -> None:
         """Asks the node to stop, once: a second SIGTERM would discard its last results."""
@@ -155,10 +157,10 @@ class NodeProcess:
         for pid in self.pids():
             _signal(pid, signal.SIGKILL)
 
-    def log_end(self, most: int = _LOG_END) -> str:
-        """Returns the last *most* bytes of the log, which may contain camera addresses."""
+    def log_end(self, max_bytes: int = _LOG_END) -> str:
+        """Returns the last *max_bytes* bytes of the log, which may contain camera addresses."""
         with suppress(OSError), self.log.open("rb") as log:
-            log.seek(max(0, log.seek(0, os.SEEK_END) - most))
+            log.seek(max(0, log.seek(0, os.SEEK_END) - max_bytes))
             return log.read().decode(errors="replace")
         return ""
 
@@ -176,20 +178,20 @@ class NodeProcess:
 
         The working directory alone proves nothing: an administrator's shell may have it too.
         """
-        here = os.path.realpath(self.folder)
+        own_folder = os.path.realpath(self.folder)
         for pid, stat in _processes().items():
             with suppress(OSError):
-                if stat.session == pid and os.readlink(f"/proc/{pid}/cwd") == here:
-                    words = Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
-                    if words[1:5] in _JOB_COMMANDS or words[1:6] in _JOB_COMMANDS:
+                if stat.session == pid and os.readlink(f"/proc/{pid}/cwd") == own_folder:
+                    arguments = Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
+                    if arguments[1:5] in _JOB_COMMANDS or arguments[1:6] in _JOB_COMMANDS:
                         return pid
         return None
 
 
 _JOB_COMMANDS = [
-    [b"-m", module, *words]
+    [b"-m", module, *arguments]
     for module in (b"edgesdk", b"edgesdk.cli.entry")
-    for words in ((b"run", b"--config", b"node.toml"), (b"manage", b"plan.toml"))
+    for arguments in ((b"run", b"--config", b"node.toml"), (b"manage", b"plan.toml"))
 ]
 
 

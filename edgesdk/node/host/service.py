@@ -128,9 +128,13 @@ def service_unit(command: str, file: Path, config: Config) -> str:
         if os.environ.get(name)
     ]
     # Applications name model cards relative to the working directory. This setting takes no quotes.
-    here = os.getcwd().replace("%", "%%")
-    if command == "agent" and here.isprintable() and not here.endswith("\\"):
-        settings.append(f"WorkingDirectory=-{here}")
+    working_directory = os.getcwd().replace("%", "%%")
+    if (
+        command == "agent"
+        and working_directory.isprintable()
+        and not working_directory.endswith("\\")
+    ):
+        settings.append(f"WorkingDirectory=-{working_directory}")
     for folder in folders:
         settings += _recreating(folder.resolve())
     return render_unit(
@@ -180,5 +184,7 @@ def _device_groups() -> list[str]:
     """Returns the groups of present devices, and the usual ones for devices plugged in later."""
     devices = [device for pattern in _DEVICES for device in glob(f"/dev/{pattern}")]
     owners = {os.stat(device).st_gid for device in devices if os.path.exists(device)} - {0}
-    usual = (*DEVICE_GROUPS, "apex")
-    return sorted({g.gr_name for g in grp.getgrall() if g.gr_gid in owners or g.gr_name in usual})
+    default_groups = (*DEVICE_GROUPS, "apex")
+    return sorted(
+        {g.gr_name for g in grp.getgrall() if g.gr_gid in owners or g.gr_name in default_groups}
+    )

@@ -24,12 +24,12 @@ def at_rate(apps: Sequence[str], fps: float | None) -> Sequence[Application[Any]
     return [load_application(app).at_rate(fps) for app in apps]
 
 
-def named_cameras(given: Sequence[str]) -> dict[str, str]:
+def named_cameras(options: Sequence[str]) -> dict[str, str]:
     """Parses the ``--camera`` options into names and URIs. Raises UsageError."""
     from edgesdk.support.redaction import redact_url
 
-    found: dict[str, str] = {}
-    for text in given:
+    uris: dict[str, str] = {}
+    for text in options:
         name, equals, uri = text.partition("=")
         if not equals or not uri or "://" in name:
             raise UsageError(
@@ -41,18 +41,18 @@ def named_cameras(given: Sequence[str]) -> dict[str, str]:
                 f"digits, '.', '_' and '-', beginning with a letter or digit, such as "
                 f"{_possible_name(name)!r}"
             )
-        if name in found:
+        if name in uris:
             raise UsageError(f"--camera {name}: two cameras have this name; rename one")
-        found[name] = uri
-    return found
+        uris[name] = uri
+    return uris
 
 
 def _possible_name(text: str) -> str:
     """Suggests a valid camera name for *text*, such as ``Haustuer-links``."""
     for letter, written in {"ä": "ae", "ö": "oe", "ü": "ue", "ß": "ss"}.items():
         text = text.replace(letter, written).replace(letter.upper(), written.capitalize())
-    plain = unicodedata.normalize("NFKD", text).encode("ascii", "ignore").decode()
-    return re.sub(r"[^A-Za-z0-9._]+", "-", plain).strip("-._")[:64] or "camera-1"
+    ascii_text = unicodedata.normalize("NFKD", text).encode("ascii", "ignore").decode()
+    return re.sub(r"[^A-Za-z0-9._]+", "-", ascii_text).strip("-._")[:64] or "camera-1"
 
 
 def run_settings(

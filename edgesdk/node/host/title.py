@@ -20,21 +20,24 @@ def conceal_arguments() -> None:
         stat = (_PROC / "stat").read_text(errors="replace")
         fields = stat[stat.rindex(")") + 2 :].split()
         start, end = int(fields[_ARG_START]), int(fields[_ARG_END])
-        shown = (_PROC / "cmdline").read_bytes()
-        if not start or len(shown) != end - start:
+        command_line = (_PROC / "cmdline").read_bytes()
+        if not start or len(command_line) != end - start:
             return
-        words = [_concealed(word.decode(errors="surrogateescape")) for word in shown.split(b"\0")]
-        concealed = "\0".join(words).encode(errors="surrogateescape")
+        arguments = [
+            _concealed(argument.decode(errors="surrogateescape"))
+            for argument in command_line.split(b"\0")
+        ]
+        concealed = "\0".join(arguments).encode(errors="surrogateescape")
         # The last byte must stay zero, or the kernel would read on into the environment.
-        concealed = concealed[: len(shown) - 1].ljust(len(shown), b"\0")
+        concealed = concealed[: len(command_line) - 1].ljust(len(command_line), b"\0")
         ctypes.memmove(start, concealed, len(concealed))
 
 
-def _concealed(word: str) -> str:
+def _concealed(argument: str) -> str:
     from edgesdk.support.redaction import redact, redact_url
 
     # A URL extends to the end of the argument, whatever characters its password contains.
-    name, equals, url = word.partition("=")
+    name, equals, url = argument.partition("=")
     if equals and "://" in url and "://" not in name:
         return f"{redact(name)}={redact_url(url)}"
-    return redact_url(word) if "://" in word else redact(word)
+    return redact_url(argument) if "://" in argument else redact(argument)

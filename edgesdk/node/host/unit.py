@@ -115,9 +115,9 @@ def example_unit() -> str:
     )
 
 
-def quoted(word: str) -> str:
-    """Quotes *word* for a systemd unit file."""
-    escaped = word.replace("\\", "\\\\").replace('"', '\\"').replace("%", "%%")
+def quoted(argument: str) -> str:
+    """Quotes *argument* for a systemd unit file."""
+    escaped = argument.replace("\\", "\\\\").replace('"', '\\"').replace("%", "%%")
     return f'"{escaped}"'
 
 

@@ -69,7 +69,7 @@ class AccessGuard:
 
     async def _admits(self, request: HTTPConnection) -> bool:
         presented = bearer_token(request), request.cookies.get(_cookie(request))
-        if any(is_token(one, self._access.token) for one in presented):
+        if any(is_token(token, self._access.token) for token in presented):
             return True
         if self._access.token_required():
             return False
@@ -92,12 +92,12 @@ def _cookie(request: HTTPConnection) -> str:
 
 
 async def _is_own_user(scope: Scope) -> bool:
-    known = scope.get("state", {}).get(CONNECTION_STATE, {})
-    if known.get("user") is None and scope.get("client") and scope.get("server"):
-        known["user"] = await run_in_threadpool(
+    connection = scope.get("state", {}).get(CONNECTION_STATE, {})
+    if connection.get("user") is None and scope.get("client") and scope.get("server"):
+        connection["user"] = await run_in_threadpool(
             user_of_connection, scope["client"], scope["server"]
         )
-    return known.get("user") in (0, os.geteuid())
+    return connection.get("user") in (0, os.geteuid())
 
 
 def user_of_connection(client: Endpoint, server: Endpoint) -> int | None:

@@ -10,11 +10,11 @@ from starlette.types import ASGIApp
 
 from edgesdk.node.web.access import AccessGuard, WebAccess
 from edgesdk.node.web.cluster import cluster_routes
-from edgesdk.node.web.history import past_routes
+from edgesdk.node.web.history import history_routes
 from edgesdk.node.web.monitoring import monitoring_routes
 from edgesdk.node.web.preview import PreviewHub, TooManyViewers
 from edgesdk.node.web.routing import application, json_response, page_routes
-from edgesdk.support.snapshot import ClusterView, NodeView, PastView, PoolDocument
+from edgesdk.support.snapshot import ClusterView, HistoryView, NodeView, PoolDocument
 from edgesdk.support.web.guard import HostGuard
 
 
@@ -22,12 +22,12 @@ def make_app(
     view: NodeView,
     hub: PreviewHub,
     host: str,
-    past: PastView | None = None,
+    history: HistoryView | None = None,
     *,
     access: WebAccess | None = None,
     cluster: ClusterView | None = None,
 ) -> ASGIApp:
-    """Creates the ASGI application that serves *view* and the recordings in *past*.
+    """Creates the ASGI application that serves *view* and the recordings in *history*.
 
     *access* decides which clients are admitted. The default is this process's user and root.
     """
@@ -35,11 +35,11 @@ def make_app(
         Middleware(HostGuard, names=[host]),
         Middleware(AccessGuard, access=access or WebAccess()),
     ]
-    return application(node_routes(view, hub, past, cluster), guards)
+    return application(node_routes(view, hub, history, cluster), guards)
 
 
 def node_routes(
-    view: NodeView, hub: PreviewHub, past: PastView | None, cluster: ClusterView | None
+    view: NodeView, hub: PreviewHub, history: HistoryView | None, cluster: ClusterView | None
 ) -> list[Route]:
     """Returns the routes of the web UI, which the caller must guard."""
 
@@ -49,11 +49,13 @@ def node_routes(
         client's account if it has signed in.
         """
         now = view.snapshot()
-        found = {}
+        cameras = {}
         for name, camera in now.cameras.items():
-            counts = {app: on.cameras.get(name) for app, on in now.applications.items()}
-            there = {app: count for app, count in counts.items() if count is not None}
-            found[name] = {"camera": camera, "applications": there}
+            counts = {
+                app: app_summary.cameras.get(name) for app, app_summary in now.applications.items()
+            }
+            by_app = {app: count for app, count in counts.items() if count is not None}
+            cameras[name] = {"camera": camera, "applications": by_app}
         return json_response(
             {
                 "schema": 1,
@@ -61,11 +63,11 @@ def node_routes(
                 "version": now.version,
                 "seconds": round(now.seconds, 3),
                 "ready": now.ready,
-                "cameras": found,
+                "cameras": cameras,
                 "health": now.health,
                 "devices": now.devices,
                 "sinks": now.sinks,
-                "past": past is not None and past.has_history,
+                "past": history is not None and history.has_history,
                 "account": request.scope.get("user"),
             }
         )
@@ -94,10 +96,10 @@ def node_routes(
         try:
             if kind == "mjpg":
                 return hub.stream(name, large=large, regions=regions)
-            picture = await hub.still(name, large=large, regions=regions)
-            if not picture:
+            jpeg = await hub.snapshot(name, large=large, regions=regions)
+            if not jpeg:
                 return PlainTextResponse("no frame has been received yet\n", 503)
-            return Response(picture, media_type="image/jpeg")
+            return Response(jpeg, media_type="image/jpeg")
         except TooManyViewers as error:
             return PlainTextResponse(f"{error}\n", 503, headers={"Retry-After": "10"})
 
@@ -107,6 +109,6 @@ def node_routes(
         Route("/cameras", cameras),
         Route("/pool", pool),
         Route("/preview/{name}.{kind}", preview),
-        *(() if past is None else past_routes(past)),
+        *(() if history is None else history_routes(history)),
         *(() if cluster is None else cluster_routes(cluster)),
     ]

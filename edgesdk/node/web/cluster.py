@@ -40,10 +40,10 @@ def cluster_routes(cluster: ClusterView) -> list[Route]:
     async def _diagnosis(request: Request, *, start: bool) -> Response:
         node, camera = request.path_params["node"], request.path_params["camera"]
         try:
-            found = await run_in_threadpool(cluster.diagnosis, node, camera, start=start)
+            diagnosis = await run_in_threadpool(cluster.diagnosis, node, camera, start=start)
         except EdgeError as error:
             return PlainTextResponse(f"{error}\n", 400)
-        return json_response(found)
+        return json_response(diagnosis)
 
     return [
         Route("/cluster/activity", activity),

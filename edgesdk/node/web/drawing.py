@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 from edgesdk.support.snapshot import PreviewFrame, PreviewShape
 from edgesdk.values import Detections
 
-_LEAST_SIDE = 640
+_MIN_SIDE = 640
 _QUALITY = 80
 _BOXES = 200
 _FONT = cv2.FONT_HERSHEY_SIMPLEX
@@ -23,25 +23,25 @@ _SHAPE = (255, 200, 60)
 _REGION = (120, 255, 120)
 _DARK = (20, 20, 20)
 
-Picture = NDArray[np.uint8]
+Canvas = NDArray[np.uint8]
 Colour = tuple[int, int, int]
 
 
-def draw(frame: PreviewFrame, most_width: int = 960, *, regions: bool = False) -> bytes:
+def draw(frame: PreviewFrame, max_width: int = 960, *, regions: bool = False) -> bytes:
     """Draws *frame* with its bounding boxes, labels and track ids, and returns a JPEG.
 
-    It is at most *most_width* pixels wide; a small one is enlarged, so that labels do not cover it.
+    It is at most *max_width* pixels wide; a small one is enlarged, so that labels do not cover it.
     *regions* adds the outlines of the regions that detectors examined.
     """
     height, width = frame.pixels.shape[:2]
-    scale = min(max(1.0, _LEAST_SIDE / max(1, width, height)), most_width / max(1, width))
+    scale = min(max(1.0, _MIN_SIDE / max(1, width, height)), max_width / max(1, width))
     size = (max(1, round(width * scale)), max(1, round(height * scale)))
-    picture = cv2.resize(
+    resized = cv2.resize(
         frame.pixels, size, interpolation=cv2.INTER_AREA if scale < 1 else cv2.INTER_CUBIC
     )
-    if picture.ndim == 2:
-        picture = cv2.cvtColor(picture, cv2.COLOR_GRAY2BGR)
-    canvas = np.ascontiguousarray(picture, np.uint8)
+    if resized.ndim == 2:
+        resized = cv2.cvtColor(resized, cv2.COLOR_GRAY2BGR)
+    canvas = np.ascontiguousarray(resized, np.uint8)
     if canvas is frame.pixels:  # a resize to the same size may hand back its input
         canvas = canvas.copy()
     for examined in frame.regions if regions else ():
@@ -61,7 +61,7 @@ def placeholder(text: str) -> bytes:
     return _encode(canvas)
 
 
-def _draw_shape(canvas: Picture, shape: PreviewShape, measured: Mapping[str, Any]) -> None:
+def _draw_shape(canvas: Canvas, shape: PreviewShape, measured: Mapping[str, Any]) -> None:
     height, width = canvas.shape[:2]
     points = np.asarray(shape.points, np.float64) * (width, height)
     corners = points.round().astype(np.int32)
@@ -74,12 +74,12 @@ def _draw_shape(canvas: Picture, shape: PreviewShape, measured: Mapping[str, Any
         if shape.is_line:
             _draw_arrow(canvas, points, colour, thickness)
     x, y = points.mean(axis=0) if shape.is_line else points[points[:, 1].argmin()]
-    words = [_measured(name, measured.get(name)) for name in shape.outputs]
-    if words:
-        _draw_label(canvas, "   ".join(words), round(x) + 8, round(y) - 4, _SHAPE)
+    captions = [_measured(name, measured.get(name)) for name in shape.outputs]
+    if captions:
+        _draw_label(canvas, "   ".join(captions), round(x) + 8, round(y) - 4, _SHAPE)
 
 
-def _draw_arrow(canvas: Picture, line: NDArray[np.float64], colour: Colour, thickness: int) -> None:
+def _draw_arrow(canvas: Canvas, line: NDArray[np.float64], colour: Colour, thickness: int) -> None:
     """Shows which way a crossing counts as ``in``: from the line's left to its right."""
     (x1, y1), (x2, y2) = line
     length = float(np.hypot(x2 - x1, y2 - y1))
@@ -102,7 +102,7 @@ def _measured(output: str, value: Any) -> str:
     return "  ".join([output.partition(".")[2], *numbers])
 
 
-def _draw_regions(canvas: Picture, regions: Detections, scale: float) -> None:
+def _draw_regions(canvas: Canvas, regions: Detections, scale: float) -> None:
     corners = (regions.boxes * scale).round().astype(int).tolist()
     for (x1, y1, x2, y2), kind in zip(corners, regions.labels, strict=True):
         if kind != "frame":
@@ -110,7 +110,7 @@ def _draw_regions(canvas: Picture, regions: Detections, scale: float) -> None:
             _draw_label(canvas, kind, x1, y2, _REGION)
 
 
-def _draw_boxes(canvas: Picture, detections: Detections, scale: float) -> None:
+def _draw_boxes(canvas: Canvas, detections: Detections, scale: float) -> None:
     # Huge or NaN coordinates would overflow OpenCV's 32-bit integers.
     limit = 2.0 * max(canvas.shape[:2])
     boxes = np.nan_to_num(detections.boxes[:_BOXES] * scale, nan=0.0, posinf=limit, neginf=-limit)
@@ -119,21 +119,21 @@ def _draw_boxes(canvas: Picture, detections: Detections, scale: float) -> None:
         track = None if detections.track_ids is None else int(detections.track_ids[row])
         label = detections.labels[row]
         colour = _colour(label if track is None else track)
-        words = f"{label} {detections.scores[row]:.2f}" if track is None else f"{label} #{track}"
+        caption = f"{label} {detections.scores[row]:.2f}" if track is None else f"{label} #{track}"
         cv2.rectangle(canvas, (x1, y1), (x2, y2), colour, 2, cv2.LINE_AA)
-        _draw_label(canvas, words, x1, y1, colour)
+        _draw_label(canvas, caption, x1, y1, colour)
 
 
-def _draw_label(canvas: Picture, words: str, x: int, y: int, colour: Colour) -> None:
-    words = words.encode("ascii", "replace").decode()  # the font is ASCII only
-    (width, height), below = cv2.getTextSize(words, _FONT, 0.45, 1)
+def _draw_label(canvas: Canvas, caption: str, x: int, y: int, colour: Colour) -> None:
+    caption = caption.encode("ascii", "replace").decode()  # the font is ASCII only
+    (width, height), below = cv2.getTextSize(caption, _FONT, 0.45, 1)
     x = max(0, min(x, canvas.shape[1] - width - 6))
     top = y - height - below - 4
     if top < 0:
         top = max(0, y)
     cv2.rectangle(canvas, (x, top), (x + width + 6, top + height + below + 4), colour, cv2.FILLED)
     place = (x + 3, top + height + 2)
-    cv2.putText(canvas, words, place, _FONT, 0.45, _DARK, 1, cv2.LINE_AA)
+    cv2.putText(canvas, caption, place, _FONT, 0.45, _DARK, 1, cv2.LINE_AA)
 
 
 @lru_cache(maxsize=1024)
@@ -144,7 +144,7 @@ def _colour(key: str | int) -> Colour:
     return round(blue * 255), round(green * 255), round(red * 255)
 
 
-def _encode(canvas: Picture) -> bytes:
+def _encode(canvas: Canvas) -> bytes:
     done, data = cv2.imencode(".jpg", canvas, (cv2.IMWRITE_JPEG_QUALITY, _QUALITY))
     if not done:
         raise ValueError(f"cannot encode an image of {canvas.shape[1]}x{canvas.shape[0]}")

@@ -14,11 +14,11 @@ from edgesdk.node.web.history_clips import clip_routes
 from edgesdk.node.web.history_events import event_routes
 from edgesdk.node.web.history_requests import ask_node, csv_download, posted, reporting, time_ms
 from edgesdk.node.web.routing import json_response
-from edgesdk.support.snapshot import PastView
+from edgesdk.support.snapshot import HistoryView
 
 
-def past_routes(past: PastView) -> list[Route]:
-    """Returns the routes under ``/past/``, which serve the recordings in *past*.
+def history_routes(history: HistoryView) -> list[Route]:
+    """Returns the routes under ``/past/``, which serve the recordings in *history*.
 
     Times in URLs are milliseconds since the Unix epoch, and ``node=`` names a peer to ask instead.
     Requests that modify data or are expensive must be JSON POSTs, which a page on another origin
@@ -34,38 +34,38 @@ def past_routes(past: PastView) -> list[Route]:
         start, end = time_ms(request, "from"), time_ms(request, "to")
         if start is None or end is None or start >= end:
             return PlainTextResponse("expected from= and to= in milliseconds\n", 400)
-        return json_response(await ask_node(past, request, "timeline", at=start, until=end))
+        return json_response(await ask_node(history, request, "timeline", at=start, until=end))
 
     @reporting
-    async def picture(request: Request) -> Response:
+    async def image(request: Request) -> Response:
         """Returns the recorded frame nearest to ``at`` (milliseconds since the Unix epoch) as a
         JPEG, or status 404 if there is none. ``node=`` names a peer.
         """
-        jpeg = await ask_node(past, request, "image", **request.path_params)
+        jpeg = await ask_node(history, request, "image", **request.path_params)
         if not isinstance(jpeg, bytes):
             return PlainTextResponse("no frame is recorded at that time\n", 404)
         return Response(jpeg, media_type="image/jpeg")
 
     @reporting
-    async def moment(request: Request) -> Response:
+    async def frame_outputs(request: Request) -> Response:
         """Returns each operator's stored output for the frame nearest to ``at`` (milliseconds since
         the Unix epoch), or status 404 if there is none. ``note`` says why the outputs cannot be
         read. Track ids are those of a short replay; ``boxes`` has the stored ones. ``node=`` names
         a peer.
         """
-        found = await ask_node(past, request, "moment", **request.path_params)
-        if found is None:
+        reply = await ask_node(history, request, "moment", **request.path_params)
+        if reply is None:
             return PlainTextResponse("no video is recorded for that camera\n", 404)
-        return json_response(found)
+        return json_response(reply)
 
     @reporting
-    async def why(request: Request) -> Response:
+    async def trace(request: Request) -> Response:
         """Returns what each operator did with an object, as ``edgesdk why`` does. The JSON body has
         ``camera``, ``at`` (milliseconds since the Unix epoch) and ``place`` (x and y as fractions
         of the frame). ``node=`` names a peer.
         """
         body = msgspec.json.decode(await posted(request), type=dict[str, Any])
-        return json_response(await ask_node(past, request, "why", **body))
+        return json_response(await ask_node(history, request, "why", **body))
 
     @reporting
     async def judge(request: Request) -> Response:
@@ -74,7 +74,7 @@ def past_routes(past: PastView) -> list[Route]:
         a ``label``, a ``box`` (x1, y1, x2, y2 as fractions of the frame) and, optionally, the
         ``operator`` that made the detection.
         """
-        await run_in_threadpool(past.judge, await posted(request))
+        await run_in_threadpool(history.judge, await posted(request))
         return json_response(None)
 
     @reporting
@@ -84,28 +84,30 @@ def past_routes(past: PastView) -> list[Route]:
         at most 16 KB.
         """
         sql = msgspec.json.decode(await posted(request), type=str)
-        return json_response(await run_in_threadpool(past.query, sql))
+        return json_response(await run_in_threadpool(history.query, sql))
 
     @reporting
     async def query_csv(request: Request) -> Response:
         """Runs a query as ``/past/query`` does, and returns its rows as CSV for spreadsheets."""
         sql = msgspec.json.decode(await posted(request), type=str)
-        return csv_download("query.csv", await run_in_threadpool(past.call, "csv", {"sql": sql}))
+        return csv_download("query.csv", await run_in_threadpool(history.call, "csv", {"sql": sql}))
 
     @reporting
     async def export(request: Request) -> Response:
         """Returns all annotations and their images as a ZIP archive in COCO format."""
-        made = await run_in_threadpool(past.export)
+        archive = await run_in_threadpool(history.export)
         name = 'attachment; filename="verdicts-coco.zip"'
-        return Response(made, media_type="application/zip", headers={"Content-Disposition": name})
+        return Response(
+            archive, media_type="application/zip", headers={"Content-Disposition": name}
+        )
 
     return [
-        *event_routes(past),
-        *clip_routes(past),
+        *event_routes(history),
+        *clip_routes(history),
         Route("/past/timeline", timeline),
-        Route("/past/{camera}/{at:int}.jpg", picture),
-        Route("/past/{camera}/{at:int}.json", moment),
-        Route("/past/why", why, methods=["POST"]),
+        Route("/past/{camera}/{at:int}.jpg", image),
+        Route("/past/{camera}/{at:int}.json", frame_outputs),
+        Route("/past/why", trace, methods=["POST"]),
         Route("/past/verdicts", judge, methods=["POST"]),
         Route("/past/verdicts.zip", export),
         Route("/past/query", query, methods=["POST"]),

@@ -16,7 +16,7 @@ from starlette.types import Send
 from edgesdk.errors import EdgeError, HistoryError
 from edgesdk.node.web.history_requests import ask_node, posted, reporting, time_ms
 from edgesdk.node.web.routing import json_response
-from edgesdk.support.snapshot import PastView
+from edgesdk.support.snapshot import HistoryView
 
 _log = logging.getLogger("edgesdk.node.web")
 
@@ -40,8 +40,8 @@ class _ClipResponse(StreamingResponse):
             _log.warning("a clip was not sent completely: %s", error)
 
 
-def clip_routes(past: PastView) -> list[Route]:
-    """Returns the routes that cut and serve clips of *past* and of its peers."""
+def clip_routes(history: HistoryView) -> list[Route]:
+    """Returns the routes that cut and serve clips of *history* and of its peers."""
 
     @reporting
     async def cut(request: Request) -> Response:
@@ -53,7 +53,7 @@ def clip_routes(past: PastView) -> list[Route]:
         """
         body = msgspec.json.decode(await posted(request), type=dict[str, Any])
         operation = "export" if "until" in body else "playback"
-        return json_response(await ask_node(past, request, operation, **body))
+        return json_response(await ask_node(history, request, operation, **body))
 
     @reporting
     async def clip(request: Request) -> Response:
@@ -64,33 +64,33 @@ def clip_routes(past: PastView) -> list[Route]:
 
         async def read(offset: int, length: int) -> _Part | None:
             body = {**request.path_params, "offset": offset, "length": length}
-            found: _Part | None = msgspec.convert(
-                await ask_node(past, request, "read", **body), _Part | None
+            part: _Part | None = msgspec.convert(
+                await ask_node(history, request, "read", **body), _Part | None
             )
-            return found
+            return part
 
         async def parts(offset: int, end: int) -> AsyncIterator[bytes]:
-            most = _FIRST_BYTES
+            chunk_bytes = _FIRST_BYTES
             while offset < end and request.method != "HEAD":
-                part = await read(offset, min(most, end - offset))
+                part = await read(offset, min(chunk_bytes, end - offset))
                 if part is None or not part.data:
                     raise HistoryError("it has expired")
                 yield part.data[: end - offset]
-                offset, most = offset + len(part.data), _PART_BYTES
+                offset, chunk_bytes = offset + len(part.data), _PART_BYTES
 
         empty = await read(0, 0)
         if empty is None:
             return PlainTextResponse("the clip has expired; request it again\n", 404)
-        wanted = byte_range(request.headers.get("range", ""), empty.size)
-        start, end = wanted or (0, empty.size)
+        requested = byte_range(request.headers.get("range", ""), empty.size)
+        start, end = requested or (0, empty.size)
         if start >= end:
             return Response(status_code=416, headers={"Content-Range": f"bytes */{empty.size}"})
         headers = {"Accept-Ranges": "bytes", "Content-Length": str(end - start)}
-        if wanted:
+        if requested:
             headers["Content-Range"] = f"bytes {start}-{end - 1}/{empty.size}"
         if name := re.sub(r"[^A-Za-z0-9._-]", "_", request.query_params.get("name", "")[:150]):
             headers["Content-Disposition"] = f'attachment; filename="{name}"'
-        return _ClipResponse(parts(start, end), 206 if wanted else 200, headers, "video/mp4")
+        return _ClipResponse(parts(start, end), 206 if requested else 200, headers, "video/mp4")
 
     @reporting
     async def boxes(request: Request) -> Response:
@@ -101,7 +101,7 @@ def clip_routes(past: PastView) -> list[Route]:
         """
         span = {"at": time_ms(request, "from"), "until": time_ms(request, "to")}
         return json_response(
-            await ask_node(past, request, "overlay", **request.path_params, **span)
+            await ask_node(history, request, "overlay", **request.path_params, **span)
         )
 
     return [
@@ -117,10 +117,10 @@ def byte_range(header: str, size: int) -> tuple[int, int] | None:
     They are equal if the range is outside *size* bytes. Returns None for a header that is to be
     ignored: an invalid one, or one with several ranges.
     """
-    found = _RANGE.fullmatch(header.strip())
-    if found is None or not any(found.groups()):
+    match = _RANGE.fullmatch(header.strip())
+    if match is None or not any(match.groups()):
         return None
-    first, last = found.groups()
+    first, last = match.groups()
     if not first:
         return max(0, size - int(last)), size
     if last and int(last) < int(first):

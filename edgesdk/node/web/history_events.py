@@ -15,7 +15,7 @@ from starlette.routing import Route
 from edgesdk.errors import EdgeError, UsageError
 from edgesdk.node.web.history_requests import ask_node, csv_download, reporting, time_ms
 from edgesdk.node.web.routing import json_response
-from edgesdk.support.snapshot import PastView
+from edgesdk.support.snapshot import HistoryView
 from edgesdk.support.spreadsheet import csv_chunks
 
 _CSV_PAGE, _CSV_ROWS = 5000, 100_000
@@ -23,8 +23,8 @@ _COLUMNS = ("start", "time_zone", "duration_s", "node", "camera", "title", "clas
 _DETAILS = ("direction", "track", "score", "application", "output")
 
 
-def event_routes(past: PastView) -> list[Route]:
-    """Returns the routes that list the events of *past* and of its peers."""
+def event_routes(history: HistoryView) -> list[Route]:
+    """Returns the routes that list the events of *history* and of its peers."""
 
     @reporting
     async def events(request: Request) -> Response:
@@ -34,7 +34,7 @@ def event_routes(past: PastView) -> list[Route]:
         ``limit=`` is the page size, 50 by default. Until ``next`` is null, pass it as ``before=``
         for the following page; a slow search returns short pages.
         """
-        return json_response(await run_in_threadpool(past.call, "events", _query(request)))
+        return json_response(await run_in_threadpool(history.call, "events", _query(request)))
 
     @reporting
     async def events_csv(request: Request) -> Response:
@@ -43,8 +43,8 @@ def event_routes(past: PastView) -> list[Route]:
         the list is incomplete, its last rows say why.
         """
         query = {**_query(request), "limit": _CSV_PAGE}
-        first = await run_in_threadpool(past.call, "events", query)
-        rows = _rows(past, query, first, _zone(request.query_params.get("tz", "")))
+        first = await run_in_threadpool(history.call, "events", query)
+        rows = _rows(history, query, first, _zone(request.query_params.get("tz", "")))
         return csv_download("events.csv", csv_chunks((*_COLUMNS, *_DETAILS), rows))
 
     @reporting
@@ -56,7 +56,7 @@ def event_routes(past: PastView) -> list[Route]:
         box = request.query_params.get("box")
         try:
             body = {**request.path_params, "box": box.split(",") if box else None}
-            jpeg = await ask_node(past, request, "thumbnail", **body)
+            jpeg = await ask_node(history, request, "thumbnail", **body)
         except EdgeError:  # the list has a placeholder; opening the event shows the reason
             jpeg = None
         if not isinstance(jpeg, bytes):
@@ -71,15 +71,15 @@ def event_routes(past: PastView) -> list[Route]:
 
 
 def _query(request: Request) -> dict[str, Any]:
-    given = request.query_params
+    parameters = request.query_params
     query: dict[str, Any] = {
-        n: given[n] for n in ("camera", "label", "kind", "limit") if n in given
+        n: parameters[n] for n in ("camera", "label", "kind", "limit") if n in parameters
     }
     for name, field in (("from", "start_us"), ("to", "end_us")):
-        if (at := time_ms(request, name)) is not None:
-            query[field] = at * 1000
-    if given.get("before"):
-        query["before"] = given["before"].split(":", 1)
+        if (value_ms := time_ms(request, name)) is not None:
+            query[field] = value_ms * 1000
+    if parameters.get("before"):
+        query["before"] = parameters["before"].split(":", 1)
     return query
 
 
@@ -91,20 +91,36 @@ def _zone(name: str) -> tzinfo:
 
 
 def _rows(
-    past: PastView, query: Mapping[str, Any], page: Any, zone: tzinfo
+    history: HistoryView, query: Mapping[str, Any], page: Any, zone: tzinfo
 ) -> Iterator[tuple[object, ...]]:
     count = 0
     notes: dict[str, None] = {}
     while True:
-        notes |= {f"node {node} is missing: {why}": None for node, why in page["absent"].items()}
+        notes |= {
+            f"node {node} is missing: {reason}": None for node, reason in page["absent"].items()
+        }
         notes |= dict.fromkeys(page["notes"])
-        for one in page["events"][: _CSV_ROWS - count]:
-            start = datetime.fromtimestamp(one.start_us // 1_000_000, zone)
-            seconds = round((one.end_us - one.start_us) / 1e6, 1) if one.box else None
+        for event in page["events"][: _CSV_ROWS - count]:
+            start = datetime.fromtimestamp(event.start_us // 1_000_000, zone)
+            seconds = round((event.end_us - event.start_us) / 1e6, 1) if event.box else None
             # Excel recognises a time only without a zone.
-            when = f"{start:%Y-%m-%d %H:%M:%S}", f"UTC{start:%z}", seconds
-            what = one.node, one.camera, one.title, one.label, one.kind, one.direction, one.track
-            yield *when, *what, one.score if one.box else None, one.app, one.output
+            time_cells = f"{start:%Y-%m-%d %H:%M:%S}", f"UTC{start:%z}", seconds
+            event_cells = (
+                event.node,
+                event.camera,
+                event.title,
+                event.label,
+                event.kind,
+                event.direction,
+                event.track,
+            )
+            yield (
+                *time_cells,
+                *event_cells,
+                event.score if event.box else None,
+                event.app,
+                event.output,
+            )
         count += len(page["events"])
         if count > _CSV_ROWS:
             notes[f"only the newest {_CSV_ROWS} events are listed; narrow the filters"] = None
@@ -114,5 +130,5 @@ def _rows(
         if before == query.get("before"):
             raise UsageError("a node repeats its page of events")
         query = {**query, "before": before}
-        page = past.call("events", query)
+        page = history.call("events", query)
     yield from ((f"Incomplete: {note}",) for note in notes)

@@ -14,7 +14,7 @@ from starlette.requests import Request
 from starlette.responses import PlainTextResponse, Response, StreamingResponse
 
 from edgesdk.errors import EdgeError, UsageError
-from edgesdk.support.snapshot import PastView
+from edgesdk.support.snapshot import HistoryView
 from edgesdk.support.spreadsheet import CSV_MEDIA_TYPE
 
 _BODY_BYTES = 16 << 10
@@ -40,11 +40,13 @@ def reporting(endpoint: _Endpoint) -> _Endpoint:
     return answer
 
 
-async def ask_node(past: PastView, request: Request, operation: str, /, **body: Any) -> Any:
+async def ask_node(history: HistoryView, request: Request, operation: str, /, **body: Any) -> Any:
     """Runs a history operation on the node that *request* names, outside the event loop."""
     if isinstance(body.get("at"), int) and body["at"] > _LATEST_MS:
         return None
-    return await run_in_threadpool(past.call, operation, body, request.query_params.get("node", ""))
+    return await run_in_threadpool(
+        history.call, operation, body, request.query_params.get("node", "")
+    )
 
 
 def time_ms(request: Request, name: str) -> int | None:

@@ -57,8 +57,8 @@ class _NodeCollector(Collector):
         yield from _work(now)
         yield from _devices(now)
         yield from _sinks(now)
-        what = "The number of model requirements that use a fallback model."
-        yield _gauge("fallback_models", what, [], [((), len(now.fallbacks))])
+        help_text = "The number of model requirements that use a fallback model."
+        yield _gauge("fallback_models", help_text, [], [((), len(now.fallbacks))])
         if now.membership is not None:
             yield from _membership(now.membership)
         if now.pool is not None:
@@ -67,15 +67,19 @@ class _NodeCollector(Collector):
 
 def _frames(now: NodeSnapshot) -> Iterator[Metric]:
     labels = ["app", "camera"]
-    counts = [((app, n), c) for app, on in now.applications.items() for n, c in on.cameras.items()]
+    counts = [
+        ((app, n), c)
+        for app, app_summary in now.applications.items()
+        for n, c in app_summary.cameras.items()
+    ]
 
     def rows(**fields: str) -> Rows:
         """Yields the frame counts in *fields*, using each key as an additional label value."""
-        for at, counted in counts:
+        for label_values, counted in counts:
             for label, name in fields.items():
-                yield (*at, label), getattr(counted.frames, name)
+                yield (*label_values, label), getattr(counted.frames, name)
 
-    captured = ((at, counted.frames.captured) for at, counted in counts)
+    captured = ((label_values, counted.frames.captured) for label_values, counted in counts)
     yield _counter("frames_captured", "Frames received by the application.", labels, captured)
     skipped = rows(sample="skipped_sample", gate="held")
     yield _counter(
@@ -84,24 +88,34 @@ def _frames(now: NodeSnapshot) -> Iterator[Metric]:
         [*labels, "by"],
         skipped,
     )
-    passed = ((at, counted.frames.passed) for at, counted in counts)
+    passed = ((label_values, counted.frames.passed) for label_values, counted in counts)
     yield _counter("frames_passed", "Frames that passed the selectors.", labels, passed)
-    what = "Passed frames by final state. The remainder is in flight."
+    help_text = "Passed frames by final state. The remainder is in flight."
     ended = rows(ok="ok", late="late", dropped="dropped", failed="failed")
-    yield _counter("frames_ended", what, [*labels, "state"], ended)
-    dropped = (((*at, r), n) for at, c in counts for r, n in c.dropped_by_reason.items())
+    yield _counter("frames_ended", help_text, [*labels, "state"], ended)
+    dropped = (
+        ((*label_values, r), n)
+        for label_values, c in counts
+        for r, n in c.dropped_by_reason.items()
+    )
     yield _counter("frames_dropped", "Dropped frames by reason.", [*labels, "reason"], dropped)
-    accuracy = ((at, counted.accuracy) for at, counted in counts)
+    accuracy = ((label_values, counted.accuracy) for label_values, counted in counts)
     yield _gauge(
         "accuracy",
         "Accuracy at the current degradation level, relative to the best level.",
         labels,
         accuracy,
     )
-    what = "1 while too few frames are analysed for the application's counting operators."
-    unreliable = ((at, bool(counted.counts_unreliable)) for at, counted in counts)
-    yield _gauge("counts_unreliable", what, labels, unreliable)
-    numbers = (((*at, *field), n) for at, counted in counts for field, n in _numbers(counted))
+    help_text = "1 while too few frames are analysed for the application's counting operators."
+    unreliable = (
+        (label_values, bool(counted.counts_unreliable)) for label_values, counted in counts
+    )
+    yield _gauge("counts_unreliable", help_text, labels, unreliable)
+    numbers = (
+        ((*label_values, *field), n)
+        for label_values, counted in counts
+        for field, n in _numbers(counted)
+    )
     yield _gauge(
         "output", "Numeric fields of the latest outputs.", [*labels, "output", "field"], numbers
     )
@@ -120,14 +134,14 @@ def _numbers(counted: CameraFrames) -> Iterator[tuple[tuple[str, str], float]]:
 def _applications(now: NodeSnapshot) -> Iterator[Metric]:
     health = now.health.items()
     states = (((app, s), h.state == s) for app, h in health for s in get_args(ApplicationState))
-    what = "1 for the current state of the application's own code, 0 for the others."
-    yield _gauge("application_state", what, ["app", "state"], states)
+    help_text = "1 for the current state of the application's own code, 0 for the others."
+    yield _gauge("application_state", help_text, ["app", "state"], states)
     problems = (((app, h.operator, h.state), 1) for app, h in health if h.state != "running")
-    what = "1 for the operator that keeps an application from running normally."
-    yield _gauge("application_problem", what, ["app", "operator", "state"], problems)
+    help_text = "1 for the operator that keeps an application from running normally."
+    yield _gauge("application_problem", help_text, ["app", "operator", "state"], problems)
     restarts = (((app,), h.restarts) for app, h in health)
-    what = "Restarts of the application's worker process after a failure."
-    yield _counter("application_restarts", what, ["app"], restarts)
+    help_text = "Restarts of the application's worker process after a failure."
+    yield _counter("application_restarts", help_text, ["app"], restarts)
 
 
 def _cameras(now: NodeSnapshot) -> Iterator[Metric]:
@@ -141,7 +155,7 @@ def _cameras(now: NodeSnapshot) -> Iterator[Metric]:
     )
     fps = (((name,), camera.fps) for name, camera in cameras)
     yield _gauge("camera_fps", "Frames received per second.", ["camera"], fps)
-    for metric, field, what in (
+    for metric, field, help_text in (
         ("frames", "frames", "Frames received from the camera."),
         ("restarts", "restarts", "Restarts of the camera's capture worker."),
         ("incarnations", "incarnations", "Times the stream started or restarted."),
@@ -151,7 +165,7 @@ def _cameras(now: NodeSnapshot) -> Iterator[Metric]:
         ("unrecorded", "unrecorded", "Frames that could not be recorded."),
     ):
         rows = [((name,), getattr(camera, field)) for name, camera in cameras]
-        yield _counter(f"camera_{metric}", what, ["camera"], rows)
+        yield _counter(f"camera_{metric}", help_text, ["camera"], rows)
 
 
 def _work(now: NodeSnapshot) -> Iterator[Metric]:
@@ -172,11 +186,11 @@ def _work(now: NodeSnapshot) -> Iterator[Metric]:
         (["elsewhere"], placed.offloaded),
         (["twice"], placed.duplicates),
     ]
-    what = (
+    help_text = (
         "Inference requests by where they ran: locally (here), locally for a peer "
         "(here_for_others) or on a peer (elsewhere). Duplicate results are counted as twice."
     )
-    yield _counter("requests", what, ["where"], requests)
+    yield _counter("requests", help_text, ["where"], requests)
     waiting = (((queue,), count) for queue, count in now.queues.items())
     yield _gauge("queue_depth", "Entries waiting in the queue.", ["queue"], waiting)
 
@@ -188,8 +202,8 @@ def _devices(now: NodeSnapshot) -> Iterator[Metric]:
         "device_requests", "Inference requests executed by the device.", ["device"], executed
     )
     lost = (((name,), bool(device.lost)) for name, device in devices)
-    what = "1 while the device has failed and receives no requests."
-    yield _gauge("device_lost", what, ["device"], lost)
+    help_text = "1 while the device has failed and receives no requests."
+    yield _gauge("device_lost", help_text, ["device"], lost)
     degrees = (((zone,), celsius) for zone, celsius in temperatures().items())
     yield _gauge(
         "temperature_celsius",
@@ -205,21 +219,27 @@ def _sinks(now: NodeSnapshot) -> Iterator[Metric]:
     labels = ["sink", "kind"]
     sinks = [((name, sink.kind), sink) for name, sink in now.sinks.items()]
     outcomes = ("delivered", "discarded")
-    records = (((*at, o), getattr(sink, o)) for at, sink in sinks for o in outcomes)
-    what = "Records delivered or discarded by the sink."
-    yield _counter("sink_records", what, [*labels, "outcome"], records)
-    pending = ((at, sink.pending) for at, sink in sinks)
+    records = (
+        ((*label_values, o), getattr(sink, o)) for label_values, sink in sinks for o in outcomes
+    )
+    help_text = "Records delivered or discarded by the sink."
+    yield _counter("sink_records", help_text, [*labels, "outcome"], records)
+    pending = ((label_values, sink.pending) for label_values, sink in sinks)
     yield _gauge("sink_pending", "Records waiting for delivery.", labels, pending)
-    undurable = ((at, sink.undurable) for at, sink in sinks)
+    undurable = ((label_values, sink.undurable) for label_values, sink in sinks)
     yield _gauge(
         "sink_undurable",
         "Pending records that are held in memory only, not on disk.",
         labels,
         undurable,
     )
-    retries = ((at, sink.retries) for at, sink in sinks)
+    retries = ((label_values, sink.retries) for label_values, sink in sinks)
     yield _counter("sink_retries", "Delivery retries.", labels, retries)
-    states = (((*at, s), sink.state == s) for at, sink in sinks for s in get_args(SinkState))
+    states = (
+        ((*label_values, s), sink.state == s)
+        for label_values, sink in sinks
+        for s in get_args(SinkState)
+    )
     yield _gauge(
         "sink_state",
         "1 for the sink's current state, 0 for the others.",
@@ -229,56 +249,62 @@ def _sinks(now: NodeSnapshot) -> Iterator[Metric]:
 
 
 def _membership(now: MembershipView) -> Iterator[Metric]:
-    what = "Unix time at which this node's certificate expires."
-    yield _gauge("certificate_expiry_timestamp_seconds", what, [], [((), now.expires)])
-    what = "0 while an invalid certificate or a wrong clock stops cluster traffic."
-    yield _gauge("certificate_valid", what, [], [((), now.valid)])
-    what = "1 while two machines use the identity of this node or of a peer."
-    yield _gauge("duplicate_identity", what, [], [((), now.duplicate)])
-    what = "Rate of this node's link to its peers, measured or read from the interface."
-    yield _gauge("link_bits_per_second", what, [], [((), now.link_bps)])
+    help_text = "Unix time at which this node's certificate expires."
+    yield _gauge("certificate_expiry_timestamp_seconds", help_text, [], [((), now.expires)])
+    help_text = "0 while an invalid certificate or a wrong clock stops cluster traffic."
+    yield _gauge("certificate_valid", help_text, [], [((), now.valid)])
+    help_text = "1 while two machines use the identity of this node or of a peer."
+    yield _gauge("duplicate_identity", help_text, [], [((), now.duplicate)])
+    help_text = "Rate of this node's link to its peers, measured or read from the interface."
+    yield _gauge("link_bits_per_second", help_text, [], [((), now.link_bps)])
     sent = (((peer.node,), peer.sent) for peer in now.peers)
     yield _counter("offloads_sent", "Frame groups sent to the peer.", ["peer"], sent)
     labels = ["peer", "reason"]
     refused = (((p.node, reason), n) for p in now.peers for reason, n in p.refusals.items())
     yield _counter("offloads_refused", "Offers that the peer did not accept.", labels, refused)
     failed = (((p.node, reason), n) for p in now.peers for reason, n in p.failures.items())
-    what = "Frame groups that the peer accepted, but that came back without results."
-    yield _counter("offloads_failed", what, labels, failed)
+    help_text = "Frame groups that the peer accepted, but that came back without results."
+    yield _counter("offloads_failed", help_text, labels, failed)
 
 
 def _pool(now: PoolView) -> Iterator[Metric]:
-    what = "1 while the detector pool cannot serve detections."
-    yield _gauge("pool_blind", what, [], [((), bool(now.blind))])
+    help_text = "1 while the detector pool cannot serve detections."
+    yield _gauge("pool_blind", help_text, [], [((), bool(now.blind))])
     yield _gauge(
         "pool_possible",
         "Estimated capacity of the pool, in detections per second.",
         [],
         [((), now.possible)],
     )
-    what = "Frigate clients, by model, that have not returned after an outage: restart Frigate."
-    yield _gauge("pool_missing_clients", what, [], [((), len(now.missing))])
+    help_text = (
+        "Frigate clients, by model, that have not returned after an outage: restart Frigate."
+    )
+    yield _gauge("pool_missing_clients", help_text, [], [((), len(now.missing))])
     online = [box for box in now.boxes if not box.away]
-    used = (((box.name, one.name), one.in_use) for box in online for one in box.device_status)
-    what = "1 while a device serves the pool's requests; edgesdk top shows why it does not."
-    yield _gauge("pool_device_in_use", what, ["box", "device"], used)
+    used = (
+        ((box.name, device.name), device.in_use) for box in online for device in box.device_status
+    )
+    help_text = "1 while a device serves the pool's requests; edgesdk top shows why it does not."
+    yield _gauge("pool_device_in_use", help_text, ["box", "device"], used)
     loads = (((box.name,), box.load) for box in online)
     yield _gauge("pool_box_load", "Load of each online node, from 0 to 1.", ["box"], loads)
     answered = (((client.name,), client.answered) for client in now.clients)
     yield _counter(
         "pool_answered", "Requests answered with a detection result.", ["client"], answered
     )
-    nothing = (((client.name, r), n) for client in now.clients for r, n in client.nothing.items())
-    what = "Empty responses by reason."
-    yield _counter("pool_nothing", what, ["client", "reason"], nothing)
+    empty_responses = (
+        ((client.name, r), n) for client in now.clients for r, n in client.nothing.items()
+    )
+    help_text = "Empty responses by reason."
+    yield _counter("pool_nothing", help_text, ["client", "reason"], empty_responses)
 
 
-def _counter(name: str, what: str, labels: Sequence[str], rows: Rows) -> Metric:
-    return _filled(CounterMetricFamily(f"edgesdk_{name}", what, labels=labels), rows)
+def _counter(name: str, help_text: str, labels: Sequence[str], rows: Rows) -> Metric:
+    return _filled(CounterMetricFamily(f"edgesdk_{name}", help_text, labels=labels), rows)
 
 
-def _gauge(name: str, what: str, labels: Sequence[str], rows: Rows) -> Metric:
-    return _filled(GaugeMetricFamily(f"edgesdk_{name}", what, labels=labels), rows)
+def _gauge(name: str, help_text: str, labels: Sequence[str], rows: Rows) -> Metric:
+    return _filled(GaugeMetricFamily(f"edgesdk_{name}", help_text, labels=labels), rows)
 
 
 def _filled(family: CounterMetricFamily | GaugeMetricFamily, rows: Rows) -> Metric:
@@ -288,15 +314,17 @@ def _filled(family: CounterMetricFamily | GaugeMetricFamily, rows: Rows) -> Metr
 
 
 def _histogram(
-    name: str, what: str, labels: Sequence[str], views: Mapping[tuple[str, str], HistogramView]
+    name: str, help_text: str, labels: Sequence[str], views: Mapping[tuple[str, str], HistogramView]
 ) -> Metric:
-    family = HistogramMetricFamily(f"edgesdk_{name}", what, labels=labels)
-    for at, view in views.items():
+    family = HistogramMetricFamily(f"edgesdk_{name}", help_text, labels=labels)
+    for label_values, view in views.items():
         bounds = [*map(str, view.bounds), "+Inf"]
-        family.add_metric(at, list(zip(bounds, accumulate(view.counts), strict=True)), view.sum)
+        family.add_metric(
+            label_values, list(zip(bounds, accumulate(view.counts), strict=True)), view.sum
+        )
     return family
 
 
-def _sum(one: HistogramView, other: HistogramView) -> HistogramView:
-    counts = [a + b for a, b in zip(one.counts, other.counts, strict=True)]
-    return HistogramView(bounds=one.bounds, counts=counts, sum=one.sum + other.sum)
+def _sum(first: HistogramView, other: HistogramView) -> HistogramView:
+    counts = [a + b for a, b in zip(first.counts, other.counts, strict=True)]
+    return HistogramView(bounds=first.bounds, counts=counts, sum=first.sum + other.sum)

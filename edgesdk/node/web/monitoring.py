@@ -33,8 +33,8 @@ def monitoring_routes(view: NodeView) -> list[Route]:
     async def health(request: Request) -> Response:
         """Liveness check. Returns the node's name, version and uptime in seconds."""
         now = view.snapshot()
-        who = {"node": now.name, "version": now.version, "seconds": now.seconds}
-        return json_response({"schema": 1, "status": "ok", **who})
+        identity = {"node": now.name, "version": now.version, "seconds": now.seconds}
+        return json_response({"schema": 1, "status": "ok", **identity})
 
     async def ready(request: Request) -> Response:
         """Readiness check. Returns status 200 if the node is ready to process frames, otherwise 503
@@ -45,8 +45,16 @@ def monitoring_routes(view: NodeView) -> list[Route]:
         blind = now.pool.blind if now.pool is not None else ""
         waits = [*now.not_ready, *([f"detection is unavailable: {blind}"] if blind else [])]
         health = now.health.items()
-        degraded = [f"application {app} is {one}" for app, one in health if one.state != "running"]
-        is_down = bool(health) and now.pool is None and all(one.is_faulty for _, one in health)
+        degraded = [
+            f"application {app} is {app_health}"
+            for app, app_health in health
+            if app_health.state != "running"
+        ]
+        is_down = (
+            bool(health)
+            and now.pool is None
+            and all(app_health.is_faulty for _, app_health in health)
+        )
         waits += degraded if is_down else []
         is_ready = now.ready and not blind and not is_down
         document = {"schema": 1, "ready": is_ready, "not_ready": waits, "degraded": degraded}

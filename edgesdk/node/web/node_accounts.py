@@ -46,8 +46,10 @@ class NodeAccounts(Passwords):
     def remove(self, name: str) -> None:
         """Deletes the account and ends its sessions."""
         if not self._database.read.execute("DELETE FROM user WHERE name = ?", [name]).rowcount:
-            known = ", ".join(self.names()) or "none"
-            raise PortalError(f"there is no account {name!r}; accounts: {known}", status=404)
+            account_names = ", ".join(self.names()) or "none"
+            raise PortalError(
+                f"there is no account {name!r}; accounts: {account_names}", status=404
+            )
 
     def advertise(self, url: str, fingerprint: str) -> None:
         """Stores the web UI's address, and the SHA-256 of its certificate if that is self-signed.
@@ -62,8 +64,8 @@ class NodeAccounts(Passwords):
 
     def advertised(self) -> tuple[str, str]:
         """Returns what :meth:`advertise` stored last."""
-        found = dict(map(tuple, self._database.read.execute("SELECT name, value FROM setting")))
-        return found.get("url", ""), found.get("fingerprint", "")
+        settings = dict(map(tuple, self._database.read.execute("SELECT name, value FROM setting")))
+        return settings.get("url", ""), settings.get("fingerprint", "")
 
 
 def existing_accounts(state: Path) -> NodeAccounts:

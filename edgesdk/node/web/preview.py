@@ -43,7 +43,7 @@ class TooManyViewers(Exception):
 class PreviewHub:
     def __init__(self, view: NodeView) -> None:
         self._view = view
-        self._pictures: dict[_Key, _Pictures] = {}
+        self._previews: dict[_Key, _CameraPreview] = {}
         self._lingering: dict[_Key, asyncio.TimerHandle] = {}
         self._viewers = 0
         self._drawing = ThreadPoolExecutor(1, thread_name_prefix="preview")
@@ -59,60 +59,58 @@ class PreviewHub:
         self._viewers += 1
         return _MjpegResponse(self, self._join(camera, large, regions))
 
-    def leave(self, pictures: _Pictures) -> None:
+    def leave(self, preview: _CameraPreview) -> None:
         """Removes the viewer of a stream."""
         self._viewers -= 1
-        self._part(pictures)
+        self._part(preview)
 
-    async def still(self, camera: str, *, large: bool = False, regions: bool = False) -> bytes:
+    async def snapshot(self, camera: str, *, large: bool = False, regions: bool = False) -> bytes:
         """Returns the latest JPEG, or empty bytes if none arrives within two seconds.
 
         Rendering continues briefly afterwards, for clients that poll.
         """
-        pictures = self._join(camera, large, regions)
+        preview = self._join(camera, large, regions)
         try:
-            return (await pictures.next(0))[1]
+            return (await preview.next(0))[1]
         finally:
-            before = self._lingering.pop(pictures.key, None)
+            before = self._lingering.pop(preview.key, None)
             if before is not None:
                 before.cancel()
-                self._part(pictures)
+                self._part(preview)
             loop = asyncio.get_running_loop()
-            self._lingering[pictures.key] = loop.call_later(
-                _LINGER_S, self._linger_no_more, pictures
-            )
+            self._lingering[preview.key] = loop.call_later(_LINGER_S, self._linger_no_more, preview)
 
     def end(self) -> None:
         """Ends all streams. Called in the event loop's thread."""
         for handle in self._lingering.values():
             handle.cancel()
         self._lingering.clear()
-        for pictures in list(self._pictures.values()):
-            pictures.end()
+        for preview in list(self._previews.values()):
+            preview.end()
 
     def close(self) -> None:
         self._drawing.shutdown(wait=False, cancel_futures=True)
 
-    def _join(self, camera: str, large: bool, regions: bool) -> _Pictures:
+    def _join(self, camera: str, large: bool, regions: bool) -> _CameraPreview:
         key = camera, _LARGE if large else _SMALL, regions
-        pictures = self._pictures.get(key)
-        if pictures is None:
-            pictures = self._pictures[key] = _Pictures(self._view, key, self._drawing)
-        pictures.viewers += 1
-        return pictures
+        preview = self._previews.get(key)
+        if preview is None:
+            preview = self._previews[key] = _CameraPreview(self._view, key, self._drawing)
+        preview.viewers += 1
+        return preview
 
-    def _part(self, pictures: _Pictures) -> None:
-        pictures.viewers -= 1
-        if not pictures.viewers:
-            pictures.end()
-            self._pictures.pop(pictures.key, None)
+    def _part(self, preview: _CameraPreview) -> None:
+        preview.viewers -= 1
+        if not preview.viewers:
+            preview.end()
+            self._previews.pop(preview.key, None)
 
-    def _linger_no_more(self, pictures: _Pictures) -> None:
-        del self._lingering[pictures.key]
-        self._part(pictures)
+    def _linger_no_more(self, preview: _CameraPreview) -> None:
+        del self._lingering[preview.key]
+        self._part(preview)
 
 
-class _Pictures:
+class _CameraPreview:
     """The latest image of one camera, shared by all its viewers."""
 
     def __init__(self, view: NodeView, key: _Key, drawing: ThreadPoolExecutor) -> None:
@@ -149,19 +147,21 @@ class _Pictures:
     async def _make(self) -> None:
         preview = self._view.preview(self.camera)
         try:
-            shown: weakref.ref[PreviewFrame] | None = None
-            told = ""
+            last_frame: weakref.ref[PreviewFrame] | None = None
+            last_state = ""
             first = asyncio.get_running_loop().time() + _FIRST_S
             while True:
                 frame = preview.latest()
                 if frame is None:
                     state = self._view.snapshot().cameras[self.camera].state
-                    coming = state == "streaming" and asyncio.get_running_loop().time() < first
-                    if shown is None and state != told and not coming:
-                        told = state
+                    is_frame_expected = (
+                        state == "streaming" and asyncio.get_running_loop().time() < first
+                    )
+                    if last_frame is None and state != last_state and not is_frame_expected:
+                        last_state = state
                         await self._show(partial(placeholder, state))
-                elif shown is None or shown() is not frame:
-                    shown = weakref.ref(frame)
+                elif last_frame is None or last_frame() is not frame:
+                    last_frame = weakref.ref(frame)
                     await self._show(partial(draw, frame, self._width, regions=self._regions))
                 del frame  # it may hold a slot of the ring
                 await asyncio.sleep(_PERIOD_S)
@@ -183,37 +183,37 @@ class _Pictures:
 class _MjpegResponse(Response):
     media_type = f"multipart/x-mixed-replace; boundary={_BOUNDARY.decode()}"
 
-    def __init__(self, hub: PreviewHub, pictures: _Pictures) -> None:
+    def __init__(self, hub: PreviewHub, preview: _CameraPreview) -> None:
         super().__init__(media_type=self.media_type)
         del self.headers["content-length"]
         self._hub = hub
-        self._pictures = pictures
+        self._preview = preview
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        pictures = self._pictures
-        gone = asyncio.ensure_future(_gone(receive))
+        preview = self._preview
+        disconnected = asyncio.ensure_future(_wait_for_disconnect(receive))
         try:
             await send({"type": "http.response.start", "status": 200, "headers": self.raw_headers})
             number = 0
-            while scope["method"] == "GET" and not pictures.ended and not gone.done():
-                number, picture = await pictures.next(number)
-                if picture:
-                    part = {"type": "http.response.body", "body": _part(picture), "more_body": True}
+            while scope["method"] == "GET" and not preview.ended and not disconnected.done():
+                number, jpeg = await preview.next(number)
+                if jpeg:
+                    part = {"type": "http.response.body", "body": _part(jpeg), "more_body": True}
                     await asyncio.wait_for(send(part), _STUCK_S)
-            if not gone.done():
+            if not disconnected.done():
                 await send({"type": "http.response.body", "body": b"", "more_body": False})
         except (asyncio.TimeoutError, OSError):
             return
         finally:
-            gone.cancel()
-            self._hub.leave(pictures)
+            disconnected.cancel()
+            self._hub.leave(preview)
 
 
-async def _gone(receive: Receive) -> None:
+async def _wait_for_disconnect(receive: Receive) -> None:
     while (await receive())["type"] != "http.disconnect":
         pass
 
 
-def _part(picture: bytes) -> bytes:
+def _part(jpeg: bytes) -> bytes:
     head = b"--%s\r\nContent-Type: image/jpeg\r\nContent-Length: %d\r\n\r\n"
-    return head % (_BOUNDARY, len(picture)) + picture + b"\r\n"
+    return head % (_BOUNDARY, len(jpeg)) + jpeg + b"\r\n"

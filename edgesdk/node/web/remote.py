@@ -25,14 +25,14 @@ _REFUSAL = "sign in at /login, or send the node's token as 'Authorization: Beare
 
 
 def make_remote_app(
-    routes: Iterable[Route], accounts: Passwords, token: str, behind: Iterable[str] = ()
+    routes: Iterable[Route], accounts: Passwords, token: str, proxy_hosts: Iterable[str] = ()
 ) -> ASGIApp:
     """Creates the application of ``[web] remote``, which serves *routes* to *accounts*.
 
     token: admits programs that send it as a bearer token; empty for none.
-    behind: the host names of an HTTPS reverse proxy. Other host names are then refused.
+    proxy_hosts: the host names of an HTTPS reverse proxy. Other host names are then refused.
     """
-    names = {name.lower() for name in behind}
+    names = {name.lower() for name in proxy_hosts}
 
     async def refused(request: Request, error: Exception) -> Response:
         assert isinstance(error, PortalError)
@@ -67,8 +67,8 @@ class _SessionGuard:
         user = await run_in_threadpool(self._accounts.session_row, secret) if secret else None
         if user is None:
             if scope["method"] == "GET" and "text/html" in request.headers.get("accept", ""):
-                asked = f"{scope['path']}?{request.url.query}".removesuffix("?")
-                return RedirectResponse(f"/login?{urlencode({'next': asked})}", 303)
+                requested_url = f"{scope['path']}?{request.url.query}".removesuffix("?")
+                return RedirectResponse(f"/login?{urlencode({'next': requested_url})}", 303)
             headers = {"WWW-Authenticate": "Bearer", "X-Sign-In": "/login"}
             return PlainTextResponse(_REFUSAL, 401, headers=headers)
         try:

@@ -39,19 +39,19 @@ def json_response(document: Any, status: int = 200) -> Response:
 
 def page_routes() -> list[Route]:
     """Returns a route for each file in ``page/``. ``NAME.html`` is served as ``/NAME``."""
-    found = dict(_files(files("edgesdk.node.web") / "page", PurePosixPath("/")))
+    file_by_path = dict(_files(files("edgesdk.node.web") / "page", PurePosixPath("/")))
 
     async def page(request: Request) -> Response:
         """Returns a page, style sheet or script of the web UI."""
-        file, media_type = found[request.scope["path"]]
+        file, media_type = file_by_path[request.scope["path"]]
         return Response(file.read_bytes(), media_type=media_type)
 
-    return [Route(path, page) for path in found]
+    return [Route(path, page) for path in file_by_path]
 
 
-def _files(folder: Any, at: PurePosixPath) -> Iterator[tuple[str, tuple[Any, str]]]:
+def _files(folder: Any, url_prefix: PurePosixPath) -> Iterator[tuple[str, tuple[Any, str]]]:
     for file in folder.iterdir():
-        path = at / file.name
+        path = url_prefix / file.name
         if file.is_dir():
             yield from _files(file, path)
         elif path.suffix in _MEDIA_TYPES:

@@ -11,13 +11,13 @@ _ABSENT = -100_000  # millidegrees; disabled sensors report less than this
 
 def temperatures(root: Path = Path("/")) -> dict[str, float]:
     """Returns degrees Celsius by the name of a thermal zone, such as ``gpu-thermal``."""
-    found: dict[str, float] = {}
+    by_zone: dict[str, float] = {}
     for zone in sorted((root / "sys/class/thermal").glob("thermal_zone*")):
         value = _number(zone / "temp")
         if value is not None and value > _ABSENT:
             name = _text(zone / "type") or zone.name
-            found[f"{name} {zone.name[12:]}" if name in found else name] = value / 1000
-    return found
+            by_zone[f"{name} {zone.name[12:]}" if name in by_zone else name] = value / 1000
+    return by_zone
 
 
 def powers(root: Path = Path("/")) -> dict[str, float]:
@@ -26,18 +26,18 @@ def powers(root: Path = Path("/")) -> dict[str, float]:
 
 
 def _rails(root: Path) -> Iterator[tuple[str, float]]:
-    for chip in sorted((root / "sys/class/hwmon").glob("hwmon*")):
-        name = _text(chip / "name")
-        for current in sorted(chip.glob("curr*_input")):  # of an INA3221: rails by number
+    for sensor in sorted((root / "sys/class/hwmon").glob("hwmon*")):
+        name = _text(sensor / "name")
+        for current in sorted(sensor.glob("curr*_input")):  # of an INA3221: rails by number
             number = current.name[4:-6]
-            milliamperes, millivolts = _number(current), _number(chip / f"in{number}_input")
+            milliamperes, millivolts = _number(current), _number(sensor / f"in{number}_input")
             if milliamperes is not None and millivolts is not None:
-                label = _text(chip / f"in{number}_label") or f"{name} {number}"
+                label = _text(sensor / f"in{number}_label") or f"{name} {number}"
                 yield label, milliamperes * millivolts / 1e6
-        for power in sorted([*chip.glob("power*_input"), *chip.glob("power*_average")]):
+        for power in sorted([*sensor.glob("power*_input"), *sensor.glob("power*_average")]):
             microwatts = _number(power)
             if microwatts is not None:
-                label = _text(chip / f"{power.name.partition('_')[0]}_label")
+                label = _text(sensor / f"{power.name.partition('_')[0]}_label")
                 yield f"{name} {label}".strip(), microwatts / 1e6
 
 

@@ -12,7 +12,7 @@ from edgesdk.node.web.access import WebAccess
 from edgesdk.node.web.app import make_app
 from edgesdk.node.web.preview import PreviewHub
 from edgesdk.support.listen import parse_listen
-from edgesdk.support.snapshot import ClusterView, NodeView, PastView
+from edgesdk.support.snapshot import ClusterView, HistoryView, NodeView
 from edgesdk.support.web.server import HttpServer
 
 
@@ -42,7 +42,7 @@ class WebServer(PreviewServer):
         self,
         view: NodeView,
         listen: str,
-        past: PastView | None = None,
+        past: HistoryView | None = None,
         *,
         access: WebAccess | None = None,
         cluster: ClusterView | None = None,

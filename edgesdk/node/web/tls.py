@@ -58,13 +58,13 @@ def ensure_self_signed(file: Path, names: Sequence[str]) -> str:
     with suppress(OSError, ValueError):
         text = file.read_bytes()
         serialization.load_pem_private_key(text, None)
-        known = x509.load_pem_x509_certificate(text)
-        if known.not_valid_after_utc - now > _RENEW_BEFORE:
-            return _fingerprint(known)
+        existing = x509.load_pem_x509_certificate(text)
+        if existing.not_valid_after_utc - now > _RENEW_BEFORE:
+            return _fingerprint(existing)
     key = ec.generate_private_key(ec.SECP256R1())
     subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"edgesdk {names[0]}"[:64])])
     start = now - timedelta(days=1)  # the viewer's clock may be behind
-    made = (
+    certificate = (
         x509.CertificateBuilder(
             subject, subject, key.public_key(), x509.random_serial_number(), start, start + _VALID
         )
@@ -76,10 +76,10 @@ def ensure_self_signed(file: Path, names: Sequence[str]) -> str:
     pem = serialization.Encoding.PEM
     secret = key.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
     try:
-        write_atomically(file, made.public_bytes(pem) + secret, mode=0o600, durable=True)
+        write_atomically(file, certificate.public_bytes(pem) + secret, mode=0o600, durable=True)
     except OSError as error:
         raise UsageError(f"{file}: {error.strerror}; choose a writable state directory") from None
-    return _fingerprint(made)
+    return _fingerprint(certificate)
 
 
 def _general_name(name: str) -> x509.GeneralName:

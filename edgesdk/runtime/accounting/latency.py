@@ -51,10 +51,10 @@ class LatencyHistogram:
         """Returns the smallest bucket bound that *q* of the values do not exceed; None if empty."""
         if self.count == 0:
             return None
-        left = max(1, round(q * self.count))
+        remaining = max(1, round(q * self.count))
         for index, n in enumerate(self._buckets):
-            left -= n
-            if left <= 0:
+            remaining -= n
+            if remaining <= 0:
                 return min(_upper(index), self.maximum)
         return self.maximum
 

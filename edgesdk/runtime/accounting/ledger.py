@@ -35,7 +35,7 @@ from edgesdk.support.locks import open_locked
 from edgesdk.support.records import FrameState, ResultRecord
 from edgesdk.support.stores import check_version
 
-_LOOKS = 1000
+_MAX_ATTEMPTS = 1000
 _FORMAT = 1  # the version of both journal files
 _MAGIC = b"EDGEJRN%d" % _FORMAT
 _ANY_MAGIC = re.compile(rb"EDGEJRN(\d{1,9})")
@@ -90,12 +90,12 @@ class LedgerCounts:
 
     def snapshot(self) -> LedgerCounts:
         """Returns a consistent copy without locking the dispatcher. Any thread."""
-        for _ in range(_LOOKS):
-            found = LedgerCounts(*_read_counts(self))
-            if found.balanced():
+        for _ in range(_MAX_ATTEMPTS):
+            copied = LedgerCounts(*_read_counts(self))
+            if copied.balanced():
                 break
             time.sleep(0)  # let the dispatcher finish its update
-        return found
+        return copied
 
     def balanced(self) -> bool:
         """Returns whether the two sums hold."""
@@ -122,7 +122,7 @@ class Channel:
         self._journal = journal
         self._open: set[tuple[int, int]] = set()
         self._undelivered: dict[tuple[int, int], int] = {}  # the journal's slots
-        self._seen = (0, -1)
+        self._last_frame = (0, -1)
 
     def skip(self, info: FrameInfo) -> None:
         """Counts a frame that the sampler did not choose."""
@@ -144,8 +144,8 @@ class Channel:
         """Opens the entry of a frame that passed the selectors; it must be closed once."""
         self._capture(info)
         slot = -1 if self._journal is None else self._journal.opened(self._index, info)
-        self._open.add(self._seen)
-        self._undelivered[self._seen] = slot
+        self._open.add(self._last_frame)
+        self._undelivered[self._last_frame] = slot
         self.counts.passed += 1
         self.counts.open += 1
 
@@ -156,8 +156,8 @@ class Channel:
         and the rest as dropped.
         """
         counts = self.counts
-        seen = counts.captured - self._unseen
-        self._left_out += frames * (counts.skipped_sample - self._unseen) / (seen or 1)
+        observed = counts.captured - self._unseen
+        self._left_out += frames * (counts.skipped_sample - self._unseen) / (observed or 1)
         skipped = int(self._left_out)
         self._left_out -= skipped
         counts.captured += frames
@@ -192,9 +192,9 @@ class Channel:
 
     def _capture(self, info: FrameInfo) -> None:
         key = info.incarnation, info.sequence
-        if key <= self._seen:
-            raise ValueError(f"{self.app}/{self.camera}: frame {key} after {self._seen}")
-        self._seen = key
+        if key <= self._last_frame:
+            raise ValueError(f"{self.app}/{self.camera}: frame {key} after {self._last_frame}")
+        self._last_frame = key
         self.counts.captured += 1
 
 
@@ -207,10 +207,10 @@ class Ledger:
 
     def add(self, pairs: Iterable[tuple[str, str]]) -> None:
         """Adds a channel for each of *pairs* (application, camera) that has none."""
-        fresh = [pair for pair in pairs if pair not in self._channels]
-        if self.journal is not None and fresh:
-            self.journal.add(fresh)
-        for app, camera in fresh:
+        new_pairs = [pair for pair in pairs if pair not in self._channels]
+        if self.journal is not None and new_pairs:
+            self.journal.add(new_pairs)
+        for app, camera in new_pairs:
             index = len(self._channels)
             self._channels[app, camera] = Channel(app, camera, index, self.journal)
 
@@ -278,9 +278,9 @@ class Journal:
         self._free = list(range(_SLOTS - 1, -1, -1))
         try:
             before = self._open_file()
-            known = self._read_names()
-            self.incarnations = dict(known.incarnations)
-            self.unfinished = tuple(_unfinished(before, known.channels))
+            saved = self._read_names()
+            self.incarnations = dict(saved.incarnations)
+            self.unfinished = tuple(_unfinished(before, saved.channels))
             recover(self.unfinished)
             self._map_file()
             self._write_names()
@@ -370,14 +370,16 @@ class Journal:
             info.width,
             info.height,
         )
-        at = _HEADER + slot * _SLOT
-        self._map[at : at + len(fields) + 4] = fields + zlib.crc32(fields).to_bytes(4, "little")
+        offset = _HEADER + slot * _SLOT
+        self._map[offset : offset + len(fields) + 4] = fields + zlib.crc32(fields).to_bytes(
+            4, "little"
+        )
         return slot
 
     def closed(self, slot: int) -> None:
         """Clears the *slot* of an entry."""
-        at = _HEADER + slot * _SLOT
-        self._map[at : at + 4] = b"\0\0\0\0"
+        offset = _HEADER + slot * _SLOT
+        self._map[offset : offset + 4] = b"\0\0\0\0"
         self._free.append(slot)
 
     def note_incarnation(self, camera: str, incarnation: int) -> None:
@@ -423,20 +425,20 @@ class Journal:
 
 
 def _unfinished(data: bytes, channels: Sequence[tuple[str, str]]) -> list[UnfinishedEntry]:
-    found: list[UnfinishedEntry] = []
+    entries: list[UnfinishedEntry] = []
     if not data.startswith(_MAGIC):
-        return found
-    for at in range(_HEADER, len(data) - _SLOT + 1, _SLOT):
-        fields = data[at : at + _FIELDS.size]
-        checksum = int.from_bytes(data[at + _FIELDS.size : at + _FIELDS.size + 4], "little")
+        return entries
+    for offset in range(_HEADER, len(data) - _SLOT + 1, _SLOT):
+        fields = data[offset : offset + _FIELDS.size]
+        checksum = int.from_bytes(data[offset + _FIELDS.size : offset + _FIELDS.size + 4], "little")
         channel, incarnation, sequence, utc, mono, *size = _FIELDS.unpack(fields)
         if 0 < channel <= len(channels) and zlib.crc32(fields) == checksum:
             app, camera = channels[channel - 1]
-            found.append(
+            entries.append(
                 UnfinishedEntry(app, camera, FrameInfo(sequence, incarnation, mono, utc, *size))
             )
-    found.sort(key=lambda o: (o.app, o.camera, o.info.incarnation, o.info.sequence))
-    return found
+    entries.sort(key=lambda o: (o.app, o.camera, o.info.incarnation, o.info.sequence))
+    return entries
 
 
 @dataclass(slots=True)

@@ -32,10 +32,10 @@ class CrashRecovery:
     def complete(self, sinks: Sequence[Sink]) -> None:
         """Brings the *sinks* that receive every record up to date."""
         stored = {sink: _stored_in(sink, self.records) for sink in sinks}
-        for at, record in enumerate(self.records):
+        for index, record in enumerate(self.records):
             for lines in stored.values():
                 with suppress(KeyError, msgspec.DecodeError):
-                    self.records[at] = msgspec.json.decode(lines[record.id], type=ResultRecord)
+                    self.records[index] = msgspec.json.decode(lines[record.id], type=ResultRecord)
                     break
         for record in self.records:
             # A callback keeps nothing, and has probably had the real record.
@@ -50,17 +50,29 @@ class CrashRecovery:
         """Brings the *sinks* that *plan* declares, in its order, up to date, except those *done*.
         Applications that are deployed or assigned start later, so their records wait for their
         plan."""
-        due = [one for one in self.records if (one.app, one.camera) in plan.outputs]
-        self.records = [one for one in self.records if (one.app, one.camera) not in plan.outputs]
-        for sink in dict.fromkeys(one for one in sinks if due and one not in done):
+        due = [record for record in self.records if (record.app, record.camera) in plan.outputs]
+        self.records = [
+            record for record in self.records if (record.app, record.camera) not in plan.outputs
+        ]
+        for sink in dict.fromkeys(
+            candidate for candidate in sinks if due and candidate not in done
+        ):
             stored = _stored_in(sink, due)
-            streams = [one for one, its in zip(plan.sinks, sinks, strict=True) if its is sink]
+            streams = [
+                planned_sink
+                for planned_sink, opened in zip(plan.sinks, sinks, strict=True)
+                if opened is sink
+            ]
             for record in due:
                 if record.id in stored or (record.outputs is not None and not sink.is_durable):
                     continue
                 own = (_record_for(stream, plan, record, stored) for stream in streams)
-                for one in {one.id: one for one in own if one is not None}.values():
-                    sink.put(one)
+                for output_record in {
+                    output_record.id: output_record
+                    for output_record in own
+                    if output_record is not None
+                }.values():
+                    sink.put(output_record)
 
 
 def _record_for(

@@ -33,20 +33,20 @@ def detach(request: Request, model: Runnable) -> None:
     """Replaces the images of *request* by resized copies, which frees their ring slot and allows a
     retry. A client's tensor needs no copy."""
     if not _is_tensor(request):
-        request.pictures = model.shrink(request.pictures)
+        request.images = model.shrink(request.images)
 
 
 def _is_tensor(request: Request) -> bool:
-    return bool(request.pictures) and isinstance(request.pictures[0], InputImage)
+    return bool(request.images) and isinstance(request.images[0], InputImage)
 
 
 def prepare(request: Request) -> None:
     """Does as much of a waiting request's preprocessing as is independent of its future batch."""
-    model, began = runnable_of(request), time.monotonic_ns()
+    model, start_ns = runnable_of(request), time.monotonic_ns()
     detach(request, model)
-    if len(request.pictures) == model.max_batch:
-        inputs, geometries = model.encode(request.pictures, exact=request.exact)
-        request.prepared = PreparedInputs(model, inputs, geometries, time.monotonic_ns() - began)
+    if len(request.images) == model.max_batch:
+        inputs, geometries = model.encode(request.images, exact=request.exact)
+        request.prepared = PreparedInputs(model, inputs, geometries, time.monotonic_ns() - start_ns)
 
 
 @dataclass(slots=True)
@@ -69,7 +69,7 @@ class InferredBatch:
 
     def outcomes(self) -> list[Outcome]:
         """Decodes the outputs and returns one outcome per request; see :func:`run_batch`."""
-        model, began = self.model, time.monotonic_ns()
+        model, start_ns = self.model, time.monotonic_ns()
         try:
             decoded = {
                 options: model.decode(self.outputs, self.geometries, options)
@@ -77,8 +77,8 @@ class InferredBatch:
             }
         except Exception as error:
             return _failed(self.requests, model, error, self.started_ns)
-        decode_ns = time.monotonic_ns() - began
-        took = self.inferred_ns - self.started_ns + decode_ns
+        decode_ns = time.monotonic_ns() - start_ns
+        elapsed_ns = self.inferred_ns - self.started_ns + decode_ns
         execution = None if model is self.requests[0].model else model.execution()
         serial = isinstance(self.outputs, SerialBatch)
         outcomes, first = [], 0
@@ -86,15 +86,15 @@ class InferredBatch:
             values = decoded[request.options][first : first + count]
             first += count
             share = count / sum(self.counts) if serial else 1
-            waited = self.started_ns - request.submitted_ns + began - self.inferred_ns
+            waited = self.started_ns - request.submitted_ns + start_ns - self.inferred_ns
             times = Times(
-                queue=max(0, waited - self.ahead_ns) + int((1 - share) * took),
+                queue=max(0, waited - self.ahead_ns) + int((1 - share) * elapsed_ns),
                 prepare=int(share * (self.encoded_ns - self.started_ns + self.ahead_ns)),
                 infer=int(share * (self.inferred_ns - self.encoded_ns)),
                 decode=int(share * decode_ns),
             )
             outcomes.append(
-                Outcome(request, values, times=times, execution=execution, batch_ns=took)
+                Outcome(request, values, times=times, execution=execution, batch_ns=elapsed_ns)
             )
         return outcomes
 
@@ -117,27 +117,27 @@ def run_batch(requests: Sequence[Request], model: Runnable) -> list[Outcome]:
     If the batch fails, each request is retried alone, so that one bad frame does not fail the
     others.
     """
-    ran = infer_batch(requests, model)
-    return ran.outcomes() if isinstance(ran, InferredBatch) else ran
+    inferred = infer_batch(requests, model)
+    return inferred.outcomes() if isinstance(inferred, InferredBatch) else inferred
 
 
 def _infer(requests: Sequence[Request], model: Runnable, started: int) -> InferredBatch:
-    counts = [len(request.pictures) for request in requests]
+    counts = [len(request.images) for request in requests]
     first, ahead_ns = requests[0], 0
     prepared, first.prepared = first.prepared, None
     if len(requests) > 1:
         for request in requests:
             detach(request, model)
         inputs, geometries = model.encode(
-            [p for request in requests for p in request.pictures],
+            [p for request in requests for p in request.images],
             exact=any(request.exact for request in requests),
         )
     elif prepared is not None and prepared.model is model:
         _, inputs, geometries, ahead_ns = prepared
     else:
-        inputs, geometries = model.encode(first.pictures, exact=first.exact)
-        if not isinstance(first.pictures[0], ResizedImage | InputImage):
-            first.pictures = ()  # frees their slot in the ring
+        inputs, geometries = model.encode(first.images, exact=first.exact)
+        if not isinstance(first.images[0], ResizedImage | InputImage):
+            first.images = ()  # frees their slot in the ring
     encoded = time.monotonic_ns()
     outputs = model.infer(inputs, max(request.submitted_ns for request in requests))
     inferred = time.monotonic_ns()
@@ -157,6 +157,6 @@ def _failed(
         return [Outcome(requests[0], dropped="shutdown")]
     if not isinstance(error, EdgeError):
         _seldom.warn("inference failed", error, started)
-    took = time.monotonic_ns() - started
-    times = Times(queue=started - requests[0].submitted_ns, infer=took)
-    return [Outcome(requests[0], error=error, times=times, batch_ns=took)]
+    elapsed_ns = time.monotonic_ns() - started
+    times = Times(queue=started - requests[0].submitted_ns, infer=elapsed_ns)
+    return [Outcome(requests[0], error=error, times=times, batch_ns=elapsed_ns)]

@@ -38,8 +38,8 @@ _OVERLAP_NS = 500_000
 # The scheduler's limit on registered models.
 _MODELS = 64
 MAX_LANES = 8
-_LOOK_S = 0.1
-_LOOK_AGAIN_S = 0.02
+_POLL_S = 0.1
+_RETRY_S = 0.02
 _NEVER_NS = 1 << 62
 _WATCH = -1
 
@@ -65,8 +65,8 @@ class Executor:
         self.device = device
         self._report = report
         self._lanes = lanes
-        self._most = min(MAX_LANES, lanes * devices)
-        self._scheduler = Scheduler(devices=self._most, max_models=_MODELS)
+        self._max_lanes = min(MAX_LANES, lanes * devices)
+        self._scheduler = Scheduler(devices=self._max_lanes, max_models=_MODELS)
         self._lock = threading.RLock()
         self._wake = threading.Condition(self._lock)
         self._jobs = JobTable()
@@ -103,7 +103,7 @@ class Executor:
         """Adds *model* and returns its number. A known model keeps its number."""
         with self._lock:
             if model not in self._models:
-                instances = [one for one in model.instances if self._has_device(one)]
+                instances = [instance for instance in model.instances if self._has_device(instance)]
                 if model not in instances:
                     raise UsageError(
                         f"{model.name} cannot run on {model.runs_on}: no more devices can be used "
@@ -117,10 +117,10 @@ class Executor:
         with self._lock:
             if model not in self._models:
                 return
-            instances = [one for one in model.instances if self._has_device(one)]
-            self._failover.know(model, instances)
-        for one in instances[1:]:
-            self._changed(self._failover.devices[one.runs_on])
+            instances = [instance for instance in model.instances if self._has_device(instance)]
+            self._failover.register(model, instances)
+        for instance in instances[1:]:
+            self._changed(self._failover.devices[instance.runs_on])
 
     def models(self) -> list[Runnable]:
         """Returns its models, in the order in which they were added."""
@@ -157,7 +157,7 @@ class Executor:
                 return True
             if self._stopping or time.monotonic() >= end:
                 return False
-            time.sleep(_LOOK_AGAIN_S)
+            time.sleep(_RETRY_S)
 
     def reconsider(self, model: Runnable, items: int, left_ns: int) -> None:
         """Lowers a stale cost estimate after a group of *model* with *left_ns* to spare was
@@ -208,7 +208,7 @@ class Executor:
                     self._scheduler.submit(
                         request.stream,
                         job,
-                        items=len(parts[0].pictures),
+                        items=len(parts[0].images),
                         deadline_ns=max(0, request.deadline_ns - self._host.hidden_ns),
                         now_ns=now,
                     )
@@ -218,7 +218,7 @@ class Executor:
                     self._jobs.take((job,))
                     raise
             outcomes += self._take_drops()
-            self._look_ahead()
+            self._prepare_upcoming()
             self._wake.notify_all()  # all lanes: one may defer to another that finishes sooner
         if outcomes:
             self._report(outcomes)
@@ -266,7 +266,7 @@ class Executor:
         reservation was cancelled, claimed or has expired. Raises UsageError if their total number
         of images differs from the reserved number.
         """
-        if sum(len(request.pictures) for request in requests) != reserved.items:
+        if sum(len(request.images) for request in requests) != reserved.items:
             raise UsageError(
                 f"a reservation for {reserved.items} images was claimed with a different number "
                 "of images"
@@ -288,7 +288,7 @@ class Executor:
                         return False  # same release time, so the others have expired too
                     raise
             outcomes = self._take_drops()
-            self._look_ahead()
+            self._prepare_upcoming()
             self._wake.notify_all()
         if outcomes:
             self._report(outcomes)
@@ -373,40 +373,46 @@ class Executor:
         """Runs a batch and reports its outcomes. Returns False if it was abandoned as hung."""
         requests = active.requests
         self._host.wait_for(requests)
-        wanted = [request for request in requests if not request.abandoned()]
-        left = [Outcome(r, dropped="cancelled") for r in requests if r not in wanted]
+        live = [request for request in requests if not request.abandoned()]
+        cancelled = [Outcome(r, dropped="cancelled") for r in requests if r not in live]
         settled = runnable_of(requests[0]).settled
-        ran, clean = self._failover.run(wanted, active.device) if wanted else ([], False)
+        batch_result, clean = self._failover.run(live, active.device) if live else ([], False)
         # The duration of a reduced batch must not update the cost of the planned one.
-        clean = clean and settled and not left
-        if isinstance(ran, InferredBatch):
+        clean = clean and settled and not cancelled
+        if isinstance(batch_result, InferredBatch):
             if self._jobs and self._overlaps(active):
-                took = ran.inferred_ns - ran.started_ns
-                if not self._end(lane, active, took, clean=clean):
+                elapsed_ns = batch_result.inferred_ns - batch_result.started_ns
+                if not self._end(lane, active, elapsed_ns, clean=clean):
                     return False
-                self._deliver(left if self._host.decode(ran) else left + ran.outcomes())
+                self._deliver(
+                    cancelled
+                    if self._host.decode(batch_result)
+                    else cancelled + batch_result.outcomes()
+                )
                 return True
-            ran = ran.outcomes()
-        clean = clean and all(outcome.error is None for outcome in ran)
-        if not self._end(lane, active, ran[0].batch_ns if ran else 0, clean=clean):
+            batch_result = batch_result.outcomes()
+        clean = clean and all(outcome.error is None for outcome in batch_result)
+        if not self._end(
+            lane, active, batch_result[0].batch_ns if batch_result else 0, clean=clean
+        ):
             return False
-        self._deliver(ran + left)
+        self._deliver(batch_result + cancelled)
         return True
 
     def _overlaps(self, active: ActiveBatch) -> bool:
         return self._overlap and runnable_of(active.requests[0]).costs_ns[0] >= _OVERLAP_NS
 
-    def _look_ahead(self) -> None:
+    def _prepare_upcoming(self) -> None:
         """Preprocesses waiting requests if every device is busy. Call it with the lock held."""
         busy = self._jobs and len(self._active) >= len(self._failover.devices)
         if busy and any(map(self._overlaps, self._active.values())):
-            self._host.look_ahead()
+            self._host.prepare_upcoming()
 
     def _upcoming(self) -> list[Request]:
         """Returns the most urgent waiting requests: a batch per device, and one in case a newer
         frame displaces another. Call it with the lock held."""
-        most = max((model.max_batch for model in self._models.numbers), default=1)
-        return self._jobs.most_urgent(most * len(self._failover.devices) + 1)
+        max_batch = max((model.max_batch for model in self._models.numbers), default=1)
+        return self._jobs.earliest_due(max_batch * len(self._failover.devices) + 1)
 
     def _next(self, lane: int, device: DeviceState) -> ActiveBatch | None:
         while True:
@@ -421,7 +427,7 @@ class Executor:
                     self._advance(now)
                     active = ActiveBatch(answer, requests, device, now)
                     self._active[lane] = active
-                    self._look_ahead()
+                    self._prepare_upcoming()
                 elif not outcomes:
                     # An int is the time to poll again. None means that a submit will wake this
                     # thread.
@@ -436,7 +442,7 @@ class Executor:
         self,
         lane: int,
         active: ActiveBatch,
-        took_ns: int,
+        elapsed_ns: int,
         *,
         clean: bool = False,
         hung: bool = False,
@@ -451,7 +457,7 @@ class Executor:
             del self._active[lane]
             if not hung:
                 self._serving.add(lane)  # it may have been marked as hung just before returning
-            self._scheduler.done(active.batch.id, now, took_ns=took_ns, ok=clean)
+            self._scheduler.done(active.batch.id, now, took_ns=elapsed_ns, ok=clean)
             if clean and len(active.device.lanes) > 1:
                 self._models.align(runnable_of(active.requests[0]), lane, active.device)
             if self._jobs or hung:  # another lane may have left a job to this one
@@ -462,7 +468,7 @@ class Executor:
         if outcomes:
             for outcome in outcomes:
                 assert outcome.request is not None
-                outcome.request.pictures = ()  # they may hold a ring slot
+                outcome.request.images = ()  # they may hold a ring slot
             with self._lock:
                 outcomes = self._jobs.gather(outcomes)
             self._report(outcomes)
@@ -472,8 +478,8 @@ class Executor:
         now = time.monotonic_ns()
         while not self._stopping:
             with self._lock:
-                self._wake.wait(_LOOK_S)
-                due, now = now + int(_LOOK_S * 1e9), time.monotonic_ns()
+                self._wake.wait(_POLL_S)
+                due, now = now + int(_POLL_S * 1e9), time.monotonic_ns()
                 for active in self._active.values():  # a stall of this thread stalled the lanes too
                     active.limit_ns += max(0, now - due)
                 hung = [(lane, a) for lane, a in self._active.items() if a.limit_ns < now]
@@ -505,8 +511,8 @@ class Executor:
         devices, name = self._failover.devices, model.runs_on
         if name not in devices:
             first = sum(len(device.lanes) for device in devices.values())
-            wanted = min(self._lanes, getattr(model, "lanes", self._lanes))
-            lanes = tuple(range(first, min(first + wanted, self._most)))
+            lane_count = min(self._lanes, getattr(model, "lanes", self._lanes))
+            lanes = tuple(range(first, min(first + lane_count, self._max_lanes)))
             if not lanes:
                 log.warning(
                     "device %s is not used: at most %d can be used together", name, len(devices)
@@ -545,7 +551,7 @@ class Executor:
         if model is None:
             self._report([Outcome(request, dropped="deadline")])
             return
-        count = len(request.pictures)
+        count = len(request.images)
         reserved = self.reserve(
             model, count, release_ns=now, deadline_ns=request.deadline_ns, now_ns=now
         )

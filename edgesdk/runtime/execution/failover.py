@@ -34,8 +34,8 @@ log = logging.getLogger(__name__)
 # A device is considered faulty after this many consecutive batches fail on it but succeed on
 # another.
 _FAILURES = 3
-_PATIENCE_NS = 500_000_000
-_FIRST_LOOK_S, _LAST_LOOK_S = 0.2, 10.0
+_HANG_MARGIN_NS = 500_000_000
+_FIRST_RETRY_S, _MAX_RETRY_S = 0.2, 10.0
 _MEMORY_NS = 2_000_000_000
 
 
@@ -64,8 +64,8 @@ class BusyShare:
 
     def advance(self, now_ns: int, busy: float) -> float:
         """Returns the average up to *now_ns*; *busy* is the utilisation since the last call."""
-        past = math.exp(min(0, self._at_ns - now_ns) / _MEMORY_NS)
-        self._share = past * self._share + (1.0 - past) * busy
+        decay = math.exp(min(0, self._at_ns - now_ns) / _MEMORY_NS)
+        self._share = decay * self._share + (1.0 - decay) * busy
         self._at_ns = now_ns
         return self._share
 
@@ -84,7 +84,7 @@ class ActiveBatch:
     limit_ns: int = 0
 
     def __post_init__(self, now_ns: int) -> None:
-        self.limit_ns = now_ns + 8 * max(0, self.batch.ends_ns - now_ns) + _PATIENCE_NS
+        self.limit_ns = now_ns + 8 * max(0, self.batch.ends_ns - now_ns) + _HANG_MARGIN_NS
 
 
 def _is_fault(error: BaseException | None) -> bool:
@@ -104,9 +104,9 @@ class Failover:
         self._lock = threading.Lock()
         self._stopping = threading.Event()
 
-    def know(self, model: Runnable, instances: Sequence[Runnable]) -> None:
+    def register(self, model: Runnable, instances: Sequence[Runnable]) -> None:
         """Records the instance of *model* that each device runs."""
-        self._instances[model] = {one.runs_on: one for one in instances}
+        self._instances[model] = {instance.runs_on: instance for instance in instances}
 
     def forget(self, model: Runnable) -> None:
         self._instances.pop(model, None)
@@ -115,15 +115,15 @@ class Failover:
         """Returns the initial costs of 1, 2, ... items of *model* by lane, fastest working device
         first.
         """
-        found = []
-        for name, one in self._instances[model].items():
-            each = [
-                sum(one.costs_ns[size - 1] for size in batch_sizes(items, one.max_batch))
+        lane_costs = []
+        for name, instance in self._instances[model].items():
+            item_costs = [
+                sum(instance.costs_ns[size - 1] for size in batch_sizes(items, instance.max_batch))
                 for items in range(1, model.max_batch + 1)
             ]
             device = self.devices[name]
-            found += [(device.lost is not None, each, lane) for lane in device.lanes]
-        return {lane: each for _, each, lane in sorted(found)}
+            lane_costs += [(device.lost is not None, item_costs, lane) for lane in device.lanes]
+        return {lane: item_costs for _, item_costs, lane in sorted(lane_costs)}
 
     def run(
         self, requests: Sequence[Request], device: DeviceState
@@ -134,13 +134,13 @@ class Failover:
         it without a fault.
         """
         model = runnable_of(requests[0])
-        every = self._instances[model]
-        if len(every) > 1:
+        instances = self._instances[model]
+        if len(instances) > 1:
             for request in requests:
                 detach(request, model)
         outcomes: InferredBatch | list[Outcome]
         if device.lost is None:
-            outcomes = infer_batch(requests, every.get(device.name, every[model.runs_on]))
+            outcomes = infer_batch(requests, instances.get(device.name, instances[model.runs_on]))
         else:  # this model has no other device
             outcomes = [Outcome(request, error=device.lost) for request in requests]
         if isinstance(outcomes, InferredBatch):
@@ -154,31 +154,31 @@ class Failover:
             return outcomes, True
         error = failed[0].error
         assert isinstance(error, BackendError)
-        again = self.second_try([o.request for o in failed if o.request], device)
+        retried = self.second_try([o.request for o in failed if o.request], device)
         device.failures += 1
-        worked = any(outcome.values is not None for outcome in again)
+        worked = any(outcome.values is not None for outcome in retried)
         if is_gone(error) or (worked and device.failures >= _FAILURES):
             self.lose(device, error)
-        return [o for o in outcomes if o not in failed] + (again or failed), False
+        return [o for o in outcomes if o not in failed] + (retried or failed), False
 
     def second_try(self, requests: Sequence[Request], lost: DeviceState) -> list[Outcome]:
         """Runs *requests* on the fastest device other than *lost*. Returns no outcomes if there is
         none.
         """
-        every = self._instances[runnable_of(requests[0])]
+        instances = self._instances[runnable_of(requests[0])]
         others = [
-            one
-            for name, one in every.items()
+            instance
+            for name, instance in instances.items()
             if name != lost.name and self.devices[name].lost is None
         ]
         if not others:
             return []
         now = time.monotonic_ns()
         late = [request for request in requests if request.deadline_ns <= now]
-        left = [request for request in requests if request.deadline_ns > now]
+        in_time = [request for request in requests if request.deadline_ns > now]
         outcomes = [Outcome(request, dropped="deadline") for request in late]
-        if left:
-            outcomes += run_batch(left, min(others, key=lambda one: one.costs_ns[0]))
+        if in_time:
+            outcomes += run_batch(in_time, min(others, key=lambda instance: instance.costs_ns[0]))
         return outcomes
 
     def lose(self, device: DeviceState, error: BackendError) -> None:
@@ -201,30 +201,30 @@ class Failover:
         self.lose(device, error)
         # Retry with copies: the hung thread may still read the original requests.
         requests = [replace(request) for request in active.requests]
-        again = self.second_try(requests, device)
-        if not again:
-            again = [Outcome(request, error=error) for request in requests]
+        retried = self.second_try(requests, device)
+        if not retried:
+            retried = [Outcome(request, error=error) for request in requests]
         own = dict(zip(map(id, requests), active.requests, strict=True))
-        return [replace(outcome, request=own[id(outcome.request)]) for outcome in again]
+        return [replace(outcome, request=own[id(outcome.request)]) for outcome in retried]
 
     def stop(self) -> None:
         self._stopping.set()
 
     def _await_return(self, device: DeviceState) -> None:
-        began = time.monotonic()
-        backoff = Backoff(first=_FIRST_LOOK_S, cap=_LAST_LOOK_S)
+        start_s = time.monotonic()
+        backoff = Backoff(first=_FIRST_RETRY_S, cap=_MAX_RETRY_S)
         while not self._stopping.wait(backoff.next()):
             try:
-                for every in list(self._instances.values()):
-                    if device.name in every:
-                        every[device.name].revive()
+                for instances in list(self._instances.values()):
+                    if device.name in instances:
+                        instances[device.name].revive()
             except EdgeError as error:
                 log.debug("device %s has not recovered: %s", device.name, error)
                 continue
             except Exception:
                 log.exception("device %s cannot be probed", device.name)
                 continue
-            log.warning("device %s recovered after %.1f s", device.name, time.monotonic() - began)
+            log.warning("device %s recovered after %.1f s", device.name, time.monotonic() - start_s)
             device.lost, device.failures = None, 0
             self._changed(device)
             return

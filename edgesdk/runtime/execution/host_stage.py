@@ -29,7 +29,7 @@ class HostStage:
 
     Args:
         name: The thread's name.
-        lock: The executor's lock. It guards :meth:`look_ahead` and *upcoming*.
+        lock: The executor's lock. It guards :meth:`prepare_upcoming` and *upcoming*.
         upcoming: Returns the waiting requests that are likely to run next, in order.
         deliver: Receives the outcomes of decoded batches, without the lock.
 
@@ -53,7 +53,7 @@ class HostStage:
         self._preparing: Request | None = None
         self._prepared = threading.Lock()  # held while that request is prepared
 
-    def look_ahead(self) -> None:
+    def prepare_upcoming(self) -> None:
         """Starts preprocessing the upcoming requests. The caller holds the lock."""
         if not self._looking:
             self._looking = True
@@ -97,11 +97,14 @@ class HostStage:
 
     def _prepare_next(self) -> None:
         with self._lock:
-            request = next((one for one in self._upcoming() if not one.looked_at), None)
+            request = next(
+                (candidate for candidate in self._upcoming() if not candidate.preparation_tried),
+                None,
+            )
             if request is None:
                 self._looking = False
                 return
-            request.looked_at = True
+            request.preparation_tried = True
             self._preparing = request
             self._prepared.acquire()
         try:
@@ -113,9 +116,9 @@ class HostStage:
         self._work.put(self._prepare_next)  # behind the batches that wait to be decoded
 
     def _decode(self, batch: InferredBatch) -> None:
-        began = time.monotonic_ns()
+        start_ns = time.monotonic_ns()
         outcomes = batch.outcomes()
-        hidden = time.monotonic_ns() - began + batch.ahead_ns
+        hidden = time.monotonic_ns() - start_ns + batch.ahead_ns
         # Limited to the batch's own time, so that one stall does not tighten every deadline.
         hidden = min(hidden, batch.inferred_ns - batch.started_ns)
         self.hidden_ns += (hidden - self.hidden_ns) // 8

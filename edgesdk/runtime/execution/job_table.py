@@ -40,7 +40,7 @@ class JobTable:
             [Outcome(r, dropped=reason) for job, reason in drops for r in self._requests.pop(job)]
         )
 
-    def most_urgent(self, count: int) -> list[Request]:
+    def earliest_due(self, count: int) -> list[Request]:
         """Returns the requests of the *count* jobs with the earliest deadlines."""
         jobs = heapq.nsmallest(count, self._requests.values(), key=lambda job: job[0].deadline_ns)
         return [request for job in jobs for request in job]
@@ -48,23 +48,23 @@ class JobTable:
     def work(self) -> Counter[tuple[Runnable, int]]:
         """Returns how many jobs of each model and size are waiting."""
         return Counter(
-            (runnable_of(job[0]), sum(len(request.pictures) for request in job))
+            (runnable_of(job[0]), sum(len(request.images) for request in job))
             for job in self._requests.values()
         )
 
     def gather(self, outcomes: list[Outcome]) -> list[Outcome]:
         """Returns the outcomes of the requests that *outcomes* complete, and counts them."""
-        whole: list[Outcome] = []
+        completed: list[Outcome] = []
         for outcome in outcomes:
             request = outcome.request
             assert request is not None
             ended: Outcome | None = outcome
-            if request.whole is not None:
-                gathering, first = request.whole
+            if request.split is not None:
+                gathering, first = request.split
                 ended = gathering.add(outcome, first)
             if ended is not None:
-                whole.append(ended)
+                completed.append(ended)
                 if ended.dropped is None:
                     self.executed += 1
                     self.received += bool(request.origin)
-        return whole
+        return completed

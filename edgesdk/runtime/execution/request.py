@@ -26,7 +26,7 @@ from edgesdk.graph.frames import FrameInfo
 if TYPE_CHECKING:
     from edgesdk.runtime.privacy import CameraPrivacy
 
-_OF_THE_BYTES = (
+_FIELDS_THAT_AFFECT_OUTPUT = (
     *("model", "backend", "backend_version", "executed_on", "hardware", "precision"),
     "codec",
 )
@@ -59,8 +59,8 @@ class Execution(msgspec.Struct, frozen=True, array_like=True):
         """Returns a hex SHA-256. Executions with equal keys produce identical bytes for equal
         frames.
         """
-        said = [getattr(self, name) for name in _OF_THE_BYTES]
-        return hashlib.sha256(msgspec.msgpack.encode(said)).hexdigest()
+        values = [getattr(self, name) for name in _FIELDS_THAT_AFFECT_OUTPUT]
+        return hashlib.sha256(msgspec.msgpack.encode(values)).hexdigest()
 
     def differences(self, other: Execution) -> list[str]:
         """Returns the differences from *other* that can change the output, as named in
@@ -68,7 +68,7 @@ class Execution(msgspec.Struct, frozen=True, array_like=True):
         """
         return [
             name.replace("codec", "wire codec").replace("model", "variant").replace("_", " ")
-            for name in _OF_THE_BYTES
+            for name in _FIELDS_THAT_AFFECT_OUTPUT
             if getattr(self, name) != getattr(other, name)
         ]
 
@@ -121,11 +121,11 @@ class Runnable(ModelRef, Protocol):
         """Returns its provenance when it runs on the node called *node*."""
         ...
 
-    def shrink(self, pictures: Sequence[Any]) -> Sequence[Any]:
-        """Returns copies of the needed parts of *pictures*, which :meth:`encode` also accepts."""
+    def shrink(self, images: Sequence[Any]) -> Sequence[Any]:
+        """Returns copies of the needed parts of *images*, which :meth:`encode` also accepts."""
         ...
 
-    def encode(self, pictures: Sequence[Any], *, exact: bool = False) -> tuple[Any, Sequence[Any]]:
+    def encode(self, images: Sequence[Any], *, exact: bool = False) -> tuple[Any, Sequence[Any]]:
         """Returns the inputs for :meth:`infer`, and the geometries for :meth:`decode`."""
         ...
 
@@ -140,7 +140,7 @@ class SerialBatch(NamedTuple):
     batch.
     """
 
-    each: Sequence[Any]
+    parts: Sequence[Any]
 
 
 class PreparedInputs(NamedTuple):
@@ -149,7 +149,7 @@ class PreparedInputs(NamedTuple):
     model: Runnable
     inputs: Any
     geometries: Sequence[Any]
-    took_ns: int
+    elapsed_ns: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -228,7 +228,7 @@ class Request:
 
     Attributes:
         stream: The scheduler's stream number.
-        pictures: ImageRegion or ResizedImage items, or one OperatorCall.
+        images: ImageRegion or ResizedImage items, or one OperatorCall.
         done: The pipeline's callback. The executor never calls it.
         options: The operator's decoding options (``score``, ``iou``).
         captured_ns: The capture time; set if the request can be offloaded.
@@ -237,16 +237,16 @@ class Request:
         exact: Its values must not depend on other requests in the batch.
         holds_frame: Its frame stays in the ring until it has ended, for later stages or previews.
         ended: Its first outcome has been settled.
-        whole: The request of which this one is a part.
+        split: The request of which this one is a part.
         abandoned: Returns True once the result is no longer needed. The request is then dropped
             (``cancelled``) instead of run.
-        looked_at: The host stage has tried to preprocess it.
+        preparation_tried: The host stage has tried to preprocess it.
         prepared: Its inputs, if it was preprocessed while it waited.
     """
 
     stream: int
     model: ModelRef
-    pictures: Sequence[Any]
+    images: Sequence[Any]
     deadline_ns: int
     done: Callable[[Outcome], None]
     options: tuple[tuple[str, Any], ...] = ()
@@ -256,9 +256,9 @@ class Request:
     origin: str = ""
     exact: bool = False
     ended: bool = False
-    whole: Any = None
+    split: Any = None
     abandoned: Callable[[], bool] = _never
-    looked_at: bool = False
+    preparation_tried: bool = False
     prepared: PreparedInputs | None = None
     holds_frame: bool = False
 
@@ -292,16 +292,14 @@ class SplitRequest:
     def __init__(self, request: Request) -> None:
         self._lock = threading.Lock()
         self._request = request
-        self._values: list[Any] = [None] * len(request.pictures)
-        self._left = 0
+        self._values: list[Any] = [None] * len(request.images)
+        self._parts_pending = 0
         self._ended: list[Outcome] = []
 
     def part(self, first: int, last: int) -> Request:
         """Returns the request for the images from *first* up to *last*."""
-        self._left += 1
-        return replace(
-            self._request, pictures=self._request.pictures[first:last], whole=(self, first)
-        )
+        self._parts_pending += 1
+        return replace(self._request, images=self._request.images[first:last], split=(self, first))
 
     def add(self, outcome: Outcome, first: int) -> Outcome | None:
         """Adds the outcome of the part that starts at *first*.
@@ -312,8 +310,8 @@ class SplitRequest:
             if outcome.values is not None:
                 self._values[first : first + len(outcome.values)] = outcome.values
             self._ended.append(outcome)
-            self._left -= 1
-            if self._left:
+            self._parts_pending -= 1
+            if self._parts_pending:
                 return None
         times = Times(
             queue=min(o.times.queue for o in self._ended),
@@ -321,40 +319,40 @@ class SplitRequest:
             infer=sum(o.times.infer for o in self._ended),
             decode=sum(o.times.decode for o in self._ended),
         )
-        self._request.pictures = ()
+        self._request.images = ()
         for ended in self._ended:
             if ended.values is None:
                 return replace(ended, request=self._request, times=times)
         return Outcome(self._request, values=self._values, times=times)
 
 
-def batch_sizes(items: int, most: int) -> list[int]:
-    """Returns the sizes of the batches for *items*: at most *most* each, all but the last of them
-    full."""
-    full, rest = divmod(items, most)
-    return [most] * full + [rest] * (rest > 0)
+def batch_sizes(items: int, max_batch: int) -> list[int]:
+    """Returns the sizes of the batches for *items*: at most *max_batch* each, all but the last of
+    them full."""
+    full, rest = divmod(items, max_batch)
+    return [max_batch] * full + [rest] * (rest > 0)
 
 
-def split_requests(requests: Sequence[Request], most: int) -> list[tuple[Request, ...]]:
+def split_requests(requests: Sequence[Request], max_batch: int) -> list[tuple[Request, ...]]:
     """Returns the requests of each batch, in order; a request may span several batches."""
-    if sum([len(request.pictures) for request in requests]) <= most:
+    if sum([len(request.images) for request in requests]) <= max_batch:
         return [tuple(requests)]
     jobs: list[list[Request]] = [[]]
-    room = most
+    room = max_batch
     for request in requests:
-        whole, first = None, 0
-        count = len(request.pictures)
+        split, first = None, 0
+        count = len(request.images)
         while first < count:
             if not room:
                 jobs.append([])
-                room = most
+                room = max_batch
             last = min(count, first + room)
             room -= last - first
             if (first, last) == (0, count):
                 jobs[-1].append(request)
             else:
-                whole = whole or SplitRequest(request)
-                jobs[-1].append(whole.part(first, last))
+                split = split or SplitRequest(request)
+                jobs[-1].append(split.part(first, last))
             first = last
     return [tuple(job) for job in jobs]
 

@@ -33,29 +33,29 @@ class Reservations:
         self._numbers = numbers
         self._open: dict[int, GroupReservation] = {}
 
-    def quote(self, model: Runnable, items: int, **when: int) -> int | None:
+    def quote(self, model: Runnable, items: int, **timing: int) -> int | None:
         """Returns when such a group would end if :meth:`make` reserved it; None where it would be
         too late."""
         if items <= model.max_batch:
             try:
-                return self._scheduler.quote(self._numbers[model], items, **when)
+                return self._scheduler.quote(self._numbers[model], items, **timing)
             except (KeyError, SchedulerFull):
                 return None
-        reserved = self._make(model, items, **when)
+        reserved = self._make(model, items, **timing)
         if reserved is None:
             return None
         self._cancel(reserved.reservations)
         return reserved.ends_ns
 
-    def make(self, model: Runnable, items: int, **when: int) -> GroupReservation | None:
+    def make(self, model: Runnable, items: int, **timing: int) -> GroupReservation | None:
         """Reserves time that is guaranteed if it is claimed by the release time. Returns None if
         that would break another reservation.
 
-        *when* holds ``release_ns``, ``deadline_ns`` and ``now_ns``, as in
+        *timing* holds ``release_ns``, ``deadline_ns`` and ``now_ns``, as in
         :meth:`Scheduler.reserve`.
         """
-        self._forget_expired(when["now_ns"])
-        reserved = self._make(model, items, **when)
+        self._forget_expired(timing["now_ns"])
+        reserved = self._make(model, items, **timing)
         if reserved is not None:
             self._open[reserved.reservations[0].id] = reserved
         return reserved
@@ -73,22 +73,24 @@ class Reservations:
     def work(self, now_ns: int) -> Counter[tuple[Runnable, int]]:
         """Returns how many jobs of each model and size are reserved."""
         self._forget_expired(now_ns)
-        every = self._open.values()
-        return Counter((p.model, n) for p in every for n in batch_sizes(p.items, p.model.max_batch))
+        promises = self._open.values()
+        return Counter(
+            (p.model, n) for p in promises for n in batch_sizes(p.items, p.model.max_batch)
+        )
 
-    def _make(self, model: Runnable, items: int, **when: int) -> GroupReservation | None:
-        made: list[Reservation] = []
+    def _make(self, model: Runnable, items: int, **timing: int) -> GroupReservation | None:
+        reservations: list[Reservation] = []
         for count in batch_sizes(items, model.max_batch):
             try:
-                found = self._scheduler.reserve(self._numbers[model], count, **when)
+                reservation = self._scheduler.reserve(self._numbers[model], count, **timing)
             except (KeyError, SchedulerFull):
-                found = None
-            if found is None:
-                self._cancel(made)
+                reservation = None
+            if reservation is None:
+                self._cancel(reservations)
                 return None
-            made.append(found)
-        ends = max(reservation.ends_ns for reservation in made)
-        return GroupReservation(ends, model, items, when["release_ns"], tuple(made))
+            reservations.append(reservation)
+        ends = max(reservation.ends_ns for reservation in reservations)
+        return GroupReservation(ends, model, items, timing["release_ns"], tuple(reservations))
 
     def _cancel(self, reservations: Iterable[Reservation]) -> None:
         for reservation in reservations:

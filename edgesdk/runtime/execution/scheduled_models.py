@@ -29,15 +29,15 @@ class ScheduledModels:
     def __contains__(self, model: Runnable) -> bool:
         return model in self.numbers
 
-    def find(self, wanted: ModelRef) -> Runnable | None:
-        """Returns the model with the digest of *wanted*, or None. Needs no lock."""
+    def find(self, reference: ModelRef) -> Runnable | None:
+        """Returns the model with the digest of *reference*, or None. Needs no lock."""
         for model in list(self.numbers):
-            if model is wanted or model.digest == wanted.digest:
+            if model is reference or model.digest == reference.digest:
                 return model
         return None
 
     def add(self, model: Runnable, instances: Sequence[Runnable]) -> None:
-        self._failover.know(model, instances)
+        self._failover.register(model, instances)
         self._register(model, self._failover.costs_ns(model))
 
     def remove(self, model: Runnable) -> None:
@@ -91,11 +91,11 @@ class ScheduledModels:
         """Runs *model* on the device of its first instance only, from here on."""
         if len(self._lanes.get(model, ())) < 2:
             return
-        for one in model.instances[1:]:
-            if one.runs_on in self._failover.devices:
-                for lane in self._failover.devices[one.runs_on].lanes:
+        for instance in model.instances[1:]:
+            if instance.runs_on in self._failover.devices:
+                for lane in self._failover.devices[instance.runs_on].lanes:
                     self._scheduler.set_device(self.numbers[model], lane, None)
-        self._failover.know(model, [model])
+        self._failover.register(model, [model])
         self._lanes[model] = list(self._failover.costs_ns(model))
 
     def _register(self, model: Runnable, costs: Mapping[int, Sequence[int]]) -> None:

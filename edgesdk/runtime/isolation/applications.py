@@ -41,16 +41,16 @@ class IsolatedApplication(Application[Any]):
     """An application whose function and custom code run in the worker of *supervisor*."""
 
     def __init__(self, supervisor: WorkerSupervisor, workers: ApplicationWorkers) -> None:
-        found = supervisor.described
+        described = supervisor.described
         super().__init__(
             self._not_here,
             name=supervisor.name,
-            place=found.place,
-            deadline_ns=found.deadline_ns,
-            weight=found.weight,
-            cameras=found.cameras,
-            exact=found.exact,
-            accuracy=found.accuracy,
+            place=described.place,
+            deadline_ns=described.deadline_ns,
+            weight=described.weight,
+            cameras=described.cameras,
+            exact=described.exact,
+            accuracy=described.accuracy,
         )
         self.supervisor = supervisor
         self._workers = workers
@@ -63,18 +63,20 @@ class IsolatedApplication(Application[Any]):
                 supervisor.graph(request),
                 self,
                 camera,
-                lambda found, at: WorkerOperator(supervisor, found, CodeAddress(request, at)),
+                lambda description, address: WorkerOperator(
+                    supervisor, description, CodeAddress(request, address)
+                ),
                 self._sink_params,
             )
         except (ValueError, LookupError) as error:
             raise GraphError(f"{self.name}: its worker sent a malformed graph: {error}") from None
 
-    def _sink_params(self, found: DescribedWriter) -> Mapping[str, Any]:
-        if found.kind:
-            writer = self._workers.writer(self.supervisor, found)
-            return {"custom": CustomWriter(found.kind, found.target, writer)}
-        callback = WorkerCallback(self.supervisor, found)
-        return {"function": self._callbacks.setdefault(found.address, callback)}
+    def _sink_params(self, described: DescribedWriter) -> Mapping[str, Any]:
+        if described.kind:
+            writer = self._workers.writer(self.supervisor, described)
+            return {"custom": CustomWriter(described.kind, described.target, writer)}
+        callback = WorkerCallback(self.supervisor, described)
+        return {"function": self._callbacks.setdefault(described.address, callback)}
 
     def _not_here(self, camera: object) -> NoReturn:
         raise GraphError(f"{self.name} is isolated, so its function runs only in its worker")
@@ -103,45 +105,57 @@ class ApplicationWorkers:
         """
         limits = entry.memory, entry.timeout, entry.start_timeout, entry.deadline
         key = name, entry.app, _digest(entry.app), limits
-        found = self._loaded.get(key)
-        if found is None:
+        application = self._loaded.get(key)
+        if application is None:
             supervisor = self._loading = WorkerSupervisor(name, entry, self._forks)
             if self._closed:
                 supervisor.close()
             supervisor.load()
-            found = IsolatedApplication(supervisor, self)
+            application = IsolatedApplication(supervisor, self)
             with self._lock:
-                self._loaded = {**self._loaded, key: found}
-        return found
+                self._loaded = {**self._loaded, key: application}
+        return application
 
     def keep(self, applications: Iterable[Application[Any]], *, lift: bool = False) -> None:
         """Marks *applications* as running, and stops the workers of all others. *lift* ends their
         quarantine."""
-        wanted = {one.supervisor for one in applications if isinstance(one, IsolatedApplication)}
+        in_use = {
+            application.supervisor
+            for application in applications
+            if isinstance(application, IsolatedApplication)
+        }
         with self._lock:
             before = self._loaded
-            self._loaded = {key: one for key, one in before.items() if one.supervisor in wanted}
+            self._loaded = {
+                key: application
+                for key, application in before.items()
+                if application.supervisor in in_use
+            }
             for declared in self._writers.values():
-                for supervisor in declared.keys() - wanted:
+                for supervisor in declared.keys() - in_use:
                     del declared[supervisor]
-        gone = [one.supervisor for one in before.values() if one.supervisor not in wanted]
-        ending = [worker for supervisor in gone for worker in supervisor.close()]
-        for supervisor in wanted:
+        unused = [
+            application.supervisor
+            for application in before.values()
+            if application.supervisor not in in_use
+        ]
+        stopping = [worker for supervisor in unused for worker in supervisor.close()]
+        for supervisor in in_use:
             supervisor.install()
             if lift:
                 supervisor.lift_quarantine()
         until = time.monotonic() + _END_S
-        for worker in ending:
+        for worker in stopping:
             worker.wait(max(0.0, until - time.monotonic()))
-        if not any(supervisor.has_workers for supervisor in wanted):
+        if not any(supervisor.has_workers for supervisor in in_use):
             self._forks.close()
 
-    def writer(self, supervisor: WorkerSupervisor, found: DescribedWriter) -> WorkerWriter:
+    def writer(self, supervisor: WorkerSupervisor, described: DescribedWriter) -> WorkerWriter:
         """Returns a proxy for a writer, which any application with its destination can serve."""
-        key = found.kind, found.target
+        key = described.kind, described.target
         with self._lock:
-            self._writers.setdefault(key, {}).setdefault(supervisor, found.address)
-        return WorkerWriter(found, partial(self._writer_of, key))
+            self._writers.setdefault(key, {}).setdefault(supervisor, described.address)
+        return WorkerWriter(described, partial(self._writer_of, key))
 
     def close(self) -> None:
         """Stops all workers and their children. Idempotent."""
@@ -161,7 +175,7 @@ class ApplicationWorkers:
             declared = list(self._writers[key].items())
         if not declared:
             raise ApplicationFailed("its application is no longer isolated; restart the node")
-        return min(declared, key=lambda one: one[0].health().state == "quarantined")
+        return min(declared, key=lambda application: application[0].health().state == "quarantined")
 
 
 def _digest(address: str) -> str:

@@ -39,9 +39,13 @@ class WorkerChannel:
         this costs no system calls while the limit stays the same."""
         if seconds != self._seconds:
             self._seconds = seconds
-            whole, part = divmod(0 if seconds is None else max(1, round(seconds * 1e6)), 1_000_000)
+            whole_seconds, part = divmod(
+                0 if seconds is None else max(1, round(seconds * 1e6)), 1_000_000
+            )
             for option in (socket.SO_RCVTIMEO, socket.SO_SNDTIMEO):
-                self.socket.setsockopt(socket.SOL_SOCKET, option, struct.pack("ll", whole, part))
+                self.socket.setsockopt(
+                    socket.SOL_SOCKET, option, struct.pack("ll", whole_seconds, part)
+                )
 
     def share(
         self, arguments: list[Any], frames: dict[int, tuple[Any, ...]], *, convert: bool
@@ -52,7 +56,9 @@ class WorkerChannel:
         *convert*: only this call reads the frame, and as BGR, so converting it into the buffer
         saves a copy. Returns the descriptor of a new buffer, which the caller sends and closes.
         """
-        views = [(i, one) for i, one in enumerate(arguments) if isinstance(one, FrameView)]
+        views = [
+            (i, argument) for i, argument in enumerate(arguments) if isinstance(argument, FrameView)
+        ]
         if not views:
             return None
         layouts: dict[int, tuple[tuple[int, tuple[int, ...]], ...]] = {}
@@ -102,7 +108,9 @@ class WorkerChannel:
 
 def _write(source: Plane | YuvImage, out: Plane) -> None:
     if isinstance(source, YuvImage):
-        whole = 0, 0, out.shape[1], out.shape[0]
-        TensorFormat(*whole[2:], "BGR").fill(out[None], [(source.planes(), whole, whole)])
+        full_rectangle = 0, 0, out.shape[1], out.shape[0]
+        TensorFormat(*full_rectangle[2:], "BGR").fill(
+            out[None], [(source.planes(), full_rectangle, full_rectangle)]
+        )
     else:
         out[...] = source

@@ -121,9 +121,14 @@ class DescribedGraph(msgspec.Struct, frozen=True):
         return any(n.custom for n in self.nodes) or any(sink.code for sink in self.sinks)
 
 
-def describe_application(found: Application[Any]) -> DescribedApplication:
+def describe_application(application: Application[Any]) -> DescribedApplication:
     return DescribedApplication(
-        found.place, found.deadline_ns, found.weight, found.cameras, found.exact, found.accuracy
+        application.place,
+        application.deadline_ns,
+        application.weight,
+        application.cameras,
+        application.exact,
+        application.accuracy,
     )
 
 
@@ -131,14 +136,14 @@ def nodes_of(built: BuiltApplication) -> list[GraphNode]:
     """Returns the nodes of *built*, each after those that it refers to."""
     ends: list[DeclaredOutput | DeclaredSink] = [*built.outputs.values(), *built.sinks]
     waiting = [node for end in ends for node in (end.node, *end.selectors)][::-1]
-    found: dict[GraphNode, None] = {}
+    ordered: dict[GraphNode, None] = {}
     while waiting:
-        needed = [n for n in (*waiting[-1].inputs, *waiting[-1].selectors) if n not in found]
+        needed = [n for n in (*waiting[-1].inputs, *waiting[-1].selectors) if n not in ordered]
         if needed:
             waiting += needed
         else:
-            found.setdefault(waiting.pop())
-    return list(found)
+            ordered.setdefault(waiting.pop())
+    return list(ordered)
 
 
 def describe_graph(built: BuiltApplication, addresses: list[CodeAddress]) -> DescribedGraph:
@@ -150,7 +155,7 @@ def describe_graph(built: BuiltApplication, addresses: list[CodeAddress]) -> Des
 
     nodes = [
         _Node(
-            *(node.kind, node.role, node.place, node.gives),
+            *(node.kind, node.role, node.place, node.output_kind),
             *(indices(node.inputs), indices(node.selectors)),
             params=pack_data(dict(node.params)),
             model=node.model,
@@ -197,12 +202,12 @@ def _writer(sink: DeclaredSink, address: CodeAddress) -> DescribedWriter | None:
         return None
     writer = sink.params["custom"].writer
     encodes = any(
-        getattr(type(writer), name, usual) is not usual
-        for name, usual in (("route", RecordWriter.route), ("encode", RecordWriter.encode))
+        getattr(type(writer), name, default) is not default
+        for name, default in (("route", RecordWriter.route), ("encode", RecordWriter.encode))
     )
     names = "writes_file", "secrets", "batch_records", "batch_bytes", "longest_pause_s"
-    given = {name: getattr(writer, name) for name in names if hasattr(writer, name)}
-    return DescribedWriter(address, writer.target, writer.kind, encodes, **given)
+    attributes = {name: getattr(writer, name) for name in names if hasattr(writer, name)}
+    return DescribedWriter(address, writer.target, writer.kind, encodes, **attributes)
 
 
 def rebuild_graph(
@@ -217,23 +222,25 @@ def rebuild_graph(
     build = Build(application.name, camera, application.place)
     nodes: list[GraphNode] = []
 
-    def at(indices: list[int]) -> tuple[GraphNode, ...]:
+    def nodes_at(indices: list[int]) -> tuple[GraphNode, ...]:
         return tuple(nodes[index] for index in indices)
 
-    for position, one in enumerate(graph.nodes):
+    for position, described in enumerate(graph.nodes):
         nodes.append(
             GraphNode(
-                *(one.kind, one.role, build, one.place, one.gives),
-                *(at(one.inputs), at(one.selectors)),
-                params=unpack_data(one.params),
-                model=one.model,
-                custom=None if one.custom is None else operator(one.custom, position),
-                written=one.written,
+                *(described.kind, described.role, build, described.place, described.gives),
+                *(nodes_at(described.inputs), nodes_at(described.selectors)),
+                params=unpack_data(described.params),
+                model=described.model,
+                custom=None if described.custom is None else operator(described.custom, position),
+                written=described.written,
             )
         )
     for sink in graph.sinks:
         params = unpack_data(sink.params) if sink.code is None else sink_params(sink.code)
-        where = nodes[sink.node], at(sink.selectors)
+        where = nodes[sink.node], nodes_at(sink.selectors)
         build.sinks.append(DeclaredSink(sink.kind, params, *where, sink.name, sink.place))
-    outputs = {name: DeclaredOutput(nodes[i], at(s)) for name, (i, s) in graph.outputs.items()}
+    outputs = {
+        name: DeclaredOutput(nodes[i], nodes_at(s)) for name, (i, s) in graph.outputs.items()
+    }
     return BuiltApplication(application, camera, outputs, tuple(build.sinks))

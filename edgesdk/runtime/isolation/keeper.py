@@ -29,7 +29,7 @@ from edgesdk.runtime.isolation.protocol import (
 from edgesdk.support.durations import format_size
 
 MAX_PROCESSES = 256
-_LOOK_S = 0.2
+_POLL_S = 0.2
 _GRACE_S = 0.3  # for the exit handlers of a worker that the agent has stopped
 _PR_SET_PDEATHSIG = 1
 _PR_SET_CHILD_SUBREAPER = 36
@@ -48,8 +48,8 @@ def fork_worker(control: socket.socket) -> None:
     with contextlib.suppress(OSError):  # when memory runs out, the kernel ends it before the agent
         Path("/proc/self/oom_score_adj").write_text("1000")
     with contextlib.suppress(OSError, ValueError):  # each retained frame buffer holds a descriptor
-        most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
-        resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+        hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+        resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
 
 
 def _keep(worker: int, control: socket.socket, settings: WorkerSettings) -> NoReturn:
@@ -74,18 +74,18 @@ def _watch(worker: int, control: socket.socket, settings: WorkerSettings) -> str
     events = select.poll()
     events.register(awake, select.POLLIN)
     events.register(control, select.POLLRDHUP)
-    stop_at, look_at = float("inf"), 0.0
+    stop_at, next_check = float("inf"), 0.0
     while (now := time.monotonic()) < stop_at:
         while (ended := os.waitpid(-1, os.WNOHANG))[0]:
             if ended[0] == worker:
                 return _describe_exit(os.waitstatus_to_exitcode(ended[1]))
-        if now >= look_at:
-            look_at = now + _LOOK_S
+        if now >= next_check:
+            next_check = now + _POLL_S
             if excess := _excess(settings.memory):
                 return excess
             if not os.path.exists(f"/proc/{settings.agent}"):
                 break  # a child of the agent may keep its end of the socket open
-        for descriptor, _ in events.poll((min(look_at, stop_at) - now) * 1000):
+        for descriptor, _ in events.poll((min(next_check, stop_at) - now) * 1000):
             if descriptor == awake:
                 os.read(awake, 4096)
             else:
@@ -123,10 +123,10 @@ def _resident_bytes(pid: int) -> int:
 def _descendants() -> list[int]:
     own = os.getpid()
     parents = None if os.path.exists(f"/proc/{own}/task/{own}/children") else _children_by_parent()
-    found = [own]
-    for pid in found:
-        found += _children(pid) if parents is None else parents.get(pid, ())
-    return found[1:]
+    tree = [own]
+    for pid in tree:
+        tree += _children(pid) if parents is None else parents.get(pid, ())
+    return tree[1:]
 
 
 def _children(pid: int) -> list[int]:
@@ -134,16 +134,18 @@ def _children(pid: int) -> list[int]:
         threads = os.listdir(f"/proc/{pid}/task")
     except OSError:
         return []
-    return [int(one) for t in threads for one in _read(f"/proc/{pid}/task/{t}/children").split()]
+    return [
+        int(child) for t in threads for child in _read(f"/proc/{pid}/task/{t}/children").split()
+    ]
 
 
 def _children_by_parent() -> dict[int, list[int]]:
     """Reads all processes, for kernels without CONFIG_PROC_CHILDREN."""
-    found: dict[int, list[int]] = {}
+    children: dict[int, list[int]] = {}
     for name in filter(str.isdigit, os.listdir("/proc")):
         if fields := _read(f"/proc/{name}/stat").rpartition(b")")[2].split():
-            found.setdefault(int(fields[1]), []).append(int(name))
-    return found
+            children.setdefault(int(fields[1]), []).append(int(name))
+    return children
 
 
 def _read(path: str) -> bytes:

@@ -81,14 +81,16 @@ class ApplicationProcess:
         )
         self._released: deque[int] = deque()
         self._handles: dict[int, int] = {}  # by the id of the object that stands in
-        self._control, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        with theirs, contextlib.ExitStack() as on_error:
+        self._control, child_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        with child_end, contextlib.ExitStack() as on_error:
             on_error.enter_context(self._control)
             self._control.settimeout(_END_S)
             self._control.send(msgspec.msgpack.encode(WorkerSettings(memory, os.getpid())))
             self._loading = self._connect()
             send_message(self._loading.socket, pickle.dumps(("load", list(load), {}, ())))
-            self._keeper = forks.start(f"application {name}", "", streams=(theirs.fileno(), 1, 2))
+            self._keeper = forks.start(
+                f"application {name}", "", streams=(child_end.fileno(), 1, 2)
+            )
             on_error.pop_all()
         threading.Thread(target=self._listen, name=f"worker-{name}", daemon=True).start()
 
@@ -99,14 +101,14 @@ class ApplicationProcess:
 
     def call(
         self,
-        what: str,
+        subject: str,
         method: str,
         *arguments: Any,
         seconds: float | None,
         setting: str = "",
         convert: bool = False,
     ) -> Any:
-        """Calls *method* of the worker for the operator or sink *what*, and returns its result.
+        """Calls *method* of the worker for the operator or sink *subject*, and returns its result.
 
         After *seconds*, the limit named *setting*, the worker is killed. Raises ApplicationFailed
         if it ends, and the error of the application's code as an EdgeError. For *convert*, see
@@ -114,7 +116,7 @@ class ApplicationProcess:
         """
         if self.reason:
             raise self.failure()
-        self.suspect = what or self.suspect
+        self.suspect = subject or self.suspect
         thread = threading.current_thread()
         try:
             channel = self._channels.get(thread)
@@ -123,8 +125,8 @@ class ApplicationProcess:
         except OSError as error:
             self.stop(f"does not accept calls ({error})")
             raise self.failure() from None
-        request = method, [self._reference(one) for one in arguments], convert
-        return self._exchange(channel, request, what, seconds, setting)
+        request = method, [self._reference(argument) for argument in arguments], convert
+        return self._exchange(channel, request, subject, seconds, setting)
 
     def value_of(self, result: Any) -> Any:
         """Returns the value in the *result* of a step. Raises GraphError."""
@@ -163,11 +165,11 @@ class ApplicationProcess:
         return value if number is None else ObjectHandle(number)
 
     def _connect(self) -> WorkerChannel:
-        ours, theirs = socket.socketpair()
-        with theirs:
-            channel = WorkerChannel(ours)
+        parent_end, child_end = socket.socketpair()
+        with child_end:
+            channel = WorkerChannel(parent_end)
             level = b"%d" % logging.getLogger().level
-            socket.send_fds(self._control, [level], [theirs.fileno()])
+            socket.send_fds(self._control, [level], [child_end.fileno()])
         return channel
 
     def _send(
@@ -190,7 +192,7 @@ class ApplicationProcess:
         self,
         channel: WorkerChannel,
         request: tuple[str, list[Any], bool] | None,
-        what: str,
+        subject: str,
         seconds: float | None,
         setting: str,
     ) -> Any:
@@ -203,12 +205,12 @@ class ApplicationProcess:
             reply = _replies.decode(data)
         except (TimeoutError, BlockingIOError):
             limit = f"{seconds:.3g} s" + (f" (the setting {setting})" if setting else "")
-            self.stop(f"did not return within {limit} and was killed", what)
+            self.stop(f"did not return within {limit} and was killed", subject)
         except (OSError, EOFError):
             if not self._ended.wait(_END_S):  # otherwise its keeper has reported the cause
-                self.stop("closed its connection", what)
+                self.stop("closed its connection", subject)
         except (msgspec.MsgspecError, ValueError, RecursionError) as error:
-            self.stop(f"sent a malformed reply ({error!s:.100})", what)
+            self.stop(f"sent a malformed reply ({error!s:.100})", subject)
         else:
             if reply.retained:
                 channel.abandon_buffer()
@@ -265,6 +267,6 @@ class ApplicationProcess:
 
 def _log(event: WorkerLog) -> None:
     # Creating loggers by name would let a worker grow the agent's table of them without bound.
-    known = logging.root.manager.loggerDict.get(event.logger)
-    logger = known if isinstance(known, logging.Logger) else logging.root
+    existing = logging.root.manager.loggerDict.get(event.logger)
+    logger = existing if isinstance(existing, logging.Logger) else logging.root
     logger.handle(logging.LogRecord(event.logger, event.level, "", 0, event.message, None, None))

@@ -100,20 +100,22 @@ class WorkerStep:
             raise
 
     def _step(self, values: Sequence[Any], info: FrameInfo) -> Any:
-        worker, limits, began = self._started(), self.supervisor.limits, time.monotonic()
+        worker, limits, start_s = self._started(), self.supervisor.limits, time.monotonic()
         seconds, setting = limits.call_s, "timeout"
         firsts, source = self.supervisor.first_calls, self._operator.source
         is_first, self._is_first = self._is_first, False
         if is_first:
             # After a restart its duration is known, so a hang need not take start_timeout to find.
-            known = firsts.get(source) if self.supervisor.health().restarts else None
-            allowed = limits.start_s if known is None else min(limits.start_s, 3 * known)
+            first_frame = firsts.get(source) if self.supervisor.health().restarts else None
+            allowed = (
+                limits.start_s if first_frame is None else min(limits.start_s, 3 * first_frame)
+            )
             if allowed > seconds:
                 seconds, setting = allowed, "start_timeout"
         call = partial(worker.call, self._where, "step", self._number, _fields(info), *values)
         result = call(seconds=seconds, setting=setting, convert=self._operator.is_only_reader)
         if is_first:
-            firsts[source] = max(firsts.get(source, 0.0), time.monotonic() - began)
+            firsts[source] = max(firsts.get(source, 0.0), time.monotonic() - start_s)
         return worker.value_of(result)
 
     def export_state(self) -> Any:
@@ -183,8 +185,8 @@ class WorkerCallback:
         self._supervisor, self._address = supervisor, described.address
 
     def __call__(self, record: dict[str, Any]) -> None:
-        what = f"callback {self.__qualname__}"
-        self._supervisor.worker().call(what, "call_back", self._address, record, seconds=None)
+        subject = f"callback {self.__qualname__}"
+        self._supervisor.worker().call(subject, "call_back", self._address, record, seconds=None)
 
 
 class WorkerWriter(RecordWriter):
@@ -204,19 +206,19 @@ class WorkerWriter(RecordWriter):
         self.longest_pause_s = described.longest_pause_s
         self._route = UNENCODED if described.encodes else ""
         self._find = find
-        self._what = f"sink {self.kind}"
+        self._subject = f"sink {self.kind}"
 
     def open(self) -> None:
         supervisor, address = self._find()
         seconds = supervisor.limits.start_s
         try:
             supervisor.worker().call(
-                self._what, "open_writer", address, seconds=seconds, setting="start_timeout"
+                self._subject, "open_writer", address, seconds=seconds, setting="start_timeout"
             )
         except ApplicationFailed:
             pass  # the first delivery opens it again
         except EdgeError as error:
-            raise SinkError(f"{self._what} cannot be opened: {error}") from None
+            raise SinkError(f"{self._subject} cannot be opened: {error}") from None
 
     def route(self, record: Record) -> str:
         return self._route
@@ -225,23 +227,23 @@ class WorkerWriter(RecordWriter):
         try:
             supervisor, address = self._find()
             worker = supervisor.worker()
-            reply = worker.call(self._what, "deliver", address, list(entries), seconds=None)
+            reply = worker.call(self._subject, "deliver", address, list(entries), seconds=None)
         except EdgeError as error:
             raise WriterUnavailable(str(error)) from None
-        done, refused, away = msgspec.convert(reply, _Report)
-        return DeliveryReport(done, refused, away and WriterUnavailable(*away))
+        done, refused, unavailable = msgspec.convert(reply, _Report)
+        return DeliveryReport(done, refused, unavailable and WriterUnavailable(*unavailable))
 
     def abort(self) -> None:
         # On a thread, because a worker that hangs must not delay the caller.
-        thread = threading.Thread(target=self._tell, args=("abort_writer",), daemon=True)
+        thread = threading.Thread(target=self._notify, args=("abort_writer",), daemon=True)
         thread.start()
         thread.join(_ABORT_S)
 
     def close(self) -> None:
-        self._tell("close_writer")
+        self._notify("close_writer")
 
-    def _tell(self, method: str) -> None:
+    def _notify(self, method: str) -> None:
         with contextlib.suppress(EdgeError):
             supervisor, address = self._find()
             if (worker := supervisor.active) is not None:
-                worker.call(self._what, method, address, seconds=None)
+                worker.call(self._subject, method, address, seconds=None)

@@ -27,7 +27,7 @@ from edgesdk.errors import EdgeError, GraphError
 from edgesdk.graph.application import Application, BuiltApplication, load_application
 from edgesdk.graph.custom import CustomStep
 from edgesdk.graph.frames import FrameInfo, FrameView
-from edgesdk.graph.place import said_by
+from edgesdk.graph.place import format_user_error
 from edgesdk.runtime.isolation import graphs
 from edgesdk.runtime.isolation.graphs import BuildRequest, CodeAddress
 from edgesdk.runtime.isolation.keeper import fork_worker
@@ -65,22 +65,22 @@ class _SharedPlanes(YuvImage):
     ) -> Plane:
         if box is not None or size is not None:
             return super().to_bgr(box, size)
-        found = self._recent.get(self.token)
-        if found is None:
-            found = super().to_bgr()
-            found.flags.writeable = False
+        cached = self._recent.get(self.token)
+        if cached is None:
+            cached = super().to_bgr()
+            cached.flags.writeable = False
             with self._lock:
-                self._recent[self.token] = found
+                self._recent[self.token] = cached
                 if len(self._recent) > _RECENT_FRAMES:
                     del self._recent[next(iter(self._recent))]
-        return found
+        return cached
 
 
 class _Code:
     """Holds the application. Its public methods are the agent's requests."""
 
     def __init__(self) -> None:
-        self.kept: dict[int, Any] = {}
+        self.steps: dict[int, Any] = {}
         """The agent's steps (negative numbers), and values that it has handles to."""
         self.shares_frames = False
         """Whether several custom operators read the same frame."""
@@ -110,7 +110,11 @@ class _Code:
                 address, function = CodeAddress(request, position), sink.params.get("function")
                 if function is not None:  # one function is one sink, also on several cameras
                     self._callbacks.append((function, address))
-                    address = next(at for known, at in self._callbacks if known == function)
+                    address = next(
+                        callback_address
+                        for callback, callback_address in self._callbacks
+                        if callback == function
+                    )
                 addresses.append(address)
             described = graphs.describe_graph(built, addresses)
             self.shares_frames |= described.frame_readers > 1
@@ -127,44 +131,44 @@ class _Code:
             raise GraphError(_CHANGED)
         if address.build not in self._described:  # a camera was added after this worker started
             self.build(address.build)
-        self.kept[step] = CustomStep(custom, params)
+        self.steps[step] = CustomStep(custom, params)
 
     def step(self, step: int, info: tuple[Any, ...], *values: Any) -> PackedValue:
-        value = self.kept[step].step(*values, FrameInfo(*info))
+        value = self.steps[step].step(*values, FrameInfo(*info))
         packed = pack_value(value, next(self._numbers))
         if packed.handle:
-            self.kept[packed.handle] = value
+            self.steps[packed.handle] = value
         return packed
 
     def export_state(self, step: int) -> Any:
-        return pack_data(self.kept[step].export_state())
+        return pack_data(self.steps[step].export_state())
 
     def import_state(self, step: int, state: Any) -> None:
-        self.kept[step].import_state(state)
+        self.steps[step].import_state(state)
 
     def hand_over(self, step: int) -> bytes:
         """Returns the state for the worker of a reloaded file, which alone unpickles it."""
-        found = self.kept[step]
+        custom_step = self.steps[step]
         try:
-            return pickle.dumps((True, found.export_state()))
+            return pickle.dumps((True, custom_step.export_state()))
         except TypeError:
             # The attributes only: an operator's class cannot be pickled by its name.
-            keeper = found._keeper
+            keeper = custom_step._keeper
             return pickle.dumps(
                 (False, keeper if isinstance(keeper, (set, deque)) else vars(keeper))
             )
 
     def take_over(self, step: int, data: bytes) -> None:
         is_exported, state = pickle.loads(data)  # noqa: S301  # from the same application
-        found = self.kept[step]
+        custom_step = self.steps[step]
         if is_exported:
-            found.import_state(state)
+            custom_step.import_state(state)
         elif isinstance(state, set):
-            found._keeper.update(state)
+            custom_step._keeper.update(state)
         elif isinstance(state, deque):
-            found._keeper.extend(state)
+            custom_step._keeper.extend(state)
         else:
-            vars(found._keeper).update(state)
+            vars(custom_step._keeper).update(state)
 
     def call_back(self, address: CodeAddress, record: dict[str, Any]) -> None:
         self._sink_param(address, "function")(record)
@@ -183,13 +187,13 @@ class _Code:
             try:
                 encoded.append(_encoded(writer, entry) if entry.route == UNENCODED else entry)
             except Exception as error:  # noqa: PERF203  # one record must not fail the others
-                refused[entry.sequence] = f"it cannot be serialized: {said_by(error)}"
+                refused[entry.sequence] = f"it cannot be serialized: {format_user_error(error)}"
         try:
             report = _report_of(writer.deliver(encoded) if encoded else None, encoded)
-        except WriterUnavailable as away:
-            return [], refused, (str(away), float(away.retry_after))
-        told = report.away and (str(report.away), float(report.away.retry_after))
-        return list(report.done), {**refused, **report.refused}, told
+        except WriterUnavailable as outage:
+            return [], refused, (str(outage), float(outage.retry_after))
+        unavailable = report.away and (str(report.away), float(report.away.retry_after))
+        return list(report.done), {**refused, **report.refused}, unavailable
 
     def abort_writer(self, address: CodeAddress) -> None:
         if address in self._writers:
@@ -257,7 +261,7 @@ class _Channel:
             if len(value) > MAX_REPLY_BYTES - 64:
                 raise GraphError(f"its result has {len(value)} bytes; at most {MAX_REPLY_BYTES}")
         except BaseException as error:
-            text = str(error) if isinstance(error, EdgeError) else said_by(error)
+            text = str(error) if isinstance(error, EdgeError) else format_user_error(error)
             text = text[:MAX_TEXT].encode(errors="replace").decode()
             value, failure = None, (type(error).__name__, text)
         if os.getpid() != self._pid:
@@ -268,12 +272,12 @@ class _Channel:
     def _run(self, request: memoryview) -> Any:
         method, arguments, frames, released = pickle.loads(request)  # noqa: S301  # from the agent
         for number in released:
-            self._code.kept.pop(number, None)
+            self._code.steps.pop(number, None)
         for position, argument in enumerate(arguments):
             if position in frames:
                 arguments[position] = self._view(SharedFrame(*frames[position]))
             elif isinstance(argument, ObjectHandle):
-                arguments[position] = self._code.kept[argument.number]
+                arguments[position] = self._code.steps[argument.number]
         return getattr(self._code, method)(*arguments)
 
     def _view(self, frame: SharedFrame) -> FrameView:
@@ -325,8 +329,8 @@ def _close_sockets() -> None:
 def main() -> None:
     """Serves the control socket, which is standard input, until the agent closes it."""
     control = socket.socket(fileno=os.dup(0))
-    with open(os.devnull, "rb") as nothing:
-        os.dup2(nothing.fileno(), 0)
+    with open(os.devnull, "rb") as null_device:
+        os.dup2(null_device.fileno(), 0)
     fork_worker(control)
     _sockets.add(control)
     os.register_at_fork(after_in_child=_close_sockets)

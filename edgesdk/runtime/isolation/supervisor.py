@@ -64,7 +64,9 @@ class RestartPolicy:
 
     def failed(self, now_s: float) -> float | None:
         """Returns the seconds until the restart, or None to quarantine the application."""
-        self._failures = [at for at in self._failures if now_s - at < QUARANTINE_WINDOW_S]
+        self._failures = [
+            failed_s for failed_s in self._failures if now_s - failed_s < QUARANTINE_WINDOW_S
+        ]
         self._failures.append(now_s)
         count = len(self._failures)
         if count >= QUARANTINE_FAILURES:
@@ -269,16 +271,16 @@ class WorkerSupervisor:
         now = time.monotonic()
         pause = self._policy.failed(now)
         self._operator, self._error = operator, error[:500]
-        what = ": ".join(filter(None, (self.name, operator, self._error)))
+        subject = ": ".join(filter(None, (self.name, operator, self._error)))
         if pause is not None:
             self._state, self._restart_at = "restarting", now + pause
-            log.warning("application %s; restarting it", what)
+            log.warning("application %s; restarting it", subject)
             return
         self._stop_all()
         self._state = "quarantined"
         log.error(
             "application %s; it is quarantined after %d failures, and its frames fail until you "
             "deploy a new version or reload the node",
-            what,
+            subject,
             QUARANTINE_FAILURES,
         )

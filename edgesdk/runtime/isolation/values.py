@@ -23,8 +23,8 @@ VALUE_CLASSES: Mapping[str, type[Any]] = {
     kind.__name__: kind
     for kind in (Classification, Detections, Embedding, Measurement, Picture, RawOutputs)
 }
-_KNOWN = tuple(VALUE_CLASSES.values())
-_FIELDS = {kind: [field.name for field in dataclasses.fields(kind)] for kind in _KNOWN}
+_BUILT_IN_CLASSES = tuple(VALUE_CLASSES.values())
+_FIELDS = {kind: [field.name for field in dataclasses.fields(kind)] for kind in _BUILT_IN_CLASSES}
 _SCALARS = frozenset({type(None), bool, int, float, str, bytes})
 _DTYPES = "biufcSU"
 _LIST, _TUPLE, _DICT, _ARRAY, _SCALAR, _VALUE = range(6)
@@ -82,17 +82,23 @@ class _Packer(_Budget):
                 self.is_exact = False
                 return float(value)
             return value
-        if isinstance(value, _KNOWN):
-            known = next(one for one in _KNOWN if isinstance(value, one))
-            self.is_exact &= kind is known
-            fields = [getattr(value, name) for name in _FIELDS[known]]
-            return [_VALUE, known.__name__, self._each(fields, depth)]
+        if isinstance(value, _BUILT_IN_CLASSES):
+            value_class = next(
+                candidate for candidate in _BUILT_IN_CLASSES if isinstance(value, candidate)
+            )
+            self.is_exact &= kind is value_class
+            fields = [getattr(value, name) for name in _FIELDS[value_class]]
+            return [_VALUE, value_class.__name__, self._pack_all(fields, depth)]
         if isinstance(value, (list, tuple)):
             self.is_exact &= kind in (list, tuple)
-            return [_LIST if isinstance(value, list) else _TUPLE, self._each(value, depth)]
+            return [_LIST if isinstance(value, list) else _TUPLE, self._pack_all(value, depth)]
         if isinstance(value, Mapping):
             self.is_exact &= kind is dict
-            return [_DICT, self._each(value.keys(), depth), self._each(value.values(), depth)]
+            return [
+                _DICT,
+                self._pack_all(value.keys(), depth),
+                self._pack_all(value.values(), depth),
+            ]
         if isinstance(value, (np.ndarray, np.generic)) and value.dtype.kind in _DTYPES:
             self.spend(depth, size=value.nbytes + 256)
             is_array = isinstance(value, np.ndarray)
@@ -105,7 +111,7 @@ class _Packer(_Budget):
             return self.pack(value.tolist(), depth + 1)
         return self.pack(msgspec.to_builtins(value, builtin_types=(bytes,)), depth + 1)
 
-    def _each(self, values: Any, depth: int) -> list[Any]:
+    def _pack_all(self, values: Any, depth: int) -> list[Any]:
         self.spend(depth, len(values))
         return [self.pack(value, depth + 1) for value in values]
 
@@ -116,12 +122,18 @@ class _Unpacker(_Budget):
             return tree
         tag, *parts = tree
         if tag in (_LIST, _TUPLE):
-            items = self._each(parts[0], depth)
+            items = self._unpack_all(parts[0], depth)
             return items if tag == _LIST else tuple(items)
         if tag == _DICT:
-            return dict(zip(self._each(parts[0], depth), self._each(parts[1], depth), strict=True))
+            return dict(
+                zip(
+                    self._unpack_all(parts[0], depth),
+                    self._unpack_all(parts[1], depth),
+                    strict=True,
+                )
+            )
         if tag == _VALUE:
-            return VALUE_CLASSES[parts[0]](*self._each(parts[1], depth))
+            return VALUE_CLASSES[parts[0]](*self._unpack_all(parts[1], depth))
         name, shape, data = parts
         if tag not in (_ARRAY, _SCALAR) or name[1] not in _DTYPES or "," in name:
             raise ValueError("an unknown type")
@@ -130,7 +142,7 @@ class _Unpacker(_Budget):
         self.spend(depth, 0 if array.size else int(np.prod([n or 1 for n in shape], dtype=float)))
         return array.copy() if tag == _ARRAY else array[()]
 
-    def _each(self, trees: Any, depth: int) -> list[Any]:
+    def _unpack_all(self, trees: Any, depth: int) -> list[Any]:
         self.spend(depth, len(trees))
         return [self.unpack(tree, depth + 1) for tree in trees]
 
@@ -162,7 +174,9 @@ def pack_value(value: Any, handle: int) -> PackedValue:
         return PackedValue(None, handle, kind, has_form=False)
     packer = _Packer()
     try:
-        custom = getattr(type(value), "to_json", None) is not None and not isinstance(value, _KNOWN)
+        custom = getattr(type(value), "to_json", None) is not None and not isinstance(
+            value, _BUILT_IN_CLASSES
+        )
         tree = packer.pack(value.to_json() if custom else value)
     except Exception:  # also from the object's own methods
         return PackedValue(None, handle, kind, has_form=False)
@@ -175,14 +189,14 @@ def unpack_value(packed: PackedValue) -> Any:
     Raises ValueError if it is malformed, so that it cannot fail later on the dispatcher.
     """
     value = unpack_data(packed.tree)
-    if isinstance(value, _KNOWN):
+    if isinstance(value, _BUILT_IN_CLASSES):
         _check(value)
     elif packed.handle:
         try:
             encode(value)
         except (TypeError, ValueError, OverflowError):
-            return _named(packed.kind[:80])()
-        return _WithJson(value) if packed.has_form else _named(packed.kind[:80])()
+            return _placeholder_class(packed.kind[:80])()
+        return _WithJson(value) if packed.has_form else _placeholder_class(packed.kind[:80])()
     return value
 
 
@@ -200,5 +214,5 @@ def _check(value: Any) -> None:
 
 
 @lru_cache(maxsize=256)
-def _named(kind: str) -> type[WorkerObject]:
+def _placeholder_class(kind: str) -> type[WorkerObject]:
     return type(kind, (WorkerObject,), {})

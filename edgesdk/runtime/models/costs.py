@@ -16,10 +16,10 @@ from edgesdk.inference.session import rows_agree
 from edgesdk.runtime.execution.request import MAX_GROUP
 from edgesdk.support.files import write_atomically
 
-_KEPT = 2000
+_MAX_ENTRIES = 2000
 _MAX_BYTES = 4 << 20
 # A larger batch is used only if its cost per item is below this fraction of the next smaller one's.
-_WORTH = 0.95
+_MIN_BATCH_SAVING = 0.95
 
 
 class BenchmarkCache:
@@ -31,27 +31,27 @@ class BenchmarkCache:
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        self._known: dict[str, int] = {}
+        self._costs_ns: dict[str, int] = {}
         with suppress(OSError, msgspec.DecodeError), path.open("rb") as file:
-            self._known = msgspec.json.decode(file.read(_MAX_BYTES), type=dict[str, int])
-        self.get = self._known.get
+            self._costs_ns = msgspec.json.decode(file.read(_MAX_BYTES), type=dict[str, int])
+        self.get = self._costs_ns.get
 
     def put(self, key: str, nanoseconds: int) -> None:
         """Stores *nanoseconds* for *key*, evicting the oldest keys beyond the limit."""
-        self._known.pop(key, None)
-        self._known[key] = nanoseconds
-        while len(self._known) > _KEPT:
-            del self._known[next(iter(self._known))]
+        self._costs_ns.pop(key, None)
+        self._costs_ns[key] = nanoseconds
+        while len(self._costs_ns) > _MAX_ENTRIES:
+            del self._costs_ns[next(iter(self._costs_ns))]
         if self._path != Path(os.devnull):
             with suppress(OSError):
-                write_atomically(self._path, msgspec.json.encode(self._known))
+                write_atomically(self._path, msgspec.json.encode(self._costs_ns))
 
 
 def worthwhile_sizes(costs: Mapping[int, int]) -> tuple[int, ...]:
     """Returns the batch sizes that lower the cost per item. On a CPU that is often only 1."""
     sizes = [1]
     for size in sorted(costs):
-        if size > 1 and costs[size] / size < _WORTH * costs[sizes[-1]] / sizes[-1]:
+        if size > 1 and costs[size] / size < _MIN_BATCH_SAVING * costs[sizes[-1]] / sizes[-1]:
             sizes.append(size)
     return tuple(sizes)
 
@@ -75,9 +75,11 @@ def cost_by_items(
     Each is the cost of the smallest batch that holds the items. Beyond the largest batch, it is the
     cost of consecutive batches, up to *serial_ns*.
     """
-    each = [next(size for size in sizes if size >= items) for items in range(1, sizes[-1] + 1)]
-    found = list(accumulate((max(1, costs[size]) for size in each), max))
-    most, full = len(found), found[-1]
-    while len(found) < MAX_GROUP and found[-most] + full <= serial_ns:
-        found.append(found[-most] + full)
-    return tuple(found)
+    padded_sizes = [
+        next(size for size in sizes if size >= items) for items in range(1, sizes[-1] + 1)
+    ]
+    item_costs = list(accumulate((max(1, costs[size]) for size in padded_sizes), max))
+    max_batch, full = len(item_costs), item_costs[-1]
+    while len(item_costs) < MAX_GROUP and item_costs[-max_batch] + full <= serial_ns:
+        item_costs.append(item_costs[-max_batch] + full)
+    return tuple(item_costs)

@@ -119,51 +119,59 @@ def gross_fault(card: ModelCard, reference: GoldenDocument, verdict: VerifyResul
     """Describes how *verdict* differs from *reference* by more than quantisation can explain;
     empty if it does not.
     """
-    expected, found = reference.detections, verdict.detections
-    if expected is None or found is None:
+    expected, actual = reference.detections, verdict.detections
+    if expected is None or actual is None:
         for role, output in reference.outputs.items():
             if _is_unrelated(output, verdict.outputs.get(role), isinstance(card.decode, Classify)):
                 return f"its output {role!r} is far from that of {reference.made_by}"
         return ""
     # Built-in NMS drops the low scores, so only raw scores can show that a model is blind.
     has_raw_scores = verdict.outputs and not isinstance(card.decode, verify.BUILT_IN_NMS)
-    missed = _unconfirmed(expected, found, _VISIBLE if has_raw_scores and not found else _CONFIDENT)
-    invented = _unconfirmed(found, expected, _CONFIDENT)
-    if not (odd := missed or invented):
+    missed = _unconfirmed(
+        expected, actual, _VISIBLE if has_raw_scores and not actual else _CONFIDENT
+    )
+    invented = _unconfirmed(actual, expected, _CONFIDENT)
+    if not (differing := missed or invented):
         return ""
-    name = card.labels.get(odd.label_id) or f"class {odd.label_id}"
+    name = card.labels.get(differing.label_id) or f"class {differing.label_id}"
     if missed:
-        return f"it misses every object that {reference.made_by} detects ({name}, {odd.score:.2f})"
-    return f"it detects only objects that {reference.made_by} does not ({name}, {odd.score:.2f})"
+        return (
+            f"it misses every object that {reference.made_by} detects ({name}, "
+            f"{differing.score:.2f})"
+        )
+    return (
+        f"it detects only objects that {reference.made_by} does not ({name}, {differing.score:.2f})"
+    )
 
 
 def _unconfirmed(
-    ours: Sequence[ProbeBox], theirs: Sequence[ProbeBox], least: float
+    boxes: Sequence[ProbeBox], others: Sequence[ProbeBox], min_score: float
 ) -> ProbeBox | None:
-    """Returns the best of *ours* from the score *least*, if *theirs* has no trace of any such."""
-    confident = [box for box in ours if box.score >= least]
+    """Returns the best of *boxes* from the score *min_score*, if *others* has no trace of any
+    such."""
+    confident = [box for box in boxes if box.score >= min_score]
     is_confirmed = any(
-        other.label_id == one.label_id and other.score >= _TRACE and same_object(one.box, other.box)
-        for one in confident
-        for other in theirs
+        other.label_id == box.label_id and other.score >= _TRACE and same_object(box.box, other.box)
+        for box in confident
+        for other in others
     )
     return confident[0] if confident and not is_confirmed else None
 
 
-def _is_unrelated(expected: GoldenOutput, found: GoldenOutput | None, is_scores: bool) -> bool:
-    if found is None or found.shape != expected.shape:
+def _is_unrelated(expected: GoldenOutput, actual: GoldenOutput | None, is_scores: bool) -> bool:
+    if actual is None or actual.shape != expected.shape:
         return False  # a variant may lay out its outputs differently
-    if len(found.samples) != len(expected.samples) or not expected.high > expected.low:
+    if len(actual.samples) != len(expected.samples) or not expected.high > expected.low:
         return False
-    error = np.subtract(found.samples, expected.samples)
+    error = np.subtract(actual.samples, expected.samples)
     if not np.isfinite(error).all():
         return True
     if is_scores and np.abs(error).max() <= _CONFIDENT:  # uncertain classes may swap places
-        return found.high == found.low and expected.high - expected.low > _VISIBLE
+        return actual.high == actual.low and expected.high - expected.low > _VISIBLE
     limit = max(
         _OF_DEVIATION * np.std(expected.samples), _OF_RANGE * (expected.high - expected.low)
     )
-    return bool(found.high == found.low or np.sqrt(np.mean(error**2)) > limit)
+    return bool(actual.high == actual.low or np.sqrt(np.mean(error**2)) > limit)
 
 
 def _reference(card: ModelCard, backend: str) -> _Reference:
@@ -189,8 +197,14 @@ def _on_cpu(card: ModelCard, variant: Variant, backend: Backend) -> _Reference:
     try:
         results = {1: verify.measure(card, variant, session)}
         if results[1].detections is not None and not has_own_image:
-            results |= {far: verify.measure(card, variant, session, far) for far in _DISTANCES}
+            results |= {
+                distance: verify.measure(card, variant, session, distance)
+                for distance in _DISTANCES
+            }
     finally:
         session.unload()
-    best = max(results, key=lambda far: max([0, *(b.score for b in results[far].detections or ())]))
+    best = max(
+        results,
+        key=lambda distance: max([0, *(b.score for b in results[distance].detections or ())]),
+    )
     return _Reference(verify.golden_of(replace(results[best], backend_version="on the CPU")), best)

@@ -25,7 +25,7 @@ _RARE_FORMATS = {".ort", ".pb", ".xml"}
 _EVERY_MODEL = ""  # the key in PoolDevice.unused for a device that can run nothing
 
 
-class _Listed(NamedTuple):
+class _PhysicalDevice(NamedTuple):
     """A physical device: its description, and the formats of the files that it runs."""
 
     hardware: str
@@ -41,7 +41,7 @@ class DeviceReport:
 
     def __init__(self, backends: Collection[str]) -> None:
         self._backends = backends
-        self._listed: Mapping[str, _Listed] = {}
+        self._devices: Mapping[str, _PhysicalDevice] = {}
         self._unusable: Sequence[tuple[str, str]] = ()
         self._listing = threading.Lock()
         self._due_s = 0.0
@@ -55,41 +55,55 @@ class DeviceReport:
         """
         if failures and time.monotonic() >= self._due_s and self._listing.acquire(blocking=False):
             threading.Thread(target=self._list, name="list-devices", daemon=True).start()
-        listed = self._listed
-        hardware = {chip: one.hardware for chip, one in listed.items()}
+        devices = self._devices
+        hardware = {device_name: device.hardware for device_name, device in devices.items()}
         times: dict[str, dict[str, float]] = {}
         for model in loaded:
-            for one in model.instances:
-                hardware.setdefault(one.runs_on, one.hardware)
-                times.setdefault(one.runs_on, {})[model.name] = round(one.costs_ns[0] / 1e6, 1)
-        found = []
-        for chip in dict.fromkeys([*hardware, *(c for one in failures.values() for c in one)]):
+            for instance in model.instances:
+                hardware.setdefault(instance.runs_on, instance.hardware)
+                times.setdefault(instance.runs_on, {})[model.name] = round(
+                    instance.costs_ns[0] / 1e6, 1
+                )
+        statuses = []
+        for device_name in dict.fromkeys(
+            [*hardware, *(c for by_device in failures.values() for c in by_device)]
+        ):
             unused = {
-                name: (failed.get(chip) or _no_variant(name, listed[chip].formats))[:_MAX_REASON]
+                name: (failed.get(device_name) or _no_variant(name, devices[device_name].formats))[
+                    :_MAX_REASON
+                ]
                 for name, failed in failures.items()
-                if name not in times.get(chip, ()) and (chip in failed or chip in listed)
+                if name not in times.get(device_name, ())
+                and (device_name in failed or device_name in devices)
             }
-            described = hardware.get(chip, "")
-            found.append(
+            described = hardware.get(device_name, "")
+            statuses.append(
                 PoolDevice(
-                    name=chip, hardware=described, inference_ms=times.get(chip, {}), unused=unused
+                    name=device_name,
+                    hardware=described,
+                    inference_ms=times.get(device_name, {}),
+                    unused=unused,
                 )
             )
         # The self-test may have run while another program still held the device.
-        working = [f"{chip} {hardware[chip]}" for chip in times if chip != PROCESSOR]
-        found += [
+        working = [
+            f"{device_name} {hardware[device_name]}"
+            for device_name in times
+            if device_name != PROCESSOR
+        ]
+        statuses += [
             PoolDevice(name=name, unused={_EVERY_MODEL: reason[:_MAX_REASON]})
             for name, reason in self._unusable
             if not any(_is_same(name, device) for device in working)
         ]
-        return tuple(found)
+        return tuple(statuses)
 
     def _list(self) -> None:
         from edgesdk.inference.bus import unusable_accelerators
 
         try:
             with suppress(EdgeError):
-                self._listed = _list_devices(self._backends)
+                self._devices = _list_devices(self._backends)
             self._unusable = unusable_accelerators()
         finally:
             self._due_s = time.monotonic() + _REFRESH_S
@@ -100,14 +114,16 @@ def with_lost(devices: Iterable[PoolDevice], lost: Mapping[str, str]) -> tuple[P
     """Marks the devices that are out of service. *lost* has the error of each, by name."""
 
     def marked(device: PoolDevice) -> PoolDevice:
-        why = f"{lost[device.name][:_MAX_REASON]}; check its power and connection (it is retried)"
-        return replace(device, inference_ms={}, unused={**device.unused, _EVERY_MODEL: why})
+        problem = (
+            f"{lost[device.name][:_MAX_REASON]}; check its power and connection (it is retried)"
+        )
+        return replace(device, inference_ms={}, unused={**device.unused, _EVERY_MODEL: problem})
 
     return tuple(marked(device) if device.name in lost else device for device in devices)
 
 
-def _list_devices(backends: Collection[str]) -> dict[str, _Listed]:
-    found: dict[str, _Listed] = {}
+def _list_devices(backends: Collection[str]) -> dict[str, _PhysicalDevice]:
+    devices: dict[str, _PhysicalDevice] = {}
     for entry in discover():
         if backends and entry.name not in backends and not declared_devices(entry.name):
             continue
@@ -117,21 +133,21 @@ def _list_devices(backends: Collection[str]) -> dict[str, _Listed]:
         formats = frozenset({"Edge TPU .tflite"} if entry.name == "coral" else suffixes)
         with suppress(EdgeError):
             for device in entry.backend.devices():
-                chip = device.chip(entry.name)
-                before = found.get(chip, _Listed(device.full_name, formats))
-                found[chip] = _Listed(before.hardware, before.formats | formats)
-    return found
+                device_name = device.chip(entry.name)
+                before = devices.get(device_name, _PhysicalDevice(device.full_name, formats))
+                devices[device_name] = _PhysicalDevice(before.hardware, before.formats | formats)
+    return devices
 
 
 def _no_variant(model: str, formats: Collection[str]) -> str:
-    how = f"under [[variants]] in the card of {model}"
+    location = f"under [[variants]] in the card of {model}"
     if model.startswith("frigate-"):
-        how = f"on the NVR's host with: edgesdk models variant {model} FILE"
+        location = f"on the NVR's host with: edgesdk models variant {model} FILE"
     needed = " or ".join(sorted(formats))
-    return f"the model has no variant for this device; add its {needed} file {how}"
+    return f"the model has no variant for this device; add its {needed} file {location}"
 
 
 def _is_same(accelerator: str, device: str) -> bool:
     """Returns whether *device* describes the accelerator of that name, such as ``Intel NPU``."""
     vendor, *rest = accelerator.lower().replace("rockchip", "rknn").split()
-    return all(word in device.lower() for word in (vendor, *(rest if vendor == "intel" else ())))
+    return all(token in device.lower() for token in (vendor, *(rest if vendor == "intel" else ())))

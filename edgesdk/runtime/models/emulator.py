@@ -48,15 +48,15 @@ class EmulatedDevice:
 
     def states(self, card: ModelCard) -> EmulatedModel:
         """Returns the configured times for *card*. Raises BackendError if there are none."""
-        found = self._stated.get(card.name)
-        if found is None:
+        times = self._stated.get(card.name)
+        if times is None:
             raise BackendError(
                 f"the emulated accelerator {self.name} has no service time for model "
                 f"{card.name!r}: add [emulated.models.{card.name}] and set base",
                 backend="emulated",
                 device=self.name,
             )
-        return found
+        return times
 
     def load_ns(self, card: ModelCard) -> int:
         return int(self.states(card).load or 0)
@@ -81,9 +81,9 @@ class EmulatedDevice:
 
     def await_end(self, ends_ns: int) -> None:
         """Sleeps until *ends_ns*; returns at once where that is past."""
-        while (left := ends_ns - time.monotonic_ns()) > 0:
+        while (remaining_ns := ends_ns - time.monotonic_ns()) > 0:
             # As precise as time.sleep, which libfaketime breaks in the tests of clock skew.
-            select.select((), (), (), left / 1e9)
+            select.select((), (), (), remaining_ns / 1e9)
         late = time.monotonic_ns() - ends_ns
         with self._lock:
             self._batches += 1
@@ -108,50 +108,50 @@ class _Batch(NamedTuple):
 
 @dataclass(frozen=True, eq=False, kw_only=True)
 class StandInModel(LoadedModel):
-    """Returns the results of the model *behind* with the service times of *device*, in batches of
-    up to eight. Thread-safe.
+    """Returns the results of the model *real_model* with the service times of *device*, in batches
+    of up to eight. Thread-safe.
     """
 
     device: EmulatedDevice
     stated: EmulatedModel
-    behind: LoadedModel
+    real_model: LoadedModel
 
     @classmethod
-    def for_model(cls, behind: LoadedModel, device: EmulatedDevice) -> StandInModel:
-        """Returns *behind* on *device*. Raises BackendError where no service time is stated."""
-        stated = device.states(behind.card)
+    def for_model(cls, real_model: LoadedModel, device: EmulatedDevice) -> StandInModel:
+        """Returns *real_model* on *device*. Raises BackendError where no service time is stated."""
+        stated = device.states(real_model.card)
         return cls(
-            behind.card,
-            behind.variant,
-            behind.fingerprint,
-            behind.codec,
-            behind.session,
-            replace(behind.spec, device=device.device, evidence="stand-in"),
+            real_model.card,
+            real_model.variant,
+            real_model.fingerprint,
+            real_model.codec,
+            real_model.session,
+            replace(real_model.spec, device=device.device, evidence="stand-in"),
             _BATCHES,
-            device.costs_ns(behind.card),
-            behind.hardware,
-            behind.equal_batches,
+            device.costs_ns(real_model.card),
+            real_model.hardware,
+            real_model.equal_batches,
             runs_on=device.device,
             device=device,
             stated=stated,
-            behind=behind,
+            real_model=real_model,
         )
 
     def encode(
-        self, pictures: Sequence[ImageRegion | ResizedImage], *, exact: bool = False
+        self, images: Sequence[ImageRegion | ResizedImage], *, exact: bool = False
     ) -> tuple[Any, Sequence[Any]]:
-        inputs, geometries = self.behind.encode(pictures, exact=exact)
-        return _Batch(inputs, len(pictures)), geometries
+        inputs, geometries = self.real_model.encode(images, exact=exact)
+        return _Batch(inputs, len(images)), geometries
 
     def decode(
         self, outputs: Any, geometries: Sequence[Any], options: tuple[tuple[str, Any], ...]
     ) -> Sequence[Any]:
-        return self.behind.decode(outputs, geometries, options)
+        return self.real_model.decode(outputs, geometries, options)
 
     def infer(self, inputs: Any, ready_ns: int = 0) -> Any:
         now = time.monotonic_ns()
         ends = self.device.begin(service_ns(self.stated, inputs.items), ready_ns or now, now)
         try:
-            return self.behind.infer(inputs.inputs)
+            return self.real_model.infer(inputs.inputs)
         finally:
             self.device.await_end(ends)

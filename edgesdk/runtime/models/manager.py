@@ -38,7 +38,7 @@ EXIT_S = 30.0  # a small board needs ten seconds to compile a model
 Loaded = Callable[["LoadedModel | EdgeError"], None]
 
 
-def no_progress(what: str, part: float | None) -> None:
+def no_progress(step: str, part: float | None) -> None:
     """A :data:`Progress` callback that does nothing."""
 
 
@@ -59,11 +59,11 @@ def download_progress(
 ) -> Callable[[str, int, int | None], None]:
     """Returns a download's callback, which reports to *progress* or raises Cancelled."""
 
-    def tell(what: str, done: int, total: int | None) -> None:
+    def report(title: str, done: int, total: int | None) -> None:
         _check(cancel)
-        progress(f"fetching {what}", done / total if total else None)
+        progress(f"fetching {title}", done / total if total else None)
 
-    return tell
+    return report
 
 
 def _check(cancel: threading.Event) -> None:
@@ -97,7 +97,7 @@ def prepare_models(
         loaded[digest] = load(
             card,
             batches=BATCHES if standing else _batches_wanted(plan, digest),
-            progress=lambda part, word: progress(word, part),
+            progress=lambda part, step: progress(step, part),
             cancel=cancel,
         )
     return loaded
@@ -119,7 +119,7 @@ class ModelManager:
     ``models`` (by card digest) and ``executions`` (the provenance of every model ever loaded) are
     replaced, never mutated. *limit* is the maximum number of loaded models, as an accelerator's
     memory imposes; None is unlimited. The node's own models are loaded regardless of the limit,
-    unless peers can run them (*elsewhere*). *device* is an emulated accelerator for all models,
+    unless peers can run them (*may_offload*). *device* is an emulated accelerator for all models,
     with its own limit.
     """
 
@@ -129,14 +129,14 @@ class ModelManager:
         executor_pool: ExecutorPool,
         *,
         limit: int | None = None,
-        elsewhere: bool = False,
+        may_offload: bool = False,
         device: EmulatedDevice | None = None,
     ) -> None:
         self.models: Mapping[str, LoadedModel] = {}
         self.executions: Mapping[str, Execution] = {}
         self.on_loaded: Callable[[], object] = lambda: None
         """Called when :meth:`load_soon` has added a model to the scheduler."""
-        self._elsewhere = elsewhere
+        self._may_offload = may_offload
         self._sessions = sessions
         self._executor_pool = executor_pool
         self._limit = limit if device is None else device.residents
@@ -146,7 +146,7 @@ class ModelManager:
         self._lock = threading.Lock()  # of the loaded models
         self._one_at_a_time = threading.Lock()
         self._loading: dict[str, tuple[str, int]] = {}  # name, and when it will be ready
-        self._took_ns: dict[str, int] = {}
+        self._load_times_ns: dict[str, int] = {}
         self._costs_ns: dict[str, tuple[int, ...]] = {}
         self._stop = threading.Event()
 
@@ -162,24 +162,26 @@ class ModelManager:
         Cancelled.
         """
         with self._one_at_a_time:
-            found = self.models.get(card.digest)
-            if found is not None:
-                return found
-            began = time.monotonic_ns()
+            loaded = self.models.get(card.digest)
+            if loaded is not None:
+                return loaded
+            start_ns = time.monotonic_ns()
             with self._lock:
-                self._loading[card.digest] = card.name, began + self.expected_ns(card)
+                self._loading[card.digest] = card.name, start_ns + self.expected_ns(card)
             device = self._device
             try:
                 if device is not None:
                     device.states(card)
                     # the emulator forms the batches; results are computed one by one
                     batches = (1,)
-                found = self._sessions.load(card, batches=batches, progress=progress, cancel=cancel)
+                loaded = self._sessions.load(
+                    card, batches=batches, progress=progress, cancel=cancel
+                )
                 if device is not None:
-                    found = StandInModel.for_model(found, device)
+                    loaded = StandInModel.for_model(loaded, device)
                     if self._started:  # what was there at the start counts as loaded
-                        left = began + device.load_ns(card) - time.monotonic_ns()
-                        self._stop.wait(max(0, left) / 1e9)
+                        remaining_ns = start_ns + device.load_ns(card) - time.monotonic_ns()
+                        self._stop.wait(max(0, remaining_ns) / 1e9)
             except BaseException:
                 self._sessions.unload(card.digest)
                 raise
@@ -190,11 +192,11 @@ class ModelManager:
                 self._sessions.unload(card.digest)
                 raise Cancelled("the node was stopped while a model was being loaded")
             with self._lock:
-                self._took_ns[card.digest] = time.monotonic_ns() - began
-                self._costs_ns[card.digest] = found.costs_ns
-                self.models = {**self.models, card.digest: found}
-                self.executions = {**self.executions, card.digest: found.execution()}
-            return found
+                self._load_times_ns[card.digest] = time.monotonic_ns() - start_ns
+                self._costs_ns[card.digest] = loaded.costs_ns
+                self.models = {**self.models, card.digest: loaded}
+                self.executions = {**self.executions, card.digest: loaded.execution()}
+            return loaded
 
     def own(
         self,
@@ -207,7 +209,7 @@ class ModelManager:
         """Returns a model that the node's own applications need. It is loaded as by :meth:`load`,
         unless there is no capacity and peers can run it.
         """
-        if self._elsewhere and self.full and card.digest not in self.models:
+        if self._may_offload and self.full and card.digest not in self.models:
             return KnownModel.of(card)
         return self.load(card, batches=batches, progress=progress, cancel=cancel)
 
@@ -215,16 +217,17 @@ class ModelManager:
     def full(self) -> bool:
         return self._limit is not None and len(self.models) >= self._limit
 
-    def check(self, wanted: Mapping[str, str]) -> None:
+    def check(self, required: Mapping[str, str]) -> None:
         """Checks that a single node can hold all required models (names by card digest). Raises
         BackendError.
         """
         device = self._device
-        if device is None or self._elsewhere or len(wanted) <= device.residents:
+        if device is None or self._may_offload or len(required) <= device.residents:
             return
         raise BackendError(
             f"the emulated accelerator {device.name} holds {device.residents} models and this "
-            f"node's applications need {len(wanted)}: {', '.join(sorted(wanted.values()))}; use "
+            f"node's applications need {len(required)}: {', '.join(sorted(required.values()))}; "
+            "use "
             "fewer, raise [emulated] residents, or join a cluster",
             backend="emulated",
             device=device.name,
@@ -242,10 +245,11 @@ class ModelManager:
                 return self._loading[card.digest][1]
             if card.digest in self.models:
                 return time.monotonic_ns()
-            held = len(self.models.keys() | self._loading.keys())
-            if self._limit is not None and held >= self._limit:
+            resident_count = len(self.models.keys() | self._loading.keys())
+            if self._limit is not None and resident_count >= self._limit:
                 raise UsageError(
-                    f"model {card.name!r}: this node has reached its limit of {held} loaded "
+                    f"model {card.name!r}: this node has reached its limit of {resident_count} "
+                    "loaded "
                     "models; unload one first"
                 )
             ready = time.monotonic_ns() + self.expected_ns(card)
@@ -277,7 +281,7 @@ class ModelManager:
         loaded."""
         if self._device is not None:
             return self._device.load_ns(card)
-        return self._took_ns.get(card.digest, _FIRST_GUESS_NS)
+        return self._load_times_ns.get(card.digest, _FIRST_GUESS_NS)
 
     def costs_ns(self, card: ModelCard) -> tuple[int, ...]:
         """Returns the costs of 1, 2, ... items of *card*; empty if unknown. Raises BackendError if
@@ -317,14 +321,14 @@ class ModelManager:
                     if self.models.get(model.digest) is not model:
                         continue
                     try:
-                        more = self._sessions.spread(model, model.batches)
+                        has_spread = self._sessions.spread(model, model.batches)
                     except EdgeError as error:
                         log.debug("no additional devices for %s: %s", model.name, error)
                         continue
                 if self._stop.is_set():
                     model.unload()  # the node may have unloaded it in the meantime
-                elif more:
-                    names = ", ".join(one.runs_on for one in model.instances)
+                elif has_spread:
+                    names = ", ".join(instance.runs_on for instance in model.instances)
                     log.warning("model %s now runs on %s", model.name, names)
                     self._executor_pool.executor.spread(model)
 
@@ -352,8 +356,8 @@ class ModelManager:
 
     def unload_all(self, digests: Iterable[str]) -> list[str]:
         """Unloads those of *digests* that no application needs; returns the names of the cards."""
-        here = self.models
-        names = {digest: here[digest].card.name for digest in digests if digest in here}
+        loaded = self.models
+        names = {digest: loaded[digest].card.name for digest in digests if digest in loaded}
         return [name for digest, name in names.items() if self.unload(digest)]
 
     def settle(self, needed: Mapping[str, KnownModel], before: Iterable[str]) -> list[str]:
@@ -366,20 +370,20 @@ class ModelManager:
         requests.
         """
         unused = self.models.keys() - needed.keys()
-        if not self._elsewhere:
+        if not self._may_offload:
             return self.unload_all(unused)
-        gone: list[str] = []
+        unloaded: list[str] = []
         spare = [digest for digest in before if digest in unused]
         for digest, model in needed.items():
             if digest in self.models:
                 continue
             if self.full and spare:
-                gone += self.unload_all([spare.pop()])
+                unloaded += self.unload_all([spare.pop()])
             try:
                 self.load_soon(model.card)
             except EdgeError as error:
                 log.info("a model will run on peers only: %s", error)
-        return gone
+        return unloaded
 
     def interrupt(self) -> None:
         self._stop.set()

@@ -78,8 +78,8 @@ class KnownModel:
     def travels(self) -> bool:
         return self.codec.features is None  # a backbone's outputs are larger than the image
 
-    def shrink(self, pictures: Sequence[ImageRegion | ResizedImage]) -> Sequence[ResizedImage]:
-        return self.codec.shrink(pictures)
+    def shrink(self, images: Sequence[ImageRegion | ResizedImage]) -> Sequence[ResizedImage]:
+        return self.codec.shrink(images)
 
     @classmethod
     def of(cls, card: ModelCard) -> KnownModel:
@@ -90,8 +90,10 @@ class KnownModel:
         """
         present = (variant for variant in card.variants if card.is_present(variant))
         variant = next(present, card.variants[0])
-        known = bool(variant.sha256) or card.is_present(variant)
-        return cls(card, variant, card.sha256_of(variant) if known else "", Codec(card, variant))
+        has_fingerprint = bool(variant.sha256) or card.is_present(variant)
+        return cls(
+            card, variant, card.sha256_of(variant) if has_fingerprint else "", Codec(card, variant)
+        )
 
 
 @dataclass(frozen=True, eq=False)
@@ -140,8 +142,8 @@ class LoadedModel(KnownModel):
 
     def unload(self) -> None:
         """Unloads its sessions on all devices, after the inferences in flight."""
-        for one in self.instances:
-            one.session.unload()
+        for instance in self.instances:
+            instance.session.unload()
 
     def execution(self, node: str = "") -> Execution:
         spec = self.spec
@@ -158,7 +160,7 @@ class LoadedModel(KnownModel):
         )
 
     def encode(
-        self, pictures: Sequence[ImageRegion | ResizedImage], *, exact: bool = False
+        self, images: Sequence[ImageRegion | ResizedImage], *, exact: bool = False
     ) -> tuple[Any, Sequence[Any]]:
         """Returns the inputs of the smallest batch that holds all images, and their geometries.
 
@@ -166,23 +168,23 @@ class LoadedModel(KnownModel):
         be split into several batches.
         """
         sizes = self.equal_batches if exact else self.batches
-        most, count = sizes[-1], len(pictures)
-        if count > most:
-            parts = [pictures[first : first + most] for first in range(0, count, most)]
+        max_batch, count = sizes[-1], len(images)
+        if count > max_batch:
+            parts = [images[first : first + max_batch] for first in range(0, count, max_batch)]
             inputs, geometries = zip(
                 *(self.encode(part, exact=exact) for part in parts), strict=True
             )
             return SerialBatch(inputs), geometries
         size = next(size for size in sizes if size >= count)
         # A file exported with a fixed batch size needs exactly that many images.
-        return self.codec.encode(pictures, size * self.codec.batch)
+        return self.codec.encode(images, size * self.codec.batch)
 
     def infer(self, inputs: Any, ready_ns: int = 0) -> Any:
         """Runs one batch. Emulated accelerators use *ready_ns*, the time at which it became
         runnable.
         """
         if isinstance(inputs, SerialBatch):
-            return SerialBatch([self.infer(each) for each in inputs.each])
+            return SerialBatch([self.infer(parts) for parts in inputs.parts])
         return self.session.infer(inputs)
 
     def decode(
@@ -190,12 +192,12 @@ class LoadedModel(KnownModel):
     ) -> Sequence[Any]:
         """Returns one value per image."""
         if isinstance(outputs, SerialBatch):
-            parts = zip(outputs.each, geometries, strict=True)
+            parts = zip(outputs.parts, geometries, strict=True)
             return [value for part, placed in parts for value in self.decode(part, placed, options)]
         return self.codec.decode(outputs, geometries, **dict(options))
 
 
-class _Wanted(NamedTuple):
+class _LoadRequest(NamedTuple):
     """Holds the batch sizes, progress callback and cancellation event of a load."""
 
     batches: Sequence[int]
@@ -204,7 +206,7 @@ class _Wanted(NamedTuple):
 
 
 @dataclass(frozen=True, eq=False)  # a variant with a table of outputs is not hashable
-class _Way:
+class _RunOption:
     """Describes one way to run a card: a variant in a backend on one of its devices."""
 
     variant: Variant
@@ -266,25 +268,31 @@ class ModelLoader:
         if card.digest in self._loaded:
             return self._loaded[card.digest]
         refusals: _Refusals = []
-        found: list[LoadedModel] = []
+        instances: list[LoadedModel] = []
         left_out: dict[str, str] = {}
         try:
-            for name, ways in self._ways(card, refusals).items():
+            for name, run_options in self._run_options(card, refusals).items():
                 before = len(refusals)
-                best = self._fastest(card, ways, _Wanted(batches, progress, cancel), refusals)
+                best = self._fastest(
+                    card, run_options, _LoadRequest(batches, progress, cancel), refusals
+                )
                 if best is None:
                     left_out[name] = refusals[before][0]
                 else:
-                    found.append(best)
-            if not found:
+                    instances.append(best)
+            if not instances:
                 self._report(card, left_out)
                 raise _nothing_runs(card, refusals)
-            first, *others = sorted(found, key=lambda model: model.pace_ns)
-            loaded = self._loaded[card.digest] = replace(first, others=_alike(first, others))
-            unlike = {one.runs_on: _UNLIKE for one in others if one not in loaded.others}
+            first, *others = sorted(instances, key=lambda model: model.pace_ns)
+            loaded = self._loaded[card.digest] = replace(
+                first, others=_with_same_input_format(first, others)
+            )
+            unlike = {
+                instance.runs_on: _UNLIKE for instance in others if instance not in loaded.others
+            }
             self._report(card, unlike | left_out)
         except BaseException:
-            for model in found:
+            for model in instances:
                 model.unload()
             raise
         for name, refusal in left_out.items():
@@ -299,20 +307,26 @@ class ModelLoader:
         """Loads *model* on devices that appeared after it was loaded. Returns whether there were
         any.
         """
-        here = {one.runs_on for one in model.instances}
-        late = self._ways(model.card, [], late=True)
-        new = [ways for name, ways in late.items() if name not in here]
-        found = [self._fastest(model.card, ways, _Wanted(batches), []) for ways in new]
-        model.others.extend(_alike(model, [one for one in found if one is not None]))
-        return len(model.instances) > len(here)
+        used_devices = {instance.runs_on for instance in model.instances}
+        late = self._run_options(model.card, [], late=True)
+        new = [run_options for name, run_options in late.items() if name not in used_devices]
+        instances = [
+            self._fastest(model.card, run_options, _LoadRequest(batches), []) for run_options in new
+        ]
+        model.others.extend(
+            _with_same_input_format(
+                model, [instance for instance in instances if instance is not None]
+            )
+        )
+        return len(model.instances) > len(used_devices)
 
     def work_ns(self, model: LoadedModel) -> int:
         """Times one inference of *model*. On a CPU it uses process time, to exclude other load."""
         if model.runs_on != PROCESSOR:
             return model.costs_ns[0]
-        began_ns = time.process_time_ns()
+        start_ns = time.process_time_ns()
         model.session.warm((1,), _ROUNDS)
-        return (time.process_time_ns() - began_ns) // (_ROUNDS * self._threads)
+        return (time.process_time_ns() - start_ns) // (_ROUNDS * self._threads)
 
     def unload(self, digest: str) -> None:
         """Unloads the model of the card *digest*, if it is loaded, after the inferences
@@ -327,43 +341,54 @@ class ModelLoader:
             self.unload(digest)
 
     def _fastest(
-        self, card: ModelCard, ways: list[_Way], wanted: _Wanted, refusals: _Refusals
+        self,
+        card: ModelCard,
+        run_options: list[_RunOption],
+        request: _LoadRequest,
+        refusals: _Refusals,
     ) -> LoadedModel | None:
-        """Loads the fastest of the *ways* for one device. Returns None if none works."""
-        keys = {way: self._speed_key(card, way) for way in ways}
-        known = {way: self._speeds.get(key) or 0 for way, key in keys.items()}
-        alone = bool(self._preferred) or all(known.values())
+        """Loads the fastest of the *run_options* for one device. Returns None if none works."""
+        keys = {option: self._speed_key(card, option) for option in run_options}
+        cached_speeds = {option: self._speeds.get(key) or 0 for option, key in keys.items()}
+        needs_no_comparison = bool(self._preferred) or all(cached_speeds.values())
         best: LoadedModel | None = None
-        for way in ways if self._preferred or not alone else sorted(ways, key=known.__getitem__):
+        for option in (
+            run_options
+            if self._preferred or not needs_no_comparison
+            else sorted(run_options, key=cached_speeds.__getitem__)
+        ):
             try:
-                found = self._open(card, way, wanted)
+                loaded = self._open(card, option, request)
             except (ModelError, BackendError) as error:
-                refusals.append((f"{way.backend.name}: {error}", error))
+                refusals.append((f"{option.backend.name}: {error}", error))
                 continue
             # Keep the best time, so that a load spike cannot switch the next run to a runtime with
             # different results.
-            self._speeds.put(keys[way], min(found.pace_ns, known[way] or found.pace_ns))
+            self._speeds.put(
+                keys[option], min(loaded.pace_ns, cached_speeds[option] or loaded.pace_ns)
+            )
             if best is not None:
-                slower, found = sorted((best, found), key=lambda model: -model.pace_ns)
+                slower, loaded = sorted((best, loaded), key=lambda model: -model.pace_ns)
                 slower.session.unload()
-            best = found
-            if alone:
+            best = loaded
+            if needs_no_comparison:
                 break
         return best
 
-    def _speed_key(self, card: ModelCard, way: _Way) -> str:
-        backend, device = way.backend, way.device
+    def _speed_key(self, card: ModelCard, option: _RunOption) -> str:
+        backend, device = option.backend, option.device
         where = "" if device.name == PROCESSOR else f" {device.name}"
         # One file can have several input sizes, each with its own timing.
-        _, at, size = card.name.partition("@")
+        _, separator, size = card.name.partition("@")
         return (
-            f"{card.sha256_of(way.variant)}{at}{size} {backend.name} {backend.probe().version} "
+            f"{card.sha256_of(option.variant)}{separator}{size} {backend.name} "
+            f"{backend.probe().version} "
             f"{self._threads}/{self._parallel}{where}"
         )
 
-    def _ways(
+    def _run_options(
         self, card: ModelCard, refusals: _Refusals, *, late: bool = False
-    ) -> dict[str, list[_Way]]:
+    ) -> dict[str, list[_RunOption]]:
         """Returns the ways to run *card*, by physical device; several backends may offer one
         device.
 
@@ -373,16 +398,18 @@ class ModelLoader:
         if late:
             entries = [e for e in entries if getattr(e.backend, "comes_later", False)]
         if self._preferred:
-            known = {entry.name: entry for entry in entries}
-            missing = [name for name in self._preferred if name not in known]
+            by_name = {entry.name: entry for entry in entries}
+            missing = [name for name in self._preferred if name not in by_name]
             refusals += [(f"{name}: no such backend is installed", None) for name in missing]
-            named = [name for name in known if declared_devices(name)]
-            entries = [known[n] for n in dict.fromkeys([*self._preferred, *named]) if n in known]
-        found: dict[str, list[_Way]] = {}
+            declared = [name for name in by_name if declared_devices(name)]
+            entries = [
+                by_name[n] for n in dict.fromkeys([*self._preferred, *declared]) if n in by_name
+            ]
+        by_device: dict[str, list[_RunOption]] = {}
         for entry in entries:
-            able = {entry.name, *getattr(entry.backend, "runs_variants_of", ())}
+            runnable_backends = {entry.name, *getattr(entry.backend, "runs_variants_of", ())}
             for variant in card.variants:
-                if not able & set(variant.backends):
+                if not runnable_backends & set(variant.backends):
                     continue
                 devices, why_not = _usable(entry)
                 if devices and not card.is_present(variant):
@@ -392,15 +419,15 @@ class ModelLoader:
                     refusals.append((f"{entry.name}: {why_not}", None))
                 for device in devices:
                     assert entry.backend is not None
-                    way = _Way(variant, entry.backend, device)
-                    found.setdefault(way.runs_on, []).append(way)
-        if not found and not refusals:
-            wanted = sorted({str(v.backend) for v in card.variants})
-            refusals.append((f"its variants are for {', '.join(wanted)}", None))
-        return found
+                    option = _RunOption(variant, entry.backend, device)
+                    by_device.setdefault(option.runs_on, []).append(option)
+        if not by_device and not refusals:
+            backend_names = sorted({str(v.backend) for v in card.variants})
+            refusals.append((f"its variants are for {', '.join(backend_names)}", None))
+        return by_device
 
-    def _open(self, card: ModelCard, way: _Way, wanted: _Wanted) -> LoadedModel:
-        variant, backend, device = way.variant, way.backend, way.device
+    def _open(self, card: ModelCard, option: _RunOption, request: _LoadRequest) -> LoadedModel:
+        variant, backend, device = option.variant, option.backend, option.device
         file = card.model_file(variant)
         support = backend.supports(file, device.name)
         if not support:
@@ -413,18 +440,18 @@ class ModelLoader:
         # fast as float32. Provenance records the precision.
         options = LoadOptions(
             threads=self._threads,
-            batches=tuple(wanted.batches),
+            batches=tuple(request.batches),
             precision="fast",
             store=self._store,
             parallel=parallel,
         )
         # Few models benefit from batching on a CPU, and each size is compiled separately. Larger
         # sizes are tried only if a batch of two is cheaper per image.
-        few = options.batches[:2] if on_cpu else options.batches
-        session, costs = _warmed(way, file, replace(options, batches=few), wanted)
-        if few != options.batches and worthwhile_sizes(costs) != (1,):
+        measured_batches = options.batches[:2] if on_cpu else options.batches
+        session, costs = _warmed(option, file, replace(options, batches=measured_batches), request)
+        if measured_batches != options.batches and worthwhile_sizes(costs) != (1,):
             session.unload()
-            session, costs = _warmed(way, file, options, wanted)
+            session, costs = _warmed(option, file, options, request)
         try:
             spec = session.describe()
             # Report a card that does not match its model now, rather than on every frame.
@@ -444,7 +471,7 @@ class ModelLoader:
                 device.full_name,
                 equal_sizes(session, spec, [size for size in sizes if valid[size]]),
                 parallel,
-                way.runs_on,
+                option.runs_on,
             )
         except BaseException:
             session.unload()
@@ -464,25 +491,25 @@ def _usable(entry: BackendEntry) -> tuple[list[Device], str]:
     return devices, "" if devices else probe.detail or "none of its devices is available"
 
 
-def _alike(first: LoadedModel, others: Sequence[LoadedModel]) -> list[LoadedModel]:
+def _with_same_input_format(first: LoadedModel, others: Sequence[LoadedModel]) -> list[LoadedModel]:
     """Returns those of *others* with the same input format as *first*, and unloads the rest."""
-    alike = [one for one in others if one.codec.form == first.codec.form]
-    for one in others:
-        if one not in alike:
-            words = "%s cannot run %s together with %s: its variant has a different input format"
-            log.warning(words, one.runs_on, one.name, first.runs_on)
-            one.unload()
-    return alike
+    compatible = [instance for instance in others if instance.codec.form == first.codec.form]
+    for instance in others:
+        if instance not in compatible:
+            message = "%s cannot run %s together with %s: its variant has a different input format"
+            log.warning(message, instance.runs_on, instance.name, first.runs_on)
+            instance.unload()
+    return compatible
 
 
 def _warmed(
-    way: _Way, file: ModelFile, options: LoadOptions, wanted: _Wanted
+    option: _RunOption, file: ModelFile, options: LoadOptions, request: _LoadRequest
 ) -> tuple[Session, Mapping[int, int]]:
     """Returns a warmed-up session, and the duration of each batch size."""
-    backend, device = way.backend, way.device.name
-    artifact = backend.prepare(file, device, options, wanted.progress, wanted.cancel)
+    backend, device = option.backend, option.device.name
+    artifact = backend.prepare(file, device, options, request.progress, request.cancel)
     session = backend.load(artifact, device, options)
-    if way.device.kind != "cpu":
+    if option.device.kind != "cpu":
         session = RenewableSession(session, partial(backend.load, artifact, device, options))
     try:
         return session, session.warm()

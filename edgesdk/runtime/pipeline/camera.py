@@ -35,8 +35,8 @@ _HURRIED_POLL_NS = 4_000_000
 _IMPATIENT_NS = 10_000_000_000
 _AT_LEISURE_NS = 50_000_000
 _AFTER_ERROR_NS = 1_000_000_000
-_LOOK_AT_STATUS_NS = 50_000_000
-_MOST_SLOTS = 64
+_STATUS_INTERVAL_NS = 50_000_000
+_MAX_SLOTS = 64
 
 
 class CameraFeed:
@@ -60,7 +60,7 @@ class CameraFeed:
         frames: int | None = None,
         on_incarnation: Callable[[str, int], None] = lambda camera, number: None,
         waits_until_ns: int = 0,
-        max_held: int = _MOST_SLOTS,
+        max_held: int = _MAX_SLOTS,
     ) -> None:
         self.name = name
         self.pipeline = pipeline
@@ -85,14 +85,14 @@ class CameraFeed:
         self._last: tuple[int, int] | None = None if unknown else (0, 0)
         self._sequence = 0  # of the newest frame that is counted; _last has the ring's numbers
         self._tagged = False
-        self._held = HeldFrames(max_held)
+        self._held_frames = HeldFrames(max_held)
         self._watched = False
         self._requesting = threading.Lock()
-        self._listening = self._news = False
+        self._listening = self._was_signalled = False
         self._origin_ns: int | None = None
-        self._look_again_ns = 0
+        self._recheck_until_ns = 0
         self._missing_since_ns = 0
-        self._more = False
+        self._has_more_frames = False
         self._status_at_ns = 0
         self._full = 0
         self._successor: CameraPipeline | None = None
@@ -106,7 +106,7 @@ class CameraFeed:
     @property
     def touched(self) -> bool:
         """Returns whether an event since the last poll may allow more frames to be read."""
-        return self._more or self._news or self.pipeline.touched
+        return self._has_more_frames or self._was_signalled or self.pipeline.touched
 
     @property
     def poll_interval_ns(self) -> int:
@@ -120,7 +120,7 @@ class CameraFeed:
                 return _HURRIED_POLL_NS
             # A worker reports its first frame, but other processes do not.
             return _AT_LEISURE_NS if self._source.kind is Kind.RING else IDLE_POLL_NS
-        waits = self._source.lossless or self._limit is not None or self._held.is_full
+        waits = self._source.lossless or self._limit is not None or self._held_frames.is_full
         return BUSY_POLL_NS if waits else IDLE_POLL_NS
 
     @property
@@ -137,11 +137,11 @@ class CameraFeed:
         """Reads available frames and handles expired deadlines. The ring signals *bell*, and a
         change of the camera's state calls *wake*."""
         pipeline = self.pipeline
-        if self._news:
-            self._news, self._status_at_ns = False, 0
+        if self._was_signalled:
+            self._was_signalled, self._status_at_ns = False, 0
         if not self._listening and not self.done:
             self._listen(wake)
-        self._more = pipeline.touched = False
+        self._has_more_frames = pipeline.touched = False
         pipeline.tick(now_ns)
         if self._until_ns and now_ns >= self._until_ns:
             pipeline.abandon()
@@ -152,38 +152,38 @@ class CameraFeed:
             self.pipeline, self._successor, self._until_ns = self._successor, None, 0
         if (
             self.done
-            or now_ns < self._look_again_ns
+            or now_ns < self._recheck_until_ns
             or not (self.reader or self._open(now_ns, bell))
         ):
             return
         assert self.reader is not None
         waiting = now_ns < self._waits_until_ns
         if self.pipeline.graph.has_code and not self.pipeline.lossless:
-            self._held.is_shared_with_code = True
-        room = min(_TAKE, self._held.room())
+            self._held_frames.is_shared_with_code = True
+        room = min(_TAKE, self._held_frames.room())
         if self.pipeline.lossless:
             room = 0 if waiting else min(room, LOSSLESS_OPEN - self.pipeline.open_tasks)
         if self._limit is not None:
             room = min(room, self._limit - self.frames)
-        taken: list[Frame] = []
+        frames: list[Frame] = []
         if room > 0:
             try:
-                taken = self.reader.take(room)
+                frames = self.reader.take(room)
             except RingStale:
                 self._reopen(now_ns)
                 return
-        if taken and not self._source.live:
+        if frames and not self._source.live:
             with contextlib.suppress(UsageError):  # the supervisor is closing
-                self._supervisor.acknowledge(self.name, taken[-1].sequence)
-        for frame in taken:
+                self._supervisor.acknowledge(self.name, frames[-1].sequence)
+        for frame in frames:
             if waiting:
                 tag = self._tag(frame)
                 self._last, self._sequence = (tag.epoch, frame.sequence), tag.sequence
             else:
                 self._take(frame)
         full = self.pipeline.lossless and self.pipeline.open_tasks >= LOSSLESS_OPEN
-        self._more = len(taken) == room > 0 and not full
-        self._look_at_status(now_ns, empty=room > 0 and len(taken) < room)
+        self._has_more_frames = len(frames) == room > 0 and not full
+        self._check_status(now_ns, empty=room > 0 and len(frames) < room)
 
     def replace(self, pipeline: CameraPipeline, until_ns: int) -> None:
         """Switches to *pipeline*, which inherits the operators' states, once no frames are in
@@ -191,7 +191,7 @@ class CameraFeed:
 
         Frames still in flight at *until_ns* are dropped (``shutdown``).
         """
-        self._successor, self._until_ns, self._more = pipeline, until_ns, True
+        self._successor, self._until_ns, self._has_more_frames = pipeline, until_ns, True
         self._request()
 
     def watch(self, watched: bool) -> None:
@@ -209,7 +209,7 @@ class CameraFeed:
 
     def _listen(self, wake: Callable[[], object]) -> None:
         def changed() -> None:
-            self._news = True
+            self._was_signalled = True
             wake()
 
         with contextlib.suppress(UsageError):  # the supervisor is closing
@@ -238,7 +238,7 @@ class CameraFeed:
             )
         self.error = str(error)
         self._close()
-        self._look_again_ns = time.monotonic_ns() + _AFTER_ERROR_NS
+        self._recheck_until_ns = time.monotonic_ns() + _AFTER_ERROR_NS
 
     def finish(self, until_ns: int = 0) -> None:
         """Stops reading frames. If *until_ns* is given, frames still in flight then are dropped."""
@@ -260,7 +260,7 @@ class CameraFeed:
 
     def _attached(self, reader: RingReader) -> None:
         self._missing_since_ns = 0
-        self._held.fit(reader.max_holds, private=self._tagged)
+        self._held_frames.fit(reader.max_holds, private=self._tagged)
 
     @property
     def _patient(self) -> bool:
@@ -270,8 +270,8 @@ class CameraFeed:
     def _ring_is_missing(self, now_ns: int) -> None:
         self._missing_since_ns = self._missing_since_ns or now_ns
         if self._patient and self._source.kind is Kind.RING:
-            self._look_again_ns = now_ns + _AT_LEISURE_NS
-        self._look_at_status(now_ns, empty=True)
+            self._recheck_until_ns = now_ns + _AT_LEISURE_NS
+        self._check_status(now_ns, empty=True)
 
     def _reopen(self, now_ns: int) -> None:
         assert self.reader is not None
@@ -282,7 +282,7 @@ class CameraFeed:
             self._ring_is_missing(now_ns)
         else:
             self._attached(self.reader)
-            self._more = True
+            self._has_more_frames = True
 
     def _close(self) -> None:
         if self.reader is not None:
@@ -297,9 +297,9 @@ class CameraFeed:
         if self._tagged:
             return FrameTag.read(frame.data)
         if not self._source.live:
-            told = self._read_status().origin_ns
-            if told or self._origin_ns is None:
-                self._origin_ns = told or frame.properties.capture_mono_ns
+            reported_origin = self._read_status().origin_ns
+            if reported_origin or self._origin_ns is None:
+                self._origin_ns = reported_origin or frame.properties.capture_mono_ns
         return FrameTag(frame.sequence, 0, self._origin_ns or 0, frame.epoch)
 
     def _take(self, frame: Frame) -> None:
@@ -324,7 +324,7 @@ class CameraFeed:
             )
         now = time.monotonic_ns()
         try:
-            view = view_of(self._held.keep(frame), self._source.max_pixels)
+            view = view_of(self._held_frames.keep(frame), self._source.max_pixels)
         except (RingError, CaptureError) as error:
             self.pipeline.reject(info, f"{self._source.redacted}: {error}")
         else:
@@ -367,9 +367,9 @@ class CameraFeed:
                 self._skip(status.sequence - self._sequence)
             self._sequence = status.sequence
 
-    def _look_at_status(self, now_ns: int, *, empty: bool) -> None:
-        ending = self.status.state is CameraState.ENDED
-        if now_ns - self._status_at_ns <= _LOOK_AT_STATUS_NS and not ending:
+    def _check_status(self, now_ns: int, *, empty: bool) -> None:
+        has_ended = self.status.state is CameraState.ENDED
+        if now_ns - self._status_at_ns <= _STATUS_INTERVAL_NS and not has_ended:
             return
         self._status_at_ns = now_ns
         status = self._read_status()
@@ -382,7 +382,7 @@ class CameraFeed:
         if is_behind and self.reader is not None and self._seen_all():
             # Someone removed the ring, so its reader is not told that the worker has a new one.
             self._close()
-            self._more = True
+            self._has_more_frames = True
             return
         ended = empty and status.state is CameraState.ENDED and self._seen_all()
         if ended or (self._limit is not None and self.frames >= self._limit):
@@ -404,7 +404,7 @@ def rates_needed(source: Source, graph: StageGraph) -> tuple[Rate, ...] | None:
 
 
 def slots_needed(
-    pipeline: CameraPipeline, wanted: int, queue: int, *, keeps_pixels: bool, spare: int = 0
+    pipeline: CameraPipeline, configured: int, queue: int, *, keeps_pixels: bool, spare: int = 0
 ) -> int:
     """Returns the number of slots that a camera's ring needs, at most 64: one per frame that the
     pipeline may hold, four for the writer, and *spare*. A private ring has fewer if the frames are
@@ -412,4 +412,4 @@ def slots_needed(
     """
     waiting = LOSSLESS_HELD if pipeline.lossless else queue
     stages = max(1, len(pipeline.graph.pixel_stages))
-    return min(_MOST_SLOTS, max(wanted, 4 + waiting + stages + int(keeps_pixels)) + spare)
+    return min(_MAX_SLOTS, max(configured, 4 + waiting + stages + int(keeps_pixels)) + spare)

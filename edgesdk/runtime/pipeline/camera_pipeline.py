@@ -89,7 +89,7 @@ class CameraPipeline:
         self.lossless = lossless
         self.ladders = RungChoice(graph)
         self.backlog = OperatorBacklog(graph, queue)
-        self._patience_ns = max(graph.deadlines_ns.values())
+        self._longest_deadline_ns = max(graph.deadlines_ns.values())
         self._clocks = clocks
         self._services = services
         self._latencies = StageLatencies()
@@ -103,23 +103,23 @@ class CameraPipeline:
 
     def take_over(self, before: CameraPipeline) -> None:
         """Inherits the state of each operator that *before* also has."""
-        for mine, theirs in self.graph.shared(before.graph):
-            mine.step = continued(mine.step, theirs.step)
-            if mine.regions is not None and theirs.regions is not None:
-                mine.regions.planner = theirs.regions.planner
+        for stage, previous in self.graph.shared(before.graph):
+            stage.step = continued(stage.step, previous.step)
+            if stage.regions is not None and previous.regions is not None:
+                stage.regions.planner = previous.regions.planner
         self.keep_pixels, self._warned = before.keep_pixels, before._warned
 
     def frame(self, info: FrameInfo, view: FrameView, now_ns: int) -> None:
         """Runs the selectors on a frame from the ring, and starts the stages that it needs."""
-        choice, values = self.graph.look(info, view, self._services.history)
+        choice, values = self.graph.select(info, view, self._services.history)
         for counter, rates in self._count_rates(choice.held_counters):
             rates.hold(counter, info)
         choice = self.ladders.thinned(choice, info.capture_mono_ns)
         # Firmware may omit the capture time or use another clock; the deadline then counts from
         # now.
-        known = not self.lossless and 0 < info.capture_mono_ns <= now_ns
-        base = info.capture_mono_ns if known else now_ns
-        wanted: list[PendingResult] = []
+        has_capture_time = not self.lossless and 0 < info.capture_mono_ns <= now_ns
+        base = info.capture_mono_ns if has_capture_time else now_ns
+        pending_results: list[PendingResult] = []
         for requested in choice.requested:
             stream = self.result_streams[requested.app]
             if requested.verdict == "skipped_sample":
@@ -128,10 +128,10 @@ class CameraPipeline:
                 stream.channel.hold(info)
             else:
                 deadline = self.graph.deadlines_ns[requested.app]
-                patience = NO_DEADLINE_NS if self.lossless else deadline
-                wanted.append(PendingResult(stream, requested, base + patience))
+                allowance_ns = NO_DEADLINE_NS if self.lossless else deadline
+                pending_results.append(PendingResult(stream, requested, base + allowance_ns))
         if choice.stages:
-            self._start(info, view, base, wanted, choice.stages, values)
+            self._start(info, view, base, pending_results, choice.stages, values)
         elif self.keep_pixels:
             self._services.observed(self.graph.camera, info, view, ())
 
@@ -168,16 +168,16 @@ class CameraPipeline:
         """Fails a frame whose pixels cannot be read, for every application."""
         now = time.monotonic_ns()
         missing = Missing(End("failed", f"{self._services.name}: {reason}"[:500]))
-        wanted = []
+        pending_results = []
         for app, stream in self.result_streams.items():
             sinks = [(sink, output, -1) for sink, output in self.graph.sinks_of(app)]
             requested = RequestedOutputs(app, "passed", {"": -1}, sinks, (-1,))
-            wanted.append(PendingResult(stream, requested, now))
-        self._start(info, None, now, wanted, (), {-1: missing})
+            pending_results.append(PendingResult(stream, requested, now))
+        self._start(info, None, now, pending_results, (), {-1: missing})
 
     def tick(self, now_ns: int) -> None:
         """Stops waiting for results that have missed their deadline and block newer ones."""
-        self._latencies.look(self.graph, self._clocks, now_ns)
+        self._latencies.update(self.graph, self._clocks, now_ns)
         for index in self._order if self._tasks else ():
             self._run_in_order(self.graph.stages[index], now_ns)
         for stream in self.result_streams.values():
@@ -188,15 +188,19 @@ class CameraPipeline:
         info: FrameInfo,
         view: FrameView | None,
         base_ns: int,
-        wanted: list[PendingResult],
+        pending_results: list[PendingResult],
         stages: Sequence[Stage],
         values: dict[int, Any],
     ) -> None:
         key = next(_keys)
-        deadline = max(w.deadline_ns for w in wanted) if wanted else base_ns + self._patience_ns
-        task = FrameTask(key, info, view, base_ns, stages, values, wanted, deadline)
+        deadline = (
+            max(w.deadline_ns for w in pending_results)
+            if pending_results
+            else base_ns + self._longest_deadline_ns
+        )
+        task = FrameTask(key, info, view, base_ns, stages, values, pending_results, deadline)
         self._tasks[key] = task
-        for w in wanted:
+        for w in pending_results:
             w.stream.open(task, w.deadline_ns)
         for stage in stages:
             if stage.stateful:
@@ -219,9 +223,9 @@ class CameraPipeline:
         for stage in task.stages:
             if stage.index not in task.values and all(map(task.settled, stage.inputs)):
                 self._begin(task, stage, [task.values[i] for i in stage.inputs])
-        for index, twin in task.follows.items():
-            if task.settled(twin.index) and not task.settled(index):
-                task.values[index] = task.values[twin.index]
+        for index, twin_index in task.follows.items():
+            if task.settled(twin_index.index) and not task.settled(index):
+                task.values[index] = task.values[twin_index.index]
                 return self._advance(task)
         self.backlog.advanced(task)
         if task.view is not None and not self.keep_pixels:
@@ -245,7 +249,7 @@ class CameraPipeline:
         elif routed:
             self._infer(task, stage, inputs)
         elif stage.own:
-            task.made.append(stage.index)
+            task.computed.append(stage.index)
             task.values[stage.index] = Mark.RUNNING
             self._call(task, stage, inputs)
         else:
@@ -269,19 +273,20 @@ class CameraPipeline:
 
     def _infer(self, task: FrameTask, stage: Stage, inputs: list[Any]) -> None:
         runs = self.ladders.begin(task, stage)
-        task.made.append(stage.index)
+        task.computed.append(stage.index)
         task.values[stage.index] = Mark.RUNNING
         control = stage.regions
-        if stage.twin is not None and self._equals_twin(task, stage, stage.twin, runs):
-            task.follows[stage.index] = stage.twin
+        if stage.exact_twin is not None and self._equals_twin(task, stage, stage.exact_twin, runs):
+            task.follows[stage.index] = stage.exact_twin
         elif control is not None and self.lossless and control.in_flight:
             control.waiting.append(partial(self._resume, task, stage, inputs))
         else:
             task.values[stage.index] = self._submit(task, stage, inputs)
 
-    def _equals_twin(self, task: FrameTask, stage: Stage, twin: Stage, runs: Stage) -> bool:
-        """Returns whether the exact *twin* computes the value of *stage* for this frame anyway."""
-        same = twin.planned.exact and runs is stage and twin in task.stages
+    def _equals_twin(self, task: FrameTask, stage: Stage, exact_twin: Stage, runs: Stage) -> bool:
+        """Returns whether the exact *exact_twin* computes the value of *stage* for this frame
+        anyway."""
+        same = exact_twin.planned.exact and runs is stage and exact_twin in task.stages
         return same and not self._stored.is_adapted(stage)
 
     def _resume(self, task: FrameTask, stage: Stage, inputs: list[Any]) -> None:
@@ -298,12 +303,12 @@ class CameraPipeline:
         if not images:
             return []
         try:
-            known = self._stored.find(task.info, stage, runs, stage.stored_count(len(images)))
+            stored = self._stored.find(task.info, stage, runs, stage.stored_count(len(images)))
         except EdgeError as error:
             return self._failure(stage, error)
-        if known is not None:
-            task.known[stage.index] = known.made_by
-            return self._value(task, stage, known.values)
+        if stored is not None:
+            task.stored_provenance[stage.index] = stored.provenance
+            return self._value(task, stage, stored.values)
         if control is not None and not control.has_room:
             return Missing(End("dropped", "queue"))
         frame = None
@@ -332,14 +337,14 @@ class CameraPipeline:
         heads = self._services.heads
         if heads is None or self.ports[runs.index].exact:
             return view
-        rescoring = heads.look(self.graph.camera, runs.planned, task.info, view)
+        rescoring = heads.rescoring(self.graph.camera, runs.planned, task.info, view)
         if rescoring is None:
             return view
         task.rescored[stage.index] = rescoring
         return rescoring.lit(view)
 
     def _ask(
-        self, task: FrameTask, stage: Stage, first: int, pictures: Sequence[Any], deadline_ns: int
+        self, task: FrameTask, stage: Stage, first: int, images: Sequence[Any], deadline_ns: int
     ) -> None:
         port = self.ports[self.ladders.runs(task, stage).index]
         holds_frame = False
@@ -350,19 +355,19 @@ class CameraPipeline:
             port = replace(port, options=task.rescored[stage.index].options(port.options))
         done = partial(self._inferred, task, stage, first)
         if stage.regions is not None:
-            stage.regions.in_flight += len(pictures)
-            done = partial(stage.regions.ended, len(pictures), done)
-        self._services.infer(port, pictures, deadline_ns, done, task.started_ns, holds_frame)
+            stage.regions.in_flight += len(images)
+            done = partial(stage.regions.ended, len(images), done)
+        self._services.infer(port, images, deadline_ns, done, task.started_ns, holds_frame)
 
     def _job_deadline(self, task: FrameTask, stage: Stage, after_ns: int) -> int:
         """Returns the earliest deadline after *after_ns* among the applications that need this
         stage, or the frame's last deadline if there is none.
         """
         apps = stage.planned.applications
-        if stage.twin is not None and stage.planned.exact:
-            apps |= stage.twin.planned.applications
-        wanting = [w.deadline_ns for w in task.wanted if w.requested.app in apps]
-        return min((d for d in wanting if d > after_ns), default=task.deadline_ns)
+        if stage.exact_twin is not None and stage.planned.exact:
+            apps |= stage.exact_twin.planned.applications
+        deadlines = [w.deadline_ns for w in task.pending_results if w.requested.app in apps]
+        return min((d for d in deadlines if d > after_ns), default=task.deadline_ns)
 
     def _inferred(self, task: FrameTask, stage: Stage, first: int, outcome: Outcome) -> None:
         if task.key not in self._tasks:
@@ -372,22 +377,22 @@ class CameraPipeline:
         if stage.own and outcome.dropped is None:
             self.backlog.returned(stage, outcome.error, time.monotonic_ns())
         gathered = task.crops[stage.index]
-        gathered.left -= 1
+        gathered.groups_pending -= 1
         task.times.append(outcome.times)
         runs = self.ladders.runs(task, stage)
         clock = self._clocks[runs.index]
         clock.latency.add(outcome.times.prepare + outcome.times.infer + outcome.times.decode)
         if outcome.execution is not None:
-            gathered.elsewhere.append(outcome)
+            gathered.offloaded.append(outcome)
         else:
-            gathered.here += outcome.values is not None
+            gathered.local_groups += outcome.values is not None
         if outcome.values is not None:
             gathered.values[first : first + len(outcome.values)] = outcome.values
         elif task.values[stage.index] is Mark.RUNNING:
             if stage.regions and gathered.frame and outcome.dropped in ("deadline", "queue"):
                 stage.regions.missed(gathered.frame)
             self._settle(task, stage, self._missing(stage, outcome))
-        if gathered.left == 0 and task.values[stage.index] is Mark.RUNNING:
+        if gathered.groups_pending == 0 and task.values[stage.index] is Mark.RUNNING:
             self._settle(task, stage, self._complete(task, stage))
 
     def _complete(self, task: FrameTask, stage: Stage) -> Any:
@@ -417,11 +422,11 @@ class CameraPipeline:
         request = outcome.request
         assert request is not None
         placed = request.terms is not None
-        given = request.deadline_ns + (self._latencies.after(stage.index) if placed else 0)
-        later = self._job_deadline(task, stage, given)
-        if later <= given or task.values.get(stage.index) is not Mark.RUNNING:
+        used_deadline = request.deadline_ns + (self._latencies.after(stage.index) if placed else 0)
+        later = self._job_deadline(task, stage, used_deadline)
+        if later <= used_deadline or task.values.get(stage.index) is not Mark.RUNNING:
             return False
-        self._ask(task, stage, first, request.pictures, later)
+        self._ask(task, stage, first, request.images, later)
         return True
 
     def _call(self, task: FrameTask, stage: Stage, inputs: Sequence[Any]) -> None:
@@ -448,18 +453,18 @@ class CameraPipeline:
         self.touched = self.touched or self.lossless or bool(self._tasks)
 
     def _run_in_order(self, stage: Stage, now_ns: int) -> None:
-        for key, found in self._order[stage.index].ready(now_ns):
+        for key, value in self._order[stage.index].ready(now_ns):
             task = self._tasks.get(key)
             if task is None:
                 continue  # the frame was abandoned
-            if found is None:
+            if value is None:
                 self._settle(task, stage, Missing(End("dropped", "deadline")))
-            elif isinstance(found, Missing):
+            elif isinstance(value, Missing):
                 continue  # settled when it arrived
             elif stage.own:
-                self._call(task, stage, found)
+                self._call(task, stage, value)
             else:
-                self._settle(task, stage, self._run(task, stage, found))
+                self._settle(task, stage, self._run(task, stage, value))
 
     def _missing(self, stage: Stage, outcome: Outcome) -> Missing:
         if outcome.dropped is not None:
@@ -473,11 +478,11 @@ class CameraPipeline:
         where = node if isinstance(error, ProgramError) else f"{node}: {stage.where}"
         if isinstance(error, BackendError) and error.backend:
             where += f": {error.backend}:{error.device}"
-        what = str(error) if isinstance(error, EdgeError) else f"{type(error).__name__}: {error}"
+        reason = str(error) if isinstance(error, EdgeError) else f"{type(error).__name__}: {error}"
         if not isinstance(error, EdgeError):
-            words = f"{stage.where} failed on {self.graph.camera}"
-            _seldom.warn(words, error, time.monotonic_ns())
-        return Missing(End("failed", f"{where}: {' '.join(what.split())}"[:500]))
+            message = f"{stage.where} failed on {self.graph.camera}"
+            _seldom.warn(message, error, time.monotonic_ns())
+        return Missing(End("failed", f"{where}: {' '.join(reason.split())}"[:500]))
 
     def _release_pixels(self, task: FrameTask) -> None:
         for stage in task.stages:
@@ -486,18 +491,18 @@ class CameraPipeline:
                 return
         for index, value in task.values.items():
             if isinstance(value, FrameView):
-                task.values[index] = Mark.GONE
+                task.values[index] = Mark.RELEASED
         task.view = None
 
     def _close(self, task: FrameTask) -> None:
-        for wanted in list(task.wanted):
-            if all(map(task.settled, wanted.requested.operators)):
-                task.wanted.remove(wanted)
+        for pending in list(task.pending_results):
+            if all(map(task.settled, pending.requested.operators)):
+                task.pending_results.remove(pending)
                 now = time.monotonic_ns()
-                made_by = self._made_by(task, wanted.requested.app)
-                task.ended.append(wanted.stream.close(task, wanted, made_by, now))
-                wanted.stream.release(now)
-        if task.wanted or task.key not in self._tasks or task.running():
+                provenance = self._provenance_for(task, pending.requested.app)
+                task.ended.append(pending.stream.close(task, pending, provenance, now))
+                pending.stream.release(now)
+        if task.pending_results or task.key not in self._tasks or task.running():
             return
         del self._tasks[task.key]
         for counter, rates in self._count_rates(task.stages):
@@ -506,27 +511,27 @@ class CameraPipeline:
             self._services.observed(self.graph.camera, task.info, task.view, task.ended)
             task.view = None
 
-    def _made_by(self, task: FrameTask, app: str) -> list[Provenance]:
+    def _provenance_for(self, task: FrameTask, app: str) -> list[Provenance]:
         return [
             provenance
             for stage in task.stages
-            if stage.index in task.made and app in stage.planned.applications
+            if stage.index in task.computed and app in stage.planned.applications
             for provenance in self._stage_made_by(task, stage)
         ]
 
     def _stage_made_by(self, task: FrameTask, stage: Stage) -> list[Provenance]:
         stage = task.follows.get(stage.index, stage)
-        if stage.index in task.known:
-            return task.known[stage.index]
+        if stage.index in task.stored_provenance:
+            return task.stored_provenance[stage.index]
         runs = self.ladders.runs(task, stage)
-        made_by: list[Provenance] = []
+        provenance: list[Provenance] = []
         gathered = task.crops.get(stage.index)
-        elsewhere = gathered.elsewhere if gathered else []
+        offloaded = gathered.offloaded if gathered else []
         camera = self.graph.camera
-        if not elsewhere or (gathered and gathered.here):
-            here = self._services.provenance(runs, camera)
-            made_by += () if here is None else (here,)
-        once = {outcome.execution: outcome for outcome in elsewhere}
-        made_by += [self._services.provenance_of(runs, camera, o) for o in once.values()]
+        if not offloaded or (gathered and gathered.local_groups):
+            local = self._services.provenance(runs, camera)
+            provenance += () if local is None else (local,)
+        once = {outcome.execution: outcome for outcome in offloaded}
+        provenance += [self._services.provenance_of(runs, camera, o) for o in once.values()]
         rescoring = task.rescored.get(stage.index)
-        return made_by if rescoring is None else [*map(rescoring.made_by, made_by)]
+        return provenance if rescoring is None else [*map(rescoring.mark_provenance, provenance)]

@@ -19,7 +19,7 @@ from edgesdk.runtime.shm_cleanup import shm_name
 
 log = logging.getLogger(__name__)
 
-_LOOK_S = 0.05
+_POLL_S = 0.05
 _SWEEP_NS = 100_000_000
 
 
@@ -68,7 +68,7 @@ class FrameDispatcher:
         done = threading.Event()
         self.post([function, done.set])
         end = time.monotonic() + timeout
-        while not done.wait(_LOOK_S) and self.running and time.monotonic() < end:
+        while not done.wait(_POLL_S) and self.running and time.monotonic() < end:
             pass
         return done.is_set()
 
@@ -89,8 +89,8 @@ class FrameDispatcher:
                 wake_at_ns = self._poll_due(rung, bell)
                 rung = ()
                 if not self._inbox:
-                    left = wake_at_ns - time.monotonic_ns()
-                    if left > 0 and bell.wait(left / 1e9):
+                    remaining_ns = wake_at_ns - time.monotonic_ns()
+                    if remaining_ns > 0 and bell.wait(remaining_ns / 1e9):
                         rung = bell.rung()
                 # No effect if the wait ran until the sweep was due.
                 self._sweep_at_ns = min(self._sweep_at_ns, time.monotonic_ns() + _SWEEP_NS)

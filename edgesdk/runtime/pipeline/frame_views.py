@@ -50,16 +50,16 @@ class HeldFrames:
     @property
     def is_full(self) -> bool:
         """Returns whether the limit was reached when :meth:`room` was last called."""
-        held = len(self._in_ring) + len(self._copies)
-        return held >= self._limit and not self.is_shared_with_code
+        held_count = len(self._in_ring) + len(self._copies)
+        return held_count >= self._limit and not self.is_shared_with_code
 
     def room(self) -> int:
         """Returns how many more frames may be held."""
         if self._in_ring or self._copies:
-            self._in_ring = [one for one in self._in_ring if one() is not None]
-            self._copies = [one for one in self._copies if one() is not None]
-        held = len(self._in_ring) + len(self._copies)
-        return self._limit if self.is_shared_with_code else self._limit - held
+            self._in_ring = [reference for reference in self._in_ring if reference() is not None]
+            self._copies = [reference for reference in self._copies if reference() is not None]
+        held_count = len(self._in_ring) + len(self._copies)
+        return self._limit if self.is_shared_with_code else self._limit - held_count
 
     def keep(self, frame: Frame) -> Frame:
         """Returns *frame*, after moving it out of the ring if the ring has no room for it."""
@@ -83,27 +83,27 @@ def view_of(frame: Frame, max_pixels: int) -> FrameView:
     Raises RingInvalid if its properties do not match its data, and CaptureError for a JPEG that is
     damaged or has more than *max_pixels*.
     """
-    found = frame.properties
-    if found.format in _COLOURS:
-        return FrameView(frame.pixels(), _COLOURS[found.format])
-    if found.format is PixelFormat.JPEG:
+    properties = frame.properties
+    if properties.format in _COLOURS:
+        return FrameView(frame.pixels(), _COLOURS[properties.format])
+    if properties.format is PixelFormat.JPEG:
         return FrameView(_decoded(frame.data, max_pixels))
     try:
-        if not (0 < found.width <= found.stride and found.height):
+        if not (0 < properties.width <= properties.stride and properties.height):
             raise ValueError("no pixels, or overlapping rows")
         planes = YuvImage.from_buffer(
             frame.data,
-            found.width,
-            found.height,
-            found.stride,
-            nv12=found.format is PixelFormat.NV12,
-            colour_space=found.colour_space,
-            colour_range=found.colour_range,
+            properties.width,
+            properties.height,
+            properties.stride,
+            nv12=properties.format is PixelFormat.NV12,
+            colour_space=properties.colour_space,
+            colour_range=properties.colour_range,
         )
     except (ValueError, TypeError):
         raise RingInvalid(
-            f"frame {frame.sequence}: {frame.data.nbytes} bytes do not match {found.width}x"
-            f"{found.height} {found.format.name} with {found.stride} bytes per row"
+            f"frame {frame.sequence}: {frame.data.nbytes} bytes do not match {properties.width}x"
+            f"{properties.height} {properties.format.name} with {properties.stride} bytes per row"
         ) from None
     return FrameView.of_planes(planes)
 

@@ -117,7 +117,9 @@ def _key(identify: PlannedOperator, embedder: PlannedOperator) -> str:
     embedder.
     """
     own = embedder.custom
-    made = embedder.card_digest if own is None else f"{own.name} {own.version} {own.source}"
+    embedder_id = embedder.card_digest if own is None else f"{own.name} {own.version} {own.source}"
     params: Mapping[str, object] = identify.params
-    text = msgspec.json.encode([min(identify.applications), made, dict(params)], order="sorted")
+    text = msgspec.json.encode(
+        [min(identify.applications), embedder_id, dict(params)], order="sorted"
+    )
     return hashlib.sha256(text).hexdigest()

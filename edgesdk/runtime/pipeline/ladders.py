@@ -52,7 +52,7 @@ def read_ladders(state: Path) -> dict[tuple[str, str], Ladder]:
     except UsageError as error:
         log.error("ladders are not applied: %s", error)
         return {}
-    found = {}
+    by_operator = {}
     for file in sorted((state / "ladders").glob("*.json")):
         try:
             ladders = msgspec.json.decode(file.read_bytes(), type=dict[str, Ladder])
@@ -61,8 +61,8 @@ def read_ladders(state: Path) -> dict[tuple[str, str], Ladder]:
             continue
         for operator, ladder in ladders.items():
             if ladder.rungs and ladder.head == _head(state, file.stem, ladder):
-                found[file.stem, operator] = ladder
-    return found
+                by_operator[file.stem, operator] = ladder
+    return by_operator
 
 
 def _head(state: Path, camera: str, ladder: Ladder) -> str:
@@ -84,13 +84,15 @@ def write_ladders(state: Path, camera: str, ladders: Mapping[str, Ladder]) -> Pa
     """
     check_ladders(state)
     mark_folder(state / "ladders", _FORMAT)
-    known = {
-        operator: one for (name, operator), one in read_ladders(state).items() if name == camera
+    merged = {
+        operator: ladder
+        for (name, operator), ladder in read_ladders(state).items()
+        if name == camera
     }
-    for operator, one in ladders.items():
-        known[operator] = msgspec.structs.replace(one, head=_head(state, camera, one))
+    for operator, ladder in ladders.items():
+        merged[operator] = msgspec.structs.replace(ladder, head=_head(state, camera, ladder))
     file = state / "ladders" / f"{camera}.json"
-    write_atomically(file, msgspec.json.encode(known))
+    write_atomically(file, msgspec.json.encode(merged))
     return file
 
 
@@ -100,26 +102,28 @@ def with_ladders(
     """Returns *plan* with the ladders that were measured for its live cameras. Logs the missing
     ones.
     """
-    wanted = {
+    degradable = {
         (name, camera)
         for name, camera in plan.outputs
         if plan.applications[name].accuracy < 1 and not spec.sources[camera].lossless
     }
-    if not wanted:
+    if not degradable:
         return plan
-    cameras = {camera for _, camera in wanted}
+    cameras = {camera for _, camera in degradable}
     ladders = read_ladders(state_directory(spec.config.node))
-    found = add_ladders(plan, {k: one for k, one in ladders.items() if k[0] in cameras}, resolve)
+    extended = add_ladders(
+        plan, {k: ladder for k, ladder in ladders.items() if k[0] in cameras}, resolve
+    )
     emulated = spec.config.emulated
-    if emulated is not None and len(found.models) > emulated.residents:
+    if emulated is not None and len(extended.models) > emulated.residents:
         log.warning(
             "%s has no capacity to load cheaper models: results keep full accuracy and may be late",
             emulated.name,
         )
         return plan
-    plan = found
+    plan = extended
     measured = {(p.camera, p.id) for p in plan.operators if (p.camera, p.id) in ladders}
-    for name, camera in sorted(wanted):
+    for name, camera in sorted(degradable):
         own = (p for p in plan.operators if p.camera == camera and name in p.applications)
         if not any((p.camera, p.id) in measured for p in own):
             log.warning(
@@ -144,7 +148,7 @@ class RungChoice:
         self.rested: dict[int, int] = {}
         self._graph = graph
         self._turns: dict[int, float] = {}
-        self._looked_ns: dict[int, int] = {}
+        self._last_inferred_ns: dict[int, int] = {}
 
     def thinned(self, choice: ActiveStages, captured_ns: int) -> ActiveStages:
         """Returns *choice* without the applications whose inferences skip this frame."""
@@ -152,15 +156,15 @@ class RungChoice:
         for stage in choice.stages if self.chosen else ():
             rung = self.chosen.get(stage.index)
             if rung is not None and rung.frames < 1:
-                turn = self._turns.get(stage.index, 0.0) + rung.frames
-                age_ns = captured_ns - self._looked_ns.get(stage.index, 0)
-                if turn >= 1 or age_ns > rung.age_ns:
-                    self._looked_ns[stage.index] = captured_ns
-                    turn = max(turn, 1.0)
+                credit = self._turns.get(stage.index, 0.0) + rung.frames
+                age_ns = captured_ns - self._last_inferred_ns.get(stage.index, 0)
+                if credit >= 1 or age_ns > rung.age_ns:
+                    self._last_inferred_ns[stage.index] = captured_ns
+                    credit = max(credit, 1.0)
                 else:
                     resting |= stage.planned.applications
                     self.rested[stage.index] = self.rested.get(stage.index, 0) + 1
-                self._turns[stage.index] = turn % 1
+                self._turns[stage.index] = credit % 1
         if not resting:
             return choice
         return ActiveStages(
@@ -212,17 +216,17 @@ class LadderControl:
         if now_ns < self._next_ns:
             return
         self._next_ns = now_ns + PERIOD_NS
-        here = {
+        inferences = {
             (feed.name, feed.pipeline.graph.stages[index].planned.id): (feed.pipeline, index)
             for feed in self._feeds()
             for index in feed.pipeline.graph.ladders
         }
-        for key in self._ladders.keys() - here.keys():
+        for key in self._ladders.keys() - inferences.keys():
             self._policy.remove(key)
             del self._ladders[key]
-        if not here:
+        if not inferences:
             return
-        for key, (pipeline, index) in here.items():
+        for key, (pipeline, index) in inferences.items():
             ladder = pipeline.graph.ladders[index]
             if self._ladders.get(key) != ladder:
                 self._ladders[key] = ladder
@@ -235,7 +239,7 @@ class LadderControl:
                 *(max(0, b - a) for a, b in zip(before, self._counted, strict=True))
             )
         self._policy.update(self._exchange(self._policy.pressure), self._busy(), now_ns)
-        for key, (pipeline, index) in here.items():
+        for key, (pipeline, index) in inferences.items():
             rung = self._ladders[key].rungs[self._policy.rung(key)]
             if pipeline.ladders.chosen.get(index, self._ladders[key].rungs[0]) != rung:
                 log.info("%s: rung %d, accuracy %.2f", key[0], rung.number, rung.accuracy)

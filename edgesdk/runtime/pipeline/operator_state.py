@@ -101,16 +101,16 @@ def pause_cameras(
     A state that is exported afterwards covers exactly the frames that this node has reported.
     *dispatcher* polls *feeds*. Call it from another thread.
     """
-    here = [feeds[camera] for camera in cameras if camera in feeds]
+    local_feeds = [feeds[camera] for camera in cameras if camera in feeds]
     until_ns = time.monotonic_ns() + int(seconds * 1e9)
 
     def pause() -> None:
-        for feed in here:
+        for feed in local_feeds:
             feed.pause(until_ns)
 
     dispatcher.call(pause, _WAIT_S)
     end = time.monotonic() + _IN_FLIGHT_S
-    while any(feed.pipeline.open_tasks for feed in here) and time.monotonic() < end:
+    while any(feed.pipeline.open_tasks for feed in local_feeds) and time.monotonic() < end:
         time.sleep(0.005)
 
 
@@ -127,7 +127,7 @@ def export_states(
     from another thread; the streams keep running. An operator whose step lasts longer than *wait_s*
     is not exported.
     """
-    wanted = [
+    stateful = [
         (graph.camera, stage)
         for graph in graphs
         for stage in graph.stages.values()
@@ -135,16 +135,16 @@ def export_states(
         and any((app, graph.camera) in streams for app in stage.planned.applications)
     ]
     taken_ns = time.monotonic_ns()
-    found: dict[int, Outcome] = {}
+    outcomes: dict[int, Outcome] = {}
     all_there = threading.Event()
 
     def keep(index: int, outcome: Outcome) -> None:
-        found[index] = outcome
-        if len(found) == len(wanted):
+        outcomes[index] = outcome
+        if len(outcomes) == len(stateful):
             all_there.set()
 
     def ask() -> None:
-        for index, (_, stage) in enumerate(wanted):
+        for index, (_, stage) in enumerate(stateful):
             done = partial(keep, index)
             export = partial(_exported, stage.step)
             if stage.own:
@@ -154,45 +154,51 @@ def export_states(
             else:
                 done(run_call(export))
 
-    if wanted:
+    if stateful:
         dispatcher.post([ask])
         all_there.wait(wait_s)
     states: list[OperatorState] = []
-    anew: list[NotMoved] = []
-    left = _MAX_BYTES
-    for index, (camera, stage) in enumerate(wanted):
-        which = {"camera": camera, "operator": stage.planned.id, "name": stage.planned.name}
-        outcome = found.get(index)
+    not_moved: list[NotMoved] = []
+    remaining_bytes = _MAX_BYTES
+    for index, (camera, stage) in enumerate(stateful):
+        identity = {"camera": camera, "operator": stage.planned.id, "name": stage.planned.name}
+        outcome = outcomes.get(index)
         if outcome is None or outcome.values is None:
             error = None if outcome is None else outcome.error
-            why = str(error) if isinstance(error, EdgeError) else f"{type(error).__name__}: {error}"
-            why = f"no state arrived within {wait_s:g} s" if error is None else why
-            anew.append(NotMoved(**which, why=why[:200]))
+            reason = (
+                str(error) if isinstance(error, EdgeError) else f"{type(error).__name__}: {error}"
+            )
+            reason = f"no state arrived within {wait_s:g} s" if error is None else reason
+            not_moved.append(NotMoved(**identity, why=reason[:200]))
             continue
         (data,) = outcome.values
-        if len(data) > left:
-            anew.append(NotMoved(**which, why="too many states are being transferred at once"))
+        if len(data) > remaining_bytes:
+            not_moved.append(
+                NotMoved(**identity, why="too many states are being transferred at once")
+            )
             continue
-        left -= len(data)
+        remaining_bytes -= len(data)
         apps = tuple(sorted(stage.planned.applications))
-        states.append(OperatorState(**which, state=msgspec.msgpack.decode(data), apps=apps))
+        states.append(OperatorState(**identity, state=msgspec.msgpack.decode(data), apps=apps))
     cameras = sorted({camera for _, camera in streams})
-    return StateBundle(states=states, anew=anew, cameras=cameras, taken_ns=taken_ns, boot=_boot())
+    return StateBundle(
+        states=states, anew=not_moved, cameras=cameras, taken_ns=taken_ns, boot=_boot()
+    )
 
 
 def states_of(bundle: StateBundle, now_ns: int) -> States:
     """Returns the states of *bundle* by their key. If the sender has another clock, the transfer is
     assumed to have taken no time.
     """
-    ahead = now_ns - bundle.taken_ns
-    if bundle.boot == _boot() != "" and 0 <= ahead < _TRANSIT_NS:
-        ahead = 0
-    found: States = {}
+    clock_offset_ns = now_ns - bundle.taken_ns
+    if bundle.boot == _boot() != "" and 0 <= clock_offset_ns < _TRANSIT_NS:
+        clock_offset_ns = 0
+    states: States = {}
     for state in bundle.states:
         key = state.camera, state.operator
         keys: list[Key] = [(*key, app) for app in state.apps]
-        found |= dict.fromkeys(keys or [key], (state.state, ahead))
-    return found
+        states |= dict.fromkeys(keys or [key], (state.state, clock_offset_ns))
+    return states
 
 
 def import_states(
@@ -206,25 +212,25 @@ def import_states(
     Returns the number of states per camera. *dispatcher* polls *feeds*. Call it from another
     thread.
     """
-    here = {camera: feeds[camera] for camera in cameras if camera in feeds}
+    local_feeds = {camera: feeds[camera] for camera in cameras if camera in feeds}
     claimed: list[str] = []
     until = time.monotonic_ns() + WAIT_NS
 
     def claim() -> None:
         # States arrive a few cameras at a time, so every camera that still waits gets more time.
-        claimed.extend(c for c, feed in feeds.items() if feed.claim(until) and c in here)
+        claimed.extend(c for c, feed in feeds.items() if feed.claim(until) and c in local_feeds)
 
     dispatcher.call(claim, _WAIT_S)
-    for camera in here.keys() - claimed:
+    for camera in local_feeds.keys() - claimed:
         log.warning(
             "camera %s starts without its earlier state: it arrived too late from the previous "
             "node",
             camera,
         )
     for camera in claimed:
-        restore(here[camera].pipeline.graph, states)
+        restore(local_feeds[camera].pipeline.graph, states)
     if claimed:
-        dispatcher.call(lambda: [here[camera].claim(0) for camera in claimed], _WAIT_S)
+        dispatcher.call(lambda: [local_feeds[camera].claim(0) for camera in claimed], _WAIT_S)
     return {camera: sum(key[0] == camera for key in states) for camera in claimed}
 
 
@@ -236,19 +242,25 @@ def restore(graph: StageGraph, states: States, before: StageGraph | None = None)
     """
     if not any(key[0] == graph.camera for key in states):
         return
-    go_on = {mine.index for mine, _ in graph.shared(before)} if before else set()
+    go_on = {stage.index for stage, _ in graph.shared(before)} if before else set()
     renamed: set[int] = set()
     for stage in graph.stages.values():
-        behind = not renamed.isdisjoint(stage.inputs)
-        if behind:
+        follows_renamed = not renamed.isdisjoint(stage.inputs)
+        if follows_renamed:
             renamed.add(stage.index)
         if not stage.stateful or stage.index in go_on:
             continue
         key = graph.camera, stage.planned.id
         keys = [(*key, app) for app in stage.planned.applications]
-        came = next((states[one] for one in keys if one in states), states.get(key))
-        took = came is not None and not behind and _restore_one(stage, graph.camera, *came)
-        if not took and stage.planned.kind == "track":
+        received = next(
+            (states[candidate] for candidate in keys if candidate in states), states.get(key)
+        )
+        was_restored = (
+            received is not None
+            and not follows_renamed
+            and _restore_one(stage, graph.camera, *received)
+        )
+        if not was_restored and stage.planned.kind == "track":
             renamed.add(stage.index)
 
 

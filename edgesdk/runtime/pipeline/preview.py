@@ -18,13 +18,13 @@ from edgesdk.values import Detections
 # Results that arrive at least this often are shown on their own frames. Otherwise the video
 # continues between results, with the last boxes drawn on it.
 _RESULTS_EVERY_NS = 250_000_000
-_PICTURES_EVERY_NS = 60_000_000
+_IMAGE_INTERVAL_NS = 60_000_000
 # How long boxes remain after the following frames were dropped or failed.
 _BOXES_STAY_NS = 2_000_000_000
 
 
 @dataclass(frozen=True, slots=True)
-class _Found:
+class _LatestResults:
     """Holds one application's latest results, by ``"application.output"``."""
 
     sequence: int
@@ -34,7 +34,7 @@ class _Found:
     regions: Sequence[Detections]
 
 
-class LivePicture:
+class LivePreview:
     """Builds the preview of one camera; *close* is called with it when it ends.
 
     An application's boxes remain until its next result, since skipped, held and dropped frames add
@@ -42,10 +42,10 @@ class LivePicture:
     their own frames.
     """
 
-    def __init__(self, close: Callable[[LivePicture], None] = lambda picture: None) -> None:
+    def __init__(self, close: Callable[[LivePreview], None] = lambda preview: None) -> None:
         self.frame: PreviewFrame | None = None
         self._close = close
-        self._found: dict[str, _Found] = {}
+        self._latest: dict[str, _LatestResults] = {}
         self._result_ns = -_RESULTS_EVERY_NS
         self._in_step = False
 
@@ -68,34 +68,34 @@ class LivePicture:
         *shapes* has the lines and zones of each application that runs on the camera. Pixels are
         copied, so that no slot of the ring is held.
         """
-        shown = self.frame
-        if shown is not None and shown.incarnation != info.incarnation:
-            shown = None
-            self._found.clear()
-        seen = self._take(info, results)
-        if seen:
+        previous = self.frame
+        if previous is not None and previous.incarnation != info.incarnation:
+            previous = None
+            self._latest.clear()
+        has_results = self._take(info, results)
+        if has_results:
             self._in_step = now_ns - self._result_ns < _RESULTS_EVERY_NS
             self._result_ns = now_ns
         elif self._in_step and now_ns - self._result_ns < _RESULTS_EVERY_NS:
             return
-        since = None if shown is None else info.capture_utc_ns - shown.capture_utc_ns
-        if since is None or since > _PICTURES_EVERY_NS or (seen and self._in_step):
+        since = None if previous is None else info.capture_utc_ns - previous.capture_utc_ns
+        if since is None or since > _IMAGE_INTERVAL_NS or (has_results and self._in_step):
             pixels = (view.image[..., ::-1] if view.colour == "RGB" else view.image).copy()
             sequence, captured = info.sequence, info.capture_utc_ns
-        elif shown is not None and seen:
-            pixels, sequence, captured = shown.pixels, shown.sequence, shown.capture_utc_ns
+        elif previous is not None and has_results:
+            pixels, sequence, captured = previous.pixels, previous.sequence, previous.capture_utc_ns
         else:
             return
-        found = [one for app, one in self._found.items() if app in shapes]
+        visible = [latest for app, latest in self._latest.items() if app in shapes]
         self.frame = PreviewFrame(
             info.incarnation,
             sequence,
             captured,
             pixels,
-            {name: value for one in found for name, value in one.detections.items()},
-            {name: value for one in found for name, value in one.measurements.items()},
-            tuple(shape for each in shapes.values() for shape in each),
-            tuple(regions for one in found for regions in one.regions),
+            {name: value for latest in visible for name, value in latest.detections.items()},
+            {name: value for latest in visible for name, value in latest.measurements.items()},
+            tuple(shape for app_shapes in shapes.values() for shape in app_shapes),
+            tuple(regions for latest in visible for regions in latest.regions),
         )
 
     def _take(self, info: FrameInfo, results: Sequence[FrameResult]) -> bool:
@@ -103,13 +103,13 @@ class LivePicture:
         new = False
         for result in results:
             app = result.record.app
-            before = self._found.get(app)
+            before = self._latest.get(app)
             if result.values is not None:
                 if before is None or before.sequence < info.sequence:
-                    self._found[app] = _found(info, result, result.values)
+                    self._latest[app] = _latest_results(info, result, result.values)
                     new = True
             elif before and info.capture_utc_ns - before.capture_utc_ns > _BOXES_STAY_NS:
-                del self._found[app]
+                del self._latest[app]
         return new
 
 
@@ -125,29 +125,29 @@ class Previews:
         self._keep = keep
         self._plan = plan
         self._lock = threading.Lock()
-        self._pictures: dict[str, set[LivePicture]] = {}
+        self._previews: dict[str, set[LivePreview]] = {}
 
-    def open(self, camera: str) -> LivePicture:
+    def open(self, camera: str) -> LivePreview:
         """Opens a preview of *camera*."""
-        picture = LivePicture(partial(self._forget, camera))
+        preview = LivePreview(partial(self._forget, camera))
         with self._lock:
-            self._pictures.setdefault(camera, set()).add(picture)
+            self._previews.setdefault(camera, set()).add(preview)
             self._keep(camera, True)
-        return picture
+        return preview
 
     def resume(self, cameras: Iterable[str]) -> None:
         """Asks again for the pixels of those reopened *cameras* that have a preview."""
         with self._lock:
-            for camera in self._pictures.keys() & cameras:
+            for camera in self._previews.keys() & cameras:
                 self._keep(camera, True)
 
-    def _forget(self, camera: str, picture: LivePicture) -> None:
+    def _forget(self, camera: str, preview: LivePreview) -> None:
         with self._lock:
-            left = self._pictures.get(camera, set())
-            left.discard(picture)
-            if left:
+            remaining = self._previews.get(camera, set())
+            remaining.discard(preview)
+            if remaining:
                 return
-            self._pictures.pop(camera, None)
+            self._previews.pop(camera, None)
             self._keep(camera, False)
 
     def show(
@@ -155,16 +155,16 @@ class Previews:
     ) -> None:
         """Passes a completed frame and its results to the previews of *camera*."""
         with self._lock:
-            pictures, plan = self._pictures.get(camera), self._plan()
-            if pictures and plan is not None:
+            previews, plan = self._previews.get(camera), self._plan()
+            if previews and plan is not None:
                 shapes, now = shapes_on(plan, camera), time.monotonic_ns()
-                for picture in pictures:
-                    picture.update(info, view, results, shapes, now)
+                for preview in previews:
+                    preview.update(info, view, results, shapes, now)
 
     def close(self) -> None:
         """Stops updating all previews."""
         with self._lock:
-            self._pictures.clear()
+            self._previews.clear()
 
 
 def shapes_on(plan: ExecutionPlan, camera: str) -> dict[str, list[PreviewShape]]:
@@ -189,10 +189,12 @@ def shapes_on(plan: ExecutionPlan, camera: str) -> dict[str, list[PreviewShape]]
     return shapes
 
 
-def _found(info: FrameInfo, result: FrameResult, values: Mapping[str, Any]) -> _Found:
+def _latest_results(
+    info: FrameInfo, result: FrameResult, values: Mapping[str, Any]
+) -> _LatestResults:
     app, outputs = result.record.app, result.record.outputs or {}
     detections = {name: value for name, value in values.items() if isinstance(value, Detections)}
-    return _Found(
+    return _LatestResults(
         info.sequence,
         info.capture_utc_ns,
         {f"{app}.{name}": value for name, value in detections.items()},

@@ -77,7 +77,7 @@ class RegionControl:
             self.waiting.popleft()()
 
     def finish(
-        self, frame: RegionFrame, found: Sequence[Detections], *, in_time: bool
+        self, frame: RegionFrame, per_region: Sequence[Detections], *, in_time: bool
     ) -> list[Detections]:
         """Returns the values of *frame* as they are stored: the merged detections of its regions,
         and the regions."""
@@ -85,7 +85,7 @@ class RegionControl:
             self.missed(frame)
         elif frame.plan.regions:
             self._window = min(_MAX_WINDOW, self._window * _GROWTH + 0.05)
-        return [self.planner.finish(frame.plan, found), as_detections(frame.plan.regions)]
+        return [self.planner.finish(frame.plan, per_region), as_detections(frame.plan.regions)]
 
     def missed(self, frame: RegionFrame) -> None:
         """Notes that *frame* missed its deadline."""

@@ -64,12 +64,12 @@ def decoder_of(source: Source) -> str:
         return str(source.kind.value)
     libraries = ("av", "opencv-contrib-python-headless")
     # Resizing the planes gives slightly different pixels than resizing a converted frame.
-    found = [*(f"{name} {version_of(name)}" for name in libraries), "YUV planes"]
-    return ", ".join([*found, "any chip"] if source.decode == "auto" else found)
+    parts = [*(f"{name} {version_of(name)}" for name in libraries), "YUV planes"]
+    return ", ".join([*parts, "any chip"] if source.decode == "auto" else parts)
 
 
 def provenance(
-    operator: PlannedOperator, ran: Execution, *, decoder: str, offload: Offload | None = None
+    operator: PlannedOperator, execution: Execution, *, decoder: str, offload: Offload | None = None
 ) -> Provenance:
     """Returns one operator's provenance. Without *offload* it is the same for all frames of a
     camera.
@@ -82,21 +82,21 @@ def provenance(
         id=operator.id,
         execution_id=execution_id(
             operator.id,
-            variant_sha256=ran.model,
-            backend=ran.backend,
-            backend_version=ran.backend_version,
-            device=f"{ran.executed_on} {ran.hardware}",
-            precision=ran.precision,
+            variant_sha256=execution.model,
+            backend=execution.backend,
+            backend_version=execution.backend_version,
+            device=f"{execution.executed_on} {execution.hardware}",
+            precision=execution.precision,
             decoder=decoder,
-            codec=ran.codec,
+            codec=execution.codec,
         ),
-        model=ran.model,
+        model=execution.model,
         card=operator.name if operator.model is None else operator.model.name,
-        backend=ran.backend,
-        backend_version=ran.backend_version,
-        precision=ran.precision,
-        executed_on=f"{ran.node}/{ran.backend}:{ran.device}",
-        evidence=ran.evidence,
+        backend=execution.backend,
+        backend_version=execution.backend_version,
+        precision=execution.precision,
+        executed_on=f"{execution.node}/{execution.backend}:{execution.device}",
+        evidence=execution.evidence,
         offload=offload,
     )
 
@@ -107,7 +107,7 @@ def record(
     info: FrameInfo,
     end: End,
     outputs: Mapping[str, Any] | None = None,
-    made_by: Sequence[Provenance] = (),
+    provenance: Sequence[Provenance] = (),
     times: StageTimes = StageTimes(),  # noqa: B008 - immutable
     rungs: Sequence[PlannedRung] = (),
 ) -> ResultRecord:
@@ -124,7 +124,7 @@ def record(
         width=info.width,
         height=info.height,
         outputs=None if outputs is None else {k: _json(v) for k, v in outputs.items()},
-        provenance=list(made_by),
+        provenance=list(provenance),
         timings_ns=times,
         rung=max(rung.number for rung in rungs) if rungs else 0,
         accuracy=round(math.prod((r.accuracy for r in rungs), start=1.0), 4) if rungs else 1.0,
@@ -224,82 +224,98 @@ class ResultStream:
         self._order.expect(task.key, deadline_ns)
 
     def close(
-        self, task: FrameTask, wanted: PendingResult, made_by: Sequence[Provenance], now_ns: int
+        self, task: FrameTask, pending: PendingResult, provenance: Sequence[Provenance], now_ns: int
     ) -> FrameResult:
         """Completes *task* for this application and returns its result. All of its stages must be
         settled.
         """
-        requested, app = wanted.requested, self.channel.app
+        requested, app = pending.requested, self.channel.app
         values = {index: task.values[index] for index in requested.operators}
         missing = [value for value in values.values() if isinstance(value, Missing)]
-        found = {name: values[index] for name, index in requested.outputs.items()}
-        took = now_ns - task.started_ns
-        unsayable = None if missing else _unsayable(found)
+        output_values = {name: values[index] for name, index in requested.outputs.items()}
+        elapsed_ns = now_ns - task.started_ns
+        problem = None if missing else _encoding_problem(output_values)
         outputs = None
         if missing:
             end = worst(missing)
-        elif unsayable is not None:
-            end = End("failed", unsayable)
+        elif problem is not None:
+            end = End("failed", problem)
         else:
-            end, outputs = End("late" if now_ns > wanted.deadline_ns else "ok"), found
-            self.latency.add(took)
-        times, rungs = _total_times(task.times, took), task.rungs_of(app) if task.rungs else ()
-        made = record(app, self.channel.camera, task.info, end, outputs, made_by, times, rungs)
+            end, outputs = End("late" if now_ns > pending.deadline_ns else "ok"), output_values
+            self.latency.add(elapsed_ns)
+        times, rungs = (
+            _total_times(task.times, elapsed_ns),
+            task.rungs_of(app) if task.rungs else (),
+        )
+        result_record = record(
+            app, self.channel.camera, task.info, end, outputs, provenance, times, rungs
+        )
         if outputs is None:
-            declared = [(sink, made) for sink in dict.fromkeys(s for s, *_ in requested.sinks)]
+            declared = [
+                (sink, result_record) for sink in dict.fromkeys(s for s, *_ in requested.sinks)
+            ]
         else:
-            declared = [(s, _with_output(made, name, values[i])) for s, name, i in requested.sinks]
-        result = FrameResult(made, outputs, declared, task.regions_of(app))
+            declared = [
+                (s, _with_output(result_record, name, values[i])) for s, name, i in requested.sinks
+            ]
+        result = FrameResult(result_record, outputs, declared, task.regions_of(app))
         if end.state == "failed":
             self.last_failure, self.is_failing = (now_ns, end.reason or ""), True
         elif outputs is not None:
             self.is_failing = False
         if self.channel.close(task.info, end):
-            self.last_rung = made.rung, made.accuracy
-            if made.outputs is not None:
-                self.last_outputs = made.outputs
+            self.last_rung = result_record.rung, result_record.accuracy
+            if result_record.outputs is not None:
+                self.last_outputs = result_record.outputs
             if not self._order.settle(task.key, (task.info, result)):
                 self._hand_over(task.info, result)
         return result
 
     def release(self, now_ns: int) -> None:
         """Delivers the records that are next in order."""
-        for _, found in self._order.ready(now_ns):
-            if found is not None:
-                self._hand_over(*found)
+        for _, result in self._order.ready(now_ns):
+            if result is not None:
+                self._hand_over(*result)
 
     def _hand_over(self, info: FrameInfo, result: FrameResult) -> None:
         self._deliver(result, partial(self.channel.delivered, info))
 
 
-def _total_times(each: Iterable[Times], took_ns: int) -> StageTimes:
+def _total_times(stage_times: Iterable[Times], elapsed_ns: int) -> StageTimes:
     queue = prepare = infer = decode = wire = 0
-    for times in each:
+    for times in stage_times:
         queue += times.queue
         prepare += times.prepare
         infer += times.infer
         decode += times.decode
         wire += times.wire
     return StageTimes(
-        queue=queue, prepare=prepare, infer=infer, decode=decode, wire=wire, total=max(0, took_ns)
+        queue=queue,
+        prepare=prepare,
+        infer=infer,
+        decode=decode,
+        wire=wire,
+        total=max(0, elapsed_ns),
     )
 
 
-def _with_output(made: ResultRecord, output: str, value: Any) -> ResultRecord:
-    """Returns a copy of the record *made* with one output and a distinct id, because a sink may
-    receive several for one frame.
+def _with_output(result_record: ResultRecord, output: str, value: Any) -> ResultRecord:
+    """Returns a copy of the record *result_record* with one output and a distinct id, because a
+    sink may receive several for one frame.
     """
-    return msgspec.structs.replace(made, id=f"{made.id}/{output}", outputs={output: _json(value)})
+    return msgspec.structs.replace(
+        result_record, id=f"{result_record.id}/{output}", outputs={output: _json(value)}
+    )
 
 
-def _unsayable(outputs: Mapping[str, Any]) -> str | None:
+def _encoding_problem(outputs: Mapping[str, Any]) -> str | None:
     """Returns why *outputs* cannot be encoded, or None. Custom operators may return any type."""
     for name, value in outputs.items():
         built_in = isinstance(value, Detections) and not value.attributes
         if not built_in and not _has_json_form(value):
             kind = type(value).__name__
-            what = "and its content" if hasattr(value, "to_json") else "which"
-            return f"output {name!r} is a {kind}, {what} has no JSON form"
+            qualifier = "and its content" if hasattr(value, "to_json") else "which"
+            return f"output {name!r} is a {kind}, {qualifier} has no JSON form"
     return None
 
 
@@ -335,9 +351,9 @@ class ResultsRing:
         self._epoch_of = epoch_of
         self._writer: ResultWriter | None = None
         self._try_at_ns = 0
-        self._told = False
+        self._failure_logged = False
 
-    def tell(self, result: FrameResult) -> None:
+    def publish(self, result: FrameResult) -> None:
         """Publishes a frame's result. Never blocks or raises."""
         if self._writer is None and time.monotonic_ns() >= self._try_at_ns:
             self._open()
@@ -366,17 +382,19 @@ class ResultsRing:
 
     def _open(self) -> None:
         try:
-            self._writer, self._told = ResultWriter(self._ring), False
+            self._writer, self._failure_logged = ResultWriter(self._ring), False
         except (RingError, OSError) as error:
             self._try_at_ns = time.monotonic_ns() + _TRY_AGAIN_NS
-            if not self._told:
+            if not self._failure_logged:
                 log.warning("camera %s: %s; its firmware receives no results", self._camera, error)
-            self._told = True
+            self._failure_logged = True
 
 
 def _detections(values: Mapping[str, Any]) -> Detections | None:
-    found = [value for value in values.values() if isinstance(value, Detections)]
-    return next((value for value in found if value.track_ids is not None), next(iter(found), None))
+    outputs = [value for value in values.values() if isinstance(value, Detections)]
+    return next(
+        (value for value in outputs if value.track_ids is not None), next(iter(outputs), None)
+    )
 
 
 def _measure(values: Mapping[str, Any]) -> tuple[int, int]:
@@ -396,7 +414,7 @@ class ResultStore:
 
     Attributes:
         sinks: All open sinks.
-        everything: The sinks that receive the records of all applications.
+        shared_sinks: The sinks that receive the records of all applications.
         journal: None if no result outlives the process.
         incarnations: Each camera's last incarnation, including earlier runs.
         jobs: On a standing node, stores results for the cluster's administrators.
@@ -407,7 +425,7 @@ class ResultStore:
         outbox = config.outbox
         self._limits = OutboxLimits(records=outbox.records, bytes=outbox.megabytes << 20)
         self.sinks = SinkSet(self._state, self._limits)
-        self.everything: list[Sink] = []
+        self.shared_sinks: list[Sink] = []
         self.jobs: JobResults | None = None
         self.journal: Journal | None = None
         self.incarnations: dict[str, int] = {}
@@ -432,15 +450,15 @@ class ResultStore:
         change, so it has one journal for all of them. Raises SinkError.
         """
         if out is not None:
-            self.everything.append(self.sinks.open("jsonl", {"path": out}))
+            self.shared_sinks.append(self.sinks.open("jsonl", {"path": out}))
         if on_result is not None:
-            self.everything.append(self.sinks.open("callback", {"function": on_result}))
+            self.shared_sinks.append(self.sinks.open("callback", {"function": on_result}))
         if history is not None:
             self.sinks.add(history)
-            self.everything.append(history)
+            self.shared_sinks.append(history)
         if standing:
             self.jobs = JobResults(self._state / "jobs", self._limits)
-        sinks = {*self.everything, *self.open_declared(plan)}
+        sinks = {*self.shared_sinks, *self.open_declared(plan)}
         if not standing and not any(sink.is_durable for sink in sinks):
             return
         files = sorted({sink.target for sink in sinks if sink.writes_file})
@@ -455,19 +473,21 @@ class ResultStore:
             return
         end = End("failed", f"{node}: {_RESTART}")
         self._recovery = CrashRecovery(record(*entry, end) for entry in entries)
-        self._recovery.complete(self.everything)
+        self._recovery.complete(self.shared_sinks)
         if self.jobs is not None:
             self.jobs.put_missing(self._recovery.records)
         self.open_declared(plan)
         outboxes = [sink.outbox for sink in self.sinks.opened() if sink.is_durable]
         until = time.monotonic() + _RECOVER_S
-        while any(one.settled() < one.added for one in outboxes) and time.monotonic() < until:
+        while (
+            any(outbox.settled() < outbox.added for outbox in outboxes) and time.monotonic() < until
+        ):
             time.sleep(0.01)  # outboxes signal new records, not that they have left memory
 
     def open_declared(self, plan: ExecutionPlan) -> list[Sink]:
         """Returns the sinks that *plan* declares, in its order. Raises SinkError, UsageError."""
         sinks = [self.sinks.open(planned.kind, planned.params) for planned in plan.sinks]
-        self._recovery.complete_declared(plan, sinks, done=self.everything)
+        self._recovery.complete_declared(plan, sinks, done=self.shared_sinks)
         return sinks
 
     def rotate(self, results: ResultsConfig) -> None:
@@ -503,13 +523,16 @@ class ResultStore:
         """
         ring = self._rings.get(result.record.camera)
         if ring is not None:
-            ring.tell(result)
+            ring.publish(result)
         outboxes: set[Outbox] = set()
         if self.jobs is not None and (job := self.jobs.outbox(result.record.app)) is not None:
             self.jobs.put(result.record)
             outboxes.add(job)
-        for sink, one in (*((sink, result.record) for sink in self.everything), *result.declared):
-            sink.put(one)
+        for sink, sink_record in (
+            *((sink, result.record) for sink in self.shared_sinks),
+            *result.declared,
+        ):
+            sink.put(sink_record)
             if sink.is_durable:
                 outboxes.add(sink.outbox)
         if not outboxes:
@@ -557,5 +580,7 @@ def _journal_name(files: Sequence[str], plan: ExecutionPlan) -> str:
     """Returns a name that is stable across runs with the same files or, without files, the same
     applications and cameras.
     """
-    what = [str(Path(file).resolve()) for file in files] or [f"{a}@{c}" for a, c in plan.outputs]
-    return hashlib.sha256("\n".join(sorted(what)).encode()).hexdigest()[:16]
+    identity = [str(Path(file).resolve()) for file in files] or [
+        f"{a}@{c}" for a, c in plan.outputs
+    ]
+    return hashlib.sha256("\n".join(sorted(identity)).encode()).hexdigest()[:16]

@@ -28,8 +28,8 @@ from edgesdk.values import Detections
 log = logging.getLogger(__name__)
 
 _FORMAT = 1
-_LOOK_NS = 2_000_000_000
-_KEPT = 5
+_POLL_INTERVAL_NS = 2_000_000_000
+_MAX_HEADS = 5
 # One frame in ten, whatever the rate at which an application samples them.
 _SPREAD, _TENTH = 0x9E3779B1, (1 << 32) // 10
 
@@ -50,12 +50,12 @@ class AdaptedModel(msgspec.Struct, frozen=True, kw_only=True):
 
     def accept(self, head: ScoreHead) -> AdaptedModel:
         """Returns a copy with *head* active."""
-        return AdaptedModel(name=self.name, accepted=(*self.accepted, head)[-_KEPT:])
+        return AdaptedModel(name=self.name, accepted=(*self.accepted, head)[-_MAX_HEADS:])
 
     def undo(self) -> AdaptedModel:
         """Returns a copy without the most recent head."""
-        kept = self.accepted if self.trial is not None else self.accepted[:-1]
-        return AdaptedModel(name=self.name, accepted=kept)
+        remaining = self.accepted if self.trial is not None else self.accepted[:-1]
+        return AdaptedModel(name=self.name, accepted=remaining)
 
     def chosen(self, sequence: int) -> ScoreHead | None:
         """Returns the head that serves frame *sequence*."""
@@ -99,9 +99,9 @@ class Rescoring(NamedTuple):
     """Holds a small copy of a frame until its detections are available for rescoring."""
 
     head: ScoreHead
-    picture: NDArray[np.uint8]
+    thumbnail: NDArray[np.uint8]
     width: int
-    least: float
+    min_score: float
     gain: float
 
     def options(self, options: tuple[tuple[str, Any], ...]) -> tuple[tuple[str, Any], ...]:
@@ -114,11 +114,11 @@ class Rescoring(NamedTuple):
         """Returns *view* with the brightness that the detector should receive."""
         return FrameView(brightened(view.image, self.gain), view.colour, view.box)
 
-    def scored(self, found: Detections) -> Detections:
-        """Returns *found* with the head's scores."""
-        return self.head.scored(found, self.picture, self.width, self.least)
+    def scored(self, detections: Detections) -> Detections:
+        """Returns *detections* with the head's scores."""
+        return self.head.scored(detections, self.thumbnail, self.width, self.min_score)
 
-    def made_by(self, provenance: Provenance) -> Provenance:
+    def mark_provenance(self, provenance: Provenance) -> Provenance:
         """Returns *provenance* with the head's name and a different execution id."""
         return msgspec.structs.replace(
             provenance,
@@ -130,9 +130,9 @@ class Rescoring(NamedTuple):
         )  # fmt: skip
 
 
-def is_rescored(made_by: Sequence[Provenance]) -> bool:
+def is_rescored(provenance: Sequence[Provenance]) -> bool:
     """Returns whether a score head changed the value that has this provenance."""
-    return any("+" in (one.card or "") for one in made_by)
+    return any("+" in (entry.card or "") for entry in provenance)
 
 
 class ScoreHeads:
@@ -142,23 +142,23 @@ class ScoreHeads:
 
     def __init__(self, state: Path) -> None:
         self._state = state
-        self._known: dict[str, tuple[int, int, dict[str, AdaptedModel]]] = {}
+        self._cache: dict[str, tuple[int, int, dict[str, AdaptedModel]]] = {}
 
     def adapted(self, camera: str, planned: PlannedOperator) -> AdaptedModel | None:
         """Returns the heads of *planned*'s model on *camera*; None if it was never adapted."""
-        look_ns, written_ns, models = self._known.get(camera, (0, 0, {}))
+        next_poll_ns, written_ns, models = self._cache.get(camera, (0, 0, {}))
         now_ns = time.monotonic_ns()
-        if now_ns >= look_ns:
+        if now_ns >= next_poll_ns:
             try:
                 changed_ns = (self._state / "heads" / f"{camera}.json").stat().st_mtime_ns
             except OSError:
                 changed_ns = 0
             if changed_ns != written_ns:
                 models = read_heads(self._state, camera) if changed_ns else {}
-            self._known[camera] = now_ns + _LOOK_NS, changed_ns, models
+            self._cache[camera] = now_ns + _POLL_INTERVAL_NS, changed_ns, models
         return models.get(str(planned.card_digest)) if models else None
 
-    def look(
+    def rescoring(
         self, camera: str, planned: PlannedOperator, info: FrameInfo, view: FrameView
     ) -> Rescoring | None:
         """Returns the rescoring for the detections of *planned* in a frame; None without a head."""
@@ -166,7 +166,7 @@ class ScoreHeads:
         head = None if model is None else model.chosen(info.sequence)
         if head is None:
             return None
-        picture, width = glance(view.image, view.colour), view.image.shape[1]
-        gain = gain_of(picture) if head.bright else 1.0
-        least = float(planned.params["score"])
-        return Rescoring(head, brightened(picture, gain), width, least, gain)
+        thumbnail, width = glance(view.image, view.colour), view.image.shape[1]
+        gain = gain_of(thumbnail) if head.bright else 1.0
+        min_score = float(planned.params["score"])
+        return Rescoring(head, brightened(thumbnail, gain), width, min_score, gain)

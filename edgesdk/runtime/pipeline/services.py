@@ -36,7 +36,7 @@ class PipelineServices(Protocol):
     def infer(
         self,
         port: Port,
-        pictures: Sequence[Any],
+        images: Sequence[Any],
         deadline_ns: int,
         done: Callable[[Outcome], None],
         captured_ns: int = 0,
@@ -74,7 +74,7 @@ class FrameHistory(Protocol):
         operator: str,
         info: FrameInfo,
         values: Sequence[Any],
-        made_by: Sequence[Provenance],
+        provenance: Sequence[Provenance],
     ) -> None: ...
     def gate(self, camera: str, operator: str, info: FrameInfo) -> bool | None: ...
     def keep_gate(self, camera: str, operator: str, info: FrameInfo, passed: bool) -> None: ...

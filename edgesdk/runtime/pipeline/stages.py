@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from edgesdk.sinks import Sink
     from edgesdk.values import Detections
 
-_LOOK_NS = 500_000_000
+_POLL_INTERVAL_NS = 500_000_000
 # A call shorter than this runs locally: offloading would take longer, and it easily fits between
 # other calls.
 _BRIEF_NS = 2_000_000
@@ -47,7 +47,8 @@ class Stage:
         is_running: Whether that thread is calling it now.
         boxes: For an inference on *crops*, the stage that provides their boxes.
         regions: Set for a detector that runs on regions.
-        twin: The stage of the same detector for applications with the opposite ``exact``, if any.
+        exact_twin: The stage of the same detector for applications with the opposite ``exact``, if
+            any.
     """
 
     def __init__(self, plan: ExecutionPlan, planned: PlannedOperator) -> None:
@@ -68,11 +69,11 @@ class Stage:
         self.is_running = False
         runs_here = planned.role not in ("source", "inference")
         self.step: Step | None = planned.start() if runs_here else None
-        wanted = ((name, planned.params.get(name)) for name in ("score", "iou"))
-        self.options = tuple((name, value) for name, value in wanted if value is not None)
+        thresholds = ((name, planned.params.get(name)) for name in ("score", "iou"))
+        self.options = tuple((name, value) for name, value in thresholds if value is not None)
         has_regions = planned.role == "inference" and "regions" in planned.params
         self.regions = RegionControl(planned) if has_regions else None
-        self.twin: Stage | None = None
+        self.exact_twin: Stage | None = None
 
     def run(self, inputs: Sequence[Any], info: FrameInfo) -> Any:
         assert self.step is not None
@@ -177,7 +178,7 @@ class StageGraph:
         detectors = {(s.planned.key, s.planned.exact): s for s in self.inferences}
         for stage in self.inferences:
             if stage.planned.kind == "detect":
-                stage.twin = detectors.get((stage.planned.key, not stage.planned.exact))
+                stage.exact_twin = detectors.get((stage.planned.key, not stage.planned.exact))
         self.has_code = any(stage.own for stage in self.stages.values())
         own = [s for s in self.stages.values() if s.own and s.takes_frames]
         self.pixel_stages = [*(s for s in self.inferences if s.takes_frames), *own]
@@ -189,11 +190,15 @@ class StageGraph:
         self._choices: dict[frozenset[int], ActiveStages] = {}
         self.heads: dict[int, list[Stage]] = {}
         """For each backbone whose outputs feed only other inferences, those inferences."""
-        named = (outputs for (_, on), outputs in plan.outputs.items() if on == camera)
-        wanted = {index for outputs in named for index in outputs.values()}
+        output_maps = (
+            outputs
+            for (_, output_camera), outputs in plan.outputs.items()
+            if output_camera == camera
+        )
+        output_indices = {index for outputs in output_maps for index in outputs.values()}
         for stage in self.inferences:
             after = [s for s in self.stages.values() if stage.index in s.inputs]
-            if after and all(s.on_backbone for s in after) and stage.index not in wanted:
+            if after and all(s.on_backbone for s in after) and stage.index not in output_indices:
                 self.heads[stage.index] = after
         self.ladders = {i: plan.ladders[i] for i in self.stages if i in plan.ladders}
 
@@ -205,9 +210,9 @@ class StageGraph:
         def identity(stage: Stage) -> object:
             return stage.planned.key, stage.planned.exact, stage.planned.owner
 
-        theirs = {identity(stage): stage for stage in other.stages.values()}
-        mine = ((stage, identity(stage)) for stage in self.stages.values())
-        return [(stage, theirs[key]) for stage, key in mine if key in theirs]
+        other_stages = {identity(stage): stage for stage in other.stages.values()}
+        own_stages = ((stage, identity(stage)) for stage in self.stages.values())
+        return [(stage, other_stages[key]) for stage, key in own_stages if key in other_stages]
 
     def rates(self) -> tuple[Rate, ...] | None:
         """Returns the rates that select every frame which any stage or output needs, or None if
@@ -226,7 +231,7 @@ class StageGraph:
             (sink, planned.output) for planned, sink in self._sinks if planned.application == app
         ]
 
-    def look(
+    def select(
         self, info: FrameInfo, view: FrameView, history: FrameHistory | None = None
     ) -> tuple[ActiveStages, dict[int, Any]]:
         """Runs the selectors on a frame, reusing the gate decisions stored in *history*.
@@ -237,13 +242,13 @@ class StageGraph:
         passed: set[int] = set()
         for stage in self._selectors:
             if stage.planned.selectors <= passed:
-                known = history if stage.planned.kind == "gate" else None
-                passes = known and known.gate(self.camera, stage.planned.id, info)
+                gate_history = history if stage.planned.kind == "gate" else None
+                passes = gate_history and gate_history.gate(self.camera, stage.planned.id, info)
                 if passes is None:
                     inputs = [self._view(i, info, values) for i in stage.inputs]
                     passes = stage.run(inputs, info)
-                    if known is not None:
-                        known.keep_gate(self.camera, stage.planned.id, info, passes)
+                    if gate_history is not None:
+                        gate_history.keep_gate(self.camera, stage.planned.id, info, passes)
                 if passes:
                     passed.add(stage.planned.index)
         key = frozenset(passed)
@@ -274,8 +279,8 @@ class StageGraph:
             requested.append(RequestedOutputs(app, verdict, outputs, sinks, operators))
         stages = tuple(self.stages[i] for i in plan.wanted(self.camera, passed))
         counters = (stage for stage in self.stages.values() if stage.is_counter)
-        held = tuple(stage for stage in counters if self._is_held(stage.planned, passed))
-        return ActiveStages(tuple(requested), stages, held)
+        gated = tuple(stage for stage in counters if self._is_held(stage.planned, passed))
+        return ActiveStages(tuple(requested), stages, gated)
 
     def _is_held(self, planned: PlannedOperator, passed: frozenset[int]) -> bool:
         """Returns whether a selector of *planned*, other than a sample, has rejected the frame."""
@@ -296,14 +301,14 @@ class StageLatencies:
     """
 
     def __init__(self) -> None:
-        self._look_ns = 0
-        self._seen: dict[int, tuple[int, int]] = {}  # call count and total time
-        self._took: dict[int, int] = {}
+        self._next_poll_ns = 0
+        self._previous_totals: dict[int, tuple[int, int]] = {}  # call count and total time
+        self._durations_ns: dict[int, int] = {}
         self._tails: dict[int, int] = {}
 
     def is_brief(self, index: int) -> bool:
         """Returns whether operator *index* is too fast to be worth offloading."""
-        return self._took.get(index, _BRIEF_NS) < _BRIEF_NS
+        return self._durations_ns.get(index, _BRIEF_NS) < _BRIEF_NS
 
     def after(self, index: int) -> int:
         """Returns the nanoseconds that the operators after stage *index* take."""
@@ -316,49 +321,49 @@ class StageLatencies:
         sooner = deadline_ns - self.after(index)
         return sooner if sooner > now_ns else deadline_ns
 
-    def look(self, graph: StageGraph, clocks: Mapping[int, StageClock], now_ns: int) -> None:
+    def update(self, graph: StageGraph, clocks: Mapping[int, StageClock], now_ns: int) -> None:
         """Updates the estimates from recent run times, at most twice per second."""
-        if now_ns < self._look_ns:
+        if now_ns < self._next_poll_ns:
             return
-        self._look_ns = now_ns + _LOOK_NS
+        self._next_poll_ns = now_ns + _POLL_INTERVAL_NS
         own = [stage.index for stage in graph.stages.values() if stage.own]
         for index in own:
-            took = clocks[index].latency
-            calls, total_ns = self._seen.get(index, (0, 0))
-            self._seen[index] = took.count, took.total_ns
-            if took.count > calls:
-                mean = (took.total_ns - total_ns) // (took.count - calls)
-                self._took[index] = (self._took.get(index, mean) + mean) // 2
+            latency = clocks[index].latency
+            calls, total_ns = self._previous_totals.get(index, (0, 0))
+            self._previous_totals[index] = latency.count, latency.total_ns
+            if latency.count > calls:
+                mean = (latency.total_ns - total_ns) // (latency.count - calls)
+                self._durations_ns[index] = (self._durations_ns.get(index, mean) + mean) // 2
         after: dict[int, set[int]] = {}
         for index in own:
             for before in _before(graph, index):
                 after.setdefault(before, set()).add(index)
         # The operators share one thread, so a call may have to wait for the longest of them.
-        longest = max((self._took.get(index, 0) for index in own), default=0)
+        longest = max((self._durations_ns.get(index, 0) for index in own), default=0)
         wait = longest + longest // 16 + _HANDING_ON_NS
         self._tails = {
-            index: wait + sum(self._took.get(later, 0) for later in found)
-            for index, found in after.items()
+            index: wait + sum(self._durations_ns.get(later, 0) for later in later)
+            for index, later in after.items()
         }
 
 
 def _before(graph: StageGraph, index: int) -> set[int]:
     """Returns the stages on whose values stage *index* depends."""
-    found: set[int] = set()
+    ancestors: set[int] = set()
     waiting = list(graph.stages[index].inputs)
     while waiting:
-        at = waiting.pop()
-        if at not in found:
-            found.add(at)
-            waiting += graph.stages[at].inputs
-    return found
+        ancestor = waiting.pop()
+        if ancestor not in ancestors:
+            ancestors.add(ancestor)
+            waiting += graph.stages[ancestor].inputs
+    return ancestors
 
 
 class Mark(Enum):
     """A placeholder for a stage value that is not available."""
 
     RUNNING = "running"
-    GONE = "gone"  # pixels that were released to the ring
+    RELEASED = "gone"  # pixels that were released to the ring
 
 
 @dataclass(frozen=True, slots=True)
@@ -385,8 +390,8 @@ class FrameTask:
         key: Increases from frame to frame.
         stages: The stages to run, in topological order.
         values: By stage index; stages that have not started are absent.
-        made: The stages to list in the provenance.
-        known: The provenance of values that were read from the history.
+        computed: The stages to list in the provenance.
+        stored_provenance: The provenance of values that were read from the history.
         rungs: The rung used for each stage that has a ladder.
         rescored: The score head applied to each stage.
         regions: The regions that each detector processed.
@@ -399,13 +404,13 @@ class FrameTask:
     started_ns: int
     stages: Sequence[Stage]
     values: dict[int, Any]
-    wanted: list[PendingResult]
+    pending_results: list[PendingResult]
     deadline_ns: int
     ended: list[FrameResult] = field(default_factory=list)
     times: list[Times] = field(default_factory=list)
-    made: list[int] = field(default_factory=list)
+    computed: list[int] = field(default_factory=list)
     crops: dict[int, CropResults] = field(default_factory=dict)
-    known: dict[int, list[Provenance]] = field(default_factory=dict)
+    stored_provenance: dict[int, list[Provenance]] = field(default_factory=dict)
     rungs: dict[int, PlannedRung] = field(default_factory=dict)
     rescored: dict[int, Rescoring] = field(default_factory=dict)
     regions: dict[int, Detections] = field(default_factory=dict)
@@ -445,14 +450,14 @@ class FrameTask:
 class CropResults:
     """Collects the groups of crops of one stage until all have completed.
 
-    *here* counts the groups that ran locally, and *elsewhere* holds the other outcomes. *frame* is
-    set if the crops are a detector's regions.
+    *local_groups* counts the groups that ran locally, and *offloaded* holds the other outcomes.
+    *frame* is set if the crops are a detector's regions.
     """
 
     values: list[Any]
-    left: int
-    here: int = 0
-    elsewhere: list[Outcome] = field(default_factory=list)
+    groups_pending: int
+    local_groups: int = 0
+    offloaded: list[Outcome] = field(default_factory=list)
     frame: RegionFrame | None = None
 
 

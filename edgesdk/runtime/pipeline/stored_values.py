@@ -43,19 +43,19 @@ class StoredValues:
         return model is not None and (model.head or model.trial) is not None
 
     def find(self, info: FrameInfo, stage: Stage, runs: Stage, count: int) -> Any | None:
-        """Returns the *count* stored ``values`` of a frame with their ``made_by``; None if they
+        """Returns the *count* stored ``values`` of a frame with their ``provenance``; None if they
         must be computed. Raises EdgeError if they are damaged and the frame was not decoded."""
         history, camera = self._history(stage), self._graph.camera
         if history is None:
             return None
         key = self._key(stage, runs)
-        known = history.value(camera, key, info, count)
-        if stage.planned.exact and (known is None or is_rescored(known.made_by)):
+        stored = history.value(camera, key, info, count)
+        if stage.planned.exact and (stored is None or is_rescored(stored.provenance)):
             return history.value(camera, key + EXACT, info, count)
-        for head in self._graph.heads.get(stage.index, ()) if known else ():
+        for head in self._graph.heads.get(stage.index, ()) if stored else ():
             if history.value(camera, head.planned.id, info, count) is None:
                 return None
-        return known
+        return stored
 
     def keep(
         self,
@@ -63,7 +63,7 @@ class StoredValues:
         stage: Stage,
         runs: Stage,
         values: Sequence[Any],
-        made_by: Callable[[], Sequence[Provenance]],
+        provenance: Callable[[], Sequence[Provenance]],
     ) -> None:
         """Stores the *values* of a frame, if the node has a history."""
         history = self._history(stage)
@@ -74,7 +74,7 @@ class StoredValues:
             values = [None] * len(values)
         elif stage.planned.exact and self.is_adapted(stage):
             key += EXACT
-        history.keep(self._graph.camera, key, info, values, made_by())
+        history.keep(self._graph.camera, key, info, values, provenance())
 
     def _history(self, stage: Stage) -> FrameHistory | None:
         return None if stage.own or stage.planned.is_private else self._services.history

@@ -77,7 +77,7 @@ class Script:
                 self._end()
                 self._process = ScriptProcess(self._path, program_folder(self._path) or self._path)
                 self._end = weakref.finalize(self, self._process.finish)
-            return edge.Measurement("script", self._process.look(header, image))
+            return edge.Measurement("script", self._process.process_frame(header, image))
         except ProgramError as error:
             now = time.monotonic()
             self._failures = [t for t in self._failures if now - t < _FORGOTTEN_S] + [now]

@@ -24,7 +24,7 @@ _THREADS = 64
 _FILES = 256
 
 _PR_SET_SECCOMP, _PR_SET_NO_NEW_PRIVS, _SECCOMP_MODE_FILTER = 22, 38, 2
-_LOAD, _EQUAL, _AT_LEAST, _ANY_BIT, _RETURN = 0x20, 0x15, 0x35, 0x45, 0x06
+_LOAD, _EQUAL, _GREATER_OR_EQUAL, _ANY_BIT, _RETURN = 0x20, 0x15, 0x35, 0x45, 0x06
 _ALLOW, _REFUSE, _UNKNOWN, _KILL = 0x7FFF0000, 0x00050001, 0x00050026, 0x80000000
 _CLONE_THREAD = 0x00010000
 _X32 = 0x40000000
@@ -83,7 +83,7 @@ def main() -> None:
         if error.code not in (None, 0):
             raise
     except BaseException as error:
-        _tell(error, script)
+        _print_traceback(error, script)
         sys.exit(1)
     camera.finish()
 
@@ -96,13 +96,13 @@ def confine(processor: int) -> None:
     """
     os.nice(5)
     os.sched_setaffinity(0, {processor})
-    for what, limit in (
+    for limit_kind, limit in (
         (resource.RLIMIT_AS, MEMORY_BYTES),
         (resource.RLIMIT_FSIZE, 0),
         (resource.RLIMIT_CORE, 0),
         (resource.RLIMIT_NOFILE, _FILES),
     ):
-        resource.setrlimit(what, (limit, limit))
+        resource.setrlimit(limit_kind, (limit, limit))
     release = tuple(int(part) for part in platform.release().split(".")[:2])
     if release >= (5, 14):  # older kernels count all processes of the user
         resource.setrlimit(resource.RLIMIT_NPROC, (_THREADS, _THREADS))
@@ -117,7 +117,7 @@ def _filter_system_calls(numbers: _Numbers) -> None:
         (_EQUAL, 1, 0, numbers.architecture),
         (_RETURN, 0, 0, _KILL),
         (_LOAD, 0, 0, 0),
-        (_AT_LEAST, 0, 1, _X32),
+        (_GREATER_OR_EQUAL, 0, 1, _X32),
         (_RETURN, 0, 0, _REFUSE),
         (_EQUAL, 0, 1, _CLONE3),
         (_RETURN, 0, 0, _UNKNOWN),
@@ -165,10 +165,10 @@ def _replace_video_and_windows(cv2: Any, camera: Any) -> None:
 
         fourcc = staticmethod(cv2.VideoWriter_fourcc)
 
-        def __init__(self, path: str = "", *rest: Any, **named: Any) -> None:
+        def __init__(self, path: str = "", *rest: Any, **keywords: Any) -> None:
             self._path = path
 
-        def open(self, path: str, *rest: Any, **named: Any) -> bool:
+        def open(self, path: str, *rest: Any, **keywords: Any) -> bool:
             self._path = path
             return True
 
@@ -201,7 +201,7 @@ def _replace_video_and_windows(cv2: Any, camera: Any) -> None:
     cv2.createTrackbar = lambda name, window, value, *rest: positions.update({name: value or 0})
     cv2.getTrackbarPos = lambda name, window: positions.get(name, 0)
     # The video file that the script was written for is neither present nor needed.
-    cv2.samples.findFile = lambda path, *rest, **named: cv2.samples.findFileOrKeep(path)
+    cv2.samples.findFile = lambda path, *rest, **keywords: cv2.samples.findFileOrKeep(path)
     for name in _WINDOWS:
         setattr(cv2, name, lambda *arguments: None)
 
@@ -224,9 +224,9 @@ def _without_arguments(
     return _parse(parser, args, namespace)
 
 
-def _tell(error: BaseException, script: str) -> None:
+def _print_traceback(error: BaseException, script: str) -> None:
     """Prints the traceback, from the script's own code on."""
-    found = error.__traceback__
-    while found is not None and found.tb_frame.f_code.co_filename != script:
-        found = found.tb_next
-    traceback.print_exception(type(error), error, found)
+    entry = error.__traceback__
+    while entry is not None and entry.tb_frame.f_code.co_filename != script:
+        entry = entry.tb_next
+    traceback.print_exception(type(error), error, entry)

@@ -31,7 +31,7 @@ from edgesdk.camera import LENGTH, SOCKET, FrameHeader, ScriptAnswer
 from edgesdk.capture.jpeg import DamagedJpeg, read_header
 from edgesdk.errors import ProgramError
 from edgesdk.inference.host import helpers
-from edgesdk.support.records import is_picture
+from edgesdk.support.records import is_image
 
 FRAME_S = 10.0
 START_S = 60.0
@@ -48,7 +48,7 @@ _printing: set[ScriptProcess] = set()  # those that run and keep their output
 _EXIT_S = 3.0
 _LEVELS = 32
 _PRINTED = 2000  # bytes per frame
-_WORDS, _PIPE = 4096, 1 << 16
+_STDERR_TAIL_BYTES, _PIPE = 4096, 1 << 16
 _PAUSE_S = 0.005
 _TRACEBACK = "Traceback (most recent call last):"
 
@@ -97,26 +97,29 @@ def _remedy() -> str:
     return "the system, and the container or service unit, must allow user namespaces"
 
 
-def _sandbox(*shown: Path, told_by: int | None = None) -> list[str]:
+def _sandbox(*visible: Path, info_descriptor: int | None = None) -> list[str]:
     """Returns the command that runs another one without network, with nothing but the system's
-    programs and the paths *shown*, all read-only. It writes the process id to *told_by*."""
+    programs and the paths *visible*, all read-only. It writes the process id to
+    *info_descriptor*."""
     command = ["bwrap", "--die-with-parent", "--new-session", "--as-pid-1", "--cap-drop", "ALL"]
-    command += [f"--unshare-{what}" for what in ("user", "ipc", "pid", "net", "uts", "cgroup-try")]
+    command += [
+        f"--unshare-{namespace}" for namespace in ("user", "ipc", "pid", "net", "uts", "cgroup-try")
+    ]
     command += ["--uid", "65534", "--gid", "65534", "--hostname", "sandbox", "--dev", "/dev"]
     for path in ("/usr", "/bin", "/lib", "/lib64", "/etc/alternatives", "/etc/ld.so.cache"):
         command += ["--ro-bind-try", path, path]
-    for shown_path in dict.fromkeys(map(str, shown)):
+    for shown_path in dict.fromkeys(map(str, visible)):
         command += ["--ro-bind", shown_path, shown_path]
-    if told_by is not None:
-        command += ["--info-fd", str(told_by)]
+    if info_descriptor is not None:
+        command += ["--info-fd", str(info_descriptor)]
     return [*command, "--remount-ro", "/dev", "--remount-ro", "/", "--chdir", "/", "--"]
 
 
-def _child(told: int) -> int:
-    """Reads the child's pid from bubblewrap, and closes *told*. Returns 0 if no child
+def _child(info_descriptor: int) -> int:
+    """Reads the child's pid from bubblewrap, and closes *info_descriptor*. Returns 0 if no child
     was created.
     """
-    with open(told, "rb") as file:
+    with open(info_descriptor, "rb") as file:
         try:
             return int(msgspec.json.decode(file.read())["child-pid"])
         except (msgspec.DecodeError, KeyError):
@@ -126,23 +129,23 @@ def _child(told: int) -> int:
 @cache
 def _python() -> tuple[Path, ...]:
     """Returns the folders that this interpreter and its packages lie in, links followed."""
-    found = [Path(sys.prefix), Path(sys.base_prefix), Path(sys.executable).resolve().parent]
-    found.append(Path(edgesdk.__file__).parent)  # elsewhere, where a checkout is installed
+    folders = [Path(sys.prefix), Path(sys.base_prefix), Path(sys.executable).resolve().parent]
+    folders.append(Path(edgesdk.__file__).parent)  # elsewhere, where a checkout is installed
     for folder in map(Path, sys.path):
         if folder.name in ("site-packages", "dist-packages") and folder.is_dir():
-            found.append(folder)
-            found += [entry.resolve() for entry in folder.iterdir() if entry.is_symlink()]
-    found = [path for path in found if path.exists() and not path.is_relative_to("/usr")]
+            folders.append(folder)
+            folders += [entry.resolve() for entry in folder.iterdir() if entry.is_symlink()]
+    folders = [path for path in folders if path.exists() and not path.is_relative_to("/usr")]
     # Outer folders first: a mount hides what was there before.
-    return tuple(sorted(set(found), key=lambda path: len(path.parts)))
+    return tuple(sorted(set(folders), key=lambda path: len(path.parts)))
 
 
 def _is_deep(value: Any) -> bool:
     """Returns whether *value* is nested more deeply than consumers of results can handle."""
     level = [value]
     for _ in range(_LEVELS):
-        held = [one.values() if isinstance(one, dict) else one for one in level]
-        level = [one for some in held for one in some if isinstance(one, (dict, list))]
+        contents = [item.values() if isinstance(item, dict) else item for item in level]
+        level = [item for items in contents for item in items if isinstance(item, (dict, list))]
     return bool(level)
 
 
@@ -171,36 +174,36 @@ def finish_scripts() -> None:
 class ScriptProcess:
     """Runs a script on one camera. Not thread-safe. The script cannot outlive this process.
 
-    *shown* is the path visible in the sandbox: the script's folder, or only the script. Raises
+    *visible* is the path visible in the sandbox: the script's folder, or only the script. Raises
     ProgramError if the script does not start reading its camera.
     """
 
-    def __init__(self, script: Path, shown: Path) -> None:
+    def __init__(self, script: Path, visible: Path) -> None:
         check_sandbox()
         self._keeps_output = _keeps_output(script)
-        ours, theirs = socket.socketpair()
-        told, tells = os.pipe()
+        parent_end, child_end = socket.socketpair()
+        info_reader, info_writer = os.pipe()
         processors = sorted(os.sched_getaffinity(0))
         processor = processors[next(_turns) % len(processors)]
         self._script = script
-        self._socket = ours
-        self._words = self._printed = b""
+        self._socket = parent_end
+        self._stderr_tail = self._printed = b""
         self._reading = threading.Lock()
         self._last_frame_us = 0
         self._exit_by: float | None = None
-        with theirs:
+        with child_end:
             start = partial(
                 subprocess.Popen,
                 [
                     *_FIRST_TO_GO,
-                    *_sandbox(*_python(), shown, told_by=tells),
+                    *_sandbox(*_python(), visible, info_descriptor=info_writer),
                     *(sys.executable, "-c", _START, str(script), str(processor)),
                 ],
-                pass_fds=[theirs.fileno(), tells],
+                pass_fds=[child_end.fileno(), info_writer],
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.PIPE,
                 stderr=subprocess.STDOUT,
-                env={**_ENVIRONMENT, SOCKET: str(theirs.fileno())},
+                env={**_ENVIRONMENT, SOCKET: str(child_end.fileno())},
                 start_new_session=True,
             )
             started: Future[None] = Future()
@@ -209,8 +212,8 @@ class ScriptProcess:
             )
             self._listener.start()
             started.result()
-        os.close(tells)
-        self._pid = _child(told)
+        os.close(info_writer)
+        self._pid = _child(info_reader)
         helpers.add(self._pid)
         with self._within(START_S, f"did not start reading its camera within {START_S:g} s"):
             self.ended = self._answer().ended
@@ -218,15 +221,15 @@ class ScriptProcess:
             self.close()
             raise ProgramError(f"{script.name}: exited without reading a frame")
 
-    def look(self, header: FrameHeader, pixels: NDArray[np.uint8]) -> dict[str, Any]:
+    def process_frame(self, header: FrameHeader, pixels: NDArray[np.uint8]) -> dict[str, Any]:
         """Sends the script a frame, and returns the fields that it saved.
 
         If the script fails or takes longer than 10 s, it is terminated and ProgramError is raised
         with its traceback.
         """
         with self._within(FRAME_S, f"took more than {FRAME_S:g} s for a frame"):
-            said = msgspec.msgpack.encode(header)
-            self._socket.sendall(LENGTH.pack(len(said)) + said)
+            encoded = msgspec.msgpack.encode(header)
+            self._socket.sendall(LENGTH.pack(len(encoded)) + encoded)
             self._socket.sendall(np.ascontiguousarray(pixels).data.cast("B"))
             answer = self._answer()
         self.ended = answer.ended
@@ -260,9 +263,9 @@ class ScriptProcess:
         helpers.discard(self._pid)
 
     @contextlib.contextmanager
-    def _within(self, seconds: float, complaint: str) -> Iterator[None]:
+    def _within(self, seconds: float, timeout_message: str) -> Iterator[None]:
         """Terminates the process if the block fails or exceeds *seconds*. Raises ProgramError, with
-        *complaint* on a timeout.
+        *timeout_message* on a timeout.
         """
         self._due = time.monotonic() + seconds
         try:
@@ -270,12 +273,12 @@ class ScriptProcess:
             yield
         except TimeoutError:
             self.close()
-            raise self._error(f"{complaint}, and was terminated") from None
+            raise self._error(f"{timeout_message}, and was terminated") from None
         except (OSError, EOFError):
             with contextlib.suppress(subprocess.TimeoutExpired):
                 self._process.wait(2.0)
             self.close()
-            raise self._error(self._last_words()) from None
+            raise self._error(self._last_error()) from None
         except (msgspec.MsgspecError, ValueError, RecursionError, DamagedJpeg) as error:
             self.close()
             raise ProgramError(f"{self._script.name}: malformed result: {error}") from None
@@ -287,7 +290,7 @@ class ScriptProcess:
         answer = msgspec.msgpack.decode(self._receive(size), type=ScriptAnswer)
         if "type" in answer.fields:
             raise ValueError("a field named 'type'")
-        for value in filter(is_picture, answer.fields.values()):
+        for value in filter(is_image, answer.fields.values()):
             read_header(value["jpeg"])
             size -= len(value["jpeg"])
         if size > VALUE_BYTES:
@@ -299,10 +302,10 @@ class ScriptProcess:
     def _receive(self, size: int) -> bytearray:
         data = bytearray()
         while len(data) < size:
-            left = self._due - time.monotonic()
-            if left <= 0:
+            remaining_s = self._due - time.monotonic()
+            if remaining_s <= 0:
                 raise TimeoutError
-            self._socket.settimeout(left)
+            self._socket.settimeout(remaining_s)
             part = self._socket.recv(min(size - len(data), 1 << 20))
             if not part:
                 raise EOFError
@@ -346,8 +349,8 @@ class ScriptProcess:
                 return False
             with suppress(BlockingIOError):
                 part = os.read(self._output.fileno(), _PIPE)
-                self._words = (self._words + part)[-_WORDS:]
-                self._printed = (self._printed + part)[-_WORDS:]
+                self._stderr_tail = (self._stderr_tail + part)[-_STDERR_TAIL_BYTES:]
+                self._printed = (self._printed + part)[-_STDERR_TAIL_BYTES:]
                 if not part:
                     self._output.close()
             return not self._output.closed
@@ -368,14 +371,14 @@ class ScriptProcess:
         output = f"\nOutput before the error:\n{printed}" if printed else ""
         return ProgramError(f"{self._script.name}: {message}{output}")
 
-    def _last_words(self) -> str:
+    def _last_error(self) -> str:
         """Returns the script's last line, which names the error, and the traceback before it."""
         self._listener.join(1.0)
-        text = _printable(self._words).strip()
-        _, found, trace = text.rpartition(_TRACEBACK)
-        if not found:
+        text = _printable(self._stderr_tail).strip()
+        _, separator, trace = text.rpartition(_TRACEBACK)
+        if not separator:
             code = self._process.returncode
             if code == 0:
                 return "exited without reading a frame: read frames from edgesdk.camera.open()"
             return f"exited with code {code}{f': {text.splitlines()[-1]}' if text else ''}"
-        return f"{trace.splitlines()[-1]}\n{found}{trace}"
+        return f"{trace.splitlines()[-1]}\n{separator}{trace}"

@@ -53,7 +53,7 @@ class _Scanner:
     def __init__(self, text: str, form: Literal["toml", "json"]) -> None:
         self._text = text
         self._form = form
-        self._at = 0
+        self._offset = 0
         self._line = 1
         self._counted_to = 0
         self._lines: dict[KeyPath, int] = {}
@@ -65,10 +65,10 @@ class _Scanner:
         if self._form == "json":
             self._value(())
             return self._lines
-        while self._at < len(self._text):
-            if self._text.startswith("[[", self._at):
+        while self._offset < len(self._text):
+            if self._text.startswith("[[", self._offset):
                 table = self._header(2, array=True)
-            elif self._text[self._at] == "[":
+            elif self._text[self._offset] == "[":
                 table = self._header(1, array=False)
             else:
                 self._assignment(table)
@@ -76,8 +76,8 @@ class _Scanner:
         return self._lines
 
     def _header(self, brackets: int, *, array: bool) -> KeyPath:
-        line = self._here()
-        self._at += brackets
+        line = self._current_line()
+        self._offset += brackets
         path: KeyPath = ()
         parts = list(self._key())
         for depth, part in enumerate(parts):
@@ -88,39 +88,39 @@ class _Scanner:
             if path in self._array_lengths:
                 path = (*path, self._array_lengths[path] - 1)
         self._lines[path] = line
-        self._at += brackets
+        self._offset += brackets
         return path
 
     def _assignment(self, table: KeyPath) -> None:
-        line = self._here()
+        line = self._current_line()
         path = table
         for part in self._key():
             path = (*path, part)
             if self._form == "json" and path in self._lines:
                 raise DuplicateKey(path, line)
             self._lines.setdefault(path, line)
-        self._at += 1  # the equals sign, or the colon
+        self._offset += 1  # the equals sign, or the colon
         self._skip(_BLANK)
         self._value(path)
 
     def _key(self) -> Iterator[str]:
         while True:
             self._skip(_BLANK)
-            quoted = _STRING.match(self._text, self._at)
-            found = quoted or _BARE_KEY.match(self._text, self._at)
-            assert found is not None, "text that is not TOML"
-            self._at = found.end()
+            quoted = _STRING.match(self._text, self._offset)
+            match = quoted or _BARE_KEY.match(self._text, self._offset)
+            assert match is not None, "text that is not TOML"
+            self._offset = match.end()
             if quoted and self._form == "json":
-                yield json.loads(found[0])
+                yield json.loads(match[0])
             else:
-                yield loads(f"k = {found[0]}")["k"] if quoted else found[0]
+                yield loads(f"k = {match[0]}")["k"] if quoted else match[0]
             self._skip(_BLANK)
-            if self._text[self._at] != ".":
+            if self._text[self._offset] != ".":
                 return
-            self._at += 1
+            self._offset += 1
 
     def _value(self, path: KeyPath) -> None:
-        opening = self._text[self._at]
+        opening = self._text[self._offset]
         if opening == "[":
             self._elements(path)
         elif opening == "{":
@@ -131,39 +131,39 @@ class _Scanner:
             self._skip(_BARE_VALUE)
 
     def _elements(self, path: KeyPath) -> None:
-        self._at += 1
+        self._offset += 1
         self._skip(_BLANK)
         index = 0
-        while self._text[self._at] != "]":
+        while self._text[self._offset] != "]":
             element = (*path, index)
-            self._lines[element] = self._here()
+            self._lines[element] = self._current_line()
             self._value(element)
             index += 1
             self._skip(_BLANK)
-            if self._text[self._at] == ",":
-                self._at += 1
+            if self._text[self._offset] == ",":
+                self._offset += 1
                 self._skip(_BLANK)
-        self._at += 1
+        self._offset += 1
 
     def _inline_table(self, path: KeyPath) -> None:
-        self._at += 1
+        self._offset += 1
         self._skip(_BLANK)
-        while self._text[self._at] != "}":
+        while self._text[self._offset] != "}":
             self._assignment(path)
             self._skip(_BLANK)
-            if self._text[self._at] == ",":
-                self._at += 1
+            if self._text[self._offset] == ",":
+                self._offset += 1
                 self._skip(_BLANK)
-        self._at += 1
+        self._offset += 1
 
     def _skip(self, pattern: re.Pattern[str]) -> None:
-        found = pattern.match(self._text, self._at)
-        assert found is not None, "text that is not TOML"
-        self._at = found.end()
+        match = pattern.match(self._text, self._offset)
+        assert match is not None, "text that is not TOML"
+        self._offset = match.end()
 
-    def _here(self) -> int:
-        self._line += self._text.count("\n", self._counted_to, self._at)
-        self._counted_to = self._at
+    def _current_line(self) -> int:
+        self._line += self._text.count("\n", self._counted_to, self._offset)
+        self._counted_to = self._offset
         return self._line
 
 

@@ -32,34 +32,34 @@ _SURROGATE = re.compile(r"\\u[dD][89a-fA-F][0-9a-fA-F]{2}")
 _LONG_NUMBER = re.compile(r"[0-9_]{4000}")
 _SHOWN_CHARACTERS = 80
 _TOO_DEEP = "nested too deeply: expected tables of keys"
-_MOST_MISTAKES = 100  # a file could produce millions
+_MAX_ERRORS = 100  # a file could produce millions
 
 
-class Mistakes:
+class ErrorList:
     """Collects a bounded number of errors in *file*, ordered by its *lines*."""
 
     def __init__(self, file: str, lines: dict[KeyPath, int]) -> None:
         self._file = file
         self._lines = lines
-        self._found: list[tuple[int, str]] = []
+        self._errors: list[tuple[int, str]] = []
 
-    def add(self, path: KeyPath, what: str) -> None:
+    def add(self, path: KeyPath, message: str) -> None:
         line = line_of(self._lines, path)
         where = f"{self._file}:{line}" if self._lines else self._file
-        self._found.append((line, f"{where}: {what}"))
-        if len(self._found) >= _MOST_MISTAKES:
+        self._errors.append((line, f"{where}: {message}"))
+        if len(self._errors) >= _MAX_ERRORS:
             self.raise_any()
 
     def add_value(self, path: KeyPath, value: object, expected: str) -> None:
-        self.add(path, f"{dotted(path)} = {shown(value)}: expected {expected}")
+        self.add(path, f"{dotted(path)} = {format_value(value)}: expected {expected}")
 
     def raise_any(self) -> None:
         """Raises ConfigError with one line per error, if there are any."""
-        if not self._found:
+        if not self._errors:
             return
-        self._found.sort(key=lambda item: item[0])
-        lines = [text for _, text in self._found]
-        if len(lines) >= _MOST_MISTAKES:
+        self._errors.sort(key=lambda item: item[0])
+        lines = [text for _, text in self._errors]
+        if len(lines) >= _MAX_ERRORS:
             lines.append(f"{self._file}: there may be more errors than these {len(lines)}")
         raise ConfigError("\n".join(lines))
 
@@ -70,27 +70,27 @@ def read_struct(
     *,
     file: str,
     dec_hook: Callable[[type[Any], Any], Any] | None = None,
-    check: Callable[[T, Mistakes], None] | None = None,
-    look: Callable[[dict[str, Any], Mistakes], None] | None = None,
+    check: Callable[[T, ErrorList], None] | None = None,
+    check_raw: Callable[[dict[str, Any], ErrorList], None] | None = None,
     form: Literal["toml", "json"] = "toml",
 ) -> T:
     """Converts *text* to an instance of *kind*. *file* is the name used in messages.
 
-    *look* adds errors found in the raw document, whether or not its fields are valid. *dec_hook*
-    converts types unknown to msgspec; the message of a ValueError that it raises describes the
-    expected form. *check* adds cross-field errors and is called only if all fields are valid.
-    Raises ConfigError.
+    *check_raw* adds errors found in the raw document, whether or not its fields are valid.
+    *dec_hook* converts types unknown to msgspec; the message of a ValueError that it raises
+    describes the expected form. *check* adds cross-field errors and is called only if all fields
+    are valid. Raises ConfigError.
     """
     document, lines = _parsed(text, file, form)
-    mistakes = Mistakes(file, lines)
-    if look is not None:
-        look(document, mistakes)
-    built = _Builder(mistakes, dec_hook).build(document, kind, ())
-    mistakes.raise_any()
+    errors = ErrorList(file, lines)
+    if check_raw is not None:
+        check_raw(document, errors)
+    built = _Builder(errors, dec_hook).build(document, kind, ())
+    errors.raise_any()
     assert isinstance(built, kind)
     if check is not None:
-        check(built, mistakes)
-        mistakes.raise_any()
+        check(built, errors)
+        errors.raise_any()
     return built
 
 
@@ -119,7 +119,7 @@ def _parsed(
             _refuse_half_characters(document, file)
         return document, locate(text, "json")
     except TOMLDecodeError as error:
-        raise ConfigError(_syntax_mistake(file, str(error), text)) from None
+        raise ConfigError(_syntax_error(file, str(error), text)) from None
     except json.JSONDecodeError as error:
         raise ConfigError(f"{file}:{error.lineno}: not JSON: {error.msg.lower()}") from None
     except DuplicateKey as error:
@@ -127,9 +127,9 @@ def _parsed(
             f"{file}:{error.line}: {dotted(error.path)} is defined twice: expected each key once"
         ) from None
     except ValueError as error:  # Python's limit on the digits of an integer
-        if (found := _LONG_NUMBER.search(text)) is None:
+        if (match := _LONG_NUMBER.search(text)) is None:
             raise
-        line = _line_at(text, found.start())
+        line = _line_at(text, match.start())
         raise ConfigError(
             f"{file}:{line}: a number has too many digits: expected at most 4300"
         ) from error
@@ -137,8 +137,8 @@ def _parsed(
         raise ConfigError(f"{file}:1: {_TOO_DEEP}") from None
 
 
-def _line_at(text: str, at: int) -> int:
-    return text.count("\n", 0, at) + 1
+def _line_at(text: str, offset: int) -> int:
+    return text.count("\n", 0, offset) + 1
 
 
 def _refuse_half_characters(document: object, file: str) -> None:
@@ -165,7 +165,7 @@ def dotted(path: KeyPath) -> str:
     return text
 
 
-def shown(value: object) -> str:
+def format_value(value: object) -> str:
     """Formats a value in TOML syntax, with credentials redacted and long values truncated."""
     if isinstance(value, dict):
         text = "a table"
@@ -179,34 +179,32 @@ def _quoted(value: object) -> str:
     return json.dumps(value, ensure_ascii=False, default=str)
 
 
-def nearest(word: str, known: Iterable[str]) -> str:
+def nearest(name: str, valid_names: Iterable[str]) -> str:
     """Returns a suggestion such as ``did you mean "queue"?``, or the list of valid words."""
-    words = list(known)
-    close = difflib.get_close_matches(word.lower(), words, n=1, cutoff=0.6)
+    candidates = list(valid_names)
+    close = difflib.get_close_matches(name.lower(), candidates, n=1, cutoff=0.6)
     if close:
         return f"did you mean {json.dumps(close[0])}?"
-    return f"expected one of {', '.join(words)}" if words else "expected none"
+    return f"expected one of {', '.join(candidates)}" if candidates else "expected none"
 
 
-def _syntax_mistake(file: str, message: str, text: str) -> str:
+def _syntax_error(file: str, message: str, text: str) -> str:
     place = _SYNTAX_PLACE.search(message)
     if place is None:  # "(at end of document)"
-        what = message.replace("(at end of document)", "at the end of the document")
-        return f"{file}:{text.count(chr(10)) + 1}: not TOML: {what[:1].lower()}{what[1:]}"
+        detail = message.replace("(at end of document)", "at the end of the document")
+        return f"{file}:{text.count(chr(10)) + 1}: not TOML: {detail[:1].lower()}{detail[1:]}"
     line = int(place[1])
-    what = message[: place.start()]
+    detail = message[: place.start()]
     lines = text.splitlines()
     source = redact(lines[line - 1].strip())[:_SHOWN_CHARACTERS] if line <= len(lines) else ""
-    if what.startswith("Cannot declare"):
+    if detail.startswith("Cannot declare"):
         return f"{file}:{line}: {source} is defined twice: expected each table once"
-    return f"{file}:{line}: not TOML: {what[:1].lower()}{what[1:]}, in: {source}"
+    return f"{file}:{line}: not TOML: {detail[:1].lower()}{detail[1:]}, in: {source}"
 
 
 class _Builder:
-    def __init__(
-        self, mistakes: Mistakes, dec_hook: Callable[[type[Any], Any], Any] | None
-    ) -> None:
-        self._mistakes = mistakes
+    def __init__(self, errors: ErrorList, dec_hook: Callable[[type[Any], Any], Any] | None) -> None:
+        self._errors = errors
         self._dec_hook = dec_hook
 
     def build(self, value: object, kind: Any, path: KeyPath) -> Any:
@@ -228,16 +226,16 @@ class _Builder:
 
     def _struct(self, value: object, kind: type[msgspec.Struct], path: KeyPath) -> Any:
         if not isinstance(value, dict):
-            self._mistakes.add_value(path, value, f"a table, [{dotted(path)}]")
+            self._errors.add_value(path, value, f"a table, [{dotted(path)}]")
             return None
         fields = _fields(kind)
         tag = kind.__struct_config__.tag_field
         for key in [key for key in value if key not in fields and key != tag]:
             unknown = (*path, key)
-            what = f"unknown key {dotted(unknown)} = {shown(value[key])}"
+            message = f"unknown key {dotted(unknown)} = {format_value(value[key])}"
             if isinstance(value[key], dict):
-                what = f"unknown table [{dotted(unknown)}]"
-            self._mistakes.add(unknown, f"{what}: {nearest(key, fields)}")
+                message = f"unknown table [{dotted(unknown)}]"
+            self._errors.add(unknown, f"{message}: {nearest(key, fields)}")
         built = {}
         complete = True
         for key, field in fields.items():
@@ -246,7 +244,7 @@ class _Builder:
             elif field.required:
                 table = f"[{dotted(path)}]" if path else "the file"
                 expected = _description(field.type) or "a value"
-                self._mistakes.add(path, f"{table} has no {key}: expected {expected}")
+                self._errors.add(path, f"{table} has no {key}: expected {expected}")
                 complete = False
         return kind(**built) if complete else None
 
@@ -259,18 +257,18 @@ class _Builder:
         if isinstance(tag, str) and tag in kinds:
             return self._struct(value, kinds[tag], path)
         if tag is None:
-            known = ", ".join(kinds)
-            self._mistakes.add(path, f"[{dotted(path)}] has no {field}: expected one of {known}")
+            tags = ", ".join(kinds)
+            self._errors.add(path, f"[{dotted(path)}] has no {field}: expected one of {tags}")
         else:
             inner = (*path, field)
-            what = f"{dotted(inner)} = {shown(tag)}: {nearest(str(tag), kinds)}"
-            self._mistakes.add(inner, what)
+            message = f"{dotted(inner)} = {format_value(tag)}: {nearest(str(tag), kinds)}"
+            self._errors.add(inner, message)
         return None
 
     def _tables(self, value: object, kind: Any, path: KeyPath) -> Any:
         name_kind, table_kind = get_args(kind)
         if not isinstance(value, dict):
-            self._mistakes.add_value(path, value, f"tables, [{dotted(path)}.NAME]")
+            self._errors.add_value(path, value, f"tables, [{dotted(path)}.NAME]")
             return None
         built = {}
         for name, table in value.items():
@@ -279,13 +277,13 @@ class _Builder:
                 msgspec.convert(name, name_kind)
             except msgspec.ValidationError:
                 expected = _description(name_kind) or "another name"
-                self._mistakes.add(inner, f"the name in [{dotted(inner)}]: expected {expected}")
+                self._errors.add(inner, f"the name in [{dotted(inner)}]: expected {expected}")
             built[name] = self.build(table, table_kind, inner)
         return built
 
     def _array(self, value: object, kind: Any, path: KeyPath) -> Any:
         if not isinstance(value, list):
-            self._mistakes.add_value(path, value, f"an array of tables, [[{dotted(path)}]]")
+            self._errors.add_value(path, value, f"an array of tables, [[{dotted(path)}]]")
             return None
         inner = get_args(_bare(kind))[0]
         built = tuple(self.build(entry, inner, (*path, i)) for i, entry in enumerate(value))
@@ -297,10 +295,10 @@ class _Builder:
         return built
 
     def _invalid(self, value: object, kind: Any, path: KeyPath, message: str) -> None:
-        words = [str(word) for word in _literals(kind)]
-        if words and not isinstance(value, dict | list):
-            near = nearest(str(value), words)
-            self._mistakes.add(path, f"{dotted(path)} = {shown(value)}: {near}")
+        choices = [str(literal) for literal in _literals(kind)]
+        if choices and not isinstance(value, dict | list):
+            near = nearest(str(value), choices)
+            self._errors.add(path, f"{dotted(path)} = {format_value(value)}: {near}")
             return
         inner = _INNER_PLACE.search(message)
         expected = _description(kind)
@@ -311,7 +309,7 @@ class _Builder:
                 value = value[int(index)] if isinstance(value, list) else value
                 expected = _description(_element_kind(kind)) or expected
         message = message.removeprefix("Expected ").removeprefix("expected ").replace("`", "")
-        self._mistakes.add_value(path, value, expected or message)
+        self._errors.add_value(path, value, expected or message)
 
 
 @cache
@@ -365,8 +363,8 @@ def _description(kind: Any) -> str | None:
                 return note.description
         return _description(get_args(kind)[0])
     for part in get_args(kind) if get_origin(kind) not in (tuple, list, dict) else ():
-        if found := _description(part):
-            return found
+        if description := _description(part):
+            return description
     return None
 
 

@@ -56,5 +56,5 @@ class HostGuard:
         hosts = [value for name, value in scope["headers"] if name == b"host"]
         if len(hosts) != 1:
             return False
-        found = _HOST.fullmatch(hosts[0].decode("latin-1"))
-        return found is not None and (self._any_host or found["name"].lower() in self._names)
+        match = _HOST.fullmatch(hosts[0].decode("latin-1"))
+        return match is not None and (self._any_host or match["name"].lower() in self._names)

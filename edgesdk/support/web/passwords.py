@@ -20,7 +20,7 @@ from edgesdk.support.web.sqlite_file import SqliteFile
 from edgesdk.support.web.throttle import SignInThrottle
 
 SESSION_S = 14 * 86400
-_LEAST_PASSWORD = 10
+_MIN_PASSWORD_LENGTH = 10
 _WRONG = "name or password is wrong"
 
 
@@ -48,36 +48,38 @@ class Passwords:
 
     def invite_named(self, name: str) -> str:
         """Like :meth:`invite`, by account name. Raises PortalError if there is no such account."""
-        found = self._database.read.execute("SELECT id FROM user WHERE name = ?", [name]).fetchone()
-        if found is None:
-            known = ", ".join(self.names())
-            raise PortalError(f"there is no account {name!r}; accounts: {known}", status=404)
-        return self.invite(found[0])
+        user_row = self._database.read.execute(
+            "SELECT id FROM user WHERE name = ?", [name]
+        ).fetchone()
+        if user_row is None:
+            accounts = ", ".join(self.names())
+            raise PortalError(f"there is no account {name!r}; accounts: {accounts}", status=404)
+        return self.invite(user_row[0])
 
     def accept(self, secret: str, password: str) -> str:
         """Sets the password of the invited account, and ends its sessions, its token and the link.
 
         Returns the secret of a new session. Raises PortalError.
         """
-        if len(password) < _LEAST_PASSWORD:
+        if len(password) < _MIN_PASSWORD_LENGTH:
             raise PortalError(
-                f"the password is too short: expected at least {_LEAST_PASSWORD} characters"
+                f"the password is too short: expected at least {_MIN_PASSWORD_LENGTH} characters"
             )
         hashed = _scrypt(password, os.urandom(16))
         with self._database.write() as rows:
-            found = rows.execute(
+            user_row = rows.execute(
                 "UPDATE user SET password = ?, invitation = NULL, token = NULL "
                 "WHERE invitation = ? RETURNING id",
                 [hashed, hash_secret(secret)],
             ).fetchone()
-            if found is None:
+            if user_row is None:
                 raise PortalError(
                     "this link has already been used, or was replaced by a newer one", status=403
                 )
-            rows.execute("DELETE FROM session WHERE user = ?", [found[0]])
+            rows.execute("DELETE FROM session WHERE user = ?", [user_row[0]])
         with self._lock:
-            self._throttle.reset(found[0])
-        return self._begin(found[0], hashed)
+            self._throttle.reset(user_row[0])
+        return self._begin(user_row[0], hashed)
 
     def sign_in(self, name: str, password: str, client: str) -> str:
         """Checks the password and returns the secret of a new session.
@@ -85,20 +87,23 @@ class Passwords:
         client: the client's address; empty if clients cannot be distinguished. Raises PortalError,
         with status 429 after too many wrong passwords (see :class:`SignInThrottle`).
         """
-        found = self._database.read.execute(
+        user_row = self._database.read.execute(
             "SELECT id, password FROM user WHERE name = ?", [name]
         ).fetchone()
         with self._lock:
-            account = found["id"] if found else name.lower()[:64]
+            account = user_row["id"] if user_row else name.lower()[:64]
             if not self._throttle.admit(account, client[:64], time.monotonic()):
                 raise PortalError("too many wrong passwords: try again in an hour", status=429)
-        known = found["password"] if found and found["password"] else _NOBODY
+        stored_hash = user_row["password"] if user_row and user_row["password"] else _NOBODY
         # Hash for unknown names too, so that timing does not reveal which accounts exist.
-        if not hmac.compare_digest(_scrypt(password, known[:16]), known) or known is _NOBODY:
+        if (
+            not hmac.compare_digest(_scrypt(password, stored_hash[:16]), stored_hash)
+            or stored_hash is _NOBODY
+        ):
             raise PortalError(_WRONG, status=403)
         with self._lock:
-            self._throttle.succeeded(found["id"], client[:64])
-        return self._begin(found["id"], known)
+            self._throttle.succeeded(user_row["id"], client[:64])
+        return self._begin(user_row["id"], stored_hash)
 
     def session_row(self, secret: str) -> sqlite3.Row | None:
         """Returns the ``user`` row of a valid session, or None."""
@@ -127,8 +132,8 @@ class Passwords:
             raise PortalError(_WRONG, status=403)
         return secret
 
-    def _change(self, user: int, what: str, value: object) -> None:
-        query = f"UPDATE user SET {what} WHERE id = ?"  # noqa: S608 (callers pass a literal)
+    def _change(self, user: int, assignments: str, value: object) -> None:
+        query = f"UPDATE user SET {assignments} WHERE id = ?"  # noqa: S608 (callers pass a literal)
         done = self._database.read.execute(query, [value, user])
         if not done.rowcount:
             raise PortalError(f"there is no account {user}", status=404)

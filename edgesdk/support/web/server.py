@@ -150,15 +150,19 @@ class _BoundedListener(socket.socket):
     otherwise use up the file descriptors that the node's cameras need.
     """
 
-    def __init__(self, family: socket.AddressFamily, most: int, per_client: int | None) -> None:
+    def __init__(
+        self, family: socket.AddressFamily, max_connections: int, per_client: int | None
+    ) -> None:
         super().__init__(family, socket.SOCK_STREAM)
-        self._most, self._per_client = most, per_client or most
+        self._max_connections, self._per_client = max_connections, per_client or max_connections
         self._clients: weakref.WeakKeyDictionary[socket.socket, str] = weakref.WeakKeyDictionary()
 
     def accept(self) -> tuple[socket.socket, Any]:
         connection, address = super().accept()
-        clients = [client for known, client in self._clients.items() if known.fileno() >= 0]
-        if len(clients) >= self._most or clients.count(address[0]) >= self._per_client:
+        clients = [
+            client for client_socket, client in self._clients.items() if client_socket.fileno() >= 0
+        ]
+        if len(clients) >= self._max_connections or clients.count(address[0]) >= self._per_client:
             connection.close()
             raise ConnectionAbortedError  # asyncio then waits for the next connection
         self._clients[connection] = address[0]
@@ -168,7 +172,7 @@ class _BoundedListener(socket.socket):
 class _PatientProtocol(H11Protocol):
     """Closes connections that do not complete a request in time."""
 
-    _patience: asyncio.TimerHandle | None = None
+    _request_timer: asyncio.TimerHandle | None = None
 
     def connection_made(self, transport: Any) -> None:
         super().connection_made(transport)
@@ -182,16 +186,16 @@ class _PatientProtocol(H11Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         super().connection_lost(exc)
-        if self._patience is not None:
-            self._patience.cancel()
+        if self._request_timer is not None:
+            self._request_timer.cancel()
 
     def _wait_for_request(self) -> None:
         if self._answering():
-            if self._patience is not None:
-                self._patience.cancel()
-                self._patience = None
-        elif self._patience is None:
-            self._patience = self.loop.call_later(_REQUEST_S, self._hang_up)
+            if self._request_timer is not None:
+                self._request_timer.cancel()
+                self._request_timer = None
+        elif self._request_timer is None:
+            self._request_timer = self.loop.call_later(_REQUEST_S, self._hang_up)
 
     def _answering(self) -> bool:
         request: RequestResponseCycle | None = self.cycle

@@ -27,36 +27,37 @@ class _Acceptance(msgspec.Struct, forbid_unknown_fields=True):
     password: str
 
 
-def sign_in_routes(accounts: Passwords, cookie: str, behind: Collection[str]) -> list[Route]:
+def sign_in_routes(accounts: Passwords, cookie: str, proxy_hosts: Collection[str]) -> list[Route]:
     """Returns the routes that begin and end sessions. They raise PortalError.
 
     cookie: the prefix of the session cookie's name.
-    behind: the lower-case host names of an HTTPS reverse proxy, whose X-Forwarded-For is trusted.
+    proxy_hosts: the lower-case host names of an HTTPS reverse proxy, whose X-Forwarded-For is
+        trusted.
     """
 
     async def sign_in(request: Request) -> Response:
         """Signs in with ``name`` and ``password`` from the JSON body, and sets a session cookie
         that is valid for 14 days.
         """
-        given = await _read(request, _SignIn)
+        body = await _read(request, _SignIn)
         client = ""  # on loopback, all clients have one address
-        if request.url.hostname in behind:
+        if request.url.hostname in proxy_hosts:
             forwarded = ",".join(request.headers.getlist("x-forwarded-for"))
             client = forwarded.rpartition(",")[2].strip()
         elif request.url.scheme == "https" and request.client is not None:
             client = request.client.host
-        return _begun(
+        return _session_response(
             request,
-            await run_in_threadpool(accounts.sign_in, given.name, given.password, client),
+            await run_in_threadpool(accounts.sign_in, body.name, body.password, client),
         )
 
     async def accept(request: Request) -> Response:
         """Accepts an invitation. The JSON body has the ``invitation`` secret and the account's new
         ``password``. Sets a session cookie.
         """
-        given = await _read(request, _Acceptance)
-        secret = await run_in_threadpool(accounts.accept, given.invitation, given.password)
-        return _begun(request, secret)
+        body = await _read(request, _Acceptance)
+        secret = await run_in_threadpool(accounts.accept, body.invitation, body.password)
+        return _session_response(request, secret)
 
     async def sign_out(request: Request) -> Response:
         """Ends the current session and deletes its cookie."""
@@ -66,7 +67,7 @@ def sign_in_routes(accounts: Passwords, cookie: str, behind: Collection[str]) ->
         response.delete_cookie(_cookie(request, cookie))
         return response
 
-    def _begun(request: Request, secret: str) -> Response:
+    def _session_response(request: Request, secret: str) -> Response:
         response = JSONResponse({})
         response.set_cookie(
             _cookie(request, cookie),
@@ -74,7 +75,7 @@ def sign_in_routes(accounts: Passwords, cookie: str, behind: Collection[str]) ->
             max_age=SESSION_S,
             httponly=True,
             samesite="strict",
-            secure=request.url.scheme == "https" or request.url.hostname in behind,
+            secure=request.url.scheme == "https" or request.url.hostname in proxy_hosts,
         )
         return response
 
@@ -110,15 +111,15 @@ async def _read(request: Request, kind: type[Any]) -> Any:
         raise PortalError(f"invalid request: {error}") from None
 
 
-async def read_body(request: Request, most: int) -> bytes:
-    """Returns the body. Raises PortalError once it exceeds *most* bytes."""
-    too_large = PortalError(f"the request is larger than {most >> 10} KB", status=413)
+async def read_body(request: Request, max_bytes: int) -> bytes:
+    """Returns the body. Raises PortalError once it exceeds *max_bytes* bytes."""
+    too_large = PortalError(f"the request is larger than {max_bytes >> 10} KB", status=413)
     declared = request.headers.get("content-length", "")
-    if declared.isdecimal() and int(declared) > most:
+    if declared.isdecimal() and int(declared) > max_bytes:
         raise too_large
     data = io.BytesIO()  # its getvalue() makes no copy
     async for chunk in request.stream():
-        if data.tell() + len(chunk) > most:
+        if data.tell() + len(chunk) > max_bytes:
             raise too_large
         data.write(chunk)
     return data.getvalue()

@@ -43,16 +43,18 @@ class SqliteFile:
     @property
     def read(self) -> sqlite3.Connection:
         """Returns this thread's connection, which autocommits outside :meth:`write`."""
-        found: sqlite3.Connection | None = getattr(self._threads, "connection", None)
-        if found is None:
-            found = sqlite3.connect(self._file, timeout=30, isolation_level=None)
-            found.row_factory = sqlite3.Row
-            found.execute("PRAGMA journal_mode = WAL")
-            found.execute("PRAGMA synchronous = NORMAL")
-            found.execute("PRAGMA mmap_size = 268435456")  # shares the page cache between threads
-            found.execute("PRAGMA foreign_keys = ON")
-            self._threads.connection = found
-        return found
+        connection: sqlite3.Connection | None = getattr(self._threads, "connection", None)
+        if connection is None:
+            connection = sqlite3.connect(self._file, timeout=30, isolation_level=None)
+            connection.row_factory = sqlite3.Row
+            connection.execute("PRAGMA journal_mode = WAL")
+            connection.execute("PRAGMA synchronous = NORMAL")
+            connection.execute(
+                "PRAGMA mmap_size = 268435456"
+            )  # shares the page cache between threads
+            connection.execute("PRAGMA foreign_keys = ON")
+            self._threads.connection = connection
+        return connection
 
     @contextmanager
     def write(self) -> Iterator[sqlite3.Connection]:

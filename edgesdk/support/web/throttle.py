@@ -11,7 +11,7 @@ WINDOW_S = 3600.0
 PER_ACCOUNT_AND_CLIENT = 10
 PER_ACCOUNT = 50
 PER_CLIENT = 100
-_MOST_STRANGERS = 10_000
+_MAX_UNKNOWN_KEYS = 10_000
 
 Attempts = list[tuple[float, str]]
 
@@ -26,7 +26,7 @@ class SignInThrottle:
         self._accounts: dict[int, Attempts] = {}
         # Anybody can invent names and addresses: these are bounded, and apart from the accounts'
         # counters so that a flood does not evict those.
-        self._strangers: OrderedDict[Hashable, Attempts] = OrderedDict()
+        self._unknown_keys: OrderedDict[Hashable, Attempts] = OrderedDict()
 
     def admit(self, account: int | str, client: str, now: float) -> bool:
         """Returns whether a password may be checked now, and counts the attempt if so.
@@ -38,12 +38,12 @@ class SignInThrottle:
         if isinstance(account, int):
             on_account = self._accounts.setdefault(account, [])
         else:
-            on_account = self._stranger(("name", account))
-        by_client = self._stranger(("client", client)) if client else []
+            on_account = self._attempts_of_unknown(("name", account))
+        by_client = self._attempts_of_unknown(("client", client)) if client else []
         for attempts in (on_account, by_client):
-            attempts[:] = [one for one in attempts if one[0] > now - WINDOW_S]
+            attempts[:] = [attempt for attempt in attempts if attempt[0] > now - WINDOW_S]
         if (
-            sum(who == client for _, who in on_account) >= PER_ACCOUNT_AND_CLIENT
+            sum(source == client for _, source in on_account) >= PER_ACCOUNT_AND_CLIENT
             or len(on_account) >= PER_ACCOUNT
             or len(by_client) >= PER_CLIENT
         ):
@@ -55,16 +55,16 @@ class SignInThrottle:
     def succeeded(self, account: int, client: str) -> None:
         """Forgets *client*'s failures on *account*; its guesses at other accounts still count."""
         attempts = self._accounts.get(account, [])
-        attempts[:] = [one for one in attempts if one[1] != client]
-        del self._strangers.get(("client", client), [])[-1:]
+        attempts[:] = [attempt for attempt in attempts if attempt[1] != client]
+        del self._unknown_keys.get(("client", client), [])[-1:]
 
     def reset(self, account: int) -> None:
         """Forgets all failures on *account*, whose password is new."""
         self._accounts.pop(account, None)
 
-    def _stranger(self, key: Hashable) -> Attempts:
-        attempts = self._strangers.setdefault(key, [])
-        self._strangers.move_to_end(key)
-        if len(self._strangers) > _MOST_STRANGERS:
-            self._strangers.popitem(last=False)
+    def _attempts_of_unknown(self, key: Hashable) -> Attempts:
+        attempts = self._unknown_keys.setdefault(key, [])
+        self._unknown_keys.move_to_end(key)
+        if len(self._unknown_keys) > _MAX_UNKNOWN_KEYS:
+            self._unknown_keys.popitem(last=False)
         return attempts

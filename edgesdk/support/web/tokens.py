@@ -32,8 +32,8 @@ def ensure_token(file: Path) -> str:
         if not file.exists():
             file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             with suppress(FileExistsError):  # another process with this directory was faster
-                made = f"{secrets.token_urlsafe(32)}\n".encode()
-                write_atomically(file, made, mode=0o600, durable=True, replace=False)
+                token_line = f"{secrets.token_urlsafe(32)}\n".encode()
+                write_atomically(file, token_line, mode=0o600, durable=True, replace=False)
     except OSError as error:
         raise UsageError(f"{file}: {error.strerror}; choose a writable state directory") from None
     token = read_token(file)
@@ -61,5 +61,5 @@ def bearer_token(request: HTTPConnection) -> str | None:
 
 def is_token(presented: str | None, token: str) -> bool:
     """Compares in constant time; an empty *token* matches nothing."""
-    given = (presented or "").encode(errors="replace")
-    return bool(token) and hmac.compare_digest(given, token.encode())
+    presented_bytes = (presented or "").encode(errors="replace")
+    return bool(token) and hmac.compare_digest(presented_bytes, token.encode())

@@ -14,7 +14,7 @@ import pytest
 import edgesdk as edge
 from edgesdk.balance import DropGroup, FrameGroup, SendGroup
 from edgesdk.cluster.offload.client import OffloadClient
-from edgesdk.cluster.offload.codec import OutgoingPicture, OutgoingPlanes, execution_key, model_key
+from edgesdk.cluster.offload.codec import OutgoingImage, OutgoingPlanes, execution_key, model_key
 from edgesdk.cluster.offload.node_scheduler import NodeScheduler
 from edgesdk.cluster.offload.priority_worker import Priority, PriorityWorker
 from edgesdk.cluster.transport.endpoint import CallFailure
@@ -215,10 +215,10 @@ def test_what_a_peer_waits_for_goes_before_what_nobody_waits_for() -> None:
         go.wait(LONGER_THAN_PATIENCE)
         raise RuntimeError("work that breaks does not stop the rest")
 
-    worker.submit(Priority.AHEAD, first)
+    worker.submit(Priority.SPECULATIVE, first)
     assert begun.wait(PATIENCE)
-    worker.submit(Priority.AHEAD, lambda: done.append("ahead"))
-    worker.submit(Priority.AHEAD, over.set)
+    worker.submit(Priority.SPECULATIVE, lambda: done.append("ahead"))
+    worker.submit(Priority.SPECULATIVE, over.set)
     worker.submit(Priority.DETACH, lambda: done.append("detach"))
     worker.submit(Priority.SEND, lambda: done.append("one"))
     worker.submit(Priority.SEND, lambda: done.append("two"))
@@ -242,7 +242,7 @@ def test_only_the_peers_failures_are_held_against_it(cards: Any, reason: str, ow
 def settle(origin: Origin) -> None:
     """Returns once the client's worker has nothing left to do."""
     settled = threading.Event()
-    origin.client._worker.submit(Priority.AHEAD, settled.set)
+    origin.client._worker.submit(Priority.SPECULATIVE, settled.set)
     assert settled.wait(PATIENCE)
 
 
@@ -255,10 +255,10 @@ def test_a_clients_image_is_encoded_during_its_offer_unless_peers_have_no_room(c
         settle(origin)
         return group, request
 
-    assert offer()[1].pictures[0].encoded is not None
+    assert offer()[1].images[0].encoded is not None
     for _ in range(5):
         origin.drop(offer()[0])
-    assert isinstance(offer()[1].pictures[0], ImageRegion)
+    assert isinstance(offer()[1].images[0], ImageRegion)
     origin.client.close()
 
 
@@ -273,8 +273,8 @@ def test_waiting_frames_are_not_converted_until_the_ring_needs_their_slots(cards
         origin.client.free_ring(("cam", "00"), 3)
         requests.append(request)
     settle(origin)
-    oldest, *others = (request.pictures[0] for request in requests)
-    assert isinstance(oldest, OutgoingPicture)
+    oldest, *others = (request.images[0] for request in requests)
+    assert isinstance(oldest, OutgoingImage)
     assert oldest.encoded is None
     assert all(isinstance(image, ImageRegion) for image in others)
     origin.client.close()
@@ -288,9 +288,9 @@ def test_a_yuv_frame_is_encoded_from_its_planes_unless_results_are_exact(
     frame = YuvImage.from_buffer(np.full(64 * 48 * 3 // 2, 128, np.uint8), 64, 48, 64)
     group, request = origin.ask(model, ImageRegion(frame, "BGR"), exact=exact)
     assert origin.send(group) == "lost"
-    assert isinstance(request.pictures[0], OutgoingPicture if exact else OutgoingPlanes)
+    assert isinstance(request.images[0], OutgoingImage if exact else OutgoingPlanes)
     # The frame can still run here after the peer has failed.
-    (again,), (original,) = map(model.codec.shrink, (request.pictures, [(frame, "BGR", None)]))
+    (again,), (original,) = map(model.codec.shrink, (request.images, [(frame, "BGR", None)]))
     assert again.geometry == original.geometry
     assert np.abs(again.image.astype(int) - original.image).max() <= (0 if exact else 1)
     origin.client.close()

@@ -12,9 +12,9 @@ from hypothesis import strategies as st
 
 from edgesdk.cluster.transport import group_format
 from edgesdk.cluster.transport.group_format import (
-    EncodedPicture,
-    decode_pictures,
-    encode_pictures,
+    EncodedImage,
+    decode_images,
+    encode_images,
     jpeg_size,
     split,
 )
@@ -42,8 +42,8 @@ def scene(height=120, width=160, channels=3):
 
 
 def round_trip(pictures, codec):
-    pictures, parts = encode_pictures(pictures, codec)
-    return decode_pictures(parts, pictures, codec)
+    pictures, parts = encode_images(pictures, codec)
+    return decode_images(parts, pictures, codec)
 
 
 @pytest.mark.parametrize(
@@ -81,15 +81,15 @@ def test_jpeg_comes_back_nearly_the_same_in_the_same_form(library, channels, cod
 
 def test_either_library_reads_what_the_other_wrote(monkeypatch):
     sent = scene()
-    pictures, parts = encode_pictures([sent], "jpeg-90")
-    ours = decode_pictures(parts, pictures, "jpeg-90")[0]
+    pictures, parts = encode_images([sent], "jpeg-90")
+    ours = decode_images(parts, pictures, "jpeg-90")[0]
     monkeypatch.setattr(group_format, "_simplejpeg", lambda: None)
-    theirs = decode_pictures(parts, pictures, "jpeg-90")[0]
+    theirs = decode_images(parts, pictures, "jpeg-90")[0]
     assert np.abs(ours.astype(int) - theirs).max() <= 2
 
 
 def test_quality_is_the_codecs_name_and_pays_in_bytes():
-    sizes = [sum(map(len, encode_pictures([scene()], f"jpeg-{q}")[1])) for q in (50, 80, 95)]
+    sizes = [sum(map(len, encode_images([scene()], f"jpeg-{q}")[1])) for q in (50, 80, 95)]
     assert sizes == sorted(sizes)
     assert 10 * sizes[0] < scene().nbytes
 
@@ -97,9 +97,9 @@ def test_quality_is_the_codecs_name_and_pays_in_bytes():
 @pytest.mark.parametrize("codec", ["", "jpeg", "jpeg-0", "jpeg-101", "JPEG-85", "png", "raw2"])
 def test_an_unknown_codec_is_refused_on_both_sides(codec):
     with pytest.raises(WireError, match="codec"):
-        encode_pictures([scene()], codec)
+        encode_images([scene()], codec)
     with pytest.raises(WireError, match="codec"):
-        decode_pictures([b"x"], (EncodedPicture(1, 1, 0, 1),), codec)
+        decode_images([b"x"], (EncodedImage(1, 1, 0, 1),), codec)
 
 
 @pytest.mark.parametrize(
@@ -108,16 +108,16 @@ def test_an_unknown_codec_is_refused_on_both_sides(codec):
 )
 def test_what_is_no_picture_is_not_sent(picture):
     with pytest.raises(ValueError, match="an image must be"):
-        encode_pictures([picture], "raw")
+        encode_images([picture], "raw")
 
 
 def test_a_jpeg_of_another_size_never_reaches_the_decoder(library, monkeypatch):
-    pictures, (part,) = encode_pictures([scene()], "jpeg-90")
+    pictures, (part,) = encode_images([scene()], "jpeg-90")
     at = part.index(b"\xff\xc0") + 5
     bomb = part[:at] + struct.pack(">HH", 65000, 65000) + part[at + 4 :]
     monkeypatch.setattr(cv2, "imdecode", lambda *a: pytest.fail("decoded"))
     with pytest.raises(WireError, match="65000 x 65000"):
-        decode_pictures([bomb], pictures, "jpeg-90")
+        decode_images([bomb], pictures, "jpeg-90")
     assert jpeg_size(part) == (120, 160, 3)
 
 
@@ -126,29 +126,29 @@ def test_progressive_truncated_and_damaged_jpegs_are_refused(library):
     options = [cv2.IMWRITE_JPEG_PROGRESSIVE, 1]
     progressive = cv2.imencode(".jpg", picture, options)[1].tobytes()
     with pytest.raises(WireError, match="baseline"):
-        decode_pictures([progressive], (EncodedPicture(120, 160, 3, len(progressive)),), "jpeg-90")
-    pictures, (part,) = encode_pictures([picture], "jpeg-90")
+        decode_images([progressive], (EncodedImage(120, 160, 3, len(progressive)),), "jpeg-90")
+    pictures, (part,) = encode_images([picture], "jpeg-90")
     for bad in (part[:-2], part[: len(part) // 2], part[:3], b"\xff\xd8\xff\xd9", b"\xff" * 500):
         with pytest.raises(WireError):
-            decode_pictures([bad], pictures, "jpeg-90")
+            decode_images([bad], pictures, "jpeg-90")
 
 
 def test_a_group_that_would_unpack_to_too_much_is_refused_before():
-    pictures = tuple(EncodedPicture(4000, 4000, 3, 10) for _ in range(8))
+    pictures = tuple(EncodedImage(4000, 4000, 3, 10) for _ in range(8))
     with pytest.raises(WireError, match="more than"):
-        decode_pictures([b"x" * 10] * 8, pictures, "jpeg-90")
+        decode_images([b"x" * 10] * 8, pictures, "jpeg-90")
 
 
 @settings(suppress_health_check=list(HealthCheck))
 @given(data=st.data())
 def test_no_bytes_as_a_picture_do_more_than_fail(data):
-    pictures, (part,) = encode_pictures([scene()], "jpeg-90")
+    pictures, (part,) = encode_images([scene()], "jpeg-90")
     bad = bytearray(part)
     for _ in range(data.draw(st.integers(1, 8))):
         bad[data.draw(st.integers(0, len(bad) - 1))] = data.draw(st.integers(0, 255))
     bad = bytes(bad[: data.draw(st.integers(0, len(bad)))])
     try:
-        (got,) = decode_pictures([bad], pictures, "jpeg-90")
+        (got,) = decode_images([bad], pictures, "jpeg-90")
     except WireError:
         pass
     else:

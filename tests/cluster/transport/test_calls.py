@@ -24,7 +24,7 @@ from edgesdk.cluster.pki.credentials import Credentials
 from edgesdk.cluster.transport.client import call_limit
 from edgesdk.cluster.transport.connection import CALLS, Hello, SecureConnection, TlsContexts
 from edgesdk.cluster.transport.endpoint import Reply
-from edgesdk.cluster.transport.group_format import EncodedPicture, GroupHeader
+from edgesdk.cluster.transport.group_format import EncodedImage, GroupHeader
 from tests.cluster.conftest import Cluster
 from tests.cluster.transport_nodes import Call, Recorder
 from tests.cluster.transport_processes import NodeProcess, There
@@ -76,7 +76,7 @@ def connect(credentials, address):
 def announce(size, token=b"", seconds=60):
     """The beginning of a call with *size* bytes, of which none follows."""
     header = msgspec.msgpack.encode(
-        ["group", GroupHeader(1, 5, 0, "raw", (EncodedPicture(1, 1, 0, size),))]
+        ["group", GroupHeader(1, 5, 0, "raw", (EncodedImage(1, 1, 0, size),))]
     )
     fixed = struct.pack("!Q16s", seconds * 10**6, token or os.urandom(16))
     return struct.pack("!II", len(fixed + header), size) + fixed + header
@@ -226,7 +226,7 @@ def test_what_is_late_or_cancelled_while_it_waits_is_never_sent(serial_peer):
 
 def test_a_reservation_that_expires_while_this_node_connects_is_its_own_delay(cluster, start_node):
     here = start_node(cluster.credentials(10))
-    there = start_node(cluster.credentials(11), known=lambda number, token: False)
+    there = start_node(cluster.credentials(11), is_reserved=lambda number, token: False)
     to = There("node-11", there.address)
     assert Call(here.transport, to).failure().reason == "delayed"
     assert Call(here.transport, to).failure().reason == "token"

@@ -20,7 +20,7 @@ def tries(schedule, seconds, start=0):
 
 def test_a_seed_is_tried_for_ever_and_ever_more_seldom():
     schedule = DialSchedule(random.Random(1))
-    schedule.want(HERE, 0, forever=True)
+    schedule.add(HERE, 0, forever=True)
     moments = [moment for moment, _ in tries(schedule, 3600)]
     assert moments[0] == 0
     assert len([m for m in moments if m < 5]) >= 4
@@ -31,7 +31,7 @@ def test_a_seed_is_tried_for_ever_and_ever_more_seldom():
 
 def test_a_hint_is_given_up_after_a_quarter_of_an_hour():
     schedule = DialSchedule(random.Random(1))
-    schedule.want(HERE, 0)
+    schedule.add(HERE, 0)
     moments = [moment for moment, _ in tries(schedule, 3600)]
     assert 890 < moments[-1] <= 900
     assert schedule.next_ns() is None
@@ -39,8 +39,8 @@ def test_a_hint_is_given_up_after_a_quarter_of_an_hour():
 
 def test_a_stranger_is_not_tried_again_unless_it_is_a_seed_and_then_late():
     schedule = DialSchedule(random.Random(1))
-    schedule.want(HERE, 0)
-    schedule.want(THERE, 0, forever=True)
+    schedule.add(HERE, 0)
+    schedule.add(THERE, 0, forever=True)
     assert set(schedule.due(0)) == {HERE, THERE}
     for address in (HERE, THERE):
         schedule.failed(address, "another cluster", 0)
@@ -51,7 +51,7 @@ def test_a_stranger_is_not_tried_again_unless_it_is_a_seed_and_then_late():
 def test_when_one_answers_after_a_long_time_all_are_tried_at_once():
     schedule = DialSchedule(random.Random(1))
     for address in (HERE, THERE):
-        schedule.want(address, 0)
+        schedule.add(address, 0)
     tries(schedule, 60)
     schedule.reached(HERE, 60 * SECOND)
     assert schedule.due(60 * SECOND) == [THERE]
@@ -59,9 +59,9 @@ def test_when_one_answers_after_a_long_time_all_are_tried_at_once():
 
 def test_hints_are_bounded_and_never_push_a_seed_out():
     schedule = DialSchedule(random.Random(1))
-    schedule.want(HERE, 0, forever=True)
+    schedule.add(HERE, 0, forever=True)
     for port in range(5000):
-        schedule.want(("10.1.0.1", port), 0)
+        schedule.add(("10.1.0.1", port), 0)
     ready = schedule.due(0)
     assert len(ready) <= 1024
     assert HERE in ready

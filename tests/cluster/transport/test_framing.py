@@ -19,11 +19,11 @@ from edgesdk.cluster.transport.framing import (
     read_call,
     take_answer,
 )
-from edgesdk.cluster.transport.group_format import MAX_HEADER_BYTES, EncodedPicture, GroupHeader
+from edgesdk.cluster.transport.group_format import MAX_HEADER_BYTES, EncodedImage, GroupHeader
 from edgesdk.errors import MalformedMessage
 
 TOKEN = bytes(range(16))
-GROUP = GroupHeader(1, 2, 3, "jpeg-90", (EncodedPicture(300, 300, 3, 999),) * 2, b"reading")
+GROUP = GroupHeader(1, 2, 3, "jpeg-90", (EncodedImage(300, 300, 3, 999),) * 2, b"reading")
 
 
 class Wire:
@@ -55,7 +55,7 @@ def called(wire: Any) -> Any:
 
 side = st.integers(1, 1 << 14)
 pictures_of_any_kind = st.lists(
-    st.builds(EncodedPicture, side, side, st.integers(0, 4), st.integers(1, 1 << 20)),
+    st.builds(EncodedImage, side, side, st.integers(0, 4), st.integers(1, 1 << 20)),
     min_size=1,
     max_size=8,
 ).map(tuple)
@@ -75,7 +75,7 @@ def test_a_call_comes_back_as_it_was(pictures, group, left_ns, reading):
 
 
 def test_a_header_is_small():
-    pictures = (EncodedPicture(300, 300, 3, 20_000),) * 4
+    pictures = (EncodedImage(300, 300, 3, 20_000),) * 4
     call = CallHeader("group", GroupHeader(1, (1 << 64) - 1, 0, "jpeg-90", pictures))
     assert len(written(call).data) < 120
 
@@ -162,6 +162,6 @@ def test_an_answer_to_another_call_or_too_long_a_one_is_not_read():
 
 
 def test_a_header_that_no_peer_would_read_is_not_sent():
-    large = GroupHeader(1, 2, 3, "raw", (EncodedPicture(1, 1, 0, 1),), bytes(9000))
+    large = GroupHeader(1, 2, 3, "raw", (EncodedImage(1, 1, 0, 1),), bytes(9000))
     with pytest.raises(MalformedMessage, match="header of"):
         written(CallHeader("group", large))

@@ -17,7 +17,7 @@ class Watched:
     def __init__(self) -> None:
         self.now = 5 * SECOND
         self.out: list[int] = []
-        self.bans = PeerBanList(self.now, who=lambda n: f"node-{n}", banned=self.out.append)
+        self.bans = PeerBanList(self.now, peer_name=lambda n: f"node-{n}", banned=self.out.append)
 
     def offend(self, number: int, times: int = 1) -> None:
         for _ in range(times):

@@ -15,21 +15,21 @@ from edgesdk.fleet.control.budget import Account
 def test_what_an_earlier_manager_spent_is_not_spent_again(tmp_path: Path) -> None:
     first = Account(tmp_path / "account.json", 2.0)
     now = time.monotonic()
-    first.rented("a", 1.0, now)
+    first.record_launch("a", 1.0, now)
     first.returned("a", now + 60)
     second = Account(tmp_path / "account.json", 2.0)
     second.begin([], ended_with_it=False)
     assert second.committed(time.monotonic()) == pytest.approx(1.0)
-    assert second.may_rent(1.0, time.monotonic())
-    assert not second.may_rent(1.01, time.monotonic())
+    assert second.may_launch(1.0, time.monotonic())
+    assert not second.may_launch(1.01, time.monotonic())
 
 
 def test_a_machine_that_is_still_there_is_paid_for_since_it_was_rented(tmp_path: Path) -> None:
     path = tmp_path / "account.json"
-    Account(path, 10.0).rented("a", 1.0, time.monotonic() - 2 * 3600 - 60)
+    Account(path, 10.0).record_launch("a", 1.0, time.monotonic() - 2 * 3600 - 60)
     later = Account(path, 10.0)
     later.begin(["a"], ended_with_it=False)
-    assert later.knows("a")
+    assert later.is_billed("a")
     assert later.committed(time.monotonic()) == pytest.approx(3.0)
 
 
@@ -37,7 +37,7 @@ def test_a_machine_that_is_gone_is_paid_for_until_now_or_as_long_as_its_manager(
     tmp_path: Path,
 ) -> None:
     path = tmp_path / "account.json"
-    Account(path, 10.0).rented("a", 1.0, time.monotonic() - 60)
+    Account(path, 10.0).record_launch("a", 1.0, time.monotonic() - 60)
     kept = json.loads(path.read_bytes())
     for moment in (kept["running"]["a"], kept):
         for name in [name for name in moment if name.endswith("utc_s")]:
@@ -47,7 +47,7 @@ def test_a_machine_that_is_gone_is_paid_for_until_now_or_as_long_as_its_manager(
         path.write_text(json.dumps(kept))
         account = Account(path, 10.0)
         account.begin([], ended_with_it=ended_with_it)
-        assert not account.knows("a")
+        assert not account.is_billed("a")
         assert account.committed(time.monotonic()) == pytest.approx(due)
 
 

@@ -71,12 +71,12 @@ class MockFleet:
         return {}
 
 
-def manage(mock, cameras=1, told=print, journal=None, **options):
+def manage(mock, cameras=1, report=print, journal=None, **options):
     """Returns a controller that has applied a plan of one camera per machine."""
     classes, kinds = (StreamClass("a", cameras, (60,)),), (MachineType("box", (100,), 0),)
     streams = [ManagedStream("a", f"c{i}", "", "a:a", 1, stateless=False) for i in range(cameras)]
     problem = Problem((Resource("cpu", "cores", 100),), classes, kinds)
-    fleet = FleetController(problem, streams, mock, mock.ask, told=told, journal=journal)
+    fleet = FleetController(problem, streams, mock, mock.ask, report=report, journal=journal)
     machines = tuple(Machine(f"p{i}", "box", {"a": 1}) for i in range(cameras))
     fleet.carry_out(Plan(machines, 0, 0, "feasible"), 0.0, **options)
     return fleet
@@ -138,7 +138,7 @@ def test_a_restart_is_noticed_although_the_pid_is_the_same(running):
 
 def test_a_pending_machine_is_explained_and_waited_for():
     mock, told = MockFleet(), []
-    fleet = manage(mock, told=told.append)
+    fleet = manage(mock, report=told.append)
     mock.set("m1", "booting", reason="Insufficient cpu", boot_limit_s=math.inf)
     for now_s in (1.0, 2.0, 1500.0):
         fleet.step(now_s)
@@ -147,7 +147,7 @@ def test_a_pending_machine_is_explained_and_waited_for():
 
 
 def test_a_fleet_may_have_more_than_512_machines():
-    assert len(set(manage(MockFleet(), 600, told=len).where().values())) == 600
+    assert len(set(manage(MockFleet(), 600, report=len).where().values())) == 600
 
 
 def test_an_agent_drains_until_it_is_released_and_its_lease_ends():
@@ -172,7 +172,7 @@ def test_a_leaving_machine_gets_time_for_its_own_sinks(running, left, now_s):
     (mock, _), told = running, []
     mock.undelivered = 7
     mock.set("m1", "leaving", ends_s=120.0)
-    fleet = manage(mock, told=told.append, resume=True)
+    fleet = manage(mock, report=told.append, resume=True)
     mock.set("m2", "ready")
     fleet.step(3.0)
     assert mock.calls[-1] == ("m2", "state.give")

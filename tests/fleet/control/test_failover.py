@@ -11,7 +11,7 @@ CPU_IS_SOFT = np.array([False, True])
 def fleet(*machines, streams):
     """Machines of (cpu, memory); streams of (machine, cpu, memory), all measured."""
     made = RunningFleet(resources=2, streams=len(streams), machines=len(machines), groups=1)
-    made.there[:] = made.active[:] = True
+    made.present[:] = made.active[:] = True
     made.capacity[:] = machines
     for slot, (machine, *need) in enumerate(streams):
         made.machine[slot] = machine

@@ -64,7 +64,7 @@ def test_the_streams_of_a_killed_agent_move_and_no_other_does(site):
     provider = LocalProcesses(site / "agents", {"box": 3})
     told = []
     try:
-        live = managed(site / "fleet.toml", provider, told=told.append)
+        live = managed(site / "fleet.toml", provider, report=told.append)
         step_until(live, lambda: live.settled and len(live.rates) == 4)
         before = live.where()
         killed = min(before.values())
@@ -85,7 +85,7 @@ def test_a_frozen_agent_is_lost_its_streams_run_as_guests_and_then_on_another(si
     told = []
     try:
         options = {"timeout": 5.0, "silent_s": 3.0}
-        live = managed(site / "fleet.toml", provider, told=told.append, **options)
+        live = managed(site / "fleet.toml", provider, report=told.append, **options)
         step_until(live, lambda: live.settled)
         before = live.where()
         frozen = min(before.values())

@@ -60,7 +60,7 @@ def test_what_a_machine_cannot_do_moves_with_its_state_and_a_slow_camera_moves_n
     provider = LocalProcesses(tmp_path / "agents", {"box": 2})
     told = []
     try:
-        live = managed(tmp_path / "fleet.toml", provider, told=told.append, warm_s=4.0)
+        live = managed(tmp_path / "fleet.toml", provider, report=told.append, warm_s=4.0)
         assert [s.stateless for s in live.streams] == [False, False, True]
         assert len(live.machines) == 1
         step_until(live, lambda: live.settled and _apart(live.where()))
@@ -95,7 +95,7 @@ def test_an_application_that_crashes_is_reported_and_stays_where_it_is(tmp_path)
     provider = LocalProcesses(tmp_path / "agents", {"box": 2})
     told = []
     try:
-        live = managed(tmp_path / "fleet.toml", provider, told=told.append, warm_s=0.0)
+        live = managed(tmp_path / "fleet.toml", provider, report=told.append, warm_s=0.0)
         step_until(live, lambda: any("busy is quarantined" in words for words in told))
         step_until(live, lambda: 0 in live.rates)
         assert live.rates[0].cause == "outside"

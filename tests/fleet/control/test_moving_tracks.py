@@ -7,7 +7,7 @@ from edgesdk.cluster.transport.endpoint import request
 from edgesdk.fleet.control.assigner import FleetAssigner
 from edgesdk.fleet.control.state import FleetState, ManagedStream
 from edgesdk.fleet.providers.local import LocalProcesses
-from edgesdk.planner.autoscaler import RentableMachine, RunningFleet
+from edgesdk.planner.autoscaler import LaunchableType, RunningFleet
 from tests.fleet.control.site import results
 from tests.waiting import wait_for
 
@@ -67,7 +67,7 @@ def fleet_state(streams, machine_ids):
     arrays = RunningFleet(resources=1, streams=len(streams), machines=2, groups=len(streams))
     state = FleetState(streams, arrays)
     for machine_id in machine_ids:
-        state.add_machine(machine_id, 0, RentableMachine("box", (1.0,), 0.0), 0.0)
+        state.add_machine(machine_id, 0, LaunchableType("box", (1.0,), 0.0), 0.0)
     return state
 
 
@@ -104,7 +104,7 @@ def test_tracks_keep_their_ids_and_sums_their_content(tmp_path):
     (tmp_path / "walk.py").write_text(APPLICATION)
     streams = [
         ManagedStream(
-            klass="walk",
+            class_name="walk",
             camera="door",
             uri="synthetic:?width=4000&height=120&fps=10",
             app=f"{tmp_path / 'walk.py'}:walk",

@@ -171,21 +171,21 @@ def result(app: str, sequence: int) -> ResultRecord:
 
 def test_results_are_kept_until_they_are_read_also_over_a_restart(tmp_path: Path) -> None:
     results = JobResults(tmp_path, OutboxLimits(records=5))
-    results.want(["people"])
+    results.activate(["people"])
     for sequence in range(1, 4):
         results.put(result("people", sequence))
         results.put(result("another", sequence))
     wait_for(lambda: len(results.read("people", 0).records) == 3)
     results.close(1.0)
     results = JobResults(tmp_path, OutboxLimits(records=5))
-    results.want(["people"])
+    results.activate(["people"])
     first = results.read("people", 0)
     assert len(first.records) == 3
     assert results.read("people", 0).records == first.records, "nothing is lost with an answer"
     assert results.read("people", first.offset).records == []
     with pytest.raises(UsageError, match="jobs: people"):
         results.read("another", 0)
-    results.want([])
+    results.activate([])
     with pytest.raises(UsageError, match="jobs: none"):
         results.read("people", 0)
     assert not list(tmp_path.glob("people.sqlite"))
@@ -193,7 +193,7 @@ def test_results_are_kept_until_they_are_read_also_over_a_restart(tmp_path: Path
 
 def test_what_does_not_fit_is_counted(tmp_path: Path) -> None:
     results = JobResults(tmp_path, OutboxLimits(records=5))
-    results.want(["people"])
+    results.activate(["people"])
     for sequence in range(1, 9):
         results.put(result("people", sequence))
     wait_for(lambda: results.read("people", 0).discarded == 3)

@@ -41,11 +41,11 @@ def test_what_the_new_plan_puts_elsewhere_takes_its_state_along(tmp_path: Path) 
     nodes = LocalProcesses(tmp_path / "nodes", {"box": 2})
     told: list[str] = []
     try:
-        first = managed(tmp_path / "first.toml", nodes, told=told.append)
+        first = managed(tmp_path / "first.toml", nodes, report=told.append)
         step_until(first, lambda: first.settled)
         (old,) = set(first.where().values())
         step_until(first, lambda: len(results(tmp_path / "nodes" / old, "a")) > 10)
-        second = managed(tmp_path / "second.toml", nodes, told=told.append)
+        second = managed(tmp_path / "second.toml", nodes, report=told.append)
         (moved,) = {c for c, at in second.where().items() if at != old}
         assert second.migrations == 1
         new, camera = second.where()[moved], moved.rpartition("/")[2]
@@ -54,7 +54,7 @@ def test_what_the_new_plan_puts_elsewhere_takes_its_state_along(tmp_path: Path) 
         assert results(tmp_path / "nodes" / new, camera)[0]["outputs"]["tally"]["n"] > 10
         (tmp_path / "empty.toml").write_text(FLEET[FLEET.index("[machines") :])
         saved = [tmp_path / "nodes" / name for name in (old, new)]
-        last = managed(tmp_path / "empty.toml", nodes, told=told.append)
+        last = managed(tmp_path / "empty.toml", nodes, report=told.append)
         step_until(last, lambda: last.settled)
         for folder in saved:
             (file,) = folder.rglob("assignment.json")

@@ -118,7 +118,7 @@ def test_an_account_keeps_the_settings_that_a_request_does_not_name(portal: Runn
 def test_a_new_password_ends_every_earlier_credential(portal: RunningPortal) -> None:
     old, known = sign_up(portal, "anna", "runner"), portal.parts.accounts
     bearer = {"authorization": f"Bearer {old.post('/api/token').json()['token']}"}
-    assert known.listed()[0]["has_token"]
+    assert known.describe_all()[0]["has_token"]
     earlier, link = known.invite(1), known.invite(1)
     known.accept(link, "another password")
     assert old.get("/api/portal").status_code == 401

@@ -13,7 +13,7 @@ from unittest.mock import Mock
 import pytest
 
 from edgesdk.fleet.portal.jobs.on_cluster import ClusterJob, JobCluster
-from edgesdk.fleet.portal.jobs.on_launched_machines import Rental
+from edgesdk.fleet.portal.jobs.on_launched_machines import LaunchSettings
 from edgesdk.fleet.portal.jobs.supervisor import Jobs
 from edgesdk.fleet.portal.server import run_portal
 from edgesdk.fleet.providers.local import LocalProcesses
@@ -39,8 +39,8 @@ def test_a_job_on_rented_machines_outlives_its_manager_and_leaves_none_behind(
     monkeypatch.setattr("edgesdk.fleet.portal.server.ModelRegistry.asset", _no_film)
     monkeypatch.setattr("edgesdk.fleet.portal.jobs.estimate.cores", lambda: 0)
     box = "[machines.box]\ncapacity = { cpu = 4, memory = 8 }\nusd_per_hour = 0.1\n"
-    rental = Rental(box, ["--provider", "local"], 0.3)
-    with run_portal(tmp_path, "127.0.0.1:0", demo=True, rental=rental) as (parts, url):
+    rental = LaunchSettings(box, ["--provider", "local"], 0.3)
+    with run_portal(tmp_path, "127.0.0.1:0", demo=True, launch_settings=rental) as (parts, url):
         guest = RunningPortal(parts, url, tmp_path).client()
         wanted = {"program": "image_archival", "cameras": [1, 2], "fps": 2, "seconds": 6}
         assert guest.post("/api/estimates", json=wanted).json()["place"] == "rented"
@@ -62,8 +62,11 @@ def test_a_camera_that_a_node_cannot_reach_is_told(tmp_path: Path) -> None:
     cluster = Mock(states=lambda job: {"c1": "reconnecting", "c2": "streaming"})
     job = ClusterJob(tmp_path / "1", cluster, 0.1)
     job.cameras = {"c1": "rtsp://192.0.2.1/", "c2": "rtsp://192.0.2.2/"}
-    job.look(0.0)
-    assert [bool(one["reason"]) for one in job.seen(running=True).values()] == [True, False]
+    job.poll(0.0)
+    assert [bool(one["reason"]) for one in job.camera_states(running=True).values()] == [
+        True,
+        False,
+    ]
 
 
 def cluster_of(nodes: LocalProcesses) -> JobCluster:

@@ -98,14 +98,14 @@ def test_deletion_keeps_ids_costs_and_the_access_to_old_jobs(
     assert cameras.delete([1, 2]) == 1
     assert database.read.execute("SELECT * FROM address").fetchall() == []
     assert names_of(cameras, jobs.row(job))["c1"]["name"] == "Gate"
-    assert [len(jobs.listed(cameras.tagged(tag))) for tag in ("public", "other")] == [1, 0]
+    assert [len(jobs.describe_all(cameras.tagged(tag))) for tag in ("public", "other")] == [1, 0]
     store(cameras)
     assert first(cameras)[0] == 2
 
     (tmp_path / "jobs" / "1").mkdir(parents=True)
     cost = jobs._cost("user = ?", user.id)
     jobs.delete(job)
-    assert (jobs.listed(cameras), [*(tmp_path / "jobs").iterdir()]) == ([], [])
+    assert (jobs.describe_all(cameras), [*(tmp_path / "jobs").iterdir()]) == ([], [])
     assert jobs._cost("user = ?", user.id) == cost > 0
     assert jobs.add(NewJob(program="image_archival", cameras=[2], fps=0.01, seconds=1), user) == 2
 

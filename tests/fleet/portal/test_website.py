@@ -27,9 +27,9 @@ from edgesdk.capture import parse_source
 from edgesdk.capture.readers import http as http_reader
 from edgesdk.capture.worker import open_reader
 from edgesdk.errors import CaptureError, ProgramError
-from edgesdk.fleet.portal.cameras.fetch import fetch_picture
+from edgesdk.fleet.portal.cameras.fetch import fetch_jpeg
 from edgesdk.fleet.portal.jobs.process import Usage
-from edgesdk.fleet.portal.jobs.results import picture_bytes, results_csv
+from edgesdk.fleet.portal.jobs.results import image_bytes, results_csv
 from edgesdk.fleet.portal.jobs.supervisor import _judged
 from edgesdk.fleet.portal.lists.reader import read_camera_list
 from edgesdk.runtime.scripts.sandbox import check_sandbox
@@ -174,7 +174,7 @@ def test_a_link_is_used_once_and_the_last_admin_stays(portal: RunningPortal) -> 
 )
 def test_strangers_cannot_reach_into_the_portals_network(host: str) -> None:
     with pytest.raises(CaptureError, match="private network"):
-        fetch_picture(f"http://{host}/a.jpg", trusted=False)
+        fetch_jpeg(f"http://{host}/a.jpg", trusted=False)
     for scheme in ("http", "rtsp"):
         source = parse_source(f"{scheme}://{host}/a?edge.private=0")
         with pytest.raises(CaptureError, match="private network"):
@@ -194,7 +194,7 @@ def test_nor_can_they_by_a_redirect(monkeypatch: pytest.MonkeyPatch) -> None:
     server = HttpServer(Starlette(routes=[Route("/a.jpg", redirect)]), "127.0.0.2:0")
     server.start()
     with closing(server), pytest.raises(CaptureError, match="private network"):
-        fetch_picture(f"{server.url}/a.jpg", trusted=False)
+        fetch_jpeg(f"{server.url}/a.jpg", trusted=False)
 
 
 def run_job(portal: RunningPortal, **fields: Any) -> tuple[httpx.Client, int]:
@@ -269,11 +269,11 @@ def test_a_script_reads_no_password_by_calling_its_file_a_picture(tmp_path: Path
     (tmp_path / "results.pictures").mkdir()
     (tmp_path / "results.pictures" / "a.jpg").write_bytes(b"picture")
     found = [
-        picture_bytes(tmp_path / "results.jsonl", {"file": name})
+        image_bytes(tmp_path / "results.jsonl", {"file": name})
         for name in ("results.pictures/a.jpg", "node.toml", "results.pictures/../node.toml")
     ]
     assert found == [b"picture", None, None]
-    assert picture_bytes(tmp_path / "results.jsonl", {"jpeg": 5}) is None
+    assert image_bytes(tmp_path / "results.jsonl", {"jpeg": 5}) is None
 
 
 def test_a_table_has_so_many_columns_only_and_no_formula(tmp_path: Path) -> None:

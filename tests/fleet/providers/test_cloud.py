@@ -79,10 +79,10 @@ def test_machines_of_others_are_left_alone(cloud, driver):
 
 
 def test_what_a_job_rented_is_given_back_however_often_that_takes(cloud, driver, monkeypatch):
-    monkeypatch.setattr("edgesdk.fleet.control.manager._TROUBLED_S", 0.0)
+    monkeypatch.setattr("edgesdk.fleet.control.manager._RECHECK_S", 0.0)
     account, names = Budget(1.0), [cloud.start("small"), cloud.start("small")]
     for name in names:
-        account.rented(name, 0.1, 0.0)
+        account.record_launch(name, 0.1, 0.0)
     answers = [False, True, True]
     monkeypatch.setattr(driver, "destroy_node", lambda node: answers.pop(0) or 1 / 0)
     release_machines(cloud, account, print)

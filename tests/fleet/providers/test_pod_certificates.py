@@ -91,7 +91,7 @@ def test_an_updated_secret_is_picked_up_and_a_public_one_refused(tmp_path):
 
 
 def test_pods_get_distinct_numbers_and_the_revocation_list_is_bounded(tmp_path, monkeypatch):
-    monkeypatch.setattr(pod_authority, "_MOST_REVOKED", 3)
+    monkeypatch.setattr(pod_authority, "_MAX_REVOKED", 3)
     monkeypatch.setattr(pod_authority, "_NUMBERS", 2)
     numbers = {1}  # the operator's
     for run in range(2):

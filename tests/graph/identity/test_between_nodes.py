@@ -69,10 +69,10 @@ def test_who_left_one_node_is_known_on_the_next_and_both_learn_the_way() -> None
     site = Site()
     door, yard = site.add("a"), site.add("b")
     name = walk(door, "door", 20)
-    site.nodes["a"].tell()
+    site.nodes["a"].send_departures()
     assert walk(yard, "yard", 5) == name
     walk(door, "door", 3)
-    site.nodes["a"].tell()
+    site.nodes["a"].send_departures()
     assert "b/yard" in door.directories[APPLICATION].travel.export()["door"]
     assert "yard" in yard.directories[APPLICATION].travel.export()["a/door"]
 
@@ -82,8 +82,8 @@ def test_nobody_is_told_twice_nor_where_another_application_runs() -> None:
     door = site.add("a")
     other = site.add("b", "b" * 64)
     walk(door, "door", 5)
-    site.nodes["a"].tell()
-    site.nodes["a"].tell()
+    site.nodes["a"].send_departures()
+    site.nodes["a"].send_departures()
     assert [body[1] for _, body in site.asked] == [[]]  # it was asked, and told of nobody
     assert other.directories["b" * 64].people == {}
 
@@ -97,7 +97,7 @@ def test_only_nodes_that_see_the_next_places_are_told(monkeypatch: pytest.Monkey
     for _ in range(100):
         door.directories[APPLICATION].travel.observe("door", "c/roof", 10)
     walk(door, "door", 5)
-    site.nodes["a"].tell()
+    site.nodes["a"].send_departures()
     assert {node for node, _ in site.asked} == {"c"}
 
 

@@ -13,16 +13,16 @@ from edgesdk.history.events.result_worker import refresh_hour
 from edgesdk.history.retention.deletion import forget_span
 from edgesdk.history.sql.query import pack_hour
 from edgesdk.history.store.archive import Archive
-from edgesdk.history.web_view import PastPage
+from edgesdk.history.web_view import HistoryPage
 from tests.history.scenes import record, seen, store_tracks
 from tests.history.stored import DAY, HOUR, NOW, SECOND, StoringNode
 
 TOP = NOW + HOUR // 2  # the beginning of an hour
 
 
-def events(root: Path | PastPage, **query: Any) -> list[tuple[Any, ...]]:
+def events(root: Path | HistoryPage, **query: Any) -> list[tuple[Any, ...]]:
     """Returns class, track, and start and end in seconds from TOP; the oldest first."""
-    page = root if isinstance(root, PastPage) else PastPage(root, lambda: None)
+    page = root if isinstance(root, HistoryPage) else HistoryPage(root, lambda: None)
     return [
         (one.label, one.track, *((us * 1000 - TOP) // SECOND for us in (one.start_us, one.end_us)))
         for one in reversed(page.call("events", query)["events"])
@@ -87,7 +87,7 @@ def test_crossings_have_class_and_direction_and_shared_tracks_one_row(
     store_tracks(tmp_path / "door", frames, app="second")
     if packed:
         pack(tmp_path)
-    found = PastPage(tmp_path, lambda: None).call("events", {})["events"]
+    found = HistoryPage(tmp_path, lambda: None).call("events", {})["events"]
     assert sorted((one.kind, one.label, one.track, one.direction) for one in found) == [
         ("crossing", "person", 1, "in"),
         ("crossing", "person", 1, "out"),
@@ -106,7 +106,7 @@ def test_pages_list_each_event_once_also_if_the_search_runs_out_of_time(
         for camera in ("a", "b"):
             tracks = {10 * hour + track: "person" for track in range(3)}
             store_tracks(tmp_path / camera, seen(TOP + hour * HOUR, 1, tracks))
-    page, found, query = PastPage(tmp_path, lambda: None), [], {"limit": 4}
+    page, found, query = HistoryPage(tmp_path, lambda: None), [], {"limit": 4}
     while (answer := page.call("events", query))["next"]:
         found += answer["events"]
         query = {"limit": 4, "before": answer["next"].split(":", 1)}
@@ -118,7 +118,7 @@ def test_pages_list_each_event_once_also_if_the_search_runs_out_of_time(
 def test_new_results_appear_and_deleted_ones_leave_no_cache(tmp_path: Path) -> None:
     root = tmp_path / "history"
     node = StoringNode(root, tmp_path / "state", {"door": DAY}, results_ns=DAY)
-    door, page = node.folders.claim("door"), PastPage(root, lambda: None)
+    door, page = node.folders.claim("door"), HistoryPage(root, lambda: None)
     store_tracks(door, seen(TOP, 2, {1: "person"}))
     assert events(page) == [("person", 1, 0, 1)]
     store_tracks(
@@ -160,7 +160,7 @@ def test_a_damaged_file_is_named_and_the_other_events_are_listed(tmp_path: Path)
     lines.write_bytes(b'\0\xff{"torn\n' + lines.read_bytes() + b'{"app": "peo')
     lines.with_name("other.0123abcd.parquet").write_bytes(b"PAR1 damaged")
     refresh_hour(str(lines.parent))
-    answer = PastPage(tmp_path, lambda: None).call("events", {})
+    answer = HistoryPage(tmp_path, lambda: None).call("events", {})
     assert [(e.label, e.video) for e in answer["events"]] == [
         ("car", "none"),
         ("person", "recorded"),

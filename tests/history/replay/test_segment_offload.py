@@ -12,7 +12,7 @@ import pytest
 
 from edgesdk.capture import CaptureSupervisor, parse_source
 from edgesdk.config import ApplicationConfig, Config
-from edgesdk.history.replay.runner import node_of_the_past
+from edgesdk.history.replay.runner import replay_node
 from edgesdk.history.replay.segment_offload import Helpers
 from edgesdk.history.replay.segment_server import FillServer
 from edgesdk.history.store.archive import Archive
@@ -65,7 +65,7 @@ def run(folder: Path, app: str, helper: FillServer | None) -> tuple[list[Any], i
     did."""
     out = folder.parent.parent / f"{helper is None}.jsonl"
     helpers = None
-    with node_of_the_past(Archive(folder.parent), [app], [], 0, NEVER, out=out) as node:
+    with replay_node(Archive(folder.parent), [app], [], 0, NEVER, out=out) as node:
         plan = node.spec.compile(node.registry.resolve, {})
         if helper is not None:
             wire = msgspec.msgpack
@@ -78,14 +78,14 @@ def run(folder: Path, app: str, helper: FillServer | None) -> tuple[list[Any], i
                 ask=lambda _, body: wire.decode(
                     wire.encode(helper.answer(wire.decode(wire.encode(body))))
                 ),
-                taken=lambda: -1,
+                local_progress=lambda: -1,
             )
-            wait_for(lambda: helpers is not None and helpers.pictures > 0)
+            wait_for(lambda: helpers is not None and helpers.frames_done > 0)
         with node:
             assert node.wait(PATIENCE)
         records = [json.loads(line) for line in out.read_text().splitlines()]
         inferred = sum(node.summary().inferences.values())
-    return [r["outputs"] for r in records], inferred, helpers.pictures if helpers else 0
+    return [r["outputs"] for r in records], inferred, helpers.frames_done if helpers else 0
 
 
 def test_a_camera_that_no_application_saw_is_copied_and_can_be_asked_later(

@@ -133,7 +133,7 @@ def played(plan: ExecutionPlan, folder: Path, truth: Truth, fault: str, dice: ra
     for row in rows:
         info = FrameInfo(**frame_of(row))
         gates: Any = Gates()
-        active, _ = graph.look(info, FrameView(np.zeros((1, 1, 3), np.uint8)), gates)
+        active, _ = graph.select(info, FrameView(np.zeros((1, 1, 3), np.uint8)), gates)
         values: dict[int, Any] = {}
         for stage in active.stages:
             if stage.planned.role == "inference":

@@ -78,7 +78,7 @@ def test_it_reports_span_and_amount_and_the_video_beyond(
     assert f"did not write them: {foreign}" in done
     assert foreign.exists()
     assert values_left(root) == [0, 40, 50]
-    assert Archive(root).pictures("door", 0, at(99))["utc_ns"].tolist() == [at(40), at(50)]
+    assert Archive(root).frame_rows("door", 0, at(99))["utc_ns"].tolist() == [at(40), at(50)]
 
 
 @pytest.mark.parametrize("answer", ["y\n", "\n", "no\n", ""])

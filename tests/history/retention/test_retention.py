@@ -222,7 +222,7 @@ def test_a_newer_format_is_refused_and_left_untouched(
             history_root(Config(), root)
     if newer == "values":
         with pytest.raises(HistoryError, match="format version 2"):
-            ValueReader(root / "door").has("model", (1, 1), at)
+            ValueReader(root / "door").has_value("model", (1, 1), at)
         with pytest.raises(HistoryError, match="format version 2"):
             store_value(root / "door", at + SECOND)
     assert contents(root / "door") == before

@@ -80,7 +80,7 @@ def index(camera, start_ns, incarnation, sequences):
 
 
 def ids(root, start_ns=0):
-    rows = Archive(root).pictures("door", start_ns, NEVER)
+    rows = Archive(root).frame_rows("door", start_ns, NEVER)
     return list(zip(rows["incarnation"].tolist(), rows["sequence"].tolist(), strict=True))
 
 

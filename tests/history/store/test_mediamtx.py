@@ -51,7 +51,7 @@ def record(root, name, *, began=None, header=False):
 
 def read(root, start_ns=NOON_NS - 3 * HOUR_NS, end_ns=NOON_NS + 3 * HOUR_NS):
     archive = index_recordings(root / "theirs", root / "state", start_ns, end_ns)
-    return archive, archive.pictures("door", start_ns, end_ns)
+    return archive, archive.frame_rows("door", start_ns, end_ns)
 
 
 @pytest.mark.parametrize(

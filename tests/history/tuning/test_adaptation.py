@@ -17,11 +17,11 @@ from typer.testing import CliRunner
 import edgesdk as edge
 from edgesdk.cli.models import app as models
 from edgesdk.history.node_history import LiveHistory
-from edgesdk.history.replay.runner import node_of_the_past
+from edgesdk.history.replay.runner import replay_node
 from edgesdk.history.store.archive import Archive
 from edgesdk.history.store.frame_annotations import Verdict, keep_verdict
-from edgesdk.history.tuning.adaptation import examine, film_pictures
-from edgesdk.models.score_head import LabelledPicture, brightened, gain_of
+from edgesdk.history.tuning.adaptation import examine, video_samples
+from edgesdk.models.score_head import LabelledFrame, brightened, gain_of
 from edgesdk.runtime import Node
 from edgesdk.runtime.pipeline.score_heads import AdaptedModel
 from tests.conftest import Cards, records_of
@@ -49,7 +49,7 @@ def picture(number: int) -> np.ndarray[Any, Any]:
 
 def labelled(
     number: int, chance: np.random.Generator, *, mistaken: float = 0.0, apart: bool = True
-) -> LabelledPicture:
+) -> LabelledFrame:
     """A picture with a lamp and a walker that a detector takes for the same, and what is said of
     them; a share of it is *mistaken*. Where they are not *apart*, nothing tells them from one
     another."""
@@ -60,7 +60,7 @@ def labelled(
     right = np.array([0.0, 1.0]) if apart else chance.permutation([0.0, 1.0])
     wrong = chance.random(2) < mistaken
     image = picture(number) if apart else np.zeros((320, 320, 3), np.uint8)
-    return LabelledPicture.of(number, found, image, np.where(wrong, 1 - right, right), ())
+    return LabelledFrame.from_image(number, found, image, np.where(wrong, 1 - right, right), ())
 
 
 def test_a_head_that_is_better_on_pictures_it_has_not_seen_counts() -> None:
@@ -78,7 +78,7 @@ def test_verdicts_that_are_partly_wrong_do_not_hurt() -> None:
     head = examine(AdaptedModel(name="m"), said).model.head
     assert head is not None
     for truth in (labelled(n, chance) for n in range(200, 220)):
-        lamp, walking = head.likely(truth.found, truth.features)
+        lamp, walking = head.likely(truth.detections, truth.features)
         assert walking > lamp
 
 
@@ -86,7 +86,7 @@ def test_a_detector_that_sees_more_in_brightened_pictures_looks_at_those() -> No
     chance = np.random.default_rng(4)
     bright = [labelled(n, chance)._replace(bright=True) for n in range(120)]
     # In the dark it sees the lamp alone.
-    dark = [one._replace(found=one.found.select(np.array([0])), features=one.features[:1],
+    dark = [one._replace(detections=one.detections.select(np.array([0])), features=one.features[:1],
                          right=one.right[:1], missed=("bright",), bright=False)
             for one in bright]  # fmt: skip
     done = examine(AdaptedModel(name="m"), [*dark, *bright])
@@ -142,7 +142,7 @@ def test_verdicts_on_recorded_pictures_change_scores_until_they_are_undone(
 
     by_score: Callable[[Any], float] = lambda item: item["score"]  # noqa: E731
     assert lamps_win(run(history=LiveHistory(past, {"yard": NEVER}, NEVER, 0))) == 120
-    for number, row in enumerate(Archive(past).pictures("yard", 0, NEVER)):
+    for number, row in enumerate(Archive(past).frame_rows("yard", 0, NEVER)):
         frame = int(row["utc_ns"]), int(row["incarnation"]), int(row["sequence"])
         for box, verdict in ((LAMP, "wrong"), (walker(number), "right")):
             keep_verdict(past, Verdict(camera="yard", utc_ns=frame[0], incarnation=frame[1],
@@ -168,7 +168,7 @@ def test_verdicts_on_recorded_pictures_change_scores_until_they_are_undone(
     exact = edge.app(name="look", deadline="5s", exact=True)(look.function)
     for app, lamps, inferences in ((exact, 120, 120), (exact, 120, 0), (look, 0, 0)):
         out = tmp_path / f"again-{lamps}-{inferences}.jsonl"
-        with node_of_the_past(Archive(later), [app], ["yard"], 0, NEVER, out=out) as node, node:
+        with replay_node(Archive(later), [app], ["yard"], 0, NEVER, out=out) as node, node:
             assert node.wait(PATIENCE)
         assert lamps_win(records_of(out)) == lamps
         assert sum(node.summary().inferences.values()) == inferences
@@ -189,5 +189,5 @@ def test_the_frames_of_a_rotated_video_are_upright(tmp_path: Path) -> None:
     before, _, after = file.read_bytes().rpartition(identity)
     file.write_bytes(before + quarter_turn + after)
 
-    (sample,) = film_pictures(str(file), 1)
+    (sample,) = video_samples(str(file), 1)
     assert sample.image.shape == (64, 32, 3)

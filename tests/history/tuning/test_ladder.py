@@ -21,7 +21,7 @@ from edgesdk.errors import UsageError
 from edgesdk.graph.ladders import Ladder, MeasuredRung, SceneSummary
 from edgesdk.history import node_history
 from edgesdk.history.node_history import LiveHistory
-from edgesdk.history.tuning.ladder import LadderSearch, _f1, _held, _learnt, _useful
+from edgesdk.history.tuning.ladder import LadderSearch, _f1, _learnt, _repeated_results, _useful
 from edgesdk.models import ModelRegistry
 from edgesdk.models.score_head import ScoreHead
 from edgesdk.runtime import Node
@@ -63,8 +63,8 @@ def test_accuracy_is_the_f1_against_the_best() -> None:
 def test_frames_that_are_left_out_have_the_result_before_them() -> None:
     values: Any = list("abcdefg")
     begins = [True, False, False, False, True, False, False]
-    assert _held(values, 0.5, begins) == list("aacceeg")
-    assert _held(values, 1.0, begins) == values
+    assert _repeated_results(values, 0.5, begins) == list("aacceeg")
+    assert _repeated_results(values, 1.0, begins) == values
 
 
 def test_ways_that_another_beats_are_left_out() -> None:

@@ -45,7 +45,7 @@ def root(tmp_path, request):
     """A history with 24 s of video in two files, and a result for every frame."""
     for second in (0, 12):
         record(tmp_path / "door", START + second * SECOND, 12, **request.param)
-    times = Archive(tmp_path).pictures("door", START, START + 24 * SECOND)["utc_ns"]
+    times = Archive(tmp_path).frame_rows("door", START, START + 24 * SECOND)["utc_ns"]
     store_tracks(tmp_path / "door", [(utc_ns, {1: "car"}) for utc_ns in times.tolist()])
     return tmp_path
 
@@ -64,7 +64,7 @@ def test_marks_give_each_frame_its_capture_time(root):
     marks = np.array(write_clip(segments, root / "clip.mp4").marks)
     seconds = np.array(played(root / "clip.mp4")[1])
     starts, captured_ms = marks[np.searchsorted(marks[:, 0], seconds + 0.01) - 1].T
-    indexed_ms = archive.pictures("door", START + SECOND, START + 24 * SECOND)["utc_ns"] / 1e6
+    indexed_ms = archive.frame_rows("door", START + SECOND, START + 24 * SECOND)["utc_ns"] / 1e6
     assert np.abs(captured_ms + (seconds - starts) * 1000 - indexed_ms).max() < 50
 
 

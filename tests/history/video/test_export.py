@@ -89,7 +89,7 @@ def test_a_clip_of_open_gops_has_every_frame_once(open_gops: Path, boxes: bool) 
 
 
 def test_every_frame_of_open_gops_can_be_shown(open_gops: Path) -> None:
-    rows = Archive(open_gops).pictures("door", START, START + HOUR)
+    rows = Archive(open_gops).frame_rows("door", START, START + HOUR)
     greys = [pixels_of(open_gops / "door", row).mean() for row in rows]
     assert greys == pytest.approx(range(0, 240, 6), abs=4)
 
@@ -116,7 +116,7 @@ def test_an_encoded_clip_is_upright(tmp_path: Path, matrix: Any, size: Any) -> N
     data[at : at + 36] = struct.pack(">9i", a, b, 0, c, d, 0, 0, 0, 1 << 30)
     file.write_bytes(data)
     export(tmp_path, 0, 1, boxes=True)
-    expected = pixels_of(tmp_path / "door", Archive(tmp_path).pictures("door", 0, 1 << 62)[0])
+    expected = pixels_of(tmp_path / "door", Archive(tmp_path).frame_rows("door", 0, 1 << 62)[0])
     with av.open(str(tmp_path / "clip.mp4")) as video:
         shown = next(video.decode(video=0)).to_ndarray(format="bgr24")
     assert shown.shape[1::-1] == size

@@ -71,7 +71,7 @@ def test_a_model_that_loads_but_fails_on_every_request_stays_reported(served: Se
         assert client.upload("auxiliary.onnx", model.SerializeToString())
         assert label_of(client) is None
         for _ in range(12):  # until the request is no longer a recent one
-            served.servers.pool.look()
+            served.servers.pool.poll()
         assert "is not of the configured type" in served.blind()
 
 

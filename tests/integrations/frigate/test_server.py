@@ -124,7 +124,7 @@ class Served(NamedTuple):
     node: Node
 
     def blind(self) -> str:
-        self.servers.pool.look()
+        self.servers.pool.poll()
         return self.servers.pool.view().blind
 
 
@@ -193,7 +193,7 @@ def test_surfaces_are_told_who_asks_and_what_was_answered(
     assert not client.detect(red(0.8)).any()
     client.send_model(model)
     wait_for(lambda: client.detect(red(0.8))[0, 1] > 0, "the model to be loaded")
-    served.servers.pool.look()
+    served.servers.pool.poll()
     pool = served.node.snapshot().pool
     assert pool is not None
     (asked,) = pool.clients
@@ -204,7 +204,7 @@ def test_surfaces_are_told_who_asks_and_what_was_answered(
     assert pool.blind == ""
     client.close()
     monkeypatch.setattr("edgesdk.integrations.detection._GONE_NS", 0)  # an hour later
-    served.servers.pool.look()
+    served.servers.pool.poll()
     later = served.node.snapshot().pool
     assert later is not None
     assert (later.clients, later.nothing) == ((), pool.nothing)
@@ -220,13 +220,13 @@ def test_damaged_models_are_refused_with_the_reason_and_not_kept(
         for _ in range(2):  # it has several detectors
             (said,) = client.ask({"model_data": True, "model_name": name}, data)
             assert json.loads(said) == {"model_saved": False, "model_loaded": False}
-        served.servers.pool.look()
+        served.servers.pool.poll()
         blind = served.servers.pool.view().blind
         assert f"restarted: Frigate's model {name} is damaged" in blind
         assert sum(blind in message for message in caplog.messages) == 1
     assert not list((tmp_path / "cache" / "frigate").iterdir())
     client.send_model(model)
-    served.servers.pool.look()
+    served.servers.pool.poll()
     assert served.servers.pool.view().blind == ""
     client.close()
 
@@ -367,7 +367,7 @@ def test_a_model_that_cannot_be_stored_is_named_as_the_cause(
     client = Client(served.endpoint)
     (said,) = client.ask({"model_data": True, "model_name": model.name}, model.read_bytes())
     assert json.loads(said) == {"model_saved": False, "model_loaded": False}
-    served.servers.pool.look()
+    served.servers.pool.poll()
     assert "cannot write" in served.servers.pool.view().blind
     client.close()
 

@@ -83,7 +83,7 @@ def test_the_pool_shows_that_nobody_hears_of_it(tmp_path: Path) -> None:
         folders = NodeConfig(state=str(tmp_path / "state"), cache=str(tmp_path / "cache"))
         with Node(config=Config(node=folders), standing=True) as served:
             servers = IntegrationServers(served, ServeConfig(mqtt=broker))
-            servers.pool.look()
+            servers.pool.poll()
             assert servers.pool.view().unheard == f"the MQTT broker {broker} does not answer"
             servers.close()
 

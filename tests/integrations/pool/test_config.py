@@ -51,5 +51,5 @@ def test_a_removed_node_does_not_claim_to_be_searching(monkeypatch: pytest.Monke
     own = MembershipView(valid=False, expires=0, warnings=("attic was removed",))
     monkeypatch.setattr(top, "pool_status", lambda: PoolDocument(node="attic", membership=own))
     console = Console(record=True)
-    console.print(top.look_at_pool()[1])
+    console.print(top.read_pool()[1])
     assert console.export_text().splitlines()[1:] == ["attic is not connected to the pool"]

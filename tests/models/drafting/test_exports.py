@@ -400,7 +400,7 @@ def test_what_a_file_leaves_open_gets_the_usual_size(tmp_path: Path) -> None:
         onnx.save(proto, model)
         path, draft = write_draft(model)
         assert load_card(path).document.inputs[0].shape == (1, 3, side, side)
-        assert draft.lacking == ()
+        assert draft.missing_keys == ()
         assert "inputs.shape" in " ".join(draft.doubtful)
 
 

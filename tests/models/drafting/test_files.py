@@ -119,7 +119,7 @@ def test_onnx_metadata_makes_a_whole_card(
 ) -> None:
     model = ultralytics_onnx(tmp_path / "yolo 11n.onnx")
     path, draft = write_draft(model)
-    assert draft.lacking == ()
+    assert draft.missing_keys == ()
     card = load_card(path)
     assert card.name == "yolo-11n"
     assert card.document.inputs[0].resize == "letterbox"
@@ -139,7 +139,7 @@ def test_the_post_processing_op_is_bound_by_what_the_op_says(
         tmp_path / "ssd.tflite", prefix="StatefulPartitionedCall", labels="person\nbicycle\n"
     )
     path, draft = write_draft(model)
-    assert draft.lacking == ()
+    assert draft.missing_keys == ()
     card = load_card(path)
     assert dict(card.outputs_of(card.variants[0])) == {
         "boxes": OutputTensor("StatefulPartitionedCall"),
@@ -256,7 +256,7 @@ def test_an_ir_says_what_model_api_wrote_into_it(
 ) -> None:
     model = ir_of_detections(tmp_path / "det.xml")
     path, draft = write_draft(model)
-    assert draft.lacking == ()
+    assert draft.missing_keys == ()
     card = load_card(path)
     spec = card.document.inputs[0]
     assert (spec.colour, spec.resize, spec.scale) == ("RGB", "letterbox", 128)
@@ -299,7 +299,7 @@ def test_what_hugging_faces_exporter_writes_beside_a_model_is_taken(
     )
     path, draft = write_draft(model)
     card = load_card(path)
-    assert draft.lacking == ()
+    assert draft.missing_keys == ()
     assert (card.name, list(card.labels.values())) == ("pets-vit", ["cat", "dog", "fish"])
     spec = card.document.inputs[0]
     assert (spec.mean, spec.scale, spec.shape) == (127.5, 51, (1, 3, 32, 32))
@@ -312,7 +312,7 @@ def test_a_model_that_no_kind_decodes_is_raw_and_says_so(
     out = {"a": np.zeros((1, 7, 9)), "b": np.zeros((1, 7, 2))}
     model = onnx_of_constants(tmp_path / "m.onnx", out, [1, 3, 32, 32])
     path, draft = write_draft(model)
-    assert draft.lacking == ()
+    assert draft.missing_keys == ()
     (decode,) = [part for part in draft.doubtful if part.startswith("[decode]")]
     assert "'a' [1, 7, 9]" in decode
     assert 'task = "raw"' in decode

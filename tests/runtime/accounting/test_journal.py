@@ -126,7 +126,7 @@ def test_a_frame_is_remembered_until_a_file_of_any_kind_has_its_record() -> None
     writer = SlowFile()
     sink = Sink("slow", writer, Outbox(OutboxLimits()))
     store.sinks.add(sink)
-    store.everything.append(sink)
+    store.shared_sinks.append(sink)
     forgotten: list[bool] = []
     result = FrameResult(record("people", "door", frame(1), End("ok")), None, ())
     store.deliver(result, lambda: forgotten.append(True))

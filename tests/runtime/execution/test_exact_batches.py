@@ -88,7 +88,7 @@ def test_batches_that_change_nothing_are_for_all(
     model = load(tmp_path, "cells", cells_model())
     assert set(model.equal_batches) <= {1, 2}
     wide = replace(model, equal_batches=(1, 2))
-    assert not hasattr(wide.encode(pictures, exact=True)[0], "each")
+    assert not hasattr(wide.encode(pictures, exact=True)[0], "parts")
     assert scores(wide, pictures, exact=True) == scores(model, pictures, exact=False)
     model.session.unload()
 

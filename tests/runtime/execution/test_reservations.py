@@ -302,7 +302,7 @@ def test_of_many_threads_that_promise_claim_cancel_and_submit_each_request_ends_
             request = b.request(models[which], range(100, 100 + items))
             how = rng.random()
             if how < 0.3:
-                request.pictures = request.pictures[: models[which].max_batch]
+                request.images = request.images[: models[which].max_batch]
                 request.stream = streams[which]
                 handed_over.append(request)
                 b.executor.submit(request)
@@ -383,9 +383,9 @@ def test_cut_keeps_every_picture_once_and_in_order(most: int) -> None:
             requests.append(Request(-1, model_of(), pictures, 0, lambda _: None))
             first += count
         jobs = split_requests(requests, most)
-        lengths = [sum(len(part.pictures) for part in job) for job in jobs]
+        lengths = [sum(len(part.images) for part in job) for job in jobs]
         assert lengths == batch_sizes(sum(counts), most)
-        flat = [p for job in jobs for part in job for p in part.pictures]
+        flat = [p for job in jobs for part in job for p in part.images]
         assert flat == list(range(sum(counts)))
 
 

@@ -42,16 +42,18 @@ def test_of_several_backends_the_fastest_is_kept_and_later_loaded_alone(
     first = sessions.load(card)
     sessions.close()
     timed = BenchmarkCache(file)
-    by_backend = {key.split()[1]: ns for key, ns in timed._known.items()}
+    by_backend = {key.split()[1]: ns for key, ns in timed._costs_ns.items()}
     assert by_backend.keys() == {"onnxruntime", "openvino"}
     assert first.spec.backend == min(by_backend, key=by_backend.__getitem__)
 
-    for key in list(timed._known):
+    for key in list(timed._costs_ns):
         timed.put(key, 1 if " openvino " in key else 10**9)
     again = ModelLoader(threads=1, speeds=file)
     assert again.load(card).spec.backend == "openvino"
     again.close()
-    assert BenchmarkCache(file)._known == timed._known  # a slower moment changes no later choice
+    assert (
+        BenchmarkCache(file)._costs_ns == timed._costs_ns
+    )  # a slower moment changes no later choice
 
 
 @pytest.mark.parametrize("backend", ["onnxruntime", "openvino"])

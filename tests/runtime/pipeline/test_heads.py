@@ -15,7 +15,7 @@ from onnx import helper
 import edgesdk as edge
 from edgesdk.errors import CardError
 from edgesdk.history.node_history import LiveHistory
-from edgesdk.history.replay.runner import node_of_the_past
+from edgesdk.history.replay.runner import replay_node
 from edgesdk.history.store.archive import Archive
 from edgesdk.models import ModelRegistry
 from edgesdk.runtime import Node
@@ -156,7 +156,7 @@ def test_the_past_is_answered_by_what_heads_have_said(folder: Path, tmp_path: Pa
     def ask(name: str) -> tuple[list[Any], dict[str, int]]:
         out = tmp_path / f"{name}.jsonl"
         archive = Archive(tmp_path / "past")
-        with node_of_the_past(archive, [has(folder, name)], [], 0, NEVER, out=out) as past, past:
+        with replay_node(archive, [has(folder, name)], [], 0, NEVER, out=out) as past, past:
             assert past.wait(PATIENCE)
         return records_of(out), past.summary().inferences
 

@@ -88,7 +88,7 @@ class Hands:
         request, done = self.requests.pop(which % len(self.requests))
         if how == "ok":
             one = found_things(rows) if request.model is CARD else kind()
-            done(Outcome(request, values=[one] * len(request.pictures)))
+            done(Outcome(request, values=[one] * len(request.images)))
         elif how == "failed":
             done(Outcome(request, error=InferFailed("broken", backend="b", device="CPU")))
         else:
@@ -208,7 +208,7 @@ def test_pixels_are_given_back_once_no_stage_needs_them() -> None:
     bench.hands.answer(0, "ok", rows=3)
     assert task.view is None
     assert not any(isinstance(value, FrameView) for value in task.values.values())
-    assert [len(request.pictures) for request, _ in bench.hands.requests] == [2, 1]
+    assert [len(request.images) for request, _ in bench.hands.requests] == [2, 1]
 
 
 def test_frame_without_detections_needs_no_second_model() -> None:

@@ -9,7 +9,7 @@ import edgesdk as edge
 from edgesdk.graph.frames import FrameInfo, FrameView
 from edgesdk.models import ModelRegistry
 from edgesdk.runtime.accounting.ledger import End
-from edgesdk.runtime.pipeline.preview import LivePicture, shapes_on
+from edgesdk.runtime.pipeline.preview import LivePreview, shapes_on
 from edgesdk.runtime.pipeline.results import FrameResult, record
 from edgesdk.support.records import StageTimes
 from edgesdk.support.snapshot import PreviewFrame
@@ -23,7 +23,7 @@ class Camera:
     """Plays frames of 25 a second; each is a grey of its own, and ends when it is captured."""
 
     def __init__(self, *apps: str) -> None:
-        self.picture = LivePicture()
+        self.picture = LivePreview()
         self.shapes: dict[str, Any] = dict.fromkeys(apps, ())
 
     def frame(self, sequence: int, *results: FrameResult, late_ns: int = 0) -> PreviewFrame:

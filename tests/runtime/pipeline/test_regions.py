@@ -12,14 +12,14 @@ import edgesdk as edge
 from edgesdk.history.node_history import LiveHistory
 from edgesdk.history.replay.diagnosis import explain
 from edgesdk.history.replay.evaluation import evaluate
-from edgesdk.history.replay.runner import node_of_the_past
+from edgesdk.history.replay.runner import replay_node
 from edgesdk.history.store.archive import Archive
-from edgesdk.history.web_view import PastPage
+from edgesdk.history.web_view import HistoryPage
 from edgesdk.integrations.detection import TiledRequest
 from edgesdk.node.web.drawing import draw
 from edgesdk.runtime import Node
 from edgesdk.runtime.execution.request import ImageRegion, Outcome, Request
-from edgesdk.runtime.pipeline.preview import LivePicture
+from edgesdk.runtime.pipeline.preview import LivePreview
 from tests.runtime.mock_node import CARD, MockNode, mock_detect
 from tests.waiting import PATIENCE
 
@@ -72,7 +72,7 @@ def test_after_a_missed_deadline_frames_are_refused_until_there_is_room():
     node.drain()
     node.frame([])
     node.frame([])
-    assert sum(len(request.pictures) for request in node.pending) == 9
+    assert sum(len(request.images) for request in node.pending) == 9
     node.drain()
     ends = [(r.record.state, r.record.reason) for r in node.results["people"]]
     assert ends[2:] == [("ok", None), ("dropped", "queue")]
@@ -84,7 +84,7 @@ def test_auto_uses_fewer_regions_if_one_frame_is_too_much(exact, coarser, caplog
     counts = []
     for number in range(3):  # each frame differs everywhere from the one before
         node.frame([(960 * (number % 2), 0, 960 * (number % 2 + 1), 1080)])
-        counts.append(sum(len(request.pictures) for request in node.pending))
+        counts.append(sum(len(request.images) for request in node.pending))
         while node.pending:
             node.answer(dropped="deadline")
     assert counts[0] == 9
@@ -104,7 +104,7 @@ def test_a_frame_scaled_down_more_than_threefold_is_warned_of_once(size, regions
 
 
 def test_the_preview_draws_regions_on_request():
-    node, preview = MockNode([people("tiles")]), LivePicture()
+    node, preview = MockNode([people("tiles")]), LivePreview()
     node.pipeline.keep_pixels = True
     node.observed = lambda _, info, view, results: preview.update(
         info, view, results, {"people": ()}, 0
@@ -123,7 +123,7 @@ def test_a_tiled_request_of_a_client_is_answered_once(lost):
     whole = ImageRegion(image, "GRAY")
     parts = TiledRequest(Request(-1, CARD, [whole], 0, answers.append), whole, (416, 416)).parts
     for part in reversed(parts):
-        values = [mock_detect(tile) for tile in part.pictures]
+        values = [mock_detect(tile) for tile in part.images]
         part.done(Outcome(part, dropped="deadline") if lost else Outcome(part, values=values))
     (answer,) = answers
     assert answer.dropped if lost else answer.values[0].boxes.tolist() == [[620, 600, 650, 680]]
@@ -150,15 +150,15 @@ def test_regions_are_stored_reused_and_explained(cards, tmp_path, records):
     source = {"c": f"file:{video}?pace=fast"}
     assert run(Node([app], source, out=tmp_path / "live.jsonl", history=history)) > 9 + 5
     archive = Archive(root)
-    with node_of_the_past(archive, [app], ["c"], 0, NEVER, out=tmp_path / "again.jsonl") as node:
+    with replay_node(archive, [app], ["c"], 0, NEVER, out=tmp_path / "again.jsonl") as node:
         assert run(node) == 0
     live, again = (records(tmp_path / name) for name in ("live.jsonl", "again.jsonl"))
     assert [r["outputs"] for r in live] == [r["outputs"] for r in again]
     assert all(r["outputs"]["found"]["items"] for r in live)
 
-    rows = archive.pictures("c", *archive.bounds("c", 0, NEVER))
+    rows = archive.frame_rows("c", *archive.bounds("c", 0, NEVER))
     frame = evaluate(node.plan, "c", root / "c", rows, int(rows["utc_ns"][-1]))
     assert "motion region" in explain(node.plan, frame, (450 / 1920, 400 / 1080))[0].why
     assert "placed no crop there" in explain(node.plan, frame, (0.95, 0.95))[0].why
-    shown = PastPage(root, lambda: node.plan).moment("c", int(rows["utc_ns"][-1]))
+    shown = HistoryPage(root, lambda: node.plan).frame_outputs("c", int(rows["utc_ns"][-1]))
     assert shown["operators"][0]["regions"][-1]["box"] == [0, 0, 1, 1]

@@ -102,7 +102,7 @@ def test_sampling_falls_back_while_keyframes_are_rare() -> None:
     clock, sampler, picked = KeyframeClock(), RateSampler(1, keyframes=True), []
     for number in range(150):
         at = number * 100_000_000
-        if sampler.wants(at, 1, 10, clock.see(at, 1, key=number in keys)):
+        if sampler.is_due(at, 1, 10, clock.observe(at, 1, key=number in keys)):
             sampler.picked(at, 1)
             picked.append(number)
     assert picked == [0, 10, 20, 30, 40, 56, *range(60, 150, 10)]

@@ -83,9 +83,9 @@ def public_text(text: str) -> str:
     if ":" not in text and "?" not in text:
         return text
 
-    def shorten(found: re.Match[str]) -> str:
-        suffix = _MEDIA_SUFFIX.search(found[0][-200:])
-        origin = public_origin(found[0]) or f"{found[0].partition(':')[0]}:/"
+    def shorten(match: re.Match[str]) -> str:
+        suffix = _MEDIA_SUFFIX.search(match[0][-200:])
+        origin = public_origin(match[0]) or f"{match[0].partition(':')[0]}:/"
         return f"{origin}/…{suffix[1] if suffix else ''}"
 
     return _WITHOUT_SCHEME.sub("…", _URL_TO_END.sub(shorten, text))

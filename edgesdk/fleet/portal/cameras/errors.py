@@ -63,8 +63,8 @@ def camera_error(text: str, *, admin: bool) -> str:
     """Returns the version of the camera error *text* that an account may see."""
     if admin or not text:
         return without_addresses(text)
-    if found := _STATUS.search(text):
-        status = found[1] or found[2]
+    if match := _STATUS.search(text):
+        status = match[1] or match[2]
         return _STATUSES.get(status, f"the camera answers with status {status}")
     return next((phrase for sign, phrase in _PHRASES.items() if re.search(sign, text)), _UNKNOWN)
 

@@ -12,43 +12,43 @@ from edgesdk.capture.jpeg import JpegSplitter
 from edgesdk.capture.readers.http import CameraClient
 from edgesdk.errors import CaptureError, PortalError
 
-__all__ = ["fetch", "fetch_picture", "with_option"]
+__all__ = ["fetch", "fetch_jpeg", "with_option"]
 
-_PICTURE_BYTES = 8 << 20
+_MAX_JPEG_BYTES = 8 << 20
 _TIMEOUT = 8.0
 
 
-def fetch(url: str, *, trusted: bool, most_bytes: int) -> bytes:
+def fetch(url: str, *, trusted: bool, max_bytes: int) -> bytes:
     """Returns the body at *url*. trusted: allow addresses in a private network.
 
     Raises PortalError for an invalid URL, and CaptureError if the address is not allowed, does not
-    respond, or sends more than *most_bytes*.
+    respond, or sends more than *max_bytes*.
     """
     data = bytearray()
     with _response(url, trusted=trusted) as response:
         for chunk in response.iter_raw():
             data += chunk
-            if len(data) > most_bytes:
-                raise CaptureError(f"the response is larger than {most_bytes >> 20} MB")
+            if len(data) > max_bytes:
+                raise CaptureError(f"the response is larger than {max_bytes >> 20} MB")
     return bytes(data)
 
 
-def fetch_picture(url: str, *, trusted: bool) -> bytes:
+def fetch_jpeg(url: str, *, trusted: bool) -> bytes:
     """Returns the JPEG at *url*, or the first frame of an MJPEG stream. Raises like
     :func:`fetch`.
     """
     end = time.monotonic() + _TIMEOUT
     size = 0
     with _response(url, trusted=trusted) as response:
-        splitter = JpegSplitter(_PICTURE_BYTES)
+        splitter = JpegSplitter(_MAX_JPEG_BYTES)
         for chunk in response.iter_raw():
-            for picture in splitter.feed(chunk):
-                return bytes(picture)
+            for jpeg in splitter.feed(chunk):
+                return bytes(jpeg)
             size += len(chunk)
-            if size > _PICTURE_BYTES or time.monotonic() > end:
+            if size > _MAX_JPEG_BYTES or time.monotonic() > end:
                 break
-        for picture in splitter.finish():
-            return bytes(picture)
+        for jpeg in splitter.finish():
+            return bytes(jpeg)
     kind = response.headers.get("content-type", "")[:60]
     raise CaptureError(f"the server responded, but not with a JPEG ({kind or 'no content type'})")
 

@@ -24,12 +24,12 @@ def first_frame(address: str) -> bytes:
     """Returns the first frame of *address*, 1280 pixels wide at most. Raises EdgeError."""
     reader = open_reader(parse_source(address), time.sleep)
     try:
-        picture = next(iter(reader), None)
-        if picture is None:
+        frame = next(iter(reader), None)
+        if frame is None:
             raise CaptureError("its video has no frame")
-        height, width, stride = picture.height, picture.width, row_bytes(picture.width)
+        height, width, stride = frame.height, frame.width, row_bytes(frame.width)
         slot = np.zeros(height * stride + SPARE_BYTES, np.uint8)
-        picture.write(slot, stride)
+        frame.write(slot, stride)
         rows = slot[: height * stride].reshape(height, stride)
         image = rows[:, : 3 * width].reshape(height, width, 3)
         if width > _WIDTH:

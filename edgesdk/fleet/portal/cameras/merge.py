@@ -25,67 +25,77 @@ StoredCamera = Mapping[str, Any]
 class ListMerge:
     """The changes of an import.
 
-    known: each stored camera that is still listed, with its new values and ``edited`` column.
+    matched: each stored camera that is still listed, with its new values and ``edited`` column.
     kept: the number of cameras in which an edit prevails over the list.
     """
 
     new: list[ListedCamera] = field(default_factory=list)
-    known: list[tuple[StoredCamera, ListedCamera, str]] = field(default_factory=list)
-    gone: list[StoredCamera] = field(default_factory=list)
+    matched: list[tuple[StoredCamera, ListedCamera, str]] = field(default_factory=list)
+    missing: list[StoredCamera] = field(default_factory=list)
     kept: int = 0
 
     def counts(self) -> dict[str, int]:
-        return {"new": len(self.new), "known": len(self.known), "gone": len(self.gone)}
+        return {"new": len(self.new), "known": len(self.matched), "gone": len(self.missing)}
 
 
 def merge(
-    stored: Sequence[StoredCamera], listed: Sequence[ListedCamera], *, overwrite: bool = False
+    stored: Sequence[StoredCamera], imported: Sequence[ListedCamera], *, overwrite: bool = False
 ) -> ListMerge:
     """Matches cameras as :func:`_matches` does. With *overwrite*, the list replaces all edits."""
-    matches, gone = _matches(stored, listed)
-    result = ListMerge(gone=gone)
-    for camera, row in zip(listed, matches, strict=True):
+    matches, missing = _matches(stored, imported)
+    result = ListMerge(missing=missing)
+    for camera, row in zip(imported, matches, strict=True):
         if row is None:
             result.new.append(camera)
             continue
         edited = [] if overwrite or not row["edited"] else _edits(row, camera)
-        kept = {column: row[column] for name in edited for column in EDITABLE[name]}
-        merged = replace(camera, **kept) if kept else camera
-        result.kept += bool(kept) and merged != camera
-        result.known.append((row, merged, " ".join(edited)))
+        edited_values = {column: row[column] for name in edited for column in EDITABLE[name]}
+        merged = replace(camera, **edited_values) if edited_values else camera
+        result.kept += bool(edited_values) and merged != camera
+        result.matched.append((row, merged, " ".join(edited)))
     return result
 
 
 def _matches(
-    stored: Sequence[StoredCamera], listed: Sequence[ListedCamera]
+    stored: Sequence[StoredCamera], imported: Sequence[ListedCamera]
 ) -> tuple[list[StoredCamera | None], list[StoredCamera]]:
     """Returns the stored camera for each listed one, and the stored ones that are left.
 
     Some ids are row numbers, which shift when a row is inserted. Edits, and with the tags access,
     must not move to another camera then. So an equal address with an equal name outranks the key.
     """
-    matches: list[StoredCamera | None] = [None] * len(listed)
-    left = {row["source_key"]: row for row in stored}
+    matches: list[StoredCamera | None] = [None] * len(imported)
+    unmatched = {row["source_key"]: row for row in stored}
 
     def match(find: Callable[[ListedCamera], StoredCamera | None]) -> None:
-        for index, camera in enumerate(listed):
-            if left and matches[index] is None and (row := find(camera)) is not None:
-                matches[index] = left.pop(row["source_key"], None)
+        for index, camera in enumerate(imported):
+            if unmatched and matches[index] is None and (row := find(camera)) is not None:
+                matches[index] = unmatched.pop(row["source_key"], None)
 
     def by_key(camera: ListedCamera) -> StoredCamera | None:
-        return left.get(camera.key)
+        return unmatched.get(camera.key)
 
     match(lambda c: row if (row := by_key(c)) is not None and row["uri"] == c.uri else None)
-    at = {row[name]: row for name in ("snapshot", "uri") for row in left.values() if row[name]}
-    match(lambda c: at[c.uri] if c.uri in at and _is_described_alike(at[c.uri], c) else None)
+    by_address = {
+        row[name]: row for name in ("snapshot", "uri") for row in unmatched.values() if row[name]
+    }
+    match(
+        lambda c: (
+            by_address[c.uri]
+            if c.uri in by_address and _is_described_alike(by_address[c.uri], c)
+            else None
+        )
+    )
     match(by_key)
-    match(lambda c: at.get(c.uri) or at.get(c.snapshot))
-    if left:  # the query of an address may be a timestamp, which is new in each download
-        counts = Counter(_without_query(camera.uri) for camera in listed)
+    match(lambda c: by_address.get(c.uri) or by_address.get(c.snapshot))
+    if unmatched:  # the query of an address may be a timestamp, which is new in each download
+        counts = Counter(_without_query(camera.uri) for camera in imported)
         counts.update(_without_query(row["uri"]) for row in stored)
-        at = {_without_query(row["uri"]): row for row in left.values()}
-        match(lambda c: at.get(path) if counts[path := _without_query(c.uri)] == 2 else None)
-    return matches, list(left.values())
+        by_address = {_without_query(row["uri"]): row for row in unmatched.values()}
+        match(
+            lambda c: by_address.get(path) if counts[path := _without_query(c.uri)] == 2 else None
+        )
+    return matches, list(unmatched.values())
 
 
 def _is_described_alike(row: StoredCamera, camera: ListedCamera) -> bool:

@@ -22,7 +22,7 @@ from edgesdk.support.redaction import split_url
 __all__ = ["find_cameras", "onvif_list", "unusable_devices"]
 
 _GROUP = ("239.255.255.250", 3702)
-_MOST = 2000
+_MAX_DEVICES = 2000
 _MAX_ADDRESSES = 4
 _ROUNDS = 3  # multicast is unreliable, especially over Wi-Fi
 # ONVIF Core requires tds:Device; devices of ONVIF 1.0 answer only to the other type.
@@ -55,11 +55,11 @@ def _discover(seconds: float) -> list[list[str]]:
         for _ in range(_ROUNDS):
             _probe(channel)
             for answer, sender in _answers(channel, seconds / _ROUNDS):
-                if (urls := _services(answer, sender)) and len(devices) < _MOST:
+                if (urls := _services(answer, sender)) and len(devices) < _MAX_DEVICES:
                     devices.setdefault(_identity(answer, sender), {})[sender] = urls
     # The lowest address, so that a device in several networks has the same key at every import.
-    found = {tuple(senders[min(senders)]) for senders in devices.values()}
-    return list(map(list, sorted(found)))
+    service_urls = {tuple(senders[min(senders)]) for senders in devices.values()}
+    return list(map(list, sorted(service_urls)))
 
 
 def _probe(channel: socket.socket) -> None:
@@ -79,14 +79,14 @@ def _probe(channel: socket.socket) -> None:
 
 def _answers(channel: socket.socket, seconds: float) -> Iterator[tuple[bytes, str]]:
     end = time.monotonic() + seconds
-    while (left := end - time.monotonic()) > 0:
-        channel.settimeout(left)
+    while (remaining_s := end - time.monotonic()) > 0:
+        channel.settimeout(remaining_s)
         with suppress(TimeoutError):
             answer, (sender, _) = channel.recvfrom(65535)
             yield answer, sender
 
 
-def _words(answer: bytes, name: str) -> list[str]:
+def _element_tokens(answer: bytes, name: str) -> list[str]:
     """Returns the words in the elements *name* of a probe's answer; none if it is malformed."""
     with suppress(ElementTree.ParseError):
         items = (item for item in read_xml(answer).iter() if item.tag.endswith(f"}}{name}"))
@@ -100,24 +100,26 @@ def _identity(answer: bytes, sender: str) -> tuple[str, frozenset[str]]:
     Its endpoint reference alone is not enough: some firmware has the same one in every unit.
     """
     hosts = {sender}
-    for url in _words(answer, "XAddrs"):
+    for url in _element_tokens(answer, "XAddrs"):
         with suppress(ValueError):
             hosts.add(urlsplit(url).hostname or sender)
-    return " ".join(_words(answer, "Address")), frozenset(hosts)
+    return " ".join(_element_tokens(answer, "Address")), frozenset(hosts)
 
 
 def _services(answer: bytes, sender: str) -> list[str]:
     """Returns a device's service URLs at the address that it responded from, plain HTTP first. Its
     advertised hosts may be unreachable, or point to a third party.
     """
-    found = []
-    for url in _words(answer, "XAddrs"):
+    ranked_urls = []
+    for url in _element_tokens(answer, "XAddrs"):
         with suppress(ValueError, KeyError):
             parts = urlsplit(url)
-            usual = {"http": 80, "https": 443}[parts.scheme]
+            default_port = {"http": 80, "https": 443}[parts.scheme]
             rank = parts.scheme, parts.hostname != sender
-            found.append((rank, f"{parts.scheme}://{sender}:{parts.port or usual}{parts.path}"))
-    return list(dict.fromkeys(url for _, url in sorted(found)))[:_MAX_ADDRESSES]
+            ranked_urls.append(
+                (rank, f"{parts.scheme}://{sender}:{parts.port or default_port}{parts.path}")
+            )
+    return list(dict.fromkeys(url for _, url in sorted(ranked_urls)))[:_MAX_ADDRESSES]
 
 
 def onvif_list(user: str, password: str, seconds: float = 3.0) -> bytes:
@@ -137,19 +139,19 @@ def onvif_list(user: str, password: str, seconds: float = 3.0) -> bytes:
         )
 
     with ThreadPoolExecutor(16) as pool:
-        found = [row for rows in pool.map(describe, devices) for row in rows]
-    if not any(one["url"] for one in found):
-        first = found[0]
+        camera_rows = [row for rows in pool.map(describe, devices) for row in rows]
+    if not any(row["url"] for row in camera_rows):
+        first = camera_rows[0]
         raise PortalError(f"no ONVIF camera here can be used; {first['key']}: {first['problem']}")
-    return json.dumps(found).encode()
+    return json.dumps(camera_rows).encode()
 
 
-def unusable_devices(listed: bytes) -> dict[str, str]:
+def unusable_devices(list_json: bytes) -> dict[str, str]:
     """Returns the name and the problem of each device in the result of :func:`onvif_list` that has
     no stream, by the label of its row."""
     return {
         f"row {number}": public_text(f"{row['name']}: {row['problem']}")[:300]
-        for number, row in enumerate(json.loads(listed), 1)
+        for number, row in enumerate(json.loads(list_json), 1)
         if "problem" in row
     }
 

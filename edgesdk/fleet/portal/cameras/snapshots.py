@@ -9,14 +9,14 @@ from concurrent.futures import ThreadPoolExecutor
 from urllib.parse import urlsplit
 
 from edgesdk.errors import CaptureError, EdgeError, PortalError
-from edgesdk.fleet.portal.cameras.fetch import fetch_picture, with_option
+from edgesdk.fleet.portal.cameras.fetch import fetch_jpeg, with_option
 from edgesdk.fleet.portal.cameras.store import Cameras
 from edgesdk.support.child import Child, ChildFailure, ChildTimeout
 
 __all__ = ["Snapshots"]
 
 _FRESH_S = 60.0
-_KEPT_BYTES = 64 << 20
+_CACHE_BYTES = 64 << 20
 _WORKERS = 6
 _VIDEO_S = 15.0
 _PERIOD_S = 1.0
@@ -30,12 +30,12 @@ class Snapshots:
 
     def __init__(self, cameras: Cameras) -> None:
         self._cameras = cameras
-        self._kept: OrderedDict[int, tuple[float, bytes]] = OrderedDict()
+        self._cache: OrderedDict[int, tuple[float, bytes]] = OrderedDict()
         self._lock = threading.Lock()
         self._hosts: dict[str, threading.Lock] = {}
         self._ended = threading.Event()
         self._videos = threading.Semaphore(2)
-        self._thread = threading.Thread(target=self._look_at_all, name="health", daemon=True)
+        self._thread = threading.Thread(target=self._check_all, name="health", daemon=True)
 
     def start(self) -> None:
         """Starts checking each camera once a day, and failed cameras more often."""
@@ -44,19 +44,19 @@ class Snapshots:
     def close(self) -> None:
         self._ended.set()
 
-    def picture(self, camera: int) -> bytes:
+    def jpeg(self, camera: int) -> bytes:
         """Returns a JPEG from *camera* that is at most a minute old. May block for seconds.
 
         Raises PortalError if the camera does not exist or may not be opened, and CaptureError if it
         delivers no frame.
         """
-        kept = self._recent(camera)
-        if kept:
-            return kept
-        found = self._cameras.addresses([camera]).get(camera)
-        if found is None:
+        cached = self._recent(camera)
+        if cached:
+            return cached
+        camera_addresses = self._cameras.addresses([camera]).get(camera)
+        if camera_addresses is None:
             raise PortalError(f"there is no camera {camera}", status=404)
-        uri, snapshot, trusted = found
+        uri, snapshot, trusted = camera_addresses
         address = snapshot or uri
         # A camera's web server handles one request at a time.
         with self._lock:
@@ -64,51 +64,51 @@ class Snapshots:
                 urlsplit(address).netloc.rpartition("@")[2], threading.Lock()
             )
         with host:
-            kept = self._recent(camera)
-            if kept:
-                return kept
+            cached = self._recent(camera)
+            if cached:
+                return cached
             try:
-                picture = self._fetch(address, trusted=trusted)
+                data = self._fetch(address, trusted=trusted)
             except EdgeError as error:
-                self._cameras.saw(camera, str(error))
+                self._cameras.record_check(camera, str(error))
                 raise
-        self._cameras.saw(camera)
+        self._cameras.record_check(camera)
         with self._lock:
-            self._kept[camera] = time.monotonic(), picture
-            while sum(len(data) for _, data in self._kept.values()) > _KEPT_BYTES:
-                self._kept.popitem(last=False)
-        return picture
+            self._cache[camera] = time.monotonic(), data
+            while sum(len(data) for _, data in self._cache.values()) > _CACHE_BYTES:
+                self._cache.popitem(last=False)
+        return data
 
     def _recent(self, camera: int) -> bytes:
         with self._lock:
-            at, picture = self._kept.get(camera, (0.0, b""))
-        return picture if time.monotonic() < at + _FRESH_S else b""
+            fetched_s, data = self._cache.get(camera, (0.0, b""))
+        return data if time.monotonic() < fetched_s + _FRESH_S else b""
 
     def _fetch(self, address: str, *, trusted: bool) -> bytes:
         if address.startswith(("http://", "https://")):
             try:
-                return fetch_picture(address, trusted=trusted)
+                return fetch_jpeg(address, trusted=trusted)
             except CaptureError as error:
                 if "not with a JPEG" not in str(error):
                     raise
         with self._videos:
             return _first_frame(address if trusted else with_option(address, "private=0"))
 
-    def _look_at_all(self) -> None:
+    def _check_all(self) -> None:
         with ThreadPoolExecutor(_WORKERS, thread_name_prefix="health") as pool:
             while not self._ended.is_set():
-                began = time.monotonic()
-                list(pool.map(self._look_at, self._cameras.due(_A_SECOND)))
-                self._ended.wait(max(0.0, began + _PERIOD_S - time.monotonic()))
+                start_s = time.monotonic()
+                list(pool.map(self._check_camera, self._cameras.due(_A_SECOND)))
+                self._ended.wait(max(0.0, start_s + _PERIOD_S - time.monotonic()))
 
-    def _look_at(self, camera: int) -> None:
+    def _check_camera(self, camera: int) -> None:
         if not self._ended.is_set():
             try:
-                self.picture(camera)
+                self.jpeg(camera)
             except EdgeError:
                 pass  # already recorded
             except Exception as error:
-                self._cameras.saw(camera, type(error).__name__)
+                self._cameras.record_check(camera, type(error).__name__)
 
 
 def _first_frame(address: str) -> bytes:

@@ -31,11 +31,11 @@ _COLUMNS = (
 )
 _DAY = 86400.0
 _STATES_S = 10.0
-_AGAIN = (3600.0, 4 * 3600.0, _DAY)  # back-off between checks of a failed camera
+_RECHECK_S = (3600.0, 4 * 3600.0, _DAY)  # back-off between checks of a failed camera
 
 
 _IDS = "(SELECT value FROM json_each(?))"
-_WORDS = "id IN (SELECT rowid FROM camera_text WHERE camera_text MATCH ?)"
+_TEXT_SEARCH_SQL = "id IN (SELECT rowid FROM camera_text WHERE camera_text MATCH ?)"
 
 
 class Cameras:
@@ -60,25 +60,26 @@ class Cameras:
 
     def hides_some_of(self, source: str) -> bool:
         """Returns whether a camera of the list *source* is hidden."""
-        return not self.has(self.of_source(source))
+        return not self.are_visible(self.of_source(source))
 
-    def has(self, cameras: Iterable[int]) -> bool:
+    def are_visible(self, cameras: Iterable[int]) -> bool:
         """Returns whether none of *cameras* is hidden. A deleted one is judged by its last tags."""
         if not self._tag:
             return True
-        wanted = set(cameras)
+        camera_ids = set(cameras)
         (visible,) = self._database.read.execute(
             "SELECT count(*) FROM (SELECT id, tags FROM camera UNION ALL "
             f"SELECT id, tags FROM deleted_camera) WHERE id IN {_IDS} "
             "AND instr(' ' || tags || ' ', ?)",
-            [json.dumps([*wanted]), f" {self._tag} "],
+            [json.dumps([*camera_ids]), f" {self._tag} "],
         ).fetchone()
-        return bool(visible == len(wanted))
+        return bool(visible == len(camera_ids))
 
     def store(
-        self, source: str, listed: CameraList, *, trusted: bool, overwrite: bool = False
+        self, source: str, camera_list: CameraList, *, trusted: bool, overwrite: bool = False
     ) -> dict[str, int]:
-        """Replaces the cameras of *source* with *listed*. Cameras that are missing become *gone*.
+        """Replaces the cameras of *source* with *camera_list*. Cameras that are missing become
+        *gone*.
 
         trusted: an admin imported them, so they may be in a private network.
         overwrite: replace manual edits too.
@@ -87,10 +88,10 @@ class Cameras:
         """
         names = _COLUMNS.split()
         with self._database.write() as rows:
-            plan = self.merged(source, listed, overwrite=overwrite)
+            plan = self.merged(source, camera_list, overwrite=overwrite)
             new = list(enumerate(plan.new, _last_id(rows) + 1))
             updates, moved, changed = [], [], 0
-            for row, camera, edited in plan.known:
+            for row, camera, edited in plan.matched:
                 values = _values(camera, source, trusted)
                 differs = values != tuple(row[name] for name in names)
                 if differs or edited != row["edited"]:
@@ -99,11 +100,11 @@ class Cameras:
                     moved.append((row["id"], camera))
                 changed += differs or has_moved
             # Keys are unique, and a renumbered list gives one camera's key to another.
-            keys = {camera.key for camera in listed.cameras}
-            freed = [row for row, camera, _ in plan.known if row["source_key"] != camera.key]
+            keys = {camera.key for camera in camera_list.cameras}
+            freed = [row for row, camera, _ in plan.matched if row["source_key"] != camera.key]
             rows.executemany(
                 "UPDATE camera SET source_key = source_key || ' #' || id WHERE id = ?",
-                ((row["id"],) for row in [*freed, *plan.gone] if row["source_key"] in keys),
+                ((row["id"],) for row in [*freed, *plan.missing] if row["source_key"] in keys),
             )
             assignments = ", ".join(f"{name} = ?" for name in [*names, "edited"])
             rows.executemany(f"UPDATE camera SET {assignments} WHERE id = ?", updates)
@@ -117,29 +118,29 @@ class Cameras:
             )
             rows.executemany(
                 f"UPDATE camera SET state = {_GONE} WHERE id = ?",
-                ((row["id"],) for row in plan.gone),
+                ((row["id"],) for row in plan.missing),
             )
             rows.executemany(
                 f"UPDATE camera SET state = {_NEW}, check_at = 0 WHERE id = ?",
-                ((row["id"],) for row, _, _ in plan.known if row["state"] == _GONE),
+                ((row["id"],) for row, _, _ in plan.matched if row["state"] == _GONE),
             )
             rows.execute("INSERT INTO camera_text (camera_text) VALUES ('rebuild')")
         self.refresh_points()
         return {
             "new": len(new),
             "changed": changed,
-            "unchanged": len(plan.known) - changed,
-            "gone": len(plan.gone),
+            "unchanged": len(plan.matched) - changed,
+            "gone": len(plan.missing),
         }
 
-    def merged(self, source: str, listed: CameraList, *, overwrite: bool = False) -> ListMerge:
-        """Returns what storing *listed* as *source* would change."""
+    def merged(self, source: str, camera_list: CameraList, *, overwrite: bool = False) -> ListMerge:
+        """Returns what storing *camera_list* as *source* would change."""
         stored = self._database.read.execute(
             "SELECT camera.*, uri, snapshot FROM camera JOIN address ON camera = id "
             "WHERE source = ?",
             [source],
         )
-        return merge(stored.fetchall(), listed.cameras, overwrite=overwrite)
+        return merge(stored.fetchall(), camera_list.cameras, overwrite=overwrite)
 
     def delete(self, cameras: Iterable[int]) -> int:
         """Deletes those of *cameras* that exist, with their addresses, and returns their number.
@@ -193,16 +194,16 @@ class Cameras:
         query = "SELECT 1 FROM camera WHERE source = ? AND trusted LIMIT 1"
         return self._database.read.execute(query, [source]).fetchone() is not None
 
-    def compare(self, source: str, listed: CameraList) -> dict[str, int]:
+    def compare(self, source: str, camera_list: CameraList) -> dict[str, int]:
         """Returns how many cameras an import would add, and how many would be gone."""
-        return self.merged(source, listed).counts()
+        return self.merged(source, camera_list).counts()
 
     def points(self) -> bytes:
         """Returns all cameras for the map, ordered by id: their number, then longitudes, latitudes
         (float32, NaN where unknown), ids (uint32) and states (uint8, see :data:`STATES`), each as
         one array, little endian."""
-        made_at, points = self._points.get(self._tag, (0.0, b""))
-        if not points or time.monotonic() > made_at + _STATES_S:
+        cached_at, points = self._points.get(self._tag, (0.0, b""))
+        if not points or time.monotonic() > cached_at + _STATES_S:
             where, values = _where({}, self._tag)
             query = f"SELECT lon, lat, id, state FROM camera {where} ORDER BY id"
             table = self._database.numbers(query, values)
@@ -222,7 +223,7 @@ class Cameras:
         where, values = _where(query, self._tag)
         # Fetch the ids as one string: 100,000 rows would take three times as long in Python.
         joined = f"SELECT group_concat(id) FROM camera {where}"
-        if where == f"WHERE {_WORDS}":  # the common case needs only the full-text index
+        if where == f"WHERE {_TEXT_SEARCH_SQL}":  # the common case needs only the full-text index
             joined = "SELECT group_concat(rowid) FROM camera_text WHERE camera_text MATCH ?"
         (text,) = self._database.read.execute(joined, values).fetchone()
         return np.sort(np.fromstring(text or "", "<u4", sep=",")).tobytes()
@@ -258,8 +259,8 @@ class Cameras:
         for text, count in tags:
             for tag in text.split():
                 counted[tag] = counted.get(tag, 0) + count
-        most = sorted(counted, key=lambda tag: -counted[tag])[:30]
-        return {"sources": {row[0]: row[1] for row in sources}, "tags": sorted(most)}
+        frequent_tags = sorted(counted, key=lambda tag: -counted[tag])[:30]
+        return {"sources": {row[0]: row[1] for row in sources}, "tags": sorted(frequent_tags)}
 
     def edit(self, camera: int, fields: Mapping[str, Any]) -> None:
         """Changes name, place, position or tags of a camera, and protects the changed fields from
@@ -298,27 +299,27 @@ class Cameras:
         return Reasons(addresses(), admin=admin, strict=strict)
 
     def _addresses(self, cameras: Sequence[int]) -> dict[int, tuple[str, str, bool]]:
-        found: dict[int, tuple[str, str, bool]] = {}
+        addresses: dict[int, tuple[str, str, bool]] = {}
         for first in range(0, len(cameras), 500):
-            some = cameras[first : first + 500]
+            batch = cameras[first : first + 500]
             rows = self._database.read.execute(
                 "SELECT camera, uri, snapshot, trusted FROM address JOIN camera ON id = camera "
-                f"WHERE camera IN ({', '.join('?' * len(some))})",
-                some,
+                f"WHERE camera IN ({', '.join('?' * len(batch))})",
+                batch,
             )
-            found.update({row[0]: (row[1], row[2], bool(row[3])) for row in rows})
-        return found
+            addresses.update({row[0]: (row[1], row[2], bool(row[3])) for row in rows})
+        return addresses
 
-    def due(self, most: int) -> list[int]:
+    def due(self, limit: int) -> list[int]:
         """Returns the cameras that are due for a health check, the most overdue first."""
         rows = self._database.read.execute(
             f"SELECT id FROM camera WHERE check_at < ? AND state != {_GONE} "
             "ORDER BY check_at LIMIT ?",
-            [time.time(), most],
+            [time.time(), limit],
         )
         return [row[0] for row in rows]
 
-    def saw(self, camera: int, cause: str = "") -> None:
+    def record_check(self, camera: int, cause: str = "") -> None:
         """Records a health check. *cause* is the error, or empty if a frame arrived."""
         now = time.time()
         with self._database.write() as rows:
@@ -328,7 +329,7 @@ class Cameras:
             if row is None:
                 return
             failures = row["failures"] + 1 if cause else 0
-            wait = _AGAIN[min(failures, len(_AGAIN)) - 1] if cause else _DAY
+            wait = _RECHECK_S[min(failures, len(_RECHECK_S)) - 1] if cause else _DAY
             state = _GONE if row["state"] == _GONE else _FAILED if cause else _OK
             rows.execute(
                 "UPDATE camera SET state = ?, cause = ?, failures = ?, check_at = ?, "
@@ -346,11 +347,11 @@ class Cameras:
 
 def _last_id(rows: sqlite3.Connection) -> int:
     """Returns the highest id that a camera has ever had, so that none is used twice."""
-    (found,) = rows.execute(
+    (last_id,) = rows.execute(
         "SELECT max(coalesce((SELECT max(id) FROM camera), 0), "
         "coalesce((SELECT value FROM setting WHERE name = 'last_camera'), 0))"
     ).fetchone()
-    return int(found)
+    return int(last_id)
 
 
 def _values(camera: ListedCamera, source: str, trusted: bool) -> tuple[Any, ...]:
@@ -362,14 +363,14 @@ def _where(query: Mapping[str, str], only: str) -> tuple[str, list[Any]]:
     terms: list[str] = []
     values: list[Any] = []
 
-    def add(term: str, *given: Any) -> None:
+    def add(term: str, *parameters: Any) -> None:
         terms.append(term)
-        values.extend(given)
+        values.extend(parameters)
 
-    words = re.findall(r"\w+", query.get("q", "")[:200])
-    if words:
-        text = " ".join(f'"{word}"*' for word in words)
-        add(_WORDS, text)
+    search_terms = re.findall(r"\w+", query.get("q", "")[:200])
+    if search_terms:
+        text = " ".join(f'"{term}"*' for term in search_terms)
+        add(_TEXT_SEARCH_SQL, text)
     if query.get("bbox"):
         west, south, east, north = _box(query["bbox"])
         add("lat BETWEEN ? AND ?", south, north)
@@ -384,8 +385,8 @@ def _where(query: Mapping[str, str], only: str) -> tuple[str, list[Any]]:
     for tag in filter(None, (query.get("tag"), only)):
         # avoids searching every camera's tags
         texts = "(SELECT DISTINCT tags FROM camera LIMIT -1)"
-        found = f"SELECT tags FROM {texts} WHERE instr(' ' || tags || ' ', ?)"
-        add(f"tags IN ({found})", f" {tag} ")
+        tags_sql = f"SELECT tags FROM {texts} WHERE instr(' ' || tags || ' ', ?)"
+        add(f"tags IN ({tags_sql})", f" {tag} ")
     if query.get("height"):
         add("height >= ?", _integer(query["height"], "height"))
     if query.get("after"):
@@ -415,7 +416,7 @@ def _integer(text: str, name: str) -> int:
 def _described(row: sqlite3.Row, uri: str, *, admin: bool) -> dict[str, Any]:
     """Describes a camera for its viewers. Only admins see more of its address than the host."""
     # A query can hold credentials under any name.
-    shown = redact_url(uri).partition("?")[0] if admin else public_origin(uri)
+    visible_address = redact_url(uri).partition("?")[0] if admin else public_origin(uri)
     names = ("id", "lat", "lon", "heading", "place", "country", "width", "height", "fps")
     return {
         **{name: row[name] for name in names},
@@ -426,6 +427,6 @@ def _described(row: sqlite3.Row, uri: str, *, admin: bool) -> dict[str, Any]:
         "state": STATES[row["state"]],
         "cause": camera_error(row["cause"], admin=admin),
         "seen_at": row["seen_at"],
-        "address": shown,
+        "address": visible_address,
         "edited": [name for name in EDITABLE if name in row["edited"].split()],
     }

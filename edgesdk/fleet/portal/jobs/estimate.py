@@ -47,7 +47,7 @@ class Need(msgspec.Struct, frozen=True):
 
 
 # Measured core-seconds per 640x480 frame.
-_KNOWN = {
+_MEASURED_COSTS = {
     "image_archival": 0.002,
     "motion_estimation": 0.015,
     "moving_objects_detection": 0.017,
@@ -59,7 +59,7 @@ _KNOWN = {
 
 def assumed(program: str) -> Need:
     """Returns the usage that is assumed until *program* has been measured on this machine."""
-    return Need(0.005, _KNOWN.get(program, 0.05), 0.03, 0.3)
+    return Need(0.005, _MEASURED_COSTS.get(program, 0.05), 0.03, 0.3)
 
 
 class JobEstimate(msgspec.Struct, frozen=True, kw_only=True):
@@ -86,7 +86,7 @@ class JobEstimate(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def estimate(
-    known: Need,
+    need: Need,
     *,
     measured: bool,
     cameras: int,
@@ -96,29 +96,29 @@ def estimate(
     memory: float,
     nodes: Mapping[str, float],
     machines: str,
-    rents: bool,
+    may_launch: bool,
     prices: str,
 ) -> JobEstimate:
-    """Estimates a job whose program has the usage *known*, which is *measured* or assumed.
+    """Estimates a job whose program has the usage *need*, which is *measured* or assumed.
 
     busy: the cores used by running local jobs.
     memory: this machine's memory in GB.
     nodes: the free cores of each cluster node.
     machines: the available instance types, as tables of a plan file.
-    rents: whether the portal may launch instances.
+    may_launch: whether the portal may launch instances.
     """
     share = 0.9  # the rest is the portal's
     free = max(0.0, cores() * share - busy)
-    wanted, wanted_memory = known.cpu(fps) * cameras, known.camera_memory * cameras
-    room = memory * share - known.base_memory
-    most = (free / cameras - known.camera_cpu) / known.frame_cpu if known.frame_cpu else 30.0
-    plan = _rented(f"{machines}\n{plan_text(known, cameras, fps)}")
+    required_cpu, required_memory = need.cpu(fps) * cameras, need.camera_memory * cameras
+    room = memory * share - need.base_memory
+    max_fps = (free / cameras - need.camera_cpu) / need.frame_cpu if need.frame_cpu else 30.0
+    plan = _cloud_plan(f"{machines}\n{plan_text(need, cameras, fps)}")
     place: Literal["here", "nodes", "rented", "nowhere"] = "nowhere"
-    if wanted <= free and wanted_memory <= room:
+    if required_cpu <= free and required_memory <= room:
         place = "here"
-    elif sum(int(max(0.0, cores) / known.cpu(fps)) for cores in nodes.values()) >= cameras:
+    elif sum(int(max(0.0, cores) / need.cpu(fps)) for cores in nodes.values()) >= cameras:
         place = "nodes"
-    elif rents and plan is not None:
+    elif may_launch and plan is not None:
         place = "rented"
     hours = seconds / 3600
     if place == "rented" and plan is not None:  # billed per started hour, plus one replacement
@@ -126,14 +126,14 @@ def estimate(
     return JobEstimate(
         measured=measured,
         place=place,
-        cores=round(wanted, 3),
+        cores=round(required_cpu, 3),
         free_cores=round(free, 3),
         node_cores=round(sum(max(0.0, cores) for cores in nodes.values()), 3),
-        memory=round(wanted_memory + known.base_memory, 3),
+        memory=round(required_memory + need.base_memory, 3),
         machines=None if plan is None else plan[0],
         usd_per_hour=None if plan is None else plan[1],
         usd=None if plan is None else round(plan[1] * hours, 4),
-        most_fps=round(max(0.0, min(30.0, most)), 3) if wanted_memory <= room else 0.0,
+        most_fps=round(max(0.0, min(30.0, max_fps)), 3) if required_memory <= room else 0.0,
         prices=prices,
     )
 
@@ -142,8 +142,8 @@ def listed_machines(prices: PriceList) -> str:
     """Returns the machine types of a price list as tables of a plan file."""
     machines = {
         name: {"price": f"ec2:{_REGION}/{name}"}
-        for name, found in prices.types["ec2"].items()
-        if _REGION in found.usd_per_hour and not found.accelerator
+        for name, machine_type in prices.types["ec2"].items()
+        if _REGION in machine_type.usd_per_hour and not machine_type.accelerator
     }
     return tomlkit.dumps({"machines": machines})
 
@@ -178,11 +178,11 @@ def plan_text(
     return tomlkit.dumps({"loads": {program: load}, "streams": {program: stream}})
 
 
-def _rented(text: str) -> tuple[dict[str, int], float] | None:
+def _cloud_plan(text: str) -> tuple[dict[str, int], float] | None:
     """Returns the instance counts and USD per hour for the plan file *text*; None if infeasible."""
-    given = read_plan_input(text, file="the portal's machine types", form="toml")
+    plan_input = read_plan_input(text, file="the portal's machine types", form="toml")
     try:
-        plan = solve(problem_of(given), clock=time.monotonic, seconds=_SOLVE_S)
+        plan = solve(problem_of(plan_input), clock=time.monotonic, seconds=_SOLVE_S)
     except PlanError:
         return None
     return dict(plan.instances()), plan.usd_per_hour

@@ -9,19 +9,19 @@ from typing import TYPE_CHECKING
 from edgesdk.errors import UsageError
 
 if TYPE_CHECKING:
-    from edgesdk.fleet.portal.jobs.on_launched_machines import Rental
+    from edgesdk.fleet.portal.jobs.on_launched_machines import LaunchSettings
 
 
-def read_rental(
+def read_launch_settings(
     machines: Path, budget: float | None, cloud: Mapping[str, str | None], provider: str
-) -> Rental:
+) -> LaunchSettings:
     """Reads the machine types, and validates the provider's options now, not when a job starts.
 
     *cloud* holds the options of ``edgesdk manage`` by flag. Raises EdgeError.
     """
     from edgesdk.fleet.control.budget import Budget
     from edgesdk.fleet.portal.jobs.estimate import assumed, plan_text
-    from edgesdk.fleet.portal.jobs.on_launched_machines import Rental
+    from edgesdk.fleet.portal.jobs.on_launched_machines import LaunchSettings
     from edgesdk.planner.plan_file import problem_of, read_plan_input
     from edgesdk.support.toml import read_text
 
@@ -29,14 +29,16 @@ def read_rental(
         raise UsageError(f"--provider {provider!r}: expected kubernetes, cloud or local")
     text = read_text(machines, most_mib=1, expected="a TOML file with [machines.NAME]")
     job = plan_text(assumed(""), 1, 1.0)
-    given = read_plan_input(f"{text}\n{job}", file=str(machines), form="toml")
-    if len(given.streams) > 1:
+    plan_input = read_plan_input(f"{text}\n{job}", file=str(machines), form="toml")
+    if len(plan_input.streams) > 1:
         raise UsageError(
             f"{machines}: remove [streams]; this file takes only [machines.NAME], and jobs add "
             "the streams"
         )
     if budget is None:
-        if provider != "kubernetes" or any(kind.microusd for kind in problem_of(given).machines):
+        if provider != "kubernetes" or any(
+            kind.microusd for kind in problem_of(plan_input).machines
+        ):
             raise UsageError("--machines: machines cost money: set a limit with --budget USD")
         budget = 0.0
     Budget(budget)  # validates the amount
@@ -44,8 +46,8 @@ def read_rental(
         _check_cloud(cloud)
     elif provider == "kubernetes":
         _check_kubernetes(cloud)
-    words = [word for pair in cloud.items() if pair[1] is not None for word in pair]
-    return Rental(text, ["--provider", provider, *map(str, words)], budget)
+    arguments = [argument for pair in cloud.items() if pair[1] is not None for argument in pair]
+    return LaunchSettings(text, ["--provider", provider, *map(str, arguments)], budget)
 
 
 def _check_cloud(options: Mapping[str, str | None]) -> None:

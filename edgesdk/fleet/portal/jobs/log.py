@@ -35,7 +35,11 @@ class LogEntry(NamedTuple):
 def last_output(process_log: str, records: Sequence[Mapping[str, Any]]) -> list[LogEntry]:
     """Returns what scripts printed after their streams ended, which only the log of the job's
     process has. A script does not know its camera, so its last frame is looked up in *records*."""
-    lines = [(int(at), text) for at, text in LAST_OUTPUT.findall(process_log) if len(at) < 18]
+    lines = [
+        (int(timestamp), text)
+        for timestamp, text in LAST_OUTPUT.findall(process_log)
+        if len(timestamp) < 18
+    ]
     # The time has passed through a float, so it may be off by a microsecond.
     cameras = {
         record["captured"]["utc_ns"] // 1000 + error: record["camera"]
@@ -43,8 +47,13 @@ def last_output(process_log: str, records: Sequence[Mapping[str, Any]]) -> list[
         for record in records
     }
     return [
-        LogEntry(datetime.fromtimestamp(at / 1e6, timezone.utc), cameras.get(at, ""), text, False)
-        for at, text in lines
+        LogEntry(
+            datetime.fromtimestamp(timestamp / 1e6, timezone.utc),
+            cameras.get(timestamp, ""),
+            text,
+            False,
+        )
+        for timestamp, text in lines
     ]
 
 
@@ -68,19 +77,19 @@ class JobLog:
                     self._read += len(line)
                     if b'"log"' in line or b'"failed"' in line:
                         with suppress(msgspec.DecodeError):
-                            self._entries.extend(self._of(msgspec.json.decode(line)))
+                            self._entries.extend(self._entries_of(msgspec.json.decode(line)))
             return list(self._entries)
 
-    def _of(self, record: Mapping[str, Any]) -> Iterator[LogEntry]:
-        at = datetime.fromtimestamp(record["captured"]["utc_ns"] / 1e9, timezone.utc)
+    def _entries_of(self, record: Mapping[str, Any]) -> Iterator[LogEntry]:
+        captured = datetime.fromtimestamp(record["captured"]["utc_ns"] / 1e9, timezone.utc)
         camera, reason = record["camera"], record.get("reason") or ""
         # A script that keeps failing must not push its earlier output out of the log.
         if record["state"] == "failed" and self._failures.get(camera) != reason:
             self._failures[camera] = reason
             text = _LINE_START.sub("\n", reason[-_ENTRY_CHARACTERS:])
-            yield LogEntry(at, camera, text, failed=True)
+            yield LogEntry(captured, camera, text, failed=True)
         for output in (record["outputs"] or {}).values():
             printed = output.get("stdout") if isinstance(output, dict) else None
             if isinstance(printed, dict) and printed.get("type") == "log":
                 text = str(printed.get("text"))[-_ENTRY_CHARACTERS:]
-                yield LogEntry(at, camera, text, failed=False)
+                yield LogEntry(captured, camera, text, failed=False)

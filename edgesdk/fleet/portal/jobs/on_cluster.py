@@ -38,7 +38,7 @@ _log = logging.getLogger("edgesdk.fleet.portal")
 _PREFIX = "job-"  # of a job's application name on the nodes
 _UNITS = 1_000_000
 _SHARE = 0.8  # of a node's CPU; the rest absorbs bursts from its own cameras
-_LOOK_S = 2.0
+_POLL_S = 2.0
 _LAST_S = 10.0
 _CLOSE_S = 3.0
 _ASK_S = {"assign": 30.0, "status": 3.0}  # models are loaded before an assignment is taken
@@ -79,11 +79,11 @@ class JobCluster:
 
     def room(self) -> dict[str, float]:
         """Returns how many cores each node has for further jobs."""
-        found = {name: _free(member) for name, member in self._nodes.members.items()}
+        free_cores = {name: _free(member) for name, member in self._nodes.members.items()}
         for job in list(self._jobs.values()):
             for node in job.nodes.values():
-                found[node] = found.get(node, 0.0) - job.need
-        return found
+                free_cores[node] = free_cores.get(node, 0.0) - job.need
+        return free_cores
 
     def check_program(self, address: str) -> None:
         """Raises ProgramError if the application at *address* cannot be uploaded."""
@@ -94,17 +94,17 @@ class JobCluster:
         self._fetched.append(job.name)
         self._wake.set()
 
-    def look(self) -> None:
+    def wake(self) -> None:
         """Wakes the thread that manages the jobs."""
         self._wake.set()
 
     def states(self, job: str) -> dict[str, str]:
         """Returns the state of the cameras of *job*, by their names there."""
         return {
-            one.camera.rpartition(".")[2]: one.camera_state
+            stream.camera.rpartition(".")[2]: stream.camera_state
             for member in self._nodes.members.values()
-            for one in member.streams
-            if one.app == job
+            for stream in member.streams
+            if stream.app == job
         }
 
     def _run(self) -> None:
@@ -115,30 +115,34 @@ class JobCluster:
                 _log.warning("%s", error)
             except Exception:
                 _log.exception("cannot manage the jobs on the cluster")
-            self._wake.wait(_LOOK_S)
+            self._wake.wait(_POLL_S)
             self._wake.clear()
 
     def _step(self, now: float) -> None:
         hosts = self._results.hosts()
         for job in list(self._jobs.values()):
-            job.look(now)
-        wanted = [job for job in self._jobs.values() if not job.over]
-        here = [s.app for member in self._nodes.members.values() for s in member.streams]
-        if not self._jobs and not any(app.startswith(_PREFIX) for app in here):
+            job.poll(now)
+        active_jobs = [job for job in self._jobs.values() if not job.expired_at]
+        running_apps = [s.app for member in self._nodes.members.values() for s in member.streams]
+        if not self._jobs and not any(app.startswith(_PREFIX) for app in running_apps):
             self._fleet, self._placed = None, ()  # others may manage the nodes
             return
-        if self._fleet is None or self._placed != (*hosts, *wanted):
-            self._place(wanted, now)
-            self._placed = (*hosts, *wanted)
+        if self._fleet is None or self._placed != (*hosts, *active_jobs):
+            self._place(active_jobs, now)
+            self._placed = (*hosts, *active_jobs)
         assert self._fleet is not None
         self._fleet.step(now)
         where = self._fleet.where()
-        for job in wanted:
-            job.nodes = {c: where[at] for c, at in job.streams() if at in where}
-        for job in [job for job in self._jobs.values() if job.over]:
+        for job in active_jobs:
+            job.nodes = {
+                c: where[stream_name] for c, stream_name in job.streams() if stream_name in where
+            }
+        for job in [job for job in self._jobs.values() if job.expired_at]:
             for host in hosts.values():
                 self._results.fetch(host, now + _LAST_S)
-            if now > job.over + _LOOK_S:  # frames that were in flight at the end have arrived too
+            if (
+                now > job.expired_at + _POLL_S
+            ):  # frames that were in flight at the end have arrived too
                 self._fetched.remove(job.name)
                 job.end()
                 del self._jobs[job.name]
@@ -149,12 +153,12 @@ class JobCluster:
         """
         members = self._nodes.members
         room = {name: _free(member) for name, member in members.items()}
-        held: dict[str, Counter[str]] = {name: Counter() for name in room}
+        placed: dict[str, Counter[str]] = {name: Counter() for name in room}
         for job in jobs:
             for _ in job.cameras if room else ():
                 node = max(room, key=room.__getitem__)
                 room[node] -= job.need
-                held[node][job.name] += 1
+                placed[node][job.name] += 1
         self._fleet = FleetController(
             Problem(
                 (Resource("cpu", "cores", _UNITS),),
@@ -181,11 +185,11 @@ class JobCluster:
             ],
             self._results,
             self._ask,
-            told=_log.info,
+            report=_log.info,
             programs=ProgramSender(self._ask, _log.warning),
             results=True,
         )
-        machines = tuple(Machine(name, name, streams) for name, streams in held.items())
+        machines = tuple(Machine(name, name, streams) for name, streams in placed.items())
         self._fleet.carry_out(Plan(machines, 0, 0, "feasible"), now)
 
     def _keep(self, records: Sequence[ResultRecord]) -> None:
@@ -213,7 +217,7 @@ class ClusterJob(JobProcess):
         self.cameras: Mapping[str, str] = {}
         self.nodes: Mapping[str, str] = {}
         """The node of each camera, by its name."""
-        self.over = 0.0
+        self.expired_at = 0.0
         """The monotonic time at which the job ended; 0 while it runs."""
         self._cluster = cluster
         self._seconds = self._until = 0.0
@@ -233,25 +237,27 @@ class ClusterJob(JobProcess):
         self._file = ResultFile(self.results)
         self._cluster.add(self)
 
-    def look(self, now: float) -> None:
+    def poll(self, now: float) -> None:
         """Starts the job's timer at the first result, and ends the job when it expires."""
         if not self._until and self.result_bytes():
             self._until = now + self._seconds
-        if self._until and now >= self._until and not self.over:
-            self.over = now
+        if self._until and now >= self._until and not self.expired_at:
+            self.expired_at = now
         self._states = self._cluster.states(self.name) or self._states
 
     def streams(self) -> list[tuple[str, str]]:
         """Returns each camera with its stream name in the fleet."""
         return [(camera, f"{self.name}/{self.name}.{camera}") for camera in self.cameras]
 
-    def keep(self, found: Sequence[ResultRecord]) -> None:
+    def keep(self, batch: Sequence[ResultRecord]) -> None:
         """Stores records in the same form as a local job's. Raises SinkError."""
         if self._file is None:
             raise SinkError(f"{self.name} no longer accepts results")
         own = [
-            msgspec.structs.replace(one, app=self.program, camera=one.camera.rpartition(".")[2])
-            for one in found
+            msgspec.structs.replace(
+                record, app=self.program, camera=record.camera.rpartition(".")[2]
+            )
+            for record in batch
         ]
         self._file.keep(own)
 
@@ -259,8 +265,8 @@ class ClusterJob(JobProcess):
         return self._file is not None
 
     def stop(self, *, force: bool = False) -> None:
-        self.over = self.over or time.monotonic()
-        self._cluster.look()
+        self.expired_at = self.expired_at or time.monotonic()
+        self._cluster.wake()
 
     def usage(self) -> Usage | None:
         return None  # usage on other machines does not predict local usage
@@ -268,9 +274,9 @@ class ClusterJob(JobProcess):
     def outcome(self) -> str | None:
         return "" if self._summary.exists() else None
 
-    def seen(self, *, running: bool) -> dict[str, dict[str, Any]]:
+    def camera_states(self, *, running: bool) -> dict[str, dict[str, Any]]:
         if running:
-            return self._seen()
+            return self._live_camera_states()
         with suppress(OSError, msgspec.DecodeError):
             return dict(msgspec.json.decode(self._summary.read_bytes()))
         return {}
@@ -283,10 +289,10 @@ class ClusterJob(JobProcess):
 
     def end(self) -> None:
         """Notes that all its results are here."""
-        self._summary.write_bytes(msgspec.json.encode(self._seen()))
+        self._summary.write_bytes(msgspec.json.encode(self._live_camera_states()))
         self.close()
 
-    def _seen(self) -> dict[str, dict[str, Any]]:
+    def _live_camera_states(self) -> dict[str, dict[str, Any]]:
         frames = self.frame_counter.frames()  # a node that is lost takes its own counts with it
         states = {camera: self._states.get(camera, "starting") for camera in self.cameras}
         return {
@@ -305,6 +311,6 @@ def _cores(member: MemberStatus) -> int:
 
 def _free(member: MemberStatus) -> float:
     """Returns the cores that a node has free for jobs, after its own cameras."""
-    own = sum(not one.app.startswith(_PREFIX) for one in member.streams)
+    own = sum(not stream.app.startswith(_PREFIX) for stream in member.streams)
     used = member.machine.cpu_seconds / max(1.0, member.seconds) if member.machine else 0.0
     return _SHARE * _cores(member) - used * own / max(1, len(member.streams))

@@ -21,13 +21,13 @@ from edgesdk.fleet.portal.jobs.process import JobProcess, Usage
 from edgesdk.fleet.portal.programs import Program
 from edgesdk.support.files import write_atomically
 
-__all__ = ["Rental", "RentedJob"]
+__all__ = ["LaunchSettings", "LaunchedJob"]
 
 _AGAIN_S = 20.0
 
 
 @dataclass(frozen=True)
-class Rental:
+class LaunchSettings:
     """The provider's settings for jobs.
 
     machines: the ``[machines.NAME]`` tables of a plan file.
@@ -40,36 +40,38 @@ class Rental:
     usd: float
 
 
-class RentedJob(JobProcess):
+class LaunchedJob(JobProcess):
     """Runs a job on its own machines.
 
-    rental: None if the portal no longer launches instances; started jobs continue.
+    launch_settings: None if the portal no longer launches instances; started jobs continue.
     need: the program's resource usage.
     usd: the job's budget.
     """
 
-    def __init__(self, folder: Path, rental: Rental | None, need: Need, usd: float) -> None:
+    def __init__(
+        self, folder: Path, launch_settings: LaunchSettings | None, need: Need, usd: float
+    ) -> None:
         super().__init__(folder)
-        self._rental, self._need, self._usd = rental, need, usd
+        self._launch_settings, self._need, self._usd = launch_settings, need, usd
         self._plan, self._options = folder / "plan.toml", folder / "manage.json"
-        self._began, self._ends = float("-inf"), False
+        self._started_s, self._ends = float("-inf"), False
 
     def write(self, program: Program, fps: float, cameras: Mapping[int, str]) -> None:
         """Writes the plan and the machines' certificate authority, once."""
-        if self._plan.exists() or self._rental is None:
+        if self._plan.exists() or self._launch_settings is None:
             return
         self._copy_script(program)
         authority = Authority.create(self.folder / "cluster", f"job-{self.folder.name}")
-        options = [*self._rental.options, "--cluster-dir", str(authority.folder)]
+        options = [*self._launch_settings.options, "--cluster-dir", str(authority.folder)]
         options += ["--bundle", str(authority.operator_bundle)]
         self._options.write_text(json.dumps(options))
-        named = {f"c{camera}": uri for camera, uri in cameras.items()}
-        streams = plan_text(self._need, len(named), fps, program.name, program.address, named)
-        text = f"{self._rental.machines}\n{streams}"
+        uris = {f"c{camera}": uri for camera, uri in cameras.items()}
+        streams = plan_text(self._need, len(uris), fps, program.name, program.address, uris)
+        text = f"{self._launch_settings.machines}\n{streams}"
         write_atomically(self._plan, text.encode(), mode=0o600)  # it has passwords
 
     def command(self, seconds: float) -> list[str]:
-        self._began, self._ends = time.monotonic(), seconds <= 0
+        self._started_s, self._ends = time.monotonic(), seconds <= 0
         return [
             *("manage", self._plan.name, "--apply", "--json", "--folder", str(self.folder)),
             *("--budget", f"{self._usd:.4f}", "--duration", f"{max(0.0, seconds):.1f}"),
@@ -90,7 +92,7 @@ class RentedJob(JobProcess):
         """Returns whether the manager is running, or has just failed and is waiting for a
         restart.
         """
-        early = time.monotonic() < self._began + _AGAIN_S
+        early = time.monotonic() < self._started_s + _AGAIN_S
         return super().running() or (early and bool(self.outcome()) and self.owes())
 
     def spent(self) -> float | None:
@@ -100,13 +102,17 @@ class RentedJob(JobProcess):
         return None  # usage on other machines does not predict local usage
 
     def outcome(self) -> str | None:
-        found = self._ended(ManageDocument)
-        return found if found is None or isinstance(found, str) else "" if found.released else None
+        result = self._ended(ManageDocument)
+        return (
+            result if result is None or isinstance(result, str) else "" if result.released else None
+        )
 
-    def seen(self, *, running: bool) -> Mapping[str, Mapping[str, Any]]:
+    def camera_states(self, *, running: bool) -> Mapping[str, Mapping[str, Any]]:
         state = "streaming" if running else "ended"
-        found = self.frame_counter.frames()
-        return {camera: {"state": state, "frames": frames} for camera, frames in found.items()}
+        frame_counts = self.frame_counter.frames()
+        return {
+            camera: {"state": state, "frames": frames} for camera, frames in frame_counts.items()
+        }
 
     def _account(self) -> Account:
         return Account(self.folder / "account.json", 0.0)

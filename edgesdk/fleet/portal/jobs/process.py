@@ -82,8 +82,8 @@ class JobProcess:
 
     def command(self, seconds: float) -> list[str]:
         """Returns the command of ``edgesdk`` that does the job for *seconds*."""
-        words = ["run", "--config", self._process.config.name, "--out", self.results.name]
-        return [*words, "--duration", f"{seconds:.1f}", "--json"]
+        arguments = ["run", "--config", self._process.config.name, "--out", self.results.name]
+        return [*arguments, "--duration", f"{seconds:.1f}", "--json"]
 
     def start(self, seconds: float) -> None:
         """Starts the process, which ends by itself after *seconds* of analysis."""
@@ -144,10 +144,10 @@ class JobProcess:
         """Returns the error of a failed run, an empty string on success, or None if it was
         killed.
         """
-        found = self._ended(RunSummary)
-        return "" if isinstance(found, RunSummary) else found
+        result = self._ended(RunSummary)
+        return "" if isinstance(result, RunSummary) else result
 
-    def seen(self, *, running: bool) -> Mapping[str, Mapping[str, Any]]:
+    def camera_states(self, *, running: bool) -> Mapping[str, Mapping[str, Any]]:
         """Returns the job's cameras: state, reason, and how their frames ended."""
         # Frames from before a restart are only in the file; overrun frames are not in it.
         counted = self.frame_counter.frames()
@@ -162,7 +162,7 @@ class JobProcess:
             except (httpx.HTTPError, msgspec.DecodeError):
                 return unseen
             return {
-                name: _one(
+                name: _camera_state(
                     now["camera"], next(iter(now["applications"].values()), None), counted.get(name)
                 )
                 for name, now in document["cameras"].items()
@@ -170,14 +170,14 @@ class JobProcess:
         summary = None if running else self._ended(RunSummary)
         if not isinstance(summary, RunSummary):
             return unseen
-        found = msgspec.to_builtins(summary)
+        summary_fields = msgspec.to_builtins(summary)
         # A job runs one application.
-        results: dict[str, Any] = next(iter(found["applications"].values()), {"cameras": {}})[
-            "cameras"
-        ]
+        results: dict[str, Any] = next(
+            iter(summary_fields["applications"].values()), {"cameras": {}}
+        )["cameras"]
         return {
-            name: _one(now, results.get(name), counted.get(name))
-            for name, now in found["cameras"].items()
+            name: _camera_state(now, results.get(name), counted.get(name))
+            for name, now in summary_fields["cameras"].items()
         }
 
     def _ended(self, kind: type[T]) -> T | str | None:
@@ -200,12 +200,12 @@ class JobProcess:
         """Returns the URL of the running node's web UI; empty if there is none."""
         return self._process.url or ""
 
-    def last_words(self, most: int = _LOG_END) -> str:
+    def log_tail(self, max_bytes: int = _LOG_END) -> str:
         """Returns the end of the log, which may contain camera addresses."""
-        return self._process.log_end(most)
+        return self._process.log_end(max_bytes)
 
 
-def _one(
+def _camera_state(
     camera: Mapping[str, Any],
     results: Mapping[str, Any] | None,
     counted: Mapping[str, int] | None,

@@ -25,11 +25,11 @@ __all__ = [
     "Names",
     "course",
     "failures",
+    "image_bytes",
+    "images_of",
+    "images_zip",
     "newest",
     "numbers_of",
-    "picture_bytes",
-    "pictures_of",
-    "pictures_zip",
     "recent",
     "results_csv",
     "results_jsonl",
@@ -39,7 +39,7 @@ Names = Mapping[str, Mapping[str, Any]]
 """Each camera's ``id``, ``name``, ``lat`` and ``lon``, by its name in the records."""
 
 _TAIL = 1 << 20
-_MOST_COLUMNS = 1000
+_MAX_COLUMNS = 1000
 _PIECE = 256 << 10
 
 
@@ -78,8 +78,10 @@ class FrameCounter:
                     break
                 self._read += len(line)
                 with suppress(msgspec.DecodeError):
-                    one = _END.decode(line)
-                    self._counts.setdefault(one.camera, Counter())[one.state] += 1
+                    ending_record = _END.decode(line)
+                    self._counts.setdefault(ending_record.camera, Counter())[
+                        ending_record.state
+                    ] += 1
         return {camera: dict(counts) for camera, counts in self._counts.items()}
 
 
@@ -102,29 +104,31 @@ def recent(file: Path) -> list[dict[str, Any]]:
     return [record for record in newest(file) if record["outputs"]]
 
 
-def failures(some: Sequence[Mapping[str, Any]]) -> dict[str, str]:
+def failures(job_records: Sequence[Mapping[str, Any]]) -> dict[str, str]:
     """Returns the error for each camera whose last frame failed in the program."""
-    last = {record["camera"]: record for record in some if record["state"] != "dropped"}
-    failed = {camera: one for camera, one in last.items() if one["state"] == "failed"}
-    return {camera: str(one["reason"]) for camera, one in failed.items()}
+    last = {record["camera"]: record for record in job_records if record["state"] != "dropped"}
+    failed = {camera: record for camera, record in last.items() if record["state"] == "failed"}
+    return {camera: str(record["reason"]) for camera, record in failed.items()}
 
 
-def course(some: Sequence[Mapping[str, Any]]) -> dict[str, Any] | None:
+def course(job_records: Sequence[Mapping[str, Any]]) -> dict[str, Any] | None:
     """Returns the time series of the first numeric output: ``name``, ``seconds`` and ``values``,
     which are the means of up to 60 equal intervals.
     """
-    name = next((key for record in some for key, value in _figures(record).items()), None)
+    name = next((key for record in job_records for key, value in _figures(record).items()), None)
     points = [
-        (r["captured"]["utc_ns"] / 1e9, _figures(r)[name]) for r in some if name in _figures(r)
+        (r["captured"]["utc_ns"] / 1e9, _figures(r)[name])
+        for r in job_records
+        if name in _figures(r)
     ]
     if name is None or len(points) < 2:
         return None
-    begin, end = min(at for at, _ in points), max(at for at, _ in points)
+    begin, end = min(time_s for time_s, _ in points), max(time_s for time_s, _ in points)
     parts = max(1, min(60, len(points) // 2))
     sums = [[0.0, 0] for _ in range(parts)]
-    for at, value in points:
-        one = sums[min(parts - 1, int((at - begin) / (end - begin or 1) * parts))]
-        one[0], one[1] = one[0] + value, one[1] + 1
+    for time_s, value in points:
+        bucket = sums[min(parts - 1, int((time_s - begin) / (end - begin or 1) * parts))]
+        bucket[0], bucket[1] = bucket[0] + value, bucket[1] + 1
     values = [round(total / count, 4) for total, count in sums if count]
     return {"name": name, "seconds": end - begin, "values": values}
 
@@ -142,20 +146,22 @@ def results_jsonl(
     file: Path, names: Names, reasons: Callable[[str], str] = str, *, stored_paths: bool = False
 ) -> Iterator[bytes]:
     """Yields the records with their camera's display name and id, and with each image's path in
-    :func:`pictures_zip` as its ``file``, unless *stored_paths* is set. *reasons* filters the reason
+    :func:`images_zip` as its ``file``, unless *stored_paths* is set. *reasons* filters the reason
     of each, which may name the camera's address."""
     encode = msgspec.json.Encoder().encode_lines
-    some = []
+    batch = []
     for record in _filtered(file, reasons):
-        known = names.get(record["camera"], {})
-        for name, picture in () if stored_paths else _pictures(record["outputs"]):
-            if picture.get("file"):
-                picture["file"] = _archive_path(record, name, names)
-        some.append({**record, "camera": known.get("name"), "camera_id": known.get("id")})
-        if len(some) == 200:
-            yield encode(some)
-            some.clear()
-    yield encode(some)
+        camera_facts = names.get(record["camera"], {})
+        for name, image in () if stored_paths else _find_images(record["outputs"]):
+            if image.get("file"):
+                image["file"] = _archive_path(record, name, names)
+        batch.append(
+            {**record, "camera": camera_facts.get("name"), "camera_id": camera_facts.get("id")}
+        )
+        if len(batch) == 200:
+            yield encode(batch)
+            batch.clear()
+    yield encode(batch)
 
 
 def results_csv(file: Path, names: Names, reasons: Callable[[str], str] = str) -> Iterator[bytes]:
@@ -165,16 +171,16 @@ def results_csv(file: Path, names: Names, reasons: Callable[[str], str] = str) -
     columns: dict[str, None] = {}
     for record in records(file):
         columns.update(dict.fromkeys(_numbers(record["outputs"])))
-        if len(columns) > _MOST_COLUMNS:  # a script may give each value a name of its own
-            columns = dict.fromkeys(itertools.islice(columns, _MOST_COLUMNS))
+        if len(columns) > _MAX_COLUMNS:  # a script may give each value a name of its own
+            columns = dict.fromkeys(itertools.islice(columns, _MAX_COLUMNS))
             break
 
     def rows() -> Iterator[list[Any]]:
         for record in _filtered(file, reasons):
-            known = names.get(record["camera"], {})
+            camera_facts = names.get(record["camera"], {})
             values = _numbers(record["outputs"])
             yield [
-                *(known.get(key) for key in ("id", "name", "lat", "lon")),
+                *(camera_facts.get(key) for key in ("id", "name", "lat", "lon")),
                 _time(record).isoformat(timespec="milliseconds"),
                 *(record["state"], record["reason"]),
                 *(values.get(column) for column in columns),
@@ -184,23 +190,23 @@ def results_csv(file: Path, names: Names, reasons: Callable[[str], str] = str) -
     yield from csv_chunks([*known_columns, *columns], rows())
 
 
-def pictures_zip(file: Path, names: Names, *, stored_paths: bool = False) -> Iterator[bytes]:
+def images_zip(file: Path, names: Names, *, stored_paths: bool = False) -> Iterator[bytes]:
     """Streams a ZIP archive of all images, named ``CAMERA/TIME-OUTPUT.jpg``. With *stored_paths*,
     each is also under the path that its stored record has as ``file``."""
     out = _Pieces()
     with zipfile.ZipFile(out, "w", zipfile.ZIP_STORED) as archive:
         for record in records(file):
-            at = _time(record)
-            for name, picture in _pictures(record["outputs"]):
-                data = picture_bytes(file, picture)
+            captured = _time(record)
+            for name, image in _find_images(record["outputs"]):
+                data = image_bytes(file, image)
                 if data is None:
                     continue
                 paths = [_archive_path(record, name, names)]
-                if stored_paths and _stays_inside(stored := str(picture.get("file") or "")):
+                if stored_paths and _stays_inside(stored := str(image.get("file") or "")):
                     paths.append(stored)
                 for path in paths:
                     if path not in archive.NameToInfo:
-                        archive.writestr(zipfile.ZipInfo(path, at.timetuple()[:6]), data)
+                        archive.writestr(zipfile.ZipInfo(path, captured.timetuple()[:6]), data)
                 if out.size > _PIECE:
                     yield out.take()
     yield out.take()
@@ -213,17 +219,18 @@ def _stays_inside(path: str) -> bool:
 
 def _archive_path(record: Mapping[str, Any], name: str, names: Names) -> str:
     """Returns ``CAMERA/TIME-NAME.jpg`` for the image *name* of *record*."""
-    known = names.get(record["camera"], {})
+    camera_facts = names.get(record["camera"], {})
     clock = _time(record).strftime("%Y%m%dT%H%M%S.%f")[:-3]
-    return f"{_file_name(str(known.get('name')))}_{known.get('id')}/{clock}-{_file_name(name)}.jpg"
+    folder = f"{_file_name(str(camera_facts.get('name')))}_{camera_facts.get('id')}"
+    return f"{folder}/{clock}-{_file_name(name)}.jpg"
 
 
-def picture_bytes(results: Path, picture: Mapping[str, Any]) -> bytes | None:
+def image_bytes(results: Path, image: Mapping[str, Any]) -> bytes | None:
     """Returns the JPEG that a record in *results* references or embeds; None if it is missing."""
-    name = picture.get("file")
+    name = image.get("file")
     try:
         if name is None:
-            return base64.b64decode(str(picture.get("jpeg") or "")) or None
+            return base64.b64decode(str(image.get("jpeg") or "")) or None
         path = (results.parent / str(name)).resolve()
         if not path.is_relative_to(results.with_suffix(".pictures").resolve()):
             return None  # a script controls the path, and nearby files contain passwords
@@ -232,14 +239,14 @@ def picture_bytes(results: Path, picture: Mapping[str, Any]) -> bytes | None:
         return None
 
 
-def _pictures(value: Any, name: str = "") -> Iterator[tuple[str, dict[str, Any]]]:
+def _find_images(value: Any, name: str = "") -> Iterator[tuple[str, dict[str, Any]]]:
     """Yields the name and value of each image in a record's outputs."""
     if isinstance(value, dict):
         if value.get("type") == "picture":
             yield name or "picture", value
         else:
             for key, inner in value.items():
-                yield from _pictures(inner, key)
+                yield from _find_images(inner, key)
 
 
 def _numbers(outputs: Any, name: str = "") -> dict[str, Any]:
@@ -250,13 +257,13 @@ def _numbers(outputs: Any, name: str = "") -> dict[str, Any]:
         return {}
     if isinstance(outputs.get("items"), list):
         return {name: len(outputs["items"])}
-    found: dict[str, Any] = {}
+    values: dict[str, Any] = {}
     for key, value in outputs.items():
         if key != "type":
             # The default name of a single output, "output", adds no information.
             inner = key if name in ("", "output") else f"{name}.{key}"
-            found.update(_numbers(value, inner))
-    return found
+            values.update(_numbers(value, inner))
+    return values
 
 
 def numbers_of(record: Mapping[str, Any]) -> dict[str, Any]:
@@ -264,9 +271,9 @@ def numbers_of(record: Mapping[str, Any]) -> dict[str, Any]:
     return _numbers(record["outputs"])
 
 
-def pictures_of(record: Mapping[str, Any]) -> dict[str, Mapping[str, Any]]:
+def images_of(record: Mapping[str, Any]) -> dict[str, Mapping[str, Any]]:
     """Returns the images of one record by name."""
-    return dict(_pictures(record["outputs"]))
+    return dict(_find_images(record["outputs"]))
 
 
 def _file_name(text: str) -> str:
@@ -281,7 +288,7 @@ class _Pieces(io.RawIOBase):
     """A write buffer that is drained in pieces. It is not seekable, so zipfile streams."""
 
     def __init__(self) -> None:
-        self._held: list[bytes] = []
+        self._pieces: list[bytes] = []
         self.size = 0
 
     def writable(self) -> bool:
@@ -289,12 +296,12 @@ class _Pieces(io.RawIOBase):
 
     def write(self, data: Any) -> int:
         piece = bytes(data)
-        self._held.append(piece)
+        self._pieces.append(piece)
         self.size += len(piece)
         return len(piece)
 
     def take(self) -> bytes:
-        taken = b"".join(self._held)
-        self._held.clear()
+        data = b"".join(self._pieces)
+        self._pieces.clear()
         self.size = 0
-        return taken
+        return data

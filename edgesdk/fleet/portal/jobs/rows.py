@@ -6,12 +6,12 @@ import json
 import sqlite3
 from typing import Any
 
-__all__ = ["ACTIVE", "KEPT_S", "described"]
+__all__ = ["ACTIVE", "RETENTION_S", "described"]
 
 ACTIVE = ("starting", "running", "stopping")
 """States of a job whose process should be running or is stopping."""
 
-KEPT_S = 30 * 86400.0
+RETENTION_S = 30 * 86400.0
 """The retention of results, and the period of spending limits."""
 
 
@@ -35,5 +35,5 @@ def described(row: sqlite3.Row) -> dict[str, Any]:
         "trial": bool(row["trial"]),
         "on_nodes": bool(row["on_nodes"]),
         "cameras": len(json.loads(row["cameras"])),
-        "kept_until": row["ended"] and row["ended"] + KEPT_S,
+        "kept_until": row["ended"] and row["ended"] + RETENTION_S,
     }

@@ -26,10 +26,10 @@ from edgesdk.fleet.portal.cameras.store import Cameras
 from edgesdk.fleet.portal.database import Database
 from edgesdk.fleet.portal.jobs.estimate import JobEstimate, Need, assumed, estimate, listed_machines
 from edgesdk.fleet.portal.jobs.on_cluster import ClusterJob, JobCluster
-from edgesdk.fleet.portal.jobs.on_launched_machines import Rental, RentedJob
+from edgesdk.fleet.portal.jobs.on_launched_machines import LaunchedJob, LaunchSettings
 from edgesdk.fleet.portal.jobs.process import JobProcess, Usage
 from edgesdk.fleet.portal.jobs.results import failures, newest
-from edgesdk.fleet.portal.jobs.rows import ACTIVE, KEPT_S, described
+from edgesdk.fleet.portal.jobs.rows import ACTIVE, RETENTION_S, described
 from edgesdk.fleet.portal.programs import Programs
 from edgesdk.inference.host import memory_bytes
 from edgesdk.planner.prices import builtin_prices
@@ -40,7 +40,7 @@ __all__ = ["ACTIVE", "Jobs", "NewJob", "described"]
 _log = logging.getLogger("edgesdk.fleet.portal")
 
 TRIAL_S = 20.0
-_LOOK_S = 0.5
+_POLL_S = 0.5
 _STARTS = 5
 _MEASURE_S = 6.0
 _FORCE_S = 15.0
@@ -66,7 +66,7 @@ class Jobs:
     """Starts, supervises and stops jobs, each in its own directory under *folder*. Thread-safe.
 
     A job runs locally if it fits, otherwise on the nodes of *cluster*, and otherwise on instances
-    launched through *rental*.
+    launched through *launch_settings*.
     """
 
     def __init__(
@@ -76,24 +76,26 @@ class Jobs:
         programs: Programs,
         folder: Path,
         cluster: JobCluster | None = None,
-        rental: Rental | None = None,
+        launch_settings: LaunchSettings | None = None,
     ) -> None:
         self._database = database
         self._cameras = cameras
         self._programs = programs
         self._folder = folder
         self._cluster = cluster
-        self._rental = rental
+        self._launch_settings = launch_settings
         prices = builtin_prices()
-        self._machines = listed_machines(prices) if rental is None else rental.machines
-        self._prices = f"{prices.source}, {prices.date}" if rental is None else ""
+        self._machines = (
+            listed_machines(prices) if launch_settings is None else launch_settings.machines
+        )
+        self._prices = f"{prices.source}, {prices.date}" if launch_settings is None else ""
         self._processes: dict[int, JobProcess] = {}
         self._measured: dict[int, tuple[float, float, Usage | None]] = {}
         self._lock = threading.Lock()
         self._adding = threading.Lock()
         self._ended = threading.Event()
         self._wake = threading.Event()
-        self._thread = threading.Thread(target=self._look_after, name="jobs", daemon=True)
+        self._thread = threading.Thread(target=self._supervise, name="jobs", daemon=True)
 
     def start(self) -> None:
         self._thread.start()
@@ -116,67 +118,68 @@ class Jobs:
         if self._cluster is not None:
             self._cluster.close()
 
-    def estimate(self, wanted: NewJob) -> JobEstimate:
+    def estimate(self, new_job: NewJob) -> JobEstimate:
         """Estimates a job's usage and cost. Raises PortalError for an invalid job."""
-        self._check(wanted)
+        self._check(new_job)
         busy = sum(self._busy(row) for row in self._active())
-        need = self._need(wanted.program)
+        need = self._need(new_job.program)
         return estimate(
-            need or assumed(wanted.program),
+            need or assumed(new_job.program),
             measured=need is not None,
-            cameras=1 if wanted.trial else len(wanted.cameras),
-            fps=wanted.fps,
-            seconds=TRIAL_S if wanted.trial else wanted.seconds,
+            cameras=1 if new_job.trial else len(new_job.cameras),
+            fps=new_job.fps,
+            seconds=TRIAL_S if new_job.trial else new_job.seconds,
             busy=busy,
             memory=memory_bytes() / 1e9,
-            nodes={} if self._cluster is None or wanted.trial else self._cluster.room(),
+            nodes={} if self._cluster is None or new_job.trial else self._cluster.room(),
             machines=self._machines,
-            rents=self._rental is not None and not wanted.trial,
+            may_launch=self._launch_settings is not None and not new_job.trial,
             prices=self._prices,
         )
 
-    def add(self, wanted: NewJob, user: User) -> int:
+    def add(self, new_job: NewJob, user: User) -> int:
         """Starts a job and returns its id. Raises PortalError if it exceeds a limit or fits
         nowhere.
         """
         with self._adding:  # so that concurrent requests cannot exceed the limits together
-            return self._add(wanted, user, self.estimate(wanted))
+            return self._add(new_job, user, self.estimate(new_job))
 
-    def _add(self, wanted: NewJob, user: User, found: JobEstimate) -> int:
-        cameras = sorted(set(wanted.cameras[:1] if wanted.trial else wanted.cameras))
+    def _add(self, new_job: NewJob, user: User, estimate: JobEstimate) -> int:
+        cameras = sorted(set(new_job.cameras[:1] if new_job.trial else new_job.cameras))
         active = sum(
             len(json.loads(row["cameras"])) for row in self._active() if row["user"] == user.id
         )
-        if len(cameras) + active > user.most_cameras and not user.may("admin"):
+        if len(cameras) + active > user.most_cameras and not user.has_role("admin"):
             raise PortalError(
                 f"{len(cameras)} cameras requested and {active} running: this account may use "
                 f"{user.most_cameras} at once",
                 status=403,
             )
-        price = found.usd or 0.0
+        price = estimate.usd or 0.0
         if user.most_usd is not None and price > (
-            left := user.most_usd - self._cost("user = ?", user.id)
+            remaining_usd := user.most_usd - self._cost("user = ?", user.id)
         ):
             raise PortalError(
                 f"this job counts as ${price:.2f}, its cost on cloud instances: "
-                f"${max(0.0, left):.2f} are left for this account",
+                f"${max(0.0, remaining_usd):.2f} are left for this account",
                 status=403,
             )
-        if found.place == "rented" and self._rental is not None:
-            left = self._rental.usd - self._cost("rented_usd IS NOT NULL")
-            if price > left:
+        if estimate.place == "rented" and self._launch_settings is not None:
+            remaining_usd = self._launch_settings.usd - self._cost("rented_usd IS NOT NULL")
+            if price > remaining_usd:
                 raise PortalError(
-                    f"this job needs cloud instances for ${price:.2f}: ${max(0.0, left):.2f} are "
+                    f"this job needs cloud instances for ${price:.2f}: "
+                    f"${max(0.0, remaining_usd):.2f} are "
                     "left of the portal's 30-day budget",
                     status=409,
                 )
-        if found.place == "nowhere" and not wanted.trial:
+        if estimate.place == "nowhere" and not new_job.trial:
             nodes = (
-                "" if self._cluster is None else f", {found.node_cores:g} on the cluster's nodes"
+                "" if self._cluster is None else f", {estimate.node_cores:g} on the cluster's nodes"
             )
             raise PortalError(
-                f"there is not enough capacity: the job needs {found.cores:g} cores, and "
-                f"{found.free_cores:g} are free on this machine{nodes}. Choose fewer cameras or "
+                f"there is not enough capacity: the job needs {estimate.cores:g} cores, and "
+                f"{estimate.free_cores:g} are free on this machine{nodes}. Choose fewer cameras or "
                 "a lower frame rate",
                 status=409,
             )
@@ -189,11 +192,11 @@ class Jobs:
                 "on_nodes, usd_per_hour, rented_usd) "
                 "VALUES (?, ?, ?, ?, ?, ?, 'starting', ?, ?, ?, ?)",
                 [
-                    *(user.id, wanted.program, wanted.fps),
-                    *(TRIAL_S if wanted.trial else wanted.seconds, json.dumps(cameras)),
-                    *(wanted.trial, time.time()),
-                    *(found.place == "nodes", found.usd_per_hour or 0.0),
-                    price if found.place == "rented" else None,
+                    *(user.id, new_job.program, new_job.fps),
+                    *(TRIAL_S if new_job.trial else new_job.seconds, json.dumps(cameras)),
+                    *(new_job.trial, time.time()),
+                    *(estimate.place == "nodes", estimate.usd_per_hour or 0.0),
+                    price if estimate.place == "rented" else None,
                 ],
             )
         self._wake.set()
@@ -223,12 +226,12 @@ class Jobs:
         query = (
             "SELECT job.*, name AS owner FROM job LEFT JOIN user ON user.id = user WHERE job.id = ?"
         )
-        found: sqlite3.Row | None = self._database.read.execute(query, [job]).fetchone()
-        if found is None:
+        job_row: sqlite3.Row | None = self._database.read.execute(query, [job]).fetchone()
+        if job_row is None:
             raise PortalError(f"there is no job {job}", status=404)
-        return found
+        return job_row
 
-    def listed(self, cameras: Cameras, *, admin: bool = False) -> list[dict[str, Any]]:
+    def describe_all(self, cameras: Cameras, *, admin: bool = False) -> list[dict[str, Any]]:
         """Describes the latest 200 jobs, except those on cameras that *cameras* hides.
 
         admin: include the details of camera errors.
@@ -240,7 +243,7 @@ class Jobs:
         return [
             {**described(row), "reason": cameras.reasons(ids, admin=admin)(row["reason"])}
             for row in rows.fetchall()
-            if cameras.has(ids := json.loads(row["cameras"]))
+            if cameras.are_visible(ids := json.loads(row["cameras"]))
         ]
 
     def process(self, job: int) -> JobProcess:
@@ -251,31 +254,33 @@ class Jobs:
                 need = self._need(row["program"]) or assumed(row["program"])
                 self._processes[job] = JobProcess(folder)
                 if row["rented_usd"] is not None:
-                    self._processes[job] = RentedJob(folder, self._rental, need, row["rented_usd"])
+                    self._processes[job] = LaunchedJob(
+                        folder, self._launch_settings, need, row["rented_usd"]
+                    )
                 elif row["on_nodes"] and self._cluster is not None:
                     self._processes[job] = ClusterJob(folder, self._cluster, need.cpu(row["fps"]))
             return self._processes[job]
 
-    def _cost(self, which: str, *values: object) -> float:
-        """Returns the past and committed cost of the last 30 days' jobs that match the SQL *which*.
-        Jobs that used no instances count at cloud prices.
+    def _cost(self, condition: str, *values: object) -> float:
+        """Returns the past and committed cost of the last 30 days' jobs that match the SQL
+        *condition*. Jobs that used no instances count at cloud prices.
         """
-        (found,) = self._database.read.execute(
+        (total,) = self._database.read.execute(
             "SELECT total(coalesce(rented_usd, "
             "usd_per_hour * min(seconds, coalesce(ended - created, seconds)) / 3600)) "
-            f"FROM job WHERE {which} AND created > ?",
-            [*values, time.time() - KEPT_S],
+            f"FROM job WHERE {condition} AND created > ?",
+            [*values, time.time() - RETENTION_S],
         ).fetchone()
-        return float(found)
+        return float(total)
 
-    def _check(self, wanted: NewJob) -> None:
-        self._programs.named(wanted.program)
-        if not wanted.cameras:
+    def _check(self, new_job: NewJob) -> None:
+        self._programs.find(new_job.program)
+        if not new_job.cameras:
             raise PortalError("choose a camera first")
-        if not 0.001 <= wanted.fps <= 30:
-            raise PortalError(f"{wanted.fps:g} frames per second: expected 0.001 to 30")
-        if not 1 <= wanted.seconds <= 366 * 86400:
-            raise PortalError(f"a job of {wanted.seconds:g} s: expected 1 s to a year")
+        if not 0.001 <= new_job.fps <= 30:
+            raise PortalError(f"{new_job.fps:g} frames per second: expected 0.001 to 30")
+        if not 1 <= new_job.seconds <= 366 * 86400:
+            raise PortalError(f"a job of {new_job.seconds:g} s: expected 1 s to a year")
 
     def _active(self) -> Sequence[sqlite3.Row]:
         query = f"SELECT * FROM job WHERE state IN {ACTIVE}"
@@ -293,7 +298,7 @@ class Jobs:
         ).fetchone()
         return None if row is None else Need(*tuple(row)[2:])
 
-    def _look_after(self) -> None:
+    def _supervise(self) -> None:
         forgotten = 0.0
         if self._cluster is not None:
             for row in self._active():
@@ -305,7 +310,7 @@ class Jobs:
             if time.monotonic() > forgotten:
                 forgotten = time.monotonic() + 3600
                 self._forget()
-            self._wake.wait(_LOOK_S)
+            self._wake.wait(_POLL_S)
             self._wake.clear()
 
     def _see_to(self, row: sqlite3.Row) -> None:
@@ -327,21 +332,21 @@ class Jobs:
                 if process.result_bytes():  # the duration counts from the first result
                     self._set(job, state="running", started=now)
                 elif row["rented_usd"] is not None and now > row["created"] + _VAIN_S:
-                    words = (
+                    message = (
                         "no camera delivered a frame: check that the job's machines can reach "
                         "the cameras"
                     )
-                    self._set(job, state="stopping", ended=now, reason=words)
+                    self._set(job, state="stopping", ended=now, reason=message)
             elif _is_full(self._folder):
-                words = "the disk is nearly full: download the results and free some space"
-                self._set(job, state="stopping", ended=now, reason=words)
+                message = "the disk is nearly full: download the results and free some space"
+                self._set(job, state="stopping", ended=now, reason=message)
             else:
                 self._measure(row, process)
             return
         if process.owes():
-            if why := process.outcome():
+            if failure := process.outcome():
                 _log.warning(
-                    "the instances of job %s are still running and billed: %s", job, redact(why)
+                    "the instances of job %s are still running and billed: %s", job, redact(failure)
                 )
             self._begin(row, process, now)
             return
@@ -364,28 +369,31 @@ class Jobs:
             self._begin(row, process, now)
 
     def _begin(self, row: sqlite3.Row, process: JobProcess, now: float) -> None:
-        left = row["seconds"] - (now - row["started"] if row["started"] else 0)
+        remaining_s = row["seconds"] - (now - row["started"] if row["started"] else 0)
         if row["state"] == "stopping":
-            left = 0.0
-        found = self._cameras.addresses(json.loads(row["cameras"]))
-        if not found and not process.owes():
+            remaining_s = 0.0
+        addresses = self._cameras.addresses(json.loads(row["cameras"]))
+        if not addresses and not process.owes():
             self._end(row["id"], "failed", "its cameras are gone")
             return
         if row["on_nodes"] and self._cluster is None:
-            words = (
+            message = (
                 "the job runs on a cluster: start the portal with --bundle to collect its results"
             )
-            self._end(row["id"], "failed", words)
+            self._end(row["id"], "failed", message)
             return
-        cameras = {camera: _at_rate(*about, row["fps"]) for camera, about in found.items()}
-        process.write(self._programs.named(row["program"]), row["fps"], cameras)
+        cameras = {
+            camera: _at_rate(*address_info, row["fps"])
+            for camera, address_info in addresses.items()
+        }
+        process.write(self._programs.find(row["program"]), row["fps"], cameras)
         self._set(row["id"], starts=row["starts"] + 1)
-        process.start(left)
+        process.start(remaining_s)
 
     def _measure(self, row: sqlite3.Row, process: JobProcess) -> None:
         """Measures a program's resource usage from a job that has been running for a while."""
         now = time.monotonic()
-        due, begun, before = self._measured.get(row["id"], (0.0, now, None))
+        due, start_s, before = self._measured.get(row["id"], (0.0, now, None))
         if now < due:
             return
         used = process.usage()
@@ -395,10 +403,10 @@ class Jobs:
             # Restart the measurement: an exited capture worker would distort the totals.
             self._measured[row["id"]] = now + _MEASURE_S, now, used
             return
-        self._measured[row["id"]] = now + _MEASURE_S, begun, before
-        past, cameras = max(now - begun, 1e-3), len(json.loads(row["cameras"]))
+        self._measured[row["id"]] = now + _MEASURE_S, start_s, before
+        elapsed_s, cameras = max(now - start_s, 1e-3), len(json.loads(row["cameras"]))
         frame = (used.cpu - before.cpu) / max(1, used.frames - before.frames)
-        camera = (used.readers_cpu - before.readers_cpu) / past / cameras
+        camera = (used.readers_cpu - before.readers_cpu) / elapsed_s / cameras
         memory = used.readers_memory / cameras
         self._database.read.execute(
             "INSERT INTO need VALUES (?, ?, ?, ?, ?, ?) ON CONFLICT (program) DO UPDATE SET "
@@ -410,15 +418,15 @@ class Jobs:
 
     def _end(self, job: int, state: str, reason: str = "") -> None:
         self._measured.pop(job, None)
-        words, spent = without_addresses(reason)[:1000], self.process(job).spent()
-        self._set(job, state=state, reason=words, ended=time.time(), rented_usd=spent)
+        message, spent = without_addresses(reason)[:1000], self.process(job).spent()
+        self._set(job, state=state, reason=message, ended=time.time(), rented_usd=spent)
         self._forget()  # it may have been deleted while it ran
 
     def _set(self, job: int, **fields: object) -> None:
         names = ", ".join(f"{name} = ?" for name in fields)
         # A concurrent stop request must not be overwritten.
-        kept = "" if "ended" in fields else " AND state != 'stopping'"
-        query = f"UPDATE job SET {names} WHERE id = ?{kept}"
+        condition = "" if "ended" in fields else " AND state != 'stopping'"
+        query = f"UPDATE job SET {names} WHERE id = ?{condition}"
         self._database.read.execute(query, [*fields.values(), job])
 
     def _forget(self) -> None:
@@ -426,7 +434,7 @@ class Jobs:
         rows = self._database.read.execute(
             f"SELECT id, hidden, ended FROM job WHERE (hidden OR ended < ?) "
             f"AND state NOT IN {(*ACTIVE, 'deleted')}",
-            [time.time() - KEPT_S],
+            [time.time() - RETENTION_S],
         ).fetchall()
         for job, hidden, ended in rows:
             shutil.rmtree(self._folder / str(job), ignore_errors=True)
@@ -440,8 +448,8 @@ def _judged(last: Sequence[Mapping[str, Any]]) -> tuple[str, str]:
     if any(record["outputs"] for record in last):
         return "done", ""
     late = "no frame was processed in time: choose fewer cameras or a lower frame rate"
-    why = next(iter(failures(last).values()), late)
-    return "failed", why if last else "no camera delivered a frame"
+    reason = next(iter(failures(last).values()), late)
+    return "failed", reason if last else "no camera delivered a frame"
 
 
 def _at_rate(uri: str, snapshot: str, trusted: bool, fps: float) -> str:

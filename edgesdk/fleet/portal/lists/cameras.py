@@ -12,7 +12,7 @@ from edgesdk.fleet.portal.cameras.addresses import address_error, public_name, p
 from edgesdk.fleet.portal.lists import values
 from edgesdk.fleet.portal.lists.columns import ColumnChoice
 from edgesdk.fleet.portal.lists.listed import CameraList, ListedCamera
-from edgesdk.fleet.portal.lists.names import plain
+from edgesdk.fleet.portal.lists.names import normalised_name
 from edgesdk.fleet.portal.lists.table import ListRow
 from edgesdk.support.redaction import redact
 
@@ -44,7 +44,7 @@ class RowConverter:
         self._swap = swap
         self._into, self._choice, self._local, self._base = into, choice, local, base
         self._columns = choice.columns
-        self._seen: dict[str, tuple[str, str]] = {}  # the address and row of each key
+        self._first_use: dict[str, tuple[str, str]] = {}  # the address and row of each key
         self._warnings: list[str] = []
 
     def add(self, row: ListRow) -> None:
@@ -96,25 +96,28 @@ class RowConverter:
         )
 
     def _key(self, key: str, uri: str, row: ListRow) -> str:
-        if key in self._seen and self._seen[key][0] != uri:
+        if key in self._first_use and self._first_use[key][0] != uri:
             # Ids may restart in each region, and the views of a site share its id.
             if not row.view:
                 self._warnings.append(
-                    f"its id {public_text(key)[:80]!r} is in {self._seen[key][1]} already, so it "
+                    f"its id {public_text(key)[:80]!r} is in {self._first_use[key][1]} already, "
+                    "so it "
                     "is identified by its address"
                 )
             key = f"{key} {uri}"
-        if key in self._seen:
-            raise _Invalid(f"{public_text(key)[:80]!r} is in {self._seen[key][1]} already")
-        self._seen[key] = uri, row.label
+        if key in self._first_use:
+            raise _Invalid(f"{public_text(key)[:80]!r} is in {self._first_use[key][1]} already")
+        self._first_use[key] = uri, row.label
         return key
 
     def _addresses(self, cells: Mapping[str, str], row: Mapping[str, str]) -> tuple[str, str]:
         """Returns the address and the snapshot address, if that is another. Either suffices."""
-        given = [cells.get(name, "") for name in ("uri", "snapshot")]
-        given = [text for text in given if not values.is_blank(text)] or [_cam2_address(row)]
+        address_cells = [cells.get(name, "") for name in ("uri", "snapshot")]
+        address_cells = [text for text in address_cells if not values.is_blank(text)] or [
+            _cam2_address(row)
+        ]
         errors = {}
-        for text in given:
+        for text in address_cells:
             address = self._resolved(values.address_of(text) or text)
             errors[address] = self._address_error(address)
         usable = [address for address, error in errors.items() if not error]
@@ -146,17 +149,20 @@ class RowConverter:
         if self._choice.projected:
             return "has projected coordinates"
         names = ["lon", "lat"] if self._swap else ["lat", "lon"]
-        given = [name for name in names if not values.is_blank(cells.get(name, ""))]
-        if len(given) == 2:
-            lat, lon = values.degrees(cells[given[0]], "NS"), values.degrees(cells[given[1]], "EW")
+        filled = [name for name in names if not values.is_blank(cells.get(name, ""))]
+        if len(filled) == 2:
+            lat, lon = (
+                values.degrees(cells[filled[0]], "NS"),
+                values.degrees(cells[filled[1]], "EW"),
+            )
         elif point := self._point(cells.get("position", "")):
             lat, lon = reversed(point) if self._swap else point
-            given = ["position", "position"]
-        elif given:
+            filled = ["position", "position"]
+        elif filled:
             return "has no position: it has only a latitude or a longitude"
         else:
             return "has no position"
-        for name, value, limit in ((given[0], lat, 90), (given[1], lon, 180)):
+        for name, value, limit in ((filled[0], lat, 90), (filled[1], lon, 180)):
             if not abs(value) <= limit:
                 hint = "; is it the longitude?" if abs(value) <= 180 else ""
                 return f"has no position: {self._unexpected(cells, name, -limit, limit)}{hint}"
@@ -176,8 +182,10 @@ class RowConverter:
         if not text or values.is_blank(text):
             return None
         if name in ("width", "height"):
-            both = _RESOLUTION.fullmatch(text[:40])
-            value = values.whole_number(both[1 if name == "width" else 2] if both else text)
+            resolution = _RESOLUTION.fullmatch(text[:40])
+            value = values.whole_number(
+                resolution[1 if name == "width" else 2] if resolution else text
+            )
         else:
             value = values.number(text)
         low, high = _RANGES[name]
@@ -194,8 +202,8 @@ class RowConverter:
         return text[:_MAX_TEXT]
 
     def _unexpected(self, cells: Mapping[str, str], name: str, low: int, high: int) -> str:
-        shown = public_text(cells[name][:_MAX_ADDRESS])[:40]
-        return f"{self._columns[name]} is {shown!r}: expected a number from {low} to {high}"
+        excerpt = public_text(cells[name][:_MAX_ADDRESS])[:40]
+        return f"{self._columns[name]} is {excerpt!r}: expected a number from {low} to {high}"
 
 
 def _is_relative(address: str) -> bool:
@@ -204,7 +212,7 @@ def _is_relative(address: str) -> bool:
 
 def _cam2_address(row: Mapping[str, str]) -> str:
     """Builds a URL from the three address columns of the CAM2 database."""
-    fields = {plain(name): value for name, value in row.items()}
+    fields = {normalised_name(name): value for name, value in row.items()}
     host, path = fields.get("ip"), fields.get("imagepath") or fields.get("videopath")
     if not host or not path:
         return ""

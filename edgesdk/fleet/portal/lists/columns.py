@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 
 from edgesdk.errors import PortalError
 from edgesdk.fleet.portal.lists import values
-from edgesdk.fleet.portal.lists.names import COLUMNS, leaf, plain, rank, words
+from edgesdk.fleet.portal.lists.names import COLUMNS, leaf, normalised_name, rank, tokenise
 
 Samples = Mapping[str, Sequence[str]]
 """The first cells of each column that are not blank."""
@@ -43,38 +43,38 @@ class ColumnChoice:
     cross_street: str = ""
 
 
-def choose_columns(samples: Samples, given: Mapping[str, str | None]) -> ColumnChoice:
-    """Chooses a column for each field that is not *given*; None there leaves the field empty.
+def choose_columns(samples: Samples, overrides: Mapping[str, str | None]) -> ColumnChoice:
+    """Chooses a column for each field that is not *overrides*; None there leaves the field empty.
 
     Raises PortalError if a given column does not exist.
     """
-    fixed = {name: _existing(column, samples) for name, column in given.items() if column}
-    unused = {name for name, column in given.items() if column is None}
+    fixed = {name: _existing(column, samples) for name, column in overrides.items() if column}
+    unused = {name for name, column in overrides.items() if column is None}
     choice = ColumnChoice()
-    found = _addresses(samples, [] if "uri" in fixed else choice.notes)
-    if "uri" in fixed and found.get("snapshot") in (None, fixed["uri"]):
-        found.pop("snapshot", None)
+    column_of = _addresses(samples, [] if "uri" in fixed else choice.notes)
+    if "uri" in fixed and column_of.get("snapshot") in (None, fixed["uri"]):
+        column_of.pop("snapshot", None)
     if "position" not in fixed:
-        found |= _coordinates(samples, [] if "lat" in fixed else choice.notes)
+        column_of |= _coordinates(samples, [] if "lat" in fixed else choice.notes)
     if position := _position(samples):
-        found["position"] = position
-    if "lat" in found and position and _share(samples[found["lat"]], _is_projected) > 0.5:
-        del found["lat"], found["lon"]
-    taken = {*found.values(), *fixed.values()}
-    free = {column: cells for column, cells in samples.items() if column not in taken}
+        column_of["position"] = position
+    if "lat" in column_of and position and _share(samples[column_of["lat"]], _is_projected) > 0.5:
+        del column_of["lat"], column_of["lon"]
+    used_columns = {*column_of.values(), *fixed.values()}
+    free = {column: cells for column, cells in samples.items() if column not in used_columns}
     for name in COLUMNS.keys() - {"uri", "snapshot", "lat", "lon", "position", "name", "key"}:
         ranked = _ranked(name, free)
         if name == "place":  # a region's number is not its name
             ranked = [column for column in ranked if _share(free[column], str.isdecimal) < 1]
         if ranked:
-            found[name] = ranked[0]
-    found |= {"name": _name(free, found), "key": _key(samples)}
-    chosen = found | fixed
+            column_of[name] = ranked[0]
+    column_of |= {"name": _name(free, column_of), "key": _key(samples)}
+    chosen = column_of | fixed
     choice.columns = {name: chosen[name] for name in COLUMNS if chosen.get(name)}
     for name in unused:
         choice.columns.pop(name, None)
-    if plain(choice.columns.get("name", "")) in ("mainroad", "mainstreet"):
-        choice.cross_street = next((c for c in samples if plain(c) in _CROSS_STREET), "")
+    if normalised_name(choice.columns.get("name", "")) in ("mainroad", "mainstreet"):
+        choice.cross_street = next((c for c in samples if normalised_name(c) in _CROSS_STREET), "")
     _inspect_positions(choice, samples)
     _inspect_addresses(choice, samples)
     return choice
@@ -95,7 +95,9 @@ def _share(cells: Sequence[str], test: Callable[[str], object]) -> float:
 
 def _ranked(name: str, samples: Samples) -> list[str]:
     """Returns the columns whose names suit the field *name*: the best first, empty ones last."""
-    ranks = {column: found for column in samples if (found := rank(name, column)) is not None}
+    ranks = {
+        column: column_rank for column in samples if (column_rank := rank(name, column)) is not None
+    }
     return sorted(ranks, key=lambda column: (not samples[column], ranks[column]))
 
 
@@ -103,12 +105,12 @@ def _addresses(samples: Samples, notes: list[str]) -> dict[str, str]:
     """Chooses ``uri`` and ``snapshot``: a video and an image, or the best address of either."""
     by_kind: dict[str, list[tuple[tuple[float, ...], str]]] = {}
     for column, cells in samples.items():
-        addresses = [found for cell in cells if (found := values.address_of(cell))]
-        name, order = plain(column), rank("uri", column)
+        addresses = [address for cell in cells if (address := values.address_of(cell))]
+        name, order = normalised_name(column), rank("uri", column)
         if not addresses or (len(addresses) < len(cells) / 2 and order is None):
             continue
         merit = (
-            not _SECONDARY_NAME.search(" ".join(words(column))),
+            not _SECONDARY_NAME.search(" ".join(tokenise(column))),
             len(set(addresses)) > len(addresses) / 2,  # else a logo or the publisher's site
             round(math.log2(len(addresses))),
             bool(_IMAGE_NAME.search(name) or _VIDEO_NAME.search(name)),
@@ -116,17 +118,24 @@ def _addresses(samples: Samples, notes: list[str]) -> dict[str, str]:
             _share(addresses[:50], values.address_kind),
         )
         by_kind.setdefault(_kind(column, addresses), []).append((merit, column))
-    best = {kind: max(found, key=lambda one: one[0])[1] for kind, found in by_kind.items()}
+    best = {
+        kind: max(candidates, key=lambda candidate: candidate[0])[1]
+        for kind, candidates in by_kind.items()
+    }
     video, image = best.get("video"), best.get("image")
     others = [column for kind in ("", "image") for _, column in by_kind.get(kind, [])]
-    general = next((column for column in others if plain(column) in ("uri", "url")), None)
-    snapshot = next((column for column in others if "snapshot" in plain(column)), None)
+    general = next((column for column in others if normalised_name(column) in ("uri", "url")), None)
+    snapshot = next((column for column in others if "snapshot" in normalised_name(column)), None)
     if general and snapshot and not video:
         video, image = general, snapshot  # whatever the addresses in "url" look like
     if image and not video:  # a list's first rows may all lack their video
         empty = (column for column, cells in samples.items() if not cells)
         video = next(
-            (c for c in _ranked("uri", dict.fromkeys(empty, ())) if _VIDEO_NAME.search(plain(c))),
+            (
+                c
+                for c in _ranked("uri", dict.fromkeys(empty, ()))
+                if _VIDEO_NAME.search(normalised_name(c))
+            ),
             None,
         )
     if video and not image and general:
@@ -156,10 +165,15 @@ def _rivals(chosen: str, candidates: Sequence[tuple[tuple[float, ...], str]]) ->
 def _inspect_addresses(choice: ColumnChoice, samples: Samples) -> None:
     """Notes addresses that probably do not lead to live images."""
     column = choice.columns.get("uri", "")
-    addresses = [found for cell in samples.get(column, ()) if (found := values.address_of(cell))]
+    addresses = [
+        address for cell in samples.get(column, ()) if (address := values.address_of(cell))
+    ]
     if addresses and _kind(column, addresses) == "page":
         choice.notes.append(f"The column {column!r} seems to link to web pages, not to cameras.")
-    elif _share(addresses, lambda one: re.match(r"http[^?]*\.(?:mp4|webm)(?:$|\?)", one)) > 0.5:
+    elif (
+        _share(addresses, lambda address: re.match(r"http[^?]*\.(?:mp4|webm)(?:$|\?)", address))
+        > 0.5
+    ):
         choice.notes.append(
             f"The column {column!r} seems to link to video files, not to live streams. If the "
             "list has images, assign their column as the address."
@@ -169,14 +183,16 @@ def _inspect_addresses(choice: ColumnChoice, samples: Samples) -> None:
 def _kind(column: str, addresses: Sequence[str]) -> str:
     """Returns what most of a column's addresses lead to, as :func:`values.address_kind` does."""
     kinds = Counter(map(values.address_kind, addresses))
-    kind, name = kinds.most_common(1)[0][0], plain(column)
-    if values.DECORATION.search(" ".join(words(leaf(column)))):
+    kind, name = kinds.most_common(1)[0][0], normalised_name(column)
+    if values.DECORATION.search(" ".join(tokenise(leaf(column)))):
         return "page"
     if kind == "image" and kinds["video"] and not _IMAGE_NAME.search(name):
         return "video"  # it has the video of those cameras that offer one
     if kind or kinds["video"] or kinds["image"]:
         return kind or ("video" if kinds["video"] else "image")
-    if _PAGE_NAME.search(plain(leaf(column))) or "view url" in " ".join(words(leaf(column))):
+    if _PAGE_NAME.search(normalised_name(leaf(column))) or "view url" in " ".join(
+        tokenise(leaf(column))
+    ):
         return "page"
     return "video" if _VIDEO_NAME.search(name) else "image" if _IMAGE_NAME.search(name) else ""
 
@@ -191,25 +207,29 @@ def _is_projected(cell: str) -> bool:
 
 def _coordinates(samples: Samples, notes: list[str]) -> dict[str, str]:
     """Chooses ``lat`` and ``lon``, preferring degrees to projected coordinates."""
-    found = {}
+    chosen = {}
     for name in ("lat", "lon"):
         ranked = _ranked(name, samples)
         # A name such as "Lat/Long" suits both, and is the column of a position.
         ranked = [c for c in ranked if None in (rank("lat", c), rank("lon", c))]
         usable = [column for column in ranked if _share(samples[column], _is_degrees) >= 0.5]
         usable.sort(key=lambda column: -round(math.log2(len(samples[column]))))
-        exact = [c for c in ranked if plain(leaf(c)) in COLUMNS[name].split()]
+        exact = [c for c in ranked if normalised_name(leaf(c)) in COLUMNS[name].split()]
         projected = [column for column in ranked if _share(samples[column], _is_projected) > 0.5]
         if candidates := usable or projected or exact:
-            found[name] = candidates[0]
-    if len(found) < 2:
+            chosen[name] = candidates[0]
+    if len(chosen) < 2:
         return {}
-    lats, lons = samples[found["lat"]], samples[found["lon"]]
-    beyond = _share(lats, lambda cell: 90 < abs(values.degrees(cell)) <= 180)
-    if len(lats) > 1 and beyond > 0.5 and all(abs(values.degrees(cell)) <= 90 for cell in lons):
-        notes.append(f"The column {found['lat']!r} holds longitudes, so the two were swapped.")
-        return {"lat": found["lon"], "lon": found["lat"]}
-    return found
+    lats, lons = samples[chosen["lat"]], samples[chosen["lon"]]
+    out_of_range = _share(lats, lambda cell: 90 < abs(values.degrees(cell)) <= 180)
+    if (
+        len(lats) > 1
+        and out_of_range > 0.5
+        and all(abs(values.degrees(cell)) <= 90 for cell in lons)
+    ):
+        notes.append(f"The column {chosen['lat']!r} holds longitudes, so the two were swapped.")
+        return {"lat": chosen["lon"], "lon": chosen["lat"]}
+    return chosen
 
 
 def _position(samples: Samples) -> str:
@@ -221,9 +241,9 @@ def _position(samples: Samples) -> str:
 
     merits = {}
     for column, cells in samples.items():
-        points = [found for cell in cells[:50] if (found := point(cell))]
+        points = [coordinates for cell in cells[:50] if (coordinates := point(cell))]
         if points and len(points) >= len(cells[:50]) / 2:
-            in_degrees = all(abs(one) <= 180 for one in points[0])
+            in_degrees = all(abs(coordinate) <= 180 for coordinate in points[0])
             is_named = rank("position", column) is not None
             if in_degrees or is_named or values.geometry(cells[0]):
                 merits[column] = in_degrees, is_named
@@ -236,10 +256,10 @@ def _inspect_positions(choice: ColumnChoice, samples: Samples) -> None:
     if "position" in columns:
         column = columns["position"]
         cells = [cell for cell in samples[column] if not values.geometry(cell)]
-        pairs = [found for cell in cells if (found := values.pair(cell))]
-        firsts, seconds = (any(90 < abs(one[i]) <= 180 for one in pairs) for i in (0, 1))
-        named = bool(_LON_FIRST_NAME.search(plain(column)))
-        choice.lon_first = firsts if firsts != seconds else named
+        pairs = [coordinates for cell in cells if (coordinates := values.pair(cell))]
+        firsts, seconds = (any(90 < abs(pair[i]) <= 180 for pair in pairs) for i in (0, 1))
+        is_named_lon_first = bool(_LON_FIRST_NAME.search(normalised_name(column)))
+        choice.lon_first = firsts if firsts != seconds else is_named_lon_first
         if pairs and "lat" not in columns and firsts == seconds:
             order = "longitude, latitude" if choice.lon_first else "latitude, longitude"
             choice.notes.append(
@@ -247,8 +267,8 @@ def _inspect_positions(choice: ColumnChoice, samples: Samples) -> None:
                 "the two."
             )
         points = [values.geometry(cell) or values.pair(cell) for cell in samples[column]]
-        beyond = sum(max(map(abs, point)) > 360 for point in points if point)
-        choice.projected = "lat" not in columns and beyond > len(points) / 2
+        out_of_range = sum(max(map(abs, point)) > 360 for point in points if point)
+        choice.projected = "lat" not in columns and out_of_range > len(points) / 2
     if "lat" in columns and "lon" in columns:
         choice.projected = _share(samples[columns["lat"]], _is_projected) > 0.5
     if choice.projected:
@@ -260,16 +280,16 @@ def _inspect_positions(choice: ColumnChoice, samples: Samples) -> None:
         choice.notes.append("No column with positions was recognised.")
 
 
-def _name(samples: Samples, found: Mapping[str, str]) -> str:
+def _name(samples: Samples, chosen: Mapping[str, str]) -> str:
     """Chooses the best-named column whose values tell cameras apart, else one of free text."""
 
     def is_varied(column: str) -> bool:
         return len(set(samples[column])) > len(samples[column]) / 4
 
     ranked = [column for column in _ranked("name", samples) if samples[column]]
-    if ranked and plain(ranked[0]) == "name":
+    if ranked and normalised_name(ranked[0]) == "name":
         return ranked[0]
-    ids = [column for column in ranked if words(column)[-1:] == ("id",)]
+    ids = [column for column in ranked if tokenise(column)[-1:] == ("id",)]
     ranked = [c for c in ranked if c not in ids and _share(samples[c], values.address_of) < 0.5]
     ranked.sort(key=lambda column: "[]" in column)  # a view's name is added to its site's
     # "region.name" names the region.
@@ -277,7 +297,7 @@ def _name(samples: Samples, found: Mapping[str, str]) -> str:
     texts = [
         column
         for column, cells in samples.items()
-        if column not in (*found.values(), *ids) and not is_secret(column)
+        if column not in (*chosen.values(), *ids) and not is_secret(column)
         if _share(cells, lambda cell: re.search(r"[^\W\d_]{2}", cell) and "://" not in cell) > 0.8
         if len(set(cells)) > 0.8 * len(cells) and (len(cells) > 1 or len(samples) < 3)
     ]
@@ -293,4 +313,4 @@ def _key(samples: Samples) -> str:
 def is_secret(column: str) -> bool:
     """Returns whether the name of a column suggests credentials."""
     pattern = r"passw|passcode|^pass$|pwd|^pw$|secret|token|apikey|credential|kennwort|^user|login"
-    return bool(re.search(pattern, plain(leaf(column))))
+    return bool(re.search(pattern, normalised_name(leaf(column))))

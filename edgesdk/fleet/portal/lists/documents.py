@@ -30,8 +30,8 @@ def read_node_configuration(text: str) -> ListTable:
         raise PortalError(f"the node's configuration cannot be read: {error}") from None
     rows = []
     for number, (name, table) in enumerate(tables, 1):
-        found = table if isinstance(table, dict) else {}
-        cells = {key: str(found.get(key, "")) for key in ("uri", "place")}
+        settings = table if isinstance(table, dict) else {}
+        cells = {key: str(settings.get(key, "")) for key in ("uri", "place")}
         rows.append(ListRow(number, {"name": name, **cells}))
     return ListTable("TOML", iter(rows))
 
@@ -87,8 +87,8 @@ def _text(value: Any) -> str:
     if not isinstance(value, list):
         return "" if value is None else str(value)
     # Socrata's links are [url, label], and its locations [address, latitude, longitude, ...].
-    texts = [str(one) for one in value if one is not None and not isinstance(one, (bool, list))]
-    texts = [one for one in texts if not one.startswith("{")]
+    texts = [str(item) for item in value if item is not None and not isinstance(item, (bool, list))]
+    texts = [text for text in texts if not text.startswith("{")]
     return next(filter(is_address, texts), ", ".join(texts))
 
 
@@ -103,7 +103,7 @@ def read_xml_list(text: str) -> ListTable:
         if _tag(root) in ("kml", "Document"):
             if rows := list(_placemarks(root, "")):
                 return ListTable("KML", (ListRow(*row) for row in enumerate(rows, 1)))
-            if any(_tag(one) == "NetworkLink" for one in root.iter()):
+            if any(_tag(child) == "NetworkLink" for child in root.iter()):
                 raise PortalError("the KML only links to another file: import that file")
         repeated = {
             (parent.tag, tag)
@@ -127,22 +127,22 @@ def _as_json(element: Element, repeated: set[tuple[str, str]]) -> Any:
     """Converts an element. A tag that is *repeated* under a parent is a list everywhere under that
     parent, so that a region with one camera has the same shape as the others."""
     text = (element.text or "").strip()
-    found: dict[str, Any] = {
+    document: dict[str, Any] = {
         name.rpartition("}")[2]: value
         for name, value in element.attrib.items()
         if "XMLSchema-instance" not in name
     }
-    if not len(element) and not found:
+    if not len(element) and not document:
         return text
     if text:
-        found["value"] = text
+        document["value"] = text
     lists: dict[str, list[Any]] = {}
     for child in element:
         if (element.tag, child.tag) in repeated:
             lists.setdefault(_tag(child), []).append(_as_json(child, repeated))
         else:
-            found[_tag(child)] = _as_json(child, repeated)
-    return found | lists
+            document[_tag(child)] = _as_json(child, repeated)
+    return document | lists
 
 
 def _placemarks(container: Element, folder: str) -> Iterator[dict[str, str]]:
@@ -164,17 +164,19 @@ def _placemark(mark: Element) -> dict[str, str]:
         cells[data.get("name", "data")] = (data.text or "").strip()
     if photo := mark.findtext("{*}Icon/{*}href"):
         cells["photo"] = photo.strip()
-    at = mark.findtext(".//{*}Point/{*}coordinates") or mark.findtext(".//{*}coordinates") or ""
-    if found := re.match(r"\s*([^\s,]+)\s*,\s*([^\s,]+)", at):
-        cells["geometry.lon"], cells["geometry.lat"] = found.groups()
+    coordinates = (
+        mark.findtext(".//{*}Point/{*}coordinates") or mark.findtext(".//{*}coordinates") or ""
+    )
+    if match := re.match(r"\s*([^\s,]+)\s*,\s*([^\s,]+)", coordinates):
+        cells["geometry.lon"], cells["geometry.lat"] = match.groups()
     # A description is HTML, either as text or as child elements.
     parts = [
-        f"<{_tag(one)} src='{one.get('src', '')}' {one.get('href', '')}> {one.text or ''}"
-        if one.attrib
-        else one.text or ""
+        f"<{_tag(child)} src='{child.get('src', '')}' {child.get('href', '')}> {child.text or ''}"
+        if child.attrib
+        else child.text or ""
         for path in ("{*}description", ".//{*}BalloonStyle")
         for element in mark.iterfind(path)
-        for one in element.iter()
+        for child in element.iter()
     ]
     description = " ".join(parts)
     images = set(re.findall(r"""<img\b[^<>]{0,500}?src=["']?([^\s"'<>&]+)""", description, re.I))

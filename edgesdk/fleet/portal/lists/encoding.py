@@ -53,8 +53,10 @@ def decode(data: bytes, encoding: str = "") -> tuple[str, str, bool]:
     try:
         text = data.decode(encoding, errors="replace")
     except (LookupError, ValueError):
-        known = ", ".join(ENCODINGS)
-        raise PortalError(f"unknown encoding {encoding[:30]!r}: expected one of {known}") from None
+        valid_names = ", ".join(ENCODINGS)
+        raise PortalError(
+            f"unknown encoding {encoding[:30]!r}: expected one of {valid_names}"
+        ) from None
     return _checked(text), codecs.lookup(encoding).name, guessed
 
 
@@ -84,9 +86,9 @@ def _guess(data: bytes) -> str:
 
     # Only the cells that are not ASCII: addresses and numbers would dilute the statistics.
     cells = []
-    for found in itertools.islice(_NOT_ASCII.finditer(data), 300):
-        start = _CELL_START.search(data[max(0, found.start() - 30) : found.start()])
-        cells.append((start[0] if start else b"") + found[0])
+    for match in itertools.islice(_NOT_ASCII.finditer(data), 300):
+        start = _CELL_START.search(data[max(0, match.start() - 30) : match.start()])
+        cells.append((start[0] if start else b"") + match[0])
     legacy = [name for name in ENCODINGS if not name.startswith("utf")]
     guess = chardet.detect(b"\n".join(cells), include_encodings=legacy, no_match_encoding="cp1252")
     return guess["encoding"] or "cp1252"

@@ -32,7 +32,9 @@ def read_csv(text: str) -> ListTable:
     stated = _SEPARATOR.match(text)
     start = stated.end() if stated else 0
     head = text[start : start + (64 << 10)]
-    separator = stated[1] if stated else max(",;\t|", key=lambda one: _fitness(head, one))
+    separator = (
+        stated[1] if stated else max(",;\t|", key=lambda candidate: _fitness(head, candidate))
+    )
     if separator not in head and "://" not in head:
         raise PortalError(_NO_LIST)
     lines = _lines(text, start, separator)
@@ -55,7 +57,7 @@ def _fitness(head: str, separator: str) -> tuple[int, int, int]:
 def _lines(text: str, start: int, separator: str) -> Iterator[Line]:
     number = text.count("\n", 0, start)
     # io.StringIO would hold a copy of four bytes per character.
-    lines = (found[0] for found in _LINE.finditer(text, start))
+    lines = (match[0] for match in _LINE.finditer(text, start))
     try:
         for cells in csv.reader(lines, delimiter=separator, skipinitialspace=True):
             number += 1
@@ -75,17 +77,17 @@ def read_grid(lines: Iterable[Line], sheet: str = "") -> tuple[list[str], Iterat
             f"the list has {count} columns, but the limit is {MAX_COLUMNS}: expected one row per "
             "camera"
         )
-    at = _header_index([cells for _, cells in top])
-    header = [""] * width if at < 0 else top[at][1][:MAX_COLUMNS]
-    for upper in (at, at - 1):
+    header_index = _header_index([cells for _, cells in top])
+    header = [""] * width if header_index < 0 else top[header_index][1][:MAX_COLUMNS]
+    for upper in (header_index, header_index - 1):
         if 0 <= upper < len(top) - 1 and (joined := _two_row_header(top[upper], top[upper + 1])):
-            header, at = joined, upper + 1
+            header, header_index = joined, upper + 1
             break
     names: dict[str, None] = {}
     for index, cell in enumerate(header, 1):
         name = " ".join(cell.split())[:100] or f"column {index}"
         names[f"{name} ({index})" if name in names else name] = None
-    below = itertools.chain(top[at + 1 :], filled)
+    below = itertools.chain(top[header_index + 1 :], filled)
     return list(names), _rows(list(names), header, below, sheet)
 
 
@@ -102,12 +104,12 @@ def _header_index(top: Sequence[Sequence[str]]) -> int:
     addressed = [any("://" in cell or is_address(cell.strip()) for cell in row) for row in top]
     candidates = {}
     for index, row in enumerate(top):
-        known = _known_names(row)
-        if addressed[index] or (known < 2 and sum(addressed[:index]) > 1):
+        recognised = _known_names(row)
+        if addressed[index] or (recognised < 2 and sum(addressed[:index]) > 1):
             continue  # one address above the header may be the list's source
-        if known or not any(_NUMERIC.fullmatch(cell) for cell in row):
+        if recognised or not any(_NUMERIC.fullmatch(cell) for cell in row):
             filled = sum(bool(cell.strip()) for cell in row)
-            candidates[index] = (known if known > 1 else 0, filled, known)
+            candidates[index] = (recognised if recognised > 1 else 0, filled, recognised)
     return max(candidates, key=candidates.__getitem__, default=-1)
 
 
@@ -137,5 +139,5 @@ def _rows(
             error = "it has more cells than there are columns: quote values that contain commas"
         elif len(cells) < len(names) and "\n" in cells[-1]:
             error = "it spans several lines: a quotation mark is not closed"
-        found = dict(zip(names, map(str.strip, cells), strict=False))
-        yield ListRow(number, found, sheet, error=error)
+        cells_by_name = dict(zip(names, map(str.strip, cells), strict=False))
+        yield ListRow(number, cells_by_name, sheet, error=error)

@@ -35,7 +35,7 @@ COLUMNS = {
     "key": "key cameraid id uuid objectid",
 }
 # Words that suggest a field as part of a longer name, such as "DisplayLatitude".
-_WORDS = {
+_KEYWORDS = {
     "lat": "lat latitude latitud breitengrad szerokosc широта y",
     "lon": "lon lng long longitude longitud langengrad długosc долгота x",
     "name": "name title label description descr desc location",
@@ -46,7 +46,7 @@ _RANKS = {field: names.split() for field, names in COLUMNS.items()}
 
 
 @lru_cache(4096)
-def words(name: str) -> tuple[str, ...]:
+def tokenise(name: str) -> tuple[str, ...]:
     """Splits a name at punctuation, capitals and numbers, into lower-case words without accents."""
     bare = "".join(c for c in unicodedata.normalize("NFKD", name) if not unicodedata.combining(c))
     spaced = re.sub(
@@ -55,14 +55,14 @@ def words(name: str) -> tuple[str, ...]:
     return tuple(re.findall(r"[^\W_]+", spaced.lower()))
 
 
-def plain(name: str) -> str:
+def normalised_name(name: str) -> str:
     """Returns *name* in the form of :data:`COLUMNS`."""
-    return "".join(words(name))
+    return "".join(tokenise(name))
 
 
 def leaf(column: str) -> str:
     """Returns the last meaningful part of a nested column's dotted name."""
-    parts = [part for part in column.split(".") if plain(part) and part not in _WRAPPERS]
+    parts = [part for part in column.split(".") if normalised_name(part) and part not in _WRAPPERS]
     return parts[-1] if parts else column
 
 
@@ -71,14 +71,14 @@ def rank(field: str, column: str) -> float | None:
     """Returns how well the name *column* suits *field*, the lower the better; None: not at all."""
     names = _RANKS[field]
     own = re.sub(r" ?[(\[].*", "", leaf(column[:200]))  # without a unit
-    if plain(column) in names:
-        return names.index(plain(column))
+    if normalised_name(column) in names:
+        return names.index(normalised_name(column))
     # Of a nested object's fields, prefer the outer ones: "name" to "region.name".
     depth = column.count(".")
-    if plain(own) in names:
-        return names.index(plain(own)) + depth / 10
-    for index, word in enumerate(_WORDS.get(field, "").split()):
-        if word in words(own):
+    if normalised_name(own) in names:
+        return names.index(normalised_name(own)) + depth / 10
+    for index, keyword in enumerate(_KEYWORDS.get(field, "").split()):
+        if keyword in tokenise(own):
             return len(names) + index + depth / 10
     return None
 
@@ -86,4 +86,4 @@ def rank(field: str, column: str) -> float | None:
 @lru_cache(4096)
 def is_known(column: str) -> bool:
     """Returns whether *column* is exactly one of the names in :data:`COLUMNS`."""
-    return any(plain(column) in names for names in _RANKS.values())
+    return any(normalised_name(column) in names for names in _RANKS.values())

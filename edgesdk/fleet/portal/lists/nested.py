@@ -13,7 +13,7 @@ from functools import lru_cache
 from typing import Any
 
 from edgesdk.errors import PortalError
-from edgesdk.fleet.portal.lists.names import plain, rank
+from edgesdk.fleet.portal.lists.names import normalised_name, rank
 from edgesdk.fleet.portal.lists.table import MAX_COLUMNS, ListRow
 from edgesdk.fleet.portal.lists.values import WEB_MERCATOR, from_web_mercator, is_address, number
 
@@ -71,8 +71,8 @@ class _Walk:
         has_lists = any(self._flat({key: value})[1] for key, value in inner.items())
         for key, value in inner.items():
             if isinstance(value, list) or self._flat(value)[1]:
-                named = len(inner) > 1 and not _GENERIC.fullmatch(plain(key))
-                yield from self.search(value, key if named else group, _deeper(depth))
+                keys_are_names = len(inner) > 1 and not _GENERIC.fullmatch(normalised_name(key))
+                yield from self.search(value, key if keys_are_names else group, _deeper(depth))
             elif not has_lists or self._is_placed(value):
                 keyed = {"id": key, **value} if len(inner) > 1 else value
                 yield from self.search(keyed, group, _deeper(depth))
@@ -143,32 +143,32 @@ class _Walk:
     def _point(self, node: Mapping[str, Any], prefix: str) -> tuple[float, float] | None:
         """Returns latitude and longitude of the first point of a GeoJSON or ArcGIS geometry."""
         is_geometry = prefix.endswith("geometry.")
-        at = node.get("coordinates")
+        coordinates = node.get("coordinates")
         if is_geometry and "x" in node:
-            at = [node["x"], node.get("y")]
+            coordinates = [node["x"], node.get("y")]
         elif not is_geometry and node.get("type") not in ("Point", "MultiPoint"):
             return None
-        while isinstance(at, list) and at and isinstance(at[0], list):
-            at = at[0]
-        if not isinstance(at, list) or len(at) < 2 or None in at[:2]:
+        while isinstance(coordinates, list) and coordinates and isinstance(coordinates[0], list):
+            coordinates = coordinates[0]
+        if not isinstance(coordinates, list) or len(coordinates) < 2 or None in coordinates[:2]:
             return None
-        x, y = number(str(at[0])), number(str(at[1]))
+        x, y = number(str(coordinates[0])), number(str(coordinates[1]))
         return from_web_mercator(x, y) if _is_web_mercator(node, self._mercator) else (y, x)
 
 
 def _without_list(items: list[Any], path: str, branches: _Branches) -> Any:
     """Returns the value that stands for a list in a row, or moves the list to *branches*."""
-    if items and all(isinstance(one, dict) for one in items):
+    if items and all(isinstance(item, dict) for item in items):
         for key in ("key", "name"):  # [{"key": "imageUrl", "value": "..."}, ...]
-            if all(key in one for one in items) and any("value" in one for one in items):
-                return {str(one[key]): one.get("value") for one in items}
+            if all(key in item for item in items) and any("value" in item for item in items):
+                return {str(item[key]): item.get("value") for item in items}
     if _has_address(items) and not (_METADATA.match(path) and isinstance(items[0], dict)):
-        branches.append((path, [one for one in items if one is not None]))
+        branches.append((path, [item for item in items if item is not None]))
         return None
     if items and isinstance(items[0], dict):
         return items[0]  # such as a name in several languages
-    texts = [str(one) for one in items if isinstance(one, (str, int, float))]
-    is_pair = len(items) == 2 and all(isinstance(one, (int, float)) for one in items)
+    texts = [str(item) for item in items if isinstance(item, (str, int, float))]
+    is_pair = len(items) == 2 and all(isinstance(item, (int, float)) for item in items)
     return (", " if is_pair else " ").join(texts)
 
 
@@ -185,7 +185,7 @@ def _has_address(node: Any, depth: int = 0) -> bool:
         return False
     inner = _deeper(depth)
     return any(
-        _has_address(one, inner) for one in (node.values() if isinstance(node, dict) else node)
+        _has_address(item, inner) for item in (node.values() if isinstance(node, dict) else node)
     )
 
 
@@ -200,10 +200,10 @@ def _is_position_column(column: str) -> bool:
 
 def _name_in(cells: _Cells) -> str:
     ranks = {
-        column: found
+        column: column_rank
         for column, text in cells.items()
-        if text and "://" not in text and not plain(column).endswith("id")
-        if (found := rank("name", column)) is not None
+        if text and "://" not in text and not normalised_name(column).endswith("id")
+        if (column_rank := rank("name", column)) is not None
     }
     return cells[min(ranks, key=ranks.__getitem__)] if ranks else ""
 

@@ -18,7 +18,7 @@ from edgesdk.fleet.portal.lists.documents import read_json, read_node_configurat
 from edgesdk.fleet.portal.lists.encoding import ENCODINGS, decode
 from edgesdk.fleet.portal.lists.grid import read_csv
 from edgesdk.fleet.portal.lists.listed import CameraList, ListedCamera
-from edgesdk.fleet.portal.lists.names import COLUMNS, leaf, plain
+from edgesdk.fleet.portal.lists.names import COLUMNS, leaf, normalised_name
 from edgesdk.fleet.portal.lists.table import (
     MAX_COLUMNS,
     ListRow,
@@ -67,42 +67,42 @@ def read_camera_list(
 
     Raises PortalError if *data* is not a list of cameras, or is too large.
     """
-    found = CameraList()
-    table = _read_table(data, found, encoding, sheet)
+    camera_list = CameraList()
+    table = _read_table(data, camera_list, encoding, sheet)
     first = list(itertools.islice(table.rows, _SAMPLE_ROWS))
     if not first:
         raise PortalError("the list is empty: expected a row for each camera")
     samples = _samples(first)
-    found.format, found.sheets = table.format, table.sheets
-    found.notes += table.notes
-    found.examples = {column: _examples(column, cells) for column, cells in samples.items()}
+    camera_list.format, camera_list.sheets = table.format, table.sheets
+    camera_list.notes += table.notes
+    camera_list.examples = {column: _examples(column, cells) for column, cells in samples.items()}
     try:
         choice = choose_columns(samples, columns or {})
     except PortalError as error:  # the user can assign another column
-        found.columns, found.mistakes = {"uri": ""}, [str(error)]
-        return found
-    found.columns = choice.columns
-    if {"ip", "imagepath"} <= {plain(leaf(column)) for column in samples}:
+        camera_list.columns, camera_list.mistakes = {"uri": ""}, [str(error)]
+        return camera_list
+    camera_list.columns = choice.columns
+    if {"ip", "imagepath"} <= {normalised_name(leaf(column)) for column in samples}:
         for name in ("uri", "snapshot"):  # CAM2's paths are relative to each row's own host
-            if plain(found.columns.get(name, "")).endswith("path"):
-                del found.columns[name]
-    elif not {"uri", "snapshot"} & found.columns.keys():
-        found.columns = {"uri": ""}
-        found.mistakes.append(
+            if normalised_name(camera_list.columns.get(name, "")).endswith("path"):
+                del camera_list.columns[name]
+    elif not {"uri", "snapshot"} & camera_list.columns.keys():
+        camera_list.columns = {"uri": ""}
+        camera_list.mistakes.append(
             f"no column holds the cameras' addresses; columns: {', '.join([*samples][:30])}. "
             "Name it url, or select it manually"
         )
-        return found
-    found.notes += choice.notes
-    converter = RowConverter(found, choice, local=local, base=base, swap=swap)
+        return camera_list
+    camera_list.notes += choice.notes
+    converter = RowConverter(camera_list, choice, local=local, base=base, swap=swap)
     for count, row in enumerate(itertools.chain(first, table.rows), 1):
         check_count(count)
         converter.add(row)
-    return found
+    return camera_list
 
 
-def _read_table(data: bytes, found: CameraList, encoding: str, sheet: str) -> ListTable:
-    """Recognises the format by the content, and records the encoding in *found*."""
+def _read_table(data: bytes, camera_list: CameraList, encoding: str, sheet: str) -> ListTable:
+    """Recognises the format by the content, and records the encoding in *camera_list*."""
     if data.startswith(_OLE_MAGIC):
         raise PortalError(
             "this is an xls file or an encrypted workbook: save the spreadsheet as CSV, or as xlsx "
@@ -118,11 +118,12 @@ def _read_table(data: bytes, found: CameraList, encoding: str, sheet: str) -> Li
                 return read_workbook(data, archive, sheet)
             data = read_member(archive, _list_among(archive.namelist()))
     check_size(data)
-    text, found.encoding, found.encoding_guessed = decode(data, encoding)
-    if found.encoding_guessed:
-        found.notes.append(
+    text, camera_list.encoding, camera_list.encoding_guessed = decode(data, encoding)
+    if camera_list.encoding_guessed:
+        camera_list.notes.append(
             f"The file is not UTF-8. Its encoding was guessed as "
-            f"{ENCODINGS.get(found.encoding, found.encoding)}: if the names look wrong, choose "
+            f"{ENCODINGS.get(camera_list.encoding, camera_list.encoding)}: if the names look "
+            "wrong, choose "
             "another."
         )
     if "[cameras." in text and _NODE.search(text):

@@ -50,10 +50,10 @@ class ListTable:
     sheets: list[str] = field(default_factory=list)
 
 
-def check_count(count: int, what: str = "rows", limit: int = MAX_ROWS) -> None:
-    """Raises PortalError if a list has more than *limit* of *what*."""
+def check_count(count: int, noun: str = "rows", limit: int = MAX_ROWS) -> None:
+    """Raises PortalError if a list has more than *limit* of *noun*."""
     if count > limit:
-        raise PortalError(f"the list has over {limit} {what}: import it in parts")
+        raise PortalError(f"the list has over {limit} {noun}: import it in parts")
 
 
 def check_size(data: bytes) -> None:
@@ -80,8 +80,10 @@ def open_archive(data: bytes) -> Iterator[zipfile.ZipFile]:
         with zipfile.ZipFile(io.BytesIO(data)) as archive:
             members = archive.infolist()
             # zipfile stops at a member's declared size, but bounds its buffers only for Deflate.
-            check_count(sum(one.file_size for one in members), "bytes when unpacked", MAX_BYTES)
-            if any(one.compress_type > zipfile.ZIP_DEFLATED for one in members):
+            check_count(
+                sum(member.file_size for member in members), "bytes when unpacked", MAX_BYTES
+            )
+            if any(member.compress_type > zipfile.ZIP_DEFLATED for member in members):
                 raise zipfile.BadZipFile("unsupported compression")
             yield archive
     except (zipfile.BadZipFile, zlib.error, EOFError, RuntimeError, ValueError) as error:

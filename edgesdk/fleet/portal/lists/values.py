@@ -58,17 +58,19 @@ def is_address(text: str) -> bool:
 
 def addresses_in(text: str) -> list[str]:
     """Returns the addresses in prose, HTML or a formula, those of ``<img>`` elements first."""
-    found = _IMG.findall(text) + _EMBEDDED.findall(text)
-    plain = (html.unescape(one) if "&amp;" in one else one for one in found)
-    return list(dict.fromkeys(one if "(" in one else one.rstrip(").,") for one in plain))
+    addresses = _IMG.findall(text) + _EMBEDDED.findall(text)
+    unescaped = (html.unescape(address) if "&amp;" in address else address for address in addresses)
+    return list(
+        dict.fromkeys(address if "(" in address else address.rstrip(").,") for address in unescaped)
+    )
 
 
 def address_of(text: str) -> str:
     """Returns the address that a cell is or contains; empty if there is none."""
     if is_address(text):
         return text
-    found = addresses_in(text) if "://" in text else []
-    return min(found, key=lambda one: bool(DECORATION.search(one)), default="")
+    addresses = addresses_in(text) if "://" in text else []
+    return min(addresses, key=lambda address: bool(DECORATION.search(address)), default="")
 
 
 def address_kind(address: str) -> str:
@@ -112,31 +114,31 @@ def degrees(text: str, hemispheres: str = "NSEW") -> float:
     value = number(text)
     if not math.isnan(value):
         return value
-    found = _ANGLE.fullmatch(text.replace("\u2212", "-"))
-    if not found:
+    match = _ANGLE.fullmatch(text.replace("\u2212", "-"))
+    if not match:
         return math.nan
-    before, *parts, after = found.groups()
-    whole, minutes, seconds = (number(part or "0") for part in parts)
+    before, *parts, after = match.groups()
+    whole_degrees, minutes, seconds = (number(part or "0") for part in parts)
     if minutes >= 60 or seconds >= 60 or (after or before).strip("+-") not in hemispheres:
         return math.nan
     sign = -1 if {before, after} & {"-", "S", "W"} else 1
-    return sign * round(whole + minutes / 60 + seconds / 3600, 7)
+    return sign * round(whole_degrees + minutes / 60 + seconds / 3600, 7)
 
 
 def geometry(text: str) -> tuple[float, float] | None:
     """Returns latitude and longitude of the first point of a WKT or GeoJSON geometry."""
-    if found := _WKT.match(text) if "(" in text else None:
-        x, y = float(found[2]), float(found[3])
-        return from_web_mercator(x, y) if found[1] in WEB_MERCATOR else (y, x)
-    if found := _GEOJSON.search(text):
-        return float(found[2]), float(found[1])
+    if match := _WKT.match(text) if "(" in text else None:
+        x, y = float(match[2]), float(match[3])
+        return from_web_mercator(x, y) if match[1] in WEB_MERCATOR else (y, x)
+    if match := _GEOJSON.search(text):
+        return float(match[2]), float(match[1])
     return None
 
 
 def pair(text: str) -> tuple[float, float] | None:
     """Returns the two coordinates of a cell such as ``(41.5, -93.5)``, in the order written."""
-    if found := _BRACKETED.search(text[-100:]):  # Socrata puts the street address before them
-        text = found[1].strip()
+    if match := _BRACKETED.search(text[-100:]):  # Socrata puts the street address before them
+        text = match[1].strip()
     if len(text) > 100 or re.fullmatch(r"-?\d+,\d+", text):  # one number with a decimal comma
         return None
     for separator in _SEPARATORS:

@@ -48,7 +48,11 @@ def read_workbook(data: bytes, archive: zipfile.ZipFile, sheet: str = "") -> Lis
         book = openpyxl.load_workbook(
             io.BytesIO(data), read_only=True, data_only=True, keep_links=False
         )
-        visible = {one.title: one for one in book.worksheets if one.sheet_state == "visible"}
+        visible = {
+            worksheet.title: worksheet
+            for worksheet in book.worksheets
+            if worksheet.sheet_state == "visible"
+        }
     if sheet and sheet not in visible:
         raise PortalError(f"there is no sheet {sheet[:40]!r}; sheets: {', '.join(visible)}")
     columns, rows, addresses = {}, {}, {}
@@ -65,10 +69,10 @@ def read_workbook(data: bytes, archive: zipfile.ZipFile, sheet: str = "") -> Lis
         for title in columns
         if title not in chosen and addresses[title]
     ]
-    found: Iterator[ListRow] = itertools.chain.from_iterable(rows[title] for title in chosen)
+    all_rows: Iterator[ListRow] = itertools.chain.from_iterable(rows[title] for title in chosen)
     if len(chosen) == 1:
-        found = (row._replace(sheet="") for row in found)
-    return ListTable("xlsx", found, notes, list(visible))
+        all_rows = (row._replace(sheet="") for row in all_rows)
+    return ListTable("xlsx", all_rows, notes, list(visible))
 
 
 def _check_size(archive: zipfile.ZipFile, file_bytes: int) -> None:
@@ -130,7 +134,9 @@ def _links_and_merges(
         links = {cell: html.unescape(url.decode()) for cell, url in formulas}
         relations = "/_rels/".join(path.rsplit("/", 1)) + ".rels"
         if relations in archive.namelist():
-            targets = {one.Id: one.Target for one in get_dependents(archive, relations)}
+            targets = {
+                relation.Id: relation.Target for relation in get_dependents(archive, relations)
+            }
             for attributes in _LINK.findall(xml):
                 link = dict(_ATTRIBUTE.findall(attributes))
                 links[link[b"ref"]] = targets.get(link.get(b"id", b"").decode(), "")

@@ -25,7 +25,7 @@ class _Account(msgspec.Struct, forbid_unknown_fields=True):
 
 def _users(call: Call) -> Any:
     """Lists all accounts with their roles and limits."""
-    return {"users": call.portal.accounts.listed()}
+    return {"users": call.portal.accounts.describe_all()}
 
 
 def _add_user(call: Call) -> Any:
@@ -33,15 +33,15 @@ def _add_user(call: Call) -> Any:
     optionally, ``role`` (default ``viewer``), the limits ``most_cameras`` and ``most_usd``, and a
     ``tag`` that restricts the account to cameras with that tag.
     """
-    given = {"role": "viewer", **msgspec.to_builtins(call.read(_Account))}
-    return {"invitation": call.portal.accounts.add(**given)}
+    settings = {"role": "viewer", **msgspec.to_builtins(call.read(_Account))}
+    return {"invitation": call.portal.accounts.add(**settings)}
 
 
 def _change_user(call: Call) -> Any:
     """Updates an account from the JSON body: ``role``, ``most_cameras``, ``most_usd``, ``tag``."""
-    given = msgspec.to_builtins(call.read(_Account))
-    del given["name"]  # clients may send the whole account back; it cannot be renamed
-    call.portal.accounts.change(call.path["id"], **given)
+    settings = msgspec.to_builtins(call.read(_Account))
+    del settings["name"]  # clients may send the whole account back; it cannot be renamed
+    call.portal.accounts.change(call.path["id"], **settings)
     return {}
 
 
@@ -89,15 +89,15 @@ class _Assignment(msgspec.Struct, forbid_unknown_fields=True):
 
 def _owners(call: Call) -> Any:
     """Lists the camera lists and scripts with their owners."""
-    return {"owners": call.portal.ownership.listed()}
+    return {"owners": call.portal.ownership.describe_all()}
 
 
 def _assign_owner(call: Call) -> Any:
     """Assigns the owner of a camera list or script. The JSON body has ``kind`` (``list`` or
     ``script``), ``name`` and ``owner`` (an account id, or null for none).
     """
-    wanted = call.read(_Assignment)
-    call.portal.ownership.assign(Owned(wanted.kind, wanted.name), wanted.owner)
+    assignment = call.read(_Assignment)
+    call.portal.ownership.assign(Owned(assignment.kind, assignment.name), assignment.owner)
     return {}
 
 

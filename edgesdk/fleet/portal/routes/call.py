@@ -62,7 +62,7 @@ class Call:
         Raises PortalError if the job does not exist or is not visible to the user.
         """
         row = self.portal.jobs.row(self.path["id"])
-        if row["hidden"] or not self.cameras.has(json.loads(row["cameras"])):
+        if row["hidden"] or not self.cameras.are_visible(json.loads(row["cameras"])):
             raise PortalError(f"there is no job {row['id']}", status=404)
         return row
 
@@ -87,5 +87,5 @@ class Route:
     path: str
     role: str
     answer: Callable[[Call], Any]
-    most_bytes: int = 1 << 20
+    max_bytes: int = 1 << 20
     changes: Callable[[Call], Owned | None] = lambda call: None

@@ -18,11 +18,11 @@ def _portal(call: Call) -> Any:
     tags by which cameras can be filtered.
     """
     user = call.user
-    programs = call.portal.programs.listed()
+    programs = call.portal.programs.all_programs()
     return {
         "user": {"id": user.id, "name": user.name, "role": user.role, "most": user.most_cameras},
         "demo": call.portal.demo,
-        "programs": [{"name": one.name, "words": one.words} for one in programs],
+        "programs": [{"name": program.name, "words": program.description} for program in programs],
         "tiles": load_tiles(call.portal.accounts.database),
         **call.cameras.summary(),
     }
@@ -50,7 +50,7 @@ def _cameras(call: Call) -> Any:
     in pixels) or ``ids=`` (comma-separated). Page with ``after=`` (an id) and ``limit=`` (default
     60, at most 1000).
     """
-    return {"cameras": call.cameras.find(call.query, admin=call.user.may("admin"))}
+    return {"cameras": call.cameras.find(call.query, admin=call.user.has_role("admin"))}
 
 
 def _snapshot(call: Call) -> Response:
@@ -58,15 +58,15 @@ def _snapshot(call: Call) -> Response:
     read.
     """
     camera = call.path["id"]
-    if not call.cameras.has([camera]) or not call.cameras.addresses([camera]):
+    if not call.cameras.are_visible([camera]) or not call.cameras.addresses([camera]):
         raise PortalError(f"there is no camera {camera}", status=404)
     try:
-        return Response(call.portal.snapshots.picture(camera), media_type="image/jpeg")
+        return Response(call.portal.snapshots.jpeg(camera), media_type="image/jpeg")
     except EdgeError as error:
         if isinstance(error, PortalError) and error.status == 404:
             raise
-        words = camera_error(str(error), admin=call.user.may("admin"))
-        raise PortalError(words, status=502) from None
+        message = camera_error(str(error), admin=call.user.has_role("admin"))
+        raise PortalError(message, status=502) from None
 
 
 class _Edited(msgspec.Struct, forbid_unknown_fields=True):
@@ -83,10 +83,10 @@ def _edit_camera(call: Call) -> Any:
     """
     fields = msgspec.to_builtins(call.read(_Edited))
     if "tags" in fields:
-        fields["tags"] = " ".join(word for text in fields["tags"] for word in text.split())
-    for name, most in (("lat", 90), ("lon", 180)):
-        if not -most <= (fields.get(name) or 0) <= most:
-            raise PortalError(f"{name} {fields[name]:g}: expected -{most} to {most}")
+        fields["tags"] = " ".join(tag for text in fields["tags"] for tag in text.split())
+    for name, limit in (("lat", 90), ("lon", 180)):
+        if not -limit <= (fields.get(name) or 0) <= limit:
+            raise PortalError(f"{name} {fields[name]:g}: expected -{limit} to {limit}")
     call.cameras.edit(call.path["id"], fields)
     return {}
 

@@ -43,33 +43,33 @@ def _import(call: Call) -> Any:
     ``base=`` resolves relative addresses. ``swap=1`` exchanges latitude and longitude.
     ``overwrite=1`` (admins only) replaces manual edits.
     """
-    query, admin = call.query, call.user.may("admin")
+    query, admin = call.query, call.user.has_role("admin")
     target = _named_list(call)
     source, overwrite = str(target.key), query.get("overwrite") == "1"
     if overwrite and not admin:
         raise PortalError("only admins may replace manual edits", status=403)
-    listed = _read_list(call)
+    camera_list = _read_list(call)
     if not admin:
-        _avoid_playlists(listed)
+        _avoid_playlists(camera_list)
     if call.user.tag:
-        _confine(listed, call.user.tag, call.portal.accounts.tags())
-    found = {"source": source, **_report(listed)}
+        _confine(camera_list, call.user.tag, call.portal.accounts.tags())
+    report = {"source": source, **_report(camera_list)}
     if query.get("store") != "1":
-        plan = call.cameras.merged(source, listed, overwrite=overwrite)
-        rows = [_previewed(camera) for camera in listed.cameras[:_PREVIEWED]]
-        return {**found, "would": plan.counts(), "edits_kept": plan.kept, "preview": rows}
-    if not listed.cameras:
-        raise PortalError(f"the list has no valid row: {listed.mistakes[0]}")
+        plan = call.cameras.merged(source, camera_list, overwrite=overwrite)
+        rows = [_previewed(camera) for camera in camera_list.cameras[:_PREVIEWED]]
+        return {**report, "would": plan.counts(), "edits_kept": plan.kept, "preview": rows}
+    if not camera_list.cameras:
+        raise PortalError(f"the list has no valid row: {camera_list.mistakes[0]}")
     with call.portal.ownership.writing(call.user, target):
-        stored = call.cameras.store(source, listed, trusted=admin, overwrite=overwrite)
-        return {**found, "stored": stored}
+        stored = call.cameras.store(source, camera_list, trusted=admin, overwrite=overwrite)
+        return {**report, "stored": stored}
 
 
 def _read_list(call: Call) -> CameraList:
-    query, admin = call.query, call.user.may("admin")
+    query, admin = call.query, call.user.has_role("admin")
     data, problems = call.body, {}
     if query.get("url"):
-        data = fetch(query["url"], trusted=admin, most_bytes=MAX_BYTES)
+        data = fetch(query["url"], trusted=admin, max_bytes=MAX_BYTES)
     elif query.get("onvif") == "1":
         if not admin:
             raise PortalError(
@@ -80,7 +80,7 @@ def _read_list(call: Call) -> CameraList:
         problems = unusable_devices(data)
     columns: dict[str, str | None] = dict.fromkeys(query.get("unset", "").split(","))
     columns |= {name: query[f"column.{name}"] for name in COLUMNS if query.get(f"column.{name}")}
-    listed = read_camera_list(
+    camera_list = read_camera_list(
         data,
         columns=columns,
         local=admin,
@@ -89,19 +89,19 @@ def _read_list(call: Call) -> CameraList:
         base=query.get("base") or query.get("url", ""),
         swap=query.get("swap") == "1",
     )
-    for index, mistake in enumerate(listed.mistakes):
-        if (row := mistake.partition(":")[0]) in problems:
-            listed.mistakes[index] = f"{row}: {problems[row]}"
-    return listed
+    for index, message in enumerate(camera_list.mistakes):
+        if (row := message.partition(":")[0]) in problems:
+            camera_list.mistakes[index] = f"{row}: {problems[row]}"
+    return camera_list
 
 
-def _report(listed: CameraList) -> dict[str, Any]:
+def _report(camera_list: CameraList) -> dict[str, Any]:
     names = ("columns", "notes", "examples", "format", "encoding", "encoding_guessed", "sheets")
-    found = {name: getattr(listed, name) for name in names}
+    report = {name: getattr(camera_list, name) for name in names}
     for name in ("mistakes", "warnings", "unplaced"):
-        found[name] = getattr(listed, name)[:_REPORTED]
-        found[f"{name}_in_all"] = len(getattr(listed, name))
-    return {"cameras": len(listed.cameras), **found, "encodings": ENCODINGS}
+        report[name] = getattr(camera_list, name)[:_REPORTED]
+        report[f"{name}_in_all"] = len(getattr(camera_list, name))
+    return {"cameras": len(camera_list.cameras), **report, "encodings": ENCODINGS}
 
 
 def _previewed(camera: ListedCamera) -> dict[str, Any]:
@@ -113,26 +113,30 @@ def _previewed(camera: ListedCamera) -> dict[str, Any]:
     }
 
 
-def _avoid_playlists(listed: CameraList) -> None:
+def _avoid_playlists(camera_list: CameraList) -> None:
     """Gives an author's cameras their image in place of a playlist, which would never be opened."""
-    for camera in listed.cameras:
+    for camera in camera_list.cameras:
         if camera.uri.partition("?")[0].lower().endswith(".m3u8"):
             result = "its image is used" if camera.snapshot else "it will not connect"
-            listed.warnings.append(
+            camera_list.warnings.append(
                 f"row {camera.row}: playlists (HLS) work only in an admin's list, so {result}"
             )
             camera.uri, camera.snapshot = camera.snapshot or camera.uri, ""
 
 
-def _confine(listed: CameraList, tag: str, confining: set[str]) -> None:
+def _confine(camera_list: CameraList, tag: str, confining: set[str]) -> None:
     """Adds the author's *tag* to each camera, and removes tags that would expose the camera to
     other tag-restricted accounts.
     """
-    for camera in listed.cameras:
+    for camera in camera_list.cameras:
         if f" {tag} " not in f" {camera.tags} ":
             camera.tags = f"{camera.tags} {tag}"
-        kept = (one for one in camera.tags.split() if one not in confining or one in tag.split())
-        camera.tags = " ".join(kept)
+        allowed = (
+            camera_tag
+            for camera_tag in camera.tags.split()
+            if camera_tag not in confining or camera_tag in tag.split()
+        )
+        camera.tags = " ".join(allowed)
 
 
 def _delete_list(call: Call) -> Any:

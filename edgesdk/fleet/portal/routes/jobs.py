@@ -13,9 +13,9 @@ from starlette.responses import Response, StreamingResponse
 from edgesdk.errors import PortalError
 from edgesdk.fleet.portal.jobs.results import (
     Names,
-    picture_bytes,
-    pictures_of,
-    pictures_zip,
+    image_bytes,
+    images_of,
+    images_zip,
     recent,
     results_csv,
     results_jsonl,
@@ -37,7 +37,7 @@ def _named_job(call: Call) -> Owned:
 
 
 def _new_job(call: Call) -> Owned:
-    if not call.cameras.has(call.read(NewJob).cameras):
+    if not call.cameras.are_visible(call.read(NewJob).cameras):
         raise PortalError("there are no such cameras", status=404)
     return Owned("job", None)
 
@@ -61,7 +61,7 @@ def _estimate(call: Call) -> Any:
 
 def _jobs(call: Call) -> Any:
     """Lists the jobs that are visible to the user."""
-    return {"jobs": call.portal.jobs.listed(call.cameras, admin=call.user.may("admin"))}
+    return {"jobs": call.portal.jobs.describe_all(call.cameras, admin=call.user.has_role("admin"))}
 
 
 def _add_job(call: Call) -> Any:
@@ -78,10 +78,10 @@ def _job(call: Call) -> Any:
     """
     row = call.job()
     process = call.portal.jobs.process(row["id"])
-    admin = call.user.may("admin")
+    admin = call.user.has_role("admin")
     document = job_document(call.cameras, row, process, admin=admin)
     document["log"] = job_log(call.cameras, row, process, admin=admin)
-    document["may_change"] = admin or (call.user.may("runner") and row["user"] == call.user.id)
+    document["may_change"] = admin or (call.user.has_role("runner") and row["user"] == call.user.id)
     return document
 
 
@@ -106,7 +106,9 @@ def _download(make: Callable[..., Iterator[bytes]], kind: str, name: str) -> Cal
         """
         row = call.job()
         job = row["id"]
-        reasons = call.cameras.reasons(json.loads(row["cameras"]), admin=call.user.may("admin"))
+        reasons = call.cameras.reasons(
+            json.loads(row["cameras"]), admin=call.user.has_role("admin")
+        )
         results, names = call.portal.jobs.process(job).results, names_of(call.cameras, row)
         pieces = make(results, names, reasons, stored_paths=bool(row["stored_paths"]))
         file = f"{re.sub(r'[^A-Za-z0-9_-]+', '-', row['program'])}-{job}-{name}"
@@ -121,16 +123,19 @@ def _table(file: Path, names: Names, reasons: Callable[[str], str], **_: bool) -
 
 
 def _archive(file: Path, names: Names, reasons: object, *, stored_paths: bool) -> Iterator[bytes]:
-    return pictures_zip(file, names, stored_paths=stored_paths)
+    return images_zip(file, names, stored_paths=stored_paths)
 
 
-def _newest_picture(call: Call) -> Response:
+def _newest_image(call: Call) -> Response:
     """Returns the image ``name`` from the job's latest result for a camera, as a JPEG."""
     results = call.portal.jobs.process(call.job()["id"]).results
     camera = f"c{call.path['camera']}"
-    record = next((one for one in reversed(recent(results)) if one["camera"] == camera), None)
-    picture = pictures_of(record).get(call.path["name"]) if record else None
-    data = picture_bytes(results, picture) if picture else None
+    record = next(
+        (candidate for candidate in reversed(recent(results)) if candidate["camera"] == camera),
+        None,
+    )
+    image = images_of(record).get(call.path["name"]) if record else None
+    data = image_bytes(results, image) if image else None
     if data is None:
         raise PortalError("there is no such image", status=404)
     return Response(data, media_type="image/jpeg")
@@ -149,6 +154,6 @@ ROUTES = (
           _download(results_jsonl, "application/x-ndjson", "results.jsonl")),
     Route("GET", "/api/jobs/{id:int}/pictures.zip", "viewer",
           _download(_archive, "application/zip", "pictures.zip")),
-    Route("GET", "/api/jobs/{id:int}/newest/{camera:int}/{name}.jpg", "viewer", _newest_picture),
+    Route("GET", "/api/jobs/{id:int}/newest/{camera:int}/{name}.jpg", "viewer", _newest_image),
     Route("DELETE", "/api/jobs/{id:int}", "runner", _delete_job, changes=_named_job),
 )  # fmt: skip

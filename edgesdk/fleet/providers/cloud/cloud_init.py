@@ -34,19 +34,19 @@ class Wheel:
     @classmethod
     def parse(cls, text: str) -> Wheel:
         """Reads ``https://HOST/edgesdk-VERSION-TAGS.whl#sha256=HEX``. Raises ProviderError."""
-        found = _WHEEL.fullmatch(text)
-        if found is None:
+        match = _WHEEL.fullmatch(text)
+        if match is None:
             raise ProviderError(
                 f"cloud: wheel {text!r}: expected "
                 "https://HOST/edgesdk-VERSION-TAGS.whl#sha256=HEX; build it from source with "
                 "`pip wheel --no-deps .` and get HEX from `sha256sum`"
             )
-        return cls(**found.groupdict())
+        return cls(**match.groupdict())
 
     @classmethod
     def parse_all(cls, text: str) -> list[Wheel]:
         """Reads wheels that are separated by commas, one per architecture."""
-        return [cls.parse(one.strip()) for one in text.split(",")]
+        return [cls.parse(part.strip()) for part in text.split(",")]
 
     @property
     def is_arm(self) -> bool | None:

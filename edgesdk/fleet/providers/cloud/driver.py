@@ -20,14 +20,14 @@ _VARIABLES = (
 )
 
 
-def call(what: str, function: Callable[[], T]) -> T:
+def call(action: str, function: Callable[[], T]) -> T:
     """Calls a driver, which raises whatever its API and the network give it, as ProviderError."""
     try:
         return function()
     except Exception as error:
         is_expired = any(code in str(error) for code in _EXPIRED)
         remedy = "; restart the manager with new credentials" if is_expired else ""
-        raise ProviderError(f"cloud: {what}: {str(error) or 'refused'}{remedy}") from error
+        raise ProviderError(f"cloud: {action}: {str(error) or 'refused'}{remedy}") from error
 
 
 def driver_from_environment(name: str, region: str | None) -> Any:
@@ -119,5 +119,5 @@ def _parameters(function: Callable[..., Any]) -> Mapping[str, inspect.Parameter]
 
 
 def _required(function: Callable[..., Any]) -> list[str]:
-    named = (p for p in _parameters(function).values() if p.kind is p.POSITIONAL_OR_KEYWORD)
-    return [p.name for p in named if p.default is p.empty]
+    positional = (p for p in _parameters(function).values() if p.kind is p.POSITIONAL_OR_KEYWORD)
+    return [p.name for p in positional if p.default is p.empty]

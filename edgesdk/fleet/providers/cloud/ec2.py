@@ -29,7 +29,9 @@ class Ec2Access:
     key_pair: str = ""
 
     @classmethod
-    def of(cls, subnet: str | None, groups: Sequence[str] | None, key: str | None) -> Ec2Access:
+    def from_options(
+        cls, subnet: str | None, groups: Sequence[str] | None, key: str | None
+    ) -> Ec2Access:
         """Reads the command line's options. A group may be several, separated by commas."""
         names = (name.strip() for name in ",".join(groups or ()).split(","))
         return cls(subnet or "", tuple(filter(None, names)), key or "")
@@ -45,23 +47,26 @@ def has_nvidia_gpu(size: Any) -> bool:
     return bool(size.extra.get("gpu") and _NVIDIA.match(str(size.id)))
 
 
-def find_images(driver: Any, wanted: str) -> list[Any]:
-    """Returns the images whose ids or names *wanted* lists, with commas. Raises ProviderError."""
-    return [_find_image(driver, one.strip()) for one in wanted.split(",")]
+def find_images(driver: Any, references: str) -> list[Any]:
+    """Returns the images whose ids or names *references* lists, with commas. Raises
+    ProviderError."""
+    return [_find_image(driver, part.strip()) for part in references.split(",")]
 
 
-def _find_image(driver: Any, wanted: str) -> Any:
+def _find_image(driver: Any, reference: str) -> Any:
     query: dict[str, Any] = {}
     if _is_ec2(driver):  # its complete list has over 100,000 public images
-        is_id = re.fullmatch(r"[a-z]mi-\w+", wanted)
-        query = {"ex_image_ids": [wanted]} if is_id else {"ex_filters": {"name": wanted}}
-    listed = call(f"--image {wanted}", lambda: driver.list_images(**query))
-    found = [image for image in listed if wanted in (str(image.id), str(image.name))]
-    if len(found) > 1:  # anybody can publish an image under any name
-        raise ProviderError(f"cloud: {len(found)} images are named {wanted!r}; give the id of one")
-    if not found:
-        raise ProviderError(f"cloud: no image {wanted!r}; check its id, which differs by region")
-    return found[0]
+        is_id = re.fullmatch(r"[a-z]mi-\w+", reference)
+        query = {"ex_image_ids": [reference]} if is_id else {"ex_filters": {"name": reference}}
+    images = call(f"--image {reference}", lambda: driver.list_images(**query))
+    matching = [image for image in images if reference in (str(image.id), str(image.name))]
+    if len(matching) > 1:  # anybody can publish an image under any name
+        raise ProviderError(
+            f"cloud: {len(matching)} images are named {reference!r}; give the id of one"
+        )
+    if not matching:
+        raise ProviderError(f"cloud: no image {reference!r}; check its id, which differs by region")
+    return matching[0]
 
 
 def launch_options(driver: Any, access: Ec2Access) -> dict[str, Any]:
@@ -78,15 +83,15 @@ def launch_options(driver: Any, access: Ec2Access) -> dict[str, Any]:
     # Otherwise an instance that powers off is only stopped, and its disk is still billed.
     options: dict[str, Any] = {"ex_terminate_on_shutdown": True}
     if access.key_pair:
-        known = [pair.name for pair in call("list_key_pairs", driver.list_key_pairs)]
-        if access.key_pair not in known:
-            names = ", ".join(known[:12]) or "none"
+        key_names = [pair.name for pair in call("list_key_pairs", driver.list_key_pairs)]
+        if access.key_pair not in key_names:
+            names = ", ".join(key_names[:12]) or "none"
             raise ProviderError(f"cloud: no key pair {access.key_pair!r}; this region has: {names}")
         options["ex_keyname"] = access.key_pair
     scope = {}
     if access.subnet:
-        what = f"--subnet {access.subnet}"
-        subnet = call(what, lambda: driver.ex_list_subnets(subnet_ids=[access.subnet])[0])
+        action = f"--subnet {access.subnet}"
+        subnet = call(action, lambda: driver.ex_list_subnets(subnet_ids=[access.subnet])[0])
         options["ex_subnet"], scope = subnet, {"vpc-id": subnet.extra["vpc_id"]}
     groups = [_find_group(driver, group, scope) for group in access.security_groups]
     if not groups:
@@ -103,13 +108,13 @@ def launch_options(driver: Any, access: Ec2Access) -> dict[str, Any]:
 
 def _find_group(driver: Any, group: str, scope: dict[str, str]) -> Any:
     filters = {"group-id" if group.startswith("sg-") else "group-name": group, **scope}
-    found = call(
+    matching = call(
         f"--security-group {group}", lambda: driver.ex_get_security_groups(filters=filters)
     )
-    if not found:
+    if not matching:
         where = f"the subnet's VPC, {scope['vpc-id']}" if scope else "this region"
         raise ProviderError(f"cloud: no security group {group!r} in {where}; check its id or name")
-    return found[0]
+    return matching[0]
 
 
 def _is_ec2(driver: Any) -> bool:

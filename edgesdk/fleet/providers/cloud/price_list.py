@@ -71,9 +71,13 @@ def price_list_of(document: Mapping[str, Any], source: str) -> PriceList:
     types = {}
     sizes: Mapping[str, Any] = INSTANCE_TYPES
     for name in TYPES:
-        said = table.get(name, {})
+        regional_prices = table.get(name, {})
         # libcloud writes 0 for a price that it did not find.
-        usd = {region: float(said[region]) for region in REGIONS if said.get(region)}
+        usd = {
+            region: float(regional_prices[region])
+            for region in REGIONS
+            if regional_prices.get(region)
+        }
         size = sizes.get(name)
         if not usd or size is None:
             continue

@@ -82,12 +82,12 @@ class CloudMachines:
         self._started: dict[str, tuple[str, float]] = {}  # kind, and when it was asked for
         # By the cloud's id, for clouds that name machines themselves.
         self._names: dict[str, str] = {}
-        self._seen: set[str] = set()
+        self._listed_before: set[str] = set()
         self._ready: set[str] = set()
         self._failed: set[str] = set()  # before they were ready
         self._next = 1
         self._backoff = LaunchBackoff()
-        self._why = ""  # why the last launch failed
+        self._last_failure = ""  # why the last launch failed
         try:
             self._prepare()
         except ProviderError as error:
@@ -106,7 +106,7 @@ class CloudMachines:
             if kind not in self._kinds:
                 continue
             hosts[name] = self._host(node, name, kind)
-        self._seen |= hosts.keys()
+        self._listed_before |= hosts.keys()
         for name, (kind, _) in self._started.items():
             if name in hosts:
                 continue
@@ -120,12 +120,12 @@ class CloudMachines:
             if host.state == "gone" and name in self._started.keys() - self._ready - self._failed:
                 self._failed.add(name)
                 self._backoff.failed(host.kind)  # it ended as it began, and so may the next
-                self._why = f"cloud: {name}: {host.reason}"
+                self._last_failure = f"cloud: {name}: {host.reason}"
         return hosts
 
     def _may_be_listed_yet(self, name: str) -> bool:
-        _, asked = self._started.get(name, ("", float("-inf")))
-        return name not in self._seen and time.monotonic() - asked < _LISTED_WITHIN_S
+        _, launched_s = self._started.get(name, ("", float("-inf")))
+        return name not in self._listed_before and time.monotonic() - launched_s < _LISTED_WITHIN_S
 
     def _name(self, node: Any) -> str:
         return self._names.get(str(node.id), str(node.name))
@@ -134,9 +134,11 @@ class CloudMachines:
         if kind not in self._kinds:
             raise ProviderError(f"cloud: no instance size is configured for machine type {kind}")
         if self._backoff.waits(kind):
-            raise ProviderError(f"{self._why}: retrying later")
-        taken = {self._name(node) for node in call("list_nodes", self._driver.list_nodes)}
-        while (name := f"{self._prefix}{kind}-{self._next}") in taken or self._elsewhere(name):
+            raise ProviderError(f"{self._last_failure}: retrying later")
+        used_names = {self._name(node) for node in call("list_nodes", self._driver.list_nodes)}
+        while (
+            name := f"{self._prefix}{kind}-{self._next}"
+        ) in used_names or self._belongs_to_other_manager(name):
             self._next += 1
         node_id = _node_id(name)
         bundle = self._folder / f"{node_id}.bundle"
@@ -150,8 +152,8 @@ class CloudMachines:
             size = self._sizes[self._kinds[kind]]
             image, wheel = self._software(size)
             options = dict(self._prepare()[1])
-            if (word := user_data_argument(self._driver)) is not None:
-                options[word] = cloud_init(
+            if (argument := user_data_argument(self._driver)) is not None:
+                options[argument] = cloud_init(
                     bundle.read_text(),
                     wheel,
                     self._seeds,
@@ -164,14 +166,14 @@ class CloudMachines:
             )
         except ProviderError as error:
             self._backoff.failed(kind)
-            self._why = str(error)
+            self._last_failure = str(error)
             raise
         self._next += 1  # after a failure, the retry uses the same name and bundle
         self._started[name] = kind, time.monotonic()
         self._names[str(node.id)] = name
         return name
 
-    def _elsewhere(self, name: str) -> bool:
+    def _belongs_to_other_manager(self, name: str) -> bool:
         """Returns whether a member has this name whose bundle is not here, because another manager
         made it."""
         node_id = _node_id(name)
@@ -180,14 +182,14 @@ class CloudMachines:
         return present and not (self._folder / f"{node_id}.bundle").exists()
 
     def stop(self, machine: str) -> None:
-        found = [
+        matching = [
             node
             for node in call("list_nodes", self._driver.list_nodes)
             if self._name(node) == machine
         ]
-        for node in found:
+        for node in matching:
             self._destroy(node)
-        if not found and self._may_be_listed_yet(machine):
+        if not matching and self._may_be_listed_yet(machine):
             raise ProviderError(f"cloud: {machine} is not listed yet and cannot be terminated")
         self._started.pop(machine, None)
 
@@ -222,13 +224,16 @@ class CloudMachines:
     def _software(self, size: Any) -> tuple[Any, Wheel]:
         """Returns the image and the wheel for the architecture of *size*."""
         arm, images = is_arm(size), self._prepare()[0]
-        wanted = "arm64" if arm else "x86_64"
-        image = next((i for i in images if (i.extra.get("architecture") or wanted) == wanted), None)
+        architecture = "arm64" if arm else "x86_64"
+        image = next(
+            (i for i in images if (i.extra.get("architecture") or architecture) == architecture),
+            None,
+        )
         wheel = next((w for w in self._wheels if w.is_arm in (None, arm)), None)
         if image is None or wheel is None:
             option = "--image" if image is None else "--wheel"
             raise ProviderError(
-                f"cloud: {size.id} needs {option} for {wanted}: add one after a "
+                f"cloud: {size.id} needs {option} for {architecture}: add one after a "
                 "comma, or remove the type from the plan"
             )
         return image, wheel

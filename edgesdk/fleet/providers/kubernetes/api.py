@@ -47,7 +47,7 @@ _REASONS = {
 _TRANSIENT = ("TooManyRequests", "InternalError", "ServiceUnavailable", "ServerTimeout", "Timeout")
 _EXPIRED = ("Expired", "Gone")
 _TRIES = 4
-_PATIENCE_S = 10.0  # the longest that one call waits for a server that throttles it
+_MAX_THROTTLE_WAIT_S = 10.0  # the longest that one call waits for a server that throttles it
 _RETRY_S = 1.0  # the same for a server that fails
 _CREDENTIALS_S = 60.0  # token files rotate
 _RESYNC_S = 300.0
@@ -72,15 +72,15 @@ def unknown_fields(document: Document) -> list[str]:
     """Returns the paths of the fields that Kubernetes would ignore. Raises UsageError for a value
     of the wrong type."""
 
-    def lost(given: Any, kept: Any, path: str) -> Iterator[str]:
-        if isinstance(given, dict):
-            for key, value in given.items():
-                if key in kept:
-                    yield from lost(value, kept[key], f"{path}.{key}")
+    def lost(sent: Any, stored: Any, path: str) -> Iterator[str]:
+        if isinstance(sent, dict):
+            for key, value in sent.items():
+                if key in stored:
+                    yield from lost(value, stored[key], f"{path}.{key}")
                 elif value is not None:
                     yield f"{path}.{key}"[1:]
-        elif isinstance(given, list):
-            for index, pair in enumerate(zip(given, kept, strict=True)):
+        elif isinstance(sent, list):
+            for index, pair in enumerate(zip(sent, stored, strict=True)):
                 yield from lost(*pair, f"{path}[{index}]")
 
     try:
@@ -138,15 +138,17 @@ class KubernetesApi:
                 client.close()
 
     def get(self, kind: str, name: str) -> Document:
-        found = self._call(f"get {kind} {name}", lambda client: client.get(_KINDS[kind], name))
-        return dict(found.to_dict())
+        result = self._call(f"get {kind} {name}", lambda client: client.get(_KINDS[kind], name))
+        return dict(result.to_dict())
 
     def create(self, document: Document) -> Document | None:
         """Creates an object, and returns it; None if it exists, as after a lost response."""
-        made = _KINDS[document["kind"]].from_dict(document)
-        what = f"create {document['kind']} {made.metadata.name}"
-        found = self._call(what, lambda client: client.create(made), accept=("AlreadyExists",))
-        return None if found is None else dict(found.to_dict())
+        resource = _KINDS[document["kind"]].from_dict(document)
+        action = f"create {document['kind']} {resource.metadata.name}"
+        result = self._call(
+            action, lambda client: client.create(resource), accept=("AlreadyExists",)
+        )
+        return None if result is None else dict(result.to_dict())
 
     def patch(self, kind: str, name: str, change: Document) -> None:
         """Applies a JSON merge patch, if the object exists."""
@@ -172,42 +174,42 @@ class KubernetesApi:
         *selectors* are lightkube's ``labels`` and ``fields``.
         """
 
-        def whole(client: Client, page: int | None) -> tuple[dict[str, T], str]:
-            listed = client.list(_KINDS[kind], chunk_size=page, **selectors)
-            return {o.metadata.name: read(o.to_dict()) for o in listed}, listed.resourceVersion
+        def list_all(client: Client, page: int | None) -> tuple[dict[str, T], str]:
+            listing = client.list(_KINDS[kind], chunk_size=page, **selectors)
+            return {o.metadata.name: read(o.to_dict()) for o in listing}, listing.resourceVersion
 
-        what = f"list {kind}s"
+        action = f"list {kind}s"
         # The continue token may expire. A list in one piece cannot expire.
-        found = self._call(what, lambda client: whole(client, self._page), accept=_EXPIRED)
-        return found or self._call(what, lambda client: whole(client, None))  # type: ignore[no-any-return]
+        result = self._call(action, lambda client: list_all(client, self._page), accept=_EXPIRED)
+        return result or self._call(action, lambda client: list_all(client, None))  # type: ignore[no-any-return]
 
-    def explained(self, what: str, error: Exception) -> KubernetesError:
-        """Returns the error of the request *what*, with its remedy."""
+    def explained(self, action: str, error: Exception) -> KubernetesError:
+        """Returns the error of the request *action*, with its remedy."""
         status, reason, remedy = 0, "", ""
         if isinstance(error, ApiError):
             status = error.status.code or 0
             with suppress(AttributeError):  # an error in a watch has no response of its own
                 status = error.response.status_code
             reason = printable(error.status.reason) or _REASONS.get(status, "")
-            why = f"{status} {printable(error.status.message) or reason}"
-            remedy = remedy_for(why) if reason == "Forbidden" else ""
-            if reason == "NotFound" and "namespaces" in why:
+            detail = f"{status} {printable(error.status.message) or reason}"
+            remedy = remedy_for(detail) if reason == "Forbidden" else ""
+            if reason == "NotFound" and "namespaces" in detail:
                 remedy = "; create the namespace, or name another with --namespace"
             if reason == "Unauthorized":
                 remedy = "; the credentials have expired or are invalid: renew the kubeconfig"
         elif isinstance(error, httpx2.TransportError):
-            why = f"the API server does not respond ({printable(error) or type(error).__name__})"
+            detail = f"the API server does not respond ({printable(error) or type(error).__name__})"
         else:
-            why = f"{type(error).__name__}: {printable(error)}"
-        found = KubernetesError(
-            f"kubernetes: cannot {what} in namespace {self.namespace}: {why}{remedy}"
+            detail = f"{type(error).__name__}: {printable(error)}"
+        explained_error = KubernetesError(
+            f"kubernetes: cannot {action} in namespace {self.namespace}: {detail}{remedy}"
         )
-        found.status, found.reason = status, reason
-        return found
+        explained_error.status, explained_error.reason = status, reason
+        return explained_error
 
-    def _client(self, *, fresh: bool) -> Client:
+    def _client(self, *, reconnect: bool) -> Client:
         with self._lock:
-            if fresh or time.monotonic() - self._connected_s > _CREDENTIALS_S:
+            if reconnect or time.monotonic() - self._connected_s > _CREDENTIALS_S:
                 self._connected_s = time.monotonic()
                 with suppress(KubernetesError):  # the file is being replaced, or a plugin failed
                     self._clients.append(self.connect())
@@ -215,21 +217,23 @@ class KubernetesApi:
                     self._clients.pop(0).close()
             return self._clients[-1]
 
-    def _call(self, what: str, request: Callable[[Client], Any], accept: Sequence[str] = ()) -> Any:
+    def _call(
+        self, action: str, request: Callable[[Client], Any], accept: Sequence[str] = ()
+    ) -> Any:
         """Returns the result of *request*, or None if it fails for a reason in *accept*."""
-        began_s, reason = time.monotonic(), ""
+        start_s, reason = time.monotonic(), ""
         for attempt in range(_TRIES):
             until_s, error = self._blocked
             is_throttled = error.reason == "TooManyRequests"
-            patience_s = _PATIENCE_S if is_throttled else _RETRY_S if attempt else 0.0
+            retry_limit_s = _MAX_THROTTLE_WAIT_S if is_throttled else _RETRY_S if attempt else 0.0
             if until_s > time.monotonic():
-                if until_s > began_s + patience_s:
+                if until_s > start_s + retry_limit_s:
                     break
                 time.sleep(max(0.0, until_s - time.monotonic()))
             try:
-                found = request(self._client(fresh=reason == "Unauthorized"))
+                result = request(self._client(reconnect=reason == "Unauthorized"))
             except (*_FAILURES, RuntimeError) as cause:  # RuntimeError: the client was closed
-                error = self.explained(what, cause)
+                error = self.explained(action, cause)
                 if error.reason in accept:
                     return None
                 may_be_stale = error.reason == "Unauthorized" and reason != "Unauthorized"
@@ -242,7 +246,7 @@ class KubernetesApi:
                 reason = error.reason
             else:
                 self._backoff.reset()
-                return found
+                return result
         raise error.with_traceback(None)
 
 
@@ -272,7 +276,7 @@ class Mirror(Generic[T]):
 
     read: reduces an object to what matters.
     changed: called on another thread when that changes.
-    told: receives a message when the watch fails, and when it works again.
+    report: receives a message when the watch fails, and when it works again.
     """
 
     def __init__(
@@ -282,10 +286,10 @@ class Mirror(Generic[T]):
         labels: Mapping[str, str],
         read: Callable[[Document], T],
         changed: Callable[[], object],
-        told: Callable[[str], object],
+        report: Callable[[str], object],
     ) -> None:
         self._api, self._kind, self._labels = api, kind, dict(labels)
-        self._read, self._changed, self._told = read, changed, told
+        self._read, self._changed, self._report = read, changed, report
         self._lock = threading.Lock()
         self._objects: dict[str, T] = {}
         self._closed, self._stale = threading.Event(), threading.Event()
@@ -308,32 +312,34 @@ class Mirror(Generic[T]):
         self._stale.set()
 
     def _list(self) -> str:
-        asked_s = time.monotonic()
-        found, version = self._api.list(self._kind, self._read, labels=self._labels)
+        request_s = time.monotonic()
+        objects, version = self._api.list(self._kind, self._read, labels=self._labels)
         with self._lock:
-            is_new, self._objects, self.listed_s = found != self._objects, found, asked_s
+            is_new, self._objects, self.listed_s = objects != self._objects, objects, request_s
         if is_new:
             self._changed()
         return version
 
     def _run(self, version: str | None) -> None:
-        backoff, said = Backoff(random.random, first=0.5, cap=10.0), None
+        backoff, last_message = Backoff(random.random, first=0.5, cap=10.0), None
         while not self._closed.is_set():
-            began_s = time.monotonic()
+            start_s = time.monotonic()
             try:
                 if version is None:
                     version = self._list()
-                    if said is not None and said != "Forbidden":
-                        said = None
-                        self._told(f"kubernetes: {self._kind}s can be listed again")
+                    if last_message is not None and last_message != "Forbidden":
+                        last_message = None
+                        self._report(f"kubernetes: {self._kind}s can be listed again")
                 self._follow(version)
             except KubernetesError as error:
                 # A watch may break, or outlive its resource version, at any time.
-                if (version is None or error.reason == "Forbidden") and said != error.reason:
-                    said = error.reason
-                    self._told(f"{error}; the fleet keeps running")
+                if (
+                    version is None or error.reason == "Forbidden"
+                ) and last_message != error.reason:
+                    last_message = error.reason
+                    self._report(f"{error}; the fleet keeps running")
             version = None
-            if time.monotonic() - began_s > _STABLE_S:
+            if time.monotonic() - start_s > _STABLE_S:
                 backoff.reset()
             else:
                 self._closed.wait(backoff.next())
@@ -349,14 +355,14 @@ class Mirror(Generic[T]):
 
         def watch(client: Client) -> None:
             try:
-                for action, found in client.watch(
+                for action, resource in client.watch(
                     _KINDS[self._kind],
                     labels=dict(self._labels),
                     resource_version=version,
                     server_timeout=int(_RESYNC_S) + 30,
                 ):
-                    facts = None if action == "DELETED" else self._read(found.to_dict())
-                    self._apply(found.metadata.name, facts, stale)
+                    facts = None if action == "DELETED" else self._read(resource.to_dict())
+                    self._apply(resource.metadata.name, facts, stale)
             except (*_FAILURES, RuntimeError) as error:
                 failures.append(error)
             finally:

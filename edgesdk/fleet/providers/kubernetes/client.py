@@ -49,12 +49,12 @@ class _NamedContext(ssl.SSLContext):
     server_name = ""
 
     def wrap_socket(self, *arguments: Any, **options: Any) -> ssl.SSLSocket:
-        return super().wrap_socket(*arguments, **self._named(options))
+        return super().wrap_socket(*arguments, **self._with_server_name(options))
 
     def wrap_bio(self, *arguments: Any, **options: Any) -> ssl.SSLObject:
-        return super().wrap_bio(*arguments, **self._named(options))
+        return super().wrap_bio(*arguments, **self._with_server_name(options))
 
-    def _named(self, options: dict[str, Any]) -> dict[str, Any]:
+    def _with_server_name(self, options: dict[str, Any]) -> dict[str, Any]:
         return options | {"server_hostname": self.server_name} if self.server_name else options
 
 

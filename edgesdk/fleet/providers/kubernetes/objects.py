@@ -24,7 +24,7 @@ EXIT_S = 5
 """The end of a pod's grace period, which its agent keeps for shutting down."""
 
 _USER = 1000
-_KEPT_S = 300  # a finished Job, for its logs
+_FINISHED_JOB_TTL_S = 300  # a finished Job, for its logs
 # The system keeps part of a node. More than half still gives each pod a node of its own.
 _NODE_SHARE = 0.7
 _SHM_BYTES = 1 << 30
@@ -96,8 +96,8 @@ def pod_shapes(
     for machine in problem.machines:
         name = machine.name.partition("@")[0]
         entry = (entries or {}).get(machine.name) or (entries or {}).get(name)
-        given = entry.kubernetes if entry else KubernetesEntry()
-        selector, share = given.node_selector, 1.0
+        options = entry.kubernetes if entry else KubernetesEntry()
+        selector, share = options.node_selector, 1.0
         if selector is None and machine.microusd:
             instance = entry.price.partition("/")[2] if entry and entry.price else name
             selector = {"node.kubernetes.io/instance-type": instance}
@@ -107,11 +107,11 @@ def pod_shapes(
             share = _NODE_SHARE
         amounts = zip(problem.resources, machine.capacity, strict=True)
         capacity = {resource.name: amount / resource.scale for resource, amount in amounts}
-        extended = {resource: str(count) for resource, count in given.resources.items()}
+        extended = {resource: str(count) for resource, count in options.resources.items()}
         placement = {
             "nodeSelector": selector,
-            "tolerations": list(given.tolerations),
-            "runtimeClassName": given.runtime_class,
+            "tolerations": list(options.tolerations),
+            "runtimeClassName": options.runtime_class,
         }
         shapes[machine.name] = PodShape(
             requests=_quantities(capacity, share) | extended,
@@ -168,7 +168,7 @@ class MachineTemplate:
             "spec": {
                 "backoffLimit": 0,
                 "activeDeadlineSeconds": self.settings.start_seconds,
-                "ttlSecondsAfterFinished": _KEPT_S,
+                "ttlSecondsAfterFinished": _FINISHED_JOB_TTL_S,
                 "template": self._pod(name),
             },
         }
@@ -293,13 +293,13 @@ class MachineTemplate:
 
 def merged(base: Document, extra: Document) -> Document:
     """Returns *base* with *extra*: tables are merged, lists appended and other values replaced."""
-    found = dict(base)
+    result = dict(base)
     for key, value in extra.items():
-        old = found.get(key)
+        old = result.get(key)
         if isinstance(old, dict) and isinstance(value, dict):
-            found[key] = merged(old, value)
+            result[key] = merged(old, value)
         elif isinstance(old, list) and isinstance(value, list):
-            found[key] = old + value
+            result[key] = old + value
         else:
-            found[key] = value
-    return found
+            result[key] = value
+    return result

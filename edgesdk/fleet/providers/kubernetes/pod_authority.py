@@ -36,8 +36,8 @@ _FORMAT = 1
 _NUMBERS = 256  # node numbers reserved at a time
 # Every bundle holds the list, and its size is limited. The oldest entries are of pods whose keys
 # were deleted long ago.
-_MOST_REVOKED = 2000
-_MOST_BYTES = 1 << 20
+_MAX_REVOKED = 2000
+_MAX_BYTES = 1 << 20
 
 
 class PodAuthority(Authority):
@@ -57,7 +57,7 @@ class PodAuthority(Authority):
             self._pods.mkdir(mode=0o700, exist_ok=True)
             mark_folder(self._pods, _FORMAT, BundleError)
             for file in [*self._pods.glob("*.pem"), *self._pods.glob("*.launching")]:
-                data = read_bounded(file, _MOST_BYTES, private=False)
+                data = read_bounded(file, _MAX_BYTES, private=False)
                 self._issued[file.stem] = x509.load_pem_x509_certificates(data)
                 if file.suffix == ".launching":
                     self.unfinished.add(file.stem)
@@ -101,7 +101,11 @@ class PodAuthority(Authority):
             if issued and issued[-1].not_valid_after_utc - now < 1.1 * RENEW_BEFORE:
                 key = issued[-1].public_key()
                 assert isinstance(key, ec.EllipticCurvePublicKey)
-                valid = [one for one in issued[:-1] if one.not_valid_after_utc > now]
+                valid = [
+                    certificate
+                    for certificate in issued[:-1]
+                    if certificate.not_valid_after_utc > now
+                ]
                 issued = [*valid, issued[-1], self._sign(subject_of(issued[-1]), key, now)]
                 write_whole(self._pods / f"{name}.pem", b"".join(map(pem, issued)), replace=True)
                 self._issued[name] = issued
@@ -112,12 +116,16 @@ class PodAuthority(Authority):
         with self._lock:
             now = _now()
             with self._changing():
-                listed, members = self._listed(), dict(self._certificates())
-                listed |= {one.serial_number: now for name in names for one in self._issued[name]}
-                pods = sorted(listed.keys() - members.keys(), key=listed.__getitem__)
-                for serial in pods[:-_MOST_REVOKED]:
-                    del listed[serial]
-                self._sign_list(listed, now)
+                revoked, members = self._revoked_serials(), dict(self._certificates())
+                revoked |= {
+                    certificate.serial_number: now
+                    for name in names
+                    for certificate in self._issued[name]
+                }
+                pods = sorted(revoked.keys() - members.keys(), key=revoked.__getitem__)
+                for serial in pods[:-_MAX_REVOKED]:
+                    del revoked[serial]
+                self._sign_list(revoked, now)
             for name in names:
                 self._remove(f"{name}.pem")
                 self._remove(f"{name}.launching")

@@ -78,40 +78,40 @@ class PodLeases:
             peers[host.id] = tuple(other.address for other in before if other.address)
 
         def contact(host: Host) -> None:
-            known = self._contacts[host.id]
+            lease = self._contacts[host.id]
             if host.id in peers:
-                self._renew(known, peers[host.id], revoked)
+                self._renew(lease, peers[host.id], revoked)
                 return
-            known.releases += 1
-            if self.release(host) or known.releases >= _RELEASES:
+            lease.releases += 1
+            if self.release(host) or lease.releases >= _RELEASES:
                 del self._contacts[host.id]
 
         due = [
-            known.host
-            for name, known in self._contacts.items()
-            if name not in peers or now_s - known.at_s >= self._every_s
+            lease.host
+            for name, lease in self._contacts.items()
+            if name not in peers or now_s - lease.at_s >= self._every_s
         ]
         fan_out(contact, due)
 
-    def _renew(self, known: _Contact, peers: tuple[tuple[str, int], ...], revoked: bytes) -> None:
-        known.at_s = asked_s = time.monotonic()
+    def _renew(self, lease: _Contact, peers: tuple[tuple[str, int], ...], revoked: bytes) -> None:
+        lease.at_s = request_s = time.monotonic()
         try:
-            certificates = self._authority.renewal(known.host.id)
+            certificates = self._authority.renewal(lease.host.id)
         except EdgeError as error:
-            log.warning("the certificate of %s cannot be renewed: %s", known.host.id, error)
+            log.warning("the certificate of %s cannot be renewed: %s", lease.host.id, error)
             certificates = b""
-        whole = LeaseRequest(peers=peers, revoked=revoked, certificates=certificates)
-        before = msgspec.structs.asdict(known.sent)
-        news = {k: v for k, v in msgspec.structs.asdict(whole).items() if v != before[k]}
+        full_request = LeaseRequest(peers=peers, revoked=revoked, certificates=certificates)
+        before = msgspec.structs.asdict(lease.sent)
+        changes = {k: v for k, v in msgspec.structs.asdict(full_request).items() if v != before[k]}
         try:
-            reply = msgspec.convert(self._ask(known.host, news), LeaseReply)
+            reply = msgspec.convert(self._ask(lease.host, changes), LeaseReply)
         except (EdgeError, msgspec.ValidationError) as error:
             # The fleet's own checks report an agent that does not respond.
             is_refused = not isinstance(error, PeerError) or error.cause == "refused"
             level = logging.WARNING if is_refused else logging.DEBUG
-            log.log(level, "the lease of %s was not renewed: %s", known.host.id, error)
+            log.log(level, "the lease of %s was not renewed: %s", lease.host.id, error)
             return
-        known.sent = whole
+        lease.sent = full_request
         if reply.leaves_in_s is not None:
-            known.leaves_s = asked_s + reply.leaves_in_s
+            lease.leaves_s = request_s + reply.leaves_in_s
             self._changed()

@@ -82,8 +82,8 @@ def job_facts(job: Document) -> JobFacts:
 
 def pod_facts(pod: Document) -> PodFacts:
     metadata, status = pod["metadata"], pod.get("status", {})
-    conditions = {one["type"]: one for one in status.get("conditions", ())}
-    containers = {one["name"]: one for one in status.get("containerStatuses", ())}
+    conditions = {condition["type"]: condition for condition in status.get("conditions", ())}
+    containers = {container["name"]: container for container in status.get("containerStatuses", ())}
     agent = containers.get("agent", {})
     state, scheduling = agent.get("state", {}), conditions.get("PodScheduled", {})
     waiting = leaving = ended = ""
@@ -116,19 +116,19 @@ def pod_facts(pod: Document) -> PodFacts:
 
 def _ipv4(status: Document) -> str:
     """Agents listen on IPv4, which need not be a dual-stack pod's first address."""
-    addresses = [status.get("podIP", ""), *(one["ip"] for one in status.get("podIPs", ()))]
+    addresses = [status.get("podIP", ""), *(entry["ip"] for entry in status.get("podIPs", ()))]
     return next((address for address in addresses if "." in address), "")
 
 
 def _exit(terminated: Document, cause: str) -> str:
-    said = f"its agent exited with code {terminated['exitCode']}"
+    message = f"its agent exited with code {terminated['exitCode']}"
     if terminated.get("reason") == "OOMKilled":
-        return f"{said} at its memory limit: raise the memory in the machine type's capacity"
+        return f"{message} at its memory limit: raise the memory in the machine type's capacity"
     lines = str(terminated.get("message", "")).strip().splitlines()
     if terminated["exitCode"] > 128:  # a signal: the log's last line is not the cause
         lines = []
     last = cause or printable(lines[-1] if lines else "")
-    return f"{said}: {last}" if last else said
+    return f"{message}: {last}" if last else message
 
 
 def host_of(job: JobFacts | None, pod: PodFacts | None, warning: str = "") -> Host:
@@ -137,9 +137,9 @@ def host_of(job: JobFacts | None, pod: PodFacts | None, warning: str = "") -> Ho
     *warning* is the latest warning event of either. A booting machine has no time limit here: its
     Job's deadline ends it.
     """
-    known = pod or job
-    assert known is not None
-    name, kind = known.machine, known.kind
+    facts = pod or job
+    assert facts is not None
+    name, kind = facts.machine, facts.kind
     address = (pod.ip, AGENT_PORT) if pod and pod.ip else None
     if pod and pod.ended:
         return Host(name, kind, "gone", None, pod.ended)

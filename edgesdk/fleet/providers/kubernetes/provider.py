@@ -65,7 +65,7 @@ class KubernetesJobs:
     unreachable, :meth:`hosts` returns what it last knew.
 
     duration: the Jobs end by themselves this many seconds, plus the lease, after they are ready.
-    told: receives messages from background threads.
+    report: receives messages from background threads.
     api, ask: replace the connections to the API server and to the agents.
 
     Raises ProviderError if the cluster is unreachable, and UsageError for invalid settings.
@@ -82,11 +82,11 @@ class KubernetesJobs:
         folder: Path,
         *,
         duration: float | None = None,
-        told: Callable[[str], object] = log.info,
+        report: Callable[[str], object] = log.info,
         api: KubernetesApi | None = None,
         ask: AskPod | None = None,
     ) -> None:
-        self._settings, self._duration, self._told = settings, duration, told
+        self._settings, self._duration, self._report = settings, duration, report
         self.changed, self._closed = threading.Event(), threading.Event()
         self._lock = threading.RLock()  # guards the tables below, and is not held during requests
         self._created: dict[str, tuple[str, float]] = {}  # type and time, until the watch shows it
@@ -100,7 +100,7 @@ class KubernetesJobs:
         self._lifted: set[str] = set()
         self._warnings: dict[str, str] = {}
         self._events_s = time.monotonic()
-        self._backoff, self._why = LaunchBackoff(), ""
+        self._backoff, self._last_failure = LaunchBackoff(), ""
         with ExitStack() as opened:
             self._api = api or KubernetesApi(settings.kubeconfig, settings.namespace)
             opened.callback(self._api.close)
@@ -113,7 +113,7 @@ class KubernetesJobs:
                 kind: _checked(MachineTemplate(settings, self.fleet, kind, shape))
                 for kind, shape in shapes.items()
             }
-            self._digests = {kind: one.digest() for kind, one in self._templates.items()}
+            self._digests = {kind: template.digest() for kind, template in self._templates.items()}
             self._owner = self._service()
             self._leases = PodLeases(
                 self._authority,
@@ -122,9 +122,9 @@ class KubernetesJobs:
                 self.changed.set,
             )
             labels = {FLEET_LABEL: self.fleet}
-            self._jobs = Mirror(self._api, "Job", labels, job_facts, self.changed.set, told)
+            self._jobs = Mirror(self._api, "Job", labels, job_facts, self.changed.set, report)
             opened.callback(self._jobs.close)
-            self._pods = Mirror(self._api, "Pod", labels, pod_facts, self.changed.set, told)
+            self._pods = Mirror(self._api, "Pod", labels, pod_facts, self.changed.set, report)
             opened.callback(self._pods.close)
             self._opened = opened.pop_all()
         self._tried_s = dict.fromkeys(self._authority.unfinished, time.monotonic())
@@ -163,7 +163,7 @@ class KubernetesJobs:
             raise ProviderError(f"kubernetes: there is no machine type {kind}")
         with self._lock:
             if self._backoff.waits(kind):
-                raise ProviderError(self._why)
+                raise ProviderError(self._last_failure)
             if kind not in self._launching:
                 name = template.name(secrets.token_hex(4))
                 self._launching[kind] = name, self._authority.issue(name)
@@ -179,7 +179,7 @@ class KubernetesJobs:
         except EdgeError as error:
             with self._lock:
                 self._tried_s[name] = time.monotonic()
-                self._why = str(error)
+                self._last_failure = str(error)
                 if isinstance(error, KubernetesError) and error.is_refusal:
                     self._backoff.failed(kind)
             raise
@@ -194,8 +194,8 @@ class KubernetesJobs:
             self._delete(machine)
 
     def check_applications(self, addresses: Iterable[str]) -> None:
-        scripts = sorted(Path(one).name for one in addresses if one.endswith(":script"))
-        if scripts and not all(one.allows_scripts() for one in self._templates.values()):
+        scripts = sorted(Path(address).name for address in addresses if address.endswith(":script"))
+        if scripts and not all(template.allows_scripts() for template in self._templates.values()):
             raise UsageError(
                 f"{scripts[0]}: scripts run in a sandbox only, which the pods' default seccomp "
                 "profile forbids. Copy deploy/seccomp/edgesdk-scripts.json into the kubelet's "
@@ -210,8 +210,8 @@ class KubernetesJobs:
         while True:
             with self._lock:
                 jobs, pods = self._objects()
-                left = self._stopped | self._authority.unfinished
-                if left.isdisjoint([*jobs, *pods, *self._created]):
+                remaining = self._stopped | self._authority.unfinished
+                if remaining.isdisjoint([*jobs, *pods, *self._created]):
                     self._revoke_ended()
                     return True
             self.hosts()
@@ -256,7 +256,9 @@ class KubernetesJobs:
         if before is not None and before.state == "booting":
             if host.state == "gone":
                 self._backoff.failed(host.kind)
-                self._why = f"kubernetes: the last pod of type {host.kind} failed: {host.reason}"
+                self._last_failure = (
+                    f"kubernetes: the last pod of type {host.kind} failed: {host.reason}"
+                )
             elif host.state == "ready":
                 self._backoff.succeeded(host.kind)
         if host.live_address is None:
@@ -277,15 +279,15 @@ class KubernetesJobs:
             self._stopped.add(name)
 
     def _repeat(self, work: Callable[[], object]) -> None:
-        said = ""
+        last_message = ""
         while not self._closed.wait(_TICK_S):
             try:
                 work()
             except EdgeError as error:  # noqa: PERF203
                 # The mirrors report an outage.
                 is_outage = isinstance(error, KubernetesError) and not error.is_refusal
-                if not is_outage and said != (said := str(error)):
-                    self._told(said)
+                if not is_outage and last_message != (last_message := str(error)):
+                    self._report(last_message)
             except Exception:
                 log.exception("unexpected error while maintaining pods (a bug in edgesdk)")
                 self._closed.wait(60.0)
@@ -307,7 +309,9 @@ class KubernetesJobs:
         with self._lock:
             if name in self._stopped or self._tried_s.get(name, math.inf) == math.inf:
                 return False
-            self._launching = {k: held for k, held in self._launching.items() if held[0] != name}
+            self._launching = {
+                k: launch for k, launch in self._launching.items() if launch[0] != name
+            }
             return True
 
     def _revoke_ended(self) -> None:
@@ -315,14 +319,19 @@ class KubernetesJobs:
         with self._lock:
             jobs, pods = self._objects()
             now_s = time.monotonic()
-            there = {*jobs, *pods, *self._created, *(name for name, _ in self._launching.values())}
+            existing = {
+                *jobs,
+                *pods,
+                *self._created,
+                *(name for name, _ in self._launching.values()),
+            }
             # A request that timed out may still create its Job.
-            there.update(name for name, s in self._tried_s.items() if now_s - s < _UNSURE_S)
-            if ended := self._authority.names() - there:
+            existing.update(name for name, s in self._tried_s.items() if now_s - s < _UNSURE_S)
+            if ended := self._authority.names() - existing:
                 self._authority.revoke(ended)
-            self._stopped &= there
-            self._lifted &= there
-            self._tried_s = {name: s for name, s in self._tried_s.items() if name in there}
+            self._stopped &= existing
+            self._lifted &= existing
+            self._tried_s = {name: s for name, s in self._tried_s.items() if name in existing}
 
     def _lift_deadline(self, job: JobFacts) -> None:
         """Replaces the deadline for starting: from now on, the agent's lease ends the Job.
@@ -351,8 +360,12 @@ class KubernetesJobs:
             for name, host in hosts.items()
             if host.state == "leaving" and host.ends_s == math.inf
         }
-        works = len(outdated) < len(ready) or not self._has_replaced
-        if outdated and works and not any(host.state == "leaving" for host in hosts.values()):
+        new_pods_work = len(outdated) < len(ready) or not self._has_replaced
+        if (
+            outdated
+            and new_pods_work
+            and not any(host.state == "leaving" for host in hosts.values())
+        ):
             leaving = dict.fromkeys(outdated[: max(1, len(ready) // 10)], now_s)
             self._has_replaced = True
             self.changed.set()
@@ -387,8 +400,8 @@ class KubernetesJobs:
 
 def _warning(event: Document) -> tuple[str, str, bool, str]:
     """Returns an event's time and machine, whether it is about the Job, and its message."""
-    about = event["involvedObject"]
-    is_of_job, name = about.get("kind") == "Job", about.get("name", "")
+    subject = event["involvedObject"]
+    is_of_job, name = subject.get("kind") == "Job", subject.get("name", "")
     # Without the pod's name, which differs with each attempt to create it.
     message = printable(event.get("message")).rpartition(" is forbidden: ")[2]
     if event.get("reason") in ("Unhealthy", "FailedScheduling"):
