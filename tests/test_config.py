@@ -186,18 +186,18 @@ def test_the_example_in_the_manual_is_valid():
         ("x = " + "[" * 100_000, "node.toml:1: nested too deeply: expected tables of keys"),
     ],
 )
-def test_a_mistake_names_file_line_field_value_and_what_was_expected(text, said):
+def test_an_error_names_file_line_field_value_and_expectation(text, said):
     assert mistakes(text) == [said]
 
 
-def test_all_mistakes_are_told_at_once_in_the_order_of_their_lines():
+def test_all_errors_are_reported_at_once_in_the_order_of_their_lines():
     found = mistakes(
         "[node]\nname = 'a b'\nthreads = 0\n[cameras.door]\nuri = 5\nslot = 4\n[extra]\nx = 1\n"
     )
     assert [line.split(":")[1] for line in found] == ["2", "3", "5", "6", "7"]
 
 
-def test_a_mistake_never_shows_a_password():
+def test_an_error_never_shows_a_password():
     found = mistakes("[cameras.door]\nur = 'rtsp://user:hunter2@host/stream'\n")
     found += mistakes("[cameras.door]\nuri = ['rtsp://user:hunter2@host/stream']\n")
     found += mistakes("[cameras.door]\nuri = rtsp://user:hunter2@host/stream\n")
@@ -213,7 +213,7 @@ def test_a_mistake_never_shows_a_password():
         (None, "No such file or directory"),
     ],
 )
-def test_a_file_that_cannot_be_read_is_told(tmp_path, content, said):
+def test_an_unreadable_file_is_reported(tmp_path, content, said):
     path = tmp_path / "node.toml"
     if content is not None:
         path.write_bytes(b"\n" + content)
@@ -223,7 +223,7 @@ def test_a_file_that_cannot_be_read_is_told(tmp_path, content, said):
     assert str(path) in str(raised.value)
 
 
-def test_a_byte_order_mark_and_windows_line_ends_are_no_mistake(tmp_path):
+def test_a_byte_order_mark_and_windows_line_ends_are_accepted(tmp_path):
     path = tmp_path / "node.toml"
     path.write_bytes(b"\xef\xbb\xbf[node]\r\nname = 'a'\r\nthreads = 0\r\n")
     with pytest.raises(ConfigError, match=r"node\.toml:3: node\.threads = 0"):

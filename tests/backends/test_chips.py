@@ -46,7 +46,7 @@ def boards(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Path:
     return fault
 
 
-def test_a_hef_runs_where_its_chip_is_and_is_refused_with_the_reason_elsewhere(
+def test_a_hef_runs_on_its_own_accelerator_and_is_refused_elsewhere(
     boards: Path, tmp_path: Path
 ) -> None:
     backend = hailo.Hailo()
@@ -64,7 +64,7 @@ def test_a_hef_runs_where_its_chip_is_and_is_refused_with_the_reason_elsewhere(
         open_session(backend, ModelFile.of(path), first.name)
 
 
-def test_a_hef_for_another_chip_is_told_where_a_model_is_shown_or_added(
+def test_show_and_add_report_a_hef_for_another_accelerator(
     boards: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, in_process: Callable[..., Any]
 ) -> None:
     monkeypatch.setattr(hailo, "backend", hailo.Hailo)
@@ -137,7 +137,7 @@ def test_a_driver_of_another_release_is_named(monkeypatch: pytest.MonkeyPatch) -
     assert "HailoRT is version 4.23.0, but its driver is 4.20.0" in probe.detail
 
 
-def test_an_rknn_file_runs_on_each_core_of_its_chip_alone(boards: Path, tmp_path: Path) -> None:
+def test_an_rknn_file_runs_on_each_npu_core_separately(boards: Path, tmp_path: Path) -> None:
     backend = rknn.Rknn()
     assert [d.name for d in backend.devices()] == ["npu:0", "npu:1", "npu:2"]
     paths = {}
@@ -162,7 +162,9 @@ def test_an_rknn_file_runs_on_each_core_of_its_chip_alone(boards: Path, tmp_path
         open_session(backend, ModelFile.of(paths["rk3566"], **IMAGE))
 
 
-def test_without_a_chip_there_is_no_device(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_without_an_accelerator_there_is_no_device(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
     chips.use(monkeypatch)
     monkeypatch.setattr(rknn, "COMPATIBLE", tmp_path / "none")
     for backend in (hailo.Hailo(), rknn.Rknn()):

@@ -167,7 +167,7 @@ def test_the_embedded_model_is_the_generated_one() -> None:
     assert tflite_custom_operator("edgetpu-custom-op") == coral._EMPTY_OPERATOR
 
 
-def test_what_a_stick_does_to_its_process_is_told_and_a_new_session_works(
+def test_a_worker_crash_caused_by_the_usb_device_is_reported_and_a_new_session_works(
     stick: Stick, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     session = stick.open()

@@ -29,7 +29,7 @@ def put(path: Path, text: str = "") -> None:
     path.write_text(text)
 
 
-def test_a_machine_whose_pool_stands_still_is_told_to_serve_again(
+def test_a_stopped_pool_gets_the_advice_to_serve_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
@@ -41,7 +41,7 @@ def test_a_machine_whose_pool_stands_still_is_told_to_serve_again(
     assert named(check_machine(), "pool").next_step == "edgesdk serve"
 
 
-def test_doctor_prints_one_document_that_names_what_works(in_process):
+def test_doctor_prints_one_document_of_working_components(in_process):
     code, out, errors = in_process("doctor", "--json")
     assert code == 0, errors
     document = json.loads(out)
@@ -58,7 +58,7 @@ def test_doctor_prints_one_document_that_names_what_works(in_process):
             assert finding.next_step, finding.name
 
 
-def test_doctor_without_a_backend_ends_with_4_and_says_why(in_process, monkeypatch):
+def test_doctor_without_a_backend_exits_with_4_and_the_reason(in_process, monkeypatch):
     monkeypatch.setenv("EDGESDK_BACKENDS", "absent")
     code, out, _ = in_process("doctor", "--json")
     assert code == 4
@@ -72,7 +72,7 @@ def test_doctor_without_a_backend_ends_with_4_and_says_why(in_process, monkeypat
     assert "Traceback" not in errors
 
 
-def test_a_machine_without_shared_memory_is_told_to_mount_it(tmp_path):
+def test_missing_shared_memory_gets_the_advice_to_mount_it(tmp_path):
     assert named(check_machine(tmp_path), "shared memory").state == "broken"
     (tmp_path / "dev/shm").mkdir(parents=True)
     assert named(check_machine(tmp_path), "shared memory").state == "ok"
@@ -122,7 +122,7 @@ def test_a_coral_stick_is_followed_from_its_port_to_an_inference(tmp_path, vendo
     assert "--device /dev/bus/usb" in found.next_step
 
 
-def test_a_chip_without_its_driver_or_runtime_is_told_so(tmp_path):
+def test_a_missing_driver_or_runtime_is_reported(tmp_path):
     for number, vendor, kind in ((1, "0x8086", "0x120000"), (2, "0x1e60", "0x0b4000")):
         put(tmp_path / f"sys/bus/pci/devices/{number}/vendor", vendor)
         put(tmp_path / f"sys/bus/pci/devices/{number}/class", kind)
@@ -151,7 +151,7 @@ def test_a_chip_without_its_driver_or_runtime_is_told_so(tmp_path):
 @pytest.mark.parametrize(
     ("group", "step"), [("video", "to the group video"), ("root", "install the driver's udev rule")]
 )
-def test_a_chip_that_this_user_may_not_use_is_told_so(tmp_path, monkeypatch, group, step):
+def test_missing_device_permissions_are_reported(tmp_path, monkeypatch, group, step):
     put(tmp_path / "dev/hailo0")
     monkeypatch.setattr("os.access", lambda path, mode: False)
     monkeypatch.setattr(doctor_accelerators, "_group", lambda node: group)
@@ -179,7 +179,7 @@ def test_boards_and_cameras_are_seen(tmp_path):
     assert processor(tmp_path) == "NVIDIA Jetson Orin Nano"
 
 
-def test_the_package_pycoral_that_is_not_googles_is_told_apart(tmp_path, monkeypatch):
+def test_the_unrelated_pycoral_package_is_recognised(tmp_path, monkeypatch):
     info = tmp_path / "pycoral-0.2.0.dist-info"
     info.mkdir()
     summary = "Simple CLI for Allen Coral Atlas"
@@ -215,7 +215,7 @@ def test_bench_measures_a_file_on_every_backend_that_reads_it(in_process, tmp_pa
         assert (row.threads, row.executed_on) == (1, "CPU")
 
 
-def test_bench_tells_what_it_could_not_measure_and_ends_with_4(in_process, tmp_path):
+def test_bench_reports_failed_measurements_and_exits_with_4(in_process, tmp_path):
     path = tmp_path / "broken.onnx"
     path.write_bytes(models.onnx_cnn()[:500])
     code, out, _ = in_process("bench", path, "--json", "--seconds", "0.02")
@@ -235,7 +235,7 @@ def test_bench_tells_what_it_could_not_measure_and_ends_with_4(in_process, tmp_p
         (["no-such-model"], 3, "no-such-model"),
     ],
 )
-def test_bench_refuses_what_cannot_be_measured_in_one_line(in_process, words, code, says):
+def test_bench_refuses_invalid_targets_in_one_line(in_process, words, code, says):
     ended, _, errors = in_process("bench", *words)
     assert ended == code
     assert says in errors

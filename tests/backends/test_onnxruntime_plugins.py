@@ -16,7 +16,7 @@ from edgesdk.testing import models
 ort = pytest.importorskip("onnxruntime")
 
 
-def test_a_plugin_that_cannot_be_loaded_is_told_and_harms_nothing(
+def test_a_plugin_that_fails_to_load_is_reported_and_harmless(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     package = tmp_path / "onnxruntime_ep_of_a_test"
@@ -29,7 +29,7 @@ def test_a_plugin_that_cannot_be_loaded_is_told_and_harms_nothing(
     assert "onnxruntime_ep_of_a_test cannot be used" in caplog.text
 
 
-def test_a_plugin_is_registered_by_the_name_of_its_provider_and_says_which_chip_it_is(
+def test_a_plugin_is_registered_by_provider_name_and_reports_its_device(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As Qualcomm's does, this one calls its provider what it is registered as."""
@@ -55,7 +55,7 @@ def test_a_plugin_is_registered_by_the_name_of_its_provider_and_says_which_chip_
 
 
 @pytest.mark.parametrize(("kind", "library"), [("GPU", "gpu.so"), ("NPU", "htp.so")])
-def test_qualcomms_provider_is_told_which_of_its_libraries_to_use(
+def test_qualcomms_provider_is_configured_with_its_library(
     monkeypatch: pytest.MonkeyPatch, kind: str, library: str
 ) -> None:
     package = SimpleNamespace(get_qnn_gpu_path=lambda: "gpu.so", get_qnn_htp_path=lambda: "htp.so")

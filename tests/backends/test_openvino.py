@@ -116,7 +116,7 @@ def test_other_options_are_another_artefact(cnn, store, other):
     assert len(keys) == 2
 
 
-def test_preparing_tells_its_progress_and_stops_between_batches(cnn, store):
+def test_preparing_reports_progress_and_stops_between_batches(cnn, store):
     backend = get_backend("openvino")
     cancel = threading.Event()
     told = []
@@ -201,7 +201,7 @@ def test_the_number_of_threads_is_that_of_the_options(cnn):
         session.unload()
 
 
-def test_auto_says_what_it_really_runs_on(cnn):
+def test_auto_reports_the_actual_device(cnn):
     session = open_session(get_backend("openvino"), cnn, "AUTO:CPU")
     assert (session.describe().device, session.describe().executed_on) == ("AUTO:CPU", "CPU")
     session.unload()
@@ -218,7 +218,7 @@ def test_auto_says_what_it_really_runs_on(cnn):
         ("something else", ()),
     ],
 )
-def test_operators_that_openvino_lacks_are_found_in_its_words(text, operators):
+def test_unsupported_operators_are_parsed_from_openvinos_error(text, operators):
     assert OpenVino.lacks(text) == operators
 
 
@@ -282,7 +282,7 @@ def resizing_loop(path: Path, size: int) -> ModelFile:
 
 
 @pytest.mark.parametrize(("size", "loops"), [(8, 0), (4, 1)])
-def test_a_loop_that_resizes_pictures_to_their_own_size_is_not_run(tmp_path, size, loops):
+def test_a_loop_that_resizes_images_to_their_own_size_is_removed(tmp_path, size, loops):
     model = resizing_loop(tmp_path / "resizing.xml", size)
     session = open_session(get_backend("openvino"), model, "CPU", LoadOptions(threads=1))
     layers = session._compiled[1].model.get_runtime_model().get_ops()

@@ -29,7 +29,7 @@ def model(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> ModelFile:
     return ModelFile.of(path)
 
 
-def test_an_engine_is_built_once_a_chip_and_release(
+def test_an_engine_is_built_once_per_gpu_and_release(
     model: ModelFile, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     backend = tensorrt.TensorRt()
@@ -49,7 +49,7 @@ def test_an_engine_is_built_once_a_chip_and_release(
     assert backend.prepare(model, "gpu:0", options).keys != first.keys
 
 
-def test_what_does_not_fit_together_is_told_with_the_versions_of_all_parts(
+def test_an_incompatibility_is_reported_with_all_versions(
     model: ModelFile, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sys.modules["tensorrt"], "Runtime", lambda log: None + log)
@@ -95,7 +95,7 @@ def test_an_accelerator_of_a_jetson_is_a_device_once_it_is_declared(
     session.unload()
 
 
-def test_an_operator_that_tensorrt_lacks_is_told(model: ModelFile) -> None:
+def test_an_unsupported_operator_is_reported(model: ModelFile) -> None:
     model.path.write_bytes(models.onnx_custom_operator("Strange"))
     with pytest.raises(ModelUnsupported, match="Strange"):
         open_session(tensorrt.TensorRt(), ModelFile.of(model.path), "gpu:0")

@@ -101,7 +101,7 @@ def test_a_model_that_came_is_used_at_once() -> None:
     assert [action.peer for action in net.of(SendGroup, 1)] == [2]
 
 
-def test_residents_that_come_and_go_are_told_once_a_second_at_most_and_the_last_for_sure() -> None:
+def test_resident_changes_are_broadcast_at_most_once_a_second_including_the_last() -> None:
     net = Net()
     net.add(1, Machine({}))
     other = Machine({}, catalogue={MODEL: COST})
@@ -119,7 +119,7 @@ def test_residents_that_come_and_go_are_told_once_a_second_at_most_and_the_last_
     assert seen.keys == ()
 
 
-def test_a_need_that_stays_as_it_is_is_told_once() -> None:
+def test_an_unchanged_need_is_broadcast_once() -> None:
     net = Net()
     net.add(1, OneAfterTheOther({MODEL: COST}))
     net.add(2, Machine({}))
@@ -140,7 +140,7 @@ def test_a_rate_is_not_too_low_because_it_has_only_begun() -> None:
     assert rate.recent_per_second(200 * SECOND) == pytest.approx(3, rel=0.1), "it began anew"
 
 
-def test_an_answer_that_comes_late_shows_that_its_peer_lives_whatever_it_says() -> None:
+def test_any_late_answer_shows_that_its_peer_is_alive() -> None:
     net = Net()
     net.add(1, Machine({}, catalogue={}))
     full = OneAfterTheOther({MODEL: COST})

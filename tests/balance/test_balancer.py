@@ -49,7 +49,7 @@ def offers(net: Net, source: int = 1) -> list[tuple[int, Offer]]:
     return found
 
 
-def test_a_group_that_fits_runs_here_and_nobody_is_asked():
+def test_a_group_that_fits_runs_locally_without_offers():
     net = a_net(own={5: FAST})
     net.place(1, later(net))
     assert len(net.of(RunLocally, 1)) == 1
@@ -84,7 +84,7 @@ def test_a_group_whose_client_waits_runs_here_too_once_its_peer_should_have_done
     assert len(net.of(RunLocally, 1)) == 1
 
 
-def test_where_not_all_can_be_served_who_was_served_less_goes_first():
+def test_under_overload_the_least_served_goes_first():
     shares = ClientShares()
     for number in range(5):
         shares.record(a_group(number, app=1), True, number * 100 * MILLISECOND)
@@ -94,7 +94,7 @@ def test_where_not_all_can_be_served_who_was_served_less_goes_first():
     assert not shares.is_ahead(1, 3 * SECOND)  # by now nobody lacks anything
 
 
-def test_who_was_served_more_gets_what_is_left_at_the_last_moment(monkeypatch):
+def test_an_overserved_origin_gets_only_last_moment_capacity(monkeypatch):
     monkeypatch.setattr(ClientShares, "is_ahead", lambda *_: True)
     net = a_net(own={5: 60 * MILLISECOND}, peers=0)
     due = net.now + 140 * MILLISECOND
@@ -113,7 +113,7 @@ def test_a_client_with_little_slack_does_not_wait_for_others(monkeypatch):
     assert len(net.of(RunLocally, 1)) == 1
 
 
-def test_what_a_client_got_while_there_was_enough_for_all_does_not_count():
+def test_service_before_the_overload_does_not_count_against_a_client():
     shares = ClientShares()
     for number in range(5):
         shares.record(a_group(number, app=1), True, 10 * SECOND + number * 100 * MILLISECOND)
@@ -128,7 +128,7 @@ def test_a_group_that_no_peer_takes_runs_here_without_headroom():
     assert len(net.of(RunLocally, 1)) == 1
 
 
-def test_a_group_for_a_model_nobody_holds_is_dropped_in_time():
+def test_a_group_without_any_holder_is_dropped_in_time():
     net = a_net()
     net.place(1, later(net, model=77))
     net.run(net.now + 2 * SECOND)
@@ -190,7 +190,7 @@ def test_a_peer_that_is_reachable_again_after_a_silence_is_asked_at_once():
     assert [peer for peer, _ in offers(net)] == [2, 2]
 
 
-def test_a_node_that_was_held_up_itself_suspects_nobody():
+def test_a_stalled_node_suspects_no_peer():
     net = a_net(peers=1)
     net.place(1, later(net))
     balancer = net.balancers[1]

@@ -41,7 +41,7 @@ def test_an_idle_node_gathers_nothing():
     assert set(group_sizes(batcher_of(batch_gain), range(0, 1000, 50), at_once=True)) == {1}
 
 
-def test_what_gains_nothing_by_batches_is_not_gathered():
+def test_frames_are_not_batched_when_batches_bring_no_gain():
     assert set(group_sizes(batcher_of(no_gain), range(0, 1000, 50))) == {1}
 
 

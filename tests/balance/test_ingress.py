@@ -27,7 +27,7 @@ def fitted(ingress: IngressQueue, arrives: int) -> IncomingData:
     return parcel
 
 
-def test_what_is_sent_at_once_passes_one_after_the_other():
+def test_simultaneous_transfers_pass_in_sequence():
     ingress = ingress_with()
     passed = []
     for _ in range(4):
@@ -38,7 +38,7 @@ def test_what_is_sent_at_once_passes_one_after_the_other():
     assert all(after - before == TAKES for before, after in pairwise(passed))
 
 
-def test_what_comes_while_the_way_is_free_waits_for_nothing():
+def test_a_transfer_on_an_idle_link_does_not_wait():
     ingress = ingress_with(SECOND)
     assert fitted(ingress, 2 * SECOND).passed_ns == 2 * SECOND
     assert fitted(ingress, SECOND - TAKES).passed_ns == SECOND - TAKES
@@ -56,7 +56,7 @@ def test_promises_further_back_in_line_are_kept_too():
     assert ingress.fit(SECOND - 50 * MILLISECOND, FRAMES) is None
 
 
-def test_the_place_of_what_does_not_come_is_free_again():
+def test_the_slot_of_a_missing_transfer_is_freed():
     ingress = ingress_with()
     first = fitted(ingress, SECOND)
     ingress.add(first)
@@ -64,7 +64,7 @@ def test_the_place_of_what_does_not_come_is_free_again():
     assert fitted(ingress, SECOND).passed_ns == SECOND
 
 
-def test_what_waited_for_a_late_one_is_late_by_what_that_took():
+def test_a_late_transfer_delays_the_next_by_its_duration():
     ingress = ingress_with()
     ingress.arrived(SECOND)
     assert fitted(ingress, SECOND + 10 * MILLISECOND).passed_ns == SECOND + TAKES
@@ -77,7 +77,7 @@ def answering_of(net: Net):
     return net.balancers[1]._admission
 
 
-def test_a_sender_is_told_what_others_cost_it():
+def test_a_sender_learns_the_delay_caused_by_others():
     net = Net(nic_bps=NIC)
     answering = answering_of(net)
     first = answering.decide(2, Offer(1, 5, 0, 4, SECOND, 200 * MILLISECOND, FRAMES), 0)
@@ -98,7 +98,7 @@ def test_no_place_is_given_where_the_data_would_come_too_late_behind_those_of_ot
     assert verdicts == [ACCEPT] * 3 + [BUSY] * 3, "at 200, 296 and 392 ms; 40 ms of work"
 
 
-def test_who_wastes_its_places_keeps_no_time_on_the_way_in():
+def test_a_sender_that_wastes_reservations_gets_no_ingress_time():
     net = Net(nic_bps=NIC)
     answering = answering_of(net)
     number = 0

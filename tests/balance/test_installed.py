@@ -49,7 +49,7 @@ def test_an_operator_takes_no_models_place_and_is_not_put_out():
     assert EvictModel(OPERATOR) not in actions
 
 
-def test_an_operator_goes_to_who_has_it_only():
+def test_an_operator_goes_only_to_peers_that_have_it():
     net = Net()
     net.add(1, a_machine(cost=90 * MILLISECOND))
     net.add(2, Machine({MODEL: 90 * MILLISECOND}))
@@ -63,7 +63,7 @@ def test_an_operator_goes_to_who_has_it_only():
 
 
 @pytest.mark.parametrize(("captive", "left"), [(MODEL, False), (OPERATOR, True)])
-def test_captives_keep_room_on_what_they_run_on(captive: int, left: bool):
+def test_captives_reserve_capacity_on_their_executor(captive: int, left: bool):
     net = Net()
     net.add(1, a_machine())
     net.add(2, a_machine())

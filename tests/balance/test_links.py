@@ -78,7 +78,7 @@ def test_promises_of_several_peers_that_came_late_show_a_narrow_way_here():
     assert not congestion.is_constrained(13 * SECOND)
 
 
-def test_one_peer_that_breaks_its_promises_says_nothing_of_the_network():
+def test_one_unreliable_peer_does_not_lower_the_network_estimate():
     congestion = CongestionControl(Settings())
     for n in range(1000):
         congestion.record_arrival(7, n * MILLISECOND, on_time=False)
@@ -86,7 +86,7 @@ def test_one_peer_that_breaks_its_promises_says_nothing_of_the_network():
     assert not congestion.is_constrained(SECOND)
 
 
-def test_what_waits_in_the_own_interface_is_known_exactly():
+def test_the_local_interface_queue_is_known_exactly():
     congestion = CongestionControl(Settings(nic_bps=1e7))
     rng = random.Random(1)
     assert congestion.start_delivery(0, 125_000, 0, rng) == 100 * MILLISECOND
@@ -250,7 +250,7 @@ def late_promises_of(*peers: int) -> CongestionControl:
     return congestion
 
 
-def test_what_one_silent_peer_made_believe_of_the_link_fades():
+def test_a_link_estimate_from_one_silent_peer_fades():
     congestion = late_promises_of(2, 2, 2)
     congestion.decay(20 * SECOND)
     assert congestion.classes[0].excess_ns < 10 * MILLISECOND
@@ -266,7 +266,7 @@ def test_late_promises_of_several_peers_are_the_links_and_do_not_fade_at_once():
     assert congestion.classes[0].excess_ns < MILLISECOND
 
 
-def test_what_results_have_shown_of_a_link_is_doubted_slowly():
+def test_a_link_estimate_confirmed_by_results_fades_slowly():
     congestion = CongestionControl(Settings())
     congestion.start_delivery(0, 1000, 0, random.Random(1))
     congestion.finish_delivery(0, excess_ns=80 * MILLISECOND, allowed_ns=ALLOWED, now_ns=0)

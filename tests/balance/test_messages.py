@@ -164,7 +164,7 @@ def test_random_changes_of_bytes_never_raise_anything_but_message_error():
 
 
 @given(messages, st.binary(max_size=40))
-def test_what_a_newer_version_appends_is_ignored(message, more):
+def test_fields_appended_by_a_newer_version_are_ignored(message, more):
     newer = bytearray(message.pack())
     newer[1] = VERSION | 0x0F
     assert unpack(bytes(newer) + more) == message
@@ -179,7 +179,7 @@ def test_a_digest_that_grew_inside_an_answer_leaves_its_token_where_it_is():
     assert unpack(grown) == answer
 
 
-def test_an_acceptance_of_version_1_0_tells_no_wait():
+def test_an_acceptance_of_version_1_0_has_no_wait():
     answer = OfferReply(1, ACCEPT, 400 * MS, 90 * MS, bytes(range(16)), a_digest(), 96 * MS)
     older = bytearray(answer.pack()[:-4])
     older[1] = 0x10
@@ -219,7 +219,7 @@ def test_a_digest_is_about_forty_bytes():
     assert len(pack_digest(a_digest()._replace(keys=(1,) * 8))) <= 40
 
 
-def test_a_digest_names_at_most_64_residents_but_tells_how_many_there_are():
+def test_a_digest_lists_at_most_64_residents_with_the_full_count():
     keys = tuple(range(100, 300))
     told = unpack_digest(pack_digest(a_digest()._replace(residents=200, keys=keys)))
     assert told.keys == keys[:64]

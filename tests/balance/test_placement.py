@@ -48,7 +48,7 @@ def a_state(keys: tuple[int, ...], **changes) -> bytes:
     return DigestMessage(digest._replace(**changes)).pack()
 
 
-def test_a_node_loads_what_its_cameras_miss():
+def test_a_node_loads_models_that_its_cameras_miss():
     balancer, _ = a_node([6])
     assert misses(balancer, 5, 20) == [LoadModel(5)]
 
@@ -59,7 +59,7 @@ def test_a_busy_node_loads_nothing():
     assert misses(balancer, 5, 20) == []
 
 
-def test_a_node_loads_what_its_peers_miss():
+def test_a_node_loads_models_that_its_peers_miss():
     balancer, _ = a_node([6])
     loads = []
     for second in range(1, 30):
@@ -88,11 +88,11 @@ def loads_while_a_peer_misses_and_another(peers: int = 8, **is_like: object) -> 
     return loads
 
 
-def test_what_a_peer_is_loading_is_not_loaded_a_second_time():
+def test_a_model_that_a_peer_is_loading_is_not_loaded_again():
     assert loads_while_a_peer_misses_and_another(loading=5, ready_ns=4 * SECOND) == []
 
 
-def test_what_an_idle_peer_holds_is_not_loaded_but_what_busy_ones_hold_is():
+def test_a_model_is_loaded_only_if_its_holders_are_busy():
     assert loads_while_a_peer_misses_and_another(utilisation=0.0) == []
     assert loads_while_a_peer_misses_and_another(utilisation=0.95)[0] == LoadModel(5)
 
@@ -108,7 +108,7 @@ def test_a_slow_device_of_a_small_cluster_loads_a_missed_model():
     assert misses(balancer, 5, 20) == [LoadModel(5)]
 
 
-def test_of_many_idle_nodes_a_few_load_what_one_of_them_misses():
+def test_only_a_few_of_many_idle_nodes_load_a_missed_model():
     loaded = 0
     for seed in range(60):
         balancer, _ = a_node([6], seed=seed)
@@ -135,7 +135,7 @@ def test_the_last_holder_of_a_model_keeps_it():
     assert misses(balancer, 5, 20) == []
 
 
-def test_a_load_under_way_is_told_in_the_digest():
+def test_the_digest_reports_a_load_in_progress():
     balancer, machine = a_node([6])
     assert misses(balancer, 5, 20) == [LoadModel(5)]
     now = 22 * SECOND
@@ -144,7 +144,7 @@ def test_a_load_under_way_is_told_in_the_digest():
     assert (digest.loading, digest.ready_ns) == (5, 4 * SECOND)
 
 
-def test_what_is_missed_is_told_with_its_rate_and_share():
+def test_the_digest_reports_a_missed_model_with_rate_and_share():
     demand = Demand(Machine({}))
     for step in range(300):
         demand.record(5, 4, step % 4 == 0, step * 100 * MILLISECOND)
@@ -155,7 +155,7 @@ def test_what_is_missed_is_told_with_its_rate_and_share():
     assert 0.2 < share < 0.3
 
 
-def test_an_offer_tells_how_much_of_its_model_its_origin_gets():
+def test_an_offer_carries_the_origins_served_share():
     balancer, _ = a_node([6])
     misses(balancer, 5, 5)
     now = 7 * SECOND

@@ -50,6 +50,6 @@ def test_once_the_budget_is_used_up_whoever_refused_is_left_alone_for_a_while():
     assert asks(balancer, 3, 5, 10 * MILLISECOND + Settings().backoff_ns)
 
 
-def test_what_was_refused_of_one_model_says_nothing_of_another():
+def test_a_refusal_of_one_model_does_not_affect_another():
     balancer = refused_by_its_only_peer(1.0)
     assert asks(balancer, 2, 6, 10 * MILLISECOND)

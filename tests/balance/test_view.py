@@ -42,7 +42,7 @@ def test_a_node_watches_24_of_many_a_third_of_them_of_its_site():
     assert 6 <= sum(peer.site == 1 for peer in watched.values()) <= 10
 
 
-def test_a_node_is_watched_by_36_at_most_and_says_so_to_the_next():
+def test_a_node_refuses_watchers_beyond_36():
     balancer = alone()
     for number in range(2, 60):
         balancer.add_peer(number, site=2, now_ns=0)
@@ -54,7 +54,7 @@ def test_a_node_is_watched_by_36_at_most_and_says_so_to_the_next():
     assert answers == set(range(38, 60))
 
 
-def test_a_watcher_is_told_the_state_at_once_and_then_each_period():
+def test_a_watcher_gets_a_digest_at_once_and_then_each_period():
     net = Net()
     net.add(1, Machine({5: MILLISECOND}))
     net.add(2, Machine({5: MILLISECOND}))
@@ -63,7 +63,7 @@ def test_a_watcher_is_told_the_state_at_once_and_then_each_period():
     assert 6 <= len(states) <= 10
 
 
-def test_one_who_does_not_watch_any_more_is_told_nothing():
+def test_a_former_watcher_gets_no_digests():
     balancer = alone()
     balancer.add_peer(2, site=2, now_ns=0)
     balancer.receive(2, WatchMessage().pack(), SECOND)
@@ -100,7 +100,7 @@ def test_a_named_holder_is_met_and_watched_once_it_has_authenticated_itself():
     assert 40 in [peer for peer, _ in told(balancer, WatchMessage)]
 
 
-def test_an_exchange_names_holders_of_what_is_wanted_first_and_never_the_asker():
+def test_an_exchange_lists_holders_of_needed_models_first_and_never_the_requester():
     balancer = alone()
     for number in range(2, 22):
         balancer.add_peer(number, site=2, now_ns=0, address=b"a%d" % number)
@@ -167,7 +167,7 @@ def test_a_model_among_sixty_of_a_peer_is_known_to_be_there():
     assert [action.peer for action in net.of(SendGroup, 1)] == [2]
 
 
-def test_what_an_answer_does_not_name_is_still_held():
+def test_a_model_omitted_from_an_answer_stays_resident():
     balancer = alone()
     balancer.add_peer(7, site=2, now_ns=0)
     many = tuple(range(100, 160))
@@ -191,7 +191,7 @@ def test_a_peer_that_restarts_holds_nothing_of_before():
     assert set(balancer.peers()[7].keys) == set(range(200, 208))
 
 
-def test_holders_of_what_is_wanted_are_named_with_it_however_much_they_hold():
+def test_holders_of_a_needed_model_are_listed_with_it_despite_many_residents():
     balancer = alone()
     balancer.add_peer(7, site=2, now_ns=0)
     balancer.add_peer(9, site=2, now_ns=0)

@@ -16,7 +16,7 @@ def ask(net: Net, numbers: range) -> int:
     return net.balancers[1].counters()["accepted"] - before
 
 
-def test_who_lets_places_go_to_waste_gets_ever_fewer_at_once():
+def test_wasted_reservations_lower_a_senders_limit():
     net = Net()
     net.add(1, Machine({5: 10 * MILLISECOND}))
     net.balancers[1].add_peer(LIAR, site=0, now_ns=0)
@@ -29,7 +29,7 @@ def test_who_lets_places_go_to_waste_gets_ever_fewer_at_once():
     assert not net.machines[1].reserved()
 
 
-def test_who_uses_its_places_gets_them_back():
+def test_used_reservations_restore_a_senders_limit():
     net = Net()
     net.add(1, Machine({5: 10 * MILLISECOND}))
     net.add(2, Machine({6: 10 * MILLISECOND}))

@@ -210,7 +210,7 @@ def test_a_frame_is_explained_annotated_and_queried(page, recorded):
     assert_fits(page)
 
 
-def test_a_node_without_a_history_says_how_to_get_one(tabs):
+def test_a_node_without_a_history_explains_how_to_enable_it(tabs):
     with Node(standing=True) as node:
         server = WebServer(node, "127.0.0.1:0", HistoryPage(None, lambda: None, node))
         server.start()

@@ -121,7 +121,7 @@ def test_the_cluster_page_has_charts_offloading_and_a_peers_diagnosis(signed_in)
     assert_fits(page)
 
 
-def test_the_cluster_page_says_why_offloads_came_to_nothing(signed_in, cluster):
+def test_the_cluster_page_explains_failed_offloads(signed_in, cluster):
     nvr, desktop = cluster.agents.values()
     desktop.signal(signal.SIGSTOP)
     try:

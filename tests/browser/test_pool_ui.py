@@ -16,7 +16,7 @@ class BlindPool(SceneNode):
         return replace(super().snapshot(), pool=pool)
 
 
-def test_a_pool_that_cannot_detect_says_so(page):
+def test_a_pool_that_cannot_detect_shows_it(page):
     server = WebServer(BlindPool(), "127.0.0.1:0")
     server.start()
     try:

@@ -73,7 +73,7 @@ def test_a_backoff_grows_to_its_cap_and_starts_anew_after_success(draws: list[fl
     delays=st.lists(st.integers(0, 900 * MS), min_size=2, max_size=60),
     skew=st.integers(-(10**15), 10**15),
 )
-def test_live_pictures_are_never_taken_in_the_future_nor_out_of_order(
+def test_live_capture_times_are_ordered_and_never_in_the_future(
     delays: list[int], skew: int
 ) -> None:
     clock, last = ArrivalClock(), -1
@@ -157,7 +157,7 @@ def test_a_decoder_delay_without_b_frames_does_not_move_capture_times() -> None:
     assert clock.capture_time(1500 * MS, 10**15 + 2000 * MS) == 10**15 + 1500 * MS
 
 
-def test_pictures_that_a_link_held_back_keep_their_times() -> None:
+def test_frames_delayed_by_the_link_keep_their_times() -> None:
     arrivals, taken = ArrivalClock(), []
     for index in range(100):
         truth = 10**15 + index * 100 * MS

@@ -60,20 +60,22 @@ def read(video: Path, decode: str = "auto") -> tuple[int, str]:
     return count, reader.codec
 
 
-def test_a_chip_that_works_decodes_and_is_named(videos: dict[str, Path], chips: Any) -> None:
+def test_a_working_hardware_decoder_is_used_and_named(videos: dict[str, Path], chips: Any) -> None:
     chips["cuda"] = Chip()
     assert read(videos["h264"]) == (FRAMES, "h264 (cuda)")
     assert read(videos["h264"], "software") == (FRAMES, "h264 (software)")
 
 
-def test_chips_that_fail_at_the_start_cost_no_picture(videos: dict[str, Path], chips: Any) -> None:
+def test_hardware_decoders_that_fail_at_the_start_lose_no_frame(
+    videos: dict[str, Path], chips: Any
+) -> None:
     chips |= {"cuda": Chip(dies_at=0), "vaapi": Chip(mute=True)}
     assert read(videos["h264"]) == (FRAMES, "h264 (software)")
     chips["v4l2m2m"] = Chip()
     assert read(videos["h264"]) == (FRAMES, "h264 (v4l2m2m)")
 
 
-def test_a_chip_that_is_lost_costs_the_pictures_up_to_the_next_key_frame(
+def test_a_lost_hardware_decoder_loses_frames_up_to_the_next_key_frame(
     tmp_path: Path, make_video: Any, chips: Any
 ) -> None:
     video = make_video(tmp_path / "keys.mp4", "libx264", options={"g": "10", "bf": "0"})
@@ -83,7 +85,7 @@ def test_a_chip_that_is_lost_costs_the_pictures_up_to_the_next_key_frame(
     assert FRAMES - 10 <= count < FRAMES
 
 
-def test_a_camera_says_what_decodes_it(videos: dict[str, Path], cameras: Cameras) -> None:
+def test_a_camera_reports_its_decoder(videos: dict[str, Path], cameras: Cameras) -> None:
     name = cameras.add(f"{videos['h264']}?decode=auto&pace=fast")
     assert len(cameras.read(name, visit=lambda frame: frame.sequence)) == FRAMES
     codec = cameras.wait_state(name, "ended").codec

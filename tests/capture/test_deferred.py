@@ -114,5 +114,5 @@ def test_i420_shows_the_same_image_as_bgr(
     ("width", "height", "form"),
     [(201, 150, "yuv420p"), (200, 151, "yuv420p"), (200, 150, "yuv422p"), (200, 150, "rgb24")],
 )
-def test_what_i420_cannot_hold_stays_bgr(width: int, height: int, form: str) -> None:
+def test_frames_that_i420_cannot_hold_stay_bgr(width: int, height: int, form: str) -> None:
     assert FrameConverter().wrap(gradient(width, height, form)).write_i420 is None

@@ -59,7 +59,7 @@ def test_a_pipeline_is_read_with_the_bindings_of_debian_13(cameras):
 
 
 @pytest.mark.usefixtures("gstreamer", "own_fork_server")
-def test_a_pipeline_is_read_and_its_end_and_its_mistakes_are_said(cameras: Cameras) -> None:
+def test_a_pipeline_is_read_and_its_end_and_errors_are_reported(cameras: Cameras) -> None:
     caps = "video/x-raw,width=322,height=240,framerate=50/1"
     endless = cameras.add(f"gst:videotestsrc pattern=red is-live=true ! {caps}")
     ending = cameras.add(f"gst:videotestsrc num-buffers=5 ! {caps}")
@@ -75,7 +75,7 @@ def test_a_pipeline_is_read_and_its_end_and_its_mistakes_are_said(cameras: Camer
     assert "s3cret-word" not in repr(cameras.history)
 
 
-def test_what_lies_in_nvidias_memory_is_brought_out_of_it() -> None:
+def test_frames_in_nvidia_memory_are_copied_out() -> None:
     camera = "nvarguscamerasrc sensor-id=0"
     assert completed(camera) == f"{camera} ! {FROM_NVIDIA} ! {TAIL}"
     own = f"{camera} ! nvvidconv flip-method=2 ! video/x-raw,format=BGRx"
@@ -83,7 +83,7 @@ def test_what_lies_in_nvidias_memory_is_brought_out_of_it() -> None:
     assert completed("videotestsrc") == f"videotestsrc ! {TAIL}"
 
 
-def test_a_pipeline_where_nothing_brings_gstreamer_says_what_to_install(cameras: Cameras) -> None:
+def test_missing_gstreamer_gives_install_advice(cameras: Cameras) -> None:
     if importlib.util.find_spec("gi") is not None:
         pytest.skip("PyGObject is installed here")
     status = cameras.wait_state(cameras.add("gst:videotestsrc"), "reconnecting")
@@ -96,6 +96,6 @@ def test_a_device_that_is_not_plugged_in_is_waited_for(cameras: Cameras) -> None
     assert "next try in" in (status.reason or "")
 
 
-def test_what_is_no_video_device_is_named(cameras: Cameras) -> None:
+def test_a_path_that_is_no_video_device_is_named(cameras: Cameras) -> None:
     status = cameras.wait_state(cameras.add("v4l2:/dev/null"), "reconnecting")
     assert "/dev/null" in (status.reason or "")

@@ -41,7 +41,7 @@ def no_onvif(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(onvif.ask_onvif, "__kwdefaults__", {"timeout": 2.0, "ports": ()})
 
 
-def test_a_camera_that_works_is_said_to(
+def test_a_working_camera_is_reported_as_working(
     lasting_server: Server, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("edgesdk.node.diagnostics.camera.WATCH_SECONDS", 0.3)

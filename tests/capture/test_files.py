@@ -34,7 +34,7 @@ def index_of(frame: Frame) -> int:
     ("kind", "low", "high"),
     [("h264", 1, 51), ("raw264", 1, 51), ("h265", -1, -1), ("raw265", -1, -1), ("mjpeg", 1, 255)],
 )
-def test_every_frame_of_a_file_arrives_once_in_order_and_says_what_it_is(
+def test_every_frame_of_a_file_arrives_once_in_order_with_its_properties(
     kind: str, low: int, high: int, videos: dict[str, Path], cameras: Cameras
 ) -> None:
     before = time.time_ns(), time.monotonic_ns()
@@ -123,9 +123,7 @@ def test_a_looped_file_that_begins_at_one_hour_has_no_pause_between_rounds(
     assert np.allclose(np.diff(seen), 40e6, atol=1e6)
 
 
-def test_the_rate_of_a_raw_stream_is_what_the_user_says(
-    videos: dict[str, Path], cameras: Cameras
-) -> None:
+def test_a_raw_stream_has_the_configured_rate(videos: dict[str, Path], cameras: Cameras) -> None:
     name = cameras.add(f"{videos['raw264']}?pace=fast&fps=10")
     seen = cameras.read(
         name, visit=lambda f: (f.properties.capture_mono_ns, f.properties.frame_rate)
@@ -169,7 +167,7 @@ def test_a_stream_that_changes_its_size_goes_on_without_losing_a_frame(
     assert [sequence for _, _, sequence in seen] == list(range(1, 37))
 
 
-def test_a_file_cut_off_in_the_middle_gives_what_it_has_and_says_so(
+def test_a_truncated_file_yields_its_frames_and_reports_the_damage(
     videos: dict[str, Path], cameras: Cameras, tmp_path: Path
 ) -> None:
     data = videos["mjpeg"].read_bytes()
@@ -214,7 +212,7 @@ def test_damage_in_the_middle_is_counted_and_passed_over(
         ),
     ],
 )
-def test_what_is_no_video_is_refused_with_a_reason(
+def test_a_file_that_is_no_video_is_refused_with_a_reason(
     name: str, content: bytes, said: str, tmp_path: Path
 ) -> None:
     path = tmp_path / name
@@ -252,7 +250,7 @@ def test_an_image_bomb_is_refused_before_it_is_decoded(
         decode(f"{path}?max_pixels=500000")
 
 
-def test_a_picture_that_grows_into_a_bomb_in_mid_stream_is_not_decoded(
+def test_a_frame_that_becomes_oversized_in_mid_stream_is_not_decoded(
     cameras: Cameras, make_video: Callable[..., Path], tmp_path: Path
 ) -> None:
     small = make_video(tmp_path / "small.264", "libx264", form="h264", frames=12)
@@ -315,7 +313,7 @@ X265_EACH_TENTH = {"x265-params": "log-level=none:keyint=10:min-keyint=10:scenec
         ("mjpeg", {}, 14, 0.5),
     ],
 )
-def test_a_damaged_picture_and_those_built_on_it_are_left_out_and_counted(
+def test_a_damaged_frame_and_its_dependants_are_dropped_and_counted(
     codec: str,
     options: dict[str, str],
     cut: int,
@@ -349,7 +347,7 @@ def with_a_cut_packet(whole: Path, cut: int, left: float, fill: bytes = b"") -> 
     return path
 
 
-def test_pictures_that_are_built_on_a_damaged_one_and_shown_before_it_are_left_out(
+def test_earlier_displayed_frames_that_depend_on_a_damaged_one_are_dropped(
     make_video: Callable[..., Path], tmp_path: Path
 ) -> None:
     options = {"x264-params": "keyint=20:scenecut=0:bframes=3:b-adapt=0:cabac=0"}
@@ -403,7 +401,7 @@ def test_a_recording_whose_time_jumps_by_an_hour_plays_on(
     assert "timestamps jumped" in (cameras.wait_state(name, "ended").reason or "")
 
 
-def test_a_film_that_was_shortened_is_not_called_damaged(
+def test_a_trimmed_video_is_not_reported_as_damaged(
     videos: dict[str, Path], tmp_path: Path
 ) -> None:
     path = tmp_path / "shortened.mp4"

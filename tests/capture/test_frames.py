@@ -97,7 +97,7 @@ def test_pixels_are_those_of_the_formula_up_to_the_last_column(
         ((64, 64), "rgb24", (ColourSpace.SRGB, ColourRange.FULL)),
     ],
 )
-def test_what_a_stream_leaves_unsaid_is_what_players_assume(
+def test_unspecified_stream_properties_get_the_defaults_of_players(
     size: tuple[int, int], form: str, expected: tuple[ColourSpace, ColourRange]
 ) -> None:
     frame = av.VideoFrame(*size, form)
@@ -169,7 +169,7 @@ def test_pixels_that_are_not_square_become_so(aspect: float, width: int) -> None
     assert pixels_of(converted)[:100].any(2).all()
 
 
-def test_an_interlaced_picture_shows_one_moment() -> None:
+def test_an_interlaced_frame_shows_one_instant() -> None:
     """A bar that moved between the two fields would have a comb at both of its sides."""
     image = np.zeros((288, 352, 3), np.uint8)
     image[0::2, 100:140], image[1::2, 160:200] = 220, 220

@@ -52,7 +52,7 @@ def test_a_snapshot_is_fetched_at_each_interval(camera_server: Server, cameras: 
 
 
 @pytest.mark.parametrize("kind", ["basic", "digest"])
-def test_a_password_opens_the_camera_and_a_wrong_one_is_said(
+def test_a_password_opens_the_camera_and_a_wrong_one_is_reported(
     kind: str, camera_server: Server
 ) -> None:
     options = ["--user", "admin", "--password", "p@ss:word"]
@@ -134,7 +134,7 @@ def test_a_hostile_server_is_left_with_a_reason(
     assert said in str(caught.value)
 
 
-def test_nothing_that_listens_and_no_such_host_are_said(
+def test_a_refused_connection_and_an_unknown_host_are_reported(
     camera_server: Server, cameras: Cameras
 ) -> None:
     refused = cameras.add(uri(camera_server, "stream"))
@@ -146,7 +146,7 @@ def test_nothing_that_listens_and_no_such_host_are_said(
         assert status.restarts == 0, "the worker lives on"
 
 
-def test_a_certificate_that_nobody_vouches_for_is_refused_until_the_user_accepts_it(
+def test_an_untrusted_certificate_is_refused_until_the_user_accepts_it(
     camera_server: Server, cameras: Cameras, tmp_path: Path
 ) -> None:
     pem = tmp_path / "camera.pem"

@@ -62,7 +62,7 @@ BETWEEN = {
 
 
 @given(cuts=st.lists(st.integers(1, 900), min_size=1), between=st.sampled_from(list(BETWEEN)))
-def test_pictures_come_out_whole_whatever_is_between_them(cuts: list[int], between: str) -> None:
+def test_jpegs_are_extracted_whole_from_any_framing(cuts: list[int], between: str) -> None:
     body = b"".join(
         BETWEEN[between].format(len(picture)).encode() + picture + b"\r\n" for picture in PICTURES
     )
@@ -74,27 +74,27 @@ def test_pictures_come_out_whole_whatever_is_between_them(cuts: list[int], betwe
     assert [*found, *splitter.finish()] == PICTURES
 
 
-def test_a_picture_is_there_with_its_last_byte() -> None:
+def test_a_jpeg_is_available_with_its_last_byte() -> None:
     splitter = JpegSplitter(100_000)
     assert list(splitter.feed(PICTURES[0][:-1])) == []
     assert list(splitter.feed(PICTURES[0][-1:])) == PICTURES[:1]
 
 
-def test_a_picture_that_was_cut_off_takes_nothing_of_the_next_one() -> None:
+def test_a_truncated_jpeg_does_not_affect_the_next() -> None:
     half = PICTURES[0][: len(PICTURES[0]) // 2]
     boundary = b"\r\n--frame\r\nContent-Type: image/jpeg\r\n\r\n"
     found = list(JpegSplitter(100_000).feed(half + boundary + PICTURES[1] + half + PICTURES[2]))
     assert [picture.rstrip(b"\r") for picture in found] == [half, PICTURES[1], half, PICTURES[2]]
 
 
-def test_a_preview_within_a_picture_is_no_picture() -> None:
+def test_an_embedded_thumbnail_is_not_a_frame() -> None:
     whole = PICTURES[0]
     preview = b"\xff\xe1" + (len(PICTURES[2]) + 2).to_bytes(2, "big") + PICTURES[2]
     picture = whole[:2] + preview + whole[2:]
     assert list(JpegSplitter(100_000).feed(picture * 2)) == [picture] * 2
 
 
-def test_what_would_grow_without_bound_is_refused_and_junk_is_forgotten() -> None:
+def test_unbounded_input_is_refused_and_junk_is_discarded() -> None:
     splitter = JpegSplitter(1000)
     for _ in range(100):
         assert list(splitter.feed(b"x" * 900)) == []
@@ -112,13 +112,13 @@ def test_a_jpeg_whose_middle_is_overwritten_is_damaged_and_one_that_is_filled_up
     assert JpegCheck(1000).is_whole(broken), "too large to be looked at"
 
 
-def test_what_a_camera_appends_to_each_of_its_pictures_is_no_damage() -> None:
+def test_a_trailer_on_every_jpeg_is_not_damage() -> None:
     picture, jpegs = jpeg(320, 240), JpegCheck(100_000)
     filled = picture[:-2] + b"Z" * 608 + picture[-2:]
     assert [jpegs.is_whole(filled) for _ in range(9)] == [False, False] + 7 * [True]
 
 
-def test_a_length_that_is_far_too_long_holds_no_picture_back() -> None:
+def test_an_excessive_content_length_delays_no_jpeg() -> None:
     data = cv2.imencode(".jpg", np.zeros((16, 16, 3), np.uint8))[1].tobytes()
     part = b"\r\n--b\r\nContent-Length: 100000\r\n\r\n" + data
     assert list(JpegSplitter(1 << 20).feed(2 * part)) == [data, data]

@@ -107,7 +107,7 @@ def test_a_stream_is_shown_with(kind: str) -> None:
     assert [(picture.width, picture.height) for picture in shown] == [(160, 120)] * 6
 
 
-def test_pictures_without_their_end_mark_are_whole() -> None:
+def test_jpegs_without_an_end_marker_are_accepted() -> None:
     with camera(stream(OK + MULTIPART, PART, cut=2)) as place:
         assert len(pictures(f"http://{place}/", 6)) == 6
 
@@ -122,7 +122,7 @@ def test_pictures_without_their_end_mark_are_whole() -> None:
     ],
 )
 @pytest.mark.parametrize("kind", [IMAGE, b"", b"Content-Type: text/plain\r\n"])
-def test_a_snapshot_is_shown_whatever_its_headers_say(length: str, kind: bytes) -> None:
+def test_a_snapshot_is_read_whatever_its_headers(length: str, kind: bytes) -> None:
     def talk(connection: socket.socket, _: bytes, number: int) -> None:
         data = PICTURES[number % 11]
         connection.sendall(OK + kind + length.format(len(data)).encode() + b"\r\n" + data)
@@ -141,7 +141,7 @@ def test_a_snapshot_is_shown_though_it_was_compressed_unasked() -> None:
 
 
 @pytest.mark.parametrize("kind", [".png", ".webp", ".bmp"])
-def test_a_snapshot_may_be_another_kind_of_picture_and_is_damaged_where_it_is_cut(
+def test_a_snapshot_may_have_another_format_and_is_damaged_if_truncated(
     kind: str,
 ) -> None:
     data = cv2.imencode(kind, np.full((120, 160, 3), 90, np.uint8))[1].tobytes()
@@ -169,7 +169,7 @@ def test_a_png_owes_nothing_to_the_one_before() -> None:
 
 
 @pytest.mark.parametrize(("form", "kind"), [("mpegts", "application/octet-stream"), ("flv", "")])
-def test_video_is_shown_though_its_headers_do_not_say_that_it_is(
+def test_video_is_read_despite_a_wrong_content_type(
     form: str, kind: str, make_video: Callable[..., Path], tmp_path: Path
 ) -> None:
     film = make_video(tmp_path / "film", "libx264", form=form, frames=50).read_bytes()
@@ -342,7 +342,7 @@ def test_a_password_is_not_sent_in_the_clear_to_a_camera_that_asks_for_a_digest(
 
 
 @pytest.mark.parametrize("mood", ["503 Device Busy", "silent", "half", "page"])
-def test_a_snapshot_that_fails_now_and_then_is_one_picture_less(mood: str) -> None:
+def test_an_occasional_failed_snapshot_loses_one_frame(mood: str) -> None:
     def talk(connection: socket.socket, _: bytes, number: int) -> None:
         if number % 3 != 2:
             show(connection)
@@ -359,7 +359,7 @@ def test_a_snapshot_that_fails_now_and_then_is_one_picture_less(mood: str) -> No
         assert len(pictures(f"http://{place}/?edge.interval=10ms&edge.timeout=200ms", 6)) == 6
 
 
-def test_a_server_that_says_nothing_and_hangs_up_is_told() -> None:
+def test_a_server_that_closes_without_a_response_is_reported() -> None:
     with (
         camera(lambda *_: None) as place,
         pytest.raises(CaptureError, match="ended the connection"),

@@ -52,7 +52,7 @@ def test_frames_of_an_rtsp_camera_arrive_in_order(
     )
 
 
-def test_the_first_pictures_of_a_connection_were_taken_one_after_the_other(
+def test_the_first_frames_of_a_connection_have_increasing_times(
     rtsp: Server, make_video: Callable[..., Path], tmp_path: Path
 ) -> None:
     """Where FFmpeg keeps some back to learn about the stream, they come at once."""
@@ -62,7 +62,7 @@ def test_the_first_pictures_of_a_connection_were_taken_one_after_the_other(
     assert shown[-1].taken_ns - shown[0].taken_ns > 150_000_000, "of 240 ms"
 
 
-def test_what_is_built_on_a_packet_that_was_lost_is_not_shown(
+def test_frames_that_depend_on_a_lost_packet_are_dropped(
     rtsp: Server,
     make_video: Callable[..., Path],
     tmp_path: Path,
@@ -156,7 +156,7 @@ def test_a_frozen_camera_is_stalled_then_reconnected_and_no_other_camera_notices
     assert cameras.supervisor.status(other).fps > 40
 
 
-def test_what_the_server_refuses_or_ends_is_said_and_tried_again(
+def test_a_refusal_or_end_of_stream_is_reported_and_retried(
     rtsp: Server, uri: str, cameras: Cameras
 ) -> None:
     rtsp.start()
@@ -185,7 +185,7 @@ def test_a_camera_that_is_not_there_yet_is_waited_for(
     assert cameras.read(name, count=3)
 
 
-def test_a_server_that_accepts_and_never_answers_is_said_to_be_silent(cameras: Cameras) -> None:
+def test_a_server_that_accepts_and_never_answers_is_reported_as_silent(cameras: Cameras) -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = server.getsockname()[1]
         name = cameras.add(f"rtsp://127.0.0.1:{port}/x?edge.timeout=0.5s")
@@ -207,7 +207,7 @@ def test_a_server_that_accepts_and_never_answers_is_said_to_be_silent(cameras: C
         ("401 Unauthorized", "wrong user name or password"),
     ],
 )
-def test_a_refusal_is_told_in_the_cameras_own_words(status: str, said: str) -> None:
+def test_a_refusal_quotes_the_cameras_response(status: str, said: str) -> None:
     def talk(connection: socket.socket, request: bytes, _: int) -> None:
         while request:
             line = "200 OK" if request.startswith(b"OPTIONS") else status

@@ -79,7 +79,7 @@ def test_only_files_and_scenes_end_and_only_a_fast_pace_is_lossless() -> None:
         ("rtsp;//admin:s3cret@10.0.0.2/live", "address with rtsp://"),
     ],
 )
-def test_a_mistake_is_named_with_what_was_expected(uri: str, said: str) -> None:
+def test_an_error_names_the_expected_value(uri: str, said: str) -> None:
     with pytest.raises(UsageError) as caught:
         parse_source(uri)
     assert said in str(caught.value)

@@ -98,7 +98,7 @@ def end(process: subprocess.Popen[str], number: int = signal.SIGTERM) -> tuple[A
     return json.loads(out), errors
 
 
-def test_begins_with_nothing_and_takes_over_what_the_file_says_later(
+def test_starts_empty_and_applies_a_later_configuration(
     agent: Agent, systemd: Notifications, wait_for: Any, in_shared_memory: Any
 ) -> None:
     agent.write({}, {})
@@ -120,7 +120,7 @@ def test_begins_with_nothing_and_takes_over_what_the_file_says_later(
     assert in_shared_memory(process.pid) == []
 
 
-def test_a_hangup_keeps_what_did_not_change_without_losing_a_frame(
+def test_a_hangup_keeps_unchanged_streams_without_losing_a_frame(
     agent: Agent, wait_for: Any
 ) -> None:
     cameras = {"a": LIVE.format(1), "b": LIVE.format(2)}
@@ -143,7 +143,9 @@ def test_a_hangup_keeps_what_did_not_change_without_losing_a_frame(
     assert summary["inferences"]["cells"] < 2 * len(found)
 
 
-def test_a_mistake_at_a_hangup_is_told_and_what_ran_goes_on(agent: Agent, wait_for: Any) -> None:
+def test_an_error_at_a_hangup_is_reported_and_the_streams_continue(
+    agent: Agent, wait_for: Any
+) -> None:
     agent.write({"a": LIVE.format(1)}, {"bright": ["a"]})
     process = agent.start()
     wait_for(lambda: len(agent.sequences("a")) > 10, "results")
@@ -196,7 +198,7 @@ def test_a_bad_file_at_the_start_has_its_exit_code(
     assert json.loads(out)["error"]["exit_code"] == code
 
 
-def test_a_missing_file_is_a_mistake_too(agent: Agent, in_process: Any) -> None:
+def test_a_missing_file_is_an_error_too(agent: Agent, in_process: Any) -> None:
     code, _, errors = in_process("agent", "--config", agent.file)
     assert (code, "node.toml" in errors) == (2, True)
 
@@ -236,9 +238,7 @@ def test_the_web_surface_moves_with_the_file(agent: Agent, wait_for: Any) -> Non
     end(process)
 
 
-def test_after_a_kill_the_next_agent_accounts_for_what_was_open(
-    agent: Agent, wait_for: Any
-) -> None:
+def test_after_a_kill_the_next_agent_accounts_for_open_frames(agent: Agent, wait_for: Any) -> None:
     agent.write({}, {})
     process = agent.start()
     wait_for(lambda: (agent.file.parent / "state" / "ledger").exists(), "the agent is up")

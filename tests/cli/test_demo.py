@@ -100,7 +100,7 @@ def test_both_halves_replay_the_same_frames(tmp_path: Path, records: Any) -> Non
         assert counted["frames"]["passed"] == 2 * offered[camera] + 1
 
 
-def test_demo_leaves_a_summary_results_and_a_picture(
+def test_demo_leaves_a_summary_results_and_an_image(
     ended: dict[str, Any], folder: Path, records: Any
 ) -> None:
     assert ended["command"] == "demo"

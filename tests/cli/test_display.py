@@ -69,7 +69,7 @@ def test_no_figure_is_cut_off_however_narrow_the_terminal(
         assert len(re.findall(rf"\b{figure}\b", text)) >= len(cameras), figure
 
 
-def test_the_summary_says_what_to_do_where_a_machine_was_too_slow() -> None:
+def test_the_summary_gives_advice_for_an_overloaded_machine() -> None:
     def said(passed: int, **lost: str) -> bool:
         applications = {"people": ApplicationSummary(cameras={"door": frames(passed)})}
         summary = RunSummary(
@@ -90,7 +90,7 @@ def test_the_summary_says_what_to_do_where_a_machine_was_too_slow() -> None:
     assert not said(98765, stick="it ended")
 
 
-def test_long_work_says_how_far_it_is_and_that_other_programs_are_why(
+def test_long_work_reports_progress_and_cpu_contention(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(display, "_PROGRESS_LINE_INTERVAL_S", 0.0)

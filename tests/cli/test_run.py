@@ -349,7 +349,7 @@ MISTAKES = {
 
 
 @pytest.mark.parametrize("name", MISTAKES)
-def test_mistake_is_one_line_with_its_own_exit_code_and_a_document(
+def test_an_error_is_one_line_with_its_own_exit_code_and_a_document(
     in_process: Command, application: Path, name: str
 ) -> None:
     arguments, code, words = MISTAKES[name]
@@ -363,7 +363,7 @@ def test_mistake_is_one_line_with_its_own_exit_code_and_a_document(
     assert "u:p" not in out + errors
 
 
-def test_each_mistake_of_a_configuration_is_a_line(in_process: Command, tmp_path: Path) -> None:
+def test_each_configuration_error_is_a_line(in_process: Command, tmp_path: Path) -> None:
     (tmp_path / "node.toml").write_text("[node]\nthreads = 0\n[cameras.door]\nslot = 4\n")
     code, _, errors = in_process("run", "--config", str(tmp_path / "node.toml"))
     assert code == 2
@@ -443,7 +443,7 @@ def test_second_ctrl_c_ends_at_once(
         ("door=rtsp://admin:2021#Cam@127.0.0.1:9/live", "percent-encoded"),
     ],
 )
-def test_each_mistake_in_a_camera_option_has_its_own_message(
+def test_each_error_in_a_camera_option_has_its_own_message(
     in_process: Command, application: Path, camera: str, said: str
 ) -> None:
     code, out, errors = in_process("run", f"{application}:bright", "--camera", camera, "--json")

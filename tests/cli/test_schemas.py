@@ -119,7 +119,7 @@ DETECTIONS = Detections(
     ],
     ids=lambda value: type(value).__name__,
 )
-def test_what_a_value_becomes_obeys_the_schema_of_outputs(value):
+def test_serialised_values_obey_the_schema_of_outputs(value):
     check("result", make_result(value=value.to_json()))
 
 
@@ -131,7 +131,7 @@ def test_what_a_value_becomes_obeys_the_schema_of_outputs(value):
         {"type": "embedding", "vector": ["x"]},
     ],
 )
-def test_an_output_that_is_not_what_its_type_says_disobeys(wrong):
+def test_an_output_that_contradicts_its_type_fails_the_schema(wrong):
     with pytest.raises(jsonschema.ValidationError):
         check("result", make_result(value=wrong))
 

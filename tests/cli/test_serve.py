@@ -34,7 +34,7 @@ def test_settings_of_the_owner_stay_and_count_more(tmp_path: Path) -> None:
     assert "# UI\n[web]" in file.read_text()
 
 
-def test_a_port_that_is_taken_costs_no_token_and_another_is_chosen_as_told(
+def test_a_port_in_use_costs_no_token_and_the_advice_selects_another(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))

@@ -31,7 +31,7 @@ def unit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
     return service_unit("serve", file, load_config(file))
 
 
-def test_it_may_write_its_own_folders_and_tells_no_secret(unit: str, tmp_path: Path) -> None:
+def test_it_may_write_its_own_folders_and_contains_no_secret(unit: str, tmp_path: Path) -> None:
     (folders,) = [line for line in unit.splitlines() if line.startswith("ReadWritePaths=")]
     assert f'"-{tmp_path}/my state/edgesdk"' in folders
     assert f'"-{tmp_path}/frigate"' in folders
@@ -100,7 +100,7 @@ def test_root_may_use_the_folder_of_the_recorders_user(tmp_path: Path) -> None:
 
 
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="needs systemd's own check")
-def test_systemd_finds_no_mistake_in_it(unit: str, tmp_path: Path) -> None:
+def test_systemd_finds_no_error_in_it(unit: str, tmp_path: Path) -> None:
     files = {tmp_path / "edgesdk.service": unit, tmp_path / "example.service": example_unit()}
     for file, text in files.items():
         file.write_text(text)

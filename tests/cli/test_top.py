@@ -31,7 +31,7 @@ def shown(pool: PoolView) -> str:
     return capture.get()
 
 
-def test_it_says_what_is_lost_why_and_what_one_more_box_brings() -> None:
+def test_it_shows_losses_their_causes_and_the_gain_of_another_node() -> None:
     text = shown(POOL)
     assert "1 node · 39 detections per second, capacity 40 · 90.0% in time" in text
     assert "100 busy (no node had capacity)" in text
@@ -46,7 +46,7 @@ def test_a_long_reason_leaves_the_names_whole() -> None:
     assert all(f"\n{name} " in text for name in ("recorder", "attic", "gaming-pc"))
 
 
-def test_blindness_comes_first_and_then_that_nobody_hears_of_it() -> None:
+def test_an_outage_comes_first_and_then_the_missing_notification() -> None:
     blind, unheard, *_ = shown(PoolView(blind="no box has yolo", unheard="no broker")).splitlines()
     assert blind == "Detection unavailable: no box has yolo"
     assert unheard == "Cannot publish to Home Assistant: no broker"

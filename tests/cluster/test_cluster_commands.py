@@ -48,7 +48,7 @@ def test_a_cluster_is_made_filled_and_thinned_out(run, tmp_path):
     assert (code, again["number"]) == (0, 3)
 
 
-def test_people_are_told_what_to_do_next(run, tmp_path):
+def test_commands_print_the_next_step(run, tmp_path):
     _, document, said = run("init", tmp_path / "home")
     assert document is None
     assert "ca.key" in said
@@ -72,7 +72,7 @@ def test_people_are_told_what_to_do_next(run, tmp_path):
         (("add", "x", "--dir", "/nowhere"), 8, "no cluster here"),
     ],
 )
-def test_a_mistake_is_one_line_with_its_exit_code(run, cluster, monkeypatch, words, code, said):
+def test_an_error_is_one_line_with_its_exit_code(run, cluster, monkeypatch, words, code, said):
     monkeypatch.chdir(cluster.folder)
     ended, document, error = run(*words, "--json")
     assert (ended, error.count("\n")) == (code, 1)

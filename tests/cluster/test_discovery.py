@@ -77,7 +77,7 @@ def test_nodes_of_one_machine_find_each_other(cluster, looking):
     assert one.found[0].version == "0.1"
 
 
-def test_a_network_that_knows_no_multicast_is_told_once(cluster, looking, monkeypatch, caplog):
+def test_a_network_without_multicast_is_reported_once(cluster, looking, monkeypatch, caplog):
     tries = []
 
     def fails(*_):
@@ -90,7 +90,7 @@ def test_a_network_that_knows_no_multicast_is_told_once(cluster, looking, monkey
     assert caplog.text.count("Protocol not available; use [cluster] seeds instead") == 1
 
 
-def test_the_record_says_nothing_but_version_id_cluster_and_port(cluster):
+def test_the_record_contains_only_version_id_cluster_and_port(cluster):
     credentials = cluster.credentials(1)
     info = Discovery(credentials, "0.0.0.0", 7440, on_discovered=print, version="0.1").announcement(
         ("10.0.0.1",)

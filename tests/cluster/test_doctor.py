@@ -63,7 +63,7 @@ def test_a_removed_node_learns_that_it_is(cluster, start_node):
     assert found["TLS"].cause == "removed"
 
 
-def test_a_clock_that_is_off_is_told(cluster, start_node):
+def test_a_wrong_clock_is_reported(cluster, start_node):
     behind = Handler(lambda caller, body: {"utc": time.time() - 3600}, frozenset({"node"}))
     node = start_node(cluster.credentials(1), handlers={"who": behind})
     (report,) = look(cluster.bundle(2), node.address).peers
@@ -71,7 +71,7 @@ def test_a_clock_that_is_off_is_told(cluster, start_node):
     assert checks(report)["clock"].state == "limited"
 
 
-def test_a_port_that_is_closed_is_told(cluster):
+def test_a_closed_port_is_reported(cluster):
     found = checks(look(cluster.bundle(2), ("127.0.0.1", free_port())).peers[0])["TLS"]
     assert (found.state, found.cause) == ("broken", "not listening")
     assert "start edgesdk agent on that node" in found.next_step
@@ -84,7 +84,7 @@ def test_a_bundle_that_cannot_be_read_is_the_finding(tmp_path):
     assert "No such file" in document.checks[0].detail
 
 
-def test_the_advice_on_congestion_control_depends_on_what_is_used(cluster, tmp_path):
+def test_the_advice_on_congestion_control_depends_on_the_current_algorithm(cluster, tmp_path):
     for used, advised in (("cubic", True), ("bbr", False)):
         folder = tmp_path / used / "proc/sys/net/ipv4"
         folder.mkdir(parents=True)

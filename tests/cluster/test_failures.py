@@ -159,7 +159,7 @@ def test_a_frozen_peer_costs_its_groups_little_and_is_used_again(
     check_ledgers(cluster)
 
 
-def test_a_slow_peer_slows_nobody_but_itself(cluster: Cluster, busy: Agent) -> None:
+def test_a_slow_peer_slows_only_itself(cluster: Cluster, busy: Agent) -> None:
     victim = cluster.agents["three"]
     over = threading.Event()
 
@@ -213,7 +213,7 @@ def test_a_member_that_answers_nonsense_is_left_out_and_the_log_stays_short(
     check_ledgers(cluster)
 
 
-def test_a_member_that_floods_and_sends_nonsense_is_left_out_and_harms_nobody(
+def test_a_member_that_floods_malformed_messages_is_excluded_without_harm(
     cluster: Cluster, busy: Agent, cards: Any
 ) -> None:
     credentials = Credentials.load(cluster.authority.add("flood").bundle)
@@ -263,7 +263,7 @@ def test_a_removed_member_is_cut_off_when_the_list_arrives(
     wait_until_served(busy)
 
 
-def test_a_newer_version_may_say_more(cluster: Cluster, cards: Any) -> None:
+def test_a_newer_version_may_send_more_fields(cluster: Cluster, cards: Any) -> None:
     credentials = Credentials.load(cluster.authority.add("newer").bundle)
     idle = cluster.agents["one"]
     offer = Offer(5, model_of(cards), 0, 1, 10**9, 10**6, 10_000)
@@ -279,7 +279,7 @@ def test_a_newer_version_may_say_more(cluster: Cluster, cards: Any) -> None:
     check_ledgers(cluster)
 
 
-def test_strangers_who_knock_cost_nothing(cluster: Cluster, busy: Agent) -> None:
+def test_unauthenticated_connections_cost_nothing(cluster: Cluster, busy: Agent) -> None:
     rng = random.Random(3)
     with contextlib.ExitStack() as stack:
         for size in (0, 1, 13, 60, 200, 1200, 1500, 9000, 60_000) * 30:

@@ -84,7 +84,7 @@ def test_a_clock_that_is_off_by_an_hour_does_not_matter(cluster: Cluster, busy: 
     wait_for(lambda: goodput(late.records()[-10:]) > 0.9, "the late node gets results")
 
 
-def test_cut_off_it_does_what_it_can_alone_and_comes_back(
+def test_a_partitioned_node_works_alone_and_rejoins(
     cluster: Cluster, busy: Agent, lan: Lan
 ) -> None:
     lan.cut(1)
@@ -111,7 +111,7 @@ def test_a_peer_that_is_cut_off_is_left_alone_and_found_again(
     check_ledgers(cluster)
 
 
-def test_resets_that_somebody_injects_tell_nobody_that_a_peer_left(
+def test_injected_resets_are_not_taken_for_a_departure(
     cluster: Cluster, busy: Agent, lan: Lan
 ) -> None:
     """Whoever is on the path sees the sequence numbers, and may end any connection of TCP."""

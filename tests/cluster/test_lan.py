@@ -47,7 +47,7 @@ def test_nodes_meet_by_discovery_alone(nodes: list[NodeProcess]) -> None:
     nodes[0].wait("joined", "node-2")
 
 
-def test_doctor_finds_them_and_says_when_only_strangers_are_there(
+def test_doctor_finds_them_and_reports_nodes_of_other_clusters(
     cluster: Cluster, lan: Lan, nodes: list[NodeProcess], tmp_path: Any
 ) -> None:
     document = lan.call(lambda: diagnose(cluster.bundle(3), [], discovery_seconds=1))

@@ -94,7 +94,7 @@ def test_a_node_does_not_run_with_the_bundle_of_an_operator(cluster):
         member_of(None, config)
 
 
-def test_an_identity_is_what_opens_a_port_beyond_loopback(cluster):
+def test_only_an_identity_opens_a_port_beyond_loopback(cluster):
     with pytest.raises((TypeError, AttributeError)):
         Transport(None, ("0.0.0.0", 0))
     transport = Transport(cluster.credentials(1), ("0.0.0.0", 0))
@@ -103,7 +103,7 @@ def test_an_identity_is_what_opens_a_port_beyond_loopback(cluster):
 
 
 @pytest.mark.parametrize("text", ["", "7440", "example.com:7440", "0.0.0.0:99999", "[::]:7440"])
-def test_what_is_no_address_to_listen_on_is_told(text):
+def test_an_invalid_listen_address_is_reported(text):
     with pytest.raises(UsageError, match=r"0\.0\.0\.0:7440"):
         parse_member_listen(text)
 

@@ -117,21 +117,21 @@ def pair(cards: Any, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Pair]
         made.node.stop()
 
 
-def test_a_node_is_a_member_while_its_models_are_being_loaded_and_says_which(pair: Pair) -> None:
+def test_a_node_is_a_member_while_its_models_load_and_reports_them(pair: Pair) -> None:
     assert [(status.loading, status.residents) for status in pair.told] == [
         (["cells"], []),
         ([], ["cells"]),
     ]
 
 
-def test_what_a_silent_peer_promised_is_placed_again_at_the_promised_end(pair: Pair) -> None:
+def test_groups_of_a_silent_peer_are_placed_again_at_the_promised_end(pair: Pair) -> None:
     wait_for(lambda: pair.member.of(CancelGroup), "a promise is given up")
     promised = {action.group.id: action.ends_ns for _, action in pair.member.of(SendGroup)}
     at, given_up = pair.member.of(CancelGroup)[0]
     assert at > promised[given_up.group.id]
 
 
-def test_what_a_killed_peer_had_is_placed_again_at_once(pair: Pair) -> None:
+def test_groups_of_a_killed_peer_are_placed_again_at_once(pair: Pair) -> None:
     member = pair.member
 
     def in_flight() -> set[int]:

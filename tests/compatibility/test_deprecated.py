@@ -84,7 +84,7 @@ def test_camera_status_takes_and_gives_decode_errors() -> None:
         CameraStatus(decode_errors=1, damaged=2)
 
 
-def test_a_backend_that_says_async_native_is_not_called_concurrently() -> None:
+def test_a_backend_that_declares_async_native_is_not_called_concurrently() -> None:
     with deprecated("Caps.async_native"):
         caps = Caps(async_native=True, max_inflight=4)
     assert (caps.async_native, caps.max_inflight, caps.concurrent) == (True, 4, False)

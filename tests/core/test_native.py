@@ -60,7 +60,7 @@ def exported(library: Path) -> set[str]:
     return set(re.findall(r"^\S+ T (\w+)", symbols, re.MULTILINE))
 
 
-def test_the_map_is_what_is_exported_and_what_the_headers_declare(library: Path) -> None:
+def test_the_symbol_map_matches_the_exports_and_the_headers(library: Path) -> None:
     listed = set(re.findall(r"^\s+(edge_\w+);", (NATIVE / "libedgesdk.map").read_text(), re.M))
     declared: set[str] = set()
     for header in (NATIVE / "include/edgesdk").glob("*.h"):
@@ -181,7 +181,7 @@ def test_the_pkg_config_file_knows_the_prefix_that_was_chosen_when_installing(
     assert f"prefix={tmp_path / 'chosen'}\n" in pc.read_text()
 
 
-def test_a_c_program_reads_what_python_writes_through_every_change_of_format_and_size(
+def test_a_c_program_reads_pythons_frames_through_every_change_of_format_and_size(
     prefix: Path, tmp_path: Path
 ) -> None:
     run("cc", "-std=c11", "-Wall", "-Wextra", "-Wpedantic", "-Werror", "-static",

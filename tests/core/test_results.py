@@ -62,7 +62,7 @@ def test_long_texts_are_cut_between_characters(name: str) -> None:
         assert reader.take()[0].application == "ö" * 15
 
 
-def test_a_slow_reader_loses_the_oldest_and_can_tell(name: str) -> None:
+def test_a_slow_reader_loses_the_oldest_and_detects_it(name: str) -> None:
     with ResultWriter(name, records=8) as writer, ResultReader(name) as reader:
         for i in range(1, 21):
             writer.publish(i, i)
@@ -71,7 +71,7 @@ def test_a_slow_reader_loses_the_oldest_and_can_tell(name: str) -> None:
         assert reader.lost == 20 - len(got) > 0
 
 
-def test_one_writer_a_name_and_a_reader_that_outlives_it_is_told(name: str) -> None:
+def test_a_name_has_one_writer_and_a_reader_detects_its_exit(name: str) -> None:
     writer = ResultWriter(name)
     with pytest.raises(RingBusy):
         ResultWriter(name)

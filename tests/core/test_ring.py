@@ -253,7 +253,7 @@ def test_a_larger_frame_moves_the_ring_and_a_reopened_reader_goes_on(name: str) 
         assert (old[0].data == 1).all()
 
 
-def test_an_ended_stream_is_told_from_a_quiet_one(name: str) -> None:
+def test_an_ended_stream_is_distinguished_from_a_quiet_one(name: str) -> None:
     writer = RingWriter(name, slot_bytes=16)
     with RingReader(name) as reader:
         assert not reader.wait(0.01)
@@ -302,7 +302,7 @@ def test_garbage_under_the_name_is_refused_by_readers_and_replaced_by_a_writer(n
         assert len(reader.take()) == 1
 
 
-def test_use_after_fork_is_an_error_and_hurts_nobody(name: str) -> None:
+def test_use_after_fork_is_a_harmless_error(name: str) -> None:
     program = """
 import os, sys
 import numpy as np
@@ -439,7 +439,7 @@ def test_a_bell_is_rung_by_another_process_and_by_another_thread(
     unlink(name)
 
 
-def test_closed_things_say_so(name: str) -> None:
+def test_closed_handles_raise_an_error(name: str) -> None:
     writer, bell = RingWriter(name, slot_bytes=16), Bell(name)
     reader = RingReader(name)
     for thing in (writer, bell, reader):

@@ -50,7 +50,7 @@ def test_a_batch_grows_only_while_its_most_urgent_job_still_ends_in_time() -> No
     assert batch.jobs[0] == 0
 
 
-def test_what_cannot_end_in_time_never_starts() -> None:
+def test_a_job_that_cannot_end_in_time_never_starts() -> None:
     sched, _, streams = node([10])
     sched.submit(streams[0], 1, deadline_ns=9, now_ns=0)
     assert sched.next(0, 0) is None
@@ -97,7 +97,7 @@ def test_a_model_runs_only_on_its_devices_and_devices_work_side_by_side() -> Non
     assert ready(sched, 0, device=1).jobs == (0,)
 
 
-def test_removing_a_stream_drops_what_waits_and_lets_what_runs_end() -> None:
+def test_removing_a_stream_drops_waiting_jobs_and_lets_running_ones_end() -> None:
     sched, _, streams = node([10], 2)
     sched.submit(streams[0], 1, deadline_ns=100, now_ns=0)
     batch = ready(sched, 0)
@@ -130,7 +130,7 @@ def test_shutdown_ends_every_queued_job_and_everything_that_comes_later() -> Non
     assert sched.next(0, 0) is None
 
 
-def test_full_pools_say_which_size_to_raise() -> None:
+def test_full_pools_name_the_size_to_raise() -> None:
     sched = Scheduler(max_streams=1, max_jobs=1)
     app, model = sched.add_app(), sched.add_model([10])
     stream = sched.add_stream(app, model, period_ns=0, deadline_ns=FAR)
@@ -226,7 +226,7 @@ def test_one_hiccup_does_not_shut_a_stream_out() -> None:
 
 
 @pytest.mark.parametrize("usual", [(40,), (80, 40)])
-def test_a_device_that_was_slow_for_a_while_does_later_what_it_did_before(
+def test_a_device_that_was_slow_for_a_while_regains_its_throughput(
     usual: tuple[int, ...],
 ) -> None:
     ms, sched = 10**6, Scheduler(devices=len(usual))
@@ -271,7 +271,7 @@ def test_frames_that_come_too_late_lower_no_estimate_that_others_confirm() -> No
     assert sched.stats()["late"] == 0
 
 
-def test_two_models_that_push_each_other_out_of_a_chip_do_not_take_turns_at_each_job() -> None:
+def test_two_models_that_evict_each_other_do_not_alternate_at_each_job() -> None:
     run, load, deadline, ends = 5, 10, 150, 10_000
     sched = Scheduler()
     app, models = sched.add_app(), [sched.add_model([run]) for _ in range(2)]

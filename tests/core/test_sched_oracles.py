@@ -107,7 +107,7 @@ def optimum(jobs: list[Job], costs: Costs) -> int:
     return best(0, (1 << len(jobs)) - 1)
 
 
-def test_feasible_sets_of_unit_jobs_are_met_as_bipartite_matching_says_they_can() -> None:
+def test_feasible_sets_of_unit_jobs_are_met_as_bipartite_matching_predicts() -> None:
     rng, unit, sets = random.Random(1), 10, 0
     while sets < 1000:
         count, slots = rng.randint(1, 24), 30

@@ -303,7 +303,7 @@ def test_promised_jobs_of_a_model_share_a_batch() -> None:
     assert sorted(batch.jobs) == [0, 1, 2]
 
 
-def test_promises_outrank_what_is_not_promised_when_both_cannot_be_kept() -> None:
+def test_reserved_jobs_outrank_unreserved_ones_in_a_conflict() -> None:
     sched = Scheduler()
     app, own, foreign = sched.add_app(), sched.add_model([100]), sched.add_model([100])
     promise = sched.reserve(foreign, 1, release_ns=0, deadline_ns=150, now_ns=0)

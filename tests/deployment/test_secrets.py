@@ -53,7 +53,7 @@ def zip_of(files):
     return hashlib.sha256(out.getvalue()).hexdigest(), out.getvalue()
 
 
-def test_a_folder_is_packed_without_what_must_stay(project, tmp_path):
+def test_a_folder_is_packed_without_its_secrets(project, tmp_path):
     write(tmp_path, {"outside/notes.txt": "private"})
     write(
         project,
@@ -124,7 +124,7 @@ def test_a_key_in_the_code_is_refused(project, main, holder):
     assert not asked
 
 
-def test_manage_reports_what_it_leaves_out(project):
+def test_manage_reports_the_files_that_it_omits(project):
     warnings = []
     ProgramSender(None, warnings.append).pack([f"{project}/__main__.py:people"] * 2)
     assert sum("ca.key is not uploaded: contains a private key" in w for w in warnings) == 1

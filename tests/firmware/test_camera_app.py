@@ -139,7 +139,7 @@ def assert_sees_the_square(result: re.Match[str], first: int = 1) -> None:
     assert all(abs(a - b) <= 6 for a, b in zip(box, wanted, strict=True)), (box, wanted)
 
 
-def test_the_app_hears_what_the_agent_saw_on_its_frames(
+def test_the_app_receives_the_agents_results_for_its_frames(
     camera_app: Path,
     ring: str,
     agent: Callable[[], subprocess.Popen[str]],

@@ -146,13 +146,13 @@ MISTAKES = {
 
 
 @pytest.mark.parametrize("mistake", MISTAKES)
-def test_a_mistake_is_found_when_the_graph_is_built(mistake, compiled) -> None:
+def test_an_error_is_found_when_the_graph_is_built(mistake, compiled) -> None:
     make, message = MISTAKES[mistake]
     with pytest.raises(edge.GraphError, match=rf"test_own_operators\.py:\d+: {message}"):
         plan_of(compiled, make)
 
 
-def test_decorator_mistakes() -> None:
+def test_decorator_errors() -> None:
     with pytest.raises(edge.GraphError, match=r"write @edge.operator\(version=1\) above plain"):
 
         @edge.operator

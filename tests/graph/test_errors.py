@@ -130,7 +130,7 @@ MISTAKES = {
 
 
 @pytest.mark.parametrize(("expression", "message"), MISTAKES.items(), ids=MISTAKES)
-def test_a_mistake_names_file_line_operator_parameter_value_and_expectation(
+def test_an_error_names_file_line_operator_parameter_value_and_expectation(
     built: Callable[[str], ExecutionPlan], expression: str, message: str
 ) -> None:
     with pytest.raises(EdgeError) as caught:
@@ -166,7 +166,7 @@ RETURNED = {
 
 
 @pytest.mark.parametrize(("expression", "message"), RETURNED.items(), ids=RETURNED)
-def test_what_is_returned_must_be_streams_of_results(
+def test_an_application_must_return_streams_of_results(
     built: Callable[[str], ExecutionPlan], expression: str, message: str
 ) -> None:
     with pytest.raises(GraphError) as caught:
@@ -183,7 +183,7 @@ def test_a_model_that_is_not_found_is_a_model_error_too_and_keeps_its_exit_code(
     assert type(caught.value) is UnknownModel
 
 
-def test_a_requirement_that_means_nothing_is_told_with_its_line(
+def test_an_invalid_requirement_is_reported_with_its_line(
     built: Callable[[str], ExecutionPlan], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setattr("tests.graph.conftest.resolve", ModelRegistry(tmp_path).resolve)
@@ -359,7 +359,7 @@ def test_an_application_is_a_plain_function() -> None:
             return camera.detect("people")
 
 
-def test_an_application_says_which_cameras_it_wants() -> None:
+def test_an_application_selects_its_cameras() -> None:
     @edge.app(cameras=["door", "yard-*"])
     def main(camera: edge.Camera) -> edge.DetectionStream:
         return camera.detect("people")

@@ -170,7 +170,7 @@ SELECTED = {
 }
 
 
-def test_what_keeps_state_has_another_id_for_every_choice_of_frames(
+def test_a_stateful_operator_has_another_id_for_every_choice_of_frames(
     compiled: Callable[..., ExecutionPlan],
 ) -> None:
     @edge.operator(version=1)
@@ -201,9 +201,7 @@ plain = st.recursive(
 
 
 @given(st.dictionaries(st.text(), plain, min_size=1, max_size=4), st.randoms())
-def test_an_id_does_not_depend_on_the_order_in_which_parameters_are_said(
-    parameters, random
-) -> None:
+def test_an_id_does_not_depend_on_the_order_of_parameters(parameters, random) -> None:
     shuffled = list(parameters.items())
     random.shuffle(shuffled)
     said = operator_id(name="x", version=1, parameters=parameters)
@@ -262,7 +260,7 @@ def factory(limit: object) -> object:
     return few
 
 
-def test_what_an_operator_closes_over_is_part_of_it(compiled: Callable[..., ExecutionPlan]) -> None:
+def test_closure_variables_are_part_of_an_operator(compiled: Callable[..., ExecutionPlan]) -> None:
     def applied(limit: object) -> str:
         return one(lambda camera: camera.detect("people").apply(factory(limit)), compiled)
 

@@ -23,7 +23,7 @@ Tracks = Callable[..., Detections]
 At = Callable[..., FrameInfo]
 
 
-def test_now_is_who_is_here_and_total_who_has_been(tracks: Tracks, at: At) -> None:
+def test_now_counts_present_tracks_and_total_counts_all(tracks: Tracks, at: At) -> None:
     count = TrackCount()
     shots = [{"t1": (0.1, 0.5)}, {"t1": (0.1, 0.5), "t2": (0.2, 0.5)}, {}, {"t2": (0.2, 0.5)}]
     found = [count.step(tracks(**shot), at(k)).fields for k, shot in enumerate(shots)]
@@ -89,7 +89,7 @@ LAST_PIXELS = ((0.0, 0.0), (0.999, 0.0), (0.999, 0.998), (0.0, 0.998))  # of 100
     "place",
     [(0.5, 1.0), (0.5, 1.2), (0.5, 0.0), (0.5, -0.1), (0.0, 0.5), (-0.1, 0.5), (1.0, 0.5), (1, 1)],
 )
-def test_the_frames_border_is_inside_and_so_is_what_reaches_beyond(
+def test_the_frames_border_and_boxes_beyond_it_are_inside(
     place: tuple[float, float], polygon: tuple, tracks: Tracks, at: At
 ) -> None:
     assert counted(zone(polygon).step, tracks, at, [place] * 2)[-1] == (1, 1)
@@ -99,7 +99,7 @@ def test_the_frames_border_is_inside_and_so_is_what_reaches_beyond(
     assert filtered(tracks(t1=place), at(0), zone=inner) == []
 
 
-def test_who_stands_between_two_zones_is_in_one_of_them(tracks: Tracks, at: At) -> None:
+def test_a_track_between_two_zones_is_in_one_of_them(tracks: Tracks, at: At) -> None:
     right = ((0.5, 0.0), (1.0, 0.0), (1.0, 1.0), (0.5, 1.0))
     found = [filtered(tracks(t1=(0.5, 0.5)), at(0), zone=half) for half in (LEFT, right)]
     assert sorted(found) == [[], [1]]
@@ -140,7 +140,7 @@ def crossings(
     return counted(counter.step, tracks, at, [p for p in places for _ in range(frames)])[-1][:2]
 
 
-def test_a_crossing_and_a_new_track_say_whose_they_are(tracks: Tracks, at: At) -> None:
+def test_crossings_and_new_tracks_carry_their_ids(tracks: Tracks, at: At) -> None:
     line = LineCount(line=LINE, margin=0.01, anchor="bottom", confirm=1)
     places = [(0.7, 0.5), (0.4, 0.5), (0.4, 0.5)]
     seen = [line.step(tracks(t7=p), at(t)).fields["crossed"] for t, p in enumerate(places)]
@@ -174,7 +174,7 @@ def test_as_many_frames_beyond_the_line_as_asked_for_are_a_crossing(tracks: Trac
     assert crossings(tracks, at, twice, frames=1, confirm=3) == (0, 0)
 
 
-def test_who_stands_on_the_line_is_not_counted_however_the_box_trembles(at: At) -> None:
+def test_a_jittering_box_on_the_line_is_not_counted(at: At) -> None:
     rng = np.random.default_rng(3)
     counter = LineCount(line=((0, 0.6), (1, 0.6)), margin=0.01, anchor="bottom", confirm=2)
     one = np.ones(1, np.float32)
@@ -185,7 +185,7 @@ def test_who_stands_on_the_line_is_not_counted_however_the_box_trembles(at: At) 
     assert (found["in"], found["out"]) == (0, 0)
 
 
-def test_who_walks_around_the_end_of_the_line_does_not_cross_it(tracks: Tracks, at: At) -> None:
+def test_a_track_around_the_end_of_the_line_does_not_cross_it(tracks: Tracks, at: At) -> None:
     short = ((0.5, 0.3), (0.5, 0.6))
     assert crossings(tracks, at, [(0.7, 0.9), (0.4, 0.9)], line=short) == (0, 0)
     assert crossings(tracks, at, [(0.7, 0.5), (0.4, 0.5)], line=short) == (1, 0)
@@ -193,11 +193,11 @@ def test_who_walks_around_the_end_of_the_line_does_not_cross_it(tracks: Tracks, 
 
 @pytest.mark.parametrize("y", [-0.1, 0.0, 1.0, 1.2])
 @pytest.mark.parametrize("line", [LINE, ((0.5, 0.0), (0.5, 0.998)), ((0.4, 0.0), (0.6, 1.0))])
-def test_nobody_walks_around_the_frames_border(y: float, line, tracks: Tracks, at: At) -> None:
+def test_no_track_can_pass_around_the_frames_border(y: float, line, tracks: Tracks, at: At) -> None:
     assert crossings(tracks, at, [(0.9, y), (0.1, y)], line=line) == (1, 0)
 
 
-def test_who_appears_beyond_the_line_has_not_crossed_it(tracks: Tracks, at: At) -> None:
+def test_a_track_that_appears_beyond_the_line_has_not_crossed_it(tracks: Tracks, at: At) -> None:
     assert crossings(tracks, at, [(0.4, 0.5), (0.3, 0.5)]) == (0, 0)
 
 
@@ -301,7 +301,7 @@ def filtered(tracks: Detections, info: FrameInfo, **conditions: object) -> list[
     return Filter(**options).step(tracks, info).track_ids.tolist()
 
 
-def test_a_filter_keeps_what_answers_every_condition(tracks: Tracks, at: At) -> None:
+def test_a_filter_keeps_detections_that_meet_every_condition(tracks: Tracks, at: At) -> None:
     rows = tracks(t1=(0.1, 0.5), t2=(0.6, 0.5), t3=(0.3, 0.9))
     info = at(0)
     assert filtered(rows, info) == [1, 2, 3]
@@ -331,7 +331,7 @@ def test_a_point_is_inside_a_triangle_exactly_if_it_is_below_its_edge(x: float, 
     assert bool(found[0]) is (y > x)
 
 
-def test_a_crop_is_a_view_in_whole_pixels_within_what_was_looked_at(at: At) -> None:
+def test_a_crop_is_a_view_in_whole_pixels_within_its_source_region(at: At) -> None:
     image = np.arange(100 * 200 * 3, dtype=np.uint8).reshape(100, 200, 3)
     half = Crop(box=(0.25, 0.0, 0.75, 1.0)).step(FrameView(image), at(0))
     assert half.box == (50, 0, 150, 100)

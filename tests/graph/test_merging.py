@@ -34,7 +34,7 @@ def test_other_gates_and_other_thresholds_share_one_inference(
     assert len(operators(plan, "filter")) == 3
 
 
-def test_an_inference_does_not_depend_on_who_else_asks(
+def test_an_inference_does_not_depend_on_other_applications(
     compiled: Callable[..., ExecutionPlan],
 ) -> None:
     low = application("low", lambda camera: camera.detect("people", score=0.02))

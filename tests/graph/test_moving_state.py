@@ -79,7 +79,7 @@ def info(t: float, *, incarnation: int = 1, ahead_ns: int = 0) -> FrameInfo:
 
 
 @pytest.mark.parametrize("at", [1, 2, 37, 90])
-def test_who_moves_between_two_frames_says_what_he_would_have_said(at: int) -> None:
+def test_an_operator_moved_between_two_frames_gives_unchanged_results(at: int) -> None:
     stays, moves, ahead = Chain(), Chain(), 0
     ids = set()
     for t, found in crowd(120):

@@ -34,7 +34,7 @@ def plan(write: Callable[..., str], compiled: Callable[..., ExecutionPlan]) -> E
     return compiled(load_application(f"{file}:people"), load_application(f"{file}:doorway"))
 
 
-def test_the_text_shows_each_operator_and_marks_what_is_shared(plan: ExecutionPlan) -> None:
+def test_the_text_shows_each_operator_and_marks_shared_ones(plan: ExecutionPlan) -> None:
     text = re.sub(r"[0-9a-f]{8}  ", "", re.sub(r"  after .*?  ", "  ", as_text(plan)))
     shown = [line for line in text.splitlines() if line]
     assert shown == [
@@ -70,7 +70,7 @@ def test_mermaid_has_every_operator_once_and_fills_the_shared_ones(plan: Executi
     assert "-.->" in drawn
 
 
-def test_the_document_says_what_is_shared_and_hides_credentials(plan: ExecutionPlan) -> None:
+def test_the_document_marks_shared_operators_and_hides_credentials(plan: ExecutionPlan) -> None:
     document = as_document(plan)
     shared = [operator["operator"] for operator in document["operators"] if operator["shared"]]
     assert shared == ["camera", "detect"]
@@ -112,7 +112,7 @@ def test_the_command_prints_one_document_and_nothing_else(
         (("import edgesdk as edge", "import edgesdk as"), 2, "app.py:2: SyntaxError: "),
     ],
 )
-def test_the_command_says_a_mistake_in_one_line(
+def test_the_command_reports_an_error_in_one_line(
     in_process: Command, edit: tuple[str, str], code: int, message: str, write: Callable[..., str]
 ) -> None:
     file = write(TWO.replace("MODEL", "person-ssdlite").replace(*edit))

@@ -136,7 +136,7 @@ def test_a_light_that_changes_everywhere_is_no_motion() -> None:
     assert not any(passes(Gate(**OPTIONS), shots)[1:])
 
 
-def test_the_background_takes_in_what_stays() -> None:
+def test_the_background_absorbs_stationary_objects() -> None:
     shot = street()
     parked = [shot() for _ in range(5)] + [shot((300, 200)) for _ in range(100)]
     found = passes(Gate(**{**OPTIONS, "adapt_ns": SECOND}), parked)
@@ -166,7 +166,7 @@ def test_a_gap_of_lost_frames_is_no_motion() -> None:
     assert not gate.step(shot(), frame(500.0))
 
 
-def test_who_appears_after_a_gap_is_not_background_at_once() -> None:
+def test_an_object_that_appears_after_a_gap_is_not_background_at_once() -> None:
     shot, gate = street(), Gate(**{**OPTIONS, "hold_ns": 0})
     passes(gate, [shot() for _ in range(5)])
     assert gate.step(shot((100, 100)), frame(500.0))
@@ -187,7 +187,7 @@ def test_motion_outside_the_zone_does_not_count() -> None:
     assert passes(Gate(**left), [*still, shot((100, 100))])[-1]
 
 
-def test_a_grey_picture_and_a_part_of_one_will_do() -> None:
+def test_grey_frames_and_crops_are_accepted() -> None:
     shot = street()
     for see in (
         lambda view: FrameView(view.image[..., 0], "GRAY"),
@@ -199,7 +199,7 @@ def test_a_grey_picture_and_a_part_of_one_will_do() -> None:
 
 
 @pytest.mark.parametrize("shape", [(1, 1, 3), (3000, 1, 3), (1, 3000, 3), (3000, 700, 3), (5, 4)])
-def test_a_picture_of_any_shape_is_taken_and_none_grows(shape: tuple[int, ...]) -> None:
+def test_a_frame_of_any_shape_is_accepted_and_never_enlarged(shape: tuple[int, ...]) -> None:
     gate, image = Gate(**OPTIONS), np.zeros(shape, np.uint8)
     assert [gate.step(FrameView(image), frame(k / 10)) for k in range(3)] == [True, False, False]
     assert max(gate._recent[0][1].shape) <= (80 if max(shape) <= 1024 else 400)

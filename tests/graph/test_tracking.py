@@ -197,7 +197,7 @@ def test_after_the_source_came_back_no_track_continues_and_no_id_repeats() -> No
     assert found.track_ids.tolist() == [2]
 
 
-def test_who_came_nearer_is_found_again_at_the_size_of_the_last_sight() -> None:
+def test_an_approaching_object_is_found_again_at_its_last_size() -> None:
     tracker = ByteTrack(**OPTIONS)
     for k in range(20):
         tracker.step(detections((100, 300 - 6 * k, 150 + 2 * k, 450)), frame(k / 30))
@@ -214,7 +214,7 @@ def test_a_box_that_is_no_number_is_left_out() -> None:
     assert tracker.step(detections((np.inf,) * 4, walk(2)), frame(0.1)).track_ids.tolist() == [1]
 
 
-def test_a_car_continues_another_things_track_only_where_that_is_missing_and_was() -> None:
+def test_a_car_continues_the_track_of_another_class_only_at_its_last_position() -> None:
     tracker = ByteTrack(**OPTIONS)
     van, beside = walk(0), walk(60)
     assert tracker.step(detections(van), frame(0)).track_ids.tolist() == [1]

@@ -89,7 +89,7 @@ def test_a_node_that_is_off_makes_the_answer_partial(
     assert (north.exists(), south.exists()) == (False, True)
 
 
-def test_without_the_registry_the_nodes_remember_who_is_missing_until_it_is_removed(
+def test_without_the_registry_the_nodes_remember_a_missing_node_until_it_is_removed(
     site: Site, tmp_path: Path
 ) -> None:
     bundle = Path(shutil.copy(site.bundle, tmp_path / "copied.bundle"))

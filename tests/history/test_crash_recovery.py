@@ -61,7 +61,7 @@ def outcomes(records):
 
 
 @pytest.mark.parametrize("starts_later", [False, True])
-def test_each_sink_gets_what_it_lacks(tmp_path, starts_later):
+def test_each_sink_gets_its_missing_records(tmp_path, starts_later):
     """Frame 1 is everywhere, 2 only in the file, 3 only in the history, and 4 nowhere."""
     DELIVERED.clear()
     (tmp_path / "app.py").write_text(APP)

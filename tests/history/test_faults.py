@@ -57,7 +57,7 @@ def record(recorder: Recorder, clock: Clock, sequence: int, size: int = 0) -> No
     wait_for(lambda: not recorder.waiting, every=0.001)
 
 
-def test_a_clock_that_is_set_back_loses_no_picture_and_mixes_none(
+def test_a_clock_that_is_set_back_loses_and_mixes_no_frames(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("edgesdk.capture.recording.recorder.FILE_SECONDS", 2.0)

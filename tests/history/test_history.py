@@ -76,7 +76,7 @@ def without_times(records: list[dict[str, Any]]) -> list[dict[str, Any]]:
     return [{k: v for k, v in record.items() if k != "timings_ns"} for record in records]
 
 
-def test_what_live_runs_have_covered_is_answered_without_inference_and_equal(
+def test_frames_covered_live_are_answered_without_inference_and_equal(
     keep: Keep, cards: Cards, tmp_path: Path
 ) -> None:
     app = walkers(cards.cells, 0.5)
@@ -108,7 +108,7 @@ def test_a_run_on_keyframes_is_recorded_whole_and_its_values_are_reused(
     ]
 
 
-def test_another_threshold_needs_no_inference_and_gives_what_a_run_of_its_own_gives(
+def test_another_threshold_needs_no_inference_and_equals_a_separate_run(
     keep: Keep, cards: Cards, tmp_path: Path
 ) -> None:
     keep(walkers(cards.cells, 0.9))
@@ -150,7 +150,7 @@ def test_values_that_are_gone_are_made_again_from_the_video_with_the_same_bytes(
         (0.2, (0.5, 0.9), ["detect lost it"]),  # a dark cell
     ],
 )
-def test_the_operator_that_lost_a_thing_is_named(
+def test_the_operator_that_lost_an_object_is_named(
     keep: Keep, cards: Cards, tmp_path: Path, score: float, at: tuple[float, float], expected: Any
 ) -> None:
     records = keep(walkers(cards.cells, score))
@@ -231,7 +231,7 @@ def test_why_looks_into_recordings_of_others_too(
     assert "lost     filter" in capsys.readouterr().out
 
 
-def test_a_killed_recording_lacks_one_picture_at_most(
+def test_a_killed_recording_lacks_one_frame_at_most(
     film: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(
@@ -468,7 +468,7 @@ def test_a_peer_cannot_choose_where_its_video_is_written(tmp_path: Path, hour: s
     assert not list(tmp_path.iterdir())
 
 
-def test_a_first_answer_takes_key_frames_where_nobody_has_looked_before(
+def test_a_quick_run_takes_key_frames_in_unprocessed_periods(
     keep: Keep, cards: Cards, tmp_path: Path
 ) -> None:
     live = keep(walkers(cards.cells, 0.5))

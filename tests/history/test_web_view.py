@@ -38,7 +38,7 @@ def page(film: Path, cards: Cards, tmp_path_factory: pytest.TempPathFactory) -> 
     server.close()
 
 
-def test_a_moment_has_its_picture_and_what_each_operator_gave(page: Any) -> None:
+def test_a_frame_has_its_image_and_each_operators_output(page: Any) -> None:
     client, record = page
     at = record["captured"]["utc_ns"] // 1_000_000
     moment = client.get(f"/past/door/{at}.json").json()
@@ -55,7 +55,7 @@ def test_a_moment_has_its_picture_and_what_each_operator_gave(page: Any) -> None
     assert int(later["sequence"]) > record["sequence"], "the nearest one that there is"
 
 
-def test_a_timeline_has_the_video_and_what_was_found(page: Any) -> None:
+def test_a_timeline_has_the_video_and_the_detections(page: Any) -> None:
     client, record = page
     at = record["captured"]["utc_ns"] // 1_000_000
     said = client.get("/past/timeline", params={"from": at - 60_000, "to": at + 60_000}).json()
@@ -65,7 +65,7 @@ def test_a_timeline_has_the_video_and_what_was_found(page: Any) -> None:
     assert client.get("/past/timeline", params={"from": "x", "to": 1}).status_code == 400
 
 
-def test_verdicts_are_kept_and_exported_as_coco_with_their_pictures(page: Any) -> None:
+def test_annotations_are_stored_and_exported_as_coco_with_their_images(page: Any) -> None:
     client, record = page
     said = {
         "camera": "door",

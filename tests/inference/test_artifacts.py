@@ -90,7 +90,7 @@ def test_a_writer_that_fails_leaves_nothing(tmp_path: Path) -> None:
     assert [p.name for p in tmp_path.iterdir() if p.name != ".lock"] == []
 
 
-def test_what_a_killed_writer_left_is_swept_away(tmp_path: Path) -> None:
+def test_leftovers_of_a_killed_writer_are_removed(tmp_path: Path) -> None:
     cache = ArtifactCache(tmp_path)
     old = tmp_path / ".key.abc.partial"
     old.write_bytes(b"half")

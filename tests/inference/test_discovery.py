@@ -104,7 +104,7 @@ def test_a_probe_that_raises_is_listed_with_the_reason(install):
     assert "no board" in named("rude").probe().detail
 
 
-def test_one_that_is_there_but_unavailable_says_what_to_do(install):
+def test_an_installed_but_unavailable_backend_gives_the_remedy(install):
     probe = "return Probe(False, '', 'driver', 'no driver', 'install toy-driver')"
     install("driverless", "driverless", probe=probe)
     with pytest.raises(BackendUnavailable, match="no driver; install toy-driver") as caught:
@@ -173,7 +173,7 @@ def test_finding_backends_imports_no_runtime():
         ("onnxruntime", ("onnxruntime",), "onnxruntime"),
     ],
 )
-def test_a_runtime_that_is_not_installed_says_how_to_get_it(name, modules, package):
+def test_a_missing_runtime_gives_install_advice(name, modules, package):
     code = (
         f"import sys; sys.modules.update(dict.fromkeys({modules!r}))\n"
         "from edgesdk.inference import discover\n"

@@ -65,7 +65,7 @@ def jpeg() -> bytes:
     return cv2.imencode(".jpg", np.zeros((8, 8, 3), np.uint8))[1].tobytes()
 
 
-def test_a_picture_gives_boxes_in_its_pixels(tmp_path: Path) -> None:
+def test_an_image_gives_boxes_in_its_pixels(tmp_path: Path) -> None:
     service = StandIn()
     answer = client(service, tmp_path).post(
         "/v1/vision/detection", files={"image": jpeg()}, data={"min_confidence": "0.45"}
@@ -148,7 +148,7 @@ def test_on_loopback_foreign_host_names_are_refused(tmp_path: Path) -> None:
     assert list(map(status, hosts)) == [200, 200, 421]
 
 
-def test_what_cannot_be_answered_says_so_with_status_200(tmp_path: Path) -> None:
+def test_a_failure_is_reported_with_status_200(tmp_path: Path) -> None:
     late = client(StandIn(Answer(None, "busy", "no box had time for it")), tmp_path)
     for files in ({"image": jpeg()}, {"image": b"no picture"}, {"other": b""}):
         answer = late.post("/v1/vision/detection", files=files)
@@ -169,7 +169,7 @@ def test_zoneminder_gets_boxes_or_why_there_are_none(tmp_path: Path) -> None:
         assert answer["error"].startswith("edgesdk")
 
 
-def test_half_a_picture_is_not_waited_for(tmp_path: Path) -> None:
+def test_a_partial_upload_times_out(tmp_path: Path) -> None:
     """Or some clients that have died keep all others out."""
     kind = (b"content-type", b"multipart/form-data; boundary=x")
     begun = {"type": "http.request", "body": b"--x\r\n", "more_body": True}
@@ -201,9 +201,7 @@ def test_the_calls_at_start_are_known(tmp_path: Path) -> None:
     assert asked.post("/v1/vision/face").json()["success"] is False
 
 
-def test_the_model_for_who_names_none_is_loaded_before_anybody_asks(
-    tmp_path: Path, cards: Cards
-) -> None:
+def test_the_default_model_is_loaded_before_the_first_request(tmp_path: Path, cards: Cards) -> None:
     address = f"127.0.0.1:{free_port()}"
     folders = NodeConfig(state=str(tmp_path / "state"), cache=str(tmp_path / "cache"))
     with Node(config=Config(node=folders), standing=True) as node:

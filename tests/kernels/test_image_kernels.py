@@ -222,7 +222,7 @@ def test_a_clients_tensor_is_copied_only_if_the_model_takes_another_form(
         encoder.encode([InputImage(pixels[None, 1:], geometry)], 1)
 
 
-def test_what_does_not_fit_is_refused_before_it_is_read() -> None:
+def test_invalid_sizes_are_refused_before_any_read() -> None:
     plane, rgb, whole = np.zeros((4, 4), np.uint8), TensorFormat(4, 4, "RGB"), (0, 0, 4, 4)
     gray, image = (
         ImagePlanes.of_pixels(plane, "GRAY"),

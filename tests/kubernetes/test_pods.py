@@ -236,7 +236,7 @@ def test_a_confined_pod_has_room_for_two_1080p_cameras(namespace, manage, result
         ("", {"container": {"args": ["--misspelt"]}}, "exited with code 2"),
     ],
 )
-def test_the_manager_says_why_a_pod_does_not_start(manage, cameras, machine, settings, reason):
+def test_the_manager_reports_why_a_pod_does_not_start(manage, cameras, machine, settings, reason):
     manage(fleet_file(cameras.uris("door"), machine), **settings).wait_for(reason)
 
 

@@ -110,7 +110,7 @@ def test_licence_place_and_file_name_do_not_change_the_digest(
         ('kind = "ssd-nms"', 'kind = "ssd-anchors"', ["[decode.anchors]"]),
     ],
 )
-def test_a_mistake_is_named_with_its_place_value_and_expectation(
+def test_an_error_is_named_with_its_place_value_and_expectation(
     write_card: Write, old: str, new: str, expected: list[str]
 ) -> None:
     assert old in GOOD
@@ -123,7 +123,7 @@ def test_a_mistake_is_named_with_its_place_value_and_expectation(
         assert part in message, message
 
 
-def test_all_mistakes_are_named_at_once(write_card: Write) -> None:
+def test_all_errors_are_named_at_once(write_card: Write) -> None:
     bad = GOOD.replace('task = "detect"', 'task = "x"').replace("shape =", "shap =")
     bad = bad.replace('"openvino"', '"openvino"\nprecision = "fp3"')
     with pytest.raises(CardError) as error:

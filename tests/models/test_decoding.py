@@ -316,7 +316,7 @@ def test_nms_free_yolo(detector_card: Make) -> None:
 
 
 @pytest.mark.parametrize("bad", [np.nan, np.inf, -np.inf])
-def test_what_is_not_finite_is_never_a_detection(detector_card: Make, bad: float) -> None:
+def test_a_non_finite_value_is_never_a_detection(detector_card: Make, bad: float) -> None:
     card = detector_card('kind = "yolo-v8"', labels=LABELS)
     out = yolo_v8(YOLO, 84, 3)
     out[0, 2, 0] = bad
@@ -387,7 +387,7 @@ def test_classification(
         np.testing.assert_allclose(value.scores, [e[1] for e in expected], atol=1e-3)
 
 
-def test_embeddings_have_length_one_unless_told_otherwise(detector_card: Make) -> None:
+def test_embeddings_are_normalised_by_default(detector_card: Make) -> None:
     outputs = {"features": np.array([[3.0, 4.0], [0.0, 0.0]], np.float32)}
     first, second = decode(detector_card('kind = "embed"', task="embed"), outputs, n=2)
     assert isinstance(first, Embedding)
@@ -437,7 +437,7 @@ def test_roles_left_out_are_inferred_once_and_reported(detector_card: Make) -> N
     assert codec.inferred == {"boxes": "x", "scores": "y", "classes": "z", "count": "n"}
 
 
-def test_roles_that_cannot_be_told_apart_are_not_guessed(detector_card: Make) -> None:
+def test_ambiguous_roles_are_not_guessed(detector_card: Make) -> None:
     card = detector_card('kind = "ssd-nms"')
     outputs = {
         "p": np.zeros((1, 10, 4), np.float32),
@@ -490,7 +490,7 @@ def session_of(shapes: Mapping[str, tuple[int | None, ...]]) -> IOSpec:
         ),
     ],
 )
-def test_outputs_that_the_card_does_not_fit_are_told_when_it_is_loaded(
+def test_outputs_that_do_not_fit_the_card_are_reported_at_load(
     detector_card: Make, decode: str, shapes: dict[str, tuple[int, ...]]
 ) -> None:
     card = detector_card(decode, outputs="\n".join(f'{role} = "{role}"' for role in shapes))

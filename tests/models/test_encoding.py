@@ -216,7 +216,7 @@ def test_rows_with_a_stride_are_read_as_they_lie() -> None:
     np.testing.assert_array_equal(tensor[0], resized())
 
 
-def test_a_tensor_is_the_callers_until_nobody_holds_it() -> None:
+def test_a_tensor_is_not_reused_while_it_is_referenced() -> None:
     e = encoder()
     first, _ = e.encode([(FRAME, "RGB", None)], 1)
     kept = first.copy()

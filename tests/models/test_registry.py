@@ -118,14 +118,14 @@ def test_a_cards_path_is_a_reference(add: Callable[..., ModelRegistry], tmp_path
     assert add().resolve(str(tmp_path / "mine.toml")).name == "mine"
 
 
-def test_requirements_prefer_what_the_user_added(add: Callable[..., ModelRegistry]) -> None:
+def test_requirements_prefer_models_that_the_user_added(add: Callable[..., ModelRegistry]) -> None:
     registry = add()
     assert registry.resolve("detect, has class person").name == "mine"
     registry.remove("mine")
     assert registry.resolve("detect, has class person").name == "yolox-nano"
 
 
-def test_requirements_choose_the_best_and_say_so_once(
+def test_requirements_choose_the_best_and_log_it_once(
     add: Callable[..., ModelRegistry], tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     speeds = {}
@@ -154,7 +154,7 @@ def test_an_added_card_hides_the_catalogues(add: Callable[..., ModelRegistry]) -
     assert [e.origin for e in registry.list() if e.name == "person-ssdlite"] == ["added"]
 
 
-def test_what_is_not_found_is_answered_with_what_there_is(
+def test_an_unknown_model_is_answered_with_the_available_ones(
     add: Callable[..., ModelRegistry],
 ) -> None:
     registry = add()
@@ -170,7 +170,7 @@ def test_what_is_not_found_is_answered_with_what_there_is(
         registry.resolve("detect, licence proprietary")
 
 
-def test_a_requirement_that_is_none_is_a_mistake_of_the_caller() -> None:
+def test_an_invalid_requirement_is_a_usage_error() -> None:
     assert parse_requirements("person-ssdlite") is None
     with pytest.raises(UsageError, match=r"'hsa class person'.*did you mean 'has class'"):
         parse_requirements("detect, hsa class person")
@@ -232,7 +232,7 @@ def test_processes_that_add_at_once_lose_nothing(
     assert added == {f"m{i}" for i in range(6)}
 
 
-def test_pulling_what_has_no_source_says_which_file_is_missing(
+def test_pulling_without_a_source_names_the_missing_file(
     add: Callable[..., ModelRegistry], tmp_path: Path
 ) -> None:
     registry = add()

@@ -59,7 +59,7 @@ def codec(write_card: Any, **said: str) -> Codec:
 @pytest.mark.parametrize("dtype", list(SCALED))
 @pytest.mark.parametrize("resize", ["stretch", "letterbox", "crop"])
 @pytest.mark.parametrize("colour", ["RGB", "BGR", "GRAY"])
-def test_a_shrunk_picture_has_the_values_of_its_frame(
+def test_a_shrunk_image_has_the_values_of_its_frame(
     write_card: Callable[..., Any], dtype: str, resize: str, colour: str
 ) -> None:
     frames = [(FRAME, "BGR"), (FRAME, "RGB"), (GREY, "GRAY")]
@@ -81,7 +81,7 @@ def test_a_shrunk_picture_has_the_values_of_its_frame(
         assert mixed["image"].tobytes() == at_once["image"].tobytes()
 
 
-def test_a_shrunk_picture_is_all_that_is_left_of_its_frame(write_card: Callable[..., Any]) -> None:
+def test_a_shrunk_image_does_not_keep_its_frame(write_card: Callable[..., Any]) -> None:
     made = codec(write_card, layout="NHWC", dtype="uint8", colour="BGR", resize="stretch", more="")
     frame = FRAME[:32, :48].copy()
     (small,) = made.shrink([(frame, "BGR", None)])
@@ -93,7 +93,7 @@ def test_a_shrunk_picture_is_all_that_is_left_of_its_frame(write_card: Callable[
     assert made.shrink([small]) == [small]
 
 
-def test_a_picture_of_another_form_is_refused(write_card: Callable[..., Any]) -> None:
+def test_an_image_of_another_form_is_refused(write_card: Callable[..., Any]) -> None:
     made = codec(
         write_card, layout="NCHW", dtype="float32", colour="RGB", resize="stretch", more=""
     )
@@ -106,7 +106,7 @@ def test_a_picture_of_another_form_is_refused(write_card: Callable[..., Any]) ->
     made.check(small.image)
 
 
-def test_the_form_tells_inputs_apart_that_need_other_pictures(
+def test_the_form_distinguishes_inputs_that_need_different_images(
     write_card: Callable[..., Any],
 ) -> None:
     base = {"layout": "NCHW", "dtype": "float32", "colour": "RGB", "resize": "stretch", "more": ""}

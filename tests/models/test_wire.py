@@ -91,7 +91,7 @@ def test_a_measurement_comes_back() -> None:
     assert (back.kind, dict(back.fields)) == ("mine", {"now": 3, "at": [1.5, None]})
 
 
-def test_what_has_no_form_is_refused_at_the_origin() -> None:
+def test_an_unserialisable_value_is_refused_at_the_origin() -> None:
     for value in (
         object(),
         RawOutputs({"x": np.array([object()])}),
@@ -181,7 +181,7 @@ def test_geometries_and_options_come_back_exactly() -> None:
         Geometry(1, 1, 0.0, 0.0, 1e300, 1.0),
     ],
 )
-def test_a_picture_that_can_lie_nowhere_is_refused(geometry: Geometry) -> None:
+def test_an_image_with_an_impossible_geometry_is_refused(geometry: Geometry) -> None:
     with pytest.raises(WireError):
         unpack_reading(pack_reading([geometry], ()))
 
@@ -192,7 +192,7 @@ def test_an_option_that_is_no_number_or_unknown_is_refused() -> None:
             unpack_reading(msgspec.msgpack.encode([b"", options]))
 
 
-def test_pictures_made_for_another_input_are_refused() -> None:
+def test_images_made_for_another_input_are_refused() -> None:
     packed = pack_reading([Geometry(640, 480, 0.0, 0.0, 2.0, 2.0)], (), 7)
     assert unpack_reading(packed, 7) == unpack_reading(packed)
     with pytest.raises(WireError, match="a different input"):

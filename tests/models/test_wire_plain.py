@@ -119,7 +119,7 @@ def nested(depth: int) -> Any:
     ],
     ids=lambda value: type(value).__name__,
 )
-def test_what_would_not_come_back_as_it_was_does_not_travel(value: Any) -> None:
+def test_a_value_that_would_not_round_trip_is_refused(value: Any) -> None:
     assert not travels(value)
     with pytest.raises(WireError):
         pack_values([value])
@@ -172,7 +172,7 @@ def test_trees_that_do_not_fit_together_are_refused(tree: Any) -> None:
 
 
 @pytest.mark.parametrize("tree", [["o", 1], ["s", 0]])
-def test_an_object_is_of_the_kind_that_is_said(tree: Any) -> None:
+def test_an_object_has_its_declared_kind(tree: Any) -> None:
     with pytest.raises(WireError):
         unpack_tree(msgspec.msgpack.encode(tree), [np.zeros(3)])
 

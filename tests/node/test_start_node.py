@@ -103,7 +103,7 @@ def test_every_table_is_applied(way: str, app: edgesdk.Application, tmp_path: Pa
     assert not any(map(listens, range(port, port + 3)))
 
 
-def test_node_warns_about_what_it_ignores(app, tmp_path: Path, caplog) -> None:
+def test_node_warns_about_ignored_settings(app, tmp_path: Path, caplog) -> None:
     Node(config=load_config(whole_file(tmp_path, 1)))
     assert "[cluster], [serve], [web], [history], cameras.door.keep, apps.ones.where" in caplog.text
 

@@ -91,7 +91,7 @@ def test_all_that_was_lost_at_once_finds_a_new_machine():
     assert len(decisions.moves) == 3
 
 
-def test_where_nothing_may_boot_lost_streams_run_slower_and_it_says_which():
+def test_without_new_machines_lost_streams_are_degraded_and_named():
     limited = (LaunchableType("small", (4.0, 16.0), 0.2, limit=1),)
     fleet = fleet_of((0, [(0.85, 1.0)] * 4))
     fleet.active[4], fleet.machine[4] = True, NOWHERE
@@ -123,7 +123,7 @@ def test_saving_costs_no_more_moves_than_are_allowed():
         ({"started_s": (2, 500.0)}, 2),
     ],
 )
-def test_the_papers_preferences_say_which_stream_goes_first(change, first):
+def test_the_papers_preferences_decide_which_stream_goes_first(change, first):
     fleet = fleet_of((0, [(0.5, 1.0)] * 4))
     fleet.stateless[:] = False
     for name, (stream, value) in change.items():

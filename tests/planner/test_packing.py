@@ -159,7 +159,7 @@ def test_a_plan_that_is_valid_comes_first_and_cheaper_ones_follow() -> None:
     assert all(plan.bound_microusd <= last.microusd for plan in seen)
 
 
-def test_who_is_slow_to_take_news_of_better_plans_is_told_fewer() -> None:
+def test_a_slow_progress_callback_is_called_less_often() -> None:
     problem = large_fleet(np.random.default_rng(2), streams=3000, classes=50)
     told: list[Plan] = []
     late = 0.0
@@ -205,7 +205,7 @@ def test_streams_with_vectors_of_their_own_come_within_three_percent_of_a_bound(
     assert plan.gap <= 0.03
 
 
-def test_too_few_machines_are_refused_with_what_is_short_and_by_how_much() -> None:
+def test_too_few_machines_are_refused_with_the_resource_and_the_shortfall() -> None:
     problem = scenario_problem(builtin_scenarios(), "3", all_types=True, target_ppm=700_000)
     machines = tuple(replace(m, limit=5) for m in problem.machines if "2xlarge" in m.name)
     with pytest.raises(PlanInfeasible) as refused:
@@ -215,7 +215,7 @@ def test_too_few_machines_are_refused_with_what_is_short_and_by_how_much() -> No
     assert "hold 84 cores at 70 %" in str(refused.value)
 
 
-def test_a_stream_that_fits_no_machine_is_named_with_what_it_lacks() -> None:
+def test_a_stream_that_fits_no_machine_is_named_with_its_shortfall() -> None:
     problem = Problem(
         CPU_MEMORY, (StreamClass("huge", 1, (11, 1)),), (MachineType("m", (10, 10), 1000),)
     )
@@ -320,7 +320,7 @@ def test_streams_apart_and_together_are_kept_so() -> None:
     assert plan.microusd == 3000  # a with b on one, c on two more
 
 
-def test_what_exists_at_no_cost_is_used_before_anything_is_rented() -> None:
+def test_free_machines_are_used_before_any_is_launched() -> None:
     problem = Problem(
         CPU_MEMORY,
         (StreamClass("a", 7, (2, 2)),),

@@ -38,7 +38,7 @@ def test_a_scenario_of_the_paper_is_planned_as_one_document(in_process: Command)
     assert max(a["used"]["cpu"] for a in document["assignments"]) <= 0.9
 
 
-def test_what_cannot_be_is_refused_with_the_shortfall(in_process: Command) -> None:
+def test_an_infeasible_problem_is_refused_with_the_shortfall(in_process: Command) -> None:
     limits = [w for t in "mcr" for w in ("--limit", f"{t}{3 if t == 'r' else 4}.2xlarge=5")]
     words = ("--types", "m4.2xlarge,c4.2xlarge,r3.2xlarge", "--target", "0.7", "--json")
     code, out, _ = in_process("plan", SCENARIOS, "--scenario", "3", *limits, *words)
@@ -94,7 +94,7 @@ def test_people_are_shown_machines_cost_and_bound(in_process: Command) -> None:
         ((SCENARIOS, "--scenario", "A", "--limit", "c4.xlarge"), "expected TYPE=N"),
     ],
 )
-def test_a_call_that_means_nothing_says_what_was_expected(
+def test_an_invalid_call_names_the_expected_form(
     in_process: Command, words: tuple[str | Path, ...], told: str
 ) -> None:
     code, _, errors = in_process("plan", *words)

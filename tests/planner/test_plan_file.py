@@ -44,7 +44,7 @@ def test_amounts_become_whole_units_needs_up_and_capacities_down() -> None:
     assert problem.target_ppm == 900_000
 
 
-def test_json_says_the_same_as_toml() -> None:
+def test_json_is_equivalent_to_toml() -> None:
     document = {
         "target": 0.9,
         "streams": {
@@ -123,21 +123,19 @@ MISTAKES = [
 
 
 @pytest.mark.parametrize(("old", "new", "told"), MISTAKES, ids=[told for _, _, told in MISTAKES])
-def test_each_mistake_names_line_field_value_and_what_was_expected(
-    old: str, new: str, told: str
-) -> None:
+def test_each_error_names_line_field_value_and_expectation(old: str, new: str, told: str) -> None:
     assert old in GOOD
     assert any(told in line for line in mistakes_in(GOOD.replace(old, new)))
 
 
-def test_all_mistakes_are_told_at_once_in_the_order_of_lines() -> None:
+def test_all_errors_are_reported_at_once_in_the_order_of_lines() -> None:
     text = GOOD.replace("count = 3", "count = -3").replace("fps = 10", 'fps = 10\nloads = ["m"]')
     text = text.replace("cpu = 4,", "cpus = 4,").replace("target = 0.9", "target = 9")
     found = mistakes_in(text)
     assert [line.split(":")[1] for line in found] == ["1", "4", "5", "9"]
 
 
-def test_a_mistake_in_json_has_its_line_too() -> None:
+def test_an_error_in_json_has_its_line_too() -> None:
     text = '{"machines": {"m": {"capacity": {"cpu": 1},\n "usd_per_hour": 1}},\n "streams":\n'
     text += ' {"a": {"count": 1,\n "needs": {"cpu": -2}}}}'
     assert mistakes_in(text, "json") == [
@@ -159,7 +157,7 @@ JSON_MISTAKES = [
 
 
 @pytest.mark.parametrize(("fps", "told"), JSON_MISTAKES, ids=[told for _, told in JSON_MISTAKES])
-def test_mistakes_that_only_json_can_have_are_named_too(fps: str, told: str) -> None:
+def test_errors_specific_to_json_are_named_too(fps: str, told: str) -> None:
     text = '{"streams": {"cars": {"count": [], "needs_per_fps": {"cpu": 0.03}, "fps": 10}}, '
     text += '"machines": {"small": {"capacity": {"cpu": 4}, "usd_per_hour": null}}}'
     found = mistakes_in(text.replace('"fps": 10', fps), "json")
@@ -169,7 +167,7 @@ def test_mistakes_that_only_json_can_have_are_named_too(fps: str, told: str) -> 
         assert any("[machines.small] has no price" in line for line in found)
 
 
-def test_streams_in_a_place_too_far_from_every_machine_are_told_by_how_much() -> None:
+def test_streams_too_far_from_every_machine_are_reported_with_the_excess() -> None:
     text = GOOD.replace("fps = 10", 'fps = 10\nplace = "hall"\nmax_latency = "10ms"')
     text += 'region = "north"\n[[links]]\nplace = "hall"\nregion = "north"\nlatency = "14ms"\n'
     problem = problem_of(read_plan_input(text, file="p", form="toml"))
@@ -191,7 +189,7 @@ def test_links_keep_streams_where_latency_and_bandwidth_allow() -> None:
     )
 
 
-def test_a_profile_gives_what_one_stream_needs_and_what_a_machine_pays_once() -> None:
+def test_a_profile_gives_per_stream_and_fixed_needs() -> None:
     asked = []
 
     def estimate(path: str, fps: float, width: int, height: int) -> Estimate:
@@ -207,7 +205,7 @@ def test_a_profile_gives_what_one_stream_needs_and_what_a_machine_pays_once() ->
     assert problem.classes[0].loads == ("profile p.json",)
 
 
-def test_the_papers_scenarios_are_read_with_their_mistakes_told() -> None:
+def test_the_papers_scenarios_are_read_with_their_errors_reported() -> None:
     assert set(builtin_scenarios().scenarios) == {"A", "B", "C", "1", "2", "3"}
     data = Path(__file__).parents[2] / "edgesdk/planner/data/cam2_scenarios.json"
     text = data.read_text(encoding="utf-8")
@@ -221,7 +219,7 @@ def test_the_papers_scenarios_are_read_with_their_mistakes_told() -> None:
     assert any('types[5] = "r3.2xlarge": expected the name of an instance' in line for line in told)
 
 
-def test_a_list_that_leaves_no_machine_is_a_mistake() -> None:
+def test_a_list_that_leaves_no_machine_is_an_error() -> None:
     for key in ("machines", "regions"):
         (mistake,) = mistakes_in(GOOD.replace("count = 3", f"count = 3\n{key} = []"))
         assert mistake.startswith(f"p:5: streams.cars.{key} = []: expected at least one name")

@@ -31,7 +31,7 @@ def read(text):
     return read_plan_input(text, file="fleet.toml", form="toml")
 
 
-def test_the_list_that_comes_with_edgesdk_is_what_libcloud_brought():
+def test_the_bundled_list_matches_libclouds():
     file = Path(libcloud.pricing.DEFAULT_PRICING_FILE_PATH)
     source = f"apache-libcloud {libcloud.__version__}, its pricing.json"
     assert builtin_prices() == price_list_of(json.loads(file.read_bytes()), source)
@@ -52,7 +52,7 @@ def test_a_reference_gives_price_capacity_and_region():
     assert listed.capacity == (4_000_000, 8_589_000)
 
 
-def test_what_the_file_says_goes_before_the_list():
+def test_values_in_the_file_override_the_list():
     changed = FLEET.replace('c5.xlarge"', 'c5.xlarge"\ncapacity = { memory = 6 }')
     listed = next(m for m in problem_of(read(changed)).machines if m.name == "listed")
     assert listed.capacity == (4_000_000, 6_000_000)
@@ -79,13 +79,13 @@ def test_a_plan_names_date_and_source_of_its_prices():
         ("gce:us-east-1/n1", "a cloud in the price list"),
     ],
 )
-def test_a_reference_without_an_answer_is_a_mistake_of_its_field(reference, said):
+def test_an_unknown_reference_is_an_error_of_its_field(reference, said):
     with pytest.raises(ConfigError, match=r"fleet\.toml:6: machines\.listed\.price = ") as raised:
         read(FLEET.replace("ec2:us-east-1/c5.xlarge", reference))
     assert said in str(raised.value)
 
 
-def test_a_machine_without_capacity_or_reference_is_told():
+def test_a_machine_without_capacity_or_reference_is_reported():
     with pytest.raises(ConfigError, match=r"\[machines\.own\] has no capacity"):
         read(FLEET.replace("capacity = { cpu = 4, memory = 8 }", ""))
 
@@ -105,7 +105,7 @@ def test_a_price_that_libcloud_has_not_is_absent_not_zero():
     assert prices.types["ec2"]["c5.xlarge"].usd_per_hour == {"us-east-1": 0.17}
 
 
-def test_without_a_network_refreshing_says_so_and_nothing_is_lost(monkeypatch):
+def test_refreshing_without_a_network_reports_it_and_loses_nothing(monkeypatch):
     import libcloud.pricing
 
     # Port 9 of this machine: refused at once, where the real address may take a minute to fail.

@@ -37,7 +37,7 @@ def test_a_machine_that_loses_frames_does_not_hide_behind_a_slow_camera():
     assert analysis_rate(seen(captured=80, analysed=40, missed=40), 10).cause == "machine"
 
 
-def test_what_falls_short_for_want_of_machine_needs_more_than_it_uses():
+def test_a_stream_limited_by_its_machine_needs_more_than_it_uses():
     assert hidden_need(0.3, AnalysisRate(0.6, "machine")) == pytest.approx(0.5)
     assert hidden_need(0.3, AnalysisRate(0.6, "outside")) == 0.3
     assert hidden_need(0.3, AnalysisRate(0.0, "machine")) == pytest.approx(1.5)

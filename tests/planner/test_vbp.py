@@ -49,7 +49,7 @@ def test_a_size_below_zero_counts_as_zero() -> None:
         ("0\n", "the number of dimensions = 0"),
     ],
 )
-def test_a_mistake_names_its_line(text: str, told: str) -> None:
+def test_an_error_names_its_line(text: str, told: str) -> None:
     with pytest.raises(ConfigError) as refused:
         read_vbp(text, file="x.vbp")
     assert told in str(refused.value)

@@ -75,11 +75,11 @@ def test_a_plan_that_holds_has_no_fault() -> None:
         ((Machine("s1", "small", {"a": -1}),), "expected 1 or more"),
     ],
 )
-def test_each_broken_rule_is_told(machines: tuple[Machine, ...], fault: str) -> None:
+def test_each_broken_rule_is_reported(machines: tuple[Machine, ...], fault: str) -> None:
     assert any(fault in told for told in verify(PROBLEM, with_machines(*machines)))
 
 
-def test_a_wrong_cost_and_a_claim_without_proof_are_told() -> None:
+def test_a_wrong_cost_and_an_unproven_claim_are_reported() -> None:
     assert any("machines cost 5000" in f for f in verify(PROBLEM, replace(GOOD, microusd=4000)))
     assert any("marked optimal" in f for f in verify(PROBLEM, replace(GOOD, status="optimal")))
     over = replace(GOOD, bound_microusd=6000)

@@ -64,7 +64,7 @@ def test_cost_falls_as_machines_are_filled_more(problem):
     assert caps[0] > caps[1]
 
 
-def test_twice_the_streams_cost_at_least_twice_what_is_rented(problem):
+def test_twice_the_streams_cost_at_least_twice_the_launched_machines(problem):
     one, two = dollars(cost_of_sizes(problem, (1.0, 2.0), clock))
     assert two >= 2 * one
 
@@ -82,7 +82,7 @@ def test_the_machine_whose_upgrade_saves_most_comes_first(problem):
     assert best.saves_usd_per_hour == pytest.approx(0.2)
 
 
-def test_what_cannot_be_planned_says_why(problem):
+def test_an_infeasible_case_gives_the_reason(problem):
     (answer,) = cost_of_caps(problem, (0.05,), clock)
     assert answer.usd_per_hour is None
     assert "traffic" in answer.why or "cpu" in answer.why

@@ -44,7 +44,7 @@ def results(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, dict[str, l
 
 
 @pytest.mark.parametrize("name", PROGRAMS)
-def test_each_frame_has_all_outputs_with_pictures_as_files(
+def test_each_frame_has_all_outputs_with_images_as_files(
     name: str, results: tuple[Path, dict[str, list[Any]]]
 ) -> None:
     folder, found = results
@@ -57,7 +57,7 @@ def test_each_frame_has_all_outputs_with_pictures_as_files(
                 assert picture.shape == (value["height"], value["width"], 3) == (240, 320, 3)
 
 
-def test_motion_is_where_things_move(results: tuple[Path, dict[str, list[Any]]]) -> None:
+def test_motion_is_found_where_objects_move(results: tuple[Path, dict[str, list[Any]]]) -> None:
     folder, found = results
     last = found["motion_estimation"][-1]
     assert 0 < last["foreground"] < 60
@@ -74,7 +74,7 @@ def test_moving_objects_have_boxes(results: tuple[Path, dict[str, list[Any]]]) -
         assert output["objects"] == len(output["boxes"]) > 0
 
 
-def test_features_are_followed_and_their_speed_is_told(
+def test_features_are_tracked_and_their_speed_is_reported(
     results: tuple[Path, dict[str, list[Any]]],
 ) -> None:
     first, *others = results[1]["feature_tracking"]
@@ -85,7 +85,7 @@ def test_features_are_followed_and_their_speed_is_told(
     assert all(0 < output["speed"] < fastest for output in others)
 
 
-def test_nobody_is_found_where_nobody_is(results: tuple[Path, dict[str, list[Any]]]) -> None:
+def test_an_empty_scene_has_no_people(results: tuple[Path, dict[str, list[Any]]]) -> None:
     assert find_humans(np.full((60, 40, 3), 90, np.uint8)).boxes.shape == (0, 4)
 
 
@@ -96,7 +96,7 @@ def test_people_are_counted_and_have_boxes() -> None:
     assert (shown["people"], shown["boxes"]) == (1, [[10, 10, 30, 50]])
 
 
-def test_results_hold_the_pictures_themselves_where_they_go_to_no_file(
+def test_results_embed_their_images_when_there_is_no_output_file(
     wait_for: Callable[..., None],
 ) -> None:
     seen: list[dict[str, Any]] = []

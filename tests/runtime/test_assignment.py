@@ -70,9 +70,7 @@ def test_an_application_of_both_runs_on_the_cameras_of_both() -> None:
         (given({f"c{n}": "synthetic:" for n in range(5000)}, {}), "more than"),
     ],
 )
-def test_what_contradicts_the_file_or_means_nothing_is_refused_with_its_name(
-    document: Any, said: str
-) -> None:
+def test_a_conflicting_or_invalid_assignment_is_refused_by_name(document: Any, said: str) -> None:
     with pytest.raises(ConfigError, match=said) as caught:
         assigned(OWN, read_assignments(document))
     assert SECRET not in str(caught.value)
@@ -147,7 +145,7 @@ def test_an_assignment_that_cannot_run_changes_nothing_and_is_not_kept(
 @pytest.mark.parametrize(
     "text", ["no json", json.dumps(given({}, {"theirs": ["a"]}, "gone.py:finder"))]
 )
-def test_an_agent_starts_though_what_was_assigned_cannot_be_done_any_more(
+def test_an_agent_starts_although_its_assignment_can_no_longer_run(
     start: Callable[[], Agent], tmp_path: Path, caplog: pytest.LogCaptureFixture, text: str
 ) -> None:
     (tmp_path / "state").mkdir()

@@ -113,7 +113,7 @@ def test_a_peer_gives_the_values_of_the_node_itself_and_is_named(
     assert member.closed.is_set()
 
 
-def test_a_compressed_way_and_another_runtime_are_told(
+def test_compression_and_another_runtime_appear_in_the_provenance(
     cards: Any, tmp_path: Path, here: dict[int, Any]
 ) -> None:
     card = tmp_path / "cells.toml"
@@ -158,7 +158,7 @@ def test_frames_that_crops_of_went_to_two_nodes_name_both(cards: Any, peer: Peer
     assert placed.offloaded > 0
 
 
-def test_the_second_result_of_a_request_is_a_duplicate_and_reaches_nobody(
+def test_the_second_result_of_a_request_is_a_duplicate_and_is_discarded(
     cards: Any, peer: Peer, here: dict[int, Any]
 ) -> None:
     twice = PeerPlacer(peer, meddle=lambda outcome: [outcome, replace(outcome)])
@@ -172,7 +172,7 @@ def test_the_second_result_of_a_request_is_a_duplicate_and_reaches_nobody(
         assert there[30]["outputs"]["bright"] == here[30]["outputs"]["bright"]
 
 
-def test_what_was_given_up_on_a_peer_and_done_here_counts_once(cards: Any, peer: Peer) -> None:
+def test_a_request_abandoned_on_a_peer_and_run_locally_counts_once(cards: Any, peer: Peer) -> None:
     class Impatient(PeerPlacer):
         def place(self, request: Any) -> None:
             super().place(request)
@@ -222,7 +222,7 @@ def test_a_peer_that_fails_is_named(cards: Any, peer: Peer) -> None:
     assert reason.endswith("): onnxruntime:CPU: out of memory")
 
 
-def test_what_a_placer_never_answers_ends_with_the_node(cards: Any, peer: Peer) -> None:
+def test_requests_that_a_placer_never_answers_end_with_the_node(cards: Any, peer: Peer) -> None:
     node = Node([watching(cards)], {"cam": LIVE}, member=PeerPlacer(peer, meddle=lambda _: []))
     with node:
         wait_for(lambda: frames_of_open(node) >= 5, "open frames")
@@ -289,7 +289,7 @@ def test_a_placer_that_breaks_fails_the_frame_and_not_the_camera(cards: Any, pee
     assert there[min(there)]["reason"].endswith("ZeroDivisionError: placing")
 
 
-def test_a_configuration_says_whether_frames_must_be_exact(cards: Any, tmp_path: Path) -> None:
+def test_the_configuration_decides_whether_frames_must_be_exact(cards: Any, tmp_path: Path) -> None:
     text = f"""
 import edgesdk as edge
 

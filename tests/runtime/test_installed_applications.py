@@ -84,7 +84,7 @@ def test_applications_without_cameras_are_installed_with_the_ids_that_others_kno
         assert list(without) == ["one"]
 
 
-def test_what_is_installed_follows_the_configuration(folder: Path) -> None:
+def test_installed_applications_follow_the_configuration(folder: Path) -> None:
     with standing(config(folder, ["one", "two"]), member=Placer()) as node:
         before = operator_registry(node)
         assert set(before) == {"one", "two"}

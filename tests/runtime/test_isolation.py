@@ -42,7 +42,7 @@ def publish(writer: RingWriter, width: int, height: int, form: PixelFormat, fill
     writer.publish(np.full((rows, width * channels), fill, np.uint8), properties)
 
 
-def test_a_ring_may_change_size_and_format_and_what_is_no_frame_fails_alone(
+def test_a_ring_may_change_size_and_format_and_an_invalid_frame_fails_alone(
     cards: Any, tmp_path: Path, records: Records, wait_for: Any
 ) -> None:
     out = tmp_path / "out.jsonl"
@@ -239,7 +239,7 @@ weight = 2.0
     assert place == "box/onnxruntime:CPU"
 
 
-def test_web_shows_metrics_and_pictures_of_a_running_node(cards: Any, wait_for: Any) -> None:
+def test_web_shows_metrics_and_previews_of_a_running_node(cards: Any, wait_for: Any) -> None:
     from edgesdk.node.web import WebServer
 
     endless = "synthetic:?width=128&height=96&fps=30&seed=3"
@@ -277,7 +277,7 @@ def test_preview_goes_on_while_no_frame_passes(cards: Any, wait_for: Any) -> Non
         preview.close()
 
 
-def test_a_dispatcher_that_outlives_what_it_needs_ends_without_a_word(
+def test_a_dispatcher_that_outlives_its_resources_ends_silently(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     sweeping, closed = threading.Event(), threading.Event()

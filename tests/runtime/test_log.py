@@ -11,7 +11,7 @@ from edgesdk.support.log import ThrottledLogger
 SECOND = 1_000_000_000
 
 
-def test_of_what_fails_with_every_frame_three_are_told_and_then_one_in_half_a_minute(
+def test_a_repeated_failure_is_logged_three_times_and_then_twice_a_minute(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     seldom = ThrottledLogger(logging.getLogger("edgesdk.test"))
@@ -22,7 +22,7 @@ def test_of_what_fails_with_every_frame_three_are_told_and_then_one_in_half_a_mi
     assert all(record.exc_info for record in caplog.records)
 
 
-def test_what_else_fails_is_told_at_once(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_different_failure_is_logged_at_once(caplog: pytest.LogCaptureFixture) -> None:
     seldom = ThrottledLogger(logging.getLogger("edgesdk.test"))
     for _ in range(100):
         seldom.warn("count failed on door", ValueError("no"), SECOND)

@@ -41,7 +41,7 @@ def sums_hold(frames: Any) -> bool:
     return bool(frames.captured == captured and frames.passed == passed)
 
 
-def test_every_frame_of_a_file_becomes_one_record_that_says_what_produced_it(
+def test_every_frame_of_a_file_becomes_one_record_with_its_provenance(
     cards: Any, tmp_path: Path, records: Records
 ) -> None:
     out, called = tmp_path / "out.jsonl", []
@@ -95,7 +95,7 @@ def test_a_recording_gives_the_same_samples_in_each_run(
         assert [r["sequence"] for r in records(tmp_path / name)] == [1, 6, 11, 16, 21, 26]
 
 
-def test_two_applications_share_one_detector_and_see_what_they_see_alone(
+def test_two_applications_share_one_detector_with_unchanged_results(
     cards: Any, tmp_path: Path, records: Records
 ) -> None:
     camera = {"cam": SCENE.format(frames=40)}
@@ -157,7 +157,7 @@ def test_operator_that_raises_fails_its_frame_and_its_application_only(
     assert {r["state"] for r in found if r["app"] == "tracking"} == {"ok"}
 
 
-def test_output_that_json_cannot_say_fails_its_frame_with_the_reason(
+def test_an_output_that_json_cannot_encode_fails_its_frame_with_the_reason(
     cards: Any, tmp_path: Path, records: Records
 ) -> None:
     @edge.operator(version=1)
@@ -313,7 +313,9 @@ def test_start_can_be_cancelled(cards: Any) -> None:
         node.start(cancel=cancel)
 
 
-def test_what_cannot_be_run_is_said_before_anything_starts(cards: Any, tmp_path: Path) -> None:
+def test_an_unrunnable_configuration_is_reported_before_anything_starts(
+    cards: Any, tmp_path: Path
+) -> None:
     app = tracking(cards)
     with pytest.raises(UsageError, match="no camera"):
         Node([app], {})

@@ -123,7 +123,7 @@ def test_a_standing_node_may_begin_with_nothing_and_end_with_nothing(
     assert view.frames.captured == view.frames.passed == len(bench.records()) + lost > 10
 
 
-def test_what_did_not_change_loses_no_frame_and_no_state(bench: Bench, wait_for: Any) -> None:
+def test_unchanged_streams_lose_no_frame_and_no_state(bench: Bench, wait_for: Any) -> None:
     node = bench.start(bench.config(CAMERAS, {"first": ["a"]}))
     turns: list[dict[str, list[str]]] = [
         {"first": ["a"], "cascade": ["a", "b"]},
@@ -197,7 +197,7 @@ def test_a_source_that_moved_is_another_incarnation_and_its_neighbour_goes_on(
     assert len(keys) == len(set(keys))
 
 
-def test_a_mistake_changes_nothing_and_says_why(bench: Bench, wait_for: Any) -> None:
+def test_an_error_changes_nothing_and_gives_the_reason(bench: Bench, wait_for: Any) -> None:
     node = bench.start(bench.config(CAMERAS, {"first": ["a"]}))
     wait_for(lambda: len(bench.records()) > 5, "results")
     file = bench.folder / "apps.py"
@@ -286,7 +286,7 @@ def test_counts_add_up_at_every_moment_of_many_turns(bench: Bench) -> None:
     )
 
 
-def test_work_of_what_is_removed_is_accounted_for_even_if_it_hangs(
+def test_work_of_removed_streams_is_accounted_for_even_if_it_hangs(
     bench: Bench, cards: Any, wait_for: Any
 ) -> None:
     (bench.folder / "stuck.py").write_text(
@@ -322,9 +322,7 @@ def test_work_of_what_is_removed_is_accounted_for_even_if_it_hangs(
     assert complete(node, bench.records(app="first"))
 
 
-def test_sinks_that_stay_go_on_and_those_that_nobody_has_are_closed(
-    bench: Bench, wait_for: Any
-) -> None:
+def test_remaining_sinks_continue_and_unused_ones_are_closed(bench: Bench, wait_for: Any) -> None:
     more = {"first": ["a"], "second": ["a"]}
     node = bench.start(bench.config(CAMERAS, more))
     wait_for(lambda: len(bench.records()) > 5, "results")
@@ -356,13 +354,13 @@ def test_the_longest_queue_of_a_standing_node_finds_room_in_a_ring(
     wait_for(lambda: len(bench.records(camera="a")) > 5, "results")
 
 
-def test_what_cannot_change_under_way_is_named(bench: Bench) -> None:
+def test_settings_that_need_a_restart_are_named(bench: Bench) -> None:
     node = bench.start(bench.config({}, {}))
     found = node.apply(bench.config({}, {}, more="[node]\nthreads = 3\n[outbox]\nrecords = 5"))
     assert found.restart_needed == ["node.threads", "outbox"]
 
 
-def test_a_restart_is_needed_as_long_as_the_file_is_not_what_the_node_began_with(
+def test_a_restart_is_needed_while_the_file_differs_from_the_first_configuration(
     bench: Bench,
 ) -> None:
     node = bench.start(bench.config({}, {}))

@@ -126,13 +126,13 @@ def test_a_call_runs_on_the_thread_of_its_application(bench: Bench) -> None:
     assert outcome.values[0].fields == {"thread": told[0], "value": 7}
 
 
-def test_what_an_operator_raises_is_its_outcome(bench: Bench) -> None:
+def test_an_operators_exception_is_its_outcome(bench: Bench) -> None:
     bench.operator_registry.add([plan_of(mine)])
     outcome = bench.call("shape", 7)
     assert "AttributeError: 'int' object has no attribute 'shape'" in str(outcome.error)
 
 
-def test_the_picture_that_an_operator_failed_on_is_let_go_with_its_error() -> None:
+def test_the_frame_that_an_operator_failed_on_is_released_with_its_error() -> None:
     """Without a garbage collection: the ring has few frames, and a camera waits for them."""
     picture = np.zeros(1)
     held = weakref.ref(picture)
@@ -154,7 +154,7 @@ def test_values_that_cannot_travel_are_noticed_at_home(bench: Bench) -> None:
     assert bench.operator("shape").travels
 
 
-def test_the_first_call_tells_nothing_of_the_next(bench: Bench) -> None:
+def test_the_first_call_is_not_used_as_an_estimate(bench: Bench) -> None:
     bench.operator_registry.add([plan_of(mine)])
     operator = bench.operator("where")
     executor = bench.operator_registry.executors["mine"]
@@ -290,7 +290,7 @@ def clocks_of(graph: StageGraph, **took_ms: int) -> dict[int, StageClock]:
     return clocks
 
 
-def test_what_comes_before_an_operator_leaves_it_time() -> None:
+def test_earlier_stages_leave_time_for_an_operator() -> None:
     graph = StageGraph(plan_of(mine), "cam")
     at = {stage.planned.name: stage.index for stage in graph.stages.values()}
     times = StageLatencies()

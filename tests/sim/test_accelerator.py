@@ -21,7 +21,7 @@ class Bench:
         self.ended[job] = (self.engine.now / MS, ran)
 
 
-def test_a_batch_takes_what_the_law_says() -> None:
+def test_a_batch_takes_the_time_of_the_cost_model() -> None:
     costs = ServiceTimes(1.0).costs
     for kind, (slowdown, overlap) in enumerate(((1, 0.4), (2.5, 0.25), (2, 0.05), (6, 0.05))):
         for batch in (1, 4, 8):
@@ -74,7 +74,7 @@ def test_nothing_starts_that_would_be_late() -> None:
     assert max(ran) <= 300
 
 
-def test_backlog_is_what_runs_waits_and_is_promised() -> None:
+def test_backlog_is_running_waiting_and_reserved_work() -> None:
     bench = Bench()
     group = 56 * MS
     bench.accelerator.submit(1, 0, 4, 10**12)
@@ -90,7 +90,7 @@ def test_backlog_is_what_runs_waits_and_is_promised() -> None:
     assert bench.accelerator.backlog_ns() == 0  # nobody came
 
 
-def test_a_pool_serves_at_most_what_its_prices_say() -> None:
+def test_a_pool_serves_at_most_its_priced_capacity() -> None:
     mix = [model.popularity for model in MODELS]
     pool = PooledCapacity([20, 25, 25, 30], mix)
     costs = ServiceTimes(1.0).costs

@@ -37,15 +37,13 @@ def test_people_see_the_balancer_beside_the_omniscient_dispatcher(in_process: Co
         (("--nodes", 20000, "--duration", 3600), "at most 2,000,000"),
     ],
 )
-def test_a_mistake_is_one_message(
-    in_process: Command, words: tuple[object, ...], says: str
-) -> None:
+def test_an_error_is_one_message(in_process: Command, words: tuple[object, ...], says: str) -> None:
     code, out, errors = in_process("sim", *words)
     assert (code, out, errors.count("\n")) == (2, "", 1)
     assert says in errors
 
 
-def test_a_crash_after_the_end_is_told(in_process: Command) -> None:
+def test_a_crash_after_the_end_is_reported(in_process: Command) -> None:
     words = ("--nodes", 4, "--duration", 5, "--case", "crash10", "--no-oracle", "--json")
     _, _, errors = in_process("sim", *words)
     assert "nothing crashes: --crash-at 20 is not before 5 s" in errors

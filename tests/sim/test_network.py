@@ -61,7 +61,7 @@ def test_the_narrowest_link_sets_the_pace() -> None:
     assert arrived["near"] == 160  # behind "far" on its own NIC only
 
 
-def test_a_cell_carries_what_its_nodes_send_and_receive() -> None:
+def test_a_cell_carries_the_traffic_in_both_directions() -> None:
     wire = Wire(radio_mbps=80, latency_ms=0)
     wire.send(0, 2, "out of the cell")
     wire.send(2, 1, "into the cell")
@@ -72,7 +72,7 @@ def test_a_cell_carries_what_its_nodes_send_and_receive() -> None:
     assert wire.run() == {"inside": 200}  # the access point repeats it
 
 
-def test_what_has_not_begun_can_be_cancelled_and_leaves_its_place_to_the_next() -> None:
+def test_a_queued_transfer_can_be_cancelled_and_frees_its_place() -> None:
     wire = Wire(nic_mbps=100, latency_ms=0)
     first, second, _ = (wire.send(0, 1, name) for name in ("first", "second", "third"))
     wire.engine.run(1_000_000)

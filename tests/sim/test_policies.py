@@ -39,7 +39,7 @@ def test_policies_come_in_the_order_of_the_independent_study(goodputs: dict[str,
     assert goodputs["local"] < min(goodputs["distream"], goodputs["videojam"])
 
 
-def test_nobody_beats_the_fluid_bound(reference: Workload, goodputs: dict[str, float]) -> None:
+def test_no_policy_beats_the_fluid_bound(reference: Workload, goodputs: dict[str, float]) -> None:
     assert max(goodputs.values()) <= pooled(reference)
 
 
@@ -92,7 +92,7 @@ def test_every_group_ends_once_while_nodes_crash_and_return(name: str, chosen: s
         assert ends.count(LOST) == 0
 
 
-def test_the_balancer_gives_back_what_the_crashed_had(goodputs: dict[str, float]) -> None:
+def test_the_balancer_recovers_the_groups_of_a_crashed_node(goodputs: dict[str, float]) -> None:
     workload = draw(case("crash10", nodes=30, seed=5, duration_s=20, crash_at_s=8))
     found = simulate(workload, "balancer")
     after = [moment.goodput for moment in found.timeline if moment.at_s >= 13]

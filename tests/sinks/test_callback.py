@@ -53,7 +53,7 @@ def test_a_record_that_always_makes_it_fail_is_discarded_and_the_next_is_deliver
     assert (stats.delivered, stats.discarded) == (2, 1)
 
 
-def test_a_slow_function_holds_up_nobody_and_the_oldest_wait_no_longer(record, caplog):
+def test_a_slow_function_blocks_nothing_and_the_oldest_records_are_dropped(record, caplog):
     called, hold = threading.Event(), threading.Event()
     seen = []
 

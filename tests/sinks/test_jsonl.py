@@ -45,7 +45,7 @@ def test_each_record_is_a_line_appended_in_order(tmp_path, write):
     assert stats.state == "closed"
 
 
-def test_closing_writes_what_was_put_before(tmp_path, record):
+def test_closing_writes_the_queued_records(tmp_path, record):
     sink = JsonLinesSink(tmp_path / "r.jsonl")
     sink.start()
     for sequence in range(500):
@@ -54,7 +54,7 @@ def test_closing_writes_what_was_put_before(tmp_path, record):
     assert len(lines(tmp_path / "r.jsonl")) == 500
 
 
-def test_what_only_claims_to_be_a_picture_holds_up_no_result(tmp_path, record):
+def test_an_invalid_image_document_blocks_no_result(tmp_path, record):
     sink = JsonLinesSink(tmp_path / "r.jsonl")
     sink.start()
     claimed = {"type": "picture", "jpeg": "no bytes"}
@@ -118,7 +118,7 @@ def test_a_file_that_was_rotated_away_is_begun_anew(tmp_path, record):
     assert [line["sequence"] for line in lines(path)] == [2]
 
 
-def test_a_record_that_json_cannot_say_is_counted_and_named_not_raised(tmp_path, record):
+def test_a_record_that_json_cannot_encode_is_counted_and_named_not_raised(tmp_path, record):
     sink = JsonLinesSink(tmp_path / "r.jsonl")
     sink.start()
     sink.put(record(1, outputs={"mine": np.zeros(2)}))
@@ -160,7 +160,7 @@ def test_a_full_disk_loses_nothing_and_leaves_whole_lines(small_disk, record, ev
     assert sink.stats().discarded == 0
 
 
-def test_what_waits_for_a_full_disk_is_bounded(record, eventually):
+def test_the_backlog_of_a_full_disk_is_bounded(record, eventually):
     sink = JsonLinesSink("/dev/full", limits=OutboxLimits(records=100))
     sink.start()
     for sequence in range(300):

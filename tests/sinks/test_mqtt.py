@@ -62,7 +62,9 @@ def test_nothing_is_lost_while_the_broker_is_stopped_and_restarted(
     assert (stats.delivered, stats.pending, stats.discarded) == (60, 0, 0)
 
 
-def test_what_the_broker_missed_is_delivered_by_the_next_agent(publish, broker, record, eventually):
+def test_records_that_the_broker_missed_are_delivered_by_the_next_agent(
+    publish, broker, record, eventually
+):
     sink = publish()
     for sequence in range(30):
         sink.put(record(sequence))
@@ -77,7 +79,7 @@ def test_what_the_broker_missed_is_delivered_by_the_next_agent(publish, broker, 
     assert len(set(ids)) == 30
 
 
-def test_a_broker_that_refuses_the_password_is_told_without_the_password(
+def test_a_refused_password_is_reported_without_the_password(
     publish, broker, record, tmp_path, eventually
 ):
     (tmp_path / "passwords").write_text("somebody:not-a-hash\n")
@@ -153,7 +155,7 @@ def test_a_record_that_makes_the_broker_hang_up_does_not_hold_up_the_others(
     assert (stats.delivered, stats.discarded) == (4, 1)
 
 
-def test_closing_does_not_wait_for_a_broker_that_says_nothing(tmp_path, record):
+def test_closing_does_not_wait_for_a_silent_broker(tmp_path, record):
     silent = TouchyBroker(answers=False)
     sink = MqttSink(f"mqtt://127.0.0.1:{silent.port}", outbox=tmp_path / "o.sqlite")
     sink.start()
@@ -166,12 +168,12 @@ def test_closing_does_not_wait_for_a_broker_that_says_nothing(tmp_path, record):
 
 
 @pytest.mark.parametrize("url", ["http://host", "mqtt://", "mqtt://host:port", "host"])
-def test_a_url_that_cannot_mean_anything_is_told_at_once(tmp_path, url):
+def test_an_invalid_url_is_reported_at_once(tmp_path, url):
     with pytest.raises(UsageError, match="expected mqtt://"):
         MqttSink(url, outbox=tmp_path / "o.sqlite")
 
 
 @pytest.mark.parametrize("topic", ["", "a/#", "a/+/b"])
-def test_a_topic_that_cannot_be_published_to_is_told_at_once(tmp_path, topic):
+def test_an_invalid_topic_is_reported_at_once(tmp_path, topic):
     with pytest.raises(UsageError, match="expected a topic"):
         MqttSink("mqtt://host", topic, outbox=tmp_path / "o.sqlite")

@@ -90,7 +90,7 @@ def test_a_record_above_the_whole_bound_is_discarded_alone(make, eventually):
     assert outbox.counts().discarded == 1
 
 
-def test_what_was_kept_on_disk_is_there_after_a_restart(tmp_path):
+def test_records_on_disk_survive_a_restart(tmp_path):
     path = tmp_path / "state" / "box.sqlite"
     first = DiskOutbox(path, LIMITS)
     fill(first, 0, 300)
@@ -121,7 +121,7 @@ while True:
 """
 
 
-def test_what_was_on_disk_survives_kill_9_in_mid_write(tmp_path):
+def test_records_on_disk_survive_kill_9_in_mid_write(tmp_path):
     path = tmp_path / "box.sqlite"
     promised = 0
     for _ in range(3):
@@ -144,7 +144,7 @@ def test_what_was_on_disk_survives_kill_9_in_mid_write(tmp_path):
     assert all(len(entry.payload) == 200 for entry in found)
 
 
-def test_a_second_agent_is_told_that_the_outbox_is_taken(tmp_path):
+def test_a_second_agent_is_refused_an_outbox_in_use(tmp_path):
     path = tmp_path / "box.sqlite"
     first = DiskOutbox(path, LIMITS)
     with pytest.raises(SinkError, match="used by another agent"):
@@ -153,7 +153,7 @@ def test_a_second_agent_is_told_that_the_outbox_is_taken(tmp_path):
     DiskOutbox(path, LIMITS).close(5)
 
 
-def test_a_file_that_is_no_database_is_set_aside_and_said_so(tmp_path, eventually):
+def test_a_file_that_is_no_database_is_renamed_and_reported(tmp_path, eventually):
     path = tmp_path / "box.sqlite"
     path.write_bytes(b"not a database at all, but long enough to be read as one" * 100)
     notes = []

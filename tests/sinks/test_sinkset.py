@@ -55,6 +55,6 @@ def test_places_that_differ_by_a_token_only_are_kept_apart(sinks):
     assert second.name == first.name + "#2"
 
 
-def test_a_kind_that_there_is_not_is_told(sinks):
+def test_an_unknown_kind_is_reported(sinks):
     with pytest.raises(UsageError, match="expected jsonl, callback, mqtt or webhook"):
         sinks.open("pigeon", {})

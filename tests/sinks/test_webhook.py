@@ -49,7 +49,7 @@ def test_while_the_server_is_away_records_wait_and_then_arrive(hook, receiver, r
     assert sink.stats().last_error is None
 
 
-def test_what_the_server_refuses_for_good_is_found_discarded_and_counted(
+def test_permanently_refused_records_are_isolated_discarded_and_counted(
     hook, receiver, record, caplog
 ):
     receiver.answer = lambda records: (
@@ -94,7 +94,7 @@ def test_an_error_about_the_endpoint_keeps_the_outbox(hook, receiver, record, ev
 
 
 @pytest.mark.parametrize("status", [408, 429, 500, 503])
-def test_what_may_work_later_is_tried_again(hook, receiver, record, status):
+def test_temporary_failures_are_retried(hook, receiver, record, status):
     answers = iter([(status, {}), (status, {})])
     receiver.answer = lambda records: next(answers, (200, {}))
     sink = hook()
@@ -118,7 +118,7 @@ def test_a_server_that_names_a_pause_is_left_alone_for_it(hook, receiver, record
     assert asked[1] - asked[0] >= 1
 
 
-def test_a_redirection_is_not_followed_but_told(hook, receiver, record, eventually):
+def test_a_redirection_is_reported_and_not_followed(hook, receiver, record, eventually):
     receiver.answer = lambda records: (301, {"Location": "http://user:secret@elsewhere/"})
     sink = hook()
     sink.put(record(1))
@@ -172,6 +172,6 @@ def test_closing_does_not_wait_for_a_server_that_does_not_answer(
 
 
 @pytest.mark.parametrize("url", ["ftp://host/", "http://", "nonsense", "http://host:99999/"])
-def test_a_url_that_cannot_mean_anything_is_told_at_once(tmp_path, url):
+def test_an_invalid_url_is_reported_at_once(tmp_path, url):
     with pytest.raises(UsageError, match="expected http://host/path"):
         WebhookSink(url, outbox=tmp_path / "o.sqlite")

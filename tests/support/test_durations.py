@@ -59,13 +59,13 @@ def test_a_duration_is_read_exactly(text, nanoseconds):
         *("6M", "6 months", "1h30", "1:30", "30m1h", "1h1h", "1,000s"),
     ],
 )
-def test_what_is_no_duration_says_what_one_looks_like(text):
+def test_an_invalid_duration_shows_the_expected_form(text):
     with pytest.raises(ValueError, match='expected a duration such as "500ms"'):
         parse_duration(text)
 
 
 @given(st.integers(0, 10**12))
-def test_what_is_written_reads_as_the_same(nanoseconds):
+def test_a_formatted_duration_parses_to_the_same_value(nanoseconds):
     assert parse_duration(format_duration(nanoseconds)) == nanoseconds
 
 

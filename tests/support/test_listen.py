@@ -20,7 +20,7 @@ def test_an_address_that_others_can_reach_is_refused_since_the_page_asks_for_no_
 
 
 @pytest.mark.parametrize("listen", ["", "8080", "127.0.0.1", "127.0.0.1:99999", "127.0.0.1:x"])
-def test_what_is_no_address_is_told(listen):
+def test_an_invalid_address_is_reported(listen):
     with pytest.raises(UsageError, match=r"127\.0\.0\.1:8080"):
         parse_listen(listen)
 
@@ -38,7 +38,7 @@ def test_loopback_is_taken(listen, address):
     assert parse_listen(listen) == address
 
 
-def test_a_port_that_is_taken_is_told_at_once(scene):
+def test_a_port_in_use_is_reported_at_once(scene):
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         taken.listen()

@@ -44,7 +44,7 @@ def test_credentials_are_hidden_and_the_rest_is_kept(text, shown):
         "user is away",
     ],
 )
-def test_what_is_no_credential_is_left_as_it_is(text):
+def test_text_without_credentials_is_unchanged(text):
     assert redact(text) == text
 
 
@@ -72,7 +72,7 @@ def test_a_decoded_password_in_a_librarys_message_is_hidden():
         ("video.mp4?pace=fast", "video.mp4 at pace fast", "video.mp4 at pace fast"),
     ],
 )
-def test_what_a_location_holds_is_hidden_in_each_spelling_a_library_has(location, message, shown):
+def test_credentials_are_hidden_in_each_spelling_that_a_library_uses(location, message, shown):
     assert redact(message, credentials(location)) == shown
 
 

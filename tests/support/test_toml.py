@@ -48,7 +48,7 @@ def test_every_key_has_the_line_it_stands_on():
     assert lines["rows", 1, "items", 0, "y"] == 23
 
 
-def test_what_is_not_in_the_file_is_at_the_table_around_it():
+def test_a_missing_key_is_located_at_its_table():
     lines = locate("\n[node]\nname = 'a'\n")
     assert line_of(lines, ("node", "threads")) == 2
     assert line_of(lines, ("web", "listen")) == 1

@@ -47,7 +47,7 @@ def test_a_box_gets_a_certificate_for_a_key_of_its_own(server: JoinServer, tmp_p
     assert bundle.stat().st_mode & 0o077 == 0
 
 
-def test_a_port_that_is_taken_keeps_nobody_out(tmp_path: Path) -> None:
+def test_a_port_in_use_does_not_prevent_joining(tmp_path: Path) -> None:
     authority = Authority.create(tmp_path / "authority", "home")
     credentials = Credentials.load(authority.add("recorder").bundle)
     with socket.create_server(("0.0.0.0", 0)) as other:
@@ -76,7 +76,9 @@ def test_a_secret_ends_after_ten_minutes() -> None:
     assert not invitations.any_open(100.0 + VALID_S)
 
 
-def test_who_is_not_the_inviting_machine_learns_nothing(server: JoinServer, tmp_path: Path) -> None:
+def test_an_impostor_of_the_inviting_machine_learns_nothing(
+    server: JoinServer, tmp_path: Path
+) -> None:
     token = server.invite()._replace(fingerprint=bytes(10))
     with pytest.raises(JoinError, match="not the machine that printed this token"):
         join_cluster(token, "attic", tmp_path / "box")
@@ -126,7 +128,7 @@ def test_wrong_tokens_are_tried_ten_times_a_minute_at_most(
         join_cluster(token, "attic", tmp_path / "box")
 
 
-def test_where_nobody_invites_the_message_says_what_to_do(tmp_path: Path) -> None:
+def test_without_an_inviting_node_the_message_gives_the_remedy(tmp_path: Path) -> None:
     port = free_port()
     with pytest.raises(JoinError, match="edgesdk invite"):
         join_cluster(JoinToken("127.0.0.1", port, bytes(10), bytes(10)), "attic", tmp_path / "box")

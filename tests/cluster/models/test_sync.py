@@ -255,7 +255,7 @@ def test_a_transfer_can_be_cancelled(node: Any, holder: Node) -> None:
     assert listed(here) == []
 
 
-def test_nobody_to_ask_and_nobody_who_has_it_are_told(node: Any, holder: Node) -> None:
+def test_missing_peers_and_missing_holders_are_reported(node: Any, holder: Node) -> None:
     here, other, gone = node("here"), node("other"), node("gone")
     gone.address = ("127.0.0.1", 1)
     with pytest.raises(ModelNotFound, match="no known peer has it"):

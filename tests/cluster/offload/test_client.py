@@ -113,7 +113,7 @@ def test_a_waiting_group_follows_a_reload_of_its_cameras_setting(cards, frames, 
     origin.client.close()
 
 
-def test_exact_groups_ask_for_what_would_be_made_here_and_stay_where_nobody_knows(
+def test_exact_groups_request_the_local_variant_and_stay_local_if_it_is_unknown(
     cards: Any,
 ) -> None:
     sessions = ModelLoader(threads=1)
@@ -164,7 +164,7 @@ def operators() -> Iterator[OperatorOrigin]:
     made.registry.stop()
 
 
-def test_an_operator_is_told_beside_the_models_by_the_beginning_of_its_id(
+def test_an_operator_is_announced_with_the_models_by_its_id_prefix(
     operators: OperatorOrigin,
 ) -> None:
     local, key = operators.local, operators.key
@@ -197,7 +197,7 @@ def test_a_call_is_offered_as_far_as_its_frame_may_go(operators: OperatorOrigin)
 
 
 @pytest.mark.parametrize("argument", [object(), 1])
-def test_what_cannot_travel_on_its_way_or_back_keeps_the_next_calls_at_home(
+def test_an_untransportable_call_or_result_keeps_later_calls_local(
     operators: OperatorOrigin, argument: Any
 ) -> None:
     group = operators.call(FrameView(PIXELS), argument)
@@ -205,7 +205,7 @@ def test_what_cannot_travel_on_its_way_or_back_keeps_the_next_calls_at_home(
     assert operators.call(FrameView(PIXELS), 1).reach == "node"
 
 
-def test_what_a_peer_waits_for_goes_before_what_nobody_waits_for() -> None:
+def test_awaited_work_goes_before_speculative_work() -> None:
     worker = PriorityWorker("test")
     begun, go, over = threading.Event(), threading.Event(), threading.Event()
     done: list[str] = []

@@ -55,14 +55,14 @@ def round_trip(pictures, codec):
         (64, False, "RGB", "raw"),  # a crop for a classifier: nothing to save
     ],
 )
-def test_pictures_are_compressed_where_that_saves_something_and_nobody_asks_for_their_bits(
+def test_images_are_compressed_if_that_saves_bytes_and_exactness_is_not_required(
     side, exact, colour, codec
 ):
     assert group_format.choose_codec(3 * side * side, exact=exact, colour=colour) == codec
 
 
 @pytest.mark.parametrize("channels", [3, 1, 0])
-def test_raw_pictures_come_back_to_the_bit(channels):
+def test_raw_images_round_trip_exactly(channels):
     pictures = [scene(100 + 20 * i, 160, channels) for i in range(3)]
     pictures[1] = pictures[1][::-1]  # not contiguous
     for sent, got in zip(pictures, round_trip(pictures, "raw"), strict=True):
@@ -79,7 +79,7 @@ def test_jpeg_comes_back_nearly_the_same_in_the_same_form(library, channels, cod
     assert np.abs(got.astype(int) - sent).mean() < (2 if codec == "jpeg-90" else 6)
 
 
-def test_either_library_reads_what_the_other_wrote(monkeypatch):
+def test_either_library_reads_the_output_of_the_other(monkeypatch):
     sent = scene()
     pictures, parts = encode_images([sent], "jpeg-90")
     ours = decode_images(parts, pictures, "jpeg-90")[0]
@@ -106,7 +106,7 @@ def test_an_unknown_codec_is_refused_on_both_sides(codec):
     "picture",
     [np.zeros((4, 4), np.float32), np.zeros((4, 4, 2), np.uint8), np.zeros((0, 4), np.uint8)],
 )
-def test_what_is_no_picture_is_not_sent(picture):
+def test_an_invalid_image_is_not_sent(picture):
     with pytest.raises(ValueError, match="an image must be"):
         encode_images([picture], "raw")
 
@@ -141,7 +141,7 @@ def test_a_group_that_would_unpack_to_too_much_is_refused_before():
 
 @settings(suppress_health_check=list(HealthCheck))
 @given(data=st.data())
-def test_no_bytes_as_a_picture_do_more_than_fail(data):
+def test_arbitrary_bytes_as_an_image_only_raise_an_error(data):
     pictures, (part,) = encode_images([scene()], "jpeg-90")
     bad = bytearray(part)
     for _ in range(data.draw(st.integers(1, 8))):

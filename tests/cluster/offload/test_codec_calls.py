@@ -108,7 +108,7 @@ def run(name: str, call: OperatorCall) -> Any:
 
 
 @pytest.mark.parametrize("name", ["on_pixels", "on_views"])
-def test_a_peer_computes_what_this_node_does(name: str) -> None:
+def test_a_peer_computes_the_same_values_as_this_node(name: str) -> None:
     assert run(name, there(name)) == run(name, CALLS[name]) == run(name, small(name))
 
 
@@ -137,7 +137,7 @@ def test_arguments_are_as_unwritable_as_at_home_and_leave_the_ring() -> None:
             assert not np.shares_memory(view.image, PIXELS)
 
 
-def test_what_cannot_travel_is_told() -> None:
+def test_an_untransportable_call_is_reported() -> None:
     call = OutgoingCall((FOUND, object()), INFO)
     with pytest.raises(WireError):
         encode(call, exact=True)
@@ -183,7 +183,7 @@ def test_a_frame_that_does_not_fit_is_refused(change: dict[str, Any]) -> None:
         decode(header, [*parts, bad], "on_views")
 
 
-def test_pictures_of_a_model_are_no_call() -> None:
+def test_the_images_of_a_model_are_not_decoded_as_a_call() -> None:
     header, parts = encode(small("on_views"), exact=True)
     bare = msgspec.structs.replace(header, arguments=0)
     with pytest.raises(WireError):

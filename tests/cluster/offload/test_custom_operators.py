@@ -151,7 +151,7 @@ def test_frames_travel_compressed_and_those_of_a_camera_that_is_private_do_not(
     assert private.status()["groups"]["offloaded"] == 0
 
 
-def test_an_operator_that_raises_on_a_peer_is_told_with_the_peers_name(cluster: Cluster) -> None:
+def test_an_operator_error_on_a_peer_names_the_peer(cluster: Cluster) -> None:
     cam = cluster.agents["cam"]
     (cluster.agents["same"].folder / "broken").touch()
     (cam.folder / "slow").touch()  # it has no time for a second try, however few frames come

@@ -74,7 +74,7 @@ def test_exact_frames_give_the_same_ids_and_bytes_elsewhere(
     assert any(r["outputs"]["found"]["items"] for r in there)
 
 
-def test_compressed_frames_say_so_and_have_ids_of_their_own(
+def test_compressed_frames_are_marked_and_have_their_own_ids(
     cluster: Cluster, alone: dict[int, Record]
 ) -> None:
     ids = set()
@@ -89,7 +89,7 @@ def test_compressed_frames_say_so_and_have_ids_of_their_own(
     assert ids != {record["provenance"][0]["execution_id"] for record in alone.values()}
 
 
-def test_who_executed_and_who_received_agree(cluster: Cluster) -> None:
+def test_executed_and_received_counts_agree(cluster: Cluster) -> None:
     offloaded(cluster, "exact")
 
     def groups(what: str) -> int:

@@ -45,7 +45,7 @@ def test_the_peer_holds_a_long_queue_and_the_reservations_are_kept(cluster):
     assert link["failures"].get("token", 0) <= link["sent"] // 10, link
 
 
-def test_status_and_metrics_say_why_a_frozen_peer_is_idle(cluster, monitoring, in_process):
+def test_status_and_metrics_explain_why_a_frozen_peer_is_idle(cluster, monitoring, in_process):
     nvr, desktop = cluster.agents.values()
     # Counted first: on a busy machine, the queue can be given up while a status is fetched.
     retried = wait_for(nvr.status)["groups"]["retried"]

@@ -65,7 +65,7 @@ def bench(tmp_path: Path, cards: Any) -> Iterator[Bench]:
     bench.close()
 
 
-def test_the_catalogue_has_what_is_here_and_can_be_run_with_its_cost(bench: Bench) -> None:
+def test_the_catalogue_lists_runnable_local_models_with_their_costs(bench: Bench) -> None:
     cells, colours = model_key(bench.cells.digest), model_key(bench.colours.digest)
     assert set(bench.local.loadable()) == {cells, colours}, "nothing is stated of the third"
     assert bench.local.expected_ns(cells, 4) == 40 * MS
@@ -107,7 +107,7 @@ def test_an_eviction_makes_room_for_the_load_that_follows(bench: Bench, wait_for
     wait_for(lambda: list(bench.local.residents()) == [cells], "the other one")
 
 
-def test_a_model_that_nobody_knows_is_no_load(bench: Bench, wait_for: Any) -> None:
+def test_an_unknown_model_is_not_loaded(bench: Bench, wait_for: Any) -> None:
     bench.does(LoadModel(12345))
     bench.does(EvictModel(54321))
     bench.does(LoadModel(model_key(bench.colours.digest)))

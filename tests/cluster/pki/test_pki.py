@@ -55,7 +55,7 @@ def block(text, kind, index=0):
     return text.split(f"-----BEGIN {kind}-----")[index + 1].split(f"-----END {kind}-----")[0]
 
 
-def test_a_bundle_says_who_the_node_is(cluster):
+def test_a_bundle_identifies_the_node(cluster):
     credentials = cluster.credentials(1)
     assert (credentials.node_id, credentials.role) == ("node-1", "node")
     assert credentials.number == 2  # the operator is 1
@@ -172,7 +172,7 @@ def test_an_old_list_does_not_bring_a_removed_node_back(cluster):
     assert here.revocations.revoked(gone.certificate.serial_number)
 
 
-def test_what_is_wrong_with_a_bundle_is_named(cluster, tmp_path):
+def test_the_fault_of_a_bundle_is_named(cluster, tmp_path):
     path = cluster.bundle(1)
     other = Authority.create(tmp_path / "other").operator_bundle.read_text()
     assert "No such file" in refusal(path.with_name("nowhere"))
@@ -211,7 +211,7 @@ def test_an_expired_or_early_bundle_names_the_dates_and_the_clock(cluster):
     Credentials.load(path, now=NOW - timedelta(hours=23))
 
 
-def test_the_bundle_of_a_removed_node_says_so(cluster):
+def test_the_bundle_of_a_removed_node_is_reported_as_revoked(cluster):
     cluster.credentials(1).revocations.offer(cluster.list_of([], 5))
     serial = cluster.credentials(1).certificate.serial_number
     cluster.credentials(1).revocations.offer(cluster.list_of([serial], 6))

@@ -127,7 +127,7 @@ def test_a_frozen_peer_costs_its_own_calls_their_time_and_others_nothing(
     assert all(len(call.outcomes) == 1 for call in late + stuck)
 
 
-def test_the_deadline_is_told_even_if_every_thread_is_stuck(origin):
+def test_the_deadline_is_reported_even_if_every_thread_is_stuck(origin):
     with contextlib.ExitStack() as stack:
         mute = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(10)]
         calls = [
@@ -211,7 +211,7 @@ def test_a_serial_peer_gets_as_many_calls_at_once_as_the_balancer_allows(serial_
     assert all(call.reply() for call in calls)
 
 
-def test_what_is_late_or_cancelled_while_it_waits_is_never_sent(serial_peer):
+def test_a_call_that_expires_or_is_cancelled_in_the_queue_is_never_sent(serial_peer):
     transport, there, peer = serial_peer
     busy = [Call(transport, peer) for _ in range(call_limit(peer.calls))]
     there.wait(lambda: len(there.groups) == len(busy))
@@ -310,7 +310,7 @@ def test_a_member_that_sends_nonsense_is_refused_and_counted(cluster, origin, pe
     assert peer.counters()["in:malformed"] == len(nonsense)
 
 
-def test_members_that_announce_much_and_send_nothing_shut_nobody_out(cluster, origin, peer):
+def test_members_that_announce_much_and_send_nothing_block_no_others(cluster, origin, peer):
     Call(origin, peer.there, b"e" * 1000).reply()
     before = peer.counters()["memory"]
     held = []

@@ -95,7 +95,7 @@ def test_an_older_versions_missing_fields_have_their_defaults():
     assert read_answer(frame([]), TOKEN, 1, 0)[1] == AnswerHeader()
 
 
-def test_a_peers_words_are_printable_before_anybody_sees_them():
+def test_a_peers_messages_are_made_printable():
     said = frame(["failed", "\x1b[2Jgone\nTraceback (most recent call last)"])
     message = read_answer(said, TOKEN, 1, 0)[1].message
     assert message == " [2Jgone Traceback (most recent call last)"

@@ -75,7 +75,7 @@ def test_a_flood_is_ignored_and_then_banned() -> None:
     assert watched.hears(2, 10) == 10
 
 
-def test_a_busy_node_is_heard_whatever_it_has_to_say() -> None:
+def test_a_busy_node_is_never_rate_limited() -> None:
     watched = Watched()
     for _ in range(1000):
         watched.now += SECOND // 100

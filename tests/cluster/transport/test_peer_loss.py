@@ -20,7 +20,7 @@ def test_an_idle_peer_that_is_killed_has_left_at_once(start_process):
     one.wait("left", "node-2", "not listening")  # and not "silent", as after twelve seconds
 
 
-def test_what_a_peer_said_before_it_died_is_heard(cluster, start_process, start_node):
+def test_the_last_messages_of_a_dead_peer_are_received(cluster, start_process, start_node):
     one = start_node(cluster.credentials(1))
     two = start_process(2, "127.0.0.1", 0, "{}:{}".format(*one.address))
     one.wait(lambda: one.joined)
@@ -60,7 +60,7 @@ def test_a_restarted_peer_that_does_not_know_us_is_met_again(start_process):
     two_again.wait("joined", "node-3")
 
 
-def test_a_node_that_was_frozen_is_told_for_how_long(start_process):
+def test_a_frozen_node_learns_the_length_of_its_stall(start_process):
     one = start_process(1)
     one.signal(signal.SIGSTOP)
     time.sleep(0.6)  # the freeze itself

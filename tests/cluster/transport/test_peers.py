@@ -99,7 +99,7 @@ def test_nodes_that_all_dial_each_other_end_in_a_full_mesh(cluster, start_node):
         node.wait(lambda node=node: len(node.said) == 4)
 
 
-def test_a_node_that_leaves_says_so(cluster, start_node):
+def test_a_leaving_node_announces_its_departure(cluster, start_node):
     one, two = start_node(cluster.credentials(1)), start_node(cluster.credentials(2))
     meet(one, two)
     two.transport.close()
@@ -125,7 +125,7 @@ def test_a_node_knows_its_own_address_and_leaves_itself_alone(cluster, start_nod
     assert one.joined == one.transport.failures() == []
 
 
-def test_two_nodes_with_one_bundle_are_told(cluster, start_node, caplog):
+def test_two_nodes_with_one_bundle_are_reported(cluster, start_node, caplog):
     one, copy = start_node(cluster.credentials(1)), start_node(cluster.credentials(1))
     one.transport.reach(*copy.address)
     assert cause(one, copy.address) == "identity"
@@ -146,7 +146,7 @@ def test_a_certificate_of_another_cluster_is_named_on_both_sides(cluster, start_
     assert one.joined == stranger.joined == []
 
 
-def test_without_a_certificate_nothing_is_said(cluster, start_node):
+def test_a_client_without_a_certificate_receives_nothing(cluster, start_node):
     one = start_node(cluster.credentials(1))
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
@@ -173,7 +173,7 @@ def test_clocks_and_expiry_are_named(cluster, start_node):
         assert heard(one) == {expected}
 
 
-def test_a_clock_that_is_an_hour_off_keeps_nobody_apart(cluster, start_node):
+def test_a_clock_that_is_an_hour_off_prevents_no_connection(cluster, start_node):
     one = start_node(cluster.credentials(1))
     for name, off in (("ahead", timedelta(hours=1)), ("behind", timedelta(hours=-1))):
         made = cluster.authority.add(name, now=datetime.now(timezone.utc) + off)
@@ -206,7 +206,7 @@ def test_a_removed_node_is_cut_off_and_the_news_gets_round(cluster, start_node):
     assert "removed" in heard(three)
 
 
-def test_who_has_an_old_revocation_list_fetches_the_newer_as_they_meet(cluster, start_node):
+def test_a_node_with_an_old_revocation_list_fetches_the_newer_on_connecting(cluster, start_node):
     one, two = start_node(cluster.credentials(1)), start_node(cluster.credentials(2))
     one.transport.credentials.revocations.offer(cluster.list_of(range(10**20, 10**20 + 200), 9))
     meet(two, one)
@@ -263,7 +263,7 @@ def test_a_peer_too_busy_to_answer_after_a_reset_has_not_left(cluster, start_pro
     assert one.left == []
 
 
-def test_a_connection_that_somebody_resets_tells_nobody_that_a_peer_left(cluster, start_node):
+def test_an_injected_reset_is_not_taken_for_a_departure(cluster, start_node):
     one, two = start_node(cluster.credentials(1)), start_node(cluster.credentials(2))
     meet(one, two)
     for _ in range(5):
@@ -290,7 +290,7 @@ def test_a_message_of_a_newer_version_is_ignored_and_so_are_further_fields(clust
     assert msgspec.msgpack.decode(longer, type=Hello) == Hello(1, CALLS, 5, 1, 0)
 
 
-def test_a_member_that_talks_nonsense_harms_nobody(cluster, start_node):
+def test_malformed_messages_from_a_member_are_harmless(cluster, start_node):
     one, two = start_node(cluster.credentials(1)), start_node(cluster.credentials(2))
     meet(one, two)
     chance = random.Random(7)
@@ -310,7 +310,7 @@ def test_a_member_that_talks_nonsense_harms_nobody(cluster, start_node):
     assert two.left == []
 
 
-def test_a_peer_that_does_not_read_loses_messages_and_holds_nobody_up(cluster, start_node):
+def test_a_peer_that_does_not_read_loses_messages_and_delays_no_other(cluster, start_node):
     one = start_node(cluster.credentials(1))
     deaf = connect(cluster.credentials(2), one.address)
     one.wait(lambda: one.joined)
@@ -325,7 +325,7 @@ def test_a_peer_that_does_not_read_loses_messages_and_holds_nobody_up(cluster, s
     deaf.close()
 
 
-def test_strangers_who_hold_connections_keep_no_newcomer_out(cluster, start_node):
+def test_idle_unauthenticated_connections_block_no_new_node(cluster, start_node):
     one = start_node(cluster.credentials(1), ("0.0.0.0", 0))
     port = one.address[1]
     held = [
@@ -349,7 +349,7 @@ def test_a_client_hello_may_have_any_size(cluster, start_node):
         assert secure.recv(100)
 
 
-def test_a_node_that_cannot_talk_to_itself_says_why(cluster, start_node):
+def test_a_node_that_cannot_connect_to_itself_gives_the_reason(cluster, start_node):
     start_node(cluster.credentials(1)).transport.test_itself()
     start_node(cluster.credentials(1), ("0.0.0.0", 0)).transport.test_itself()
     past = datetime.now(timezone.utc) - timedelta(days=40)
@@ -358,7 +358,7 @@ def test_a_node_that_cannot_talk_to_itself_says_why(cluster, start_node):
         start_node(old).transport.test_itself()
 
 
-def test_a_port_that_is_taken_is_told_and_a_closed_one_is_free_at_once(cluster, start_node):
+def test_a_port_in_use_is_reported_and_a_closed_one_is_free_at_once(cluster, start_node):
     one = start_node(cluster.credentials(1))
     with pytest.raises(ClusterError, match=f"cannot listen on TCP 127.0.0.1:{one.address[1]}"):
         start_node(cluster.credentials(2), one.address)

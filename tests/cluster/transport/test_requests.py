@@ -43,14 +43,14 @@ def test_an_operator_asks_and_is_answered(cluster, start_node):
     assert abs(told["utc"] - time.time()) < 60
 
 
-def test_a_node_may_not_ask_what_is_the_operators(cluster, start_node):
+def test_a_node_may_not_make_the_operators_requests(cluster, start_node):
     handlers = {"double": Handler(lambda caller, body: 1)}
     node = start_node(cluster.credentials(1), handlers=handlers)
     assert cause_of(cluster.credentials(2), node.address, "double") == "role"
     assert request(cluster.credentials(2), node.address, "who")["node"] == "node-1"
 
 
-def test_a_handlers_error_is_told_and_a_bug_ends_nothing(cluster, start_node):
+def test_a_handlers_error_is_returned_and_a_bug_ends_nothing(cluster, start_node):
     def wrong(caller, body):
         raise ClusterError("no such camera: door")
 
@@ -85,7 +85,7 @@ def test_certificates_that_are_not_good_are_named(cluster, start_node, tmp_path)
         assert cause_of(cluster.operator(), start_node(bad).address, "who") == cause
 
 
-def test_a_removed_node_is_told_that_it_is_removed(cluster, start_node):
+def test_a_removed_node_learns_that_it_is_removed(cluster, start_node):
     gone, node = cluster.credentials(2), start_node(cluster.credentials(1))
     assert request(gone, node.address, "who")
     cluster.authority.remove("node-2")
@@ -95,7 +95,7 @@ def test_a_removed_node_is_told_that_it_is_removed(cluster, start_node):
     node.wait(lambda: node.transport.counters()["refused_removed"])
 
 
-def test_what_does_not_answer_is_told_apart(cluster):
+def test_the_causes_of_a_missing_answer_are_distinguished(cluster):
     with socket.create_server(("127.0.0.1", 0)) as mute:
         address = mute.getsockname()
         assert cause_of(cluster.operator(), address, "who", timeout=0.3) == "silent"

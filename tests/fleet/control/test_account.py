@@ -12,7 +12,7 @@ from edgesdk.errors import UsageError
 from edgesdk.fleet.control.budget import Account
 
 
-def test_what_an_earlier_manager_spent_is_not_spent_again(tmp_path: Path) -> None:
+def test_the_spending_of_an_earlier_manager_counts_against_the_budget(tmp_path: Path) -> None:
     first = Account(tmp_path / "account.json", 2.0)
     now = time.monotonic()
     first.record_launch("a", 1.0, now)

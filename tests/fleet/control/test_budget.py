@@ -16,7 +16,7 @@ def test_a_machine_is_rented_only_if_its_first_hour_is_covered():
     assert budget.may_launch(0.1, 10.0)
 
 
-def test_what_is_given_back_was_paid_for_by_hours_begun():
+def test_a_terminated_machine_is_billed_by_started_hours():
     budget = Budget(10)
     budget.record_launch("a", 1.0, 0.0)
     budget.returned("a", 3700.0)

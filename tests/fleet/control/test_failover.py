@@ -30,7 +30,7 @@ def test_memory_is_not_given_twice():
     assert failover_targets(found, [2], [0], CPU_IS_SOFT) == {}
 
 
-def test_several_are_spread_and_no_machine_is_asked_for_more_than_twice_what_it_has():
+def test_lost_streams_are_spread_up_to_twice_a_machines_capacity():
     lost = [(2, 0.6, 1)] * 5
     found = fleet((1, 8), (1, 8), (4, 8), streams=[(0, 0.5, 1), (1, 0.5, 1), *lost])
     placed = failover_targets(found, [2, 3, 4, 5, 6], [0, 1], CPU_IS_SOFT)

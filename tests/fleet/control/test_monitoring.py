@@ -54,7 +54,7 @@ capacity = { cpu = 0.5, memory = 4 }
 
 
 @pytest.mark.slow
-def test_what_a_machine_cannot_do_moves_with_its_state_and_a_slow_camera_moves_nothing(tmp_path):
+def test_an_overloaded_machines_streams_move_with_their_state_but_a_slow_cameras_do_not(tmp_path):
     (tmp_path / "apps.py").write_text(APPLICATION)
     (tmp_path / "fleet.toml").write_text(FLEET)
     provider = LocalProcesses(tmp_path / "agents", {"box": 2})

@@ -96,7 +96,7 @@ def test_a_machine_gets_the_program_and_its_results_come_home(
         assert (tmp_path / "home" / output["input"]["file"]).read_bytes().startswith(b"\xff\xd8")
 
 
-def test_equal_programs_are_equal_bytes_and_hold_what_was_imported_only(program: str) -> None:
+def test_equal_programs_are_equal_bytes_and_hold_only_imported_files(program: str) -> None:
     packed = pack_program(program)
     assert packed is not None
     assert packed == pack_program(program)
@@ -191,7 +191,7 @@ def test_results_are_kept_until_they_are_read_also_over_a_restart(tmp_path: Path
     assert not list(tmp_path.glob("people.sqlite"))
 
 
-def test_what_does_not_fit_is_counted(tmp_path: Path) -> None:
+def test_results_that_do_not_fit_are_counted(tmp_path: Path) -> None:
     results = JobResults(tmp_path, OutboxLimits(records=5))
     results.activate(["people"])
     for sequence in range(1, 9):

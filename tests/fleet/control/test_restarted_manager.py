@@ -34,7 +34,7 @@ capacity = { cpu = 1.2, memory = 4 }
 """
 
 
-def test_what_the_new_plan_puts_elsewhere_takes_its_state_along(tmp_path: Path) -> None:
+def test_a_stream_that_the_new_plan_moves_keeps_its_state(tmp_path: Path) -> None:
     (tmp_path / "tally.py").write_text(APPLICATION)
     (tmp_path / "first.toml").write_text(FLEET)
     (tmp_path / "second.toml").write_text(FLEET.replace("cpu = 1.2", "cpu = 0.6"))

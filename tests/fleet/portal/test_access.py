@@ -65,7 +65,7 @@ def test_only_the_owner_and_admins_replace_a_list_or_a_script(portal: RunningPor
     assert "private addresses" in admin.post("/api/owners", json=given).text
 
 
-def test_what_a_removed_account_owned_waits_for_an_admin(portal: RunningPortal) -> None:
+def test_the_property_of_a_removed_account_waits_for_an_admin(portal: RunningPortal) -> None:
     admin, first = portal.client("admin"), sign_up(portal, "first", "author")
     assert (store(first, "list"), upload(first)) == (200, 200)
     number = id_of(first)

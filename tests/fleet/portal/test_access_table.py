@@ -181,7 +181,7 @@ def test_route_by_role_and_tag(site: Site, route: str) -> None:
 
 
 @pytest.mark.parametrize("role", ROLES[:-1])
-def test_listings_leave_out_what_is_hidden(site: Site, role: str) -> None:
+def test_listings_omit_hidden_entries(site: Site, role: str) -> None:
     for tag, count in (("", 1), ("school", 1), ("shop", 0)):
         name = f"{role}-{tag}"
         assert len(site.ask("GET /api/cameras", name).json()["cameras"]) == count

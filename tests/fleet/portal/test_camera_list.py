@@ -55,7 +55,7 @@ def test_geojson_points_are_places(coordinates: list[Any]) -> None:
     assert camera.tags == ""
 
 
-def test_what_the_first_camera_lacks_the_others_may_have() -> None:
+def test_later_cameras_may_have_fields_that_the_first_lacks() -> None:
     found = read_camera_list(
         b'[{"url": "http://h.example/1"}, {"url": "http://h.example/2", "lat": 3, "lon": 4}]'
     )
@@ -79,7 +79,7 @@ uri = "ring:cam0"
         read_camera_list(b"[cameras.door]\nuri = ")
 
 
-def test_every_mistake_is_told_and_the_other_rows_are_kept() -> None:
+def test_every_error_is_reported_and_the_other_rows_are_kept() -> None:
     rows = [
         "name,url,lat,lon",
         "good,http://cameras.example/a.jpg,1,2",
@@ -104,7 +104,7 @@ def test_every_mistake_is_told_and_the_other_rows_are_kept() -> None:
     assert "for admins" in told
 
 
-def test_an_admin_may_name_what_is_on_the_machine_itself() -> None:
+def test_an_admin_may_name_local_sources() -> None:
     text = b"name,url\nhall,v4l2:/dev/video0\nscene,synthetic:\n"
     assert len(read_camera_list(text, local=True).cameras) == 2
 
@@ -125,6 +125,6 @@ def test_an_admin_may_name_what_is_on_the_machine_itself() -> None:
         (b'name,url\na,b\nc,"' + b"d\n" * 99999, "line 3: .* quotation mark"),
     ],
 )
-def test_what_is_no_list_is_refused_with_what_was_expected(data: bytes, words: str) -> None:
+def test_an_invalid_list_is_refused_with_the_expected_form(data: bytes, words: str) -> None:
     with pytest.raises(PortalError, match=words):
         read_camera_list(data)

@@ -58,7 +58,7 @@ def test_a_job_on_rented_machines_outlives_its_manager_and_leaves_none_behind(
     assert round(found["rented_usd"], 6) in (0.1, 0.2)
 
 
-def test_a_camera_that_a_node_cannot_reach_is_told(tmp_path: Path) -> None:
+def test_a_camera_that_a_node_cannot_reach_is_reported(tmp_path: Path) -> None:
     cluster = Mock(states=lambda job: {"c1": "reconnecting", "c2": "streaming"})
     job = ClusterJob(tmp_path / "1", cluster, 0.1)
     job.cameras = {"c1": "rtsp://192.0.2.1/", "c2": "rtsp://192.0.2.2/"}

@@ -36,7 +36,7 @@ def database(tmp_path: Path) -> Database:
     return Database(tmp_path / "portal.sqlite")
 
 
-def test_an_import_updates_only_what_was_not_edited(database: Database) -> None:
+def test_an_import_updates_only_unedited_fields(database: Database) -> None:
     cameras = Cameras(database)
     store(cameras)
     cameras.edit(1, {"name": "School", "place": "Oslo", "lat": 5.0, "tags": ""})

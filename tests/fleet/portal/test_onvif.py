@@ -60,7 +60,7 @@ def test_a_camera_that_answers_is_listed_with_its_login(monkeypatch: pytest.Monk
     assert (camera.width, camera.name) == (1920, "Hikvision DS-2CD 127.0.0.1")
 
 
-def test_a_wrong_login_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_wrong_login_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     with (
         onvif_camera("me", "p@ss", "rtsp://192.0.2.1/main") as port,
         device(MATCH.format(port=port).encode()) as group,
@@ -70,7 +70,7 @@ def test_a_wrong_login_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
             onvif.onvif_list("me", "wrong", seconds=0.5)
 
 
-def test_a_device_that_names_no_address_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_device_without_an_address_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     with (
         onvif_camera("me", "p@ss", "rtsp://[::1/x") as port,
         device(MATCH.format(port=port).encode()) as group,
@@ -80,7 +80,7 @@ def test_a_device_that_names_no_address_is_told(monkeypatch: pytest.MonkeyPatch)
             onvif.onvif_list("me", "p@ss", seconds=0.5)
 
 
-def test_a_silent_network_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_silent_network_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     with device() as group:
         monkeypatch.setattr(onvif, "_GROUP", group)
         with pytest.raises(PortalError, match="no ONVIF camera"):

@@ -58,7 +58,7 @@ def store(portal: RunningPortal) -> None:
     portal.parts.cameras.store("list", read_camera_list(LIST.encode()), trusted=False)
 
 
-def test_nothing_is_told_to_who_has_not_signed_in(portal: RunningPortal) -> None:
+def test_an_unauthenticated_client_gets_no_data(portal: RunningPortal) -> None:
     nobody = portal.client()
     assert nobody.get("/").headers["location"] == "/login"
     assert nobody.get("/api/cameras").status_code == 401
@@ -234,7 +234,7 @@ def test_a_job_survives_a_kill_and_ends_with_results_to_take_home(
     assert archive.read(archive.namelist()[0])[:2] == b"\xff\xd8"
 
 
-def test_what_a_program_needs_is_not_told_from_the_end_of_a_job(
+def test_a_programs_needs_are_not_measured_from_the_end_of_a_job(
     portal: RunningPortal, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("edgesdk.fleet.portal.jobs.supervisor._MEASURE_S", 0.0)
@@ -264,7 +264,7 @@ def test_machines_that_see_no_camera_are_not_paid_for_until_the_jobs_end(
     assert "machines can reach" in jobs.row(1)["reason"]
 
 
-def test_a_script_reads_no_password_by_calling_its_file_a_picture(tmp_path: Path) -> None:
+def test_a_script_reads_no_password_by_passing_its_file_as_an_image(tmp_path: Path) -> None:
     (tmp_path / "node.toml").write_text(SECRET)
     (tmp_path / "results.pictures").mkdir()
     (tmp_path / "results.pictures" / "a.jpg").write_bytes(b"picture")
@@ -290,14 +290,14 @@ def test_a_table_has_so_many_columns_only_and_no_formula(tmp_path: Path) -> None
     assert {table[0][7], table[1][7]} == {"'=0.0", "'\t=1"}
 
 
-def test_a_job_whose_program_fails_on_every_picture_has_failed_and_says_why() -> None:
+def test_a_job_whose_program_fails_on_every_frame_fails_with_the_reason() -> None:
     failed = {"camera": "c1", "state": "failed", "reason": "it raised", "outputs": None}
     assert _judged([failed]) == ("failed", "it raised")
     assert _judged([{**failed, "state": "ok", "outputs": {"a": 1}}, failed]) == ("done", "")
     assert _judged([])[0] == "failed"
 
 
-def test_a_new_portal_takes_up_what_runs_and_stops_it(demo_portal: RunningPortal) -> None:
+def test_a_new_portal_adopts_running_jobs_and_stops_them(demo_portal: RunningPortal) -> None:
     from edgesdk.fleet.portal.jobs.supervisor import Jobs
 
     guest, job = run_job(demo_portal, seconds=600)

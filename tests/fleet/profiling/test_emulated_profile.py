@@ -52,7 +52,7 @@ def profile(folder: Any, *words: str) -> "subprocess.CompletedProcess[str]":
 
 
 @pytest.mark.slow
-def test_a_stand_in_is_profiled_with_its_stated_times_and_says_what_it_is(
+def test_an_emulated_device_is_profiled_with_its_stated_times_and_labelled(
     tmp_path: Any, cards: Any
 ) -> None:
     (tmp_path / "app.py").write_text(APPLICATION.format(card=cards.cells))

@@ -32,7 +32,7 @@ def measured(streams, fps, *, shared=0.1, fixed=0.05, frame=0.02, eta=1.0):
 RUNS = [measured(1, 10), measured(2, 10), measured(3, 10), measured(3, 5), measured(3, 2)]
 
 
-def test_cpu_is_linear_in_the_rate_and_what_a_machine_pays_once_is_told_apart():
+def test_cpu_is_linear_in_the_rate_with_a_separate_fixed_cost():
     found = fit(RUNS)
     assert found.cpu_shared == pytest.approx(0.1)
     assert found.cpu_fixed == pytest.approx(0.05)
@@ -59,7 +59,7 @@ def test_a_run_that_the_machine_could_not_keep_up_with_is_left_out():
     assert fit([*RUNS, overloaded]) == fit(RUNS)
 
 
-def test_a_machine_that_keeps_up_with_no_rate_says_so():
+def test_a_machine_that_sustains_no_rate_is_reported():
     with pytest.raises(UsageError, match=r"60% of the desired rate.*--fps"):
         fit([measured(1, 30, eta=0.6)])
 
@@ -114,7 +114,7 @@ def test_accelerator_time_is_that_of_frames_that_wait_for_no_other():
     assert fit([*alone, batched]).accelerator_per_frame == fit(alone).accelerator_per_frame
 
 
-def test_what_a_machine_pays_once_is_told_by_all_resolutions_together():
+def test_the_fixed_cost_is_fitted_from_all_resolutions_together():
     small = [measured(n, fps) for n, fps in ((1, 10), (2, 10), (1, 2), (2, 2))]
     large = [measured(1, fps, fixed=0.09, frame=0.03) for fps in (10, 2)]
     found = fit_together([small, large])
@@ -124,7 +124,7 @@ def test_what_a_machine_pays_once_is_told_by_all_resolutions_together():
     assert fit(large).needs(5).cpu != pytest.approx(0.09 + 0.15)
 
 
-def test_where_one_rate_was_reached_those_that_fell_short_tell_what_a_frame_costs():
+def test_with_one_sustained_rate_the_saturated_runs_give_the_cost_per_frame():
     reached = measured(1, 4, shared=0.0)
     short = ResourceUse(
         streams=1, fps=16, cpu=0.05 + 12 * 0.02, memory=reached.memory, accelerator=0.1, eta=0.75

@@ -81,7 +81,7 @@ def test_ten_milliseconds_a_frame_are_measured_as_such(profile):
     assert fit["cpu_fixed"] + 10 * fit["cpu_per_frame"] > 10 * 0.005
 
 
-def test_what_two_applications_share_is_counted_once(profile):
+def test_operators_shared_by_two_applications_are_counted_once(profile):
     assert sorted(name.split()[0] for name in profile["shared"]) == ["sample", "work"]
 
 
@@ -111,7 +111,7 @@ def test_the_same_operators_are_not_measured_again(profile, folder):
         (("--seconds", "1"), "--seconds is 1; expected 2 or more"),
     ],
 )
-def test_a_mistake_is_one_line(in_process, words, said):
+def test_an_error_is_one_line(in_process, words, said):
     code, out, errors = in_process("profile", "work.py:busy", "--camera", "a=synthetic:", *words)
     assert (code, out) == (2, "")
     assert said in errors
@@ -147,7 +147,7 @@ def test_a_resolution_that_was_not_measured_needs_two_that_were():
         profile_of((640, 360)).predict(10, 960, 540)
 
 
-def test_a_file_that_is_no_profile_is_told(tmp_path):
+def test_an_invalid_profile_is_reported(tmp_path):
     (tmp_path / "p.json").write_text('{"schema": 1, "applications": 3}')
     with pytest.raises(ConfigError, match=r"p\.json.*expected a profile"):
         load_profile(tmp_path / "p.json")

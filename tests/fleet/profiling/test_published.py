@@ -67,7 +67,7 @@ def test_a_single_figure_grows_with_the_rate_from_nothing(figures):
     assert read_published(figures).predict(10, 640, 360).cpu == pytest.approx(0.2)
 
 
-def test_the_plan_says_whose_figures_it_counts_with(figures):
+def test_the_plan_names_the_source_of_its_figures(figures):
     runner = CliRunner()
     out = figures.with_name("npu.json")
     done = runner.invoke(subcommand("profile"), ["--published", str(figures), "--out", str(out)])
@@ -97,7 +97,7 @@ def test_the_plan_says_whose_figures_it_counts_with(figures):
         (('"640x360"\nfps = 5', '"big"\nfps = 5'), r"resolution = \"big\": expected a size"),
     ],
 )
-def test_a_mistake_names_its_field(figures, change, said):
+def test_an_error_names_its_field(figures, change, said):
     figures.write_text(FIGURES.replace(*change))
     with pytest.raises(ConfigError, match=said):
         read_published(figures)

@@ -78,7 +78,7 @@ def test_machines_of_others_are_left_alone(cloud, driver):
     assert cloud.hosts() == {}
 
 
-def test_what_a_job_rented_is_given_back_however_often_that_takes(cloud, driver, monkeypatch):
+def test_the_instances_of_a_job_are_terminated_despite_failures(cloud, driver, monkeypatch):
     monkeypatch.setattr("edgesdk.fleet.control.manager._RECHECK_S", 0.0)
     account, names = Budget(1.0), [cloud.start("small"), cloud.start("small")]
     for name in names:
@@ -270,7 +270,7 @@ def test_a_size_or_image_that_is_not_there_is_named(driver, tmp_path):
         )
 
 
-def test_what_the_cloud_refuses_is_told(cloud, driver, monkeypatch):
+def test_a_refusal_by_the_cloud_is_reported(cloud, driver, monkeypatch):
     monkeypatch.setattr(driver, "list_nodes", lambda: 1 / 0)
     with pytest.raises(ProviderError, match="cloud: list_nodes: division by zero"):
         cloud.hosts()
@@ -286,7 +286,7 @@ def test_a_driver_that_libcloud_lacks_is_named():
         open_driver("nonsense", "key", "secret", None)
 
 
-def test_who_is_refused_waits_twice_as_long_each_time_up_to_a_minute():
+def test_refused_launches_back_off_exponentially_up_to_a_minute():
     now = 0.0
     backoff = LaunchBackoff(lambda: now)
     waited = []

@@ -126,7 +126,7 @@ def test_each_type_gets_software_for_its_hardware(ec2, provider, kind, image, pa
     assert package in base64.b64decode(ec2.requests[-1]["UserData"]).decode()
 
 
-def test_mistakes_are_found_before_anything_is_launched(ec2, provider):
+def test_errors_are_found_before_anything_is_launched(ec2, provider):
     with pytest.raises(ProviderError, match="no image 'ami-typo'"):
         provider("ami-typo")
     with pytest.raises(ProviderError, match="no key pair 'typo'; this region has: ops"):

@@ -19,7 +19,7 @@ def gone(source: LocalProcesses, name: str) -> Host:
     return source.hosts()[name]
 
 
-def test_an_agent_that_ends_as_it_starts_is_told_with_its_last_words_and_tried_seldom(
+def test_an_agent_that_exits_at_start_is_reported_with_its_log_and_retried_with_backoff(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with socket.socket() as taken:

@@ -65,7 +65,7 @@ def walk(identities: NodeIdentities, camera: str, ago_s: float, key: str = APPLI
     return found[0]
 
 
-def test_who_left_one_node_is_known_on_the_next_and_both_learn_the_way() -> None:
+def test_a_person_is_reidentified_on_the_next_node_and_both_learn_the_transition() -> None:
     site = Site()
     door, yard = site.add("a"), site.add("b")
     name = walk(door, "door", 20)
@@ -77,7 +77,7 @@ def test_who_left_one_node_is_known_on_the_next_and_both_learn_the_way() -> None
     assert "yard" in yard.directories[APPLICATION].travel.export()["a/door"]
 
 
-def test_nobody_is_told_twice_nor_where_another_application_runs() -> None:
+def test_a_departure_is_sent_once_and_only_to_the_same_application() -> None:
     site = Site()
     door = site.add("a")
     other = site.add("b", "b" * 64)
@@ -88,7 +88,9 @@ def test_nobody_is_told_twice_nor_where_another_application_runs() -> None:
     assert other.directories["b" * 64].people == {}
 
 
-def test_only_nodes_that_see_the_next_places_are_told(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_departures_go_only_to_nodes_with_likely_next_cameras(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(IdentityDirectory.__module__ + "._EXPLORED", 1 << 64)  # else one in 64
     site = Site()
     door = site.add("a")

@@ -73,7 +73,7 @@ def test_as_many_are_known_again_as_if_every_frame_were_looked_at_but_for_an_eig
     assert len(set(found.values())) > 0.9 * 20  # and few are taken for somebody else
 
 
-def test_what_all_people_have_in_common_tells_nobody_apart() -> None:
+def test_features_common_to_all_people_do_not_distinguish_them() -> None:
     walkers = Walkers(20)
     walkers.looks += 8  # as general embedders do: a person is a person
     found, _ = play(walkers, everywhere=False)
@@ -82,7 +82,7 @@ def test_what_all_people_have_in_common_tells_nobody_apart() -> None:
 
 
 @pytest.mark.parametrize("everywhere", [False, True])
-def test_people_in_similar_clothes_are_told_apart(everywhere: bool) -> None:
+def test_people_in_similar_clothes_are_distinguished(everywhere: bool) -> None:
     walkers = Walkers(20)
     walkers.looks[10:] = walkers.looks[:10] + 0.7 * walkers.looks[10:]
     found, _ = play(walkers, everywhere=everywhere)
@@ -90,7 +90,7 @@ def test_people_in_similar_clothes_are_told_apart(everywhere: bool) -> None:
     assert len(set(found.values())) == 20
 
 
-def test_what_changes_from_picture_to_picture_tells_nobody_apart() -> None:
+def test_features_that_vary_between_frames_do_not_distinguish_people() -> None:
     walkers = Walkers(20, noise=0.1)
     changes = walkers.random.normal(size=(6, 64))  # as pose and light do in general embeddings
     plain = walkers.picture
@@ -121,7 +121,7 @@ def see(camera: CameraIdentities, tracks: dict[int, list[float]], first: int, la
 RED, BLUE = [1.0, 0.0, 0.1], [0.0, 1.0, 0.1]
 
 
-def test_two_who_are_in_one_picture_are_never_one() -> None:
+def test_two_people_in_one_frame_are_never_the_same() -> None:
     directory = IdentityDirectory(TravelTimes(), MEMORY_NS, similarity=0.5)
     first, second = see(view("door", directory), {1: RED, 2: RED}, 0, 3)
     assert first != second
@@ -138,7 +138,7 @@ def test_views_that_overlap_see_the_same_person_at_once() -> None:
 
 
 @pytest.mark.parametrize(("seconds", "known"), [(60, True), (200, False)])
-def test_nobody_is_remembered_for_longer_than_allowed(seconds: int, known: bool) -> None:
+def test_no_person_is_remembered_beyond_the_limit(seconds: int, known: bool) -> None:
     directory = IdentityDirectory(TravelTimes(), MEMORY_NS, similarity=0.8)
     (before,) = see(view("door", directory), {1: RED}, 0, 3)
     (after,) = see(view("yard", directory), {1: RED}, seconds, seconds + 3)
@@ -147,7 +147,7 @@ def test_nobody_is_remembered_for_longer_than_allowed(seconds: int, known: bool)
         assert before not in directory.people
 
 
-def test_who_looks_different_is_somebody_else() -> None:
+def test_a_different_appearance_is_a_different_person() -> None:
     directory = IdentityDirectory(TravelTimes(), MEMORY_NS, similarity=0.8)
     assert see(view("door", directory), {1: RED}, 0, 3) != see(
         view("yard", directory), {1: BLUE}, 5, 8
@@ -163,14 +163,14 @@ def test_embeddings_are_deleted_in_time_also_where_no_frame_comes_any_more() -> 
     assert door._tracks == {}
 
 
-def test_who_is_in_view_for_a_second_is_known_again() -> None:
+def test_a_person_in_view_for_a_second_is_reidentified() -> None:
     directory = IdentityDirectory(TravelTimes(), MEMORY_NS, similarity=0.8)
     (before,) = see(view("door", directory), {1: RED}, 0, 1)
     assert before is not None
     assert see(view("yard", directory), {1: RED}, 5, 6) == [before]
 
 
-def test_of_two_who_come_together_only_one_is_who_was_seen_before() -> None:
+def test_only_one_of_two_arriving_people_matches_an_earlier_one() -> None:
     directory = IdentityDirectory(TravelTimes(), MEMORY_NS, similarity=0.8)
     (before,) = see(view("door", directory), {1: RED}, 0, 3)
     assert see(view("yard", directory), {1: RED, 2: RED}, 5, 9).count(before) == 1

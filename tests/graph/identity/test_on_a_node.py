@@ -71,7 +71,7 @@ def results(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return out
 
 
-def test_who_walks_into_the_next_view_keeps_their_identity(results: Path) -> None:
+def test_a_person_keeps_their_identity_in_the_next_view(results: Path) -> None:
     seen: dict[str, set[str]] = defaultdict(set)
     for line in results.read_text().splitlines():
         record = json.loads(line)
@@ -82,7 +82,7 @@ def test_who_walks_into_the_next_view_keeps_their_identity(results: Path) -> Non
     assert sorted(map(sorted, seen.values())) == [["left", "right"]] * 2
 
 
-def test_a_query_tells_where_somebody_was_seen_and_when(results: Path) -> None:
+def test_a_query_returns_where_and_when_a_person_was_seen(results: Path) -> None:
     tables = ResultTables([results])
     (someone, *_) = tables.query("SELECT identity FROM sightings").rows[0]
     where = tables.query(f"SELECT camera, first, last FROM sightings WHERE identity = '{someone}'")
@@ -102,7 +102,7 @@ def test_embeddings_are_in_no_result(results: Path) -> None:
     }
 
 
-def test_an_embedder_that_is_none_is_told_where_it_was_written() -> None:
+def test_an_invalid_embedder_is_reported_with_its_location() -> None:
     @edge.app(deadline="1s")
     def wrong(camera: edge.Camera) -> Any:
         return camera.detect("person-ssdlite").track().identify(3)  # type: ignore[arg-type]

@@ -74,7 +74,7 @@ def test_nearly_all_are_found_in_an_eighth_of_the_frames(seed: int) -> None:
     assert everywhere >= 8 * looked
 
 
-def test_who_left_a_camera_that_nobody_knows_is_looked_for_everywhere() -> None:
+def test_a_person_from_an_unknown_camera_is_searched_on_all_cameras() -> None:
     travel = TravelTimes()
     assert travel.expects("door", "yard", 200)
     assert travel.next_places("door") is None
@@ -90,7 +90,7 @@ def test_the_next_places_are_those_where_people_went_and_for_as_long_as_they_too
     assert not travel.expects("door", "roof", 20)
 
 
-def test_what_was_learnt_is_kept_as_counts_and_goes_on() -> None:
+def test_learnt_transitions_are_saved_as_counts_and_resumed() -> None:
     travel = TravelTimes()
     for _ in range(50):
         travel.observe("door", "yard", 5)

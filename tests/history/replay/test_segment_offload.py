@@ -96,7 +96,7 @@ def test_a_camera_that_no_application_saw_is_copied_and_can_be_asked_later(
     assert outputs[-1]["all"]["total"] > 0
 
 
-def test_what_another_node_worked_off_needs_no_inference_here_and_is_equal(
+def test_values_computed_by_another_node_are_reused_and_equal(
     copy: Path, app: str, helper: FillServer
 ) -> None:
     outputs, inferred, helped = run(copy, app, helper)

@@ -188,7 +188,7 @@ def test_a_planted_fault_is_named_in_95_of_100_cascades(
     assert len(wrong) <= 5, wrong
 
 
-def test_where_scores_alone_cannot_tell_both_are_suspected(
+def test_both_causes_are_suspected_when_scores_are_ambiguous(
     card: str, cards: Cards, resolve: Callable[[str], Any], tmp_path: Path
 ) -> None:
     dice = random.Random(1)

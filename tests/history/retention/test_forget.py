@@ -127,7 +127,7 @@ def test_video_that_began_in_the_hour_before_goes_too(tmp_path: Path) -> None:
     assert (earlier.exists(), across.exists(), erasure.frames_beyond) == (True, False, 1)
 
 
-def test_a_node_forgets_another_nodes_recordings_only_when_told_to(
+def test_a_node_deletes_another_nodes_recordings_only_on_request(
     root: Path, tmp_path: Path
 ) -> None:
     StoringNode(root, tmp_path / "north", {"door": DAY}).sweep(NOW)

@@ -158,7 +158,7 @@ def test_a_disk_too_full_for_the_mark_is_still_cleared(
     assert (root / "door" / MARK_FILE).exists()
 
 
-def test_a_node_that_lost_its_state_records_beside_its_old_folder_until_told_to_adopt_it(
+def test_a_node_that_lost_its_state_uses_a_new_folder_until_it_adopts_the_old(
     root: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     video = store_video(root / "door", NOW - 5 * DAY)

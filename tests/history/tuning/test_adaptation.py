@@ -63,7 +63,7 @@ def labelled(
     return LabelledFrame.from_image(number, found, image, np.where(wrong, 1 - right, right), ())
 
 
-def test_a_head_that_is_better_on_pictures_it_has_not_seen_counts() -> None:
+def test_a_head_that_is_better_on_held_out_frames_is_accepted() -> None:
     chance = np.random.default_rng(1)
     done = examine(AdaptedModel(name="m"), [labelled(n, chance) for n in range(120)])
     assert done.outcome == "accepted"
@@ -82,7 +82,7 @@ def test_verdicts_that_are_partly_wrong_do_not_hurt() -> None:
         assert walking > lamp
 
 
-def test_a_detector_that_sees_more_in_brightened_pictures_looks_at_those() -> None:
+def test_brightened_frames_are_used_if_the_detector_finds_more_in_them() -> None:
     chance = np.random.default_rng(4)
     bright = [labelled(n, chance)._replace(bright=True) for n in range(120)]
     # In the dark it sees the lamp alone.
@@ -98,7 +98,7 @@ def test_a_detector_that_sees_more_in_brightened_pictures_looks_at_those() -> No
     assert gain_of(picture(0)) == 1
 
 
-def test_a_trial_ends_with_the_pictures_that_come_after_it() -> None:
+def test_a_trial_is_decided_on_later_frames() -> None:
     chance = np.random.default_rng(3)
     learnt = examine(AdaptedModel(name="m"), [labelled(n, chance) for n in range(120)]).model.head
     trial = AdaptedModel(name="m", trial=learnt)
@@ -113,7 +113,7 @@ def test_a_trial_ends_with_the_pictures_that_come_after_it() -> None:
     assert examine(trial, useless).model == AdaptedModel(name="m")
 
 
-def test_verdicts_on_recorded_pictures_change_scores_until_they_are_undone(
+def test_annotations_of_recorded_frames_change_scores_until_they_are_undone(
     cards: Cards, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))

@@ -90,7 +90,7 @@ def test_a_ladder_is_learnt_from_the_camera_whose_scene_is_most_alike() -> None:
     assert _learnt(measured(-2.0, 0.9), known) is None, "the pictures do not confirm it"
 
 
-def test_where_few_pictures_show_too_little_a_missing_ladder_is_still_looked_for(
+def test_a_missing_ladder_is_retried_if_too_few_frames_had_objects(
     tmp_path: Path,
 ) -> None:
     @contextmanager

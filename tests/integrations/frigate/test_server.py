@@ -186,7 +186,7 @@ def test_whatever_comes_the_answer_has_the_shape_that_frigate_reads(endpoint: st
     client.close()
 
 
-def test_surfaces_are_told_who_asks_and_what_was_answered(
+def test_status_surfaces_report_clients_and_their_answers(
     served: Served, model: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     client = Client(served.endpoint)
@@ -398,7 +398,7 @@ def test_a_detector_that_connects_anew_after_a_late_answer_keeps_its_name(
     server.close()
 
 
-def test_what_waited_too_long_in_line_is_answered_without_a_look_at_it(
+def test_an_expired_request_is_answered_without_processing(
     served: Served, model: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """On a machine that is busy with other things; the client has been counting all the time."""

@@ -76,7 +76,7 @@ def test_a_broker_that_does_not_answer_is_named(caplog: pytest.LogCaptureFixture
     assert "secret" not in caplog.text
 
 
-def test_the_pool_shows_that_nobody_hears_of_it(tmp_path: Path) -> None:
+def test_the_pool_warns_that_outages_notify_no_one(tmp_path: Path) -> None:
     """The broker takes the connection, and says nothing."""
     with socket.create_server(("127.0.0.1", 0)) as silent:
         broker = f"mqtt://127.0.0.1:{silent.getsockname()[1]}"

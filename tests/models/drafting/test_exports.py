@@ -297,7 +297,7 @@ def run(model: Path, backend: str, frame: Any = FRAME) -> tuple[Any, str]:
         *((name, True) for name, (_, metadata, _) in DETECTORS.items() if "imgsz" in metadata),
     ],
 )
-def test_a_detector_finds_the_thing_where_it_is(tmp_path: Path, name: str, half: bool) -> None:
+def test_a_detector_finds_the_object_at_its_position(tmp_path: Path, name: str, half: bool) -> None:
     outputs, metadata, box = DETECTORS[name]
     model = build_onnx(tmp_path / "m.onnx", outputs, metadata=metadata, half=half, dynamic=half)
     for backend in ("onnxruntime", "openvino"):
@@ -320,7 +320,7 @@ def test_a_detector_finds_the_thing_where_it_is(tmp_path: Path, name: str, half:
         ("INT32", [1, 16, 24, 3], [30, 20, 10]),
     ],
 )
-def test_a_picture_reaches_a_model_whatever_its_input_is_like(
+def test_an_image_reaches_a_model_with_any_input_form(
     tmp_path: Path, kind: str, shape: list[int], seen: list[int]
 ) -> None:
     import onnx
@@ -389,7 +389,7 @@ def test_nothing_found_is_an_empty_list(tmp_path: Path, outputs: dict[str, np.nd
         assert len(found) == 0
 
 
-def test_what_a_file_leaves_open_gets_the_usual_size(tmp_path: Path) -> None:
+def test_an_open_dimension_gets_the_usual_size(tmp_path: Path) -> None:
     """Hugging Face's exporter leaves even the channels open."""
     import onnx
 
@@ -404,7 +404,7 @@ def test_what_a_file_leaves_open_gets_the_usual_size(tmp_path: Path) -> None:
         assert "inputs.shape" in " ".join(draft.doubtful)
 
 
-def test_a_second_input_gets_the_size_of_the_picture(tmp_path: Path) -> None:
+def test_a_second_input_gets_the_size_of_the_image(tmp_path: Path) -> None:
     """RT-DETR and D-FINE scale their boxes by ``orig_target_sizes``."""
     outputs = {
         "labels": np.array([[1, 0]]),
@@ -480,7 +480,7 @@ def test_a_single_score_is_that_of_one_label_or_of_the_second_of_two(
     assert dict(zip(found.labels, found.scores, strict=True)) == pytest.approx(scores, abs=1e-3)
 
 
-def test_heads_of_one_classifier_are_told_apart(tmp_path: Path) -> None:
+def test_heads_of_one_classifier_are_distinguished(tmp_path: Path) -> None:
     outputs = {"type": SCORES.reshape(1, 3, 1, 1), "color": np.array([[[[0.8]], [[0.2]]]])}
     model = build_onnx(tmp_path / "m.onnx", outputs)
     run(model, "openvino")

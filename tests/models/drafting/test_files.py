@@ -131,7 +131,7 @@ def test_onnx_metadata_makes_a_whole_card(
         np.testing.assert_allclose(items[0]["box"], [75, 0, 125, 100], atol=0.01)
 
 
-def test_the_post_processing_op_is_bound_by_what_the_op_says(
+def test_the_post_processing_op_is_bound_by_its_own_roles(
     tmp_path: Path, on_every_backend: Backends, tflite_detector: Make
 ) -> None:
     # exported graphs call the op's outputs StatefulPartitionedCall and sort them as they like
@@ -241,7 +241,7 @@ def quantised_yolo(path: Path) -> Path:
     return path
 
 
-def test_a_quantised_detector_is_known_by_what_its_numbers_mean(
+def test_a_quantised_detector_is_recognised_by_its_real_values(
     tmp_path: Path, on_every_backend: Backends
 ) -> None:
     path, _ = write_draft(quantised_yolo(tmp_path / "m.tflite"))
@@ -251,9 +251,7 @@ def test_a_quantised_detector_is_known_by_what_its_numbers_mean(
     assert (item["label_id"], item["box"]) == (1, [75.0, 0.0, 125.0, 100.0])
 
 
-def test_an_ir_says_what_model_api_wrote_into_it(
-    tmp_path: Path, on_every_backend: Backends
-) -> None:
+def test_an_ir_provides_its_model_api_metadata(tmp_path: Path, on_every_backend: Backends) -> None:
     model = ir_of_detections(tmp_path / "det.xml")
     path, draft = write_draft(model)
     assert draft.missing_keys == ()
@@ -285,9 +283,7 @@ def test_an_ir_is_normalised_like_its_source_unless_model_optimizer_did_it(
         network.set_rt_info("2022.3.0", "MO_version")
 
 
-def test_what_hugging_faces_exporter_writes_beside_a_model_is_taken(
-    tmp_path: Path, onnx_of_constants: Make
-) -> None:
+def test_hugging_faces_sidecar_files_are_used(tmp_path: Path, onnx_of_constants: Make) -> None:
     folder = tmp_path / "pets-vit"
     (folder / "onnx").mkdir(parents=True)
     scores = {"logits": np.zeros((1, 3))}
@@ -306,7 +302,7 @@ def test_what_hugging_faces_exporter_writes_beside_a_model_is_taken(
     assert (spec.resize, spec.crop_fraction) == ("crop", 0.8)
 
 
-def test_a_model_that_no_kind_decodes_is_raw_and_says_so(
+def test_a_model_without_a_decoder_is_drafted_as_raw_with_a_note(
     tmp_path: Path, onnx_of_constants: Make
 ) -> None:
     out = {"a": np.zeros((1, 7, 9)), "b": np.zeros((1, 7, 2))}
@@ -370,7 +366,7 @@ def test_a_label_file_of_the_wrong_length_is_found_before_anything_runs(
         ("64, 64", "32, 32", r"shape \[1, 3, 32, 32\]; the file has \[1, 3, 64, 64\]"),
     ],
 )
-def test_what_cannot_work_is_an_error_of_the_card(
+def test_an_impossible_setting_is_an_error_of_the_card(
     yolo: Callable[..., ModelCard], old: str, new: str, expected: str
 ) -> None:
     card = yolo(change=(old, new))
@@ -378,7 +374,7 @@ def test_what_cannot_work_is_an_error_of_the_card(
         check(card)
 
 
-def test_the_runtimes_types_are_taken_whatever_the_card_says(
+def test_the_runtimes_types_override_the_cards(
     yolo: Callable[..., ModelCard], on_every_backend: Backends
 ) -> None:
     card = yolo(change=("scale = 255", 'dtype = "uint8"'))

@@ -96,7 +96,7 @@ EXPORTS: dict[str, tuple[Arrays, list[int]]] = {
 
 
 @pytest.mark.parametrize("name", EXPORTS)
-def test_what_an_export_leaves_out_is_done_here(tmp_path: Path, name: str) -> None:
+def test_decoding_that_an_export_omits_is_done_here(tmp_path: Path, name: str) -> None:
     outputs, box = EXPORTS[name]
     model = build_onnx(tmp_path / f"{name.partition(' ')[0]}.onnx", outputs)
     found, card = run(model, "onnxruntime")

@@ -222,7 +222,9 @@ def average_precision(found: list[Found], labels: tuple[int, int, int]) -> float
     ("name", "colours"),
     [*((name, "bgr") for name in FORMATS), ("yolo-v8", "yuv"), ("yolox", "yuv")],
 )
-def test_a_node_finds_what_a_bare_loop_finds(name, colours, videos, tmp_path, records) -> None:
+def test_a_node_finds_the_same_objects_as_a_bare_loop(
+    name, colours, videos, tmp_path, records
+) -> None:
     made, video = FORMATS[name], videos[colours]
     file = made.build(tmp_path / made.file)
     card = tmp_path / "card.toml"
@@ -261,7 +263,7 @@ def test_a_node_finds_what_a_bare_loop_finds(name, colours, videos, tmp_path, re
     assert strangers <= 0.005 * sum(map(len, theirs))
 
 
-def test_labels_of_another_model_are_told_where_only_shapes_say_how_many_there_are(
+def test_labels_of_another_model_are_detected_from_shapes_alone(
     tmp_path: Path,
 ) -> None:
     blobs.zoo_ssd(tmp_path / "zoo.xml")

@@ -71,7 +71,7 @@ def make_card(tmp_path: Path) -> Callable[..., ModelCard]:
 GOLDEN = 'golden = { outputs = "mean.golden.json" }'
 
 
-def test_the_golden_picture_is_the_same_on_every_machine() -> None:
+def test_the_golden_image_is_the_same_on_every_machine() -> None:
     digest = hashlib.sha256(golden_image(300, 300).tobytes()).hexdigest()
     assert digest == "350049ea101ef99edd7fb6d47f67da4a45a414d567cff45d943715706a21272d"
     assert golden_image(7, 5).shape == (5, 7, 3)
@@ -161,7 +161,7 @@ def test_a_file_that_is_absent_and_a_backend_that_is_not_there_are_verdicts(
     assert {v.outcome for v in verify(card)} == {"absent"}
 
 
-def test_a_chip_that_is_away_or_whose_driver_fails_leaves_the_others_their_verdicts(
+def test_an_absent_or_failing_accelerator_does_not_affect_the_other_results(
     make_card: Callable[..., ModelCard], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(discovery, "_registered", {})

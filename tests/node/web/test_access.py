@@ -90,7 +90,7 @@ def test_a_required_token_guards_every_route_against_the_own_user_too(scene: Any
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can open a socket as another user")
-def test_the_kernel_tells_the_user_and_a_header_does_not(scene: Any) -> None:
+def test_the_user_comes_from_the_kernel_and_not_from_a_header(scene: Any) -> None:
     with closing(serve(scene)) as server:
         address = "127.0.0.1", int(server.url.rpartition(":")[2])
         with socket.create_connection(address) as own, socket.socket() as other:

@@ -14,7 +14,7 @@ def get(server, path: str, **headers: str) -> httpx.Response:
     return httpx.get(server.url + path, headers=headers, timeout=PATIENCE)
 
 
-def test_the_counters_are_what_prometheus_reads(server):
+def test_the_counters_match_the_prometheus_metrics(server):
     families = {f.name: f for f in text_string_to_metric_families(get(server, "/metrics").text)}
 
     def value(name: str, **labels: str) -> float:
@@ -81,7 +81,7 @@ def test_a_request_under_this_machines_name_is_answered(server, host):
     assert get(server, "/cameras", host=host).status_code == 200
 
 
-def test_no_other_site_may_read_or_show_what_is_served(server):
+def test_no_other_site_may_read_or_embed_responses(server):
     for path in ("/", "/cameras", "/metrics", "/nothing"):
         headers = get(server, path, origin="http://evil.example").headers
         assert "access-control-allow-origin" not in headers
@@ -100,7 +100,7 @@ def test_the_page_loads_nothing_from_elsewhere(server):
     assert "://" not in page
 
 
-def test_an_error_in_the_node_is_told_without_its_words(server, scene, monkeypatch):
+def test_an_error_in_the_node_is_reported_without_its_message(server, scene, monkeypatch):
     def broken():
         raise RuntimeError("rtsp://bob:hunter2@host broke")
 
@@ -111,7 +111,7 @@ def test_an_error_in_the_node_is_told_without_its_words(server, scene, monkeypat
     assert "Traceback" not in answer.text
 
 
-def test_who_connects_and_says_nothing_is_hung_up_on(server, monkeypatch):
+def test_a_client_that_sends_nothing_is_disconnected(server, monkeypatch):
     monkeypatch.setattr("edgesdk.support.web.server._REQUEST_S", 0.2)
     port = int(server.url.rpartition(":")[2])
     with socket.create_connection(("127.0.0.1", port), 5) as silent:

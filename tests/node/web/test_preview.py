@@ -40,14 +40,14 @@ def test_it_shows_frame_after_frame_with_boxes(server):
     assert edge.max() > 180, "the box at 700..820 of 1280 is not there"
 
 
-def test_the_first_thing_shown_of_a_camera_that_streams_is_a_picture(server, scene, monkeypatch):
+def test_the_first_preview_of_a_streaming_camera_is_a_frame(server, scene, monkeypatch):
     frames = iter([None, None, None])
     original = scene.frame
     monkeypatch.setattr(scene, "frame", lambda: next(frames, original()))
     assert pictures(server, "door", 1)[0].shape == (540, 960, 3), "a sign was shown"
 
 
-def test_a_picture_opens_large(server):
+def test_a_preview_opens_large(server):
     answer = httpx.get(f"{server.url}/preview/door.jpg?size=large", timeout=PATIENCE)
     assert cv2.imdecode(np.frombuffer(answer.content, np.uint8), 1).shape == (720, 1280, 3)
 
@@ -65,7 +65,7 @@ def test_lines_and_zones_are_drawn():
     assert picture[100, 600].max() < 10
 
 
-def test_a_camera_without_a_picture_shows_its_state(server):
+def test_a_camera_without_a_frame_shows_its_state(server):
     (only,) = pictures(server, "yard <b>", 1)
     assert only.shape == (360, 640, 3)
     assert only.max() > 100
@@ -85,7 +85,7 @@ def test_the_node_is_asked_only_while_somebody_looks(server, scene, eventually):
     assert scene.asked == asked
 
 
-def test_many_viewers_of_a_camera_share_its_pictures(server, scene, eventually):
+def test_many_viewers_of_a_camera_share_its_previews(server, scene, eventually):
     threads = [
         threading.Thread(target=pictures, args=(server, "door", 8), daemon=True) for _ in range(6)
     ]
@@ -98,7 +98,7 @@ def test_many_viewers_of_a_camera_share_its_pictures(server, scene, eventually):
     assert scene.asked < 60
 
 
-def test_a_viewer_who_does_not_read_slows_nobody_and_is_let_go(
+def test_a_viewer_that_does_not_read_slows_no_other_and_is_disconnected(
     server, scene, eventually, monkeypatch
 ):
     monkeypatch.setattr("edgesdk.node.web.preview._STUCK_S", 0.5)
@@ -118,7 +118,7 @@ def test_asking_for_the_head_only_does_not_look(server, scene, eventually):
     eventually(lambda: scene.watched == [])
 
 
-def test_a_still_is_the_newest_picture_and_looking_ends_soon_after(
+def test_a_still_is_the_newest_frame_and_rendering_ends_soon_after(
     server, scene, eventually, monkeypatch
 ):
     monkeypatch.setattr("edgesdk.node.web.preview._LINGER_S", 0.3)

@@ -23,7 +23,7 @@ def script(expression: str) -> Any:
     return json.loads(done.stdout)
 
 
-def test_what_is_copied_can_be_pasted_into_an_application():
+def test_a_copied_shape_can_be_pasted_into_an_application():
     line, zone, unfinished = script(
         "[code('line', [[0, 0.25], [1, 0.123456]]), code('zone', [[0, 0], [1, 0], [0.5, 1]]), "
         "code('zone', [[0, 0], [1, 0]])]"
@@ -41,13 +41,13 @@ def test_what_is_copied_can_be_pasted_into_an_application():
     assert set(pasted.build().outputs) == {"a", "b"}
 
 
-def test_a_point_outside_the_picture_is_taken_to_its_border():
+def test_a_point_outside_the_image_is_clamped_to_its_border():
     box = "{left: 100, top: 50, width: 400, height: 200}"
     assert script(f"[pointAt(300, 100, {box}), pointAt(0, 999, {box})]") == [[0.5, 0.25], [0, 1]]
     assert script(f"[drawnAt(300, 52, {box}), drawnAt(496, 150, {box})]") == [[0.5, 0], [1, 0.5]]
 
 
-def test_the_arrow_of_a_line_points_to_the_right_of_who_walks_along_it():
+def test_the_arrow_of_a_line_points_to_its_right():
     middle, tip = script("arrow([[0.5, 0], [0.5, 1]], 2)")
     assert middle == [0.5, 0.5]
     assert tip[0] < 0.5

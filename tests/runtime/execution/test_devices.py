@@ -75,7 +75,7 @@ def test_a_gpu_that_two_backends_offer_is_one_device_run_by_the_faster(
     loader.close()
 
 
-def test_a_device_that_is_there_and_takes_no_model_is_told(
+def test_a_present_device_that_takes_no_model_is_reported(
     chips: Any, detecting: Any, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     chips[1].fault = "fails"
@@ -188,7 +188,7 @@ def test_a_slow_device_leaves_a_job_to_one_that_ends_it_sooner_until_jobs_are_lo
     assert not sched.set_device(model, 1, None), "it has no other device"
 
 
-def test_two_devices_do_together_what_each_of_them_does_alone() -> None:
+def test_two_devices_together_give_the_results_of_each_alone() -> None:
     alone = frames_done([10]) + frames_done([35])
     assert frames_done([10, 35]) >= 0.95 * alone
 

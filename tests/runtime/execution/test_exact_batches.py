@@ -71,7 +71,7 @@ def scores(model: LoadedModel, pictures: Sequence[ImageRegion], *, exact: bool) 
     return [value.scores.tobytes() for value in values]
 
 
-def test_batches_that_change_a_bit_are_not_for_exact_pictures(
+def test_inexact_batches_are_not_used_for_exact_requests(
     model: LoadedModel, pictures: list[ImageRegion]
 ) -> None:
     alone = [scores(model, [one], exact=False)[0] for one in pictures]
@@ -93,7 +93,7 @@ def test_batches_that_change_nothing_are_for_all(
     model.session.unload()
 
 
-def test_one_exact_request_in_a_batch_gets_what_it_gets_alone(
+def test_an_exact_request_in_a_batch_gets_its_single_result(
     model: LoadedModel, pictures: list[ImageRegion]
 ) -> None:
     ended: dict[Any, Outcome] = {}

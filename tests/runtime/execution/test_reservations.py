@@ -135,7 +135,7 @@ def test_a_promise_is_claimed_once(bench: Callable[..., Bench]) -> None:
     assert not b.executor.claim([b.request(model, (1,))], cancelled)
 
 
-def test_a_place_is_claimed_for_as_many_pictures_as_were_promised(
+def test_a_reservation_is_claimed_for_the_reserved_number_of_images(
     bench: Callable[..., Bench],
 ) -> None:
     model = model_of()
@@ -245,7 +245,7 @@ def test_a_request_without_a_stream_claims_a_place_or_is_dropped(
     )
 
 
-def test_backlog_counts_what_runs_what_waits_and_what_is_promised(
+def test_backlog_counts_running_waiting_and_reserved_work(
     bench: Callable[..., Bench], wait_for: Callable[..., None]
 ) -> None:
     model = model_of(50 * MS, (1,))
@@ -266,7 +266,7 @@ def test_backlog_counts_what_runs_what_waits_and_what_is_promised(
     wait_for(lambda: b.executor.utilisation() < busy, "rest")
 
 
-def test_what_was_promised_and_claimed_ends_with_the_executor(bench: Callable[..., Bench]) -> None:
+def test_claimed_reservations_end_with_the_executor(bench: Callable[..., Bench]) -> None:
     model = model_of(50 * MS, (1,))
     b = bench(model)
     model.session.gate.clear()
@@ -331,7 +331,7 @@ def test_of_many_threads_that_promise_claim_cancel_and_submit_each_request_ends_
     assert {o.dropped for o in b.outcomes} <= {None, "deadline", "queue", "thinned"}
 
 
-def test_what_was_cancelled_before_its_turn_is_not_computed(
+def test_a_request_cancelled_before_its_turn_is_not_computed(
     bench: Callable[..., Bench], wait_for: Callable[..., None]
 ) -> None:
     model = model_of()
@@ -374,7 +374,7 @@ def test_parts_of_a_group_that_was_cancelled_in_between_are_not_computed(
 
 
 @pytest.mark.parametrize("most", [1, 2, 3, 8])
-def test_cut_keeps_every_picture_once_and_in_order(most: int) -> None:
+def test_splitting_keeps_every_image_once_and_in_order(most: int) -> None:
     for counts in ((1,), (8,), (3, 1, 4), (2, 2, 2, 2), (5, 3)):
         requests = []
         first = 0

@@ -57,9 +57,7 @@ def test_of_several_backends_the_fastest_is_kept_and_later_loaded_alone(
 
 
 @pytest.mark.parametrize("backend", ["onnxruntime", "openvino"])
-def test_inferences_that_run_at_once_give_what_each_gives_alone(
-    cards: Any, tmp_path: Path, backend: str
-) -> None:
+def test_concurrent_inferences_equal_single_ones(cards: Any, tmp_path: Path, backend: str) -> None:
     card = card_for(cards, tmp_path, f'"{backend}"')
     pictures = [
         ImageRegion(np.random.default_rng(seed).integers(0, 255, (48, 64, 3), np.uint8), "BGR")
@@ -105,7 +103,7 @@ def test_preference_is_obeyed(cards: Any, tmp_path: Path) -> None:
         sessions.close()
 
 
-def test_model_that_nothing_here_runs_says_what_was_tried(cards: Any, tmp_path: Path) -> None:
+def test_a_model_without_a_working_backend_lists_the_attempts(cards: Any, tmp_path: Path) -> None:
     card = card_for(cards, tmp_path, '"coral"')
     with pytest.raises(BackendUnavailable, match=r"'cells'.*coral"):
         ModelLoader().load(card)
@@ -132,7 +130,7 @@ def test_batches_are_used_as_far_as_they_pay(cards: Any) -> None:
     sessions.close()
 
 
-def test_a_file_for_four_pictures_at_once_takes_one(tmp_path: Path) -> None:
+def test_a_file_with_a_fixed_batch_of_four_takes_one_image(tmp_path: Path) -> None:
     scores = np.tile([0.1, 0.7, 0.2], (4, 1))
     model = build_onnx(tmp_path / "four.onnx", {"p": scores}, shape=(4, 3, 64, 64))
     card, _ = write_draft(model)

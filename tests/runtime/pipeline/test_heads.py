@@ -97,7 +97,7 @@ def run(*apps: edge.Application[Any], **options: Any) -> tuple[list[Any], dict[s
     return found, node.summary().inferences
 
 
-def test_the_backbone_of_several_applications_runs_once_and_each_says_what_it_says_alone(
+def test_a_shared_backbone_runs_once_and_each_application_keeps_its_results(
     folder: Path,
 ) -> None:
     """The pictures are equal, so numpy can do a head's part."""
@@ -138,7 +138,9 @@ def test_heads_look_at_crops_too_and_share_them(folder: Path, cards: Cards) -> N
     assert {item["helmet"]["label"] for item in things} <= {"yes", "no"}
 
 
-def test_the_past_is_answered_by_what_heads_have_said(folder: Path, tmp_path: Path) -> None:
+def test_recordings_are_answered_from_the_stored_outputs_of_heads(
+    folder: Path, tmp_path: Path
+) -> None:
     film = tmp_path / "film.mp4"
     with av.open(str(film), "w") as output:
         stream = output.add_stream("libx264", rate=10, options={"g": "10"})
@@ -176,7 +178,7 @@ def test_the_past_is_answered_by_what_heads_have_said(folder: Path, tmp_path: Pa
         ("", "neither NHWC nor NCHW"),
     ],
 )
-def test_a_wrong_backbone_is_told(folder: Path, tmp_path: Path, line: str, says: str) -> None:
+def test_a_wrong_backbone_is_reported(folder: Path, tmp_path: Path, line: str, says: str) -> None:
     text = HEAD.format(name="helmet").replace('backbone = "backbone.toml"', line)
     (tmp_path / "helmet.toml").write_text(text)
     (tmp_path / "helmet.onnx").write_bytes(head_model(0))

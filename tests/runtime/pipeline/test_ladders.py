@@ -48,9 +48,7 @@ def measured(cards: Cards, tmp_path: Path) -> Config:
     return config
 
 
-def test_under_load_records_tell_their_rung_and_which_model_it_was(
-    cards: Cards, measured: Config
-) -> None:
+def test_under_load_records_name_their_rung_and_model(cards: Cards, measured: Config) -> None:
     found: list[dict[str, Any]] = []
     app = bright(cards.slow_cells, 0.8)
     with Node([app], {"yard": LIVE}, config=measured, on_result=found.append) as node:
@@ -94,15 +92,15 @@ def planned(config: Config, *apps: edge.Application[Any]) -> edge.ExecutionPlan:
     return with_ladders(node.spec.compile(resolve, {}), node.spec, resolve)
 
 
-def test_whoever_says_nothing_is_never_less_exact(cards: Cards, measured: Config) -> None:
+def test_an_application_without_an_accuracy_setting_is_never_degraded(
+    cards: Cards, measured: Config
+) -> None:
     plan = planned(measured, bright(cards.slow_cells, 1.0))
     assert not plan.ladders
     assert len(plan.models) == 1
 
 
-def test_no_rung_is_planned_below_what_an_application_can_live_with(
-    cards: Cards, measured: Config
-) -> None:
+def test_no_rung_is_planned_below_an_applications_accuracy(cards: Cards, measured: Config) -> None:
     for accuracy, rungs in ((0.95, []), (0.9, [0, 1]), (0.5, [0, 1, 2])):
         ladders = planned(measured, bright(cards.slow_cells, accuracy)).ladders.values()
         assert [rung.number for ladder in ladders for rung in ladder.rungs] == rungs
@@ -118,7 +116,7 @@ def test_an_inference_that_is_shared_is_as_exact_as_the_stricter_one_wants(
     assert not planned(measured, bright(cards.slow_cells, 0.8), strict).ladders
 
 
-def test_a_ladder_that_nobody_has_measured_is_asked_for(
+def test_an_unmeasured_ladder_is_requested(
     cards: Cards, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     config = Config(node=NodeConfig(state=str(tmp_path / "state")))

@@ -85,7 +85,7 @@ def outputs(folder):
     return [record["outputs"] for record in records if record["state"] == "ok"]
 
 
-def test_what_can_be_exported_goes_on_and_the_rest_starts_anew_and_is_named(two):
+def test_exportable_state_continues_and_the_rest_restarts_and_is_named(two):
     (one, other), folder = two
     one.assign(GIVEN)
     wait_for(lambda: len(outputs(folder / "one")) > 20)
@@ -149,7 +149,7 @@ class Keeper:
         ({"object": object()}, "holds a value of type object"),
     ],
 )
-def test_state_that_is_no_plain_data_stays_and_it_says_why(state, why):
+def test_state_that_is_not_plain_data_is_not_moved_and_the_reason_is_given(state, why):
     with pytest.raises(UsageError, match=why):
         _exported(Keeper(state))
 

@@ -58,7 +58,7 @@ def boxes(frame: PreviewFrame) -> dict[str, int]:
     return {name: int(found.boxes[0, 0]) for name, found in frame.detections.items()}
 
 
-def test_boxes_stay_until_the_next_result_while_the_picture_goes_on() -> None:
+def test_boxes_stay_until_the_next_result_while_frames_advance() -> None:
     camera = Camera("people")
     camera.frame(1, result("people", 1))
     shown = [camera.frame(n) for n in range(2, 26)]
@@ -82,7 +82,7 @@ def test_results_that_come_often_are_shown_with_their_own_frames() -> None:
             assert boxes(frame) == {"people.boxes": frame.sequence}
 
 
-def test_a_late_result_does_not_turn_the_picture_back() -> None:
+def test_a_late_result_does_not_show_an_older_frame() -> None:
     camera = Camera("people")
     last = 0
     for n in range(1, 200):

@@ -28,7 +28,7 @@ def test_missing_one_is_a_gap_at_its_deadline_and_then_too_late() -> None:
     assert not sequencer.settle(1, "a")
 
 
-def test_nothing_is_given_up_while_nobody_waits_for_it() -> None:
+def test_nothing_is_given_up_while_no_later_value_waits() -> None:
     sequencer: Sequencer[str] = Sequencer()
     sequencer.expect(1, deadline_ns=100)
     sequencer.expect(2, deadline_ns=100)

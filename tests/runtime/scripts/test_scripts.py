@@ -265,7 +265,7 @@ def test_a_script_that_hangs_is_ended_and_begun_again_so_many_times_only(
         look()
 
 
-def test_the_traceback_is_told(tmp_path: Path) -> None:
+def test_the_traceback_is_reported(tmp_path: Path) -> None:
     look = looker(write(tmp_path, LOOP + "    frame.no_such_thing\n"))
     with pytest.raises(ProgramError) as caught:
         look()
@@ -275,7 +275,7 @@ def test_the_traceback_is_told(tmp_path: Path) -> None:
     assert "edgesdk" not in text
 
 
-def test_numbers_of_a_frame_are_bounded_and_pictures_beside_them_are_not(tmp_path: Path) -> None:
+def test_the_numbers_of_a_frame_are_bounded_but_its_images_are_not(tmp_path: Path) -> None:
     noise = "import numpy as np\nnoise = np.random.bytes(9 << 17)\n"
     picture = "p = np.frombuffer(noise, np.uint8).reshape(1024, -1)\n"
     look = looker(write(tmp_path, noise + picture + LOOP + "    camera.save(n=1, p=p)\n"))
@@ -285,7 +285,7 @@ def test_numbers_of_a_frame_are_bounded_and_pictures_beside_them_are_not(tmp_pat
             looker(write(tmp_path, f"{LOOP}    camera.save(n={value})\n"))()
 
 
-def test_what_a_script_prints_never_holds_it_up(tmp_path: Path) -> None:
+def test_printing_never_blocks_a_script(tmp_path: Path) -> None:
     look = looker(write(tmp_path, LOOP + "    print('x' * 300_000)\n    camera.save(n=1)\n"))
     assert [look()["n"], look()["n"]] == [1, 1]
 
@@ -315,7 +315,7 @@ def test_without_bubblewrap_nothing_runs(tmp_path: Path) -> None:
     assert "Traceback" not in done.stderr
 
 
-def test_what_a_script_uses_counts_as_the_nodes_use(tmp_path: Path) -> None:
+def test_a_scripts_resource_use_counts_as_the_nodes(tmp_path: Path) -> None:
     look = looker(write(tmp_path, LOOP + "    sum(range(3_000_000))\n"))
     before = set(host.helpers)
     look()
@@ -333,7 +333,7 @@ def test_nonsense_from_a_script_costs_its_frame_only(tmp_path: Path) -> None:
         look()
 
 
-def test_a_script_that_never_asks_for_a_frame_is_told_how(tmp_path: Path) -> None:
+def test_a_script_that_never_reads_a_frame_gets_advice(tmp_path: Path) -> None:
     file = tmp_path / "other.py"
     file.write_text("print('done')")
     with pytest.raises(ProgramError, match=r"other.py: exited without .*camera.open"):
