@@ -148,7 +148,7 @@ MISTAKES = {
 @pytest.mark.parametrize("mistake", MISTAKES)
 def test_an_error_is_found_when_the_graph_is_built(mistake, compiled) -> None:
     make, message = MISTAKES[mistake]
-    with pytest.raises(edge.GraphError, match=rf"test_own_operators\.py:\d+: {message}"):
+    with pytest.raises(edge.GraphError, match=rf"test_custom_operators\.py:\d+: {message}"):
         plan_of(compiled, make)
 
 

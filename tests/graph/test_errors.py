@@ -267,7 +267,7 @@ def test_a_stream_of_another_camera_cannot_be_used(compiled: Callable[..., Execu
 
     compiled((first, "door"))
     with pytest.raises(GraphError, match=r"output 'output': a stream of application 'first' on "
-                       r"camera 'door', created at .*test_mistakes.py:\d+, cannot be used in "
+                       r"camera 'door', created at .*test_errors.py:\d+, cannot be used in "
                        r"application 'first' on camera 'yard'"):  # fmt: skip
         compiled((first, "yard"))
 

@@ -136,6 +136,6 @@ def test_invalid_settings_are_refused_before_any_request(tmp_path, monkeypatch):
         KubernetesApi(str(tmp_path / "broken"))
     monkeypatch.setitem(sys.modules, "lightkube", None)
     for module in ("kubernetes", "kubernetes_api"):
-        monkeypatch.delitem(sys.modules, f"edgesdk.fleet.control.{module}")
+        monkeypatch.delitem(sys.modules, f"edgesdk.fleet.providers.{module}")
     with pytest.raises(ProviderError, match=r"lightkube is missing.*\[kubernetes\]"):
         open_with(image="i")
