@@ -26,10 +26,7 @@ from edgesdk.backends.tensorrt_engine import (
     gpu_of,
 )
 
-from edgesdk.errors import (
-    BackendError,
-    BackendUnavailable,
-)
+from edgesdk.errors import BackendError, BackendUnavailable
 from edgesdk.inference.adapter import CompilerBackend
 from edgesdk.inference.backend import (
     Artifact,

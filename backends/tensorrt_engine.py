@@ -20,13 +20,7 @@ from edgesdk.errors import (
     ModelUnsupported,
     PrepareFailed,
 )
-from edgesdk.inference.backend import (
-    LoadOptions,
-    Progress,
-    Tensors,
-    TensorSpec,
-    batched,
-)
+from edgesdk.inference.backend import LoadOptions, Progress, Tensors, TensorSpec, batched
 from edgesdk.inference.cuda import SharedArray, cuda
 from edgesdk.inference.model_file import ModelFile, card_shapes, check_outputs, check_size
 from edgesdk.inference.nvidia import is_fatal

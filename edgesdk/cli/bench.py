@@ -9,9 +9,7 @@ import typer
 from edgesdk.cli.options import Json, duration_option
 from edgesdk.errors import BackendUnavailable, UsageError
 from edgesdk.fleet.profiling.bench import BenchDocument, benchmark
-from edgesdk.inference import (
-    LoadOptions,
-)
+from edgesdk.inference import LoadOptions
 from edgesdk.support import aliases
 from edgesdk.support.records import print_line
 

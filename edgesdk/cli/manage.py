@@ -30,10 +30,7 @@ from edgesdk.cluster.administration import operator_of
 from edgesdk.errors import UsageError
 from edgesdk.fleet.control.apply import FleetRun, apply_plan
 from edgesdk.fleet.control.budget import Account, Budget
-from edgesdk.fleet.control.manager import (
-    managed_streams,
-    planned_cameras,
-)
+from edgesdk.fleet.control.manager import managed_streams, planned_cameras
 from edgesdk.fleet.control.models import with_fleet_models
 from edgesdk.fleet.control.plan_input import problem_and_input
 from edgesdk.fleet.control.report import ManageDocument

@@ -13,13 +13,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from edgesdk.config import Duration
 from edgesdk.deployment.cameras import NodeCameras
 from edgesdk.deployment.documents import ApplicationStatus, NodeOutcome, OutcomeState
-from edgesdk.deployment.health import (
-    WATCH_S,
-    cameras_of,
-    state_of,
-    totals_of,
-    watch_first_frames,
-)
+from edgesdk.deployment.health import WATCH_S, cameras_of, state_of, totals_of, watch_first_frames
 from edgesdk.deployment.records import Release, SignedRecord
 from edgesdk.deployment.store import DeploymentStore
 from edgesdk.errors import Cancelled, EdgeError, ModelNotFound, ProgramError

@@ -29,14 +29,7 @@ from edgesdk.graph.place import Place, deployed_version, format_user_error, grap
 from edgesdk.graph.source_digest import NotHashable as NotHashable
 from edgesdk.graph.source_digest import SourceIdentity, identify_source
 from edgesdk.graph.source_digest import source_digest as source_digest
-from edgesdk.values import (
-    Classification,
-    Detections,
-    Embedding,
-    Measurement,
-    Picture,
-    RawOutputs,
-)
+from edgesdk.values import Classification, Detections, Embedding, Measurement, Picture, RawOutputs
 
 V = TypeVar("V")
 W = TypeVar("W")

@@ -3,13 +3,7 @@
 from __future__ import annotations
 
 from edgesdk.errors import BackendUnavailable, EdgeError, ModelInvalid
-from edgesdk.inference import (
-    Backend,
-    ModelFile,
-    Session,
-    discover,
-    open_session,
-)
+from edgesdk.inference import Backend, ModelFile, Session, discover, open_session
 from edgesdk.inference.backend import first_device
 
 EDGE_TPU_SUFFIX = "_edgetpu.tflite"  # edgetpu_compiler's replacement for ".tflite"

@@ -26,14 +26,7 @@ from numpy.typing import NDArray
 
 from edgesdk.errors import WireError
 from edgesdk.models.preprocess import Geometry
-from edgesdk.values import (
-    Classification,
-    Detections,
-    Embedding,
-    Measurement,
-    RawOutputs,
-    plain,
-)
+from edgesdk.values import Classification, Detections, Embedding, Measurement, RawOutputs, plain
 
 Value = Detections | Classification | Embedding | RawOutputs | Measurement
 """The value types of models. Custom operators may also return arrays and plain data

@@ -12,22 +12,15 @@ import msgspec
 
 from edgesdk.errors import Cancelled, EdgeError
 from edgesdk.graph.plan import ExecutionPlan
-from edgesdk.runtime.models.manager import (
-    Progress,
-)
+from edgesdk.runtime.models.manager import Progress
 from edgesdk.runtime.models.session import KnownModel
-from edgesdk.runtime.node_spec import (
-    Changes,
-    NodeSpec,
-    Pairs,
-    compare,
-)
+from edgesdk.runtime.node_spec import Changes, NodeSpec, Pairs, compare
 from edgesdk.runtime.pipeline.operator_state import States
-from edgesdk.runtime.pipeline_manager import PipelineDiff
 from edgesdk.sinks import Sink
 
 if TYPE_CHECKING:
     from edgesdk.runtime.node import Node
+    from edgesdk.runtime.pipeline_manager import PipelineDiff
 
 # The previous plan's frames have completed or been dropped within this time.
 _SETTLE_S = 6.0

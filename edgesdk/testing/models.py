@@ -251,9 +251,7 @@ class TfliteWriter:
     """
 
     def __init__(self) -> None:
-        from ai_edge_litert import (  # type: ignore[import-untyped]
-            schema_py_generated as schema,
-        )
+        from ai_edge_litert import schema_py_generated as schema  # type: ignore[import-untyped]
 
         self._schema: Any = schema
         self._buffers: list[Any] = [schema.BufferT()]

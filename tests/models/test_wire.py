@@ -10,13 +10,7 @@ import pytest
 
 from edgesdk.errors import WireError
 from edgesdk.models.preprocess import Geometry
-from edgesdk.models.wire import (
-    MAX_IMAGES,
-    pack_reading,
-    pack_values,
-    unpack_reading,
-    unpack_values,
-)
+from edgesdk.models.wire import MAX_IMAGES, pack_reading, pack_values, unpack_reading, unpack_values
 from edgesdk.values import Classification, Detections, Embedding, Measurement, RawOutputs
 
 RNG = np.random.default_rng(7)

@@ -13,13 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
 
-from edgesdk.capture.recording.files import (
-    FRAME_ROW,
-    FRAMES_FILE,
-    HOUR_MS,
-    video_name,
-    video_tag,
-)
+from edgesdk.capture.recording.files import FRAME_ROW, FRAMES_FILE, HOUR_MS, video_name, video_tag
 from edgesdk.support.locks import locked_folder
 
 QUEUE_BYTES = 32 << 20

@@ -39,13 +39,7 @@ from edgesdk.cluster.transport.loop import SocketLoop
 from edgesdk.cluster.transport.peer_state import Peer, TransportLimits
 from edgesdk.cluster.transport.peers import PeerLinks
 from edgesdk.cluster.transport.requests import NodeClient, request
-from edgesdk.cluster.transport.server import (
-    BOTH_ROLES,
-    Caller,
-    CallServer,
-    Handler,
-    IncomingGroup,
-)
+from edgesdk.cluster.transport.server import BOTH_ROLES, Caller, CallServer, Handler, IncomingGroup
 from edgesdk.cluster.transport.tls import TlsContexts
 from edgesdk.errors import ClusterError, MalformedMessage, PeerError
 

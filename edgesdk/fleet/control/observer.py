@@ -16,12 +16,7 @@ from edgesdk.cluster.status import STATUS, MemberStatus
 from edgesdk.errors import EdgeError, PeerError
 from edgesdk.fleet.control.state import FleetState, ManagedMachine
 from edgesdk.fleet.providers.interface import Ask, Host
-from edgesdk.planner.autoscaler import (
-    AnalysisRate,
-    FramesSeen,
-    analysis_rate,
-    hidden_need,
-)
+from edgesdk.planner.autoscaler import AnalysisRate, FramesSeen, analysis_rate, hidden_need
 from edgesdk.planner.problem import Problem
 from edgesdk.support.node_requests import fan_out
 from edgesdk.support.snapshot import ApplicationHealth

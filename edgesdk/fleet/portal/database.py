@@ -75,7 +75,7 @@ JOIN user ON role = 'author' AND password IS NOT NULL AND (tag = '' OR NOT EXIST
 GROUP BY list.source HAVING count(*) = 1;
 """,
     """
--- The fields that were edited manually, which an import keeps; see camera_merge.py.
+-- The fields that were edited manually, which an import keeps; see cameras/merge.py.
 ALTER TABLE camera ADD COLUMN edited TEXT NOT NULL DEFAULT '';
 UPDATE camera SET edited = 'unknown';
 -- What the jobs that ran on a deleted camera still need: its label, and who may see them.

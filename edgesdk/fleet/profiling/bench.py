@@ -15,14 +15,7 @@ import numpy as np
 
 from edgesdk import __version__
 from edgesdk.errors import BackendUnavailable, EdgeError, ModelInvalid
-from edgesdk.inference import (
-    Backend,
-    LoadOptions,
-    ModelFile,
-    Tensors,
-    discover,
-    open_session,
-)
+from edgesdk.inference import Backend, LoadOptions, ModelFile, Tensors, discover, open_session
 from edgesdk.inference.host import cores, processor, resident_bytes
 from edgesdk.inference.session import samples
 from edgesdk.models import Codec, ModelCard, ModelRegistry, Variant

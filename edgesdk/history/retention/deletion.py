@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 from edgesdk.capture.recording.files import video_ms
 from edgesdk.capture.recording.recorder import FILE_SECONDS
 from edgesdk.errors import HistoryError, UsageError
-from edgesdk.history.retention.housekeeping import log_deletion
+from edgesdk.history.retention.deletion_log import log_deletion
 from edgesdk.history.sql.packing import forget_packed, packed_frames
 from edgesdk.history.store.archive import Archive, Hour
 from edgesdk.history.store.frame_annotations import VERDICTS_FILE, Verdict

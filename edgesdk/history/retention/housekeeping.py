@@ -16,21 +16,18 @@ import msgspec
 from edgesdk.capture.recording.files import video_ms
 from edgesdk.errors import HistoryError
 from edgesdk.history.retention.clock import ClockRecord, RetentionClock
+from edgesdk.history.retention.deletion_log import log_deletion
 from edgesdk.history.retention.policy import Expiry, RetentionPlan, plan_retention
 from edgesdk.history.store.archive import Archive, Hour
 from edgesdk.history.store.hour_files import delete_files, hour_files, remove_if_empty
 from edgesdk.history.store.ownership import MARK_FILE, CameraFolders, FolderMark
-from edgesdk.support.durations import format_period, format_size, format_time
+from edgesdk.support.durations import format_period
 from edgesdk.support.files import write_atomically
 from edgesdk.support.locks import locked_folder
 from edgesdk.support.stores import read_dispensable_document
 from edgesdk.support.time_units import HOUR, SECOND
 
 log = logging.getLogger(__name__)
-
-deletions = logging.getLogger("edgesdk.history.deletions")
-"""Logs every deletion, even in commands that otherwise show only warnings."""
-deletions.setLevel(logging.INFO)
 
 _CLOCK_FILE = "history-clock.json"
 # Room for a starting node's ledger, outboxes and other state.
@@ -250,20 +247,6 @@ class Housekeeper:
         if message not in self._logged:
             self._logged.add(message)
             log.warning("%s", message)
-
-
-def log_deletion(
-    camera: str,
-    content: str,
-    span: tuple[int, int],
-    size: int,
-    rule: str,
-    level: int = logging.INFO,
-) -> None:
-    """Logs that *size* bytes of *content*, of the time *span*, were deleted by *rule*."""
-    since, until = map(format_time, span)
-    message = "camera %s: deleted %s from %s to %s, %s (rule: %s)"
-    deletions.log(level, message, camera, content, since, until, format_size(size), rule)
 
 
 def _describe_owner(mark: FolderMark | None, folder: Path) -> str:

@@ -14,13 +14,7 @@ import numpy as np
 import tomlkit
 
 from edgesdk.errors import CardError, EdgeError
-from edgesdk.inference import (
-    IOSpec,
-    ModelFile,
-    Session,
-    Tensors,
-    TensorSpec,
-)
+from edgesdk.inference import IOSpec, ModelFile, Session, Tensors, TensorSpec
 from edgesdk.models.bare_file import EDGE_TPU_SUFFIX, open_model_file
 from edgesdk.models.drafting.output_format import OutputFormat, OutputFormatDetector
 from edgesdk.models.input_range import (

@@ -29,13 +29,7 @@ from edgesdk.models.card_schema import (
     YoloX,
 )
 from edgesdk.models.postprocess.anchors import decode_anchors, load_anchors
-from edgesdk.models.postprocess.boxes import (
-    best_class,
-    finite_boxes,
-    sigmoid,
-    softmax,
-    to_corners,
-)
+from edgesdk.models.postprocess.boxes import best_class, finite_boxes, sigmoid, softmax, to_corners
 from edgesdk.models.postprocess.strides import (
     Candidates,
     decode_anchors_of_cells,

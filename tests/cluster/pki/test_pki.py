@@ -25,10 +25,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from edgesdk.cluster.pki.authority import Authority
-from edgesdk.cluster.pki.credentials import (
-    Credentials,
-    pem,
-)
+from edgesdk.cluster.pki.credentials import Credentials, pem
 from edgesdk.cluster.transport.tls import client_context, server_context
 from edgesdk.errors import BundleError, MalformedMessage, PeerError, UsageError
 

@@ -135,7 +135,7 @@ def test_invalid_settings_are_refused_before_any_request(tmp_path, monkeypatch):
     with pytest.raises(ProviderError, match="it is not YAML; set"):
         KubernetesApi(str(tmp_path / "broken"))
     monkeypatch.setitem(sys.modules, "lightkube", None)
-    for module in ("kubernetes", "kubernetes_api"):
-        monkeypatch.delitem(sys.modules, f"edgesdk.fleet.providers.{module}")
+    for module in ("provider", "api"):
+        monkeypatch.delitem(sys.modules, f"edgesdk.fleet.providers.kubernetes.{module}")
     with pytest.raises(ProviderError, match=r"lightkube is missing.*\[kubernetes\]"):
         open_with(image="i")
