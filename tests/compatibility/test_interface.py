@@ -76,8 +76,8 @@ def test_documented_modules_are_found_in_references_prose_and_imports() -> None:
 def test_every_documented_module_is_pinned() -> None:
     pages = [ROOT / "README.md", *(ROOT / "docs").rglob("*.md")]
     documented = documented_modules("\n".join(page.read_text("utf-8") for page in pages))
-    # docs/upgrade.md names these two only to say where the deprecated imports are listed.
-    assert documented - {"edgesdk.cli", "edgesdk.support.deprecated"} - set(MODULES) == set()
+    # docs/upgrade.md names this one only to say that imports from it are deprecated.
+    assert documented - {"edgesdk.cli"} - set(MODULES) == set()
 
 
 def test_a_missing_dependency_does_not_hide_a_module(monkeypatch: pytest.MonkeyPatch) -> None:
