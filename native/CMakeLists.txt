@@ -54,7 +54,7 @@ set_target_properties(edgesdk_shared PROPERTIES
 target_link_options(edgesdk_shared PRIVATE
   -Wl,--version-script=${symbol_map} -Wl,--no-undefined)
 
-# Built only for what links it, so a build of the library alone skips it.
+# Built only for targets that link it, so a build of the library alone skips it.
 add_subdirectory(kernels EXCLUDE_FROM_ALL)
 
 if(EDGE_BUILD_TESTS)

@@ -1,5 +1,5 @@
 #!/bin/sh
-# What checks the C library and the kernels, each by one command. Needs, of Debian: cmake clang
+# Checks the C library and the kernels, one command per check. Needs Debian's cmake clang
 # spin musl-tools gcc-aarch64-linux-gnu gcc-arm-linux-gnueabihf qemu-user-static.
 #
 #   check.sh compilers     gcc, clang and musl-gcc, warnings are errors; all tests under each
@@ -71,10 +71,10 @@ fuzz() {
     done
 }
 
-what=${1:-all}
+check=${1:-all}
 [ $# -eq 0 ] || shift
-case $what in
-compilers | sanitizers | cross) "$what" ;;
+case $check in
+compilers | sanitizers | cross) "$check" ;;
 spin) "$native/model/run.sh" ;;
 mutants) python3 "$native/tests/mutants.py" "$@" ;;
 fuzz) fuzz "$@" ;;

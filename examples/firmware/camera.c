@@ -36,23 +36,23 @@ static uint64_t now_ns(clockid_t clock)
     return (uint64_t)t.tv_sec * 1000000000u + (uint64_t)t.tv_nsec;
 }
 
-static int fail(const char *what, int error)
+static int fail(const char *action, int error)
 {
-    fprintf(stderr, "camera: %s: %s\n", what, edge_strerror(error));
+    fprintf(stderr, "camera: %s: %s\n", action, edge_strerror(error));
     return 1;
 }
 
 /* Prints the results since the last call. Opens the results ring once it exists. */
-static void hear(edge_results_reader **results, const char *name)
+static void print_results(edge_results_reader **results, const char *name)
 {
-    edge_result said[8];
+    edge_result batch[8];
     if (!*results && edge_results_open(results, name, 0) < 0) {
         *results = NULL; /* no agent yet */
         return;
     }
-    int n = edge_results_take(*results, said, 8);
+    int n = edge_results_take(*results, batch, 8);
     for (int i = 0; i < n; i++) {
-        const edge_result *r = &said[i];
+        const edge_result *r = &batch[i];
         printf("result app=%s frame=%" PRIu64 " epoch=%u state=%u count=%u", r->application,
                r->frame_sequence, r->frame_epoch, r->state, r->count);
         for (uint32_t k = 0; k < r->items_count; k++) {
@@ -133,12 +133,12 @@ int main(int argc, char **argv)
                 break;
             frames--;
         }
-        hear(&results, name);
+        print_results(&results, name);
         due += 1000000000u / rate;
         struct timespec t = {(time_t)(due / 1000000000u), (long)(due % 1000000000u)};
         clock_nanosleep(CLOCK_MONOTONIC, TIMER_ABSTIME, &t, NULL);
     }
-    hear(&results, name);
+    print_results(&results, name);
     edge_results_reader_close(results);
     edge_ring_end(ring);
     edge_ring_writer_close(ring, 0); /* the next process (e.g. an upgrade) continues the ring */

@@ -11,11 +11,11 @@
 
 enum { GREY = 96, BRIGHT = 235, NO_COLOUR = 128, SIDE = 48 };
 
-static int request(int device, unsigned long what, void *argument)
+static int request(int device, unsigned long command, void *argument)
 {
     int result;
     do
-        result = ioctl(device, what, argument);
+        result = ioctl(device, command, argument);
     while (result < 0 && errno == EINTR);
     return result < 0 ? -errno : 0;
 }

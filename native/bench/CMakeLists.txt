@@ -1,4 +1,4 @@
-# Each *_bench.c is a program of its own that prints what it measured.
+# Each *_bench.c is a separate program that prints its measurements.
 file(GLOB edge_benchmarks CONFIGURE_DEPENDS ${CMAKE_CURRENT_SOURCE_DIR}/*_bench.c)
 foreach(source ${edge_benchmarks})
   get_filename_component(name ${source} NAME_WE)

@@ -1,5 +1,5 @@
-/* What a push and a pop cost in one thread, and page faults after warm-up. One JSON document.
- * Push is begin + commit, pop is take + release; the frame's bytes are not touched, as with a
+/* Prints, as JSON, the cost of a push and a pop in one thread, and the page faults after warm-up. A
+ * push is begin + commit, and a pop is take + release. The frame's bytes are not touched, as with a
  * camera that writes the slot itself. */
 #include <edgesdk/ring.h>
 
@@ -42,7 +42,7 @@ static void pop(edge_ring_reader *reader)
     must(edge_ring_release(reader, &frame, 1));
 }
 
-/* The least of several runs, in ns a round: what the code costs without its neighbours. */
+/* Nanoseconds per round. The minimum of several runs excludes interference from other processes. */
 static double least(double best, double took)
 {
     took /= ROUNDS;

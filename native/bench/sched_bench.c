@@ -1,4 +1,4 @@
-/* What a frame costs in the scheduler: submit + its part of next and done, at 1,000 streams, 20
+/* The scheduler's cost per frame: submit + its share of next and done, at 1,000 streams, 20
  * models, batches of 8, with the queue of every stream filled again as soon as it is served. Once
  * with deadlines that all can be met, once with four times the load that can be served.
  *
@@ -25,7 +25,7 @@ static void need(int result)
     exit(2);
 }
 
-/* CPU time: what else runs on the machine is not counted. */
+/* CPU time, so that other processes do not count. */
 static uint64_t clock_ns(void)
 {
     struct timespec t;
@@ -54,7 +54,7 @@ static edge_sched *build(edge_ns deadline)
     return sched;
 }
 
-/* Nanoseconds a frame that was submitted; *size is the mean batch. */
+/* Returns nanoseconds per submitted frame; *size is the mean batch size. */
 static double measure(edge_ns deadline, double *size)
 {
     edge_sched *sched = build(deadline);

@@ -1,4 +1,4 @@
-# One libFuzzer target a file; clang only. Each has a corpus of its own name beside it.
+# One libFuzzer target per file; clang only. Each has a corpus of its own name beside it.
 #   cmake -S native -B build-fuzz -DCMAKE_C_COMPILER=clang-14 -DEDGE_BUILD_FUZZ=ON -DEDGE_BUILD_TESTS=OFF
 #   build-fuzz/fuzz/ring_header_fuzz native/fuzz/ring_header_corpus
 # The library itself has to be instrumented too, or the fuzzer is blind.

@@ -1,5 +1,4 @@
-/* Whatever another process left in a bell: tags come out in range, each once, and none gets lost.
- */
+/* For any content of a bell, tags come out in range and exactly once. */
 #include "../src/bell_segment.h"
 
 #include <stdlib.h>

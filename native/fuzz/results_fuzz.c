@@ -1,5 +1,5 @@
-/* A record that another process wrote: items in bounds, texts that end, and what is accepted packs
- * and unpacks to the same. */
+/* For any record from another process: items are in bounds, strings are terminated, and an accepted
+ * record survives a round trip. */
 #include "../src/ring_layout.h"
 
 #include <stdlib.h>

@@ -36,7 +36,7 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
     size_t begin = RING_CONTROL_OFFSET;
     size_t end = writer->at.header.frames_offset;
     memcpy(writer->at.base + begin, clean + begin, end - begin);
-    /* Each five bytes: where, and what. */
+    /* Each group of five bytes gives an offset and a value. */
     for (; size >= 5; data += 5, size -= 5) {
         size_t at = begin + (data[0] | data[1] << 8) % (end - begin - 2);
         memcpy(writer->at.base + at, data + 2, 2);

@@ -4,10 +4,10 @@
  * Properties (asserts, and no invalid end state):
  *   no torn read    a held frame has all its bytes from one commit, of the sequence it was taken for
  *   no lost frame   a reader misses a sequence only if its slot was claimed for a later one
- *   no lost slot    when all is over and the dead are reaped, nobody holds anything
+ *   no lost slot    after all processes end and dead readers are reaped, no slot is held
  *   progress        readers that stay leave the writer a slot: it commits every frame
  *
- * -DWEAKEN=n reorders what native/src/atomics.h site n may reorder when it is relaxed. Spin knows
+ * -DWEAKEN=n applies the reordering that relaxing site n of native/src/atomics.h allows. Spin has
  * sequential consistency only, so a weakened site is modelled by the order it then permits.
  * ./run.sh checks this file as it is, and that each mutant below fails.
  */
@@ -31,19 +31,19 @@
 #endif
 #define SLOTS 3
 #define READERS 2
-#define LIMIT 1 /* slots - 1 - begun: what readers together may hold */
+#define LIMIT 1 /* slots - 1 - begun: the most that all readers may hold */
 
 byte head;              /* sequence of the newest frame */
 byte trail[FRAMES + 2]; /* slot + 1 of each sequence; 0 not written */
 byte gen[SLOTS];
 byte lo[SLOTS];         /* two words of payload: between them a frame is torn */
 byte hi[SLOTS];
-byte holds[READERS];    /* a bit a slot */
-bool joined[READERS];   /* the place counts */
+byte holds[READERS];    /* one bit per slot */
+bool joined[READERS];   /* the place is in use */
 byte lock[READERS];     /* 0 free (the kernel's, by death), 1 a reader's, 2 the reaper's */
 bool claimed[FRAMES + 2]; /* the slot of this sequence was marked for another */
-byte kept[READERS];     /* what each reader holds after both its checks */
-byte writers = WRITER_DEATHS; /* lives left */
+byte kept[READERS];     /* the slots that each reader holds after both checks */
+byte writers = WRITER_DEATHS; /* remaining writer deaths */
 byte finished;
 
 #define held_by(r, s) ((holds[r] >> (s)) & 1)
@@ -59,7 +59,7 @@ inline reap(r)
     fi
 }
 
-/* kill -9 here, if a life is left to lose. */
+/* kill -9 here, if a death remains. */
 inline mortal()
 {
     if
@@ -72,7 +72,7 @@ proctype writer()
 {
     byte s, old, scan, places, next;
 
-    /* adopt(): what was finished but not published is not a frame. */
+    /* adopt(): a frame that was written but not published is discarded. */
     d_step {
         s = 0;
         do
@@ -91,7 +91,7 @@ proctype writer()
     :: next > FRAMES -> break
     :: else ->
        reap(0);
-       /* Any slot but the newest frame's: what choose() prefers is not what makes it safe. */
+       /* Any slot but the newest frame's: safety must not depend on the preference of choose(). */
        atomic {
            old = (head > 0 -> trail[head] : 0);
            if
@@ -109,7 +109,7 @@ proctype writer()
        scan = ((joined[0] -> holds[0] : 0) | (joined[1] -> holds[1] : 0));
        gen[s] = 0;
 #elif WEAKEN == 7
-       lo[s] = next; /* the first store to the slot goes before the look at the holds */
+       lo[s] = next; /* the first store to the slot precedes the scan of the holds */
        gen[s] = 0;
        places = joined[0] | (joined[1] << 1);
        scan = ((places & 1) -> holds[0] : 0) | ((places & 2) -> holds[1] : 0);
@@ -159,7 +159,7 @@ proctype reader(byte r; byte lives)
 #if WEAKEN != 9
     joined[r] = true; /* 9 */
 #endif
-    /* It begins with the oldest frame that is there. */
+    /* A reader begins with the oldest available frame. */
     do
     :: finished || tries == TRIES -> break
 #if WEAKEN == 2
@@ -243,7 +243,7 @@ init {
         run reader(1, 0)
 #endif
     }
-    /* When all the rest is over: the dead are reaped, and every slot is free. */
+    /* After all other processes end, the dead readers are reaped and every slot is free. */
     _nr_pr == 1;
     reap(0);
     assert(head == FRAMES);

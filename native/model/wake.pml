@@ -1,6 +1,7 @@
 /* wake.pml - sleeping and waking by a futex word, and the end of a stream.
  *
- * Properties: no wake is lost (a sleeper that nobody wakes is an invalid end state); who believes
+ * Properties: no wake is lost (a sleeper that stays asleep is an invalid end state); a reader that
+ * sees
  * that the stream ended has seen every frame. -DWEAKEN=n as in ring.pml.
  */
 #ifndef WEAKEN
@@ -64,7 +65,7 @@ active proctype reader()
 {
     byte seen, before, found;
     do
-    :: before = word; /* 15, the first look */
+    :: before = word; /* 15, the first check */
        if
        :: head > seen -> seen = head
        :: else ->
@@ -93,8 +94,9 @@ active proctype reader()
 #endif
           if
           :: found == before ->
-             /* FUTEX_WAIT compares and sleeps in one step; at site 14/15 weakened its own look is
-              * ordered by the kernel's lock, but our store may still be in the store buffer. */
+             /* FUTEX_WAIT compares and sleeps in one step. With site 14 or 15 weakened, the
+              * kernel's lock orders its comparison, but our store may still be in the store
+              * buffer. */
 #if WEAKEN == 14 || WEAKEN == 15
              asleep = true;
 #else

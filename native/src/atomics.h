@@ -27,105 +27,105 @@ _Static_assert(ATOMIC_LLONG_LOCK_FREE == 2, "64-bit atomics take a lock");
 typedef _Atomic uint32_t edge_word;
 typedef _Atomic uint64_t edge_long;
 
-/* 1. The writer publishes a frame: who sees `head` at a sequence sees its trail entry and
- *    descriptor. Pairs with 2. */
+/* 1. The writer publishes a frame: a reader that sees `head` at a sequence also sees its trail
+ *    entry and descriptor. Pairs with 2. */
 static inline void order_head_publish(edge_long *head, uint64_t sequence)
 {
     atomic_store_explicit(head, sequence, EDGE_ORDER(1, memory_order_release));
 }
 
-/* 2. A reader learns of frames. Pairs with 1. */
+/* 2. A reader loads the newest sequence. Pairs with 1. */
 static inline uint64_t order_head_read(const edge_long *head)
 {
     return atomic_load_explicit((edge_long *)head, EDGE_ORDER(2, memory_order_acquire));
 }
 
-/* 3. The writer sets a slot's generation after its bytes. Redundant with 1 for a reader that comes
- *    by way of `head`; it carries a reader whose head is older than the slot it finds. Pairs with
+/* 3. The writer sets a slot's generation after its bytes. Redundant with 1 for a reader that got
+ *    the sequence from `head`, but needed if the slot is newer than the reader's head. Pairs with
  *    5. */
 static inline void order_generation_publish(edge_long *generation, uint64_t sequence)
 {
     atomic_store_explicit(generation, sequence, EDGE_ORDER(3, memory_order_release));
 }
 
-/* 4. A reader says that it holds a slot, before it looks at the generation again (5). Against 6
- *    and 7: either the writer sees the hold, or the reader sees that the slot is being written. */
+/* 4. A reader sets its hold on a slot, before it rechecks the generation (5). Against 6 and 7:
+ *    either the writer sees the hold, or the reader sees that the slot is being written. */
 static inline void order_hold_set(edge_long *holds, uint64_t bit)
 {
     atomic_fetch_or_explicit(holds, bit, EDGE_ORDER(4, memory_order_seq_cst));
 }
 
-/* 5. The second look: is it still the frame that was meant? Also acquires the bytes (3). */
+/* 5. The reader rechecks that the slot still has its frame. Also acquires the bytes (3). */
 static inline uint64_t order_generation_check(const edge_long *generation)
 {
     return atomic_load_explicit((edge_long *)generation, EDGE_ORDER(5, memory_order_seq_cst));
 }
 
-/* 6. The writer says that it is about to write a slot, before it looks at the holds (7). */
+/* 6. The writer marks a slot as being written, before it scans the holds (7). */
 static inline void order_generation_mark(edge_long *generation)
 {
     atomic_store_explicit(generation, 0, EDGE_ORDER(6, memory_order_seq_cst));
 }
 
-/* 7. The writer looks for holds; also acquires that a former holder read all it wanted (8). */
+/* 7. The writer scans the holds. Also orders a former holder's reads before the overwrite (8). */
 static inline uint64_t order_holds_scan(const edge_long *holds)
 {
     return atomic_load_explicit((edge_long *)holds, EDGE_ORDER(7, memory_order_seq_cst));
 }
 
-/* 8. A reader lets a slot go, after its last read of the bytes. Pairs with 7. */
+/* 8. A reader releases a slot, after its last read of the bytes. Pairs with 7. */
 static inline void order_hold_clear(edge_long *holds, uint64_t bit)
 {
     atomic_fetch_and_explicit(holds, ~bit, EDGE_ORDER(8, memory_order_release));
 }
 
-/* 9. A reader's place counts from here on; its words were set before. In the total order with 4 and
- *    10: a writer that misses the place marked its slot before the reader holds anything. */
+/* 9. A reader publishes its place, after initialising it. In the total order with 4 and 10, a
+ *    writer that misses the place has marked its slot before the reader holds anything. */
 static inline void order_place_join(edge_word *places, uint32_t bit)
 {
     atomic_fetch_or_explicit(places, bit, EDGE_ORDER(9, memory_order_seq_cst));
 }
 
-/* 10. The writer reads which places count, before it scans their holds. Pairs with 9. */
+/* 10. The writer reads which places are in use, before it scans their holds. Pairs with 9. */
 static inline uint32_t order_places_scan(const edge_word *places)
 {
     return atomic_load_explicit((edge_word *)places, EDGE_ORDER(10, memory_order_seq_cst));
 }
 
-/* 11. A place is given up, after its holds are cleared. Pairs with 10. Redundant: the place's lock
- *     goes from one reader to the next by system calls. */
+/* 11. A place is vacated, after its holds are cleared. Pairs with 10. Redundant: the place's lock
+ *     passes from one reader to the next through system calls. */
 static inline void order_place_leave(edge_word *places, uint32_t bit)
 {
     atomic_fetch_and_explicit(places, ~bit, EDGE_ORDER(11, memory_order_release));
 }
 
-/* 12. The waker changes the futex word, before it looks for sleepers (13). Against 14 and 15:
- *     either the waker sees the sleeper, or the sleeper sees the word changed and does not sleep.
- *     Also releases what the sleeper will look for. */
+/* 12. The waker changes the futex word, before it checks for sleepers (13). Against 14 and 15:
+ *     either the waker sees the sleeper, or the sleeper sees the changed word and does not sleep.
+ *     Also releases the data that the sleeper waits for. */
 static inline void order_wake_bump(edge_word *word)
 {
     atomic_fetch_add_explicit(word, 1, EDGE_ORDER(12, memory_order_seq_cst));
 }
 
-/* 13. The waker looks for sleepers. */
+/* 13. The waker checks for sleepers. */
 static inline uint32_t order_sleepers_read(const edge_word *sleepers)
 {
     return atomic_load_explicit((edge_word *)sleepers, EDGE_ORDER(13, memory_order_seq_cst));
 }
 
-/* 14. A sleeper says so, before it looks at the word a last time (15). */
+/* 14. A sleeper registers itself, before its last check of the futex word (15). */
 static inline void order_sleeper_set(edge_word *sleepers, uint32_t bit)
 {
     atomic_fetch_or_explicit(sleepers, bit, EDGE_ORDER(14, memory_order_seq_cst));
 }
 
-/* 15. The sleeper's last look at the word. */
+/* 15. The sleeper's last check of the futex word. */
 static inline uint32_t order_word_check(const edge_word *word)
 {
     return atomic_load_explicit((edge_word *)word, EDGE_ORDER(15, memory_order_seq_cst));
 }
 
-/* 16. A bell's tag is set, and what rang is visible to who takes the tag. Pairs with 17. */
+/* 16. A bell's tag is set, which publishes the ring's update to the waiter. Pairs with 17. */
 static inline uint64_t order_tag_set(edge_long *pending, uint64_t bit)
 {
     return atomic_fetch_or_explicit(pending, bit, EDGE_ORDER(16, memory_order_release));
@@ -137,23 +137,23 @@ static inline uint64_t order_tags_take(edge_long *pending)
     return atomic_exchange_explicit(pending, 0, EDGE_ORDER(17, memory_order_acquire));
 }
 
-/* 18. A reader's last seen sequence, after its holds are set (4): a slot that all have passed is
- *     free unless held. Pairs with 19. Redundant for safety: it is a hint for the choice of a slot,
- *     and 4 to 7 make the choice safe. */
+/* 18. A reader publishes its last seen sequence, after setting its holds (4): a slot that all
+ *     readers have passed is free unless held. Pairs with 19. Redundant for safety: it only guides
+ *     the choice of a slot, and 4 to 7 make the choice safe. */
 static inline void order_seen_publish(edge_long *seen, uint64_t sequence)
 {
     atomic_store_explicit(seen, sequence, EDGE_ORDER(18, memory_order_release));
 }
 
-/* 19. The writer learns how far a reader is. Pairs with 18. */
+/* 19. The writer reads a reader's progress. Pairs with 18. */
 static inline uint64_t order_seen_read(const edge_long *seen)
 {
     return atomic_load_explicit((edge_long *)seen, EDGE_ORDER(19, memory_order_acquire));
 }
 
-/* 20. The magic, written last: who sees it sees the whole header. Redundant while segments get
- *     their name only when they are finished; it stands for a writer that does not. Pairs with 21.
- */
+/* 20. The magic is written last, so a reader that sees it sees the whole header. Redundant while
+ *     segments are named only when complete; it protects against a writer that names one earlier.
+ *     Pairs with 21. */
 static inline void order_magic_publish(edge_long *magic, uint64_t value)
 {
     atomic_store_explicit(magic, value, EDGE_ORDER(20, memory_order_release));
@@ -165,9 +165,9 @@ static inline uint64_t order_magic_read(const edge_long *magic)
     return atomic_load_explicit((edge_long *)magic, EDGE_ORDER(21, memory_order_acquire));
 }
 
-/* 22. The last view of a frame in this process lets the hold go after all views were read: returns
- *     1 for that one. The only view there is can be dropped without a read-modify-write, since who
- *     would make a second one would have to have the first. */
+/* 22. Drops a view of a frame, and returns 1 for the last view in this process, after all reads
+ *     through the others. A sole view needs no read-modify-write, since only its owner could create
+ *     a second one. */
 static inline int order_refs_drop(edge_word *refs)
 {
     if (atomic_load_explicit(refs, EDGE_ORDER(22, memory_order_acquire)) == 1) {
@@ -177,26 +177,27 @@ static inline int order_refs_drop(edge_word *refs)
     return atomic_fetch_sub_explicit(refs, 1, EDGE_ORDER(22, memory_order_acq_rel)) == 1;
 }
 
-/* 23. The writer says that the stream ended or moved, after its last frame. Pairs with 24. */
+/* 23. The writer marks the stream as ended or moved, after its last frame. Pairs with 24. */
 static inline void order_flags_set(edge_word *flags, uint32_t bits)
 {
     atomic_fetch_or_explicit(flags, bits, EDGE_ORDER(23, memory_order_release));
 }
 
-/* 24. A reader believes that nothing follows only after one more look at `head`. Pairs with 23. */
+/* 24. A reader sees the flags, and must then recheck `head` for a last frame. Pairs with 23. */
 static inline uint32_t order_flags_read(const edge_word *flags)
 {
     return atomic_load_explicit((edge_word *)flags, EDGE_ORDER(24, memory_order_acquire));
 }
 
-/* 25. A reader's bell has its name and tag. Pairs with 26. For a place that is new to the writer 9
- *     and 10 say the same; this is for one taken again between its looks at both. */
+/* 25. A reader publishes its bell's name and tag. Pairs with 26. For a place that is new to the
+ *     writer, 9 and 10 suffice; this covers a place that is reused between the writer's two
+ *     reads. */
 static inline void order_bell_publish(edge_word *serial, uint32_t value)
 {
     atomic_store_explicit(serial, value, EDGE_ORDER(25, memory_order_release));
 }
 
-/* 26. The writer finds a bell it does not know. Pairs with 25. */
+/* 26. The writer detects a new bell. Pairs with 25. */
 static inline uint32_t order_bell_read(const edge_word *serial)
 {
     return atomic_load_explicit((edge_word *)serial, EDGE_ORDER(26, memory_order_acquire));

@@ -90,7 +90,7 @@ uint32_t bell_collect(struct bell_segment *segment, uint32_t *tags, uint32_t n)
             tags[found++] = word * 64 + (uint32_t)__builtin_ctzll(pending);
         }
         if (pending != 0) {
-            /* No room left: these, and the words not looked at, wait for the next call. */
+            /* `tags` is full: these tags and the remaining words stay pending for the next call. */
             order_tag_set(&segment->pending[word], pending);
             break;
         }

@@ -31,13 +31,13 @@ _Static_assert(sizeof(struct bell_segment) <= BELL_BYTES, "layout");
 
 int bell_header_check(const struct bell_segment *copy, uint64_t file_bytes);
 
-/* Maps the bell of that name to ring it; NULL if it cannot be had or trusted. */
+/* Maps the named bell for ringing. Returns NULL if it is missing or invalid. */
 struct bell_segment *bell_map(const char *name);
 void bell_unmap(struct bell_segment *segment);
 void bell_ring(struct bell_segment *segment, uint32_t tag);
 const char *bell_name(const edge_bell *bell);
 
-/* Takes up to `n` tags that rang. */
+/* Takes up to `n` pending tags. */
 uint32_t bell_collect(struct bell_segment *segment, uint32_t *tags, uint32_t n);
 
 #endif

@@ -31,7 +31,7 @@ const char *edge_strerror(int error)
 #if HAVE_STRERRORDESC
     const char *text = error < 0 && error > -4096 ? strerrordesc_np(-error) : NULL;
 #else
-    /* Of the system's own numbers the text is static; any other would be written to a buffer. */
+    /* strerror() is static only for known numbers; for others it writes to a shared buffer. */
     const char *text = error < 0 && error >= -EHWPOISON ? strerror(-error) : NULL;
 #endif
     return text ? text : "unknown error";

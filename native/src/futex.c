@@ -7,7 +7,7 @@
 #include <time.h>
 #include <unistd.h>
 
-/* Of linux/futex.h, which a musl toolchain need not have. */
+/* From linux/futex.h, which a musl toolchain may lack. */
 #define FUTEX_WAIT 0
 #define FUTEX_WAKE 1
 

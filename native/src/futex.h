@@ -12,7 +12,8 @@ void futex_wake_all(edge_word *word);
 
 edge_ns clock_now(void);
 
-/* Of a few milliseconds' resolution, for a quarter of the price; cheap enough for every begin(). */
+/* A monotonic clock with a resolution of a few milliseconds, at a quarter of the cost. It is cheap
+ * enough for every begin(). */
 edge_ns clock_coarse(void);
 
 #endif

@@ -61,7 +61,7 @@ int edge_results_publish(edge_results_writer *writer, const edge_result *result)
     if (writer == NULL || result == NULL || result->items_count > EDGE_RESULT_ITEMS) {
         return -EINVAL;
     }
-    /* Items that are not there need not be copied, but must not show a former record's. */
+    /* Unused items are not copied; the record's length keeps a former record's items hidden. */
     size_t bytes = offsetof(edge_result, items) + result->items_count * sizeof(edge_detection);
     edge_frame frame;
     int error = edge_ring_begin(ring_of_writer(writer), bytes, &frame);

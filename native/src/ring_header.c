@@ -20,7 +20,7 @@ int ring_header_make(struct ring_header *header, uint32_t kind, const edge_ring_
         config->slot_bytes == 0 || (config->mode & ~0660U) != 0) {
         return -EINVAL;
     }
-    /* The head, what is begun, and the rest for readers. */
+    /* Readers may hold all slots except the newest frame's and those being written. */
     uint32_t holds = slots - 1 - begun;
     if (config->max_holds != 0 && config->max_holds < holds) {
         holds = config->max_holds;
@@ -58,7 +58,7 @@ int ring_header_check(const struct ring_header *copy, uint64_t file_bytes, uint3
     if (copy->major != RING_MAJOR) {
         return -EDGE_E_VERSION;
     }
-    /* A later minor may have a longer header, within its page. */
+    /* A later minor version may have a longer header, within the first page. */
     if (copy->header_bytes < sizeof *copy || copy->header_bytes > RING_CONTROL_OFFSET ||
         (kind != 0 && copy->kind != kind) || copy->slots < EDGE_RING_SLOTS_MIN ||
         copy->slots > EDGE_RING_SLOTS_MAX || copy->places != EDGE_RING_READERS_MAX ||
@@ -84,7 +84,7 @@ int ring_header_read(int fd, uint64_t file_bytes, uint32_t kind, struct ring_hea
     if (file_bytes < sizeof *copy) {
         return file_bytes == 0 ? -EDGE_E_MAGIC : -EDGE_E_TRUNCATED;
     }
-    /* pread() and not the mapping: a file that shrinks meanwhile is short here and SIGBUS there. */
+    /* If the file shrinks meanwhile, pread() returns less, whereas the mapping raises SIGBUS. */
     ssize_t got = pread(fd, (void *)copy, sizeof *copy, 0);
     if (got < 0) {
         return -errno;
@@ -107,7 +107,8 @@ int ring_map(struct ring_mapping *mapping, int fd, const struct ring_header *hea
     unsigned char *control_base = NULL;
     size_t control_bytes = 0;
     if (!writable) {
-        /* Where pages are larger than ours, what shares a page with `control` is writable too. */
+        /* With pages larger than RING_PAGE, everything on the pages of `control` is writable
+         * too. */
         uint64_t page = (uint64_t)sysconf(_SC_PAGESIZE);
         uint64_t start = RING_CONTROL_OFFSET / page * page;
         control_bytes = (size_t)(RING_CONTROL_OFFSET + RING_CONTROL_BYTES - start);
@@ -179,7 +180,8 @@ int ring_reap(struct ring_control *control, int fd, uint32_t but_place)
         if ((places & (UINT32_C(1) << place)) == 0 || place == but_place) {
             continue;
         }
-        /* Taking the lock, not testing it, keeps a newcomer out until the place is clean. */
+        /* Taking the lock, instead of testing it, keeps a new reader out until the place is
+         * cleared. */
         if (shm_lock(fd, RING_PLACE_LOCK(place)) == 0) {
             ring_place_clear(control, place);
             shm_unlock(fd, RING_PLACE_LOCK(place));

@@ -36,7 +36,7 @@
 #define RING_PLACE_LOCK(place) (1 + (place))
 
 struct ring_header {
-    edge_long magic; /* last written, first read */
+    edge_long magic; /* written last, read first */
     uint32_t major;
     uint32_t minor;
     uint32_t header_bytes;
@@ -54,9 +54,9 @@ struct ring_header {
     uint64_t reserved[5];
 };
 
-/* One reader. `holds` has a bit for each slot; it says that the process holds the slot, how many
- * views do is counted in the process. The bell fields are for the writer, which looks at them when
- * `bell_serial` changes; odd means that there is a bell. */
+/* One reader's entry. `holds` has a bit for each slot that the process holds; its views are counted
+ * in the process. The writer reads the bell fields when `bell_serial` changes; an odd serial means
+ * that there is a bell. */
 struct ring_place {
     alignas(64) edge_long holds;
     edge_long seen;
@@ -69,9 +69,9 @@ struct ring_place {
 struct ring_control {
     edge_word places;   /* bit i: place i is taken */
     edge_word sleepers; /* bit i: the reader in place i sleeps on state.word */
-    edge_word paced;    /* 1: a writer waits for readers now and then, so they bump `taken` */
+    edge_word paced;    /* 1: the writer may wait for readers, so they increment `taken` */
     edge_word taken;    /* futex word of that writer */
-    edge_word waiting;  /* 1: it sleeps on it */
+    edge_word waiting;  /* 1: the writer sleeps on `taken` */
     edge_word released; /* futex word of readers that wait until others hold fewer slots */
     edge_word blocked;  /* bit i: the reader in place i sleeps on it */
     uint32_t reserved[9];
@@ -104,7 +104,7 @@ struct ring_state {
     edge_word flags;
     edge_word epoch;
     uint32_t reserved[11];
-    /* Where frame s went: trail[s % 64] = s << 6 | slot. */
+    /* The slot of frame s: trail[s % 64] = s << 6 | slot. */
     edge_long trail[RING_TRAIL];
     struct ring_slot slot[];
 };
@@ -127,15 +127,15 @@ _Static_assert(offsetof(struct ring_state, slot) == 576, "layout");
  * large for the machine. */
 int ring_header_make(struct ring_header *header, uint32_t kind, const edge_ring_config *config);
 
-/* Whether a header, copied from a file of `file_bytes`, can be trusted: 0 or -EDGE_E_*. Reads
- * nothing but the copy, so that nobody can change it after the check. `kind` 0 is any. */
+/* Validates a header copied from a file of `file_bytes`: 0 or -EDGE_E_*. Reads only the copy, which
+ * no other process can change after the check. `kind` 0 accepts any kind. */
 int ring_header_check(const struct ring_header *copy, uint64_t file_bytes, uint32_t kind);
 
 /* Reads and checks the header of `fd`. */
 int ring_header_read(int fd, uint64_t file_bytes, uint32_t kind, struct ring_header *copy);
 
-/* A segment as a process sees it. Writers map it once, writable; readers read-only, and `control`
- * writable beside it. */
+/* A process's mapping of a segment. Writers map it once, writable. Readers map it read-only, and
+ * `control` again as writable. */
 struct ring_mapping {
     int fd;
     struct ring_header header; /* our copy: sizes are never read from shared memory again */
@@ -149,24 +149,25 @@ struct ring_mapping {
 /* Maps `fd`, whose header was checked, and keeps both in *mapping. -errno; `fd` is still open. */
 int ring_map(struct ring_mapping *mapping, int fd, const struct ring_header *header, int writable);
 
-/* Unmaps and closes what there is. */
+/* Unmaps the segment and closes its descriptor, if there are any. */
 void ring_unmap(struct ring_mapping *mapping);
 
-/* Gives up the places of readers that died; `fd` must not be a reader's that lives in one of them.
- * Returns how many. */
+/* Frees the places of dead readers, except `but_place`, and returns their number. If `fd` belongs
+ * to a reader, `but_place` must be its place. */
 int ring_reap(struct ring_control *control, int fd, uint32_t but_place);
 
 /* Slots that any reader holds. */
 uint64_t ring_holds(struct ring_control *control);
 
-/* The same, and *seen gets the sequence that all readers have passed; UINT64_MAX with none. */
+/* The same, and sets *seen to the sequence that all readers have passed; UINT64_MAX without
+ * readers. */
 uint64_t ring_holds_and_seen(struct ring_control *control, uint64_t *seen);
 
 /* Wakes readers that wait for others to hold fewer slots, after a hold was cleared. A system call
  * only if there are any. */
 void ring_wake_blocked(struct ring_control *control);
 
-/* Ends the hold, sleep and bell of a place whose lock the caller has. */
+/* Clears the holds, sleeper bit and bell of a place. The caller holds the place's lock. */
 void ring_place_clear(struct ring_control *control, uint32_t place);
 
 int ring_writer_open(edge_ring_writer **out, const char *name, uint32_t kind,
@@ -174,12 +175,12 @@ int ring_writer_open(edge_ring_writer **out, const char *name, uint32_t kind,
 int ring_reader_open(edge_ring_reader **out, const char *name, uint32_t kind, uint32_t flags,
                      edge_bell *bell, uint32_t tag);
 
-/* A reader over a mapping, which is its own from then on; on error still the caller's. */
+/* Creates a reader that takes ownership of `mapping`. On error the caller still owns it. */
 int ring_reader_attach(edge_ring_reader **out, const struct ring_mapping *mapping, edge_bell *bell,
                        uint32_t tag);
 
-/* Copies a record of `bytes` out of a slot and checks the copy; what is left at 0 is not there.
- * -EBADMSG. */
+/* Copies a record of `bytes` out of a slot and validates the copy. Absent parts are zeroed. Returns
+ * 0 or -EBADMSG. */
 int result_unpack(edge_result *result, const void *data, uint64_t bytes);
 
 #endif

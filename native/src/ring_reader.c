@@ -11,8 +11,8 @@
 
 #define REAP_PERIOD UINT64_C(100000000)
 
-/* So long a reader sleeps at most before it looks again whether others hold fewer slots: one that
- * died, or has an older library, wakes nobody. */
+/* The longest sleep before a blocked reader checks the holds again. A reader that died, or has an
+ * older library, sends no wake-up. */
 #define BLOCKED_SLICE UINT64_C(20000000)
 
 struct edge_ring_reader {
@@ -33,7 +33,7 @@ int edge_ring_open(edge_ring_reader **out, const char *name, uint32_t flags, edg
     return ring_reader_open(out, name, RING_KIND_FRAMES, flags, bell, tag);
 }
 
-/* Readers come and go; a place whose lock a reaper has just now is free in a moment. */
+/* Retries, because a place whose lock a reaper holds becomes free a moment later. */
 static int take_place(edge_ring_reader *reader)
 {
     for (int round = 0; round < 5; round++) {
@@ -53,7 +53,7 @@ static int take_place(edge_ring_reader *reader)
     return -EDGE_E_READERS;
 }
 
-/* The sequence before the oldest frame from which on all are still there. */
+/* The sequence before the oldest frame from which the ring has no gaps. */
 static uint64_t before_oldest(const edge_ring_reader *reader)
 {
     const struct ring_state *state = reader->at.state;
@@ -73,7 +73,7 @@ static void join(edge_ring_reader *reader, const edge_bell *bell, uint32_t tag)
 {
     struct ring_control *control = reader->at.control;
     struct ring_place *place = &control->place[reader->place];
-    ring_place_clear(control, reader->place); /* what a reader that died left */
+    ring_place_clear(control, reader->place); /* a dead reader may have left state */
     reader->seen = before_oldest(reader);
     order_seen_publish(&place->seen, reader->seen);
     uint32_t serial = plain_word(&place->bell_serial); /* even, by ring_place_clear() */
@@ -127,7 +127,7 @@ int ring_reader_open(edge_ring_reader **out, const char *name, uint32_t kind, ui
     error = ring_header_read(fd, bytes, kind, &header);
     error = error != 0 ? error : ring_map(&mapping, fd, &header, 0);
     if (error == 0 && (order_flags_read(&mapping.state->flags) & RING_STALE) != 0) {
-        /* The name is about to lead elsewhere. */
+        /* The segment is about to be replaced. */
         error = -ENOENT;
     }
     if (error == 0 && order_head_read(&mapping.state->head) >= RING_SEQUENCE_MAX) {
@@ -140,15 +140,15 @@ int ring_reader_open(edge_ring_reader **out, const char *name, uint32_t kind, ui
     return error;
 }
 
-/* Whether the readers together leave the writer a slot besides the newest and those it has begun:
- * by this the writer never waits. Two readers that try at once may both give way, never both stay.
- */
+/* Whether all readers together leave the writer one slot besides the newest and those it has begun,
+ * so that it never waits. Of two readers that try at once, both may fail, but never both
+ * succeed. */
 static int leaves_room(edge_ring_reader *reader, uint64_t bit)
 {
     const struct ring_header *header = &reader->at.header;
     uint64_t all = ring_holds(reader->at.control) | bit;
     if (all == bit) {
-        return 1; /* nearly always, and counting bits costs more than the rest */
+        return 1; /* the common case; counting bits is slower */
     }
     uint64_t own = plain_long(&reader->at.control->place[reader->place].holds) | bit;
     return (uint32_t)__builtin_popcountll(own) <= header->max_holds &&
@@ -186,11 +186,11 @@ static int hold(edge_ring_reader *reader, uint64_t sequence, edge_frame *frame)
     const struct ring_slot *found = &state->slot[slot];
     uint64_t bit = UINT64_C(1) << slot;
     if (plain_word(&reader->refs[slot]) != 0) {
-        /* The writer moved a frame under our hold: not a writer of ours. */
+        /* The frame changed slots while held, which a correct writer never does. */
         return -EBADMSG;
     }
-    /* Asked before, so that a reader with no room does not even for a moment take the writer's
-     * slot; and after, since others ask at the same time. */
+    /* Checked before the hold, so that a reader without room never takes the writer's slot even
+     * briefly, and after it, because other readers race with this one. */
     if (!room(reader, bit)) {
         return -EDGE_E_HOLDS;
     }
@@ -229,7 +229,7 @@ static int hold(edge_ring_reader *reader, uint64_t sequence, edge_frame *frame)
     return 1;
 }
 
-/* What take() and wait() say when there is no unseen frame. */
+/* The result of take() and wait() when there is no unseen frame. */
 static int nothing_left(const edge_ring_reader *reader)
 {
     uint32_t flags = order_flags_read(&reader->at.state->flags);
@@ -271,10 +271,10 @@ int edge_ring_take(edge_ring_reader *reader, enum edge_take mode, edge_frame *fr
         return nothing_left(reader);
     }
     if (head >= RING_SEQUENCE_MAX) {
-        return -EBADMSG; /* counting up to it need never end */
+        return -EBADMSG; /* iterating up to it might never end */
     }
     if (mode == EDGE_TAKE_LATEST) {
-        /* While the newest is overwritten under our eyes there is a newer one. */
+        /* If the newest frame is overwritten meanwhile, a newer one exists. */
         int got = hold(reader, head, frames);
         for (int tries = 0; tries < 64 && got == 0; tries++) {
             head = order_head_read(&reader->at.state->head);
@@ -297,7 +297,7 @@ int edge_ring_take(edge_ring_reader *reader, enum edge_take mode, edge_frame *fr
     for (; next <= head && taken < n; next++) {
         got = hold(reader, next, &frames[taken]);
         if (got == -EBADMSG && taken == 0) {
-            reader->seen = next; /* else it would be in the way of all that follow */
+            reader->seen = next; /* otherwise it would block all later frames */
         }
         if (got < 0) {
             break;
@@ -354,7 +354,7 @@ int edge_ring_release(edge_ring_reader *reader, const edge_frame *frames, uint32
     return error;
 }
 
-/* Whether the next take() in the mode of the last one finds room for a frame; `head` is unseen. */
+/* Whether the next take(), in the mode of the last one, has room for a frame. `head` is unseen. */
 static int may_take(edge_ring_reader *reader, uint64_t head)
 {
     uint64_t sequence = head;
@@ -364,13 +364,13 @@ static int may_take(edge_ring_reader *reader, uint64_t head)
     }
     uint64_t entry = plain_long(&reader->at.state->trail[sequence % RING_TRAIL]);
     uint32_t slot = entry & 63;
-    /* A frame that is gone, or makes no sense, is for take() to pass. */
+    /* take() skips a frame that is overwritten or invalid. */
     return entry >> 6 != sequence || slot >= reader->at.header.slots ||
            room(reader, UINT64_C(1) << slot);
 }
 
-/* Sleeps until another reader may have released a slot, at most `longest`. Returns whether a signal
- * came. */
+/* Sleeps until another reader may have released a slot, for at most `longest`. Returns whether a
+ * signal interrupted it. */
 static int sleep_blocked(edge_ring_reader *reader, edge_ns longest)
 {
     struct ring_control *control = reader->at.control;

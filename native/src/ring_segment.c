@@ -35,8 +35,8 @@ int writer_make_segment(edge_ring_writer *writer, const struct ring_header *head
     if (old.fd < 0) {
         error = shm_publish(made.fd, writer->path);
     } else {
-        /* Readers are told first: if we die in between, the name still leads to the old segment,
-         * and its next writer takes the mark back. */
+        /* Mark the old segment first. If this process dies in between, the name still refers to the
+         * old segment, and its next writer clears the mark. */
         if (old.base != NULL) {
             order_flags_set(&old.state->flags, RING_STALE);
         }
@@ -60,7 +60,7 @@ int writer_make_segment(edge_ring_writer *writer, const struct ring_header *head
     return 0;
 }
 
-/* Brings the state that a writer left, perhaps in the midst of a commit, to between two frames. */
+/* Repairs the state that a previous writer left, possibly in the middle of a commit. */
 static int adopt(edge_ring_writer *writer)
 {
     struct ring_state *state = writer->at.state;
@@ -73,7 +73,7 @@ static int adopt(edge_ring_writer *writer)
     for (uint32_t slot = 0; slot < writer->at.header.slots; slot++) {
         uint64_t sequence = order_generation_check(&state->slot[slot].generation);
         if (sequence > head || (sequence != 0 && head - sequence >= RING_TRAIL)) {
-            /* Finished, but never published: its number goes to our first frame. */
+            /* Written but never published, so the first new frame reuses its sequence. */
             order_generation_mark(&state->slot[slot].generation);
             sequence = 0;
         }
@@ -94,7 +94,7 @@ static int fits(const struct ring_header *found, const struct ring_header *wante
            found->max_holds == wanted->max_holds && found->max_begun == wanted->max_begun;
 }
 
-/* The name exists. -EAGAIN if it ceased to meanwhile. */
+/* Takes over the existing segment of this name. -EAGAIN if it was removed meanwhile. */
 static int take_over(edge_ring_writer *writer, const struct ring_header *wanted)
 {
     uint64_t bytes;
@@ -120,7 +120,7 @@ static int take_over(edge_ring_writer *writer, const struct ring_header *wanted)
         return 0;
     }
     if (error != 0) {
-        /* Broken: nothing in it is worth keeping, not even the number of its last frame. */
+        /* The segment is corrupt, so not even its last sequence can be trusted. */
         writer->head = 0;
         writer->epoch = 1;
     }
@@ -129,7 +129,7 @@ static int take_over(edge_ring_writer *writer, const struct ring_header *wanted)
 
 int writer_find_segment(edge_ring_writer *writer, const struct ring_header *header)
 {
-    /* Each round lost is another process's gain; with the name going back and forth, give up. */
+    /* A retry means that another process won a race. Give up if the name keeps changing. */
     for (int round = 0; round < 100; round++) {
         writer->head = 0;
         writer->epoch = 1;
@@ -139,7 +139,7 @@ int writer_find_segment(edge_ring_writer *writer, const struct ring_header *head
             error = writer_make_segment(writer, header);
         }
         if (error == 0) {
-            /* A writer that was killed while its ring moved may have left one. */
+            /* A writer that was killed while replacing its segment may have left this file. */
             unlink(writer->next_path);
         }
         if (error != -EEXIST) {

@@ -12,7 +12,7 @@
 
 #define REAP_PERIOD UINT64_C(250000000)
 
-/* Readers that only try to hold a slot let go again within nanoseconds. */
+/* A reader whose attempt to hold a slot fails releases it within nanoseconds. */
 #define BEGIN_TRIES 64
 #define CLAIM_ROUNDS 8
 
@@ -52,10 +52,9 @@ int ring_writer_open(edge_ring_writer **out, const char *name, uint32_t kind,
     return 0;
 }
 
-/* The slot to write next: of those that every reader has passed the one written last, whose bytes
- * are still in the cache; if there is none, the one with the oldest frame. Never the newest
- * frame's.
- */
+/* Chooses the slot to write next. Prefers the most recently written slot that all readers have
+ * passed, whose bytes are still cached, and otherwise the oldest frame's. Never the newest
+ * frame's. */
 static uint32_t choose(const edge_ring_writer *writer, uint64_t taken, uint64_t seen)
 {
     uint32_t warm = EDGE_RING_SLOTS_MAX;
@@ -101,15 +100,15 @@ static int try_to_claim(edge_ring_writer *writer)
         if ((ring_holds(writer->at.control) >> slot & 1) == 0) {
             return (int)slot;
         }
-        /* A reader was there first, and its frame is as it was. */
+        /* A reader holds the slot, and its frame is still intact. */
         order_generation_publish(generation, writer->in_slot[slot]);
         lost |= UINT64_C(1) << slot;
     }
     return -EAGAIN;
 }
 
-/* Readers that try to hold one slot too many, all at once, may for a moment leave none; one that is
- * killed just then has to be reaped first, one that was preempted has to run. */
+/* Readers that simultaneously try to hold one slot too many can briefly leave none free. One that
+ * is killed at that moment must be reaped first, and one that was preempted must run. */
 static int claim(edge_ring_writer *writer)
 {
     int slot = try_to_claim(writer);
@@ -243,7 +242,7 @@ static void update_bell(struct writer_bell *bell, struct ring_place *place, uint
     name[SHM_NAME_MAX] = '\0';
     uint32_t tag = plain_word(&place->bell_tag);
     bell_unmap(bell->segment);
-    /* A bell that cannot be opened is not rung; its reader finds out by its own timeouts. */
+    /* A bell that cannot be opened is not rung; its reader falls back on its timeouts. */
     bell->segment = serial & 1U ? bell_map(name) : NULL;
     bell->tag = tag;
     bell->serial = serial;
@@ -318,7 +317,8 @@ int edge_ring_wait_taken(edge_ring_writer *writer, edge_ns timeout)
         if (now >= end) {
             return 0;
         }
-        /* In slices: a reader that died, or read `paced` before it was set, wakes nobody. */
+        /* Sleep in slices: a reader that died, or read `paced` before it was set, sends no
+         * wake-up. */
         edge_ns slice = UINT64_C(20000000);
         order_sleeper_set(&control->waiting, 1);
         if (order_word_check(&control->taken) == word) {
@@ -349,7 +349,7 @@ void edge_ring_writer_close(edge_ring_writer *writer, int unlink_name)
     free(writer);
 }
 
-/* Readers of a dead writer's segment learn that it leads nowhere any more. */
+/* Marks a dead writer's segment as stale, so that its readers reopen the name. */
 static void mark_stale(int fd, uint64_t bytes)
 {
     struct ring_header header;

@@ -6,7 +6,7 @@
 
 struct bell_segment;
 
-/* What the writer knows of a reader's bell: the serial it has acted on, and the mapping. */
+/* The writer's view of a reader's bell: the last serial that it handled, and the mapping. */
 struct writer_bell {
     uint32_t serial;
     uint32_t tag;
@@ -19,8 +19,8 @@ struct edge_ring_writer {
     uint32_t mode;
     uint32_t epoch;
     uint64_t head;
-    uint32_t head_slot; /* EDGE_RING_SLOTS_MAX: the newest frame is in no slot of ours */
-    uint64_t begun;     /* a bit a slot */
+    uint32_t head_slot; /* EDGE_RING_SLOTS_MAX: the newest frame is not in this segment */
+    uint64_t begun;     /* one bit per slot */
     uint64_t begun_bytes[EDGE_RING_SLOTS_MAX];
     uint64_t in_slot[EDGE_RING_SLOTS_MAX]; /* sequence of the frame in each slot; 0 none */
     edge_ns reaped;
@@ -29,15 +29,15 @@ struct edge_ring_writer {
     char next_path[SHM_PATH_MAX];
 };
 
-/* Moves the writer to a new segment of this shape, which goes on after writer->head. The name is
- * given to it if it is free (else -EEXIST), or taken from the segment writer->at, whose readers are
- * told, if that is open. On error all is as it was. */
+/* Moves the writer to a new segment of this shape, which continues after writer->head. If the
+ * writer has a segment, the new one takes its name and the old one is marked stale. Otherwise the
+ * name must be free (-EEXIST). On error nothing changes. */
 int writer_make_segment(edge_ring_writer *writer, const struct ring_header *header);
 
-/* Finds or makes the segment of the writer's name. */
+/* Opens or creates the segment of the writer's name. */
 int writer_find_segment(edge_ring_writer *writer, const struct ring_header *header);
 
-/* Tells who sleeps, and every bell, that there is something to see. */
+/* Wakes all sleeping readers and rings every bell. */
 void writer_wake(edge_ring_writer *writer);
 void writer_drop_bells(edge_ring_writer *writer);
 

@@ -4,14 +4,14 @@
 #include <stdlib.h>
 #include <string.h>
 
-static uint32_t or_default(uint32_t value, uint32_t standard)
+static uint32_t or_default(uint32_t value, uint32_t fallback)
 {
-    return value ? value : standard;
+    return value ? value : fallback;
 }
 
-static bool resolve(const edge_sched_config *given, edge_sched_config *c)
+static bool resolve(const edge_sched_config *requested, edge_sched_config *c)
 {
-    *c = given ? *given : (edge_sched_config){0};
+    *c = requested ? *requested : (edge_sched_config){0};
     c->devices = or_default(c->devices, 1);
     c->apps = or_default(c->apps, 64);
     c->models = or_default(c->models, 32);
@@ -24,33 +24,34 @@ static bool resolve(const edge_sched_config *given, edge_sched_config *c)
            c->streams <= 1 << 20 && c->jobs <= 1 << 24 && c->reservations <= 1 << 16;
 }
 
-/* Lays the arrays of one scheduler out from `at`, or only measures if base is NULL. */
-static size_t lay(struct edge_sched *s, const edge_sched_config *c, unsigned char *base, size_t at)
+/* Lays out one scheduler's arrays from offset `at`. If base is NULL, only computes the size. */
+static size_t lay_out(struct edge_sched *s, const edge_sched_config *c, unsigned char *base,
+                      size_t at)
 {
-#define LAY(member, n)                                                                             \
+#define LAY_OUT(member, n)                                                                         \
     do {                                                                                           \
         at = (at + 7) & ~(size_t)7;                                                                \
         if (base)                                                                                  \
             s->member = (void *)(base + at);                                                       \
         at += (size_t)(n) * sizeof *s->member;                                                     \
     } while (0)
-    LAY(jobs, c->jobs);
-    LAY(streams, c->streams);
-    LAY(heaps, c->streams);
-    LAY(models, c->models);
-    LAY(costs, (size_t)c->models * c->devices * EDGE_SCHED_BATCH_MAX);
-    LAY(apps, c->apps);
-    LAY(devices, c->devices);
-    LAY(promises, c->reservations);
-#undef LAY
+    LAY_OUT(jobs, c->jobs);
+    LAY_OUT(streams, c->streams);
+    LAY_OUT(heaps, c->streams);
+    LAY_OUT(models, c->models);
+    LAY_OUT(costs, (size_t)c->models * c->devices * EDGE_SCHED_BATCH_MAX);
+    LAY_OUT(apps, c->apps);
+    LAY_OUT(devices, c->devices);
+    LAY_OUT(promises, c->reservations);
+#undef LAY_OUT
     return (at + 7) & ~(size_t)7;
 }
 
-static size_t lay_both(const edge_sched_config *c, unsigned char *base)
+static size_t lay_out_with_copy(const edge_sched_config *c, unsigned char *base)
 {
     struct edge_sched *s = (void *)base, *copy = base ? (void *)(base + sizeof *s) : NULL;
-    size_t at = lay(s, c, base, 2 * sizeof *s);
-    at = lay(copy, c, base, at);
+    size_t at = lay_out(s, c, base, 2 * sizeof *s);
+    at = lay_out(copy, c, base, at);
     if (base)
         s->copy = copy;
     return at;
@@ -59,7 +60,7 @@ static size_t lay_both(const edge_sched_config *c, unsigned char *base)
 size_t edge_sched_size(const edge_sched_config *config)
 {
     edge_sched_config c;
-    return resolve(config, &c) ? lay_both(&c, NULL) : 0;
+    return resolve(config, &c) ? lay_out_with_copy(&c, NULL) : 0;
 }
 
 int edge_sched_init(void *memory, size_t size, const edge_sched_config *config,
@@ -67,11 +68,11 @@ int edge_sched_init(void *memory, size_t size, const edge_sched_config *config,
 {
     edge_sched_config c;
     if (!memory || !sched || (uintptr_t)memory % 8 || !resolve(config, &c) ||
-        size < lay_both(&c, NULL))
+        size < lay_out_with_copy(&c, NULL))
         return -EINVAL;
     struct edge_sched *s = memory;
-    memset(memory, 0, lay_both(&c, NULL));
-    lay_both(&c, memory);
+    memset(memory, 0, lay_out_with_copy(&c, NULL));
+    lay_out_with_copy(&c, memory);
     s->config = s->copy->config = c;
     s->job_free = s->stream_free = s->promise_free = NONE;
     s->drop_first = s->drop_last = NONE;
@@ -179,9 +180,9 @@ int edge_sched_set_device(struct edge_sched *s, edge_sched_model model, uint32_t
     return 0;
 }
 
-/* The shortest deadline of which a job on an otherwise idle node can be sure: nothing preempts a
- * one-item batch of another model, unless there is a second device. */
-static edge_ns shortest(const struct edge_sched *s, uint32_t model)
+/* The shortest deadline that a job can be sure to meet on an otherwise idle node. With a single
+ * device, it may have to wait for a one-item batch of another model, which is not preempted. */
+static edge_ns shortest_deadline(const struct edge_sched *s, uint32_t model)
 {
     edge_ns blocking = 0;
     uint32_t devices = s->models[model].devices;
@@ -191,11 +192,11 @@ static edge_ns shortest(const struct edge_sched *s, uint32_t model)
             if (m == model || !(other->devices & devices) ||
                 !(other->heap[LIVE].room + other->heap[ARCHIVE].room))
                 continue;
-            edge_ns least = edge_sched_least(s, m, 1);
-            if (least > blocking)
-                blocking = least;
+            edge_ns minimum = edge_sched_min_cost(s, m, 1);
+            if (minimum > blocking)
+                blocking = minimum;
         }
-    return blocking + edge_sched_least(s, model, 1);
+    return blocking + edge_sched_min_cost(s, model, 1);
 }
 
 int edge_sched_add_stream(struct edge_sched *s, const edge_sched_stream_spec *spec,
@@ -204,10 +205,10 @@ int edge_sched_add_stream(struct edge_sched *s, const edge_sched_stream_spec *sp
     if (!s || !spec || !stream || !edge_sched_has_app(s, spec->app.id) ||
         !edge_sched_has_model(s, spec->model.id) || spec->depth < 1)
         return -EINVAL;
-    edge_ns least = shortest(s, spec->model.id);
-    if (spec->deadline < least) {
+    edge_ns minimum = shortest_deadline(s, spec->model.id);
+    if (spec->deadline < minimum) {
         if (needed)
-            *needed = least;
+            *needed = minimum;
         return -EDQUOT;
     }
     uint32_t index = s->stream_free;

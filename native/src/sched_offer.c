@@ -13,7 +13,7 @@ static uint32_t find(const struct edge_sched *s, edge_sched_reservation reservat
     return index;
 }
 
-static void forget(struct edge_sched *s, uint32_t index)
+static void discard(struct edge_sched *s, uint32_t index)
 {
     struct promise *p = &s->promises[index];
     edge_sched_plan_remove(s, index);
@@ -24,10 +24,10 @@ static void forget(struct edge_sched *s, uint32_t index)
     s->stats.reserved--;
 }
 
-/* A promise and its job's slot, which is taken now so that a claim cannot fail for want of one.
- * In no sequence yet. */
-static uint32_t make(struct edge_sched *s, uint32_t model, uint32_t items, edge_ns release,
-                     edge_ns deadline)
+/* Allocates a promise, which is in no sequence yet, and its job's slot, so that a claim cannot fail
+ * for lack of one. */
+static uint32_t allocate(struct edge_sched *s, uint32_t model, uint32_t items, edge_ns release,
+                         edge_ns deadline)
 {
     uint32_t index = s->promise_free;
     if (index == NONE && s->promises_used == s->config.reservations)
@@ -51,7 +51,7 @@ static uint32_t make(struct edge_sched *s, uint32_t model, uint32_t items, edge_
     return index;
 }
 
-static void unmake(struct edge_sched *s, uint32_t index)
+static void deallocate(struct edge_sched *s, uint32_t index)
 {
     edge_sched_job_free(s, s->promises[index].job);
     s->promises[index].state = PROMISE_FREE;
@@ -72,16 +72,16 @@ static void arrive(struct edge_sched *s, uint32_t index, edge_ns now)
 
 static struct edge_sched *copy_of(const struct edge_sched *s)
 {
-    struct edge_sched *copy = s->copy, kept = *copy;
+    struct edge_sched *copy = s->copy, arrays = *copy;
     *copy = *s;
-    copy->jobs = kept.jobs;
-    copy->streams = kept.streams;
-    copy->heaps = kept.heaps;
-    copy->models = kept.models;
-    copy->apps = kept.apps;
-    copy->devices = kept.devices;
-    copy->promises = kept.promises;
-    /* Nothing is learnt while running ahead: costs stay shared. */
+    copy->jobs = arrays.jobs;
+    copy->streams = arrays.streams;
+    copy->heaps = arrays.heaps;
+    copy->models = arrays.models;
+    copy->apps = arrays.apps;
+    copy->devices = arrays.devices;
+    copy->promises = arrays.promises;
+    /* A look-ahead does not update the costs, so they stay shared. */
     memcpy(copy->jobs, s->jobs, s->jobs_used * sizeof *s->jobs);
     memcpy(copy->streams, s->streams, s->streams_used * sizeof *s->streams);
     memcpy(copy->heaps, s->heaps, s->streams_used * sizeof *s->heaps);
@@ -102,22 +102,21 @@ static void end_batch(struct edge_sched *s, struct device *d, edge_ns now)
     d->batch = 0;
 }
 
-/* Runs the policy until nothing is left, with upper estimates of cost, data of reservations coming
- * when they are due, and no other arrivals. Each job's `met` says whether it ended in time; *ends
- * is when `watched` did. */
+/* Simulates the policy until no job is left, with upper cost estimates, reserved data arriving when
+ * due, and no other arrivals. Sets each job's `met`, and *ends to the end time of job `watched`. */
 static void run_ahead(struct edge_sched *s, edge_ns now, uint32_t watched, edge_ns *ends)
 {
     edge_sched_batch batch;
     for (;;) {
-        edge_ns then = NEVER;
+        edge_ns next_event = NEVER;
         for (uint32_t i = 0; i < s->promises_used; i++) {
             struct promise *p = &s->promises[i];
             if (p->state != PROMISE_RESERVED || p->release < now)
                 continue;
             if (p->release == now)
                 arrive(s, i, now);
-            else if (p->release < then)
-                then = p->release;
+            else if (p->release < next_event)
+                next_event = p->release;
         }
         for (uint32_t index = 0; index < s->config.devices; index++) {
             struct device *d = &s->devices[index];
@@ -127,14 +126,14 @@ static void run_ahead(struct edge_sched *s, edge_ns now, uint32_t watched, edge_
                 for (uint32_t i = 0; i < d->count; i++)
                     if (d->jobs[i] == watched)
                         *ends = d->ends;
-            if (d->batch ? d->ends < then : false)
-                then = d->ends;
-            else if (!d->batch && batch.wait_until > now && batch.wait_until < then)
-                then = batch.wait_until;
+            if (d->batch ? d->ends < next_event : false)
+                next_event = d->ends;
+            else if (!d->batch && batch.wait_until > now && batch.wait_until < next_event)
+                next_event = batch.wait_until;
         }
-        if (then == NEVER)
+        if (next_event == NEVER)
             return;
-        now = then;
+        now = next_event;
     }
 }
 
@@ -147,8 +146,8 @@ static bool long_and_all_reserved(const struct edge_sched *s)
     return arrived > PLAN_SHORT && arrived == s->stats.queued;
 }
 
-/* Whether the promise, which is in its sequence already, ends in time and makes no other job miss
- * a deadline that it would otherwise meet. */
+/* Whether the promise, which is already in its sequence, ends in time and makes no other job miss a
+ * deadline that it would otherwise meet. */
 static bool harms_nothing(struct edge_sched *s, uint32_t index, edge_ns now, edge_ns *ends)
 {
     /* The sequences already guarantee the deadlines of reserved jobs. Running ahead is quadratic,
@@ -172,7 +171,7 @@ static bool harms_nothing(struct edge_sched *s, uint32_t index, edge_ns now, edg
     }
     if (!missed)
         return true;
-    /* Without it: its data never come, and it claims no place. */
+    /* Simulate again without the promise, to see which of those jobs would have missed anyway. */
     copy = copy_of(s);
     edge_sched_plan_remove(copy, index);
     copy->promises[index].state = PROMISE_FREE;
@@ -194,7 +193,7 @@ static int offer(struct edge_sched *s, edge_sched_model model, uint32_t items, e
     edge_sched_expire(s, now);
     if (s->closed)
         return -EAGAIN;
-    *index = make(s, model.id, items, release < now ? now : release, deadline);
+    *index = allocate(s, model.id, items, release < now ? now : release, deadline);
     if (*index == NONE)
         return -ENOSPC;
     if (edge_sched_plan_insert(s, *index, now) != NONE) {
@@ -202,7 +201,7 @@ static int offer(struct edge_sched *s, edge_sched_model model, uint32_t items, e
             return 0;
         edge_sched_plan_remove(s, *index);
     }
-    unmake(s, *index);
+    deallocate(s, *index);
     return -EAGAIN;
 }
 
@@ -215,7 +214,7 @@ int edge_sched_quote(struct edge_sched *s, edge_sched_model model, uint32_t item
     if (error)
         return error;
     edge_sched_plan_remove(s, index);
-    unmake(s, index);
+    deallocate(s, index);
     if (ends)
         *ends = when;
     return 0;
@@ -260,7 +259,7 @@ int edge_sched_claim(struct edge_sched *s, edge_sched_reservation reservation, u
         arrive(s, index, now);
         return 1;
     }
-    /* Its place may have been used. */
+    /* The data is late, so its reserved time may have been used. */
     edge_ns ends;
     edge_sched_plan_remove(s, index);
     p->release = now;
@@ -286,7 +285,7 @@ int edge_sched_cancel(struct edge_sched *s, edge_sched_reservation reservation)
         return -EINVAL;
     if (index == NONE)
         return -ENOENT;
-    forget(s, index);
+    discard(s, index);
     s->stats.cancelled++;
     return 0;
 }
@@ -299,7 +298,7 @@ int edge_sched_expire(struct edge_sched *s, edge_ns now)
     for (uint32_t i = 0; i < s->promises_used; i++)
         if (s->promises[i].state == PROMISE_RESERVED &&
             now > add_ns(s->promises[i].release, s->config.grace_ns)) {
-            forget(s, i);
+            discard(s, i);
             count++;
         }
     s->stats.expired += (uint32_t)count;
@@ -311,7 +310,7 @@ void edge_sched_promises_clear(struct edge_sched *s)
     for (uint32_t i = 0; i < s->promises_used; i++) {
         struct promise *p = &s->promises[i];
         if (p->state == PROMISE_RESERVED) {
-            forget(s, i);
+            discard(s, i);
             s->stats.cancelled++;
         } else if (p->state == PROMISE_ARRIVED) {
             edge_sched_plan_remove(s, i);

@@ -1,13 +1,13 @@
 /* sched_pick.c - selects the next batch for a device. */
 #include "sched_state.h"
 
-/* Drops the jobs at the top of a heap that no device could end in time, even if it were free. */
+/* Drops the jobs at the top of a heap that not even an idle device could finish in time. */
 static void drop_hopeless(struct edge_sched *s, uint32_t model, struct heap *heap, edge_ns now)
 {
     while (heap->count) {
         uint32_t top = s->heaps[heap->base];
         const struct job *job = &s->jobs[s->streams[top].head];
-        if (add_ns(now, edge_sched_least(s, model, job->items)) <= job->deadline)
+        if (add_ns(now, edge_sched_min_cost(s, model, job->items)) <= job->deadline)
             break;
         edge_sched_queue_drop(s, edge_sched_queue_pop(s, top), EDGE_DROP_DEADLINE);
     }
@@ -18,8 +18,8 @@ static const struct job *top_job(const struct edge_sched *s, const struct heap *
     return &s->jobs[s->streams[s->heaps[heap->base]].head];
 }
 
-/* The model whose most urgent job is the most urgent of those that this device can end in time and
- * by `limit`; NONE if there is none. */
+/* Returns the model with the earliest deadline among those whose first job this device can finish
+ * in time and by `limit`; NONE if there is none. */
 static uint32_t most_urgent(struct edge_sched *s, uint32_t device, enum kind kind, edge_ns now,
                             edge_ns limit)
 {
@@ -44,25 +44,25 @@ static uint32_t most_urgent(struct edge_sched *s, uint32_t device, enum kind kin
     return best;
 }
 
-/* Whether running full batches in order of their most urgent jobs misses none of these. */
+/* Whether full batches, in order of their earliest deadlines, meet all those deadlines. */
 static bool feasible(const struct edge_sched *s, uint32_t device, edge_ns now)
 {
     uint32_t order[MODELS_MAX], n = 0;
-    edge_ns due[MODELS_MAX], takes[MODELS_MAX];
+    edge_ns due[MODELS_MAX], duration[MODELS_MAX];
     for (uint32_t m = 0; m < s->models_used; m++) {
         const struct heap *heap = &s->models[m].heap[LIVE];
         if (!heap->count || !may_take(s, m, device))
             continue;
         uint32_t size = heap->items < s->models[m].batch_max ? heap->items : s->models[m].batch_max;
         due[n] = top_job(s, heap)->deadline;
-        takes[n] = cost_of(s, m, device, size)->upper;
+        duration[n] = cost_of(s, m, device, size)->upper;
         uint32_t at = n++;
         for (; at && due[order[at - 1]] > due[n - 1]; at--)
             order[at] = order[at - 1];
         order[at] = n - 1;
     }
     for (uint32_t i = 0; i < n; i++) {
-        now = add_ns(now, takes[order[i]]);
+        now = add_ns(now, duration[order[i]]);
         if (now > due[order[i]])
             return false;
     }
@@ -86,8 +86,8 @@ void edge_sched_start(struct edge_sched *s, uint32_t index, uint32_t job)
     device->items += j->items;
 }
 
-/* Takes jobs in order of deadline while the batch, so grown, ends by the earliest deadline in it,
- * by limit, and within longest. */
+/* Adds jobs in deadline order while the batch ends by its earliest deadline and by `limit`, and
+ * takes at most `longest`. */
 static void fill(struct edge_sched *s, uint32_t index, uint32_t model, enum kind kind, edge_ns now,
                  edge_ns limit, edge_ns longest)
 {
@@ -103,10 +103,10 @@ static void fill(struct edge_sched *s, uint32_t index, uint32_t model, enum kind
         uint32_t items = device->items + job->items;
         if (items > s->models[model].batch_max)
             break;
-        edge_ns takes = cost_of(s, model, index, items)->upper;
+        edge_ns duration = cost_of(s, model, index, items)->upper;
         if (job->deadline < earliest)
             earliest = job->deadline;
-        if (add_ns(now, takes) > earliest || (device->count && takes > longest))
+        if (add_ns(now, duration) > earliest || (device->count && duration > longest))
             break;
         edge_sched_start(s, index, edge_sched_queue_pop(s, top));
     }
@@ -122,10 +122,11 @@ static bool choose_archive(struct edge_sched *s, uint32_t index, edge_ns now, ed
     return true;
 }
 
-/* The model that ran last, if another one would have to be loaded first (an Edge TPU holds one at a
- * time) and can wait: `model`, the most urgent one, still ends in time after one batch more. */
-static uint32_t stay(const struct edge_sched *s, uint32_t index, uint32_t model, edge_ns now,
-                     edge_ns limit)
+/* Avoids a model swap on a device where it is expensive (an Edge TPU holds one model at a time).
+ * Returns the loaded model if `model`, the most urgent, can wait for one more batch; else
+ * `model`. */
+static uint32_t prefer_loaded(const struct edge_sched *s, uint32_t index, uint32_t model,
+                              edge_ns now, edge_ns limit)
 {
     const struct device *device = &s->devices[index];
     uint32_t last = device->model;
@@ -141,8 +142,8 @@ static uint32_t stay(const struct edge_sched *s, uint32_t index, uint32_t model,
     return ends <= urgent->deadline && ends <= limit ? last : model;
 }
 
-/* In order of deadline among promised and other jobs while all can be kept; promised ones first
- * if not. */
+/* Runs reserved and other jobs in deadline order while all deadlines can be met; otherwise reserved
+ * jobs go first. */
 static bool choose_live(struct edge_sched *s, uint32_t index, edge_ns now, edge_ns limit)
 {
     struct device *device = &s->devices[index];
@@ -155,27 +156,27 @@ static bool choose_live(struct edge_sched *s, uint32_t index, edge_ns now, edge_
     }
     if (model == NONE)
         return false;
-    uint32_t loaded = stay(s, index, model, now, limit);
+    uint32_t loaded = prefer_loaded(s, index, model, now, limit);
     if (loaded != model) {
         fill(s, index, loaded, LIVE, now, limit, NEVER);
         return true;
     }
     if (!s->overloaded && edge_sched_search(s, index, now, limit))
         return true;
-    if (!all && edge_sched_pick_worthiest(s, index, now, limit))
+    if (!all && edge_sched_pick_by_value(s, index, now, limit))
         return true;
     fill(s, index, model, LIVE, now, limit, NEVER);
     return true;
 }
 
-/* The archive's floor: one part in a hundred of the device time of live work. */
+/* Archive jobs get at least 1 % of the device time. */
 static bool archive_is_due(const struct edge_sched *s)
 {
     return s->archive_ns * 99 < s->live_ns;
 }
 
-/* Whether another device would end all that waits of a model clearly sooner, and by its deadline,
- * than this one its most urgent job. Of a job that may take a minute nobody waits for the end. */
+/* Whether another device would finish all queued jobs of a model in time, and clearly sooner than
+ * this one would finish the first. Jobs with a deadline beyond a minute are never deferred. */
 static bool sooner_elsewhere(const struct edge_sched *s, uint32_t model, uint32_t index,
                              edge_ns now)
 {
@@ -184,21 +185,21 @@ static bool sooner_elsewhere(const struct edge_sched *s, uint32_t model, uint32_
     const struct job *job = top_job(s, heap);
     if (m->scarce || job->deadline > add_ns(now, PATIENT_NS))
         return false;
-    edge_ns here = cost_of(s, model, index, job->items)->mean;
+    edge_ns local_cost = cost_of(s, model, index, job->items)->mean;
     uint32_t size = heap->items < m->batch_max ? heap->items : m->batch_max;
     for (uint32_t d = 0; d < s->config.devices; d++) {
         if (d == index || !runs_on(s, model, d))
             continue;
         edge_ns batches = (heap->items + size - 1) / size;
         edge_ns ends = add_ns(free_at(s, d, now), batches * cost_of(s, model, d, size)->upper);
-        if (ends < now + here - here / 4 && ends <= job->deadline &&
+        if (ends < now + local_cost - local_cost / 4 && ends <= job->deadline &&
             (!s->promises_used || ends <= edge_sched_plan_latest(s, d, now)))
             return true;
     }
     return false;
 }
 
-static void leave_to_others(struct edge_sched *s, uint32_t index, edge_ns now)
+static void defer_to_faster_devices(struct edge_sched *s, uint32_t index, edge_ns now)
 {
     uint64_t left = 0;
     for (uint32_t m = 0; s->config.devices > 1 && m < s->models_used; m++)
@@ -210,7 +211,7 @@ static void leave_to_others(struct edge_sched *s, uint32_t index, edge_ns now)
 
 static bool choose(struct edge_sched *s, uint32_t index, edge_ns now)
 {
-    leave_to_others(s, index, now);
+    defer_to_faster_devices(s, index, now);
     if (s->promises_used)
         edge_sched_plan_drop_hopeless(s, now);
     edge_ns limit = edge_sched_plan_latest(s, index, now);
@@ -255,7 +256,7 @@ int edge_sched_next(struct edge_sched *s, uint32_t index, edge_sched_batch *batc
     return (int)device->count;
 }
 
-/* Learns what loading another model costs: one outlier is not enough to believe it. */
+/* Tracks the cost of swapping models, slowly enough to ignore one outlier. */
 static void learn_swap(const struct edge_sched *s, uint32_t index, edge_ns took)
 {
     struct device *device = &s->devices[index];
@@ -296,7 +297,7 @@ int edge_sched_done(struct edge_sched *s, uint64_t batch, edge_ns took, int ok, 
             app->busy_ns += part;
             *(app->kind == ARCHIVE ? &s->archive_ns : &s->live_ns) += part;
             stream->running--;
-            edge_sched_stream_rest(s, j->stream);
+            edge_sched_stream_reclaim(s, j->stream);
         }
         edge_sched_job_free(s, device->jobs[i]);
     }

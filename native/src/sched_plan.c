@@ -7,7 +7,7 @@
  * anomalies of non-preemptive EDF cannot break a reservation. An unreserved job may start only if
  * it frees the device by the latest time at which the sequence is still feasible. */
 
-/* A reservation whose data are overdue is owed nothing until they come. */
+/* A reservation whose data is overdue has no guarantee until the data arrives. */
 static bool is_void(const struct promise *p, edge_ns now)
 {
     return p->state == PROMISE_TAKEN || (p->state == PROMISE_RESERVED && now > p->release);
@@ -30,9 +30,9 @@ edge_ns edge_sched_plan_latest(const struct edge_sched *s, uint32_t device, edge
     return latest;
 }
 
-/* Walks the sequence from the front. Returns when the batch of `until` ends (the last one, for
- * NONE), or NEVER if a batch up to there is late. In a batch of several, the others cannot start
- * before it is known that a reservation's data did not come: the instant after its release. */
+/* Walks the sequence from the front. Returns the end time of the batch that holds `until` (of the
+ * last batch, for NONE), or NEVER if a batch up to there is late. A batch of several jobs cannot
+ * start until it is known whether a reservation's data arrived: one tick after its release time. */
 static edge_ns walk(const struct edge_sched *s, uint32_t device, uint32_t until, edge_ns now)
 {
     edge_ns at = free_at(s, device, now);
@@ -44,9 +44,9 @@ static edge_ns walk(const struct edge_sched *s, uint32_t device, uint32_t until,
         do {
             const struct promise *p = &s->promises[i];
             if (!is_void(p, now)) {
-                edge_ns known = p->release + (several && p->state == PROMISE_RESERVED);
-                if (known > release)
-                    release = known;
+                edge_ns earliest_start = p->release + (several && p->state == PROMISE_RESERVED);
+                if (earliest_start > release)
+                    release = earliest_start;
                 if (p->deadline < due)
                     due = p->deadline;
             }
@@ -62,7 +62,7 @@ static edge_ns walk(const struct edge_sched *s, uint32_t device, uint32_t until,
     return at;
 }
 
-static bool holds(const struct edge_sched *s, uint32_t device, edge_ns now)
+static bool is_feasible(const struct edge_sched *s, uint32_t device, edge_ns now)
 {
     return walk(s, device, NONE, now) != NEVER;
 }
@@ -126,7 +126,7 @@ static bool join(struct edge_sched *s, uint32_t device, uint32_t promise, edge_n
         first->cost = grown > before ? grown : before;
         p->joined = true;
         link_before(s, device, promise, next);
-        if (holds(s, device, now))
+        if (is_feasible(s, device, now))
             return true;
         unlink(s, promise);
         first->cost = before;
@@ -143,15 +143,15 @@ static bool insert_alone(struct edge_sched *s, uint32_t device, uint32_t promise
     while (place != NONE && s->promises[place].deadline <= p->deadline)
         place = batch_end(s, place, &items);
     link_before(s, device, promise, place);
-    if (holds(s, device, now))
+    if (is_feasible(s, device, now))
         return true;
     unlink(s, promise);
-    /* Another order helps only to fill a wait for data, and such waits are near the front. */
+    /* Another order helps only by filling a wait for data, and such waits are near the front. */
     uint32_t tried = 0;
     for (uint32_t i = s->devices[device].first;; i = batch_end(s, i, &items)) {
         if (i != place && (tried++ < PLAN_SHORT || i == NONE)) {
             link_before(s, device, promise, i);
-            if (holds(s, device, now))
+            if (is_feasible(s, device, now))
                 return true;
             unlink(s, promise);
         }
@@ -160,8 +160,8 @@ static bool insert_alone(struct edge_sched *s, uint32_t device, uint32_t promise
     }
 }
 
-/* Finds a place in some device's sequence with which everything in it holds: in a planned batch of
- * the same model, else in order of deadline, else anywhere. Returns the device, or NONE. */
+/* Inserts the promise into a device's sequence so that the sequence stays feasible: into a planned
+ * batch of its model, else in deadline order, else anywhere. Returns the device, or NONE. */
 uint32_t edge_sched_plan_insert(struct edge_sched *s, uint32_t promise, edge_ns now)
 {
     struct promise *p = &s->promises[promise];
@@ -176,8 +176,8 @@ uint32_t edge_sched_plan_insert(struct edge_sched *s, uint32_t promise, edge_ns 
     return NONE;
 }
 
-/* Takes the arrived members of the planned batch of `promise` as what runs on `device` now, if
- * everything else that is promised still holds then. */
+/* Marks the arrived members of the planned batch of `promise` to run on `device` now, if all other
+ * reservations stay feasible. */
 static bool take(struct edge_sched *s, uint32_t device, uint32_t promise, edge_ns now)
 {
     uint32_t first = promise, items, taken = 0;
@@ -194,12 +194,12 @@ static bool take(struct edge_sched *s, uint32_t device, uint32_t promise, edge_n
         if (p->deadline < due)
             due = p->deadline;
     }
-    edge_ns takes = cost_of(s, s->promises[promise].model, device, taken)->upper;
-    if (s->promises[promise].device == device && s->promises[first].cost < takes)
-        takes = s->promises[first].cost;
-    edge_ns ends = add_ns(now, takes);
+    edge_ns duration = cost_of(s, s->promises[promise].model, device, taken)->upper;
+    if (s->promises[promise].device == device && s->promises[first].cost < duration)
+        duration = s->promises[first].cost;
+    edge_ns ends = add_ns(now, duration);
     if (ends <= due && ends <= edge_sched_plan_latest(s, device, now)) {
-        s->devices[device].planned = takes;
+        s->devices[device].planned = duration;
         s->devices[device].planned_items = taken;
         return true;
     }
@@ -217,33 +217,33 @@ static void release(struct edge_sched *s, uint32_t promise)
     s->promise_free = promise;
 }
 
-/* A batch that took longer than it may has broken the sequence: takes the most urgent of the
- * arrived that can still make it, alone, for nothing would start otherwise. */
+/* A batch overran and made the sequence infeasible, so nothing would start. Marks the most urgent
+ * arrived job that can still meet its deadline, to run alone. */
 static uint32_t take_broken(struct edge_sched *s, uint32_t device, edge_ns now)
 {
     uint32_t best = NONE;
-    edge_ns takes = 0;
+    edge_ns duration = 0;
     for (uint32_t i = 0; i < s->promises_used; i++) {
         const struct promise *p = &s->promises[i];
         if (p->state != PROMISE_ARRIVED || !runs_on(s, p->model, device) ||
             (best != NONE && p->deadline >= s->promises[best].deadline))
             continue;
-        edge_ns least = edge_sched_least(s, p->model, p->items);
-        edge_ns alone = least < p->alone ? least : p->alone;
+        edge_ns minimum = edge_sched_min_cost(s, p->model, p->items);
+        edge_ns alone = minimum < p->alone ? minimum : p->alone;
         if (add_ns(now, alone) > p->deadline)
             continue;
         best = i;
-        takes = cost_of(s, p->model, device, p->items)->upper;
+        duration = cost_of(s, p->model, device, p->items)->upper;
     }
     if (best != NONE) {
         s->promises[best].state = PROMISE_TAKEN;
-        s->devices[device].planned = takes;
+        s->devices[device].planned = duration;
         s->devices[device].planned_items = s->promises[best].items;
     }
     return best;
 }
 
-/* Starts what was taken, and with it other promised jobs of the model that have come. */
+/* Starts the marked jobs, together with other arrived reservations of the model that fit. */
 static void start_taken(struct edge_sched *s, uint32_t device, uint32_t model, edge_ns now,
                         bool broken)
 {
@@ -270,8 +270,9 @@ static void start_taken(struct edge_sched *s, uint32_t device, uint32_t model, e
     d->model = model;
 }
 
-/* Starts the arrived promise with the earliest deadline, if that is not after `before`; else, the
- * first planned batch of the device, which can always start once its data have come. */
+/* Starts the arrived promise with the earliest deadline, unless that is after `before`. If that
+ * would break the sequence, starts the device's first planned batch, which can always start once
+ * its data has arrived. */
 bool edge_sched_plan_start(struct edge_sched *s, uint32_t device, edge_ns now, edge_ns before)
 {
     uint32_t best = NONE;
@@ -291,7 +292,7 @@ bool edge_sched_plan_start(struct edge_sched *s, uint32_t device, edge_ns now, e
             start = s->promises[start].next;
         if (start == NONE || s->promises[start].state != PROMISE_ARRIVED ||
             !take(s, device, start, now)) {
-            if (holds(s, device, now))
+            if (is_feasible(s, device, now))
                 return false;
             broken = true;
             start = take_broken(s, device, now);
@@ -307,9 +308,9 @@ void edge_sched_plan_drop_hopeless(struct edge_sched *s, edge_ns now)
 {
     for (uint32_t i = 0; i < s->promises_used; i++) {
         struct promise *p = &s->promises[i];
-        edge_ns least = edge_sched_least(s, p->model, p->items);
+        edge_ns minimum = edge_sched_min_cost(s, p->model, p->items);
         if (p->state != PROMISE_ARRIVED ||
-            add_ns(now, least < p->alone ? least : p->alone) <= p->deadline)
+            add_ns(now, minimum < p->alone ? minimum : p->alone) <= p->deadline)
             continue;
         s->stats.broken++;
         edge_sched_queue_drop(s, p->job, EDGE_DROP_DEADLINE);
@@ -317,7 +318,7 @@ void edge_sched_plan_drop_hopeless(struct edge_sched *s, edge_ns now)
     }
 }
 
-/* When the next reservation of the device becomes void if its data do not come. */
+/* The time at which the device's next reservation becomes void if its data does not arrive. */
 edge_ns edge_sched_plan_wait(const struct edge_sched *s, uint32_t device, edge_ns now)
 {
     edge_ns wait = NEVER;

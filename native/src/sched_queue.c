@@ -20,7 +20,7 @@ static void put(struct edge_sched *s, const struct heap *heap, uint32_t place, u
     s->streams[stream].place = place;
 }
 
-static void rise(struct edge_sched *s, const struct heap *heap, uint32_t place)
+static void sift_up(struct edge_sched *s, const struct heap *heap, uint32_t place)
 {
     uint32_t stream = s->heaps[heap->base + place];
     while (place) {
@@ -33,20 +33,20 @@ static void rise(struct edge_sched *s, const struct heap *heap, uint32_t place)
     put(s, heap, place, stream);
 }
 
-static void sink(struct edge_sched *s, const struct heap *heap, uint32_t place)
+static void sift_down(struct edge_sched *s, const struct heap *heap, uint32_t place)
 {
     uint32_t stream = s->heaps[heap->base + place];
     for (;;) {
-        uint32_t child = 4 * place + 1, least = child;
+        uint32_t child = 4 * place + 1, smallest = child;
         if (child >= heap->count)
             break;
         for (uint32_t c = child + 1; c < child + 4 && c < heap->count; c++)
-            if (before(s, s->heaps[heap->base + c], s->heaps[heap->base + least]))
-                least = c;
-        if (!before(s, s->heaps[heap->base + least], stream))
+            if (before(s, s->heaps[heap->base + c], s->heaps[heap->base + smallest]))
+                smallest = c;
+        if (!before(s, s->heaps[heap->base + smallest], stream))
             break;
-        put(s, heap, place, s->heaps[heap->base + least]);
-        place = least;
+        put(s, heap, place, s->heaps[heap->base + smallest]);
+        place = smallest;
     }
     put(s, heap, place, stream);
 }
@@ -56,7 +56,7 @@ static struct heap *heap_of(struct edge_sched *s, const struct stream *stream)
     return &s->models[stream->model].heap[s->apps[stream->app].kind];
 }
 
-static void moved(struct edge_sched *s, uint32_t index)
+static void update_heap(struct edge_sched *s, uint32_t index)
 {
     struct stream *stream = &s->streams[index];
     struct heap *heap = heap_of(s, stream);
@@ -66,18 +66,18 @@ static void moved(struct edge_sched *s, uint32_t index)
         if (last == index)
             return;
         put(s, heap, place, last);
-        rise(s, heap, place);
-        sink(s, heap, s->streams[last].place);
+        sift_up(s, heap, place);
+        sift_down(s, heap, s->streams[last].place);
     } else if (stream->place == NONE) {
         put(s, heap, heap->count++, index);
-        rise(s, heap, stream->place);
+        sift_up(s, heap, stream->place);
     } else {
-        rise(s, heap, stream->place);
-        sink(s, heap, stream->place);
+        sift_up(s, heap, stream->place);
+        sift_down(s, heap, stream->place);
     }
 }
 
-/* The segments of the heaps lie in the order (model, kind); growing one moves those after it. */
+/* The heaps' segments are ordered by (model, kind), so resizing one moves those after it. */
 static void shift(struct edge_sched *s, uint32_t model, enum kind kind, int by)
 {
     struct heap *heap = &s->models[model].heap[kind];
@@ -123,7 +123,7 @@ void edge_sched_job_free(struct edge_sched *s, uint32_t job)
     s->job_free = job;
 }
 
-/* The job is in no queue any more; its slot keeps the news until it is collected. */
+/* The job must be in no queue. Its slot holds the drop until edge_sched_drops() collects it. */
 void edge_sched_queue_drop(struct edge_sched *s, uint32_t job, uint32_t reason)
 {
     struct job *j = &s->jobs[job];
@@ -156,7 +156,7 @@ uint32_t edge_sched_queue_pop(struct edge_sched *s, uint32_t index)
         stream->tail = NONE;
     stream->length--;
     heap_of(s, stream)->items -= s->jobs[job].items;
-    moved(s, index);
+    update_heap(s, index);
     return job;
 }
 
@@ -175,7 +175,7 @@ static void push(struct edge_sched *s, uint32_t index, uint32_t job)
         return;
     }
     stream->head = stream->tail = job;
-    moved(s, index);
+    update_heap(s, index);
 }
 
 static struct stream *find(struct edge_sched *s, edge_sched_stream handle)
@@ -217,7 +217,8 @@ int edge_sched_submit(struct edge_sched *s, const edge_sched_job *jobs, uint32_t
             continue;
         }
         edge_ns left = jobs[i].deadline > now ? jobs[i].deadline - now : 0;
-        if (left >= stream->deadline / 2) /* the rest went into capturing it */
+        if (left >= stream->deadline /
+                        2) /* otherwise it is late through capture, not through the estimates */
             edge_sched_relax(s, stream->model, jobs[i].items, left, now);
         edge_sched_share_arrived(s, stream, jobs[i].items, now);
         if (!edge_sched_share_admits(s, stream)) {
@@ -252,8 +253,8 @@ static void flush(struct edge_sched *s, uint32_t index)
         edge_sched_queue_drop(s, edge_sched_queue_pop(s, index), EDGE_DROP_SHUTDOWN);
 }
 
-/* A removed stream's place is free once its running jobs have ended. */
-void edge_sched_stream_rest(struct edge_sched *s, uint32_t index)
+/* Frees a removed stream's entry once its running jobs have ended. */
+void edge_sched_stream_reclaim(struct edge_sched *s, uint32_t index)
 {
     struct stream *stream = &s->streams[index];
     if (stream->used || stream->running)
@@ -272,7 +273,7 @@ int edge_sched_remove_stream(struct edge_sched *s, edge_sched_stream handle)
     flush(s, index);
     edge_sched_lane_shrink(s, stream->model, s->apps[stream->app].kind);
     stream->used = false;
-    edge_sched_stream_rest(s, index);
+    edge_sched_stream_reclaim(s, index);
     return 0;
 }
 

@@ -8,7 +8,7 @@
 #define JOBS_MAX 12
 #define STEPS_MAX 1000
 
-struct known {
+struct candidate {
     edge_ns due;
     uint32_t job, stream, model, items;
 };
@@ -20,12 +20,12 @@ struct choice {
 struct search {
     const struct edge_sched *s;
     uint32_t device, count, steps;
-    struct known jobs[JOBS_MAX]; /* by deadline */
-    struct choice choice;        /* the first of the best path */
-    uint32_t met;                /* by the best path */
+    struct candidate jobs[JOBS_MAX]; /* by deadline */
+    struct choice choice;            /* the first of the best path */
+    uint32_t met;                    /* by the best path */
 };
 
-static uint32_t bits(uint32_t mask)
+static uint32_t count_bits(uint32_t mask)
 {
     uint32_t n = 0;
     for (; mask; mask &= mask - 1)
@@ -43,24 +43,24 @@ static bool collect(const struct edge_sched *s, uint32_t device, struct search *
             uint32_t stream = s->heaps[heap->base + i];
             edge_ns due = 0;
             for (uint32_t job = s->streams[stream].head; job != NONE; job = s->jobs[job].next) {
-                /* Jobs of a stream run in their order: one that expires before an older one would
-                 * take that with it. */
+                /* A stream's jobs run in order, so running one that expires before an older one
+                 * would drop the older. */
                 if (x->count == JOBS_MAX || s->jobs[job].deadline < due)
                     return false;
                 due = s->jobs[job].deadline;
                 uint32_t at = x->count++;
                 for (; at && x->jobs[at - 1].due > due; at--)
                     x->jobs[at] = x->jobs[at - 1];
-                x->jobs[at] = (struct known){due, job, stream, m, s->jobs[job].items};
+                x->jobs[at] = (struct candidate){due, job, stream, m, s->jobs[job].items};
             }
         }
     }
     return true;
 }
 
-/* The most urgent jobs of `model` that last until `ends`, of `items` items in all; 0 if there is no
- * such set. Jobs of a stream run in their order: where one is too large, none behind it is taken.
- */
+/* Returns the set of the most urgent jobs of `model` that are not due before `ends` and total
+ * `items` items; 0 if there is none. A stream's jobs run in order, so one that is too large blocks
+ * those behind it. */
 static uint32_t members(const struct search *x, uint32_t left, uint32_t model, uint32_t items,
                         edge_ns ends)
 {
@@ -85,7 +85,7 @@ static void descend(struct search *x, uint32_t left, uint32_t met, edge_ns now, 
 {
     const struct edge_sched *s = x->s;
     for (uint32_t i = 0; i < x->count; i++) {
-        const struct known *job = &x->jobs[i];
+        const struct candidate *job = &x->jobs[i];
         if (add_ns(now, cost_of(s, job->model, x->device, job->items)->upper) > job->due)
             left &= ~(1u << i);
     }
@@ -93,11 +93,11 @@ static void descend(struct search *x, uint32_t left, uint32_t met, edge_ns now, 
         x->met = met;
         x->choice = first;
     }
-    if (!left || met + bits(left) <= x->met || x->steps == STEPS_MAX)
+    if (!left || met + count_bits(left) <= x->met || x->steps == STEPS_MAX)
         return;
     x->steps++;
     for (uint32_t seen = 0, head = 0; head < x->count; head++) {
-        const struct known *job = &x->jobs[head];
+        const struct candidate *job = &x->jobs[head];
         if (!(left >> head & 1) || seen >> head & 1)
             continue;
         uint32_t total = 0;
@@ -106,17 +106,17 @@ static void descend(struct search *x, uint32_t left, uint32_t met, edge_ns now, 
                 seen |= 1u << i;
                 total += x->jobs[i].items;
             }
-        uint32_t most = s->models[job->model].batch_max;
-        most = total < most ? total : most;
-        uint32_t fits = most; /* with the head in it */
+        uint32_t max_items = s->models[job->model].batch_max;
+        max_items = total < max_items ? total : max_items;
+        uint32_t fits = max_items; /* with the head in it */
         while (add_ns(now, cost_of(s, job->model, x->device, fits)->upper) > job->due)
             fits--;
-        for (uint32_t step = 0; step < most; step++) {
+        for (uint32_t step = 0; step < max_items; step++) {
             uint32_t items = step < fits ? fits - step : step + 1;
             edge_ns ends = add_ns(now, cost_of(s, job->model, x->device, items)->upper);
             uint32_t set = ends <= limit ? members(x, left, job->model, items, ends) : 0;
             if (set)
-                descend(x, left & ~set, met + bits(set), ends, NEVER,
+                descend(x, left & ~set, met + count_bits(set), ends, NEVER,
                         met ? first : (struct choice){job->model, set});
             if (x->met == x->count)
                 return;
@@ -124,8 +124,8 @@ static void descend(struct search *x, uint32_t left, uint32_t met, edge_ns now, 
     }
 }
 
-/* Starts the first batch of the best path that it finds. False: too many jobs, or none can start.
- */
+/* Starts the first batch of the best schedule. Returns false if there are too many jobs, or none
+ * can start. */
 bool edge_sched_search(struct edge_sched *s, uint32_t index, edge_ns now, edge_ns limit)
 {
     struct search x = {.s = s, .device = index};
@@ -138,7 +138,7 @@ bool edge_sched_search(struct edge_sched *s, uint32_t index, edge_ns now, edge_n
     for (uint32_t i = 0; i < x.count; i++) {
         if (!(x.choice.set >> i & 1))
             continue;
-        /* What is before it in its stream does not last until this batch ends. */
+        /* Older jobs of its stream would expire before this batch ends. */
         struct stream *stream = &s->streams[x.jobs[i].stream];
         while (stream->head != x.jobs[i].job)
             edge_sched_queue_drop(s, edge_sched_queue_pop(s, x.jobs[i].stream), EDGE_DROP_DEADLINE);

@@ -6,8 +6,8 @@
  * that live jobs actually received, which reflects batching efficiency, is divided among the
  * applications by weighted max-min fairness. */
 
-/* What is promised beyond what was served: too much favours those that fill batches well, too
- * little makes the batches small, and they then stay so. */
+/* Entitlements exceed the served time by one part in MARGIN. More favours applications that fill
+ * batches well; less makes batches small, and they then stay small. */
 #define MARGIN 10
 #define WINDOW_NS 250000000
 #define WINDOW_JOBS 64
@@ -20,19 +20,19 @@ static void divide(struct edge_sched *s)
         if (s->apps[a].kind == LIVE) {
             left += s->apps[a].served_ns;
             s->apps[a].keep = 0;
-            weights += s->apps[a].asked_ns ? s->apps[a].weight : 0;
+            weights += s->apps[a].demand_ns ? s->apps[a].weight : 0;
         }
     left += left / MARGIN;
     for (bool again = true; again && weights;) {
         again = false;
-        uint64_t each = left / weights;
+        uint64_t per_weight = left / weights;
         for (uint32_t a = 0; a < s->apps_used; a++) {
             struct app *app = &s->apps[a];
-            if (app->kind == ARCHIVE || app->keep || !app->asked_ns ||
-                app->asked_ns > each * app->weight)
+            if (app->kind == ARCHIVE || app->keep || !app->demand_ns ||
+                app->demand_ns > per_weight * app->weight)
                 continue;
             app->keep = ONE;
-            left -= app->asked_ns;
+            left -= app->demand_ns;
             weights -= app->weight;
             again = true;
         }
@@ -40,19 +40,19 @@ static void divide(struct edge_sched *s)
     for (uint32_t a = 0; a < s->apps_used; a++) {
         struct app *app = &s->apps[a];
         if (app->kind == LIVE && !app->keep)
-            app->keep = app->asked_ns
-                            ? (uint32_t)(left / weights * app->weight / (app->asked_ns / ONE + 1))
+            app->keep = app->demand_ns
+                            ? (uint32_t)(left / weights * app->weight / (app->demand_ns / ONE + 1))
                             : ONE;
     }
 }
 
-/* What the streams' debts leave uneven between the applications is evened by the worth of their
- * jobs: an application that gets less of what it is owed than the others gains worth. */
+/* Evens out what the streams' debts leave uneven between applications: one that receives less of
+ * its entitlement than the others gets a higher value for its jobs. */
 static void boost(struct edge_sched *s)
 {
     uint64_t owed = 0, served = 0;
     for (uint32_t a = 0; a < s->apps_used; a++) {
-        owed += s->apps[a].asked_ns / ONE * s->apps[a].keep;
+        owed += s->apps[a].demand_ns / ONE * s->apps[a].keep;
         served += s->apps[a].served_ns;
     }
     if (owed < 1000 || served < 1000)
@@ -60,18 +60,18 @@ static void boost(struct edge_sched *s)
     int64_t mean = (int64_t)(served / (owed / 1000));
     for (uint32_t a = 0; a < s->apps_used; a++) {
         struct app *app = &s->apps[a];
-        uint64_t due = app->asked_ns / ONE * app->keep;
+        uint64_t due = app->demand_ns / ONE * app->keep;
         if (app->kind == ARCHIVE || due < 1000)
             continue;
-        int64_t lack = mean - (int64_t)(app->served_ns / (due / 1000));
-        int64_t value = app->boost + (int64_t)app->boost * lack / 4000;
+        int64_t shortfall = mean - (int64_t)(app->served_ns / (due / 1000));
+        int64_t value = app->boost + (int64_t)app->boost * shortfall / 4000;
         app->boost = value < ONE / 8 ? ONE / 8 : value > 8 * ONE ? 8 * ONE : (uint32_t)value;
     }
 }
 
-static void turn(struct edge_sched *s, edge_ns now)
+static void advance_window(struct edge_sched *s, edge_ns now)
 {
-    if (now - s->window_began < WINDOW_NS || s->window_arrived < WINDOW_JOBS)
+    if (now - s->window_start < WINDOW_NS || s->window_arrived < WINDOW_JOBS)
         return;
     s->overloaded = s->window_lost > s->window_arrived / 32;
     if (s->overloaded) {
@@ -81,10 +81,10 @@ static void turn(struct edge_sched *s, edge_ns now)
     for (uint32_t a = 0; a < s->apps_used; a++) {
         if (!s->overloaded)
             s->apps[a].keep = s->apps[a].boost = ONE;
-        s->apps[a].asked_ns -= s->apps[a].asked_ns / 4;
+        s->apps[a].demand_ns -= s->apps[a].demand_ns / 4;
         s->apps[a].served_ns -= s->apps[a].served_ns / 4;
     }
-    s->window_began = now;
+    s->window_start = now;
     s->window_arrived = s->window_lost = 0;
 }
 
@@ -95,14 +95,14 @@ void edge_sched_share_arrived(struct edge_sched *s, struct stream *stream, uint3
     if (app->kind == ARCHIVE)
         return;
     s->window_arrived++;
-    app->asked_ns += items * s->models[stream->model].item_ns;
+    app->demand_ns += items * s->models[stream->model].item_ns;
     stream->debt += (int32_t)app->keep;
     if (stream->debt > DEBT_MAX)
         stream->debt = DEBT_MAX;
-    stream->hunger += (int32_t)app->keep;
-    if (stream->hunger > DEBT_MAX)
-        stream->hunger = DEBT_MAX;
-    turn(s, now);
+    stream->starvation += (int32_t)app->keep;
+    if (stream->starvation > DEBT_MAX)
+        stream->starvation = DEBT_MAX;
+    advance_window(s, now);
 }
 
 bool edge_sched_share_admits(struct edge_sched *s, struct stream *stream)
@@ -110,12 +110,12 @@ bool edge_sched_share_admits(struct edge_sched *s, struct stream *stream)
     return s->apps[stream->app].keep == ONE || stream->debt > -ONE;
 }
 
-/* There is a device more, or a quicker one: what was served says too little of what can be. */
+/* A device was added or became faster, so past service understates the capacity. */
 void edge_sched_share_restart(struct edge_sched *s)
 {
     for (uint32_t a = 0; a < s->apps_used; a++) {
         s->apps[a].keep = s->apps[a].boost = ONE;
-        s->apps[a].asked_ns = s->apps[a].served_ns = 0;
+        s->apps[a].demand_ns = s->apps[a].served_ns = 0;
     }
     s->overloaded = false;
     s->window_arrived = s->window_lost = 0;
@@ -128,7 +128,7 @@ void edge_sched_share_served(struct edge_sched *s, struct stream *stream, uint32
         return;
     app->served_ns += items * s->models[stream->model].item_ns;
     stream->debt -= ONE;
-    stream->hunger = 0;
+    stream->starvation = 0;
     if (stream->debt < -2 * ONE)
         stream->debt = -2 * ONE;
 }

@@ -12,10 +12,10 @@
 #define NONE UINT32_MAX
 #define NEVER UINT64_MAX
 #define TIME_MAX ((uint64_t)1 << 62)
-#define COST_MAX ((uint64_t)1 << 40) /* 18 minutes: squares of it fit in no product */
+#define COST_MAX ((uint64_t)1 << 40) /* 18 minutes; keeps products of costs in 64 bits */
 #define PLAN_SHORT 32                /* reservations up to which quadratic searches are cheap */
 #define PATIENT_NS UINT64_C(60000000000)
-#define SCARCE 256 /* jobs: one lost among so many is what it costs to find that out again */
+#define SCARCE 256 /* jobs to start after a drop before devices defer to each other again */
 #define ONE 65536  /* 1.0 in the fixed-point shares and debts */
 
 _Static_assert(sizeof(((edge_sched_batch *)0)->jobs) / sizeof(uint64_t) == EDGE_SCHED_BATCH_MAX,
@@ -30,18 +30,18 @@ struct job {
     uint32_t stream; /* NONE: of a reservation */
     uint32_t next;   /* in its stream's queue, the drops, or the free list */
     uint8_t state, items, reason;
-    bool promised;    /* its data came in time */
-    bool met, missed; /* of a copy that ran ahead: ended in time; did not with the offer */
+    bool promised;    /* its data arrived in time */
+    bool met, missed; /* in a look-ahead: met its deadline; missed it with the offer */
 };
 
-/* Jobs of a stream, oldest first; the stream sits in its heap while it has any. */
+/* A stream's jobs, oldest first. The stream is in its heap while it has any. */
 struct stream {
     edge_ns period, deadline;
     uint32_t app, model, depth, generation;
     uint32_t head, tail, length, running;
-    uint32_t place; /* in the heap, or NONE */
-    int32_t debt;   /* jobs owed less jobs served, of ONE; see sched_share.c */
-    int32_t hunger; /* jobs owed since the last one served, of ONE */
+    uint32_t place;     /* in the heap, or NONE */
+    int32_t debt;       /* jobs owed minus jobs served, in units of ONE; see sched_share.c */
+    int32_t starvation; /* jobs owed since the last one served, in units of ONE */
     bool used;
     uint32_t next_free;
 };
@@ -54,48 +54,48 @@ struct heap {
 
 struct cost {
     edge_ns first, mean, upper, spread; /* first: the caller's estimate */
-    edge_ns ran; /* when a batch, of whatever size, last told something; in that of one item */
+    edge_ns ran; /* time of the last measurement of any size; only in the entry for one item */
     uint32_t samples;
 };
 
 struct model {
     struct heap heap[KINDS];
-    uint32_t batch_max, devices; /* no devices: a free place */
-    uint64_t item_ns;            /* device time an item has taken lately, of whatever batch */
-    uint32_t scarce;             /* jobs to start before devices leave some to each other again */
+    uint32_t batch_max, devices; /* no devices: a free entry */
+    uint64_t item_ns;            /* recent device time per item, over all batch sizes */
+    uint32_t scarce;             /* jobs to start before devices defer to each other again */
 };
 
 struct app {
-    uint32_t weight; /* 0: a free place */
+    uint32_t weight; /* 0: a free entry */
     enum kind kind;
-    uint32_t boost;               /* what its jobs are worth under overload, of ONE */
-    uint32_t keep;                /* share of its jobs that it is owed, of ONE */
-    uint64_t asked_ns, served_ns; /* of this window of sched_share.c, decayed */
+    uint32_t boost; /* factor on its jobs' value under overload, in units of ONE */
+    uint32_t keep;  /* fraction of its jobs that it is entitled to, in units of ONE */
+    uint64_t demand_ns, served_ns; /* demand and service, decayed per window; see sched_share.c */
     uint64_t arrived, done, dropped, busy_ns;
 };
 
 struct device {
     uint64_t batch; /* 0: idle */
     edge_ns started, ends;
-    edge_ns planned; /* what the batch may take if it is a planned one of planned_items */
+    edge_ns planned; /* planned duration, if the batch is a planned one of planned_items */
     uint32_t planned_items;
     uint32_t model, items, count;
     uint32_t jobs[EDGE_SCHED_BATCH_MAX];
     uint32_t first, last; /* of its sequence of promises, or NONE */
-    uint64_t left;        /* models whose live jobs it leaves to others now, a bit each */
-    bool swapped;         /* the batch is of another model than the one before */
-    int32_t over[2];      /* its mean cost, in 1/1024, after the same model and after another */
+    uint64_t left;        /* bit mask of the models whose live jobs it defers to other devices */
+    bool swapped;         /* the batch's model differs from the previous batch's */
+    int32_t over[2]; /* mean excess over the estimate, in 1/1024: without a swap, and with one */
 };
 
 enum promise_state { PROMISE_FREE, PROMISE_RESERVED, PROMISE_ARRIVED, PROMISE_TAKEN };
 
-/* A promised job in the sequence of its device (sched_plan.c). The members of one planned batch
- * follow each other, each but the first `joined` to the one before; the first has its cost. */
+/* A reserved job in its device's sequence (sched_plan.c). The members of a planned batch are
+ * adjacent. The first holds the batch's cost, and the others are marked `joined`. */
 struct promise {
     uint64_t serial;
     edge_ns release, deadline;
-    edge_ns cost;  /* of the planned batch, by the estimate of when it was planned */
-    edge_ns alone; /* likewise, of this job */
+    edge_ns cost;  /* of the planned batch, as estimated when it was planned */
+    edge_ns alone; /* of this job in a batch of its own, likewise */
     uint32_t model, job, next, prev, device;
     uint8_t state, items;
     bool joined;
@@ -117,11 +117,11 @@ struct edge_sched {
     uint32_t promise_free, promises_used, jobs_held;
     uint32_t drop_first, drop_last;
     uint64_t batch_serial, promise_serial;
-    uint64_t live_ns, archive_ns; /* lately, decayed: the archive's floor */
+    uint64_t live_ns, archive_ns; /* recent device time, decayed, for the archive's minimum share */
     uint64_t price;
-    edge_ns window_began;
+    edge_ns window_start;
     uint32_t window_arrived, window_lost;
-    bool closed, overloaded, ahead; /* ahead: a copy that an offer runs */
+    bool closed, overloaded, ahead; /* ahead: this is the copy on which an offer is tested */
     edge_sched_stats stats;
 };
 
@@ -168,14 +168,14 @@ void edge_sched_learn(struct edge_sched *s, uint32_t model, uint32_t device, uin
                       edge_ns took, edge_ns now);
 void edge_sched_relax(struct edge_sched *s, uint32_t model, uint32_t items, edge_ns left,
                       edge_ns now);
-edge_ns edge_sched_least(const struct edge_sched *s, uint32_t model, uint32_t items);
+edge_ns edge_sched_min_cost(const struct edge_sched *s, uint32_t model, uint32_t items);
 
 /* sched_queue.c */
 void edge_sched_queue_drop(struct edge_sched *s, uint32_t job, uint32_t reason);
 uint32_t edge_sched_queue_pop(struct edge_sched *s, uint32_t stream);
 void edge_sched_job_free(struct edge_sched *s, uint32_t job);
 uint32_t edge_sched_job_take(struct edge_sched *s);
-void edge_sched_stream_rest(struct edge_sched *s, uint32_t stream);
+void edge_sched_stream_reclaim(struct edge_sched *s, uint32_t stream);
 void edge_sched_lane_grow(struct edge_sched *s, uint32_t model, enum kind kind);
 void edge_sched_lane_shrink(struct edge_sched *s, uint32_t model, enum kind kind);
 
@@ -187,7 +187,7 @@ void edge_sched_share_restart(struct edge_sched *s);
 void edge_sched_share_served(struct edge_sched *s, struct stream *stream, uint32_t items);
 
 /* sched_overload.c */
-bool edge_sched_pick_worthiest(struct edge_sched *s, uint32_t device, edge_ns now, edge_ns limit);
+bool edge_sched_pick_by_value(struct edge_sched *s, uint32_t device, edge_ns now, edge_ns limit);
 
 /* sched_search.c */
 bool edge_sched_search(struct edge_sched *s, uint32_t device, edge_ns now, edge_ns limit);

@@ -32,7 +32,7 @@ int shm_create(uint64_t bytes, mode_t mode)
     if (bytes > INT64_MAX || bytes > SIZE_MAX) {
         return -ENOMEM;
     }
-    /* Without a name a process that is killed before shm_publish() leaves nothing behind. */
+    /* The file has no name yet, so a process killed before shm_publish() leaves nothing behind. */
     int fd = open(SHM_DIRECTORY, O_TMPFILE | O_RDWR | O_CLOEXEC, 0600);
     if (fd < 0) {
         return -errno;
@@ -67,11 +67,11 @@ int shm_publish(int fd, const char *path)
 
 int shm_replace(int fd, const char *path, const char *next_path)
 {
-    /* Only the holder of the writer's lock comes here, so what has this name is a dead writer's. */
+    /* Only the holder of the writer's lock gets here, so a file of this name is a dead writer's. */
     unlink(next_path);
     int error = link_descriptor(fd, next_path);
     if (error == -EEXIST) {
-        return -EDGE_E_OWNER; /* what could not be removed is not ours */
+        return -EDGE_E_OWNER; /* the file that unlink() left is another user's */
     }
     if (error == 0 && rename(next_path, path) != 0) {
         error = -errno;
@@ -128,7 +128,7 @@ int shm_set_mode(int fd, mode_t mode)
 {
     struct stat status;
     if (fstat(fd, &status) == 0 && (status.st_mode & 07777) == mode) {
-        return 0; /* who is only of its group could not set it */
+        return 0; /* a mere group member could not set it */
     }
     return fchmod(fd, mode) == 0 ? 0 : -errno;
 }
@@ -185,7 +185,7 @@ int shm_claim(int fd, const char *path, uint32_t byte)
         if (old < 0) {
             return old;
         }
-        /* With the lock of what the name leads to, nobody else removes it meanwhile. */
+        /* Holding the named segment's lock keeps other processes from removing it meanwhile. */
         error = shm_lock(old, byte);
         if (error == 0 && shm_names(path, old)) {
             unlink(path);
@@ -207,7 +207,7 @@ int shm_guard_open(struct shm_guard *guard)
     }
     guard->page = page;
     *guard->page = 1;
-    /* qemu-user says yes to every advice and does nothing, so ask it for nonsense first. */
+    /* qemu-user accepts and ignores any advice, so first check that an invalid one fails. */
     int wiped = madvise(page, size, INT_MAX) != 0 && madvise(page, size, MADV_WIPEONFORK) == 0;
     guard->pid = wiped ? 0 : getpid();
     return 0;

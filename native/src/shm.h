@@ -13,39 +13,40 @@
 /* "/dev/shm/edgesdk.KIND.NAME"; -EDGE_E_NAME. */
 int shm_path(char path[SHM_PATH_MAX], const char *kind, const char *name);
 
-/* A new segment without a name, its memory reserved (so that a full /dev/shm is -ENOSPC here and
- * not SIGBUS later). Returns a descriptor. */
+/* Creates an unnamed segment and returns its descriptor. The memory is reserved, so that a full
+ * /dev/shm gives -ENOSPC now instead of SIGBUS later. */
 int shm_create(uint64_t bytes, mode_t mode);
 
-/* Gives the segment its name: -EEXIST if the name is taken, or in place of what has it, by way of
- * `next_path`: -EDGE_E_OWNER if somebody else keeps that. */
+/* Both name the segment `path`. shm_publish() returns -EEXIST if the name is taken. shm_replace()
+ * replaces the named segment through `next_path`, and returns -EDGE_E_OWNER if another user owns
+ * that. */
 int shm_publish(int fd, const char *path);
 int shm_replace(int fd, const char *path, const char *next_path);
 
-/* Gives a named segment the permissions `mode`, if it has others: -EPERM if it is not ours. */
+/* Sets a named segment's permissions to `mode`, if they differ. -EPERM if it is another user's. */
 int shm_set_mode(int fd, mode_t mode);
 
-/* Gives it the name, removing first what a dead owner of that name left; an owner lives while it
- * has the lock `byte`. -EBUSY: one lives. */
+/* Names the segment, after removing a dead owner's segment of that name. An owner is alive while it
+ * holds the lock `byte`; then the result is -EBUSY. */
 int shm_claim(int fd, const char *path, uint32_t byte);
 
-/* Opens a segment that may be anybody's work: a regular file, not a link, of a user whom we trust
- * or `any_user`. Returns a descriptor, and its size in *bytes. */
+/* Opens an untrusted segment. It must be a regular file, not a link, and belong to a trusted user
+ * unless `any_user` is set. Returns a descriptor, and the size in *bytes. */
 int shm_open_named(const char *path, int any_user, uint64_t *bytes);
 
-/* Whether `path` still names the file of `fd`: 1, 0. */
+/* Returns 1 if `path` still names the file of `fd`, else 0. */
 int shm_names(const char *path, int fd);
 
-/* Locks of one byte each, of the open file description: they conflict between two opens in one
- * process too, and end with its last descriptor. 0, or -EAGAIN if it is taken. */
+/* One-byte open file description locks. They also conflict between two opens in one process, and
+ * end with the description's last descriptor. Returns 0, or -EAGAIN if the lock is held. */
 int shm_lock(int fd, uint32_t byte);
 void shm_unlock(int fd, uint32_t byte);
 int shm_locked(int fd, uint32_t byte);
 
-/* Notices fork(): a page that the kernel wipes in the child. */
+/* Detects fork(), with a page that the kernel wipes in the child. */
 struct shm_guard {
     uint32_t *page;
-    pid_t pid; /* where the kernel cannot wipe */
+    pid_t pid; /* the fallback if the kernel cannot wipe */
 };
 int shm_guard_open(struct shm_guard *guard);
 void shm_guard_close(struct shm_guard *guard);

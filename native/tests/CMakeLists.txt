@@ -1,4 +1,4 @@
-# Each *_test.c is a program of its own: exit 0 passed, 77 skipped (says why), anything else failed.
+# Each *_test.c is a separate program: exit 0 passed, 77 skipped (prints why), anything else failed.
 # EDGE_SOAK=1 in the environment gives the full counts instead of a tenth.
 file(GLOB edge_tests CONFIGURE_DEPENDS ${CMAKE_CURRENT_SOURCE_DIR}/*_test.c)
 foreach(source ${edge_tests})

@@ -83,7 +83,7 @@ static void a_bell_has_one_owner_and_a_dead_ones_is_replaced(void)
     CHECK_EQ(edge_bell_create(&bell, bell_name, 0666), -EINVAL);
 }
 
-/* A process that writes all the rings, each `frames` times, in an order of its own. */
+/* A process that writes `frames` frames to each ring, in its own order. */
 static void write_all(int frames)
 {
     static edge_ring_writer *writer[RINGS];
@@ -125,7 +125,7 @@ static void one_thread_serves_hundreds_of_rings(int frames)
         write_all(frames);
         _exit(0);
     }
-    /* A ring may tell twice that it ended: once for the end, once for the name that went. */
+    /* A ring may signal its end twice: once when it ends, and once when its name is removed. */
     static int over[RINGS];
     uint64_t seen = 0;
     uint64_t lost = 0;
@@ -185,7 +185,7 @@ static void no_wake_is_lost_between_look_and_sleep(int rings)
     CHECK_EQ(pthread_create(&thread, NULL, ring_often, &ping), 0);
     uint32_t tag = 0;
     while (tag != 100) {
-        /* A lost wake sleeps for ever, and the test's timeout says so. */
+        /* A lost wake-up would sleep for ever, and the test would time out. */
         edge_bell_wait(ping.bell, UINT64_MAX, &tag, 1);
     }
     pthread_join(thread, NULL);
@@ -233,7 +233,7 @@ static void who_takes_a_tag_sees_what_was_done_before_it_rang(uint64_t milliseco
     int taken = 0;
     for (int i = 0; i % 1024 != 0 || now_ns() < end; i++) {
         uint32_t tag;
-        /* Without a wait, so that a tag is often taken before its ring is complete. */
+        /* No waiting here, so that a tag is often taken before its ringing is complete. */
         if (edge_bell_wait(news.bell, 0, &tag, 1) == 1) {
             CHECK(news.value[tag] % 2 == (int)tag);
             news.taken[tag] = 1;

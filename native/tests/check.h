@@ -1,4 +1,4 @@
-/* check.h - for tests: CHECK that ends the program, names that no other run has, soak counts. */
+/* check.h - test helpers: a CHECK that ends the program, unique names, and soak counts. */
 #ifndef EDGE_CHECK_H
 #define EDGE_CHECK_H
 
@@ -32,20 +32,20 @@
 
 #define SKIPPED 77
 
-static inline const char *unique_name(char buffer[64], const char *what)
+static inline const char *unique_name(char buffer[64], const char *purpose)
 {
-    snprintf(buffer, 64, "test.%s.%d", what, (int)getpid());
+    snprintf(buffer, 64, "test.%s.%d", purpose, (int)getpid());
     return buffer;
 }
 
-/* `full` with EDGE_SOAK=1, a share of it otherwise. */
+/* Returns `full` with EDGE_SOAK=1, and a fraction of it otherwise. */
 static inline int soak_count(int full, int share)
 {
     const char *soak = getenv("EDGE_SOAK");
     return soak != NULL && strcmp(soak, "1") == 0 ? full : full / share;
 }
 
-/* How long to let threads race: EDGE_STRESS_MS, or a moment. */
+/* How long threads race: EDGE_STRESS_MS, or a short default. */
 static inline uint64_t stress_milliseconds(void)
 {
     const char *given = getenv("EDGE_STRESS_MS");

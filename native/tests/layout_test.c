@@ -1,5 +1,5 @@
-/* The segment is the same on every machine: its offsets, printed, are those of layout.golden.
- * `layout_test --print` prints them, to make that file anew after a deliberate change. */
+/* The segment's offsets match layout.golden on every machine. After a deliberate change, regenerate
+ * that file with `layout_test --print`. */
 #include "../src/bell_segment.h"
 #include "../src/ring_layout.h"
 #include "check.h"

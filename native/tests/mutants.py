@@ -1,11 +1,11 @@
 #!/usr/bin/env python3
-"""Weakens each ordering site of native/src/atomics.h in turn and demands that somebody notices.
+"""Weakens each ordering site of native/src/atomics.h in turn and requires that a check detects it.
 
     mutants.py [--build DIRECTORY] [SITE ...]
 
 For each site a mutant is built with -DEDGE_WEAKEN=SITE. It has to fail under ThreadSanitizer or in
 the plain stress test, or the Spin model with the same site weakened has to fail; or the site is
-listed with the reason why nobody can. A site in atomics.h that is in neither list is an error.
+listed with the reason why no check can. A site in atomics.h that is in neither list is an error.
 """
 
 import argparse
@@ -27,13 +27,13 @@ MODELLED = {
 TESTED = {16, 17, 22}
 EXPLAINED = {
     3: "a reader comes to a slot only by way of head, and 1 and 2 carry the bytes; kept because it "
-    "is free on x86-64 and one instruction on ARM, and says what is meant",
+    "is free on x86-64 and one instruction on ARM, and states the intent",
     11: "the place's lock is dropped after it by a system call, and the next owner takes it by one",
-    18: "a hint for the writer's choice; what makes the choice safe is 4 to 7",
+    18: "a hint for the writer's choice of slot, which 4 to 7 make safe",
     19: "as 18",
     20: "a segment gets its name by a system call after its header is complete",
     25: "9 and 10 order it for a place that is new to the writer. Not for one that is taken again "
-    "between the writer's look at the places and at the serial, a window too narrow for a test; it "
+    "between the writer's reads of the places and of the serial, a window too narrow for a test; it "
     "is kept for that",
     26: "as 25",
     21: "as 20; the header is read by a system call",
@@ -86,7 +86,7 @@ def verdict(directory: Path, site: int, rounds: int, both: bool) -> tuple[bool, 
     if both or site in TESTED or not found:
         noticed = test_notices(directory, site, rounds)
         found += [noticed] if noticed else []
-    return bool(found), "; ".join(found) or "NOBODY NOTICES"
+    return bool(found), "; ".join(found) or "UNDETECTED"
 
 
 def main() -> int:

@@ -1,4 +1,4 @@
-/* ring_frames.h - frames whose every byte tells their sequence, so that a torn one shows. */
+/* ring_frames.h - frames whose every byte depends on their sequence, which reveals torn reads. */
 #ifndef EDGE_RING_FRAMES_H
 #define EDGE_RING_FRAMES_H
 
@@ -8,7 +8,7 @@
 
 #include <errno.h>
 
-/* Fills `bytes` (a multiple of 8) with a stream made from a seed that it begins with. */
+/* Fills `bytes` (a multiple of 8) with a seed, followed by the random stream of that seed. */
 static inline void paint(void *data, uint64_t bytes, uint64_t seed)
 {
     uint64_t *words = data;
@@ -19,7 +19,7 @@ static inline void paint(void *data, uint64_t bytes, uint64_t seed)
     }
 }
 
-/* Whether the frame is one that paint() made, whole. */
+/* Whether the frame is a complete output of paint(). */
 static inline int painted(const edge_frame *frame)
 {
     const uint64_t *words = frame->data;
@@ -36,7 +36,7 @@ static inline void publish_painted(edge_ring_writer *writer, uint64_t bytes, uin
 {
     edge_frame frame;
     int error;
-    /* -EAGAIN is for a reader that lost the processor between its two looks. */
+    /* -EAGAIN occurs if a reader was preempted between its two checks. */
     uint64_t end = now_ns() + UINT64_C(200000000);
     do {
         error = edge_ring_begin(writer, bytes, &frame);

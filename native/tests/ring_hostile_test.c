@@ -1,4 +1,4 @@
-/* What a ring does with segments, users and processes that mean it ill. */
+/* A ring withstands hostile segments, users and processes. */
 #include "../src/ring_layout.h"
 #include "ring_frames.h"
 
@@ -173,7 +173,7 @@ static void a_head_beyond_all_counting_is_an_error_and_no_endless_loop(void)
         CHECK_EQ(edge_ring_take(reader, EDGE_TAKE_NEXT, &frame, 1), -EBADMSG);
         CHECK_EQ(edge_ring_take(reader, EDGE_TAKE_LATEST, &frame, 1), -EBADMSG);
         CHECK_EQ(open_code(0), -EDGE_E_HEADER);
-        /* The writer's own count is not in the segment, so the next frame mends it. */
+        /* The writer keeps its count outside the segment, so the next frame repairs it. */
         publish_painted(writer, 4096, 2);
         CHECK_EQ(edge_ring_take(reader, EDGE_TAKE_LATEST, &frame, 1), 1);
         CHECK_EQ(frame.sequence, 2);
@@ -302,13 +302,13 @@ static void another_users_segment_is_a_named_error(void)
     CHECK_EQ(as_nobody(open_plainly), EACCES);
     CHECK_EQ(as_nobody(create_code), EACCES);
     CHECK_EQ(edge_ring_unlink(ring_name), 0);
-    /* The other way round: root could open it, and would die if its owner truncated it. */
+    /* The reverse: root could open it, and would crash if its owner truncated it. */
     CHECK_EQ(as_nobody(create_code), 0);
     CHECK_EQ(open_code(0), -EDGE_E_OWNER);
     CHECK_EQ(create_code(), -EDGE_E_OWNER);
     CHECK_EQ(open_code(EDGE_RING_ANY_USER), 0);
     CHECK_EQ(unlink(ring_path), 0);
-    /* Somebody keeps the name by which a ring moves. */
+    /* Another user owns the temporary name that replacing a segment needs. */
     char next[128];
     snprintf(next, sizeof next, "/dev/shm/edgesdk.next.%s", ring_name);
     close(open(next, O_CREAT | O_RDWR, 0600));
@@ -435,7 +435,7 @@ static void what_a_forked_child_keeps_alive_goes_with_it(void)
     CHECK_EQ(kill(parent, SIGKILL), 0);
     int status;
     CHECK_EQ(waitpid(parent, &status, 0), parent);
-    /* The child has the dead parent's lock: its hold stays, and starves nobody. */
+    /* The child inherited the dead parent's lock: its hold stays, but starves no other process. */
     edge_ring_reader *reader;
     edge_ring_info info;
     CHECK_EQ(edge_ring_open(&reader, ring_name, 0, NULL, 0), 0);

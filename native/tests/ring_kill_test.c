@@ -26,7 +26,7 @@ static void pause_ns(uint64_t nanoseconds)
     nanosleep(&time, NULL);
 }
 
-/* A test that fails leaves no processes. */
+/* Kills the children, so that a failing test leaves no processes. */
 static pid_t fork_bound(void)
 {
     pid_t child = fork();
@@ -40,7 +40,7 @@ static pid_t fork_bound(void)
 static void publish_for_ever(uint64_t seed)
 {
     edge_ring_writer *writer;
-    /* The killed writer's lock goes with its process, which may take a moment. */
+    /* The killed writer's lock is released when its process is gone, which may take a moment. */
     int error;
     do {
         error = edge_ring_create(&writer, ring_name, &config);
@@ -73,7 +73,7 @@ static void reattach(struct witness *witness)
     }
 }
 
-static void look(struct witness *witness, enum edge_take mode)
+static void check_frames(struct witness *witness, enum edge_take mode)
 {
     edge_frame frames[4];
     int n = witness->reader == NULL ? -ESTALE : edge_ring_take(witness->reader, mode, frames, 4);
@@ -105,22 +105,22 @@ static void killed_writers_leave_no_torn_frame_and_the_next_takes_over(int kills
         if (child == 0) {
             publish_for_ever((uint64_t)i * 1000003);
         }
-        /* Half are killed while they come to write, half once they do. */
+        /* Half of the writers are killed during start-up, and half while writing. */
         uint32_t before = next.epoch;
         uint64_t give_up = now_ns() + UINT64_C(10000000000);
         while (i % 2 == 0 && next.epoch == before) {
-            look(&next, EDGE_TAKE_NEXT);
+            check_frames(&next, EDGE_TAKE_NEXT);
             CHECK(now_ns() < give_up);
         }
         uint64_t end = now_ns() + next_random(&random) % 2000000;
         while (now_ns() < end) {
-            look(&next, EDGE_TAKE_NEXT);
-            look(&latest, EDGE_TAKE_LATEST);
+            check_frames(&next, EDGE_TAKE_NEXT);
+            check_frames(&latest, EDGE_TAKE_LATEST);
         }
         kill_and_bury(child);
         for (int k = 0; k < 4; k++) {
-            look(&next, EDGE_TAKE_NEXT);
-            look(&latest, EDGE_TAKE_LATEST);
+            check_frames(&next, EDGE_TAKE_NEXT);
+            check_frames(&latest, EDGE_TAKE_LATEST);
         }
         if (next.reader != NULL) {
             edge_ring_info info;
@@ -144,7 +144,7 @@ static void hold_for_ever(int ready)
     edge_ring_reader *reader;
     edge_frame frame;
     CHECK_EQ(edge_ring_open(&reader, ring_name, 0, NULL, 0), 0);
-    /* One of ten may find that the others hold all there is to hold. */
+    /* One of the ten readers may find that the others hold every available slot. */
     int got = edge_ring_take(reader, EDGE_TAKE_LATEST, &frame, 1);
     CHECK(got == 1 || got == -EDGE_E_HOLDS);
     char byte = 1;
@@ -158,7 +158,7 @@ static void hold_for_ever(int ready)
     }
 }
 
-/* Nanoseconds until one reader can hold as many slots as there are for readers. */
+/* Nanoseconds until one reader can hold all the slots that readers may hold. */
 static uint64_t until_every_slot_is_back(edge_ring_writer *writer)
 {
     uint64_t begin = now_ns();
@@ -235,7 +235,7 @@ static void an_owner_killed_and_restarted_leaves_nothing_behind(int kills)
         }
         pause_ns(next_random(&random) % 1000000);
         kill_and_bury(child);
-        /* The ring, and one just about to take its name; never more, however often. */
+        /* At most two segments exist, however often this repeats: the ring and its replacement. */
         CHECK(left_behind() <= 2);
     }
     edge_ring_writer *writer;

@@ -136,7 +136,7 @@ static edge_ns cpu_time(void)
 struct blocked_reader {
     edge_ring_reader *reader;
     atomic_int refused; /* times that take() found no room */
-    uint64_t sequence;  /* of the frame it got in the end */
+    uint64_t sequence;  /* of the frame that it finally took */
 };
 
 /* The loop of docs/firmware.md, until its first frame. */
@@ -170,7 +170,7 @@ static void a_reader_sleeps_while_others_hold_all_that_may_be_held(void)
     publish(writer, 2);
     edge_frame frame;
     CHECK_EQ(edge_ring_take(blocked.reader, EDGE_TAKE_LATEST, &frame, 1), -EDGE_E_HOLDS);
-    /* It sleeps until its time is up: a loop that polls would use most of it. */
+    /* It sleeps until its timeout: a polling loop would use most of that time as CPU time. */
     edge_ns before = cpu_time();
     CHECK_EQ(edge_ring_wait(blocked.reader, UINT64_C(300000000)), 0);
     CHECK(cpu_time() - before < UINT64_C(100000000));
@@ -184,7 +184,7 @@ static void a_reader_sleeps_while_others_hold_all_that_may_be_held(void)
     CHECK_EQ(edge_ring_release(hoarder, held, 1), 0);
     pthread_join(thread, NULL);
     CHECK_EQ(blocked.sequence, 23);
-    /* A reader that goes gives back what it held. */
+    /* Closing a reader releases its holds. */
     publish(writer, 4);
     CHECK_EQ(edge_ring_take(hoarder, EDGE_TAKE_LATEST, &held[0], 1), 1);
     publish(writer, 5);
@@ -312,7 +312,7 @@ static void a_larger_frame_moves_the_ring_and_readers_follow(void)
     CHECK_EQ(edge_ring_take(reader, EDGE_TAKE_NEXT, &held, 1), 1);
     publish(writer, 2);
     CHECK_EQ(publish_bytes(writer, 3, 50000), 3);
-    /* What was unseen in the old segment is not lost, and what was held stays. */
+    /* Unseen frames of the old segment are not lost, and held frames stay valid. */
     CHECK_EQ(edge_ring_take(reader, EDGE_TAKE_NEXT, frames, 4), 1);
     CHECK_EQ(frames[0].sequence, 2);
     CHECK_EQ(edge_ring_take(reader, EDGE_TAKE_NEXT, frames, 4), -ESTALE);
@@ -385,9 +385,9 @@ static void format_and_resolution_change_under_readers_that_stay_attached(void)
         check_shape(&frame, &shapes[i % n], 100 + i);
         CHECK_EQ(edge_ring_release(prompt, &frame, 1), 0);
     }
-    /* Who held a frame of the first format through all of it still has that frame. */
+    /* A frame of the first format that was held throughout is still intact. */
     check_shape(&held, &shapes[0], 1);
-    /* And the frames of several formats that are in the ring at once are told apart. */
+    /* Frames of different formats in the ring at the same time keep their own format. */
     for (uint64_t sequence = 0; edge_ring_take(slow, EDGE_TAKE_NEXT, &frame, 1) == 1;) {
         CHECK(frame.sequence > sequence);
         sequence = frame.sequence;
@@ -417,7 +417,7 @@ static void a_writer_that_closes_is_continued_by_the_next(void)
     CHECK_EQ(edge_ring_release(reader, &frame, 1), 0);
     CHECK_EQ(edge_ring_take(reader, EDGE_TAKE_NEXT, &frame, 1), 1);
     CHECK_EQ(frame.epoch, 2);
-    /* Of another shape: another segment, the same numbers. */
+    /* Another shape gives a new segment, but the sequence continues. */
     edge_ring_writer_close(writer, 0);
     writer = make(9000, 6);
     CHECK_EQ(edge_ring_epoch(writer), 3);

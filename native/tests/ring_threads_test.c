@@ -1,5 +1,5 @@
-/* Writer and readers as threads on one mapping, where ThreadSanitizer sees every access; between
- * processes it is blind. Frames are small and slots few, so that they meet as often as can be. */
+/* Writer and readers run as threads on one mapping, because ThreadSanitizer cannot see accesses
+ * between processes. Small frames and few slots make races as frequent as possible. */
 #include "../src/ring_writer.h"
 #include "ring_frames.h"
 
@@ -18,7 +18,7 @@ struct party {
     edge_ring_reader *reader;
     enum edge_take mode;
     uint64_t frames;
-    /* Frames whose last view another thread lets go. */
+    /* Frames whose last view is released by another thread. */
     edge_frame handed[4];
     _Atomic uint32_t given;
     _Atomic uint32_t freed;
@@ -83,14 +83,14 @@ static void *read_frames(void *argument)
             CHECK_EQ(edge_ring_retain(party->reader, &frame), 0);
             party->handed[given % 4] = frame;
             party->given = given + 1;
-            /* Read once more: that this is over is known to the writer by our release alone. */
+            /* Read once more: only our release orders this read before the writer's overwrite. */
             CHECK(painted(&frame));
         }
         CHECK_EQ(edge_ring_release(party->reader, &frame, 1), 0);
         if (hand) {
             atomic_store_explicit(&party->dropped, given + 1, memory_order_relaxed);
-            /* Meanwhile the other thread drops the last view and the writer takes the slot, with
-             * nothing that this thread does next in between. */
+            /* Meanwhile the other thread drops the last view and the writer reuses the slot,
+             * without any later operation of this thread to order them. */
             struct timespec moment = {.tv_nsec = 20000};
             nanosleep(&moment, NULL);
         }
@@ -115,7 +115,7 @@ static void *free_frames(void *argument)
     return NULL;
 }
 
-/* Readers that come, each with a bell, while the writer writes. */
+/* Readers join, each with a bell, while the writer writes. */
 struct guests {
     edge_ring_writer *writer;
     edge_bell *bell;
@@ -196,7 +196,7 @@ int main(void)
         no_frame_is_torn(writer, party, stress_milliseconds() / 2);
         if (one_mapping) {
             bells_join_a_writer_that_is_busy(writer);
-            /* The readers' mapping is the writer's, so it is closed once and they are left. */
+            /* The readers share the writer's mapping, so only the writer is closed. */
             CHECK_EQ(unlink(writer->path), 0);
         } else {
             for (int i = 0; i < READERS; i++) {

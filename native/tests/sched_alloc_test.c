@@ -1,4 +1,4 @@
-/* After create the scheduler allocates nothing: counted by standing in for the allocator. */
+/* After creation the scheduler allocates nothing. A replaced allocator counts the calls. */
 #include "sched_world.h"
 
 #include <errno.h>

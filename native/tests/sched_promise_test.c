@@ -1,5 +1,5 @@
-/* After any sequence of calls, with batches that end when estimated or earlier: what was promised
- * and came in time ends in time, and the counts add up at every step. */
+/* For any sequence of calls, if batches end no later than estimated: a reserved job whose data
+ * arrives in time meets its deadline, and the counters add up at every step. */
 #include "sched_world.h"
 
 #include <string.h>

@@ -22,7 +22,7 @@ static uint64_t hash = UINT64_C(14695981039346656037);
 static uint32_t lines;
 static bool print;
 
-/* Only the first lines are kept in words; a hash stands for all. */
+/* Only the first lines are kept as text; a hash covers all of them. */
 static void trace(const char *line)
 {
     for (const char *c = line; *c; c++)

@@ -9,7 +9,7 @@
 #define NEUTRAL 128                     /* the chroma of gray */
 #define CHROMA_BIAS (32 * NEUTRAL + 17) /* with the rounding of `struct matrix` */
 
-/* What one chroma plane of the source adds to each plane of JFIF, times 2^13. */
+/* The contribution of one source chroma plane to each JFIF plane, times 2^13. */
 struct share {
     int16_t y, u, v;
 };
@@ -22,7 +22,7 @@ static struct share share_of(double red, double green, double blue)
                           (int16_t)lrint((red - luma) / 1.402)};
 }
 
-/* Also writes what each chroma sample adds to the luma of its two columns, in 32nds of a level. */
+/* Also writes each chroma sample's contribution to the luma of its two columns, in 1/32 levels. */
 static void convert_chroma(const struct share shares[2], int16_t luma_bias,
                            const uint8_t *restrict u, const uint8_t *restrict v,
                            uint8_t *restrict out_u, uint8_t *restrict out_v,

@@ -9,7 +9,7 @@
 #include <stdint.h>
 
 #define WEIGHT_ONE 2048 /* the sum of two interpolation weights */
-#define WINDOW_BYTES 16 /* what one byte shuffle can reach */
+#define WINDOW_BYTES 16 /* the reach of one byte shuffle */
 #define WINDOW_COLUMNS 4
 #define SHUFFLE_ZERO 0x80 /* selects zero, with pshufb and with tbl */
 

@@ -52,7 +52,7 @@ static void forget(edge_tracker *tracker, const edge_tracker_frame *frame)
 
 static void predict(edge_tracker *tracker, double elapsed)
 {
-    /* At most a second: after a longer gap, the velocity says little. */
+    /* At most a second: after a longer gap, the velocity is unreliable. */
     double frames = fmin(fmax(elapsed * (EDGE_FILTER_FPS / 1e9), 0.1), EDGE_FILTER_FPS);
     for (uint32_t i = 0; i < tracker->count; i++) {
         edge_track *track = &tracker->tracks[i];
