@@ -30,18 +30,18 @@ from edgesdk.models.score_head import LabelledFrame, average_precision
 from edgesdk.runtime.models.session import ModelLoader
 from edgesdk.runtime.pipeline.score_heads import AdaptedModel
 
-# Light, degrees, size.
+# Brightness, rotation in degrees, scale.
 CAMERAS = {
-    "as it is": (1, 0, 1),
-    "turned by 12 degrees": (1, 12, 1),
+    "unchanged": (1, 0, 1),
+    "rotated by 12 degrees": (1, 12, 1),
     "shrunk to 60 %": (1, 0, 0.6),
     "a quarter of the light": (0.25, 0, 1),
-    "a quarter of the light, turned": (0.25, 12, 1),
+    "a quarter of the light, rotated": (0.25, 12, 1),
 }
 
 
 def seen(image: Any, light: float, degrees: float, size: float) -> tuple[Any, Any]:
-    """The picture as the other camera has it, and the matrix that moves boxes there."""
+    """Returns the image as the altered camera sees it, and the matrix that maps boxes to it."""
     height, width = image.shape[:2]
     moved = cv2.getRotationMatrix2D((width / 2, height / 2), degrees, size)
     noise = np.random.default_rng(0).normal(0, 3, image.shape) if light < 1 else 0
@@ -50,7 +50,7 @@ def seen(image: Any, light: float, degrees: float, size: float) -> tuple[Any, An
 
 
 def moved_boxes(boxes: Any, moved: Any, shape: tuple[int, ...]) -> Any:
-    """The boxes around what was in *boxes*; without those of which less than half is left."""
+    """Returns the bounding boxes of the mapped *boxes*, except those less than half visible."""
     corners = boxes[:, [[0, 1], [2, 1], [2, 3], [0, 3]]] @ moved[:, :2].T + moved[:, 2]
     whole = np.concatenate([corners.min(axis=1), corners.max(axis=1)], axis=1)
     kept = whole.clip(0, [shape[1], shape[0]] * 2)
@@ -59,7 +59,7 @@ def moved_boxes(boxes: Any, moved: Any, shape: tuple[int, ...]) -> Any:
 
 
 def with_truth(picture: LabelledFrame, boxes: Any, label: str) -> LabelledFrame:
-    """The labelled *picture* as the truth has it: each thing is found once, by the best score."""
+    """Labels a frame's detections by the reference: each object matches its best-scoring one."""
     right, missed = np.zeros(len(picture.detections)), []
     overlaps = _overlaps(picture.detections.boxes, boxes)
     for at in range(len(boxes)):
@@ -78,7 +78,7 @@ def main() -> None:
     parser.add_argument("--model", default="person-ssdlite")
     parser.add_argument("--camera", choices=CAMERAS, action="append", help="all if not given")
     parser.add_argument("--label", default="person")
-    parser.add_argument("--every", type=int, default=8, help="frames from one picture to the next")
+    parser.add_argument("--every", type=int, default=8, help="use every Nth frame")
     args = parser.parse_args()
     truth = {}
     for said in map(json.loads, args.truth.read_text().splitlines()):
@@ -88,7 +88,7 @@ def main() -> None:
     registry, loader = ModelRegistry(), ModelLoader()
     card = registry.resolve(args.model)
     labeller = FrameLabeller(loader.load(card), loader.load(teacher_of(card, registry)))
-    print("| the film | before | after |\n|---|---|---|")
+    print("| video | before | after |\n|---|---|---|")
     for name in args.camera or CAMERAS:
         camera = CAMERAS[name]
         taught, judged = [], []

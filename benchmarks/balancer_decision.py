@@ -1,11 +1,11 @@
-"""What one decision of the balancer costs at a view of 24.
+"""Measures the cost of one balancer decision with a view of 24 peers.
 
     python benchmarks/balancer_decision.py [--groups N]
 
-A node with one resident model, 24 watched peers of four classes that hold some of six models, and
-groups that do not fit at home: each decision tests the own scheduler, weighs the candidates, draws,
-and packs the offer. *answer* is the other side: unpack an offer, test it on the C scheduler with 8
-promises open, and pack the answer. Reach: p50 of a decision at most 50 us.
+The node holds one model, and its peers, of four classes, hold some of six. No group fits locally,
+so each decision tests the local scheduler, weighs the candidates, draws one, and packs the offer.
+*answer* is the peer's side: it unpacks an offer, tests it on the C scheduler with 8 open
+reservations, and packs the answer. Target: a median decision of at most 50 us.
 """
 
 from __future__ import annotations
@@ -115,7 +115,7 @@ def a_digest(peer: int, sequence: int, rng: random.Random) -> Digest:
 
 
 def measure(groups: int) -> dict[str, float]:
-    """Microseconds: decisions and answers, p50 and p99."""
+    """Returns the p50 and p99 of decisions and answers, in microseconds."""
     rng = random.Random(1)
     balancer = a_balancer(1, [1, 2, 3], rng)
     executor = a_balancer(2, [4, 5, 6], rng)

@@ -1,17 +1,16 @@
-"""What a cluster of real agents does when a node comes, dies or freezes, and how long it takes.
+"""Measures how quickly a cluster of real agents reacts when a node joins, dies or freezes.
 
 usage: python benchmarks/cluster_events.py [--starts 3] [--kills 5] [--freezes 3]
 
-Every node is ``edgesdk agent`` in a network namespace of its own. Its accelerator is emulated, its
-model tiny and real, its camera a generated scene. One node can end none of its camera's frames in
-time, so that all go to two peers from the first on; it notes when it decides what. Printed are:
+Every node is ``edgesdk agent`` in its own network namespace, with an emulated accelerator, a tiny
+real model and a synthetic camera. One node cannot finish any frame in time, so it offloads all of
+them to two peers, and logs the time of each decision. The output has:
 
-* its start, from the ``exec`` of its process: the first peer, its first frame, the first result
-  that a peer made;
-* ``kill -9`` of a peer: when the groups that it had were taken back, and when each was placed
-  again; then the start of the one that comes in its place;
-* SIGSTOP of a peer: likewise, after the end that it had promised, and after the patience that comes
-  on top: 20 ms, or three round trips as they are measured.
+* start-up, from ``exec``: the first peer, the first frame and the first result from a peer;
+* ``kill -9`` of a peer: when its groups were withdrawn and placed again, and the start-up of its
+  replacement;
+* SIGSTOP of a peer: the same, counted from the reserved end time, and from the end of the grace
+  period of 20 ms or three measured round trips.
 
 Needs root and iproute2.
 """
@@ -91,13 +90,13 @@ base = "{service_ms}ms"
 overlap = 0.0
 """
 
-NEWS = ("joined", "frame", "ready")  # events that are of no group
+NEWS = ("joined", "frame", "ready")  # events that belong to no group
 Event = list[Any]
 Times = dict[str, list[float]]
 
 
 class Agent:
-    """One node; its events are ``[what, ..., CLOCK_MONOTONIC in ns]``."""
+    """One node. Its events are ``[kind, ..., CLOCK_MONOTONIC in ns]``."""
 
     def __init__(
         self, lan: Lan, host: int, name: str, folder: Path, authority: Authority, **about: Any
@@ -145,7 +144,7 @@ class Agent:
         return [json.loads(line) for line in data[: data.rfind(b"\n") + 1].splitlines()]
 
     def follow(self, seconds: float = 30) -> Iterator[Event]:
-        """All events so far, and those to come."""
+        """Yields all events so far, and then new ones as they occur."""
         end = time.monotonic() + seconds
         known = 0
         while time.monotonic() < end:
@@ -156,7 +155,7 @@ class Agent:
                 break
             time.sleep(0.01)
         log = (self.folder / "log").read_text(errors="replace")[-2000:]
-        raise SystemExit(f"{self.name}: what was waited for did not happen\n{log}")
+        raise SystemExit(f"{self.name}: the expected event did not occur\n{log}")
 
     def await_event(self, what: str, *about: Any, since_ns: int = 0) -> Event:
         wanted = [what, *about]
@@ -166,8 +165,9 @@ class Agent:
         raise AssertionError("events do not end")
 
     def lent(self, peer: int, at_ns: int = 1 << 62) -> dict[int, tuple[int, int]]:
-        """Groups that *peer* has at an instant: when it promised to have computed each, and the
-        patience beyond that."""
+        """Returns the groups that *peer* has at an instant, with their reserved end and grace
+        period.
+        """
         groups: dict[int, tuple[int, int]] = {}
         for what, *words in self.events():
             if words[-1] > at_ns:
@@ -180,7 +180,7 @@ class Agent:
 
 
 def run_noted(folder: Path) -> None:
-    """``edgesdk agent`` of *folder*, in this process, with its decisions noted."""
+    """Runs ``edgesdk agent`` for *folder* in this process, and logs its decisions."""
     gc.disable()  # as the console script does, and the next line
     os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
     from edgesdk.balance import CancelGroup, DropGroup, RunLocally, SendGroup
@@ -233,7 +233,7 @@ def run_noted(folder: Path) -> None:
 
 
 class Scene:
-    """The node that asks, *busy*, and its two peers; a context manager that leaves no process."""
+    """The offloading node, *busy*, and its two peers. Leaving the context ends their processes."""
 
     def __init__(self, folder: Path, lan: Lan) -> None:
         from edgesdk.cluster.pki.authority import Authority
@@ -256,7 +256,7 @@ class Scene:
             agent.stop(signal.SIGKILL)
 
     def starts(self, times: int) -> Times:
-        """Of *busy*, whose peers run."""
+        """Measures the start-up of *busy* while its peers run."""
         found: Times = defaultdict(list)
         for peer in self.peers:
             peer.start()
@@ -264,7 +264,7 @@ class Scene:
             peer.await_event("joined")
         for _ in range(times):
             self.busy.stop()
-            time.sleep(1.2)  # for a second after its good-bye, a name that comes is not news
+            time.sleep(1.2)  # a node that returns within a second of leaving is ignored
             self.busy.start()
             ready_ns = self.busy.await_event("ready")[-1]
             for name, what in (
@@ -279,7 +279,7 @@ class Scene:
         return found
 
     def kills(self, times: int) -> tuple[Times, Times]:
-        """Of peers; and of those that come in their place."""
+        """Kills peers, and measures the failover and the start-up of their replacements."""
         found: Times = defaultdict(list)
         back: Times = defaultdict(list)
         for number in range(times):
@@ -290,7 +290,7 @@ class Scene:
             events = self.busy.events()
             for group in had:
                 if ends := replanned(events, group, at):
-                    found["its groups taken back"].append((ends[0] - at) / 1e6)
+                    found["its groups withdrawn"].append((ends[0] - at) / 1e6)
                     found["placed again"].append((ends[1] - at) / 1e6)
             peer.start()
             joined = self.busy.await_event("joined", peer.number, since_ns=at)
@@ -308,14 +308,13 @@ class Scene:
             peer.signal(signal.SIGCONT)
             for group, (promised, patience) in had.items():
                 if ends := replanned(events, group, at):
-                    found["its groups taken back"].append((ends[0] - promised) / 1e6)
-                    found["beyond the patience"].append((ends[0] - promised - patience) / 1e6)
+                    found["its groups withdrawn"].append((ends[0] - promised) / 1e6)
+                    found["after the grace period"].append((ends[0] - promised - patience) / 1e6)
                     found["placed again"].append((ends[1] - promised) / 1e6)
         return found
 
     def strike(self, peer: Agent, number: int) -> tuple[dict[int, tuple[int, int]], int]:
-        """Sends a signal to *peer* when it has groups: those, as lent() has them, and when it
-        was."""
+        """Signals *peer* while it has groups. Returns those, as lent() does, and the time."""
         self.await_result(peer)
         while not self.busy.lent(peer.number):
             time.sleep(0.002)
@@ -325,7 +324,7 @@ class Scene:
         return self.busy.lent(peer.number, at), at
 
     def await_result(self, peer: Agent) -> int:
-        """When the first result came for a group that went to *peer* since it was started."""
+        """Returns the time of the first result from *peer* since it started."""
         sent: set[int] = set()
         for event in self.busy.follow():
             if event[-1] < peer.began_ns:
@@ -338,8 +337,9 @@ class Scene:
 
 
 def replanned(events: Sequence[Event], group: int, at: int) -> tuple[int, int] | None:
-    """When *group*, which a peer had at *at*, was taken back, and when something else was decided
-    for it; None: its result was on the way."""
+    """Returns when *group*, which a peer had at *at*, was withdrawn, and when it was placed
+    again. None if its result was already under way.
+    """
     mine = [e for e in events if e[-1] > at and e[0] not in NEWS and e[1] == group]
     if not mine:
         raise SystemExit(f"group {group} was forgotten")
@@ -376,10 +376,10 @@ def measure(folder: Path, options: argparse.Namespace) -> dict[str, Times]:
 
 def report(found: dict[str, Times]) -> None:
     words = {
-        "start": "a node starts, ms from exec",
+        "start": "node start-up, ms from exec",
         "kill": "kill -9 of a peer, ms from the signal",
-        "freeze": "SIGSTOP of a peer, ms from the promised end",
-        "return": "the killed one comes again, ms from exec",
+        "freeze": "SIGSTOP of a peer, ms from the reserved end",
+        "return": "the killed peer restarts, ms from exec",
     }
     for part, title in words.items():
         print(f"{title:46}{'p50':>8}{'max':>8}{'n':>5}")

@@ -65,7 +65,7 @@ def main() -> None:
     parser.add_argument(
         "--ours", action="store_true", help="the other policies' figures are those of the older row"
     )
-    parser.add_argument("--show", action="store_true", help="run nothing")
+    parser.add_argument("--show", action="store_true", help="print the tables without simulating")
     options = parser.parse_args()
     RESULTS.parent.mkdir(exist_ok=True)
     rows = read()
@@ -81,7 +81,7 @@ def main() -> None:
             file.write(json.dumps(row) + "\n")
         found = row["policies"]
         told = ", ".join(f"{name} {figures['goodput']:.4f}" for name, figures in found.items())
-        print(f"{work.name}: {told} ({row['cpu_s']:.0f} s of processor)", flush=True)
+        print(f"{work.name}: {told} ({row['cpu_s']:.0f} s of CPU)", flush=True)
     print("\n".join(tables(list(rows.values()))))
 
 
@@ -98,7 +98,7 @@ def wanted(options: argparse.Namespace) -> Iterator[Work]:
 
 
 def read() -> dict[str, GroupRow]:
-    """The newest row of each name."""
+    """Returns the newest row of each name."""
     if not RESULTS.exists():
         return {}
     rows = [json.loads(line) for line in RESULTS.read_text().splitlines()]
@@ -115,7 +115,7 @@ def digest_of_sources() -> str:
 
 
 def run(work: Work, sources: str, old: GroupRow | None = None) -> GroupRow:
-    """One row; *old* is one of the same name, of which all but our policy's figures are taken."""
+    """Computes one row. With *old*, a row of the same name, only our policy is run again."""
     began = time.process_time()
     workload = draw(case(work.case, nodes=work.nodes, seed=work.seed, load=work.load))
     known = {k: v for k, v in old["policies"].items() if k != OURS} if old else {}
@@ -221,7 +221,7 @@ def verdict(
     name: str, load: float, ours: dict[str, float], local: float, oracle: float,
     rows: Sequence[GroupRow],
 ) -> tuple[str, str]:  # fmt: skip
-    """What should be reached, and whether it was, in every seed for local's sake."""
+    """Returns the case's target and whether it was met. No seed may be below the local policy."""
     wanted: list[tuple[str, bool]] = []
     if name == "reference" and load == 0.9:
         wanted += [
@@ -252,7 +252,7 @@ def after_the_shift(rows: Sequence[GroupRow]) -> Iterator[str]:
     windows = ((20, 60), (60, 80), (80, 100), (100, 120), (120, 140))
     yield "The model shift at 60 s, goodput by time of capture:"
     yield ""
-    yield "| seed | " + " | ".join(f"{a}-{b} s" for a, b in windows) + " | loads a node |"
+    yield "| seed | " + " | ".join(f"{a}-{b} s" for a, b in windows) + " | loads per node |"
     yield "|---|" + "---|" * (len(windows) + 1)
     for row in rows:
         cells = " | ".join(f"{shift_goodput(row, *window):.3f}" for window in windows)

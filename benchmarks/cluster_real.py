@@ -1,22 +1,20 @@
-"""Real nodes in network namespaces against the simulator, on one trace.
+"""Compares real nodes in network namespaces with the simulator, on one trace.
 
 usage: python benchmarks/cluster_real.py [--nodes 8] [--seconds 30] [--seed 104] [--load 0.9]
                                          [--runs 3] [--draws 12] [--dilate K]
 
-Every node is a process of its own with what ships: node, member, transport, the C scheduler. What
-is emulated is the accelerator (it returns the results of a tiny model, padded to the service times
-of the trace) and the camera (groups are asked for when the trace says so). Links have the trace's
-rate, by tc tbf. Needs root, ip and tc.
+Every node is a separate process that runs the shipped node, member, transport and C scheduler. The
+accelerator is emulated: it returns a tiny model's results, padded to the trace's service times. So
+is the camera: groups are submitted at the trace's times. tc tbf limits the links to the trace's
+rate. Needs root, ip and tc.
 
-The policy draws peers at random, and eight nodes are few: on one trace its goodput differs by half
-a point to two from draw to draw. So the simulator runs the trace with several seeds of the policy,
-the nodes run it several times, and the means are compared; their standard errors are printed, for
-a difference that is smaller says nothing.
+The policy draws peers at random, so with eight nodes the goodput on one trace varies by 0.5 to 2
+points. The simulator therefore runs the trace with several seeds, the nodes run it several times,
+and the means are compared. A difference below the printed standard error is not significant.
 
-A run counts only if the accelerators ended within 5 ms of their instants (p99; K times that where
-times are stretched): this machine has to keep up with what it imitates. Where it cannot, --dilate K
-stretches all times of the trace by K, and rates by 1/K; deadlines too, so that the comparison
-stands, and the output says so.
+A run counts only if the emulated accelerators finished within 5 ms of their times (p99). If this
+machine is too slow for that, --dilate K multiplies all times, deadlines and that tolerance by K and
+divides the rates by K. The output states the factor.
 """
 
 from __future__ import annotations
@@ -123,7 +121,10 @@ def compare(folder: Path, words: argparse.Namespace) -> dict[str, Any]:
         "sleep overshoot p99 ms": [round(run["overshoot_ms"], 2) for run in runs],
         "verdict": "counts"
         if len(counting) == len(runs)
-        else f"{len(runs) - len(counting)} of {len(runs)} runs are void: this machine was late",
+        else (
+            f"{len(runs) - len(counting)} of {len(runs)} runs are invalid: this machine was "
+            "too slow"
+        ),
     }
 
 
@@ -133,14 +134,14 @@ def error_of(values: list[float]) -> float:
 
 
 def simulate(workload: Workload, seed: int) -> tuple[float, float]:
-    """Goodput and control bytes a second and node of *workload* with another seed of the policy."""
+    """Returns the goodput and control bytes per second and node of *workload*, for another seed."""
     parameters = msgspec.structs.replace(workload.parameters, seed=seed)
     found = run_balancer(replace(workload, parameters=parameters))
     return found.goodput, found.control_bytes_mean
 
 
 def run_nodes(folder: Path, trace: Path, words: argparse.Namespace) -> dict[str, Any]:
-    """Starts a process for each node, and sums up what they say at the end."""
+    """Starts a process for each node, and sums their final reports."""
     with trace.open(encoding="utf-8") as file:
         rate = float(json.loads(file.readline())["parameters"]["nic_mbps"])
     with (
@@ -176,7 +177,7 @@ def run_nodes(folder: Path, trace: Path, words: argparse.Namespace) -> dict[str,
 
 
 def make_models(folder: Path, trace: Path) -> None:
-    """Six models whose answers cost nothing, and whose pictures weigh what the trace says."""
+    """Writes six models of negligible cost, whose input has the trace's size on the wire."""
     import numpy as np
     from onnx import helper
 
@@ -208,7 +209,7 @@ def noise(height: int, width: int) -> Any:
 
 
 def sized(wanted: int) -> tuple[int, int]:
-    """Height and width of a picture of noise that weighs *wanted* bytes on the wire."""
+    """Returns the height and width of a noise image that takes *wanted* bytes on the wire."""
     from edgesdk.cluster.transport import group_format
 
     width = 64

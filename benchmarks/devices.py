@@ -1,10 +1,10 @@
-"""Do devices of different speed do together what each of them does alone?
+"""Measures whether the throughputs of two devices of different speed add up.
 
 python benchmarks/devices.py [--seconds 6] [--cameras 4]
 
-Two stand-ins for accelerators of a stated speed serve live cameras that ask for more than both can
-do, first each alone and then together. Prints frames a second, and their ratio. Then the quick one
-is pulled under load: prints after how long the other one alone does again what it can.
+Two mock accelerators serve live cameras whose demand exceeds their capacity, first each alone and
+then together. Prints the frames per second, and their ratio. Then the fast device is unplugged
+under load, and the time until the slow one regains its own throughput is printed.
 """
 
 from __future__ import annotations
@@ -48,8 +48,10 @@ def rate(
     seconds: float,
     pulled: StandInBackend | None = None,
 ) -> tuple[float, list[float]]:
-    """Returns the frames a second that end in time on the devices of *backends*, and when they did,
-    in seconds since the device *pulled* was, at half of the time."""
+    """Returns the frames per second that finish in time on *backends*, and their finish times.
+
+    The times are in seconds since the device *pulled* was unplugged, halfway through the run.
+    """
     card = folder / f"{'-'.join(backends)}.toml"
     card.write_text(CARD.format(backends=str(backends).replace("'", '"')))
 
@@ -77,7 +79,7 @@ def rate(
 
 
 def recovery(ends: list[float], wanted: float) -> float:
-    """Returns when the first half second begins in which *wanted* frames a second end."""
+    """Returns the start of the first half second with *wanted* frames per second."""
     steps = [0.05 * n for n in range(60)]
     return next(
         (t for t in steps if sum(t <= end < t + 0.5 for end in ends) >= wanted / 2), float("inf")
@@ -104,7 +106,8 @@ def main() -> None:
     print(f"    both together {both:6.1f} frames/s, {both / sum(alone):.3f} of the sum")
     after = recovery(ends, 0.9 * alone[1])
     print(
-        f"    quick pulled  the slow one does 0.9 of its own after {after:.2f} s; none unaccounted"
+        f"    fast unplugged  the slow one reaches 90 % of its throughput after {after:.2f} s; "
+        "none unaccounted"
     )
 
 

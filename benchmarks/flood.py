@@ -1,10 +1,10 @@
-"""By how much the memory of a slow peer grows that is flooded.
+"""Measures the memory growth of a slow peer that is flooded with frame groups.
 
 usage: python benchmarks/flood.py [--seconds 20] [--times 10]
 
-Two processes in network namespaces, with a cluster's certificates: one needs 50 ms for a group of
-250 KB, the other sends as many times more of them as is said, for so many seconds. What cannot be
-kept is refused (``busy``), or never leaves its sender (``overflow``). Needs root and iproute2.
+Two processes run in network namespaces, with a cluster's certificates. One needs 50 ms per group of
+250 KB, and the other sends --times that rate for --seconds. Excess groups are refused (``busy``) or
+never leave the sender (``overflow``). Needs root and iproute2.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ class Peer:
 
 
 def run_slow(bundle: str, host: str) -> None:
-    """Takes what comes, and needs its time for each group."""
+    """Accepts groups, and takes the service time for each."""
 
     def arrived(group: IncomingGroup) -> None:
         time.sleep(SERVICE_S)
@@ -55,7 +55,7 @@ def run_slow(bundle: str, host: str) -> None:
 
 
 def run_eager(bundle: str, own: str, host: str, *, times: float, seconds: float) -> None:
-    """Sends *times* more than that can do."""
+    """Sends groups at *times* the slow peer's capacity."""
     plane = Transport(Credentials.load(bundle), (own, PORT), arrived=lambda group: None)
     plane.start()
     ends: Counter[str] = Counter()

@@ -1,9 +1,9 @@
-"""Memory and start-up of a node.
+"""Measures a node's memory and start-up time.
 
 usage: python benchmarks/footprint.py
 
-PSS is a process's memory with what it shares divided among those who share it, in MB. "Without
-models" is an agent whose application has a gate and no inference, with one 640x360 camera.
+PSS is a process's memory in MB, with shared pages divided among the processes that share them.
+"Without models" is an agent whose application has a gate and no inference, with one 640x360 camera.
 """
 
 from __future__ import annotations

@@ -1,10 +1,10 @@
-"""The motion gate beside OpenCV's MOG2 and plain frame difference, on films with ground truth.
+"""Compares the motion gate with OpenCV's MOG2 and frame differencing, on synthetic videos.
 
 usage: python benchmarks/gate.py [--seconds 60] [--seeds 2] [--height 1080]
 
-All three want the same share of the picture to differ, and go on passing as ours does. Of the
-frames in which nothing moves, those that are held save an inference; a frame with something that
-moves and is held is missed. Whatever moves is unseen if no frame of its first half second passes.
+All three use the same threshold of changed pixels and the same hold time. A held frame without
+motion saves an inference, and a held frame with motion is missed. A moving object is unseen if no
+frame of its first half second passes.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 
 import cv2
 import numpy as np
-from gate_films import FILMS, HEIGHT, LabelledFrame, enlarged, film
+from gate_videos import HEIGHT, SCENES, LabelledFrame, enlarged, generate_video
 
 from edgesdk.graph import FrameInfo, FrameView
 from edgesdk.graph.operators.gate import Gate
@@ -35,9 +35,11 @@ SQUARE = np.ones((3, 3), np.uint8)
 
 
 class Rival:
-    """Passes a frame if more than the gate's threshold of its pixels changed, or did a moment
-    ago; the first passes too. It looks at a grey picture of 160 x 90, as is usual, and single
-    pixels do not count."""
+    """Passes the first frame, and any frame in which, or shortly before which, enough pixels
+    changed.
+
+    It uses a grey image of 160 x 90, as is usual, and ignores single pixels.
+    """
 
     def __init__(self, changed: Callable[[np.ndarray], np.ndarray]) -> None:
         self._changed = changed
@@ -77,8 +79,9 @@ GATES: dict[str, Callable[[], Any]] = {
 
 
 class Score(NamedTuple):
-    """Frames without motion, those of them held; frames with motion, those of them held; what
-    moved, what of it was unseen; and CPU time in ms a frame."""
+    """Counts frames without and with motion and how many of each were held, moving objects and
+    how many were unseen, and the CPU time in ms per frame.
+    """
 
     still: int
     held: int
@@ -90,7 +93,7 @@ class Score(NamedTuple):
 
 
 def judge(gate: Any, shots: list[LabelledFrame], kind: str = "", height: int = HEIGHT) -> Score:
-    """Runs *gate* over a film of *kind*, at *height* rows."""
+    """Runs *gate* over a video of *kind*, at *height* rows."""
     passed: list[bool] = []
     cpu_s = 0.0
     for k, shot in enumerate(shots):
@@ -121,14 +124,16 @@ def main() -> None:
     parser.add_argument("--seeds", type=int, default=2)
     parser.add_argument("--height", type=int, default=HEIGHT, help="enlarge the videos to this")
     options = parser.parse_args()
-    cv2.setNumThreads(1)  # as in a node, and so that all of the time is counted
-    print("| film | " + " | ".join(f"{name}: held, missed, unseen, ms" for name in GATES) + " |")
+    cv2.setNumThreads(1)  # as in a node, and so that all CPU time is counted
+    print("| video | " + " | ".join(f"{name}: held, missed, unseen, ms" for name in GATES) + " |")
     print("|---" * (len(GATES) + 1) + "|")
-    for kind, shows in FILMS.items():
+    for kind, shows in SCENES.items():
         scores: dict[str, list[Score]] = {name: [] for name in GATES}
         for seed in range(1, options.seeds + 1):
             shots = list(
-                film(kind, seed=seed, seconds=options.seconds, dry=options.height != HEIGHT)
+                generate_video(
+                    kind, seed=seed, seconds=options.seconds, dry=options.height != HEIGHT
+                )
             )
             for name, make in GATES.items():
                 scores[name].append(judge(make(), shots, kind, options.height))

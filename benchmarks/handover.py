@@ -1,12 +1,11 @@
-"""Hands 1080p frames from one process to another, by the ring and by what else there is.
+"""Compares the ring with other ways to pass 1080p frames between two processes.
 
 usage: python benchmarks/handover.py [--frames N]
 
-Each transport copies a BGR frame once into itself in the producer and gives the consumer something
-numpy can read; the consumer reads one byte a page of it. Two runs each: paced at 60 frames a second
-for the latency from the stamp before the copy to the view, then as fast as it goes for the CPU time
-a frame costs both processes together (the ring and iceoryx2 never wait for a slow reader, the
-others do). ``iceoryx2`` takes part where it is installed.
+With each transport, the producer copies a BGR frame in once, and the consumer reads one byte per
+page through NumPy. A run at 60 frames per second measures the latency from before the copy to the
+view. A run at full speed measures the CPU time per frame of both processes; the ring and iceoryx2
+never wait for a slow reader, whereas the others do. ``iceoryx2`` is included if it is installed.
 """
 
 from __future__ import annotations
@@ -220,7 +219,9 @@ def consume(transport: str, name: str, shared: dict[str, Any], report: Connectio
 
 
 def run(transport: str, frames: int, period: float) -> tuple[list[int], float, float]:
-    """Delays in ns, CPU microseconds a frame sent (both processes), frames sent a second."""
+    """Returns the delays in ns, both processes' CPU microseconds per frame, and frames per
+    second.
+    """
     context = multiprocessing.get_context("spawn")
     shared: dict[str, Any] = {
         "ready": context.Event(),

@@ -1,14 +1,16 @@
-"""What it costs to keep the past, and to ask it.
+"""Measures the cost of recording, querying and reprocessing the history.
 
 usage: python benchmarks/history.py [--only recording|kills|week|year|spread|helping]
 
-A 1080p camera of 25 pictures a second is read over RTSP by two workers at once, and one of them
-records. Then workers are killed while they record, and what they left is compared with what was
-seen live. Last, "peak hours" is asked of a week of 16 cameras at 5 pictures a second, 48 million
-results: one synthetic day of one camera, packed as a node packs it and linked 112 times. Short
-queries are put to a year of four cameras, beside a history that has only its last day. Sixteen
-helpers, which only wait, share a camera's past with its node. And a node with live cameras works
-off another one's past, every other ten seconds: what do its own lose by it?
+* recording: two workers read one 1080p RTSP camera at 25 frames per second, and one records.
+* kills: workers are killed while they record, and their recordings are compared with the live
+  frames.
+* week: a query for peak hours over a week of 16 cameras at 5 frames per second, 48 million results.
+  One synthetic day of one camera is packed as a node packs it, and linked 112 times.
+* year: short queries over a year of four cameras, and over its last day alone.
+* spread: sixteen mock peers, which only sleep, share the reprocessing of a camera.
+* helping: the goodput of a node's live cameras while it reprocesses a peer's recordings, in every
+  other period of ten seconds.
 """
 
 from __future__ import annotations
@@ -61,8 +63,8 @@ print(used.ru_utime + used.ru_stime, used.ru_maxrss)
 """
 
 
-def film(path: Path, size: tuple[int, int], seconds: int) -> None:
-    """Writes a film of 25 pictures a second in which a pattern moves over noise."""
+def write_video(path: Path, size: tuple[int, int], seconds: int) -> None:
+    """Writes a video of 25 frames per second in which a pattern moves over noise."""
     width, height = size
     noise = np.random.default_rng(1).integers(90, 130, (height, 2 * width, 3), np.uint8)
     with av.open(str(path), "w") as out:
@@ -78,7 +80,7 @@ def film(path: Path, size: tuple[int, int], seconds: int) -> None:
 
 @contextmanager
 def camera(folder: Path, name: str) -> Iterator[str]:
-    """Serves the films of *folder* over RTSP; gives the URL of *name*, which plays for ever."""
+    """Serves the videos of *folder* over RTSP, and yields the URL of *name*, which loops."""
     ports = []
     for _ in range(2):
         with socket.socket() as probe:
@@ -101,8 +103,8 @@ def cpu_seconds(pid: int) -> float:
 
 
 def recording(folder: Path, seconds: int = 60) -> None:
-    """Prints what recording adds to the CPU of a 1080p camera's worker."""
-    film(folder / "street.mp4", (1920, 1080), 20)
+    """Prints the CPU time that recording adds to a 1080p camera's worker."""
+    write_video(folder / "street.mp4", (1920, 1080), 20)
     supervisor = CaptureSupervisor()
     with camera(folder, "street.mp4") as url:
         kept = {"plain": "", "recorded": str(folder / "past" / "street")}
@@ -125,9 +127,10 @@ def recording(folder: Path, seconds: int = 60) -> None:
 
 
 def kills(folder: Path, count: int = 20) -> None:
-    """Kills workers while they record; prints how many pictures were lost, and whether those that
-    are there are what was seen live."""
-    film(folder / "small.mp4", (320, 240), 20)
+    """Kills recording workers. Prints the frames lost, and whether the others match the live
+    ones.
+    """
+    write_video(folder / "small.mp4", (320, 240), 20)
     worst = lost = compared = wrong = 0
     with camera(folder, "small.mp4") as url:
         for number in range(count):
@@ -147,12 +150,12 @@ def kills(folder: Path, count: int = 20) -> None:
                 same = hashlib.sha256(pixels).digest() == digest and int(row["utc_ns"]) == utc_ns
                 wrong += not same
             worst, lost = max(worst, missing), lost + missing
-    print(f"{count} workers killed: {worst} pictures lost at most (reach: 1), {lost} in all")
-    print(f"{compared} pictures found again, {wrong} of them not as they were live (reach: 0)")
+    print(f"{count} workers killed: {worst} frames lost at most (target: 1), {lost} in all")
+    print(f"{compared} frames recovered, {wrong} differ from the live frames (target: 0)")
 
 
 def watch(url: str, record: Path, seconds: float) -> dict[int, tuple[int, bytes]]:
-    """Returns time and pixels' hash of what a worker gave before it was killed, by number."""
+    """Returns the time and pixel hash, by sequence, of each frame that a worker published."""
     live: dict[int, tuple[int, bytes]] = {}
     supervisor, ring = CaptureSupervisor(), shm_name()
     supervisor.add("door", parse_source(url), ring=ring, record=str(record), slots=16)
@@ -231,7 +234,7 @@ def day_of_results(
 
 
 def week(folder: Path) -> None:
-    """Prints what it takes to ask a week of 16 cameras for its peak hours."""
+    """Prints the time and memory of a query for peak hours over a week of 16 cameras."""
     hours = day_of_results(folder)
     past = folder / "week"
     for number in range(CAMERAS):
@@ -250,7 +253,7 @@ def week(folder: Path) -> None:
     *answer, figures = done.stdout.splitlines()
     cpu, peak = map(float, figures.split())
     print(f"16 cameras, 7 days, {size:.1f} GB: peak hours in {took:.1f} s, {cpu:.1f} s of CPU")
-    print(f"(reach: below 10), {peak / 1000:.0f} MB (reach: below 150)")
+    print(f"(target: below 10), {peak / 1000:.0f} MB (target: below 150)")
     print("\n".join(answer[:4]))
 
 
@@ -294,12 +297,14 @@ def year(folder: Path) -> None:
 
 
 def spread(folder: Path, nodes: int = 16) -> None:
-    """Prints how soon a camera's past is done with helpers, beside the limit: all at work all the
-    time. A minute of video takes each of them a second, and 50 ms on its way."""
+    """Prints the time to reprocess a camera with peers, beside the bound at full utilisation.
+
+    A minute of video takes each peer a second, plus 50 ms for the transfer.
+    """
     for hours in (1, 6):
         limit = 60 * hours / (nodes + 1)
         share = limit / seconds_with_helpers(folder / str(hours), hours, nodes)
-        print(f"{nodes} helpers, {hours} h of video: {share:.2f} of the limit (reach: 0.85)")
+        print(f"{nodes} helpers, {hours} h of video: {share:.2f} of the bound (target: 0.85)")
 
 
 def seconds_with_helpers(folder: Path, hours: int, nodes: int) -> float:
@@ -354,7 +359,7 @@ def people(camera: edge.Camera):
 
 
 def helping(folder: Path, turns: int = 12, seconds: float = 10) -> None:
-    """Prints the goodput of two live cameras while their node helps another one, and while not."""
+    """Prints the goodput of two live cameras with and without reprocessing for a peer."""
     (folder / "people.py").write_text(_PEOPLE)
     app = f"{folder / 'people.py'}:people"
     video = ModelRegistry().asset("bikes.mp4")
@@ -397,8 +402,11 @@ def helping(folder: Path, turns: int = 12, seconds: float = 10) -> None:
             time.sleep(max(0.0, until - time.monotonic()))
             counts[turn % 2] += ended() - before
     alone, busy = 100 * counts[:, 0] / counts[:, 1]
-    print(f"goodput of live cameras: {alone:.2f} %; while the node helps another one: {busy:.2f} %")
-    print(f"({alone - busy:+.2f} points; reach: below 0.5), with {pictures} pictures worked off")
+    print(
+        f"goodput of live cameras: {alone:.2f} %; while the node reprocesses for a peer: "
+        f"{busy:.2f} %"
+    )
+    print(f"({alone - busy:+.2f} points; target: below 0.5), with {pictures} frames reprocessed")
 
 
 def main() -> None:

@@ -1,10 +1,10 @@
-"""The manager's day: are the figures reached, on each of several days?
+"""Checks the fleet manager's targets on several simulated days.
 
 usage: python benchmarks/manager_day.py [--seeds 1,2,3,4,5]
 
-24 hours of the paper's third scenario (requirements reconstructed), half a minute each on two
-cores. Prints what should be reached, and what was, for each seed and billing; exits with 1 if a
-figure was not.
+Each day is 24 hours of the paper's third scenario, with reconstructed requirements, and takes half
+a minute on two cores. Prints the targets and the results for each seed and billing mode. Exits with
+code 1 if a target is missed.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ HEADS = ("below static", "below paper", "over bound", "eta", "over 90 %", "moves
 
 
 def figures(row: DayPolicy) -> list[tuple[str, bool]]:
-    """Each figure as text, and whether it was reached."""
+    """Returns each figure as text, and whether it met its target."""
     result = row.result
     eta = min(result.eta.values())
     return [
@@ -38,7 +38,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seeds", default="1,2,3,4,5")
     seeds = [int(seed) for seed in parser.parse_args().seeds.split(",")]
-    print("to reach: 32 % and 8 % below, 8 % over, eta 0.98, 0.5 %, 0.5 moves, no flaps")
+    print("targets: 32 % and 8 % below, 8 % over, eta 0.98, 0.5 %, 0.5 moves, no flaps")
     print("seed billing " + "".join(f"{head:>14}" for head in HEADS) + "  seconds")
     missed = 0
     for seed in seeds:

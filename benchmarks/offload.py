@@ -1,14 +1,13 @@
-"""What handing a frame group to a peer costs, beside raw TLS sockets in the same run.
+"""Measures the cost of offloading a frame group, beside raw TLS sockets in the same run.
 
 usage: python benchmarks/offload.py [--calls N]
 
-Two processes on loopback, with certificates of a cluster made for the occasion, and a group of 4
-pictures of 300 x 300: from the peer's accept to decoded results here, with a service of 3 ms that
-is taken off. That is transport, thread hand-overs, decoding of pictures, values. Coding is over by
-then, since a node codes while its peers think about the offer; what it takes stands beside, and how
-much of the rest is decoding. The pictures are of the demo's videos, or raw. The wire is a raw TLS
-socket that carries as many bytes both ways; "beyond" is a quantile less the wire's same quantile.
-Calls and the wire take turns, so that what else this machine does meets both alike.
+Two processes on loopback, with a temporary cluster's certificates, exchange a group of 4 images of
+300 x 300. The time runs from the peer's acceptance to the decoded results, minus a service time of
+3 ms. It covers the transport, thread hand-overs, and decoding of images and values. Encoding and
+the share of image decoding are printed separately. The images come from the demo's videos, or are
+raw. "wire" is a raw TLS socket that carries as many bytes both ways, and "beyond" is the difference
+between the same quantile of both. The two alternate, so that other load affects them alike.
 """
 
 from __future__ import annotations
@@ -115,7 +114,9 @@ class Origin:
         return GroupHeader(1, 2, 0, codec, headers), parts
 
     def offload(self, header: GroupHeader, parts: list[bytes]) -> tuple[int, int, int]:
-        """Nanoseconds less the service; those of decoding pictures among them; bytes back."""
+        """Returns the nanoseconds without the service, those spent decoding images, and the
+        reply's size.
+        """
         began = time.perf_counter_ns()
         reply = self.deliver(header, parts)
         decoding_ns, service_ns = struct.unpack("<qq", reply.provenance)
@@ -124,7 +125,7 @@ class Origin:
 
 @dataclass(frozen=True)
 class Scene:
-    """Pictures and how they travel."""
+    """Images, and the codec that they are sent with."""
 
     words: str
     codec: str
@@ -134,7 +135,7 @@ class Scene:
 def scenes() -> list[Scene]:
     film, street = frames_of("bigbuckbunny.mp4"), frames_of("bikes.mp4")
     return [
-        Scene("720p film, jpeg-95", DEFAULT_CODEC, film),
+        Scene("720p video, jpeg-95", DEFAULT_CODEC, film),
         Scene("street, jpeg-95", DEFAULT_CODEC, street),
         Scene("raw", "raw", film),
     ]
@@ -157,7 +158,7 @@ def frames_of(video: str) -> list[np.ndarray]:
 
 @dataclass(frozen=True)
 class Times:
-    """Of one kind of call, ns; of the coding before it, the decoding in it, the wire beside it."""
+    """Nanoseconds of one kind of call, of its encoding and decoding, and of the raw socket."""
 
     sent: int
     calls: list[int] = field(default_factory=list)

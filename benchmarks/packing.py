@@ -1,11 +1,10 @@
-"""The planner against what it should reach: optima, bounds, speed, published instances.
+"""Checks the planner's targets: optima, bounds, speed and published instances.
 
 usage: python benchmarks/packing.py [scenarios|random|large|own|incremental|vbp]...
        [--count N] [--folder DIR] [--seconds S] [--every K]
 
-*vbp* wants a folder with SET.csv and SET/*.vbp, and takes each Kth instance at S seconds of CPU.
-Times are seconds of the wall and of this process's CPU; on a machine that does other things the
-second is the one to trust.
+*vbp* needs a folder with SET.csv and SET/*.vbp, and solves every Kth instance with S seconds of
+  CPU. Times are given as wall-clock and CPU seconds; on a busy machine, trust the CPU time.
 """
 
 from __future__ import annotations
@@ -84,7 +83,7 @@ def randomly(count: int = 10_000) -> None:
         gaps.append(plan.gap)
     print(
         f"{count} random problems at 0.05 s of CPU: {faulty} plans break a rule, "
-        f"{dearer} dearer than the best first fit, {optimal} proven optimal, {refused} proven "
+        f"{dearer} costlier than the best first fit, {optimal} proven optimal, {refused} proven "
         f"to have no plan, {len(late)} of all only at 30 s, {len(unknown)} neither "
         f"planned nor refused {unknown or ''}, "
         f"mean gap {np.mean(gaps):.2%}, {(time.process_time() - cpu) / count:.2f} s cpu each"
@@ -101,7 +100,7 @@ def large() -> None:
 def own() -> None:
     problem = own_vectors(np.random.default_rng(0), scenario_problem(builtin_scenarios(), "3"))
     plan, taken = timed(problem, 20)
-    print(f"5310 streams, a vector each: gap {plan.gap:.3%} {taken}")
+    print(f"5310 streams, one vector each: gap {plan.gap:.3%} {taken}")
 
 
 def incremental() -> None:
@@ -131,7 +130,7 @@ def incremental() -> None:
 
 
 def shaken(rng: np.random.Generator, problem: Problem, *, least: float) -> Problem:
-    """Needs and counts of each class times factors of 0.1 from *least* on."""
+    """Multiplies each class's needs and count by random factors, in steps of 0.1 from *least*."""
     width = len(problem.resources)
     classes = []
     for c in problem.classes:
@@ -143,7 +142,7 @@ def shaken(rng: np.random.Generator, problem: Problem, *, least: float) -> Probl
 
 
 def vbp(folder: Path, seconds: float, every: int) -> None:
-    """A row a set, of its instances with a known optimum: the table in docs/planner.md."""
+    """Prints one row per set, over its instances with a known optimum."""
     print("| set | instances | at the optimum | mean gap | worst | published heuristics | CPU |")
     print("|---|---|---|---|---|---|---|")
     for rows in sorted(folder.glob("*.csv")):
@@ -181,9 +180,9 @@ def main() -> None:
     }
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("parts", nargs="*", choices=[*parts, "vbp"], default=list(parts))
-    parser.add_argument("--folder", type=Path, help="where the vbp sets lie")
+    parser.add_argument("--folder", type=Path, help="folder of the vbp sets")
     parser.add_argument("--count", type=int, default=10_000, help="how many random problems")
-    parser.add_argument("--seconds", type=float, default=3.0, help="of CPU a vbp instance")
+    parser.add_argument("--seconds", type=float, default=3.0, help="CPU time per vbp instance")
     parser.add_argument("--every", type=int, default=1, metavar="K", help="each Kth vbp instance")
     given = parser.parse_args()
     for part in given.parts:
@@ -192,7 +191,7 @@ def main() -> None:
         elif part != "vbp":
             parts[part]()
         elif given.folder is None:
-            parser.error("vbp wants --folder")
+            parser.error("vbp needs --folder")
         else:
             vbp(given.folder, given.seconds, given.every)
 

@@ -1,14 +1,14 @@
-"""A pipeline at full speed against bare decode + infer loops: same runtime, model and cores.
+"""Compares a pipeline at full speed with bare decode and infer loops on the same runtime.
 
 usage: python benchmarks/pipeline.py [--cameras N,...] [--frames N] [--rounds N]
 
-Rounds alternate between three, so that a noisy machine troubles all of them. Each plays the demo's
-video in a loop as fast as it goes: ours in a node (capture workers, rings, scheduler, detector,
-tracker, count, result) with one camera or several, as `edgesdk run` does it by default; the others
-in benchmarks/bare.py, one frame after another (*bare*), or with a thread that decodes and two
-inferences at once (*pipelined*). Start-up is not counted. *ratio* is to *bare*. *cpu_ms* is what a
-frame costs all processes together, which a busy machine troubles least. The last row is a live
-camera: the time from capture to result.
+All three use the same model and cores, and loop the demo's video as fast as possible. They
+alternate, so that other load affects them alike. *ours* is a node with the defaults of `edgesdk
+run` (capture workers, rings, scheduler, detector, tracker, count and result) and one camera or
+several. The others are in benchmarks/bare.py: *bare* handles one frame after another, and
+*pipelined* has a decoding thread and two concurrent inferences. Start-up is not counted. *ratio* is
+relative to *bare*. *cpu_ms* is the CPU time per frame of all processes, which other load affects
+least. The last row is the latency from capture to result of a live camera.
 """
 
 from __future__ import annotations
@@ -40,14 +40,14 @@ def people(camera: edge.Camera):  # type: ignore[no-untyped-def]
 
 @dataclass(frozen=True)
 class Speed:
-    """Frames a second, and the processors' milliseconds of one frame."""
+    """Frames per second, and CPU milliseconds per frame."""
 
     fps: float
     cpu_ms: float
 
 
 def processor_seconds() -> float:
-    """What this process and its workers have used so far."""
+    """Returns the CPU time that this process and its workers have used."""
     me = psutil.Process()
     return sum(sum(process.cpu_times()[:2]) for process in (me, *me.children(recursive=True)))
 
@@ -82,7 +82,7 @@ def bare(loop: SsdliteLoop | PipelinedLoop, video: Path, frames: int) -> Speed:
 
 
 def live(video: Path, seconds: float, threads: int | None) -> dict[str, float | None]:
-    """Milliseconds from capture to result of one camera that nobody can stop."""
+    """Returns the milliseconds from capture to result for one live camera."""
     with Node([people], {"street": f"file:{video}?loop=1"}, config=_config(threads)) as node:
         node.wait(seconds)
         latency = node.summary().applications["people"].cameras["street"].latency_ms

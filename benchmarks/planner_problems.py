@@ -1,4 +1,4 @@
-"""Problems drawn at random, for tests, benchmarks and trying out; equal seeds draw equal ones."""
+"""Generates random planning problems for tests and benchmarks. A seed determines its problem."""
 
 from __future__ import annotations
 
@@ -130,7 +130,7 @@ def large_fleet(
 
 
 def own_vectors(rng: np.random.Generator, problem: Problem, *, spread: float = 0.2) -> Problem:
-    """*problem* with each stream a class of its own, its needs shaken by *spread* (log-normal)."""
+    """Returns *problem* with one class per stream, its needs varied by *spread* (log-normal)."""
     classes = []
     for c in problem.classes:
         factors = np.exp(spread * rng.standard_normal((c.count, len(c.needs))))

@@ -95,7 +95,7 @@ def draw(found: Found, paper: Scenarios, file: Path) -> None:
     need = paper.requirements
     bars(
         axes[0, 0],
-        "6. Processor time of a frame, 640x480",
+        "6. CPU time per frame, 640x480",
         "core-seconds (log)",
         {
             "here": lambda name: of(name, 2).cpu - of(name, 1).cpu,
@@ -108,12 +108,12 @@ def draw(found: Found, paper: Scenarios, file: Path) -> None:
     for name in letters:
         axes[0, 1].plot(RATES, [of(name, fps).cpu for fps in RATES], "o-", label=name)
         axes[0, 2].plot(RATES, [of(name, fps).memory / 1e6 for fps in RATES], "o-", label=name)
-    axes[0, 1].set(title="7. Cores of a stream, by rate", xlabel="frames a second", ylabel="cores")
-    axes[0, 2].set(title="8. Memory of a stream, by rate", xlabel="frames a second", ylabel="MB")
+    axes[0, 1].set(title="7. Cores per stream, by rate", xlabel="frames per second", ylabel="cores")
+    axes[0, 2].set(title="8. Memory per stream, by rate", xlabel="frames per second", ylabel="MB")
     axes[0, 1].legend(fontsize=8)
     bars(
         axes[1, 0],
-        "9. Cores at 2 frames a second, by resolution",
+        "9. Cores at 2 frames per second, by resolution",
         "cores",
         {
             "640x480": lambda name: of(name, 2).cpu,
@@ -131,7 +131,7 @@ def draw(found: Found, paper: Scenarios, file: Path) -> None:
     )
     bars(
         axes[1, 2],
-        "11. Streams a dollar and hour, at 2",
+        "11. Streams per dollar and hour, at 2",
         "streams (log)",
         {
             machine.name: lambda name, m=machine: streams_a_dollar(of(name, 2), m)
@@ -144,14 +144,14 @@ def draw(found: Found, paper: Scenarios, file: Path) -> None:
 
 
 def streams_a_dollar(one: Prediction, machine: Any) -> float:
-    """Returns how many streams fit on 90 % of *machine*, by what it costs an hour."""
+    """Returns the streams that fit on 90 % of *machine*, divided by its hourly price."""
     cpu = (0.9 * machine.cores - one.machine_cpu) / one.cpu
     memory = (0.9 * machine.mem_gb * 1e9 - one.machine_memory) / one.memory
     return float(int(min(cpu, memory)) / machine.usd_per_hour)
 
 
 def cheapest(one: Prediction, paper: Scenarios) -> Any:
-    """Returns the machine type that runs most streams a dollar, of the paper's three small ones."""
+    """Returns the type with the most streams per dollar, among the paper's three small ones."""
     small = [machine for machine in paper.instance_types if machine.name.endswith(".xlarge")]
     return max(small, key=lambda machine: streams_a_dollar(one, machine))
 

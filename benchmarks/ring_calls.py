@@ -1,10 +1,10 @@
-"""What a frame costs a Python program at the ring, beside the calls it is made of.
+"""Measures the cost per frame of the ring's Python API.
 
 usage: python benchmarks/ring_calls.py
 
-One process, 64-byte frames, so that only calls count: nanoseconds, the least of 7 rounds. The
-references: one call of the C library through cffi, and put + get of ``queue.SimpleQueue``, which
-hands over a reference within one process and keeps nothing safe from a crash.
+One process passes 64-byte frames, so that only the calls count. Times are in nanoseconds, the
+minimum of 7 rounds. The references are one call of the C library through cffi, and put + get of
+``queue.SimpleQueue``, which passes a reference within one process and does not survive a crash.
 """
 
 from __future__ import annotations

@@ -1,20 +1,20 @@
-"""The scheduler against the policies that others use, in virtual time.
+"""Compares the scheduler with common policies, in virtual time.
 
     python benchmarks/scheduler_policies.py [--seeds N] [--seconds S]
 
-One device, batches of up to 8, a batch of b costs a + b c with a full batch of 12 to 20 ms and a
-of 20 to 30 % of it. Load 1.0 is what full batches would just serve. Three live applications of
-weights 1, 1 and 2 own 60, 20 and 20 % of the streams; deadlines of 33, 100, 200 and 500 ms, rates
-that differ fourfold, 10 % jitter; an archive with a backlog. Policies see the same arrivals; the
-archive burdens only ours (the others have no notion of one).
+One device runs batches of up to 8. A batch of b items costs a + b c; a full one takes 12 to 20 ms,
+of which a is 20 to 30 %. Load 1.0 is the capacity with full batches. Three live applications of
+weights 1, 1 and 2 own 60, 20 and 20 % of the streams. Deadlines are 33, 100, 200 and 500 ms, rates
+differ fourfold, and jitter is 10 %. All policies see the same arrivals. Only ours also has an
+archive with a backlog, since the others have no such class.
 
 met       live frames that ended by their deadlines, of all that arrived
-Jain      fairness index (Jain, 1984) of what the applications got over what they were owed: their
+Jain      fairness index (Jain, 1984) of each application's service relative to its entitlement: its
           weighted max-min share of the device time that the policy turned into frames in time
-starved   streams without service for 10 of their periods, thinned to what they were owed. A policy
-          that serves next to nothing owes next to nothing, so read it beside met; at 1,000 streams
+starved   streams without service for 10 of their periods, thinned to their entitlement. A policy
+          that serves little has small entitlements, so read it beside met; at 1,000 streams
           10 thinned periods are a minute under overload: see it with --seconds 200
-late      frames that ran and ended late: work for nothing
+late      frames that ran and ended late: wasted work
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ class Load:
 
 
 def make_load(streams: int, models: int, times: float, seed: int, seconds: float) -> Load:
-    """Frames of *seconds* at *times* what full batches would serve."""
+    """Generates *seconds* of frames at *times* the capacity with full batches."""
     rng = random.Random(seed)
     costs = []
     for _ in range(models):
@@ -90,7 +90,7 @@ class Policy(Protocol):
     def submit(self, stream: int, job: int, deadline: int, now: int) -> None: ...
 
     def next(self, now: int) -> tuple[Sequence[int], int] | None:
-        """The live jobs that run now and what they cost; the last ones have ended."""
+        """Returns the next batch of live jobs and its cost. The previous batch has ended."""
 
 
 class Fifo:
@@ -114,7 +114,9 @@ class Fifo:
 
 
 class ModelFifo:
-    """A queue a model; full batches, or what is there after 5 ms, as dynamic batchers do."""
+    """One queue per model. Runs full batches, or a partial one after 5 ms, as dynamic batchers
+    do.
+    """
 
     def __init__(self, load: Load) -> None:
         self.load = load
@@ -314,7 +316,7 @@ def worst_and_mean(runs: Sequence[Figures]) -> Figures:
 
 
 def shortfalls(rows: Sequence[dict[str, float | int | str]]) -> list[str]:
-    """Where ours does not reach its bars."""
+    """Returns the targets that our scheduler misses."""
     found = []
     for row in rows:
         missed = [

@@ -1,18 +1,17 @@
-"""Boxes that detect for a video recorder: how much they do together, and how soon they answer.
+"""Measures the throughput and latency of a detector pool that serves an NVR.
 
 usage: python benchmarks/serve.py [--boxes 6] [--service 50] [--short] [--json]
 
-``edgesdk serve`` runs in one network namespace and ``edgesdk join`` in others, as people run them.
-The clients do what Frigate's ``zmq`` detector does: one request in flight each, 200 ms of patience,
-and a new handshake after each request that took longer. They send floats of 320 x 320 pixels. What
-is emulated is the accelerator of each box: it takes --service ms for a picture. Needs root and
-iproute2.
+``edgesdk serve`` runs in one network namespace and ``edgesdk join`` in others. The clients behave
+like Frigate's ``zmq`` detector: one request in flight each, a timeout of 200 ms, and a new
+handshake after each timeout. They send 320 x 320 float images. Each node's accelerator is emulated,
+and takes --service ms per image. Needs root and iproute2.
 
-1. idle: one request at a time; beside it what the way of 1.2 MB to a server takes that does nothing
-but answer. 2. scaling: two clients a box ask as often as they can. 3. faults:
-0.9 of what four boxes can do is asked for, while one is killed, one frozen and one cut off.
-4. overload: 1.5 times as much as three boxes can do is asked for. 5. network: the recorder's own
-box has no accelerator.
+1. idle: one request at a time, beside a server that only receives the 1.2 MB and answers.
+2. scaling: two clients per node send as fast as they can.
+3. faults: a load of 0.9 on four nodes, while one is killed, one frozen and one cut off.
+4. overload: a load of 1.5 on three nodes.
+5. network: the NVR's own node has no accelerator.
 """
 
 from __future__ import annotations
@@ -53,7 +52,7 @@ class Asked(NamedTuple):
 
 
 class Detector:
-    """Does what ``frigate/detectors/plugins/zmq_ipc.py`` does, without mercy."""
+    """A mock client that follows ``frigate/detectors/plugins/zmq_ipc.py``, with its timeouts."""
 
     def __init__(self, model: Path) -> None:
         import zmq
@@ -75,7 +74,7 @@ class Detector:
         if not known.get("model_available"):
             header = {"model_data": True, "model_name": self._model.name}
             if not self._ask(header, self._model.read_bytes()).get("model_saved"):
-                raise SystemExit("the model was not taken")
+                raise SystemExit("the model was refused")
         self._wait(PATIENCE_MS)
 
     def _wait(self, milliseconds: int) -> None:
@@ -88,7 +87,7 @@ class Detector:
         return answer
 
     def detect(self, header: bytes, tensor: bytes) -> Asked:
-        """Asks, and reads the answer as Frigate does."""
+        """Sends a request, and reads the answer as Frigate does."""
         began = time.monotonic()
         try:
             self._socket.send_multipart([header, tensor])
@@ -109,8 +108,9 @@ class Detector:
 
 
 def ask(model: Path, seconds: float, rate: float) -> None:
-    """Asks *rate* times a second and skips what it is too late for, as Frigate does; 0: as often as
-    it can. Prints (when, how long, how it ended) of each request."""
+    """Sends *rate* requests per second, or as many as possible for 0, and skips late ones as
+    Frigate does. Prints the time, duration and outcome of each.
+    """
     picture = np.full((1, 3, SIDE, SIDE), 204, model.stem)  # the file is named after its type
     if picture.dtype.kind == "f":
         picture /= 255
@@ -131,7 +131,7 @@ def ask(model: Path, seconds: float, rate: float) -> None:
 
 
 def answer() -> None:
-    """Answers every request at once: what is left is ZeroMQ and the way of the picture."""
+    """Answers every request at once, which leaves the cost of ZeroMQ and of the transfer."""
     import zmq
 
     router = zmq.Context().socket(zmq.ROUTER)
@@ -191,7 +191,7 @@ def card_name(model: Path, folder: Path, dtype: str) -> str:
 
 
 class Box:
-    """One machine of the LAN, with a home of its own."""
+    """One machine of the LAN, with its own home folder."""
 
     def __init__(self, lan: Any, host: int, folder: Path, stated: str) -> None:
         self.name = f"box{host}"
@@ -210,26 +210,26 @@ class Box:
         self._process: subprocess.Popen[bytes] | None = None
 
     def command(self, *words: str) -> list[str]:
-        """Returns *words* as they run on this box, under its own host name."""
+        """Returns the command line that runs the arguments on this node, under its host name."""
         named = ["unshare", "--uts", "sh", "-c", f'hostname {self.name}; exec "$@"', "sh"]
         return [*self._lan.inside(self.host, named), *words]
 
     def run(self, *words: str) -> str:
-        """Runs ``edgesdk`` with *words* and returns what it prints."""
+        """Runs ``edgesdk`` with the arguments, and returns its output."""
         command = self.command(*EDGESDK, *words)
         return subprocess.run(
             command, env=self._environment, check=True, capture_output=True, text=True
         ).stdout
 
     def start(self, *words: str) -> None:
-        """Starts ``edgesdk`` with *words*."""
+        """Starts ``edgesdk`` with the arguments."""
         with (self._home / "out").open("wb") as out, (self._home / "log").open("ab") as log:
             self._process = subprocess.Popen(
                 self.command(*EDGESDK, *words), env=self._environment, stdout=out, stderr=log
             )
 
     def said(self) -> str:
-        """Returns what it has printed so far. Raises SystemExit if it has ended."""
+        """Returns its output so far. Raises SystemExit if it has ended."""
         if self._process is None or self._process.poll() is not None:
             raise SystemExit(f"{self.name} has ended:\n{(self._home / 'log').read_text()[-2000:]}")
         return (self._home / "out").read_text()
@@ -252,7 +252,7 @@ class Box:
 
 
 class Pool:
-    """The boxes, the first of which is the recorder's; a context manager."""
+    """The nodes, of which the first is the NVR's. A context manager."""
 
     def __init__(
         self,
@@ -292,8 +292,9 @@ class Pool:
             box.stop()
 
     def way_ms(self, seconds: float) -> float:
-        """Returns what a request takes on the recorder's box whose server does nothing; call it
-        before :meth:`serve`."""
+        """Returns the latency of a server that only answers, on the NVR's node. Call it before
+        :meth:`serve`.
+        """
         command = self.boxes[0].command(sys.executable, __file__, "--answer")
         with subprocess.Popen(command) as server:
             try:
@@ -302,7 +303,7 @@ class Pool:
                 server.kill()
 
     def serve(self) -> None:
-        """Starts the recorder's box, and has it load the model."""
+        """Starts the NVR's node, and loads the model."""
         box = self.boxes[0]
         box.start("serve")
         wait(lambda: "edgesdk join" in box.said())
@@ -310,7 +311,7 @@ class Pool:
             wait(lambda: self._served(self.ask(1, 0.5, 5)))
 
     def join(self) -> float:
-        """Lets one more box join; returns the seconds from the command to its readiness."""
+        """Joins one more node, and returns the seconds until it is ready."""
         found = re.search(r"edgesdk join (\S+)", self.boxes[0].run("invite"))
         assert found is not None
         box = self._add(self._stated)
@@ -322,22 +323,22 @@ class Pool:
         return time.monotonic() - began
 
     def wait_for(self, box: Box) -> None:
-        """Returns once *box* could take a picture."""
+        """Waits until *box* can serve requests."""
         wait(
             lambda: any(self._ready(one) for one in self.look()["boxes"] if one["name"] == box.name)
         )
 
     def look(self) -> Any:
-        """Returns what the recorder's box knows of the pool."""
+        """Returns the pool's status, from the NVR's node."""
         command = self.boxes[0].command(sys.executable, "-S", "-c", LOOK)
         return json.loads(subprocess.check_output(command))["pool"]
 
     def ask(self, clients: int, seconds: float, rate: float = 0.0) -> list[list[Asked]]:
-        """Has *clients* ask as :func:`ask` does; returns the requests of each."""
+        """Runs :func:`ask` in *clients* processes, and returns the requests of each."""
         return self.asking(clients, seconds, rate)()
 
     def asking(self, clients: int, seconds: float, rate: float) -> Callable[[], list[list[Asked]]]:
-        """Starts *clients*; returns what waits for them."""
+        """Starts *clients*, and returns a function that waits for them."""
         words = ["--ask", str(self.model), str(seconds), str(rate)]
         command = self.boxes[0].command(sys.executable, __file__, *words)
         running = [subprocess.Popen(command, stdout=subprocess.PIPE) for _ in range(clients)]
@@ -380,7 +381,7 @@ def middle_ms(asked: Sequence[Sequence[Asked]]) -> float:
 
 
 def faults(pool: Pool, requests: int, service_ms: float) -> dict[str, Any]:
-    """Asks for 0.9 of what the boxes can do, while three of them fail, each for a few seconds."""
+    """Applies a load of 0.9 while three nodes fail, each for a few seconds."""
     rate = 0.9 * len(pool.boxes) * 1000 / service_ms
     clients = 2 * len(pool.boxes)
     seconds = requests / rate
@@ -417,26 +418,26 @@ def faults(pool: Pool, requests: int, service_ms: float) -> dict[str, Any]:
         "requests": len(asked),
         "later than 200 ms": how["late"],
         "ill-formed": how["ill-formed"],
-        "answered with nothing": how["nothing"],
+        "empty answers": how["nothing"],
         **{name: f"{ms:.0f} ms" for name, ms in after.items()},
-        "a killed box serves again after": f"{back:.1f} s",
+        "a killed node serves again after": f"{back:.1f} s",
     }
 
 
 def overload(pool: Pool, seconds: float, service_ms: float) -> dict[str, Any]:
-    """Asks for 1.5 times as much as the boxes can do."""
+    """Applies a load of 1.5."""
     can = len(pool.boxes) * 1000 / service_ms
     clients = 4 * len(pool.boxes)
     asked = pool.ask(clients, seconds, 1.5 * can / clients)
-    # Who starts first has the boxes for himself for a while.
+    # The client that starts first has the nodes to itself for a while.
     began, ended = max(client[0].at for client in asked), min(client[-1].at for client in asked)
     shares = [
         sum(one.how == "found" and began < one.at < ended for one in client) for client in asked
     ]
     return {
-        "answered of what is possible": f"{found(asked) / seconds / can:.2f}",
+        "answered, relative to capacity": f"{found(asked) / seconds / can:.2f}",
         "later than 200 ms": sum(one.how == "late" for client in asked for one in client),
-        "least and most served client, of the mean": (
+        "least and most served client, relative to the mean": (
             f"{min(shares) / statistics.mean(shares):.2f} "
             f"{max(shares) / statistics.mean(shares):.2f}"
         ),
@@ -446,7 +447,7 @@ def overload(pool: Pool, seconds: float, service_ms: float) -> dict[str, Any]:
 def measure(
     folder: Path, boxes: int, service_ms: float, short: bool, out: TextIO
 ) -> dict[str, dict[str, Any]]:
-    """Returns all figures by part, and prints each to *out* as soon as it is known."""
+    """Returns all figures by part, and prints each to *out* as soon as it is measured."""
     seconds = 4.0 if short else 8.0
     results: dict[str, dict[str, Any]] = {"scaling": {}}
 
@@ -464,12 +465,12 @@ def measure(
         first = 0.0
         for number in range(1, boxes + 1):
             if number > 1:
-                tell("scaling", {f"box {number} is ready after": f"{pool.join():.1f} s"})
+                tell("scaling", {f"node {number} is ready after": f"{pool.join():.1f} s"})
             rate = found(pool.ask(2 * number, seconds)) / seconds
             first = first or rate
             share = f"{rate:.1f}/s, {rate / first / number:.2f} of {number} times one"
             tell("scaling", {f"{number} boxes": share})
-            # With few boxes: two cores carry no more of them at such loads, clients included.
+            # Few nodes: two cores cannot run more at these loads, together with the clients.
             if number == 3:
                 tell("overload", overload(pool, seconds, service_ms))
             elif number == 4:
@@ -490,7 +491,7 @@ def main() -> None:
         answer()
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--boxes", type=int, default=6)
-    parser.add_argument("--service", type=float, default=50.0, help="ms a picture")
+    parser.add_argument("--service", type=float, default=50.0, help="ms per image")
     parser.add_argument("--short", action="store_true", help="a minute or two")
     parser.add_argument("--json", action="store_true")
     words = parser.parse_args()

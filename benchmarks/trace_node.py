@@ -1,8 +1,8 @@
-"""One node of a recorded trace, in a process of its own: see ``cluster_real.py``, which starts it.
+"""Runs one node of a recorded trace in its own process, for ``cluster_real.py``.
 
 usage: python benchmarks/trace_node.py FOLDER NUMBER START_NS DILATE
 
-It prints one JSON line: how its frames ended, and what it measured of itself.
+Prints one JSON line with the outcomes of its frames and its own measurements.
 """
 
 from __future__ import annotations
@@ -91,7 +91,7 @@ def run_node(folder: Path, number: int, start_ns: int, dilate: float) -> None:
     node.start()
     for m in mine["residents"]:
         node.executor_pool.add_model(node.model_manager.load(cards[m]))
-    stated.update(loads)  # from here on a load takes what the trace says
+    stated.update(loads)  # from here on, a load takes the trace's time
     member.scheduler.refresh()
     picture = ImageRegion(np.load(folder / "picture.npy"), "RGB")
     frames: Counter[str] = Counter()
@@ -152,7 +152,7 @@ def run_node(folder: Path, number: int, start_ns: int, dilate: float) -> None:
 
 
 def stretched(times: Any, by: float) -> Any:
-    """*times*, a dataclass of settings, for a world that is *by* times slower."""
+    """Returns *times*, a dataclass of settings, with its durations multiplied by *by*."""
     changes: dict[str, Any] = {}
     for field in fields(times):
         value = getattr(times, field.name)
@@ -164,7 +164,7 @@ def stretched(times: Any, by: float) -> Any:
 
 
 def _duration(ms: float) -> Any:
-    """As the configuration has it: nanoseconds."""
+    """Formats nanoseconds as a duration of the configuration."""
     from edgesdk.config import Duration
 
     return Duration(int(ms * 1e6))

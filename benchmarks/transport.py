@@ -1,17 +1,18 @@
-"""What the channel between nodes costs, beside raw TLS sockets in the same run.
+"""Measures the cost of the peer transport, beside raw TLS sockets in the same run.
 
 usage: python benchmarks/transport.py [--calls N]
 
-Processes on loopback with a cluster's certificates. Messages and calls take turns with a raw TLS
-socket that carries as many bytes both ways, so that what else this machine does meets both alike:
+The processes run on loopback, with a cluster's certificates. Messages and calls alternate with a
+raw TLS socket that carries as many bytes both ways, so that other load affects both alike. The
+figures:
 
-* a message of 40 bytes and its answer, as an offer is; a frame group of 60 KB and one of 500 KB,
-  each answered with 1 KB;
-* by how much this process grows with each peer that gets groups from it;
-* how long it takes until an idle peer that is killed is no member any more;
-* how long newcomers take to meet a node while strangers connect to it thousands of times a second,
-  from a hundred addresses, and by how much the node grows;
-* how long after eight seconds of silence on the link a message is heard (with network namespaces).
+* the round trip of a 40-byte message, like an offer, and of frame groups of 60 KB and 500 KB, each
+  answered with 1 KB;
+* this process's memory growth per peer that it sends groups to;
+* the time until a killed idle peer leaves the membership;
+* the time for new peers to connect, and the node's memory growth, during thousands of
+  unauthenticated connections per second from a hundred addresses;
+* the time until a message arrives after an outage of eight seconds (with network namespaces).
 """
 
 from __future__ import annotations
@@ -60,11 +61,11 @@ REACH = {
     "grew_by_mb": "10",
     "heard_after_8_s_of_silence_ms": "500",
 }
-"""What should not be exceeded."""
+"""The targets, as upper limits."""
 
 
 def serve(bundles: list[str], host: str) -> None:
-    """Nodes that send messages back and answer groups, and a raw TLS socket that does as much."""
+    """Runs nodes that echo messages and answer groups, and a raw TLS socket that does the same."""
     sys.setswitchinterval(0.001)
     nodes: list[Transport] = []
     for index, bundle in enumerate(bundles):
@@ -106,7 +107,7 @@ def receive(stream: socket.socket, room: memoryview, size: int) -> memoryview | 
 
 
 def knock(host: str, port: int) -> None:
-    """Strangers: connections from a hundred addresses that say nothing, until killed."""
+    """Opens silent connections from a hundred addresses, until it is killed."""
     held: list[socket.socket] = []
     began, count = time.monotonic(), 0
     while True:
@@ -140,7 +141,7 @@ class RawSocket:
 
 
 class Origin:
-    """The node that asks; one message or call at a time."""
+    """The sending node, with one message or call at a time."""
 
     def __init__(self, credentials: Credentials, host: str = "127.0.0.1") -> None:
         self.ended = threading.Event()
@@ -217,7 +218,7 @@ def wait(condition: Callable[[], Any], seconds: float = 60) -> None:
 
 
 def resident(pid: int | str = "self") -> int:
-    """Bytes of a process in memory."""
+    """Returns a process's resident memory in bytes."""
     gc.collect()
     pages = Path(f"/proc/{pid}/statm").read_text(encoding="ascii").split()[1]
     return int(pages) * os.sysconf("SC_PAGE_SIZE")
@@ -262,7 +263,7 @@ def measure(authority: Authority, calls: int) -> dict[str, Any]:
 
 
 def killed(origin: Origin, bundle: Path) -> float:
-    """Milliseconds from the end of an idle peer to the news of it."""
+    """Returns the milliseconds from killing an idle peer until its loss is reported."""
     with serving([bundle]) as served:
         origin.meet(served.ports)
         origin.left.clear()
@@ -298,7 +299,7 @@ def during_a_flood(bundles: list[Path], credentials: Credentials) -> dict[str, f
 
 
 def after_silence(authority: Authority, seconds: float = 8) -> float:
-    """Milliseconds from the mending of a link to the first message that crosses it again."""
+    """Returns the milliseconds from restoring a link until the first message crosses it."""
     bundle, other = (authority.add(name).bundle for name in ("here", "there"))
     with Lan(2) as lan, serving([bundle], lan.address(1), lambda w: lan.inside(1, w)) as served:
 

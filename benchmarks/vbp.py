@@ -1,7 +1,7 @@
-"""Vector bin packing instances in the ``.vbp`` form of Vectorpack, and their known optima.
+"""Reads vector bin packing instances in Vectorpack's ``.vbp`` format, and their known optima.
 
-A file holds, in words separated by white space: the number of dimensions; a bin's capacity in each;
-the number of kinds of items; then for each kind its size in each dimension and how many there are.
+A file holds numbers separated by white space: the number of dimensions, a bin's capacity in each,
+the number of item types, and then for each type its size in each dimension and its count.
 """
 
 from __future__ import annotations

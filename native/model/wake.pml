@@ -1,8 +1,7 @@
 /* wake.pml - sleeping and waking by a futex word, and the end of a stream.
  *
  * Properties: no wake is lost (a sleeper that stays asleep is an invalid end state); a reader that
- * sees
- * that the stream ended has seen every frame. -DWEAKEN=n as in ring.pml.
+ * sees that the stream ended has seen every frame. -DWEAKEN=n as in ring.pml.
  */
 #ifndef WEAKEN
 #define WEAKEN 0

@@ -33,7 +33,8 @@ EXPLAINED = {
     19: "as 18",
     20: "a segment gets its name by a system call after its header is complete",
     25: "9 and 10 order it for a place that is new to the writer. Not for one that is taken again "
-    "between the writer's reads of the places and of the serial, a window too narrow for a test; it "
+    "between the writer's reads of the places and of the serial, a window too narrow for a test; "
+    "it "
     "is kept for that",
     26: "as 25",
     21: "as 20; the header is read by a system call",

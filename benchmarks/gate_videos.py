@@ -1,4 +1,4 @@
-"""Films of a street for the motion gate, with what moves in each of their frames."""
+"""Generates street videos for the motion gate, with the ground truth of each frame."""
 
 from __future__ import annotations
 
@@ -14,29 +14,29 @@ WIDTH, HEIGHT, FPS = 320, 180, 10
 ROAD = (110, 150)  # rows
 SCREEN = (28, 68, 60, 116)  # top, bottom, left, right
 
-FILMS = {
+SCENES = {
     "day": "the sun, and little noise",
     "night": "noise, and headlights that shine on the road",
     "dark": "a tenth of the light, and no headlights",
     "rain": "streaks, and noise",
     "snow": "flakes that fall slowly",
     "clouds": "shadows that drift over the street",
-    "exposure": "a camera that makes all of it brighter, and darker again",
+    "exposure": "automatic exposure that brightens and darkens the frame",
     "lamps": "lamps on mains, seen by a rolling shutter",
     "flicker": "a lamp in a corner, brighter in every second frame",
     "wind": "a tree that sways",
     "shaken": "a camera on a mast in the wind",
-    "coded": "too few bits, and key frames that look different",
-    "television": "a screen in a window, with cuts and pictures that move",
+    "coded": "a low bit rate, with visibly different keyframes",
+    "television": "a screen in a window, with cuts and moving images",
     "sign": "a sign that blinks",
     "parked": "a car that parks for long",
-    "far": "somebody who walks slowly, far away",
+    "far": "a slow, distant pedestrian",
     "dense": "cars behind one another on two lanes, in the phases of a traffic light",
 }
 
 
 class LabelledFrame(NamedTuple):
-    """A frame: uint8 ``[180, 320, 3]``; *moving*: what moves in it."""
+    """A uint8 ``[180, 320, 3]`` frame, and the objects that are *moving* in it."""
 
     seconds: float
     image: np.ndarray
@@ -44,8 +44,9 @@ class LabelledFrame(NamedTuple):
 
 
 class MovingObject(NamedTuple):
-    """A car or a person: when it sets off from *x*, its pixels a second, where its feet are, its
-    size and shade; and from when to when it stands still."""
+    """A car or a person: its start time and position *x*, speed in pixels per second, ground
+    line, size, shade, and the interval in which it stands still.
+    """
 
     name: str
     start: float
@@ -63,11 +64,13 @@ class MovingObject(NamedTuple):
         return self.x + self.pace * gone, not stop <= t < go
 
 
-def film(
+def generate_video(
     kind: str, *, seed: int = 1, seconds: int = 60, dry: bool = False
 ) -> Iterator[LabelledFrame]:
-    """Makes a film of one of the kinds in FILMS; its events are spread over *seconds*. With *dry*,
-    rain and snow are left to :func:`enlarged`."""
+    """Generates a video of a kind in SCENES, with events spread over *seconds*.
+
+    With *dry*, rain and snow are left to :func:`enlarged`.
+    """
     rng = np.random.default_rng([seed, *kind.encode()])
     shots = _filmed("day" if dry and kind in ("rain", "snow") else kind, rng, seconds)
     return _coded(list(shots)) if kind == "coded" else shots
@@ -92,7 +95,7 @@ def enlarged(shot: LabelledFrame, kind: str, height: int) -> np.ndarray:
 
 
 def _coded(shots: list[LabelledFrame]) -> Iterator[LabelledFrame]:
-    """Sends a film through an encoder that has too few bits."""
+    """Encodes and decodes a video at too low a bit rate."""
     options = {"g": str(2 * FPS), "bf": "0", "preset": "veryfast", "crf": "36"}
     written = io.BytesIO()
     with av.open(written, "w", "mp4") as container:
@@ -176,7 +179,7 @@ def _queue(rng: np.random.Generator, seconds: int) -> list[MovingObject]:
 
 
 def _paint(image: np.ndarray, mover: MovingObject, t: float, night: bool) -> bool:
-    """Paints what may move, and tells whether any of it is in the picture and moves."""
+    """Paints an object, and returns whether it is visible and moving."""
     x, moves = mover.place(t)
     width, height = mover.size
     left, right = round(max(x, 0)), round(min(x + width, WIDTH))
@@ -205,7 +208,7 @@ def _sway(image: np.ndarray, street: np.ndarray, t: float) -> None:
 
 
 def _play(image: np.ndarray, scene: int, t: float) -> None:
-    """Shows a scene of a programme: two shapes that move before something else each time."""
+    """Draws a television scene: two shapes that move over a changing background."""
     top, bottom, left, right = SCREEN
     rng = np.random.default_rng(scene)
     coarse = np.float32(rng.uniform(20, 235, (3, 4)))
