@@ -205,9 +205,9 @@ class OnnxRuntime(PackageBackend):
                 os.fspath(path), options, providers=providers, enable_fallback=0
             )
         except Exception as error:
-            raise self._unloaded(path, device, error) from error
+            raise self._load_error(path, device, error) from error
 
-    def _unloaded(self, path: Path, device: str, error: Exception) -> EdgeError:
+    def _load_error(self, path: Path, device: str, error: Exception) -> EdgeError:
         refusal = self.refusal(path, device, error)
         if refusal is not None:
             return refusal

@@ -174,7 +174,7 @@ class OpenVino(CompilerBackend["Compiled"]):
                 try:
                     read.append(self.core().read_model(model.path))
                 except Exception as error:
-                    raise self._unreadable(model.path, device, error) from error
+                    raise self._read_error(model.path, device, error) from error
             return self._compile(read[0].clone(), model, device, options, batch)
 
         return compile_one
@@ -242,19 +242,19 @@ class OpenVino(CompilerBackend["Compiled"]):
         except Exception as error:
             if batch == 1 and model.inputs:
                 raise self.misfit(model, error) from error
-            raise self._uncompiled(model.path, device, error) from error
+            raise self._compile_error(model.path, device, error) from error
         skip_needless_resizing(network, self.core())
         try:
             compiled = self.core().compile_model(network, device, self._config(device, options))
         except Exception as error:
-            raise self._uncompiled(model.path, device, error) from error
+            raise self._compile_error(model.path, device, error) from error
         return Compiled(compiled, metadata, model)
 
-    def _unreadable(self, path: Path, device: str, error: Exception) -> EdgeError:
+    def _read_error(self, path: Path, device: str, error: Exception) -> EdgeError:
         invalid = ModelInvalid(f"OpenVINO cannot read {path}: {self.brief(error)}")
         return self.refusal(path, device, error) or invalid
 
-    def _uncompiled(self, path: Path, device: str, error: Exception) -> EdgeError:
+    def _compile_error(self, path: Path, device: str, error: Exception) -> EdgeError:
         return self.refusal(path, device, error) or PrepareFailed(
             f"OpenVINO cannot compile {path.name} for {device}: {self.brief(error)}",
             backend=self.name,

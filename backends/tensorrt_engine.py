@@ -108,7 +108,7 @@ def build_plan(
     network = builder.create_network()
     parser = trt.OnnxParser(network, log)
     if not parser.parse_from_file(str(model.path)):
-        raise _unread(model, [parser.get_error(i) for i in range(parser.num_errors)])
+        raise _read_error(model, [parser.get_error(i) for i in range(parser.num_errors)])
     config = builder.create_builder_config()
     config.progress_monitor = _monitor(trt, progress, cancel)
     profile = builder.create_optimization_profile()
@@ -144,7 +144,7 @@ def fp16_flag(trt: Any, device: str, options: LoadOptions) -> Any:
     return getattr(trt.BuilderFlag, "FP16", None) if use_fp16 else None
 
 
-def _unread(model: ModelFile, errors: list[Any]) -> EdgeError:
+def _read_error(model: ModelFile, errors: list[Any]) -> EdgeError:
     text = "; ".join(error.desc() for error in errors)[:300]
     missing_operators = sorted(
         {e.node_operator() for e in errors if "Plugin not found" in e.desc()} - {""}

@@ -228,7 +228,7 @@ def run_noted(folder: Path) -> None:
     before(OffloadClient, "register", asked)
     before(Member, "finished", lambda group, wire_ns: note("finished", group))
     before(Member, "failed", lambda group: note("failed", group))
-    before(Member, "_joined", lambda peer: note("joined", peer.number))
+    before(Member, "_on_peer_joined", lambda peer: note("joined", peer.number))
     run_agent(folder / "node.toml", started=lambda agent: note("ready"))
 
 

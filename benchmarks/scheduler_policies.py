@@ -331,10 +331,10 @@ def shortfalls(rows: Sequence[dict[str, float | int | str]]) -> list[str]:
 
 
 WHY = """\
-Past the load that can be served, met and Jain are bought with each other: the application that owns
-60 % of the streams fills batches best and is owed least, and frames with 33 ms deadlines, which the
-others are owed in full, need small batches at once. MARGIN and the price of device time
-(native/src/sched_share.c, sched_overload.c) move along that line; both bars lie just beyond it."""
+Beyond capacity, met and Jain trade off. The application with 60 % of the streams fills batches best
+but has the smallest entitlement, while the others are entitled to all their frames with 33 ms
+deadlines, which need small batches at once. MARGIN and the price of device time
+(native/src/sched_share.c, sched_overload.c) set that trade-off; both targets lie just beyond it."""
 
 
 def main() -> None:

@@ -51,6 +51,7 @@ if TYPE_CHECKING:
         Classification,
         Detections,
         Embedding,
+        JpegImage,
         Measurement,
         Picture,
         RawOutputs,
@@ -71,6 +72,7 @@ __all__ = [
     "FrameView",
     "Frames",
     "GraphError",
+    "JpegImage",
     "Measurement",
     "MeasurementStream",
     "Picture",
@@ -94,7 +96,8 @@ _HOMES = {
     "edgesdk.node": ("RunningNode", "check_node", "start_node"),
     "edgesdk.errors": ("EdgeError", "GraphError"),
     "edgesdk.values": (
-        *("Classification", "Detections", "Embedding", "Measurement", "Picture", "RawOutputs"),
+        *("Classification", "Detections", "Embedding", "JpegImage", "Measurement"),
+        *("Picture", "RawOutputs"),
     ),
 }
 _HOME_OF = {name: home for home, names in _HOMES.items() for name in names}

@@ -29,7 +29,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from edgesdk.errors import UsageError
-from edgesdk.values import Picture, plain
+from edgesdk.values import JpegImage, plain
 
 __all__ = ["FrameHeader", "ScriptAnswer", "Video", "open", "save"]
 
@@ -215,7 +215,7 @@ def _storable(name: str, value: Any) -> Any:
     if name == "type":
         raise TypeError("save(type=...): this name is reserved; choose another one")
     if isinstance(value, np.ndarray) and value.ndim > 1 and value.dtype in (np.uint8, np.bool_):
-        value = Picture.encode(value)
+        value = JpegImage.encode(value)
     value = plain(value)
     try:
         msgspec.msgpack.encode(value)

@@ -20,6 +20,7 @@ __all__ = [
     "Classification",
     "Detections",
     "Embedding",
+    "JpegImage",
     "JsonValue",
     "Measurement",
     "Picture",
@@ -313,3 +314,7 @@ class Picture:
             "height": self.height,
             "jpeg": self.jpeg,
         }
+
+
+JpegImage = Picture
+"""The preferred name of :class:`Picture`. Both are the same class."""

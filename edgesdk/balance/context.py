@@ -32,11 +32,11 @@ class DecayingRate:
     def add(self, amount: float, now_ns: int) -> None:
         if not self._sum or now_ns - self._at_ns > 3 * _MEMORY_NS:
             self._since_ns = now_ns  # after such a pause the rate begins anew
-        self._sum = self._remaining(now_ns) + amount
+        self._sum = self._decayed_sum(now_ns) + amount
         self._at_ns = now_ns
 
     def per_second(self, now_ns: int) -> float:
-        return self._remaining(now_ns) * (SECOND / _MEMORY_NS)
+        return self._decayed_sum(now_ns) * (SECOND / _MEMORY_NS)
 
     def recent_per_second(self, now_ns: int) -> float:
         """Returns the rate per second, corrected for a recent start.
@@ -47,7 +47,7 @@ class DecayingRate:
         age = max(SECOND, now_ns - self._since_ns)
         return self.per_second(now_ns) / (1.0 - math.exp(-age / _MEMORY_NS))
 
-    def _remaining(self, now_ns: int) -> float:
+    def _decayed_sum(self, now_ns: int) -> float:
         return self._sum * math.exp((self._at_ns - now_ns) / _MEMORY_NS) if self._sum else 0.0
 
 
@@ -129,10 +129,12 @@ class PeerCosts:
         cost = peer.costs.get(kind)
         if cost:
             return cost
-        return _scaled(peer.costs, kind) or _scaled(self._classes.get(peer.service_class), kind)
+        return _scaled_cost(peer.costs, kind) or _scaled_cost(
+            self._classes.get(peer.service_class), kind
+        )
 
 
-def _scaled(costs: dict[tuple[int, int], int] | None, kind: tuple[int, int]) -> int:
+def _scaled_cost(costs: dict[tuple[int, int], int] | None, kind: tuple[int, int]) -> int:
     """Returns the cost of *kind*, if necessary from that of another group size; 0 if unknown."""
     if not costs:
         return 0

@@ -127,7 +127,7 @@ class OverloadQueue:
             first = stream.groups[0]
             kind = (first.model, first.variant, first.reach, first.app, first.items)
             if kind not in rooms:
-                rooms[kind] = self._room(first, now_ns)
+                rooms[kind] = self._find_capacity(first, now_ns)
             if rooms[kind].ends_ns <= first.deadline_ns:
                 self._release(stream, rooms[kind], now_ns)
                 return True
@@ -147,7 +147,7 @@ class OverloadQueue:
         for group in groups:
             self._route(group, list(room.full_peers), now_ns)
 
-    def _room(self, group: FrameGroup, now_ns: int) -> _Room:
+    def _find_capacity(self, group: FrameGroup, now_ns: int) -> _Room:
         """Looks for devices whose queue is short enough for another group like *group*."""
         context, room = self._context, _Room()
         span_ns = group.deadline_ns - group.captured_ns

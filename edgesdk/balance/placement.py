@@ -74,7 +74,7 @@ class ModelPlacement:
         if not is_eager and context.rng.random() >= work / spare:
             return
         if is_full:
-            victim = self._victim(min(work, 1.0 - busy), now_ns)
+            victim = self._model_to_evict(min(work, 1.0 - busy), now_ns)
             if not victim:
                 return
             context.actions.append(EvictModel(victim))
@@ -91,7 +91,7 @@ class ModelPlacement:
         missed: dict[int, float] = defaultdict(float)  # frames per second, by key
         for model, rate in self._context.demand.missed_rates(now_ns):
             missed[key_of(model)] += rate
-        for _, digest in self._recent(now_ns):
+        for _, digest in self._recent_digests(now_ns):
             if digest.missed_rate:
                 missed[digest.missed] += digest.missed_rate
         local = self._context.local
@@ -109,7 +109,7 @@ class ModelPlacement:
                     best, work = model, need
         return best, work
 
-    def _recent(self, now_ns: int) -> Iterator[tuple[PeerRecord, Digest]]:
+    def _recent_digests(self, now_ns: int) -> Iterator[tuple[PeerRecord, Digest]]:
         """Returns the watched peers that reported recently, with their digests."""
         oldest = now_ns - 3 * self._context.settings.period_ns
         for peer in self._membership.watched.values():
@@ -120,7 +120,7 @@ class ModelPlacement:
         """Returns the frames per second of *model* that watched peers can serve now or soon."""
         key, context = key_of(model), self._context
         items = 0.0
-        for peer, digest in self._recent(now_ns):
+        for peer, digest in self._recent_digests(now_ns):
             if digest.utilisation >= _FULL:
                 continue
             part = 0.0
@@ -140,13 +140,13 @@ class ModelPlacement:
         """Returns the summed idle share of peers in view that may load *model* too."""
         return sum(
             1.0 - digest.utilisation
-            for peer, digest in self._recent(now_ns)
+            for peer, digest in self._recent_digests(now_ns)
             if key_of(model) not in peer.keys
             and digest.utilisation < self._context.settings.placement_below
             and self._context.costs.estimate_ns(peer, (model, _GROUP)) <= _SLOWEST_NS
         )
 
-    def _victim(self, gain: float, now_ns: int) -> int:
+    def _model_to_evict(self, gain: float, now_ns: int) -> int:
         """Returns the least used model that peers hold too, if its use is under half of *gain*;
         0 if there is none."""
         lowest_share, victim = gain / 2, 0

@@ -225,9 +225,9 @@ class SendQueue:
             due_ns = now_ns + settings.defer_ns // 4
         if not now_ns < self._due_ns <= due_ns:
             self._due_ns = due_ns
-            self._context.call_at(due_ns, self._due, due_ns)
+            self._context.call_at(due_ns, self._on_timer, due_ns)
 
-    def _due(self, when_ns: int, now_ns: int) -> None:
+    def _on_timer(self, when_ns: int, now_ns: int) -> None:
         if when_ns == self._due_ns:
             self._due_ns = 0
             self.drain(now_ns)

@@ -153,9 +153,9 @@ class RtspLogin(threading.Thread):
         request = httpx.Request(method, self._home.decode())
         request.url = _Address(address)
         self._exchange = self._login.auth_flow(request)
-        return self._signed(next(self._exchange))
+        return self._with_authorization(next(self._exchange))
 
-    def _signed(self, request: httpx.Request) -> bytes:
+    def _with_authorization(self, request: httpx.Request) -> bytes:
         authorization = request.headers.get("Authorization")
         first, rest = self._last_request.split(b"\r\n", 1)
         return b"\r\n".join(
@@ -186,7 +186,7 @@ class RtspLogin(threading.Thread):
         ]
         response = httpx.Response(401, headers=httpx.Headers(pairs, encoding="utf-8"))
         with contextlib.suppress(StopIteration):
-            return self._signed(self._exchange.send(response))
+            return self._with_authorization(self._exchange.send(response))
         if self._login.basic or "basic" not in challenges(response).lower():
             return None
         self._login.basic = True

@@ -220,7 +220,7 @@ class FrameConverter:
     ) -> None:
         field = bool(frame.interlaced_frame) and frame.height >= 4
         if rotation:
-            frame, field = self._turned(frame, rotation, field), False
+            frame, field = self._rotate(frame, rotation, field), False
         if self._scaler is None:
             _by_pyav(frame, size, slot, stride, space, full)
             return
@@ -239,7 +239,7 @@ class FrameConverter:
             targets += [(u, stride // 2), (u + size[1] * stride // 4, stride // 2)]
         self._scaler.scale(context[1], frame, rows, 2 if field else 1, size[1], targets)
 
-    def _turned(self, frame: VideoFrame, rotation: str, field: bool) -> VideoFrame:
+    def _rotate(self, frame: VideoFrame, rotation: str, field: bool) -> VideoFrame:
         """Applies FFmpeg's filters *rotation*, such as ``transpose=clock``, to *frame*."""
         import av
 

@@ -144,14 +144,14 @@ def _media_services(device: _Service) -> list[tuple[str, str]]:
         )
         addresses = {
             _text(service, "Namespace"): _text(service, "XAddr")
-            for service in _all(services_reply, "Service")
+            for service in _find_all(services_reply, "Service")
         }
         if services := [
             (space, addresses[space]) for space in (_MEDIA2, _MEDIA) if space in addresses
         ]:
             return services
     offered = device.ask(_DEVICE, "GetCapabilities", "<Category>Media</Category>")
-    return [(_MEDIA, _text(media, "XAddr")) for media in _all(offered, "Media")[:1]]
+    return [(_MEDIA, _text(media, "XAddr")) for media in _find_all(offered, "Media")[:1]]
 
 
 def _streams(media: _Service, namespace: str) -> list[OnvifStream]:
@@ -159,19 +159,21 @@ def _streams(media: _Service, namespace: str) -> list[OnvifStream]:
     is_media2 = namespace == _MEDIA2
     # Without a Type, Media2 leaves the configurations out.
     answer = media.ask(namespace, "GetProfiles", "<Type>All</Type>" if is_media2 else "")
-    profiles = _all(answer, "Profiles")[:_MAX_PROFILES]
-    sources = _all(answer, "VideoSource" if is_media2 else "VideoSourceConfiguration")
+    profiles = _find_all(answer, "Profiles")[:_MAX_PROFILES]
+    sources = _find_all(answer, "VideoSource" if is_media2 else "VideoSourceConfiguration")
     with suppress(*_FAILURES):  # a recorder's unused inputs have no profile
-        sources[:0] = _all(media.ask(namespace, "GetVideoSourceConfigurations"), "Configurations")
+        sources[:0] = _find_all(
+            media.ask(namespace, "GetVideoSourceConfigurations"), "Configurations"
+        )
     tokens = list(dict.fromkeys(_text(source, "SourceToken") for source in sources))
     streams = []
     failure: Exception = ValueError("no profile has a video encoder; add one in its settings")
     for profile in profiles:
-        encoder = _all(profile, "VideoEncoder" if is_media2 else "VideoEncoderConfiguration")
-        source = _all(profile, "VideoSource" if is_media2 else "VideoSourceConfiguration")
+        encoder = _find_all(profile, "VideoEncoder" if is_media2 else "VideoEncoderConfiguration")
+        source = _find_all(profile, "VideoSource" if is_media2 else "VideoSourceConfiguration")
         # Media leaves an H.265 encoder out of a profile that does stream.
         if not encoder and (
-            is_media2 or (not source and _all(profile, "AudioSourceConfiguration"))
+            is_media2 or (not source and _find_all(profile, "AudioSourceConfiguration"))
         ):
             continue
         try:
@@ -202,10 +204,10 @@ def _stream_uri(media: _Service, namespace: str, token: str) -> str:
     uri = _text(media.ask(namespace, "GetStreamUri", setup + profile), "Uri")
     if not uri:
         raise ValueError("the device reports no stream URL")
-    return _bare(uri)
+    return _without_credentials(uri)
 
 
-def _bare(uri: str) -> str:
+def _without_credentials(uri: str) -> str:
     parts = split_url(uri)
     return parts._replace(netloc=parts.netloc.rpartition("@")[2]).geturl()
 
@@ -321,11 +323,11 @@ def read_xml(data: bytes) -> ElementTree.Element:
         raise ElementTree.ParseError(str(error)) from None
 
 
-def _all(element: ElementTree.Element, name: str) -> list[ElementTree.Element]:
+def _find_all(element: ElementTree.Element, name: str) -> list[ElementTree.Element]:
     """Returns the elements of this local name, whatever their namespace."""
     return [child for child in element.iter() if child.tag.rpartition("}")[2] == name]
 
 
 def _text(element: ElementTree.Element, name: str) -> str:
     """Returns the text of the first element of this local name; empty if there is none."""
-    return next(((child.text or "").strip() for child in _all(element, name)), "")
+    return next(((child.text or "").strip() for child in _find_all(element, name)), "")

@@ -123,7 +123,7 @@ class Publisher:
         control.progress()
         if self._interrupted:
             self._continue(decoded)
-        capture_ns = self._due(decoded)
+        capture_ns = self._due_time_ns(decoded)
         if self._config.copy:
             self._note_copy(decoded)
             return
@@ -237,7 +237,7 @@ class Publisher:
         self._pace.shift(time.monotonic_ns() - start_ns)
         self._report_origin()
 
-    def _due(self, decoded: DecodedFrame) -> int:
+    def _due_time_ns(self, decoded: DecodedFrame) -> int:
         if decoded.media_ns is None:
             return decoded.taken_ns or time.monotonic_ns()
         capture_ns, wait_ns = self._pace.place(decoded.media_ns, time.monotonic_ns())

@@ -61,7 +61,7 @@ class RingMonitor:
         status = msgspec.structs.replace(
             status, frames=self._frames, sequence=newest or -1, incarnation=reader.epoch
         )
-        if quiet and _ended(reader):
+        if quiet and _has_ended(reader):
             return msgspec.structs.replace(
                 status,
                 state=CameraState.ENDED,
@@ -86,7 +86,7 @@ class RingMonitor:
         return msgspec.structs.replace(status, state=state, reason=reason, fps=0.0)
 
 
-def _ended(reader: RingReader) -> bool:
+def _has_ended(reader: RingReader) -> bool:
     # A reader reports `ended` only after it has seen the last frame.
     reader.take(1, latest=True)
     return reader.ended

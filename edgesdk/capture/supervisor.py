@@ -308,7 +308,7 @@ class CaptureSupervisor:
                 orders, self._orders = self._orders, []
             for order in orders:
                 order()
-            self._tend()
+            self._run_periodic_tasks()
         except Exception:
             # An error caused by one worker must not stop the supervision of the others.
             log.exception("unexpected error in the capture supervisor; continuing")
@@ -424,7 +424,7 @@ class CaptureSupervisor:
         reason = f"{cause}; restarting it" + (f" in {wait:.1f} s" if wait else "")
         self._set(camera, camera.changed(state=CameraState.RECONNECTING, reason=reason))
 
-    def _tend(self) -> None:
+    def _run_periodic_tasks(self) -> None:
         """Runs periodic tasks: restarts, heartbeat checks, and orders that are not sent yet."""
         now = time.monotonic()
         # Time during which the supervisor itself was stalled does not count as worker silence.

@@ -63,7 +63,7 @@ class WorkerControl(threading.Thread):
             if changes.get("reason"):
                 changes["reason"] = changes["reason"][:REASON_MAX]
             self._status = msgspec.structs.replace(before, **changes)
-            if _urgent(before) != _urgent(self._status):
+            if _urgent_fields(before) != _urgent_fields(self._status):
                 self._send()
 
     def describe(self, reader: Reader, damaged: int = 0) -> None:
@@ -131,12 +131,12 @@ class WorkerControl(threading.Thread):
         poll = select.poll()
         poll.register(self._orders, select.POLLIN)
         beat = time.monotonic()
-        self._obey()
+        self._run_commands()
         while True:
-            if poll.poll(1000 * self._until(beat + HEARTBEAT)):
+            if poll.poll(1000 * self._seconds_to_next_check(beat + HEARTBEAT)):
                 chunk = os.read(self._orders, 65536)
                 self._pending += chunk
-                self._obey()
+                self._run_commands()
                 if not chunk:
                     self.stop()
             if self._stopped:
@@ -148,14 +148,14 @@ class WorkerControl(threading.Thread):
                 with self._changed:
                     self._send()
 
-    def _until(self, beat: float) -> float:
+    def _seconds_to_next_check(self, beat: float) -> float:
         """Returns the seconds to the next heartbeat or check for a silent source."""
         due = beat
         if self._status.state is CameraState.STREAMING and not self._idle:
             due = min(due, self._progress_ns / SECOND + self._source.timeout + 0.001)
         return max(0.001, due - time.monotonic())
 
-    def _obey(self) -> None:
+    def _run_commands(self) -> None:
         *lines, self._pending = self._pending.split(b"\n")
         for line in lines:
             command, _, value = line.partition(b" ")
@@ -197,7 +197,7 @@ class WorkerControl(threading.Thread):
             self._stopped = True
 
 
-def _urgent(status: CameraStatus) -> tuple[object, ...]:
+def _urgent_fields(status: CameraStatus) -> tuple[object, ...]:
     """Returns the part of the status whose changes are sent at once."""
     shape = status.width, status.height, status.origin_ns
     return status.state, status.reason, status.incarnation, *shape

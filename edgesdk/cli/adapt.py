@@ -32,7 +32,10 @@ def adapt(
     ] = "7d",
     until: Until = None,
     pictures: Annotated[
-        int, typer.Option("--pictures", metavar="N", help="Maximum number of training frames.")
+        int,
+        typer.Option(
+            "--frames", "--pictures", metavar="N", help="Maximum number of training frames."
+        ),
     ] = 300,
     teacher: Annotated[
         str | None,
@@ -62,7 +65,7 @@ def adapt(
     from edgesdk.node.host.settings import run_settings
 
     if pictures < 10:
-        raise UsageError(f"--pictures is {pictures}; expected 10 or more")
+        raise UsageError(f"--frames is {pictures}; expected 10 or more")
     settings = run_settings(config)
     if not undo:
         os.nice(10)  # Live cameras have priority. Threads started later inherit this.

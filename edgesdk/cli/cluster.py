@@ -172,7 +172,10 @@ def rotate(
     addresses = _addresses(node)
     issued = authority.rotate(name, days=days, out=out, revoke=revoke)
     push_results = push_revocations(authority, addresses, offline=offline) if revoke else []
-    lines = [*_issued_lines(issued), *(_pushed(push_results, offline=offline) if revoke else ())]
+    lines = [
+        *_issued_lines(issued),
+        *(_describe_push(push_results, offline=offline) if revoke else ()),
+    ]
     answer(issued_document("cluster rotate", issued, push_results, revoked=revoke), as_json, *lines)
 
 
@@ -207,7 +210,7 @@ def remove(
         told=push_results,
     )
     message = f"{name} (number {entry.number}) is removed (revocation list {revocations})"
-    answer(document, as_json, message, *_pushed(push_results, offline=offline))
+    answer(document, as_json, message, *_describe_push(push_results, offline=offline))
 
 
 def _open(directory: Path | None) -> Authority:
@@ -233,7 +236,7 @@ def _issued_lines(issued: IssuedBundle) -> list[str]:
     return lines
 
 
-def _pushed(push_results: Sequence[PushRow], *, offline: bool) -> Iterator[str]:
+def _describe_push(push_results: Sequence[PushRow], *, offline: bool) -> Iterator[str]:
     for row in push_results:
         yield (
             f"  not notified: {row.error}"

@@ -124,14 +124,14 @@ def _run_halves(cluster: DemoCluster, collector: Collector, *, half_s: float, qu
                         )
                         console.print(death_notes, style="bold red")
                 if live is not None:
-                    screen = _screen(cluster, collector.half(half), half, elapsed, half_s)
+                    screen = _render_screen(cluster, collector.half(half), half, elapsed, half_s)
                     live.update(screen, refresh=True)
             collector.end()
             if not quiet:
                 console.print(Text.assemble("  in time: ", _goodput_text(collector.half(half))))
 
 
-def _screen(
+def _render_screen(
     cluster: DemoCluster, counts: DemoHalf, half: int, elapsed_s: float, half_s: float
 ) -> RenderableType:
     members, silent, notes = [], [], {}

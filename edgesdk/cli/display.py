@@ -153,7 +153,7 @@ def _lines(now: NodeSnapshot, rates: FrameRates) -> Table:
 def _footer(now: NodeSnapshot) -> Text:
     reasons = [f"{n}: {v.reason}" for n, v in now.cameras.items() if v.reason and v.reason != "end"]
     reasons += [f"device {n} is lost: {d.lost}" for n, d in now.devices.items() if d.lost]
-    text = f"{now.name}   {now.seconds:.0f} s   inferences: {_inferred(now)}"
+    text = f"{now.name}   {now.seconds:.0f} s   inferences: {_format_inferences(now)}"
     footer = Text("\n".join([text, *reasons[:5]]), style="dim")
     for app, camera, frames in _pairs(now):
         if frames.count_warning:
@@ -163,7 +163,7 @@ def _footer(now: NodeSnapshot) -> Text:
     return footer
 
 
-def _inferred(now: NodeSnapshot) -> str:
+def _format_inferences(now: NodeSnapshot) -> str:
     return ", ".join(f"{name} {count}" for name, count in now.inferences.items()) or "0"
 
 

@@ -38,7 +38,10 @@ def ladder(
     ] = "1d",
     until: Until = None,
     pictures: Annotated[
-        int, typer.Option("--pictures", metavar="N", help="Maximum number of frames to compare.")
+        int,
+        typer.Option(
+            "--frames", "--pictures", metavar="N", help="Maximum number of frames to compare."
+        ),
     ] = 600,
     history: HistoryFolder = None,
     config: ConfigFile = None,
@@ -66,7 +69,7 @@ def ladder(
     from edgesdk.support.records import print_line
 
     if pictures < 1:
-        raise UsageError(f"--pictures is {pictures}; expected a number above 0")
+        raise UsageError(f"--frames is {pictures}; expected a number above 0")
     os.nice(10)  # Live cameras have priority. Threads started later inherit this.
     settings = run_settings(config)
     name, video, _ = camera.partition("=")

@@ -107,8 +107,12 @@ def evaluate(
                 "name": card.name,
                 "dataset": dataset_facts | {"objects": objects},
                 "score": threshold,
-                "results": [_where(target) | asdict(accuracy) for target, accuracy in results],
-                "failures": [_where(target) | {"error": str(error)} for target, error in failures],
+                "results": [
+                    _target_fields(target) | asdict(accuracy) for target, accuracy in results
+                ],
+                "failures": [
+                    _target_fields(target) | {"error": str(error)} for target, error in failures
+                ],
             }
         )
     else:
@@ -120,7 +124,7 @@ def evaluate(
         _plot(pyplot, results, plot)
 
 
-def _where(target: EvalTarget) -> dict[str, Any]:
+def _target_fields(target: EvalTarget) -> dict[str, Any]:
     return {"file": target.variant.file, "backend": target.backend.name, "device": target.device}
 
 
@@ -153,7 +157,7 @@ def _report(results: list[tuple[EvalTarget, ModelAccuracy]], score: float) -> li
         by_target.append(
             [title, target_result.precision, *means, f"{target_result.milliseconds:.1f}"]
         )
-    lines = [*_aligned(by_class), "", *_aligned(by_target)]
+    lines = [*_align_columns(by_class), "", *_align_columns(by_target)]
     if unknown := [class_result.name for class_result in first.classes if not class_result.known]:
         examples = ", ".join(map(repr, unknown[:8])) + (" ..." if unknown[8:] else "")
         lines.append(
@@ -163,7 +167,7 @@ def _report(results: list[tuple[EvalTarget, ModelAccuracy]], score: float) -> li
     return lines
 
 
-def _aligned(rows: list[list[str]]) -> list[str]:
+def _align_columns(rows: list[list[str]]) -> list[str]:
     first, *widths = (max(map(len, column)) for column in zip(*rows, strict=True))
     return ["  ".join([row[0].ljust(first), *map(str.rjust, row[1:], widths)]) for row in rows]
 

@@ -150,7 +150,7 @@ def plan(
     started = clock()
     try:
         if earlier is None:
-            plan_result = _searched(problem, seconds, gap)
+            plan_result = _search_with_progress(problem, seconds, gap)
         else:
             before = earlier_plan(plan_file_text(earlier), problem, file=str(earlier))
             if lost:
@@ -187,7 +187,7 @@ def _compare_with_paper(file: Path | None, scenario: str | None, *, as_json: boo
         show_paper(document)
 
 
-def _searched(problem: Problem, seconds: float, gap: float) -> Plan:
+def _search_with_progress(problem: Problem, seconds: float, gap: float) -> Plan:
     """Searches for a plan, and shows the best cost so far if standard error is a terminal."""
     with console.status("searching") as status:
 

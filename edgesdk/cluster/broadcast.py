@@ -36,7 +36,7 @@ class ClusterNodes:
         # Nodes of release 9540f5f have no roster, and refuse.
         for roster in self.ask_all(_ROSTER, {}).answers.values():
             expected.update(roster)
-        registered, removed = self._registered(bundle)
+        registered, removed = self._read_registry(bundle)
         for number, name in (expected | registered).items():
             if number not in removed and name not in self._addresses:
                 advice = f"if it is permanently gone: edgesdk cluster remove {name}"
@@ -64,7 +64,7 @@ class ClusterNodes:
         address = self._addresses[node]
         return request(self.credentials, address, verb, body, timeout=seconds, expected=node)
 
-    def _registered(self, bundle: Path | None) -> tuple[dict[int, str], set[int]]:
+    def _read_registry(self, bundle: Path | None) -> tuple[dict[int, str], set[int]]:
         """Returns the nodes in the registry beside *bundle*, and the numbers of removed members."""
         from edgesdk.cluster.pki.authority import Registry, default_folder
 

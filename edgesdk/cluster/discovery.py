@@ -225,7 +225,7 @@ class _Session:
             announcement = owner.announcement(addresses)
             if announcement is not None:
                 self._spawn(self._announce(announcement))
-            ServiceBrowser(self._zeroconf, SERVICE, handlers=[self._changed])
+            ServiceBrowser(self._zeroconf, SERVICE, handlers=[self._on_service_change])
         except BaseException:
             self._zeroconf.close()
             raise
@@ -236,7 +236,9 @@ class _Session:
         except Exception as error:
             log.debug("error while stopping discovery: %s", error)
 
-    def _changed(self, zeroconf: Zeroconf, service_type: str, name: str, state_change: Any) -> None:
+    def _on_service_change(
+        self, zeroconf: Zeroconf, service_type: str, name: str, state_change: Any
+    ) -> None:
         """Handles a change that the library reports, on its event loop. Added and Updated come in
         pairs: one lookup serves both."""
         from zeroconf import ServiceStateChange

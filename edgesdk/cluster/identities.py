@@ -82,7 +82,7 @@ class IdentityExchange:
         try:
             message = msgspec.convert(body, _Departures)
             people = [
-                (person, [_unpacked(data) for data in person.embeddings])
+                (person, [_unpack_embedding(data) for data in person.embeddings])
                 for person in message.departed
             ]
         except (msgspec.ValidationError, ValueError) as error:
@@ -117,7 +117,7 @@ class IdentityExchange:
                 identities, now = self._identities(), time.time_ns()
                 travel = identities.directories[key].travel
                 for person in identities.departed(key, now):
-                    departed = _packed(person, now)
+                    departed = _pack_person(person, now)
                     places = None
                     if not person.is_explored:
                         places = travel.next_places(departed.camera)
@@ -166,7 +166,7 @@ class IdentityExchange:
             self.send_departures()
 
 
-def _packed(person: Person, now_ns: int) -> _Departed:
+def _pack_person(person: Person, now_ns: int) -> _Departed:
     # Always local, or the person would already have been sent.
     last = max(person.sightings, key=lambda embedding: embedding.seen_ns)
     embeddings = [vector.astype("<f2").tobytes() for vector in person.embeddings]
@@ -174,7 +174,7 @@ def _packed(person: Person, now_ns: int) -> _Departed:
     return _Departed(person.name, last.camera, seconds, embeddings)
 
 
-def _unpacked(data: bytes) -> Any:
+def _unpack_embedding(data: bytes) -> Any:
     vector = np.frombuffer(data, "<f2").astype(np.float32)
     if not len(vector) or not np.isfinite(vector).all():
         raise ValueError("an embedding is empty or not finite")

@@ -139,7 +139,7 @@ class Member:
         self.known_nodes: Callable[[], list[str]] = list
         """Returns the names of all peers that were ever met and not removed."""
         self.peer_requests = PeerRequests(self.peers, self._request, lambda: self.known_nodes())
-        self.bans = PeerBanList(self.started_ns, peer_name=self._name, banned=self._banned)
+        self.bans = PeerBanList(self.started_ns, peer_name=self._name, banned=self._on_peer_banned)
         self._timer_due_ns: int | None = None
         self._refresh_ns = self._routed_ns = 0
         self._link_rate = LinkRate(self._settings.nic_bps)
@@ -198,8 +198,8 @@ class Member:
             listen,
             site=self.config.site,
             version=__version__,
-            received=self._received,
-            joined=self._joined,
+            received=self._on_message,
+            joined=self._on_peer_joined,
             on_left=self._peer_left,
             timer=self._timer,
             arrived=self.offload_server.arrived,
@@ -418,7 +418,7 @@ class Member:
     def misbehaved(self, number: int, offence: str) -> None:
         self.bans.add_offence(number, offence, time.monotonic_ns())
 
-    def _banned(self, number: int) -> None:
+    def _on_peer_banned(self, number: int) -> None:
         self._step(lambda balancer, now: balancer.remove_peer(number, now))
 
     def peer_records(self) -> tuple[dict[int, PeerRecord], set[int]]:
@@ -500,7 +500,7 @@ class Member:
         if isinstance(action, SendMessage):
             return partial(self.transport.send, action.peer, action.data)
         if isinstance(action, ConnectPeer):
-            return partial(self._meet, action)
+            return partial(self._connect_peer, action)
         if isinstance(action, LoadModel | EvictModel):
             return self.model_placer.apply(action)
         if isinstance(action, SendGroup):
@@ -522,7 +522,7 @@ class Member:
         peer = self._peers.get(number)
         return "" if peer is None else peer.node_id
 
-    def _received(self, peer: Peer, data: bytes) -> None:
+    def _on_message(self, peer: Peer, data: bytes) -> None:
         if not self.bans.admits(peer.number, data, time.monotonic_ns()):
             self.refused_messages += 1
             return
@@ -532,7 +532,7 @@ class Member:
             self.refused_messages += 1
             self.misbehaved(peer.number, f"unreadable message: {error}")
 
-    def _joined(self, peer: Peer) -> None:
+    def _on_peer_joined(self, peer: Peer) -> None:
         previous = self._peers.get(peer.number)
         self._peers[peer.number] = peer
         self.on_joined(peer)
@@ -600,7 +600,7 @@ class Member:
             self._timer_due_ns = min(time_ns for time_ns in times if time_ns is not None)
             return self._timer_due_ns
 
-    def _meet(self, action: ConnectPeer) -> None:
+    def _connect_peer(self, action: ConnectPeer) -> None:
         address = unpack_address(action.address)
         if action.number not in self._peers and address is not None:
             self.transport.reach(*address)

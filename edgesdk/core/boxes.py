@@ -98,7 +98,7 @@ class BoxSelector:
         pointers = _pointers(
             ScoredBoxes(*map(dense, candidates, (np.float32, np.float32, np.int32)))
         )
-        room = self._room(count)
+        room = self._allocate_output(count)
         out = ffi.new("edge_boxes *", _pointers(room))
         code = lib.edge_boxes_select(
             ffi.new("edge_boxes *", (*pointers, count)),
@@ -108,7 +108,7 @@ class BoxSelector:
             *_scratch_for(count),
         )
         check_sizes(code, f"{count} boxes")
-        return _first(room, out.count)
+        return _copy_first_rows(room, out.count)
 
     def decode_yolo(
         self,
@@ -141,7 +141,10 @@ class BoxSelector:
         code = lib.edge_yolo_detect(*call.arguments, jobs, len(jobs), *_scratch_for(len(first)))
         if code < 0:
             check_sizes(code, f"a YOLO's output of shape {first.shape}")
-        return [_first(room, job.found.count) for room, job in zip(call.rooms, jobs, strict=True)]
+        return [
+            _copy_first_rows(room, job.found.count)
+            for room, job in zip(call.rooms, jobs, strict=True)
+        ]
 
     def _yolo_call(self, form: tuple[Any, ...], layout: YoloLayout) -> _YoloCall:
         *_, (rows, columns), images, transposed, score, iou = form
@@ -153,7 +156,7 @@ class BoxSelector:
             *(rows, classes, transposed, columns, layout.objectness, layout.oriented),
             *(_UNITS[layout.normalised], *layout.size, cells, score),
         )
-        rooms = [self._room(rows) for _ in range(images)]
+        rooms = [self._allocate_output(rows) for _ in range(images)]
         jobs = ffi.new("edge_yolo_job[]", [{"found": _pointers(room)} for room in rooms])
         arguments = ffi.new("edge_yolo *", yolo), self._selection(iou)
         return _YoloCall(form, arguments, jobs, rooms, (layout, cells))
@@ -162,7 +165,7 @@ class BoxSelector:
         rule = (self._keep, iou is not None, self._agnostic, iou or 0.0, self._class_offset)
         return ffi.new("edge_selection *", (*rule, self._ignored, len(self._ignored)))
 
-    def _room(self, candidates: int) -> ScoredBoxes:
+    def _allocate_output(self, candidates: int) -> ScoredBoxes:
         n = min(self._keep, candidates)
         return ScoredBoxes(
             np.empty((n, 4), np.float32), np.empty(n, np.float32), np.empty(n, np.int32)
@@ -181,7 +184,7 @@ def _pointers(scored: ScoredBoxes) -> tuple[Any, Any, Any]:
     )
 
 
-def _first(room: ScoredBoxes, count: int) -> ScoredBoxes:
+def _copy_first_rows(room: ScoredBoxes, count: int) -> ScoredBoxes:
     """Copies the rows, because views would keep all of *room* alive."""
     return ScoredBoxes(
         room.boxes[:count].copy(), room.scores[:count].copy(), room.classes[:count].copy()

@@ -40,7 +40,7 @@ class ImagePlanes(NamedTuple):
         fits = channels == 1 if colour == "GRAY" else channels in (3, 4)
         if not fits or pixels.dtype != np.uint8 or not pixels.size:
             raise ValueError(f"an array {pixels.shape} of {pixels.dtype} is not a {colour} image")
-        pixels = _readable(pixels)
+        pixels = _with_supported_strides(pixels)
         planes = [_pointer(pixels)]
         if channels > 1:
             planes += [planes[0] + c * pixels.strides[2] for c in (1, 2)]
@@ -64,7 +64,7 @@ class ImagePlanes(NamedTuple):
         y, u, v = planes
         if within is None:
             check_yuv(y, u, v)
-            y, u, v = map(_readable, planes)
+            y, u, v = map(_with_supported_strides, planes)
             if u.strides != v.strides:
                 u, v = u.copy(), v.copy()
             pointers = [_pointer(y), _pointer(u), _pointer(v)]
@@ -91,7 +91,7 @@ def check_yuv(y: NDArray[Any], u: NDArray[Any], v: NDArray[Any]) -> None:
         raise ValueError(f"the planes {planes} are not those of an 8-bit YUV 4:2:0 image")
 
 
-def _readable(array: NDArray[np.uint8]) -> NDArray[np.uint8]:
+def _with_supported_strides(array: NDArray[np.uint8]) -> NDArray[np.uint8]:
     return array if 0 < array.strides[1] <= _LARGEST_STEP else array.copy()
 
 

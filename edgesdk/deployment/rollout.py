@@ -128,7 +128,9 @@ def _listing(
     packed: PackedApplication, name: str | None, patterns: Sequence[str], where: str
 ) -> DeploymentReport:
     name, program = _checked_name(packed.name if name is None else name), packed.program
-    content = f"{_counted(len(program.files), 'file')}, {format_size(len(program.data))} packed"
+    content = (
+        f"{_format_count(len(program.files), 'file')}, {format_size(len(program.data))} packed"
+    )
     return DeploymentReport(
         command="deploy",
         app=name,
@@ -197,7 +199,7 @@ def _limits(memory: str | None, timeout: float | None) -> dict[str, object]:
     return limits
 
 
-def _counted(count: int, noun: str) -> str:
+def _format_count(count: int, noun: str) -> str:
     return f"{count} {noun}{'s' * (count != 1)}"
 
 
@@ -223,7 +225,7 @@ class _Rollout:
         self._outcomes: dict[str, NodeOutcome] = {}
 
     def check_name_is_free(self) -> None:
-        if clashes := self._namesakes(opted_in_only=True):
+        if clashes := self._describe_name_conflicts(opted_in_only=True):
             raise UsageError(
                 f"an application named {self._name} already runs on {clashes}; remove it there, or "
                 "deploy under another name with --name"
@@ -233,7 +235,7 @@ class _Rollout:
         deployed = self.survey.deployed()
         if self._name not in deployed:
             sentences = [f"{self._name} is not deployed"]
-            if others := self._namesakes(opted_in_only=False):
+            if others := self._describe_name_conflicts(opted_in_only=False):
                 sentences.append(f"it runs on {others}, so change it there")
             active = sorted(app for app in deployed if not self.survey.record(app).removed)
             sentences.append(f"deployed applications: {', '.join(active) or 'none'}")
@@ -369,7 +371,9 @@ class _Rollout:
         if complete and release is not None:
             done = [self._outcomes[node] for node in self._nodes("updated", "unchanged")]
             cameras = sum(len(outcome.cameras) for outcome in done)
-            summary += f" on {_counted(len(done), 'node')} and {_counted(cameras, 'camera')}"
+            summary += (
+                f" on {_format_count(len(done), 'node')} and {_format_count(cameras, 'camera')}"
+            )
         if complete and (offline := self._nodes("offline")):
             summary += f"; offline, and will catch up on returning: {', '.join(offline)}"
         if complete and release is not None and (skipped := self._nodes("refused", "too old")):
@@ -393,7 +397,7 @@ class _Rollout:
     def _nodes(self, *states: OutcomeState) -> list[str]:
         return [node for node, outcome in self._outcomes.items() if outcome.state in states]
 
-    def _namesakes(self, *, opted_in_only: bool) -> str:
+    def _describe_name_conflicts(self, *, opted_in_only: bool) -> str:
         """Names the nodes where an application of this name has another origin."""
         return ", ".join(
             f"{node} (from {_ORIGINS.get(row.origin, row.origin)})"

@@ -110,7 +110,7 @@ class DeploymentService:
         self._wake.set()
 
     def _follow(self) -> None:
-        for warning in self._exposed():
+        for warning in self._secret_warnings():
             log.warning("%s", warning)
         while True:
             self._wake.wait(_PULL_S)
@@ -145,10 +145,10 @@ class DeploymentService:
             programs=self._agent.own_config.node.programs,
             applications=self._installer.statuses(),
             records=[entry.signed for entry in self._store.entries.values()],
-            exposed=self._exposed(),
+            exposed=self._secret_warnings(),
         )
 
-    def _exposed(self) -> list[str]:
+    def _secret_warnings(self) -> list[str]:
         """Returns a warning for each stored program that contains secrets."""
         return [
             f"the program in {folder} contains a private key or other credentials, in "

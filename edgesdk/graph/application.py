@@ -406,7 +406,7 @@ def _run_file(file: str) -> ModuleType:
             sys.modules[name] = loaded
         if isinstance(error, (KeyboardInterrupt, EdgeError)):
             raise
-        raise _failed(file, path, error) from error
+        raise _graph_error(file, path, error) from error
     return module
 
 
@@ -462,12 +462,12 @@ def _import(where: str) -> ModuleType:
             raise GraphError(
                 f"{where}: no such module; expected FILE.py:NAME or package.module:NAME"
             ) from error
-        raise _failed(where, "", error) from error
+        raise _graph_error(where, "", error) from error
     except BaseException as error:
-        raise _failed(where, "", error) from error
+        raise _graph_error(where, "", error) from error
 
 
-def _failed(display_name: str, path: str, error: BaseException) -> GraphError:
+def _graph_error(display_name: str, path: str, error: BaseException) -> GraphError:
     if isinstance(error, SyntaxError):
         place = Place(error.filename or display_name, error.lineno or 1)
         return GraphError(f"{place}: {type(error).__name__}: {error.msg}")

@@ -119,29 +119,29 @@ class Operator(Generic[V, W]):
         return result
 
     @cached_property
-    def _stepped(self) -> list[inspect.Parameter]:
+    def _step_parameters(self) -> list[inspect.Parameter]:
         """Returns the parameters of a step, excluding self and the state."""
         result = list(inspect.signature(self._step).parameters.values())
         return result[1:] if self.stateful else result
 
     @property
     def takes_info(self) -> bool:
-        return any(p.name == "info" for p in self._stepped)
+        return any(p.name == "info" for p in self._step_parameters)
 
     def bind(self, streams: Sequence[str], params: Mapping[str, Any]) -> dict[str, Any]:
         """Checks *params* and the kinds of *streams*; returns the parameters with defaults."""
         positional = [
             p
-            for p in self._stepped
+            for p in self._step_parameters
             if p.kind in (p.POSITIONAL_ONLY, p.POSITIONAL_OR_KEYWORD) and p.name != "info"
         ]
         values = positional[: len(streams)]
-        before = [p.name for p in self._stepped[: len(values)]]
+        before = [p.name for p in self._step_parameters[: len(values)]]
         if "info" in before:
             raise graph_error(
                 self.name, "declare the parameter 'info' after the stream parameters", self.place
             )
-        is_variadic = any(p.kind is p.VAR_POSITIONAL for p in self._stepped)
+        is_variadic = any(p.kind is p.VAR_POSITIONAL for p in self._step_parameters)
         if len(values) < len(streams) and not is_variadic:
             raise graph_error(
                 self.name,
@@ -150,7 +150,7 @@ class Operator(Generic[V, W]):
         for value, stream_kind in zip(values, streams, strict=False):
             self._check_kind(value.name, stream_kind)
         if isinstance(self.function, FunctionType):
-            settable = [p for p in self._stepped if p not in values and p.name != "info"]
+            settable = [p for p in self._step_parameters if p not in values and p.name != "info"]
             settable = [p for p in settable if p.kind is not p.VAR_POSITIONAL]
         else:
             missing = [p.name for p in positional[len(streams) :] if p.default is p.empty]
@@ -194,7 +194,7 @@ class Operator(Generic[V, W]):
 
     def takes_view(self, index: int) -> bool:
         """Returns whether the value at *index* is passed as a FrameView, not as its pixels."""
-        parameter = self._stepped[index] if index < len(self._stepped) else None
+        parameter = self._step_parameters[index] if index < len(self._step_parameters) else None
         return parameter is not None and self._hints.get(parameter.name) is FrameView
 
     def start(
@@ -229,7 +229,7 @@ class CustomStep:
         except EdgeError:
             raise
         except (Exception, SystemExit) as error:
-            raise self._failed(error) from error
+            raise self._graph_error(error) from error
 
     def step(self, *arguments: Any) -> Any:
         *values, info = arguments
@@ -244,7 +244,7 @@ class CustomStep:
         except EdgeError:
             raise
         except (Exception, SystemExit) as error:
-            raise self._failed(error) from error
+            raise self._graph_error(error) from error
         announced = self._operator.announced
         if announced is not None and not isinstance(output, announced):
             raise GraphError(
@@ -276,7 +276,7 @@ class CustomStep:
         else:
             raise TypeError("it has no import_state(), and its state is not a dict")
 
-    def _failed(self, error: BaseException) -> GraphError:
+    def _graph_error(self, error: BaseException) -> GraphError:
         operator = self._operator
         place = Place.of_traceback(error.__traceback__, operator.place.file) or operator.place
         return GraphError(f"{place}: {operator.name}: {format_user_error(error)}")

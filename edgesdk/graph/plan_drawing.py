@@ -10,7 +10,7 @@ from edgesdk.support.durations import format_duration
 from edgesdk.support.redaction import redact, redact_url
 
 
-def _sharing(plan: ExecutionPlan) -> dict[str, int]:
+def _count_operators(plan: ExecutionPlan) -> dict[str, int]:
     """Counts operators (without cameras) with merging, and how many there would be without."""
     counted = [p for p in plan.operators if p.role != "source"]
     models = [p for p in counted if p.role == "inference"]
@@ -70,7 +70,7 @@ def as_document(plan: ExecutionPlan) -> dict[str, Any]:
         "applications": applications,
         "operators": operators,
         "sinks": sinks,
-        "sharing": _sharing(plan),
+        "sharing": _count_operators(plan),
     }
 
 
@@ -97,15 +97,15 @@ def _parameter_text(p: PlannedOperator) -> str:
         elif key.endswith("_ns"):
             parts.append(f"{key[:-3]}={format_duration(value)}")
         else:
-            parts.append(f"{key}={_short(value)}")
+            parts.append(f"{key}={_format_value(value)}")
     return ", ".join(parts)
 
 
-def _short(value: object) -> str:
+def _format_value(value: object) -> str:
     if isinstance(value, float):
         return f"{value:g}"
     if isinstance(value, tuple):
-        return "(" + ", ".join(_short(item) for item in value) + ")"
+        return "(" + ", ".join(_format_value(item) for item in value) + ")"
     return repr(value) if not isinstance(value, str) else value
 
 
@@ -129,7 +129,7 @@ def as_text(plan: ExecutionPlan) -> str:
         camera_operators = [p for p in plan.operators if p.camera == camera]
         root = next(p.index for p in camera_operators if p.role == "source")
         lines += _branches(plan, camera_operators, root, "")
-    operators, operators_unshared, inferences, inferences_apart = _sharing(plan).values()
+    operators, operators_unshared, inferences, inferences_apart = _count_operators(plan).values()
     lines += [
         "",
         f"{operators} operators, {operators_unshared} without sharing; "
@@ -201,13 +201,15 @@ def as_mermaid(plan: ExecutionPlan) -> str:
     """
     lines = ["flowchart TD"]
     for camera in plan.cameras:
-        lines.append(f'  subgraph {_name("camera", camera)}["camera {_quoted(camera)}"]')
+        lines.append(f'  subgraph {_name("camera", camera)}["camera {_escape_label(camera)}"]')
         for p in (p for p in plan.operators if p.camera == camera):
             before, after = _SHAPES[p.role]
-            parameters = "" if p.role == "source" else _quoted(_parameter_text(p))
+            parameters = "" if p.role == "source" else _escape_label(_parameter_text(p))
             detail = f"<br/><small>{parameters}</small>" if parameters else ""
             shared = "<br/>shared by " + ", ".join(sorted(p.applications))
-            label = _quoted(_title(p)) + detail + (_quoted(shared) if _is_shared(p) else "")
+            label = (
+                _escape_label(_title(p)) + detail + (_escape_label(shared) if _is_shared(p) else "")
+            )
             lines.append(f'    n{p.index}{before}"{label}"{after}')
         lines.append("  end")
     for p in plan.operators:
@@ -216,9 +218,9 @@ def as_mermaid(plan: ExecutionPlan) -> str:
     for (app, camera), outputs in plan.outputs.items():
         for name, index in outputs.items():
             node = _name("out", f"{app}.{camera}.{name}")
-            lines.append(f'  n{index} --> {node}(["{_quoted(f"{app}: {name}")}"])')
+            lines.append(f'  n{index} --> {node}(["{_escape_label(f"{app}: {name}")}"])')
     for number, sink in enumerate(plan.sinks):
-        label = _quoted(f"{sink.kind} {_target(sink.params)}")
+        label = _escape_label(f"{sink.kind} {_target(sink.params)}")
         lines.append(f'  n{sink.operator} --> sink{number}[/"{label}"/]')
     filled = [f"n{p.index}" for p in plan.operators if _is_shared(p)]
     if filled:
@@ -236,7 +238,7 @@ def _name(kind: str, name: str) -> str:
     return kind + "_" + name.encode().hex()
 
 
-def _quoted(text: str) -> str:
+def _escape_label(text: str) -> str:
     escapes = {'"': "#quot;", "<": "#lt;", ">": "#gt;"}
     protected = text.replace("<br/>", "\0")
     for char, escape in escapes.items():

@@ -142,7 +142,7 @@ def initial_values(text: str) -> dict[str, ast.expr]:
                     expressions[f"{statement.name}.{name}"] = default
             elif isinstance(statement, (ast.Assign, ast.AnnAssign)) and statement.value:
                 for target in _targets(statement):
-                    expressions.update(_unpacked(target, statement.value))
+                    expressions.update(_unpack_assignment(target, statement.value))
     return expressions
 
 
@@ -150,7 +150,7 @@ def _targets(statement: ast.Assign | ast.AnnAssign) -> list[ast.expr]:
     return statement.targets if isinstance(statement, ast.Assign) else [statement.target]
 
 
-def _unpacked(target: ast.expr, value: ast.expr) -> dict[str, ast.expr]:
+def _unpack_assignment(target: ast.expr, value: ast.expr) -> dict[str, ast.expr]:
     if isinstance(target, ast.Tuple) and isinstance(value, ast.Tuple):
         pairs = zip(target.elts, value.elts, strict=False)
         return {name.id: item for name, item in pairs if isinstance(name, ast.Name)}

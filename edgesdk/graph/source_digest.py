@@ -210,7 +210,7 @@ class _Walk:
 
     def _add_namesake(self, key: str, value: object) -> None:
         """Adds a constant or function that may not be read at all, as stored ids include it."""
-        value = _unwrapped(value)
+        value = _unwrap_function(value)
         if _is_plain(value):
             self._pieces[key] = value
         elif isinstance(value, (FunctionType, type)) and value.__module__ == self._module:
@@ -304,7 +304,7 @@ class _Walk:
 
     def _add_value(self, key: str, name: str, value: object, names: Iterable[str] = ()) -> None:
         """Adds the *value* of the variable *name*. *names* are the attributes that may be read."""
-        value = _unwrapped(value)
+        value = _unwrap_function(value)
         if _is_plain(value):
             self._pieces[key] = value
         elif isinstance(value, ModuleType):
@@ -355,7 +355,7 @@ class _Walk:
             return [type(value).__name__, value]
         if type(value) in _SEQUENCES:
             return [type(value).__name__, [self._content(item) for item in value]]
-        value = _unwrapped(value)
+        value = _unwrap_function(value)
         cls = type(value)
         if isinstance(value, enum.Enum):
             return [self._content(cls), value.name, self._content(value.value)]
@@ -451,7 +451,7 @@ def _is_zeros(value: object) -> bool:
     return type(value) is np.ndarray and value.dtype.kind in "biuf" and not value.any()
 
 
-def _unwrapped(value: object) -> Any:
+def _unwrap_function(value: object) -> Any:
     """Returns the function inside an operator or a library's wrapper object, such as a cache."""
     while not isinstance(value, (FunctionType, type)) and is_library(type(value).__module__):
         wrapped = inspect.getattr_static(value, "__wrapped__", None)
@@ -483,7 +483,7 @@ def _method_function(member: object) -> FunctionType | None:
         member = member.fget
     elif isinstance(member, cached_property):
         member = member.func
-    member = _unwrapped(member)
+    member = _unwrap_function(member)
     return member if isinstance(member, FunctionType) else None
 
 

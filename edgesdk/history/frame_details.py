@@ -48,7 +48,7 @@ class FrameDetails:
 
     def image(self, camera: str, utc_ns: int) -> bytes | None:
         """Returns the frame as a JPEG; None without recordings. Raises CaptureError."""
-        rows = self._near(camera, utc_ns)
+        rows = self._nearby_frames(camera, utc_ns)
         if not len(rows):
             return None
         with self._decoders:
@@ -62,14 +62,14 @@ class FrameDetails:
             return None
         with self._decoders:
             pixels = pixels_of(self._archive.root / camera, _nearest(rows, utc_ns))
-        return cv2.imencode(".jpg", _around(pixels, box))[1].tobytes()
+        return cv2.imencode(".jpg", _crop_around(pixels, box))[1].tobytes()
 
     def frame_outputs(self, camera: str, utc_ns: int) -> Mapping[str, Any] | None:
         """Returns the operators' outputs for the nearest processed frame, and its annotations.
 
         ``note`` says why stored outputs cannot be read. Returns None without recordings.
         """
-        rows = self._near(camera, utc_ns)
+        rows = self._nearby_frames(camera, utc_ns)
         if not len(rows):
             return None
         row = _nearest(rows, utc_ns)
@@ -112,7 +112,7 @@ class FrameDetails:
 
         Raises UsageError and HistoryError.
         """
-        plan, rows = self._plan(), self._near(camera, utc_ns)
+        plan, rows = self._plan(), self._nearby_frames(camera, utc_ns)
         if plan is None or camera not in plan.cameras or not len(rows):
             raise UsageError(f"no application runs on {camera}; use edgesdk why with --app")
         frame = self._evaluate(plan, camera, rows, utc_ns)
@@ -177,7 +177,7 @@ class FrameDetails:
             )
         return frame
 
-    def _near(self, camera: str, utc_ns: int) -> Any:
+    def _nearby_frames(self, camera: str, utc_ns: int) -> Any:
         """Returns the frames around the nearest one."""
         nearest_ns = self._archive.nearest(camera, utc_ns)
         return (
@@ -191,7 +191,7 @@ def _nearest(rows: Any, utc_ns: int) -> Any:
     return rows[abs(rows["utc_ns"] - utc_ns).argmin()]
 
 
-def _around(pixels: NDArray[np.uint8], box: Box | None) -> Any:
+def _crop_around(pixels: NDArray[np.uint8], box: Box | None) -> Any:
     """Returns a crop in the thumbnail's shape in which *box* has a margin, and is outlined."""
     size = np.array(pixels.shape[1::-1])
     corners = np.nan_to_num(np.array(box or (0, 0, 1, 1))).clip(0, 1).reshape(2, 2) * size

@@ -92,7 +92,7 @@ class LiveHistory(BlankHistory):
         self._refresher = CacheRefresher()
         self._work_at = clock() + _FIRST_SECONDS
         self._changed, self._closed = threading.Event(), False
-        self._thread = threading.Thread(target=self._tend, name="retention", daemon=True)
+        self._thread = threading.Thread(target=self._run_retention, name="retention", daemon=True)
 
     def open(self) -> None:
         """Creates and marks the folder, makes room if its disk is full, and notes it for
@@ -261,7 +261,7 @@ class LiveHistory(BlankHistory):
             self._incarnations[camera] = archive.incarnation(self._folders.claim(camera).name)
         self._incarnations.setdefault(camera, 0)
 
-    def _tend(self) -> None:
+    def _run_retention(self) -> None:
         """Checks the free space often, and the age of recordings seldom: there are many hours."""
         sweep_at = 0.0
         with self._tending:  # a slow disk may still be making room for the start

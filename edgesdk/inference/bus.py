@@ -144,7 +144,7 @@ def find_accelerators(
     devices: the devices that each working backend lists.
     places: the backend and device for each known PCI address.
     """
-    for kind, where, nodes in _present(root):
+    for kind, where, nodes in _find_accelerators(root):
         routes = [route for address, route in places.items() if address in where]
         routes += [
             (kind.backend, d) for d in devices.get(kind.backend, ()) if d.startswith(kind.device)
@@ -179,7 +179,7 @@ def unusable_accelerators(root: Path = Path("/")) -> tuple[tuple[str, str], ...]
     The first call on a machine with an accelerator probes the backends and runs self-tests, which
     takes seconds.
     """
-    if not any(_present(root)):
+    if not any(_find_accelerators(root)):
         return ()
     unavailable: dict[str, str] = {}
     devices: dict[str, list[str]] = {}
@@ -213,7 +213,7 @@ def unusable_accelerators(root: Path = Path("/")) -> tuple[tuple[str, str], ...]
     return tuple(unusable)
 
 
-def _present(root: Path) -> Iterator[tuple[_Kind, str, list[Path]]]:
+def _find_accelerators(root: Path) -> Iterator[tuple[_Kind, str, list[Path]]]:
     """Yields the type, the location and the device nodes of each accelerator."""
     is_jetson = (root / "etc/nv_tegra_release").exists()
     for kind in _KINDS:

@@ -93,7 +93,7 @@ def discover() -> list[BackendEntry]:
     BackendError where two distributions provide the same name.
     """
     points: dict[str, EntryPoint] = {}
-    for point in _installed(tuple(sys.path)):
+    for point in _installed_entry_points(tuple(sys.path)):
         other = points.setdefault(point.name, point)
         if other.value != point.value:
             raise BackendError(
@@ -102,7 +102,7 @@ def discover() -> list[BackendEntry]:
                 backend=point.name,
             )
     by_name: dict[str, EntryPoint | Backend] = {**points, **_registered}
-    allowed = _allowed()
+    allowed = _allowed_backends()
     if allowed is None:
         return [_load(point) for _, point in sorted(by_name.items())]
     entries = []
@@ -112,21 +112,21 @@ def discover() -> list[BackendEntry]:
         else:
             detail = f"{ALLOW} lists it, but no installed package provides it"
             step = f"remove it from {ALLOW}, or install the package that provides it"
-            entries.append(_refused(name, "", "package", detail, step))
+            entries.append(_refused_entry(name, "", "package", detail, step))
     for name, brought in sorted(by_name.items()):
         if name not in allowed:
             refusal = f"{ALLOW} does not allow it", f"add it to {ALLOW}"
-            entries.append(_refused(name, _origin(brought), "permission", *refusal))
+            entries.append(_refused_entry(name, _origin(brought), "permission", *refusal))
     return entries
 
 
 @lru_cache(maxsize=1)
-def _installed(path: tuple[str, ...]) -> tuple[EntryPoint, ...]:
+def _installed_entry_points(path: tuple[str, ...]) -> tuple[EntryPoint, ...]:
     """Reads the entry points on *path* once, because that takes longer than opening a model."""
     return tuple(entry_points(group=GROUP))
 
 
-def _refused(name: str, origin: str, reason: Reason, detail: str, step: str) -> BackendEntry:
+def _refused_entry(name: str, origin: str, reason: Reason, detail: str, step: str) -> BackendEntry:
     return BackendEntry(name, origin, refused=Probe(False, "", reason, detail, step))
 
 
@@ -154,7 +154,7 @@ def get_backend(name: str) -> Backend:
     )
 
 
-def _allowed() -> list[str] | None:
+def _allowed_backends() -> list[str] | None:
     value = os.environ.get(ALLOW)
     if value is None or not value.strip():
         return None
@@ -185,16 +185,16 @@ def _load(point: EntryPoint | Backend) -> BackendEntry:
             raise
         detail = f"{point.value} cannot be imported: {type(error).__name__}: {error}"
         step = f"reinstall {origin or point.value}"
-        return _refused(point.name, origin, "package", detail, step)
+        return _refused_entry(point.name, origin, "package", detail, step)
     api = getattr(backend, "api", None)
     if api != API:
         detail = f"it was written for version {api} of the backend API; this is version {API}"
         step = f"install the release of {origin or point.value} that matches this edgesdk version"
-        return _refused(point.name, origin, "version", detail, step)
+        return _refused_entry(point.name, origin, "version", detail, step)
     if not isinstance(backend, Backend):
         detail = (
             f"{point.value} provides a {type(backend).__name__} that lacks part of the protocol"
         )
         step = "run edgesdk.testing.conformance on it"
-        return _refused(point.name, origin, "version", detail, step)
+        return _refused_entry(point.name, origin, "version", detail, step)
     return BackendEntry(point.name, origin, backend=backend)

@@ -163,7 +163,7 @@ class Worker:
             if kind == "result":
                 return None, value
             if kind == "error":
-                return _rebuilt(*value), None
+                return _rebuild_error(*value), None
             if progress is not None:
                 progress(*value)
 
@@ -215,7 +215,7 @@ def amended(error: EdgeError, text: str) -> EdgeError:
     return error
 
 
-def _rebuilt(kind: type[EdgeError], message: str, fields: dict[str, Any]) -> EdgeError:
+def _rebuild_error(kind: type[EdgeError], message: str, fields: dict[str, Any]) -> EdgeError:
     # Not by pickle, which cannot pass keyword arguments to an exception's constructor.
     error = kind.__new__(kind)
     error.args = (message,)

@@ -271,7 +271,7 @@ async def _read(request: Request) -> tuple[np.ndarray[Any, np.dtype[np.uint8]], 
                 raise EdgeError("edgesdk does not fetch image URLs: set ml_gateway_mode to image")
     if not data:
         raise EdgeError("the form has no file called image")
-    return await asyncio.to_thread(_decoded, data), min_score
+    return await asyncio.to_thread(_decode_image, data), min_score
 
 
 def _score(text: str) -> float:
@@ -284,7 +284,7 @@ def _score(text: str) -> float:
     return score
 
 
-def _decoded(data: bytes) -> np.ndarray[Any, np.dtype[np.uint8]]:
+def _decode_image(data: bytes) -> np.ndarray[Any, np.dtype[np.uint8]]:
     width, height = _size(data)
     if abs(width * height) > _MAX_PIXELS:
         raise EdgeError(f"the image is too large: {width} x {height} pixels")
@@ -340,7 +340,7 @@ def _boxes(answer: Answer, start_ns: int) -> JSONResponse:
         for label, score, row in zip(detections.labels, detections.scores, rows, strict=True)
     ]
     label_list = ", ".join(sorted(set(detections.labels))) or "nothing"
-    return _detected(
+    return _detection_response(
         start_ns,
         answer.node,
         success=True,
@@ -353,10 +353,10 @@ def _boxes(answer: Answer, start_ns: int) -> JSONResponse:
 
 
 def _empty_response(reason: str, start_ns: int) -> JSONResponse:
-    return _detected(start_ns, success=False, error=reason, predictions=[], count=0)
+    return _detection_response(start_ns, success=False, error=reason, predictions=[], count=0)
 
 
-def _detected(start_ns: int, node: str = "", **fields: Any) -> JSONResponse:
+def _detection_response(start_ns: int, node: str = "", **fields: Any) -> JSONResponse:
     elapsed_ms = (time.monotonic_ns() - start_ns) // 1_000_000
     module = _module_fields("detect", node)
     return JSONResponse({**fields, "code": 200, **module, "analysisRoundTripMs": elapsed_ms})

@@ -124,11 +124,11 @@ class DetectionService:
                 return
             self._models[card.digest] = KnownModel.of(card)
         try:
-            self._node.model_manager.load_soon(card, partial(self._loaded, card))
+            self._node.model_manager.load_soon(card, partial(self._on_model_loaded, card))
         except EdgeError as error:
-            self._loaded(card, error)
+            self._on_model_loaded(card, error)
 
-    def _loaded(self, card: ModelCard, result: object) -> None:
+    def _on_model_loaded(self, card: ModelCard, result: object) -> None:
         with self._lock:
             self._errors.pop(card.digest, None)
             if not isinstance(result, EdgeError):
@@ -147,7 +147,7 @@ class DetectionService:
                     self._failed_s[card.digest] = time.monotonic()
             if is_due:
                 with suppress(EdgeError):  # the error stays reported until a load succeeds
-                    self._node.model_manager.load_soon(card, partial(self._loaded, card))
+                    self._node.model_manager.load_soon(card, partial(self._on_model_loaded, card))
 
     def unload(self, card: ModelCard) -> bool:
         """Unloads *card* and forgets its error. Returns False if it is still loading or in use."""
@@ -356,13 +356,13 @@ class TiledRequest:
             replace(
                 request,
                 images=tiles[first : first + MAX_GROUP],
-                done=partial(self._ended, first),
+                done=partial(self._on_done, first),
                 abandoned=lambda: self._failed,
             )
             for first in range(0, len(tiles), MAX_GROUP)
         ]
 
-    def _ended(self, first: int, outcome: Outcome) -> None:
+    def _on_done(self, first: int, outcome: Outcome) -> None:
         with self._lock:
             if self._failed:
                 return

@@ -61,13 +61,14 @@ class Codec:
         size: The width and height of the image input.
         batch: The card's batch size; 1 if it is dynamic.
         features: Encodes the backbone's outputs; None for a model that takes images.
-        picture_bytes: The size of one image after shrink().
+        image_bytes: The size of one image after shrink(); ``picture_bytes`` is the same.
         form: A u32 hash of the settings of shrink(). Codecs with equal forms accept each other's
             images. It can differ between variants that define their own inputs.
     """
 
     size: tuple[int, int]
     batch: int
+    image_bytes: int
     picture_bytes: int
     form: int
 
@@ -93,7 +94,7 @@ class Codec:
         self._encoder: Any = self.features or ImageEncoder(self.input, align=align)
         self.size = self._encoder.width, self._encoder.height
         self.batch = max(1, self.input.shape[0]) if len(self.input.shape) == 4 else 1
-        self.picture_bytes = self._encoder.image_bytes
+        self.image_bytes = self.picture_bytes = self._encoder.image_bytes
         self.form = self._encoder.form
         self._offset: int = getattr(card.decode, "class_offset", 0)
         self._labels = card.labels

@@ -87,16 +87,16 @@ def _parse(text: str, rows: list[str], file: str) -> _Pairs:
     if _PBTXT_ITEM.match(joined):
         return _pbtxt(text)
     if literal := _LITERAL.match(joined):
-        return _table(_literal(joined[literal.start(1) :]))
+        return _find_labels(_literal(joined[literal.start(1) :]))
     is_yaml = any(map(_YAML_KEY.match, content)) or all(row.startswith("- ") for row in content)
     if is_yaml or content[0] == "---":
-        return _table(_yaml(text))
+        return _find_labels(_yaml(text))
     if setting := next(filter(_SETTING.match, content), None):
         raise CardError(f"{setting[:60]!r} is a setting, not a class: expected {_FORMATS}")
     content = [_REMARK.sub("", row).rstrip() for row in content]
     return (
         _columns(content, is_csv=suffix in (".csv", ".tsv"))
-        or _numbered(content)
+        or _parse_numbered(content)
         or _names(rows, file)
     )
 
@@ -111,7 +111,7 @@ def _names(rows: list[str], file: str) -> _Pairs:
             while names and not names[-1]:
                 names.pop()
         elif row or not after_comment:
-            names.append(_unquoted(_REMARK.sub("", row).rstrip()))
+            names.append(_unquote(_REMARK.sub("", row).rstrip()))
         after_comment = index in comments or (after_comment and not row)
     if len(names) > 3 and all(names[::2]) and not any(names[1::2]):  # double-spaced
         names = names[::2]
@@ -142,17 +142,17 @@ def _warn_of_blank(file: str, number: int) -> None:
     )
 
 
-def _unquoted(name: str) -> str:
+def _unquote(name: str) -> str:
     quoted = _QUOTED.fullmatch(name)
     return quoted[2] if quoted else name
 
 
-def _numbered(rows: list[str]) -> _Pairs:
+def _parse_numbered(rows: list[str]) -> _Pairs:
     """Parses ``id name`` or ``name id`` on every row; returns nothing for other rows."""
     if len(rows) > 1 and _heading(rows[0].split())[0] is not None:
         rows = rows[1:]
     matches = list(map(_ID_FIRST.fullmatch, rows))
-    pairs = [(int(match[1]), _unquoted(match[2])) for match in matches if match]
+    pairs = [(int(match[1]), _unquote(match[2])) for match in matches if match]
     if len(pairs) == len(rows):
         return pairs
     if 2 * len(pairs) > len(rows) and _is_numbering(pairs):
@@ -160,9 +160,7 @@ def _numbered(rows: list[str]) -> _Pairs:
         raise CardError(
             f"{unnumbered[:60]!r} has no id, unlike the other lines: add one, or # before it"
         )
-    last = [
-        (int(match[2]), _unquoted(match[1])) for match in map(_ID_LAST.fullmatch, rows) if match
-    ]
+    last = [(int(match[2]), _unquote(match[1])) for match in map(_ID_LAST.fullmatch, rows) if match]
     return last if len(last) == len(rows) and _is_numbering(last) else []
 
 
@@ -285,7 +283,7 @@ def _yaml(text: str) -> Any:
         raise CardError(f"malformed YAML: {' '.join(str(error).split())}") from None
 
 
-def _table(document: Any) -> _Pairs:
+def _find_labels(document: Any) -> _Pairs:
     """Finds the labels in a parsed JSON or YAML document."""
     if isinstance(document, dict):
         tables = (document.get(key) for key in _TABLE_KEYS)
@@ -333,7 +331,7 @@ def _pbtxt(text: str) -> _Pairs:
                 items.append({})
         elif depth == 1 and not lexeme.startswith("#"):  # deeper ids are those of key points
             if key:
-                items[-1][key] = re.sub(r"""\\(["'\\])""", r"\1", _unquoted(lexeme))
+                items[-1][key] = re.sub(r"""\\(["'\\])""", r"\1", _unquote(lexeme))
             key = "" if key else lexeme
     if depth:
         raise CardError("malformed pbtxt: the braces do not match; is the file complete?")

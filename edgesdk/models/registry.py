@@ -180,8 +180,8 @@ class ModelRegistry:
             return _by_fingerprint(reference, reference[7:].lower(), list(cards.values()))
         if parse_requirements(reference) is None:
             raise ModelNotFound(f"there is no model {reference!r}; {_nearest(reference, cards)}")
-        ranked = self._ranked(reference)
-        chosen = self._recorded(reference, ranked) or ranked[0]
+        ranked = self._rank_models(reference)
+        chosen = self._recorded_choice(reference, ranked) or ranked[0]
         self._announce(reference, chosen, ranked)
         return chosen.card
 
@@ -191,7 +191,7 @@ class ModelRegistry:
             return False
         return not _SIZED.fullmatch(reference) and parse_requirements(reference) is not None
 
-    def _ranked(self, reference: str, *, earlier: bool = False) -> Sequence[RankedModel]:
+    def _rank_models(self, reference: str, *, earlier: bool = False) -> Sequence[RankedModel]:
         """Ranks the models that meet *reference*. Raises ModelNotFound if there are none, unless
         the ranking is that of an *earlier* release."""
         requirements = parse_requirements(reference) or Requirements()
@@ -205,12 +205,14 @@ class ModelRegistry:
             raise ModelNotFound(f"no model matches {reference!r}; {alternatives}")
         return ranked
 
-    def _recorded(self, reference: str, ranked: Sequence[RankedModel]) -> RankedModel | None:
+    def _recorded_choice(self, reference: str, ranked: Sequence[RankedModel]) -> RankedModel | None:
         """Returns the model of *ranked* that applications already use for *reference*, if any."""
         choices = self._choices.read()
         name = choices.chosen.get(reference) or self._choices.earlier_choice(reference)
         if not name and choices.inherited:
-            earlier = (candidate.card.name for candidate in self._ranked(reference, earlier=True))
+            earlier = (
+                candidate.card.name for candidate in self._rank_models(reference, earlier=True)
+            )
             name = next((name for name in earlier if name in choices.inherited), "")
         recorded = next((candidate for candidate in ranked if candidate.card.name == name), None)
         if name and recorded is None and self._is_news(reference, f"without {name}"):
@@ -255,7 +257,7 @@ class ModelRegistry:
         :raises ModelError, NetworkUnavailable: as :meth:`resolve` and :meth:`pull` do.
         """
         if self.is_requirement(reference):
-            first, *others = self._ranked(reference)
+            first, *others = self._rank_models(reference)
             others.sort(key=lambda candidate: not candidate.present)
             usable = (
                 candidate.card
@@ -311,7 +313,11 @@ class ModelRegistry:
             choices = stored()
             if choices is None and is_new:
                 return next(
-                    (candidate.card.name for candidate in self._ranked(reference, earlier=True)), ""
+                    (
+                        candidate.card.name
+                        for candidate in self._rank_models(reference, earlier=True)
+                    ),
+                    "",
                 )
             return (choices or {}).get(reference, "")
 
@@ -320,7 +326,7 @@ class ModelRegistry:
             if sized:
                 return at_size(resolve(sized[1]), int(sized[2]), int(sized[3]))
             if reference not in chosen and self.is_requirement(reference):
-                name = self._pinned(reference, (pinned or {}).get(reference, ""), progress)
+                name = self._pull_pinned(reference, (pinned or {}).get(reference, ""), progress)
                 chosen[reference] = name or self._choose_for_run(reference, used_before, progress)
             return self.resolve(chosen.get(reference, reference))
 
@@ -332,9 +338,9 @@ class ModelRegistry:
         except ModelError as error:
             log.warning("the choice of models was not recorded: %s", error)
 
-    def _pinned(self, requirement: str, name: str, progress: Progress | None) -> str:
+    def _pull_pinned(self, requirement: str, name: str, progress: Progress | None) -> str:
         """Pulls the model *name* and returns that name; empty if it does not meet *requirement*."""
-        for model in self._ranked(requirement) if name else ():
+        for model in self._rank_models(requirement) if name else ():
             if model.card.name == name:
                 self._provide(model.card, progress)
                 return name
@@ -344,8 +350,8 @@ class ModelRegistry:
         self, reference: str, used_before: Callable[[str], str], progress: Progress | None
     ) -> str:
         """Returns the name of the model for the requirement *reference*."""
-        ranked = self._ranked(reference)
-        chosen = self._recorded(reference, ranked)
+        ranked = self._rank_models(reference)
+        chosen = self._recorded_choice(reference, ranked)
         if chosen is None and (name := used_before(reference)):
             chosen = next((candidate for candidate in ranked if candidate.card.name == name), None)
         if chosen is not None:
@@ -356,7 +362,7 @@ class ModelRegistry:
             text = "%s To switch later, run: edgesdk models choose %r"
             log.warning(text, obtained.fallback, reference)
         else:
-            ranked = self._ranked(reference)
+            ranked = self._rank_models(reference)
             self._announce(reference, ranked[0], ranked)
         return obtained.card.name
 
@@ -373,7 +379,9 @@ class ModelRegistry:
             raise UsageError(
                 f'{requirement!r} is not a requirement; expected one like "detect, has class car"'
             )
-        cards = {candidate.card.name: candidate.card for candidate in self._ranked(requirement)}
+        cards = {
+            candidate.card.name: candidate.card for candidate in self._rank_models(requirement)
+        }
         card = cards.get(model or next(iter(cards)))
         if card is None:
             raise UsageError(
@@ -390,7 +398,7 @@ class ModelRegistry:
         empty if *model* is no fallback, or the user chose it."""
         if model not in PACKAGED or not self.is_requirement(requirement):
             return ""
-        best, choices = self._ranked(requirement)[0].card, self._choices.read()
+        best, choices = self._rank_models(requirement)[0].card, self._choices.read()
         is_confirmed = requirement in choices.confirmed and choices.chosen.get(requirement) == model
         return best.name if _from_publisher(best) and not is_confirmed else ""
 

@@ -115,7 +115,7 @@ class ScoreHead(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         """Returns each detection's probability of being correct, or its score if its label is
         unknown.
         """
-        pulled = _scaled(features, np.array(self.mean), np.array(self.spread))
+        pulled = _scale_features(features, np.array(self.mean), np.array(self.spread))
         scores: NDArray[np.float32] = detections.scores.copy()
         for label, weights in self.weights.items():
             rows = np.array(detections.labels, object) == label
@@ -164,7 +164,7 @@ def train_head(samples: Sequence[LabelledFrame]) -> ScoreHead | None:
     labels = np.array([label for sample in samples for label in sample.detections.labels], object)
     is_labelled = ~np.isnan(right)
     mean, spread = features.mean(axis=0), features.std(axis=0) + 1e-3
-    scaled = _scaled(features, mean, spread)
+    scaled = _scale_features(features, mean, spread)
     weights = {}
     for label in sorted(set(labels[is_labelled])):
         rows = labels == label
@@ -234,7 +234,7 @@ def _regression(
     return weights
 
 
-def _scaled(
+def _scale_features(
     features: NDArray[np.float64], mean: NDArray[np.float64], spread: NDArray[np.float64]
 ) -> NDArray[np.float64]:
     scaled = np.clip((features - mean) / spread, -4, 4)

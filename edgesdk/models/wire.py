@@ -115,7 +115,7 @@ def pack_values(values: Sequence[Any]) -> bytes:
     Raises WireError if a value cannot be serialised, or if the total is too large.
     """
     try:
-        data = _encoder.encode(list(map(_packed, values)))
+        data = _encoder.encode(list(map(_pack_value, values)))
     except (TypeError, ValueError, OverflowError) as error:
         raise WireError(f"a value cannot be sent to another node: {error}") from None
     if len(values) > MAX_IMAGES or len(data) > MAX_VALUES_BYTES:
@@ -138,7 +138,7 @@ def unpack_values(
         packed = _values_decoder.decode(data)
         if len(packed) != expected:
             raise WireError(f"a response with {len(packed)} values for {expected} images")
-        return list(map(_unpacked, packed))
+        return list(map(_unpack_value, packed))
     except (msgspec.MsgspecError, ValueError, RecursionError, OverflowError) as error:
         raise WireError(f"malformed response: {error}") from None
 
@@ -152,7 +152,7 @@ def travels(value: Any) -> bool:
     return True
 
 
-def _packed(value: Any) -> _Packed:
+def _pack_value(value: Any) -> _Packed:
     if type(value) in get_args(Value):  # exact types only: a subclass would lose data
         return _packed_known(value)
     if type(value) is np.ndarray:
@@ -206,11 +206,11 @@ def _classification(packed: _Classification) -> Classification:
     return Classification(packed.label_ids, packed.labels, packed.scores, heads)
 
 
-def _unpacked(packed: _Packed) -> Any:
+def _unpack_value(packed: _Packed) -> Any:
     if isinstance(packed, _Lone):
         return _unpacked_array(packed.array)
     if isinstance(packed, _PlainValue):
-        return unpack_tree(packed.tree, list(map(_unpacked, packed.objects)))
+        return unpack_tree(packed.tree, list(map(_unpack_value, packed.objects)))
     if isinstance(packed, _Detections):
         return _detections(packed)
     if isinstance(packed, _Classification):

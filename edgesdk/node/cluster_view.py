@@ -74,7 +74,7 @@ class ClusterOverview:
         """Returns the requests with which the web UIs of peers see this node."""
 
         def diagnosis(body: Any) -> CameraDiagnosis:
-            request = _checked(body, _DiagnosisRequest)
+            request = _validate_body(body, _DiagnosisRequest)
             return self._own_diagnosis(request.camera, request.start)
 
         return {
@@ -141,7 +141,7 @@ class ClusterOverview:
         return self._diagnoses.state(camera, configured.uri)
 
 
-def _checked(body: Any, kind: type[T]) -> T:
+def _validate_body(body: Any, kind: type[T]) -> T:
     try:
         return msgspec.convert(body, kind)
     except msgspec.ValidationError as error:

@@ -249,7 +249,7 @@ class RunningNode:
         self._parts.callback(self._overview.close)
         if self._deployments is not None:
             self._parts.callback(self._deployments.close)
-        self.agent.on_reloaded = self._reloaded
+        self.agent.on_reloaded = self._on_reloaded
 
     def _member(self, agent: Agent, config: Config) -> Member | None:
         def deployments(
@@ -282,7 +282,7 @@ class RunningNode:
         is_same = camera.uri == uri and not self.node.spec.sources[name].lossless
         return status if is_open and is_same else None
 
-    def _reloaded(self) -> None:
+    def _on_reloaded(self) -> None:
         with self._lock:
             if not self._stopping.is_set():
                 self._web.reload()

@@ -232,7 +232,10 @@ class Autoscaler:
         settled = now_s - fleet.moved_s >= self.settings.stay_s
         for machine in candidates[np.argsort(-price_per_stream, kind="stable")][:_TRIES].tolist():
             mark = len(later.moved)
-            if self._empty(later, machine, settled) and len(later.moved) - mark <= self._allowance:
+            if (
+                self._drain_machine(later, machine, settled)
+                and len(later.moved) - mark <= self._allowance
+            ):
                 for stream, _ in later.moved[mark:]:
                     rooms.put(stream, int(later.machine[stream]))
                 decisions.releases.append(machine)
@@ -240,7 +243,7 @@ class Autoscaler:
             later.undo(mark)
             later.accepts_streams[machine] = True
 
-    def _empty(self, rooms: FreeCapacity, machine: int, settled: Bools) -> bool:
+    def _drain_machine(self, rooms: FreeCapacity, machine: int, settled: Bools) -> bool:
         """Moves streams off *machine*; returns whether all found room elsewhere."""
         streams = rooms.streams_on(machine)
         if not settled[streams].all():

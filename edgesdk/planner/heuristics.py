@@ -404,7 +404,7 @@ def fit_cheapest_mix(items: Items, expired: Callable[[], bool]) -> Packed | None
         return packed and completed(items, packed.patterns, packed.method)
     times = -(-int(items.demand.sum()) // _PART)
     if times > 1 and items.demand.max(initial=0) >= times:
-        part = _less(items, items.demand // times, items.limit // times)
+        part = _with_demand(items, items.demand // times, items.limit // times)
         packed = fit_cheapest_mix(part, expired)
         if packed is None:
             return None
@@ -440,7 +440,7 @@ def _without_loads(items: Items) -> Items:
     return replace(items, room=room, uses=np.zeros_like(items.uses))
 
 
-def _less(items: Items, demand: Ints, limit: Ints) -> Items:
+def _with_demand(items: Items, demand: Ints, limit: Ints) -> Items:
     limit = np.where(items.limit >= UNLIMITED, items.limit, limit)
     return replace(
         items, demand=demand, limit=limit, max_counts=np.minimum(items.max_counts, demand)
@@ -481,7 +481,7 @@ def exchange(items: Items, mix: Ints, start: Packed, expired: Callable[[], bool]
         free = room - counts @ need
         overfull = np.flatnonzero((free < 0).any(axis=1))
         if not len(overfull):
-            return _packed(items, types, counts)
+            return _to_packed(items, types, counts)
         excess = -float((np.minimum(free, 0) / scale).sum())
         if excess < best_excess:
             best_excess, since = excess, rounds
@@ -525,7 +525,7 @@ def _spread(items: Items, types: Ints, start: Packed) -> Ints:
     return counts
 
 
-def _packed(items: Items, types: Ints, counts: Ints) -> Packed:
+def _to_packed(items: Items, types: Ints, counts: Ints) -> Packed:
     patterns: Counter[Pattern] = Counter(
         as_pattern(int(kind), item_counts)
         for kind, item_counts in zip(types, counts, strict=True)

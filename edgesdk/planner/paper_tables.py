@@ -128,7 +128,7 @@ def _by_strategy(problem: Problem, strategy: str, clock: Clock) -> tuple[str, di
         return "exact", solve(problem, clock=clock, seconds=10).instances()
     return (
         "exact, on the cheapest type",
-        _cheapest_type(problem, lambda p, kind: _exact(p, kind, clock)),
+        _cheapest_type(problem, lambda p, kind: _optimal_instances(p, kind, clock)),
     )
 
 
@@ -139,7 +139,7 @@ def _ffod(problem: Problem, kind: str) -> dict[str, int]:
     return make_plan(single_type, items.machines(packed.patterns)).instances()
 
 
-def _exact(problem: Problem, kind: str, clock: Clock) -> dict[str, int]:
+def _optimal_instances(problem: Problem, kind: str, clock: Clock) -> dict[str, int]:
     single_type = replace(problem, machines=tuple(m for m in problem.machines if m.name == kind))
     return solve(single_type, clock=clock, seconds=5).instances()
 

@@ -231,11 +231,13 @@ def read_plan_input(
         dec_hook=_convert,
         check_raw=lambda document, errors: check_cross_references(document, errors, cached_prices),
     )
-    machines = {name: _priced(entry, cached_prices) for name, entry in plan_input.machines.items()}
+    machines = {
+        name: _with_list_price(entry, cached_prices) for name, entry in plan_input.machines.items()
+    }
     return msgspec.structs.replace(plan_input, machines=machines)
 
 
-def _priced(entry: MachineEntry, prices: Callable[[], PriceList]) -> MachineEntry:
+def _with_list_price(entry: MachineEntry, prices: Callable[[], PriceList]) -> MachineEntry:
     """Returns *entry* completed from the price list. Its own values take precedence."""
     if entry.price is None:
         return entry
@@ -274,7 +276,7 @@ def problem_of(plan_input: PlanInput, *, estimate: Estimator | None = None) -> P
                     device: _vector({**needs, **amounts}, resources, ROUND_CEILING)
                     for device, amounts in stream.needs_on.items()
                 },
-                _allowed(stream, plan_input, machines),
+                _allowed_types(stream, plan_input, machines),
                 own,
                 stream.at_most,
                 evidence,
@@ -356,7 +358,7 @@ def _needs(
     return {**estimated.needs, **needs}, estimated.shared, estimated.evidence, source
 
 
-def _allowed(
+def _allowed_types(
     stream: StreamEntry, plan_input: PlanInput, machines: tuple[MachineType, ...]
 ) -> frozenset[str] | None:
     """Returns the types that *stream*'s constraints and links allow, or None for all types."""

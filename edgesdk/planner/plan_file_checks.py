@@ -50,7 +50,11 @@ class _Checks:
         self.machines = _tables_of(document, "machines")
         self.loads = _tables_of(document, "loads")
         self.links, self.together_rules, self.apart_rules = (
-            [(i, _stated(e)) for i, e in _indexed_items(document.get(key)) if isinstance(e, dict)]
+            [
+                (i, _without_nulls(e))
+                for i, e in _indexed_items(document.get(key))
+                if isinstance(e, dict)
+            ]
             for key in ("links", "together", "apart")
         )
         # The largest representable amount of each resource, and its unit.
@@ -266,10 +270,10 @@ class _Checks:
 def _tables_of(document: dict[str, Any], table: str) -> dict[str, dict[str, Any]]:
     tables = document.get(table)
     entries = tables.items() if isinstance(tables, dict) else ()
-    return {name: _stated(entry) for name, entry in entries if isinstance(entry, dict)}
+    return {name: _without_nulls(entry) for name, entry in entries if isinstance(entry, dict)}
 
 
-def _stated(entry: dict[str, Any]) -> dict[str, Any]:
+def _without_nulls(entry: dict[str, Any]) -> dict[str, Any]:
     """Returns *entry* without null values, which the conversion also treats as absent."""
     return {key: value for key, value in entry.items() if value is not None}
 

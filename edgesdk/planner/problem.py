@@ -138,9 +138,9 @@ class Problem:
     def __post_init__(self) -> None:
         if self.relief:
             deprecated.warn("Problem.relief")
-        _once("resource", [r.name for r in self.resources])
-        _once("class", [c.name for c in self.classes])
-        _once("machine type", [m.name for m in self.machines])
+        _check_unique("resource", [r.name for r in self.resources])
+        _check_unique("class", [c.name for c in self.classes])
+        _check_unique("machine type", [m.name for m in self.machines])
         if not self.resources:
             raise UsageError("the problem has no resources: expected at least one")
         if not 0 < self.target_ppm <= PPM:
@@ -184,10 +184,10 @@ class Problem:
                     f"{subject}: {len(vector)} amounts: expected {width}, one per resource"
                 )
             for amount, resource in zip(vector, self.resources, strict=True):
-                _within(f"{subject}: {resource.name}", amount, 0, MAX_UNITS)
+                _check_range(f"{subject}: {resource.name}", amount, 0, MAX_UNITS)
         for c in self.classes:
-            _within(f"class {c.name}: count", c.count, 0, _MAX_COUNT)
-            _within(
+            _check_range(f"class {c.name}: count", c.count, 0, _MAX_COUNT)
+            _check_range(
                 f"class {c.name}: at_most", 1 if c.at_most is None else c.at_most, 1, _MAX_COUNT
             )
             for amount, resource in zip(c.needs, self.resources, strict=True):
@@ -198,8 +198,8 @@ class Problem:
                         "represent exactly; reduce the count or the requirement"
                     )
         for m in self.machines:
-            _within(f"machine type {m.name}: price", m.microusd, 0, _MAX_COUNT)
-            _within(f"machine type {m.name}: limit", m.limit or 0, 0, _MAX_COUNT)
+            _check_range(f"machine type {m.name}: price", m.microusd, 0, _MAX_COUNT)
+            _check_range(f"machine type {m.name}: limit", m.limit or 0, 0, _MAX_COUNT)
 
     def _check_rules(self) -> None:
         classes = {c.name: c for c in self.classes}
@@ -223,15 +223,17 @@ class Problem:
                     raise UsageError(
                         f"classes {', '.join(shared)} are in together and in apart: remove one rule"
                     )
-        _once("class in together", [name for rule in self.together for name in rule.classes])
+        _check_unique(
+            "class in together", [name for rule in self.together for name in rule.classes]
+        )
 
 
-def _within(subject: str, value: int, minimum: int, maximum: int) -> None:
+def _check_range(subject: str, value: int, minimum: int, maximum: int) -> None:
     if not minimum <= value <= maximum:
         raise UsageError(f"{subject} {value}: expected {minimum} to {maximum}")
 
 
-def _once(subject: str, names: Sequence[str]) -> None:
+def _check_unique(subject: str, names: Sequence[str]) -> None:
     for name, times in Counter(names).items():
         if times > 1:
             raise UsageError(f"{subject} {name} is defined twice: expected each name once")

@@ -47,7 +47,7 @@ def repair(problem: Problem, plan: Plan, lost: Collection[str]) -> Plan:
     free = {m.name for m in problem.machines if not m.microusd}
     used = Counter(m.type for m in plan.machines if m.id not in lost or m.type in free)
     added = _new_machines(problem, fleet.missing(), used, ids)
-    return _finished(problem, [*fleet.machines(), *added], "repaired")
+    return _build_plan(problem, [*fleet.machines(), *added], "repaired")
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,7 +100,7 @@ def replan(
     add_kept = partial(_adapt_plan, problem, plan, clock=clock)
     attempts: list[Callable[[], list[Machine]]] = [
         partial(add_kept, 0),
-        lambda: home(_exchanged(problem, plan, fresh_plan, lambda: clock() > end)),
+        lambda: home(_move_to_types(problem, plan, fresh_plan, lambda: clock() > end)),
         *(partial(add_kept, int(budget * share)) for share in _SHARES),
     ]
     for number, attempt in enumerate(attempts):
@@ -120,17 +120,17 @@ def replan(
     )
     points = sorted({t for t, _ in candidates}, key=lambda t: (t.moved, t.microusd))
     front = [t for t in points if all(t.microusd < o.microusd for o in points if o.moved < t.moved)]
-    chosen = _finished(problem, machines, "replanned").bounded(fresh_plan.bound_microusd)
+    chosen = _build_plan(problem, machines, "replanned").bounded(fresh_plan.bound_microusd)
     fresh_plan = replace(fresh_plan, machines=tuple(candidates[0][1]))
     return Replan(chosen, change.moved, fresh_plan, tuple(front))
 
 
-def _exchanged(
+def _move_to_types(
     problem: Problem, plan: Plan, fresh_plan: Plan, expired: Callable[[], bool]
 ) -> list[Machine]:
     """Returns the streams of *plan* on machines of the types of *fresh_plan*, after few
     exchanges."""
-    fleet = _Fleet(problem, _carried(problem, plan.machines))
+    fleet = _Fleet(problem, _with_retained_streams(problem, plan.machines))
     fleet.depart()
     instances = fresh_plan.instances()
     mix = np.array([instances.get(machine.name, 0) for machine in problem.machines])
@@ -150,7 +150,7 @@ def _exchanged(
 
 def _adapt_plan(problem: Problem, plan: Plan, budget: int, *, clock: Clock) -> list[Machine]:
     """Adapts *plan* to *problem*, after draining machines with up to *budget* streams in total."""
-    fleet = _Fleet(problem, _carried(problem, plan.machines))
+    fleet = _Fleet(problem, _with_retained_streams(problem, plan.machines))
     fleet.depart()
     fleet.dissolve(budget - fleet.evict())
     fleet.place()
@@ -194,11 +194,11 @@ class _Fleet(OpenMachines):
 
     def missing(self) -> dict[str, int]:
         """Returns the unplaced streams by class."""
-        return self._stream_counts(self._waiting())
+        return self._stream_counts(self._unplaced_counts())
 
     def place(self) -> None:
         """Places the unplaced streams by best fit, largest first."""
-        waiting = self._waiting()
+        waiting = self._unplaced_counts()
         scale = np.maximum(1, self.free[: self.size].max(axis=0, initial=0))
         order = np.argsort(-(self.items.need[0] / scale).max(axis=1), kind="stable")
         for item in order[waiting[order] > 0].tolist():
@@ -216,7 +216,7 @@ class _Fleet(OpenMachines):
 
     def depart(self) -> None:
         """Removes departed streams from the least used machines."""
-        departed = np.maximum(0, -self._waiting())
+        departed = np.maximum(0, -self._unplaced_counts())
         for row in np.argsort(-self.free[: self.size].sum(axis=1)) if departed.any() else ():
             removed = np.minimum(self.counts[row], departed)
             self.counts[row] -= removed
@@ -255,7 +255,7 @@ class _Fleet(OpenMachines):
                 budget -= int(sizes[row])
                 self.counts[row] = self.free[row] = self.times[row] = 0
 
-    def _waiting(self) -> Ints:
+    def _unplaced_counts(self) -> Ints:
         """Returns the number of unplaced items of each kind. Negative means too many are placed."""
         waiting: Ints = self.items.demand - self.counts[: self.size].sum(axis=0)
         return waiting
@@ -305,7 +305,7 @@ def _new_machines(
     return renamed(items.machines(packed.patterns), ids)
 
 
-def _finished(problem: Problem, machines: list[Machine], method: str) -> Plan:
+def _build_plan(problem: Problem, machines: list[Machine], method: str) -> Plan:
     plan = make_plan(problem, machines, method=method)
     if faults := verify(problem, plan):
         raise PlanError(
@@ -314,7 +314,7 @@ def _finished(problem: Problem, machines: list[Machine], method: str) -> Plan:
     return plan
 
 
-def _carried(problem: Problem, machines: Iterable[Machine]) -> list[Machine]:
+def _with_retained_streams(problem: Problem, machines: Iterable[Machine]) -> list[Machine]:
     """Returns *machines* with only the streams that may stay. The others must be placed again.
 
     A stream is removed if *problem* no longer has it, does not allow it there, or has an affinity

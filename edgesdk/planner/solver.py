@@ -92,12 +92,12 @@ class _Search:
         for cut in self._cuts:
             self._raise_bound(cut_bound(items, cut))
         self._offer(best_first_fit(items, quick=True))
-        if items.kinds <= _MANY_KINDS and not self._proven():
+        if items.kinds <= _MANY_KINDS and not self._is_proven():
             self._offer(best_first_fit(items))  # regardless of the time limit
         if self._best is None:
             assert self._partial is not None  # first fit yields a full or a partial plan
             trials = _TRIALS if items.kinds <= _MANY_KINDS else 1
-            expired = self._after(self._remaining_s() / 4)
+            expired = self._timeout_check(self._remaining_s() / 4)
             self._offer(squeaky_wheel_fit(items, self._partial, expired, trials=90, atleast=trials))
         with contextlib.suppress(ImportError):  # without HiGHS, only first fit is available
             self._improve()
@@ -109,14 +109,14 @@ class _Search:
             self._cuts.append(cut)
         if (mix := best_mix(items, self._cuts, seconds=1.0)) is not None:
             self._raise_bound(mix.bound)
-        if not self._done():
-            self._offer(fit_cheapest_mix(items, self._after(self._remaining_s() / 2)))
-        if self._done() or items.kinds > _MANY_KINDS:
+        if not self._is_done():
+            self._offer(fit_cheapest_mix(items, self._timeout_check(self._remaining_s() / 2)))
+        if self._is_done() or items.kinds > _MANY_KINDS:
             return
         columns = Columns(items)
         for packed in (self._best, self._partial):
             columns.add(packed.patterns if packed is not None else ())
-        columns.generate(self._after(self._remaining_s() * 0.4))
+        columns.generate(self._timeout_check(self._remaining_s() * 0.4))
         self._raise_bound(columns.bound)
         self._cuts += columns.cuts[-40:]
         if items.kinds > _CHOOSE_FIRST:
@@ -124,9 +124,9 @@ class _Search:
         self._try_mixes(columns)
 
     def _choose(self, columns: Columns) -> None:
-        if not self._done():
+        if not self._is_done():
             self._offer(columns.rounded())
-        if not self._done():
+        if not self._is_done():
             start = None if self._best is None else self._best.patterns
             self._offer(columns.choose(self._remaining_s() / 4, start))
 
@@ -134,7 +134,7 @@ class _Search:
         """Tries machine mixes, cheapest first. Each is packed, or excluded if proven infeasible."""
         items = self._items
         unresolved, lower_bound = 0, 0.0
-        while not self._done() and unresolved < _MAX_UNRESOLVED:
+        while not self._is_done() and unresolved < _MAX_UNRESOLVED:
             mix = best_mix(items, self._cuts, seconds=self._remaining_s(), lower_bound=lower_bound)
             if mix is None:
                 if not lower_bound:
@@ -143,16 +143,16 @@ class _Search:
             if not lower_bound:
                 self._raise_bound(mix.bound)
             cost = int(mix.machines @ items.price)
-            if self._done() or (self._best is not None and cost >= self._best.microusd):
+            if self._is_done() or (self._best is not None and cost >= self._best.microusd):
                 return
             fixed = Columns(items, mix=mix.machines)
             fixed.add(columns.patterns)
-            fixed.generate(self._after(self._remaining_s()))
+            fixed.generate(self._timeout_check(self._remaining_s()))
             columns.add(fixed.patterns)
             if fixed.bound > 0:
                 self._cuts += fixed.cuts[-3:]
                 continue
-            expired = self._after(self._remaining_s())
+            expired = self._timeout_check(self._remaining_s())
             packed = cosine_fit(items, mix.machines, expired)
             if packed is not None and not packed.is_complete:
                 packed = exchange(items, mix.machines, packed, expired)
@@ -167,17 +167,17 @@ class _Search:
             elif lower_bound:
                 return
 
-    def _after(self, seconds: float) -> Callable[[], bool]:
+    def _timeout_check(self, seconds: float) -> Callable[[], bool]:
         end = self._clock() + seconds
         return lambda: self._clock() > end
 
     def _remaining_s(self) -> float:
         return self._end - self._clock()
 
-    def _done(self) -> bool:
-        return self._remaining_s() <= 0 or self._proven()
+    def _is_done(self) -> bool:
+        return self._remaining_s() <= 0 or self._is_proven()
 
-    def _proven(self) -> bool:
+    def _is_proven(self) -> bool:
         best = self._best
         return best is not None and best.microusd - self._bound <= self._gap * best.microusd
 

@@ -169,7 +169,7 @@ def upgrades(problem: Problem, clock: Clock) -> list[Upgrade]:
     results: list[Upgrade] = []
     for machine in problem.machines:
         if not machine.microusd and machine.limit != 0:
-            usd = _answer(0.0, partial(_upgraded, problem, machine), clock).usd_per_hour
+            usd = _answer(0.0, partial(_with_larger_machine, problem, machine), clock).usd_per_hour
             saves = None if now is None else now - (now if usd is None else usd)
             results.append(Upgrade(machine.name, usd, saves))
     return sorted(results, key=lambda u: (u.usd_per_hour is None, -(u.saves_usd_per_hour or 0.0)))
@@ -198,7 +198,7 @@ def orderly(
     return [by_x[answer.x] for answer in answers]
 
 
-def _upgraded(problem: Problem, machine: MachineType) -> Problem:
+def _with_larger_machine(problem: Problem, machine: MachineType) -> Problem:
     """Returns *problem* with one *machine* of twice the capacity in the place of an equal one."""
     better = replace(
         machine,

@@ -5,7 +5,7 @@ uses a neural network.
 
     edgesdk run edgesdk.programs:motion_estimation --camera street=URI --out results.jsonl
 
-Each has one output, ``output``, with numbers and images (see :class:`edgesdk.Picture`), including
+Each has one output, ``output``, with numbers and images (see :class:`edgesdk.JpegImage`), including
 the frame itself as ``input``. They are ordinary applications, so ``--fps`` changes their frame
 rate.
 """

@@ -155,7 +155,7 @@ class DeployedApplication(NamedTuple):
     timeout: Duration | None = None
 
 
-def _merged(
+def _effective_config(
     own: Config, assignment: NodeAssignment, deployed: Mapping[str, DeployedApplication]
 ) -> Config:
     """Returns what a node runs. Deployments apply to the cameras of its *own* configuration only,
@@ -348,7 +348,7 @@ class Agent:
         """
         with self._lock:
             own = self._load()
-            config = _merged(self._with_cameras(own), self._assigned, self._deployed)
+            config = _effective_config(self._with_cameras(own), self._assigned, self._deployed)
             changes = self.node.apply(config, keep_quarantine=keep_quarantine)
             self._own = own
             log.info("configuration reloaded: %s", changes)
@@ -369,7 +369,7 @@ class Agent:
             assignment = NodeAssignment()
             if document is not None:
                 assignment = read_assignments(document, self._folder, self._programs)
-            config = _merged(self.own_config, assignment, self._deployed)
+            config = _effective_config(self.own_config, assignment, self._deployed)
             states, self._states = self._states, {}
             until = time.monotonic_ns() + int(assignment.awaits_s * 1e9)
             self._keep_results(assignment)
@@ -413,7 +413,7 @@ class Agent:
             deployed = {key: other for key, other in self._deployed.items() if key != name}
             if app is not None:
                 deployed[name] = app
-            config = _merged(self.own_config, self._assigned, deployed)
+            config = _effective_config(self.own_config, self._assigned, deployed)
             changes = self.node.apply(config, keep_quarantine=app != before)
             self._deployed = deployed
             return changes

@@ -282,7 +282,7 @@ class Node(DeprecatedNodeMembers):
             self.ledger.journal = self.result_store.journal
             if cancel.is_set():
                 raise Cancelled("stopped before the first frame")
-            self.inference.operator_registry.add(self._offered(spec, plan))
+            self.inference.operator_registry.add(self._offered_plans(spec, plan))
             sinks = self.result_store.open_declared(plan)
             diff = self.pipeline_manager.prepare(spec, plan, models, sinks, {})
             if member is not None:
@@ -514,7 +514,7 @@ class Node(DeprecatedNodeMembers):
         self._health.poll(lambda: self.spec.applications, backlogs, now_ns)
         self.pipeline_manager.identities.poll(now_ns)
 
-    def _offered(self, spec: NodeSpec, plan: ExecutionPlan) -> list[ExecutionPlan]:
+    def _offered_plans(self, spec: NodeSpec, plan: ExecutionPlan) -> list[ExecutionPlan]:
         """Returns the plans whose custom operators can run for any camera in the cluster, given
         *spec* compiled as *plan*.
         """

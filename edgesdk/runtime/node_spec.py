@@ -106,9 +106,10 @@ def _applications(
         (load_application(app) if isinstance(app, str) else app, None) for app in apps
     ]
     requested += [
-        (_configured(name, entry, workers), entry.cameras) for name, entry in config.apps.items()
+        (_load_configured(name, entry, workers), entry.cameras)
+        for name, entry in config.apps.items()
     ]
-    may_idle = standing or bool(_recorded(config))
+    may_idle = standing or bool(_recorded_cameras(config))
     if not requested and not may_idle:
         raise UsageError("no application: name one, such as people.py:people")
     placements = []
@@ -130,12 +131,12 @@ def _applications(
     return placements
 
 
-def _recorded(config: Config) -> set[str]:
+def _recorded_cameras(config: Config) -> set[str]:
     """Returns the cameras that *config* records."""
     return {name for name, c in config.cameras.items() if c.keep and config.history is not None}
 
 
-def _configured(
+def _load_configured(
     name: str, entry: ApplicationConfig, workers: ApplicationWorkers | None
 ) -> Application[Any]:
     """Loads the application of *entry* under the name *name*, and applies the file's settings to
@@ -300,7 +301,10 @@ def compare(
     """
     cameras, apps = set(old_plan.cameras), {app for app, _ in old_plan.outputs}
     new_cameras, later = set(now.cameras), {app for app, _ in now.outputs}
-    cameras, new_cameras = cameras | _recorded(before.config), new_cameras | _recorded(after.config)
+    cameras, new_cameras = (
+        cameras | _recorded_cameras(before.config),
+        new_cameras | _recorded_cameras(after.config),
+    )
     terms = {pair: terms_on(old_plan, pair[1])[pair[0]] for pair in old_plan.outputs}
     new_terms = {pair: terms_on(now, pair[1])[pair[0]] for pair in now.outputs}
     pairs = {pair for pair in terms | new_terms if terms.get(pair) != new_terms.get(pair)}

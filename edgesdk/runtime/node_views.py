@@ -62,7 +62,7 @@ def take_snapshot(node: Node) -> NodeSnapshot:
             for executor in node.executor_pool.executors.values()
             for device in executor.devices()
         },
-        placed=_placed(node),
+        placed=_placement_counts(node),
         sinks=node.result_store.stats(),
         emulated=None if node.emulated is None else node.emulated.view(),
         pool=None if node.pool is None else node.pool(),
@@ -82,7 +82,7 @@ def summarise(node: Node) -> RunSummary:
         operators=_operators(node),
         sinks=node.result_store.stats(),
         emulated=None if node.emulated is None else node.emulated.view(),
-        placed=_placed(node),
+        placed=_placement_counts(node),
         devices_lost={
             device.name: str(device.last_loss)
             for executor in node.executor_pool.executors.values()
@@ -93,7 +93,7 @@ def summarise(node: Node) -> RunSummary:
     )
 
 
-def _placed(node: Node) -> Placed:
+def _placement_counts(node: Node) -> Placed:
     operator_registry = node.inference.operator_registry.executors
     executors = [*node.executor_pool.executors.values(), *operator_registry.values()]
     return Placed(

@@ -179,7 +179,7 @@ class PipelineManager:
         copied = self._to_copy(diff)
         # A camera is reopened if its source changed, or if it is no longer only recorded.
         to_restart = {
-            name for name in self._copied if name not in copied or self._moved(diff, name)
+            name for name in self._copied if name not in copied or self._has_moved(diff, name)
         }
         self._running = diff.spec, diff.plan
         self.result_streams = {
@@ -281,7 +281,7 @@ class PipelineManager:
             and source.kind not in _UNCODED
         )
 
-    def _moved(self, diff: PipelineDiff, camera: str) -> bool:
+    def _has_moved(self, diff: PipelineDiff, camera: str) -> bool:
         return self._running is None or diff.spec.moved(self._running[0], camera)
 
     def status(self, camera: str) -> CameraStatus:

@@ -60,7 +60,7 @@ def select_files(file: Path, *, is_script: bool) -> ProgramFiles:
     and OSError.
     """
     root = file.parent
-    code = {file} if is_script else _imported(file)
+    code = {file} if is_script else _imported_files(file)
     rules = _Rules(file)
     selected, size = ProgramFiles({}, {}), 0
     for path in sorted(code) if program_folder(file) is None else rules.walk(root):
@@ -171,7 +171,7 @@ def _has_mark(folder: Path, kind: str) -> bool:
     return any(next(folder.glob(pattern), None) for pattern in _FOLDER_MARKS[kind])
 
 
-def _imported(file: Path) -> set[Path]:
+def _imported_files(file: Path) -> set[Path]:
     """Returns *file*, what this process has imported from its folder, and what the import
     statements of these files name there: those inside functions have not run yet."""
     waiting, files = [file], set[Path]()

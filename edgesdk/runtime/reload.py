@@ -117,7 +117,7 @@ class Reloader:
         models = node._load_models(plan, progress, cancel)
         declared_sinks = node.result_store.open_declared(plan)
         shared_sinks = self._shared_sinks(node.spec, spec)
-        offered_plans = node._offered(spec, plan)
+        offered_plans = node._offered_plans(spec, plan)
         operator_ids = node.inference.operator_registry.add(offered_plans)
         diff = node.pipeline_manager.prepare(spec, plan, models, declared_sinks, states)
         return _Prepared(models, declared_sinks, shared_sinks, offered_plans, operator_ids, diff)

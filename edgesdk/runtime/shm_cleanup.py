@@ -35,7 +35,7 @@ def remove_stale() -> list[str]:
     with contextlib.suppress(OSError):
         for path in _DIRECTORY.iterdir():
             match = _NAME.fullmatch(path.name)
-            if match and not _alive(int(match[3])) and _remove(match[1], match[2]):
+            if match and not _is_alive(int(match[3])) and _remove(match[1], match[2]):
                 removed.append(match[2])
     return removed
 
@@ -49,7 +49,7 @@ def remove_own() -> None:
                 path.unlink(missing_ok=True)
 
 
-def _alive(pid: int) -> bool:
+def _is_alive(pid: int) -> bool:
     try:
         os.kill(pid, 0)
     except ProcessLookupError:

@@ -221,7 +221,7 @@ class BalancerPolicy(DispatchPolicy):
         now = self.simulation.engine.now
         while actions := member.balancer.take_actions():
             for action in actions:
-                self._act(node, member, action, now)
+                self._apply_action(node, member, action, now)
         timers = member.balancer.next_timer_ns, member.batcher.next_ns
         due_ns = min((time_ns for time_ns in timers if time_ns is not None), default=None)
         if due_ns is not None and (due_ns < member.wakes_at or member.wakes_at <= now):
@@ -241,7 +241,7 @@ class BalancerPolicy(DispatchPolicy):
     def _is_alive(self, node: int, member: _Member) -> bool:
         return self._members[node] is member and self.simulation.alive[node]
 
-    def _act(self, node: int, member: _Member, action: Action, now: int) -> None:
+    def _apply_action(self, node: int, member: _Member, action: Action, now: int) -> None:
         simulation = self.simulation
         if isinstance(action, SendMessage):
             peer = action.peer - 1
@@ -287,9 +287,9 @@ class BalancerPolicy(DispatchPolicy):
     def _deliver(self, node: int, member: _Member, action: SendGroup) -> None:
         visit = _Visit(action, node, action.peer - 1, self._lives[node])
         member.deliveries[action.group.id] = visit
-        member.host.run(self._offload_ns * action.group.items, self._encoded, member, visit)
+        member.host.run(self._offload_ns * action.group.items, self._on_encoded, member, visit)
 
-    def _encoded(self, member: _Member, visit: _Visit) -> None:
+    def _on_encoded(self, member: _Member, visit: _Visit) -> None:
         now = self.simulation.engine.now
         if not self._is_expected(visit):
             return
@@ -303,7 +303,9 @@ class BalancerPolicy(DispatchPolicy):
         if not self._is_expected(visit):
             return False
         size = visit.action.group.payload_bytes
-        visit.transfer = self.simulation.send(visit.origin, visit.peer, size, self._arrived, visit)
+        visit.transfer = self.simulation.send(
+            visit.origin, visit.peer, size, self._on_arrived, visit
+        )
         return True
 
     def _cancel(self, member: _Member, visit: _Visit) -> None:
@@ -311,7 +313,7 @@ class BalancerPolicy(DispatchPolicy):
             self.simulation.data_bytes -= visit.transfer.size
             member.calls.release(visit.peer)
 
-    def _arrived(self, visit: _Visit) -> None:
+    def _on_arrived(self, visit: _Visit) -> None:
         simulation, node, group = self.simulation, visit.peer, visit.action.group
         if not simulation.alive[node]:
             return
@@ -330,9 +332,9 @@ class BalancerPolicy(DispatchPolicy):
         member.local.received[visit.origin + 1] -= visit.action.group.payload_bytes
         size = _REFUSAL_BYTES if failure else RESULT_BYTES
         network = self.simulation.network
-        network.message(visit.peer, visit.origin, size, self._answered, visit, failure)
+        network.message(visit.peer, visit.origin, size, self._on_answered, visit, failure)
 
-    def _answered(self, visit: _Visit, failure: str) -> None:
+    def _on_answered(self, visit: _Visit, failure: str) -> None:
         simulation, member = self.simulation, self._members[visit.origin]
         group, now = visit.action.group.id, simulation.engine.now
         if self._lives[visit.origin] == visit.life:
@@ -376,9 +378,9 @@ class BalancerPolicy(DispatchPolicy):
         ready = self.simulation.engine.now + MODELS[model].load_ns
         local.loading[model] = ready
         self.simulation.loads.append(self.simulation.engine.now)
-        self.simulation.engine.call_at(ready, self._loaded, node, member, model)
+        self.simulation.engine.call_at(ready, self._on_loaded, node, member, model)
 
-    def _loaded(self, node: int, member: _Member, model: int) -> None:
+    def _on_loaded(self, node: int, member: _Member, model: int) -> None:
         if self._is_alive(node, member):
             del member.local.loading[model]
             member.local.accelerator.load(model)
@@ -407,9 +409,11 @@ class BalancerPolicy(DispatchPolicy):
                 end, other, _HANDSHAKE_BYTES // 2 - MESSAGE_OVERHEAD, simulation.engine.now
             )
         duration_ns = _HANDSHAKE_TRIPS * simulation.network.latency_ns
-        simulation.engine.call_at(simulation.engine.now + duration_ns, self._shaken, node, peer)
+        simulation.engine.call_at(
+            simulation.engine.now + duration_ns, self._on_handshake, node, peer
+        )
 
-    def _shaken(self, node: int, peer: int) -> None:
+    def _on_handshake(self, node: int, peer: int) -> None:
         if self.simulation.alive[node] and self.simulation.alive[peer]:
             self.simulation.control.connect(node, peer, self.simulation.engine.now)
             for end, other in ((node, peer), (peer, node)):

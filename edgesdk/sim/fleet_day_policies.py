@@ -56,7 +56,7 @@ def ffod_fleet(
             packed = first_fit(items, in_order(items, "ordered deviation"), RULES["cheapest"])
             fleets.append((packed.microusd, kind, items.machines(packed.patterns), members))
         _, kind, machines, members = min(fleets, key=lambda fleet: fleet[0])
-        initial += _drawn(machines, members, [k.name for k in kinds])
+        initial += _draw_initial_fleet(machines, members, [k.name for k in kinds])
     return initial
 
 
@@ -76,7 +76,7 @@ def planned_fleet(
     members = _members(day, active)
     problem = _problem(day, kinds, cpu, members, np.mean, shares)
     plan = solve(problem, clock=clock, seconds=10.0, gap=0.002)
-    return _drawn(plan.machines, members, [k.name for k in kinds])
+    return _draw_initial_fleet(plan.machines, members, [k.name for k in kinds])
 
 
 def _members(day: Day, active: Bools) -> dict[str, list[int]]:
@@ -124,7 +124,7 @@ def _problem(
     return Problem(_RESOURCES, classes, machines, target_ppm=1_000_000)
 
 
-def _drawn(
+def _draw_initial_fleet(
     machines: Sequence[Machine], members: Mapping[str, list[int]], names: Sequence[str]
 ) -> InitialFleet:
     remaining = {name: list(streams) for name, streams in members.items()}

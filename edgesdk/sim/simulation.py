@@ -197,7 +197,9 @@ class Simulation:
     def _accelerator(self, node: int) -> SimulatedAccelerator:
         spec = self.nodes[node]
         costs = self.workload.service.costs[spec.kind]
-        return SimulatedAccelerator(self.engine, costs, spec.residents, partial(self._ended, node))
+        return SimulatedAccelerator(
+            self.engine, costs, spec.residents, partial(self._on_job_ended, node)
+        )
 
     def _arrive(self, index: int) -> None:
         if index + 1 < len(self.arrivals):
@@ -210,7 +212,7 @@ class Simulation:
             self._open[arrival.node].add(index)
         self.policy.arrive(index, arrival)
 
-    def _ended(self, node: int, job: int, has_run: bool) -> None:
+    def _on_job_ended(self, node: int, job: int, has_run: bool) -> None:
         self.policy.ended(node, job, has_run)
 
     def _crash(self, crash: Crash) -> None:

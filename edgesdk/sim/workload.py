@@ -341,10 +341,12 @@ def _residents(
         slow = sorted((m for m in range(KINDS) if m not in fast), key=lambda m: (costs[m][0], m))
         residents = (fast + slow)[:slots]
         nodes.append(SimulatedNode(kind, number // parameters.region, own, own, tuple(residents)))
-    return _shifted(parameters, nodes) if parameters.shift_at_s else nodes
+    return _with_model_shift(parameters, nodes) if parameters.shift_at_s else nodes
 
 
-def _shifted(parameters: SimulationParameters, nodes: list[SimulatedNode]) -> list[SimulatedNode]:
+def _with_model_shift(
+    parameters: SimulationParameters, nodes: list[SimulatedNode]
+) -> list[SimulatedNode]:
     """Half of the cameras will turn to the twins of their models; one node holds each twin, in
     the place of its least popular model if it has no other."""
     random = seeded(parameters.seed, "shift")

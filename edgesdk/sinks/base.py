@@ -352,7 +352,7 @@ class SinkSet:
             key = kind, params["function"]
         with self._lock:
             if key not in self._sinks:
-                sink = self._new(kind, params)
+                sink = self._create_sink(kind, params)
                 try:
                     sink.start()
                 except BaseException as error:
@@ -391,7 +391,7 @@ class SinkSet:
         with self._lock:
             close_all(self._sinks.values(), timeout)
 
-    def _new(self, kind: str, params: Mapping[str, Any]) -> Sink:
+    def _create_sink(self, kind: str, params: Mapping[str, Any]) -> Sink:
         if kind == "jsonl":
             from edgesdk.sinks.jsonl import JsonLinesSink
 

@@ -118,11 +118,11 @@ class _MqttWriter(RecordWriter):
         unavailable = WriterUnavailable(
             disconnect_reason or f"no acknowledgement from the broker within {_ACKNOWLEDGE_S:.0f} s"
         )
-        delivery = self._strike(entries, done, unavailable)
+        delivery = self._count_disconnect(entries, done, unavailable)
         self.close()
         return delivery
 
-    def _strike(
+    def _count_disconnect(
         self, entries: Sequence[OutboxEntry], done: list[int], unavailable: WriterUnavailable
     ) -> DeliveryReport:
         """Counts broker disconnects caused by a record, so that it is eventually discarded."""

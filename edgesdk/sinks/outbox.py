@@ -170,7 +170,7 @@ class Outbox:
     def wait(self, timeout: float) -> bool:
         """Waits until :meth:`peek` may return entries, or until :meth:`wake` is called."""
         with self._changed:
-            is_ready = self._changed.wait_for(lambda: self._woken or self._takeable(), timeout)
+            is_ready = self._changed.wait_for(lambda: self._woken or self._has_entries(), timeout)
             self._woken = False
             return is_ready
 
@@ -201,7 +201,7 @@ class Outbox:
             self._closed = True
             self._changed.notify_all()
 
-    def _takeable(self) -> bool:
+    def _has_entries(self) -> bool:
         return len(self._queue) > 0
 
 
@@ -300,7 +300,7 @@ class DiskOutbox(Outbox):
                 os.close(self._lock_file)
                 self._lock_file = -1
 
-    def _takeable(self) -> bool:
+    def _has_entries(self) -> bool:
         return self._stored > 0 or (self._error is not None and len(self._queue) > 0)
 
     def _write(self) -> None:
@@ -336,7 +336,7 @@ class DiskOutbox(Outbox):
                 # Records that put() discarded during the write reached the disk after all.
                 self._discarded -= len(entries) - moved
                 self._changed.notify_all()
-            self._recovered()
+            self._note_recovery()
         return True
 
     def _insert(self, database: sqlite3.Connection, entries: list[OutboxEntry]) -> None:
@@ -411,7 +411,7 @@ class DiskOutbox(Outbox):
             self._fail(error)
         else:
             self._removed.clear()
-            self._recovered()
+            self._note_recovery()
         return len(sizes)
 
     def _try_open(self) -> bool:
@@ -476,7 +476,7 @@ class DiskOutbox(Outbox):
         if is_first_error:
             self._note(self._error)
 
-    def _recovered(self) -> None:
+    def _note_recovery(self) -> None:
         with self._changed:
             before, self._error = self._error, None
         if before is not None:

@@ -164,7 +164,7 @@ class RenamedFields(msgspec.StructMeta):
     A struct cannot define ``__init__``, and a second field would change its encoding.
     """
 
-    def _renamed(cls) -> dict[str, str]:
+    def _renames_of(cls) -> dict[str, str]:
         own = f"{cls.__name__}."
         return {
             old.removeprefix(own): new.removeprefix(own)
@@ -173,12 +173,12 @@ class RenamedFields(msgspec.StructMeta):
         }
 
     def __call__(cls, *args: Any, **kwargs: Any) -> Any:
-        for old, new in cls._renamed().items():
+        for old, new in cls._renames_of().items():
             rename(kwargs, f"{cls.__name__}.{old}", old, new)
         return super().__call__(*args, **kwargs)
 
     @property
     def __signature__(cls) -> inspect.Signature:
         own: inspect.Signature = vars(msgspec.StructMeta)["__signature__"].__get__(cls)
-        former = [own.parameters[new].replace(name=old) for old, new in cls._renamed().items()]
+        former = [own.parameters[new].replace(name=old) for old, new in cls._renames_of().items()]
         return own.replace(parameters=[*own.parameters.values(), *former])

@@ -47,7 +47,7 @@ _NUMBER = r"[0-9]{1,12}(?:\.[0-9]{1,9}|,(?![0-9]{3}(?![0-9]))[0-9]{1,9})?"
 _TERM = re.compile(rf"({_NUMBER}) ?([^\W\d_]+)(?:,? (?:and )?(?=[0-9]))?")
 
 
-def _normalised(text: str) -> str:
+def _normalise_spaces(text: str) -> str:
     """Returns *text* with single plain spaces: browsers put narrow no-break ones into times."""
     if len(text) > _LONGEST_TEXT:
         return ""
@@ -60,7 +60,7 @@ def _number(text: str) -> Fraction:
 
 def parse_duration(text: str) -> int:
     """Converts ``"500ms"``, ``"7 days"`` or ``"1h30m"`` to nanoseconds. A year has 365 days."""
-    rest, total = _normalised(text), Fraction(0)
+    rest, total = _normalise_spaces(text), Fraction(0)
     units: list[int] = []
     while match := _TERM.match(rest):
         name = match[2].lower()
@@ -97,7 +97,7 @@ def format_period(nanoseconds: int) -> str:
 def parse_size(text: str) -> int:
     """Converts ``"50GB"`` to bytes. kB to TB are powers of 1000; KiB to TiB, and K to T as ``df``
     prints them, are powers of 1024."""
-    match = re.fullmatch(rf"({_NUMBER}) ?([a-z]+)", _normalised(text).lower())
+    match = re.fullmatch(rf"({_NUMBER}) ?([a-z]+)", _normalise_spaces(text).lower())
     if match is None or match[2] not in _BYTES:
         raise ValueError(f"expected {SIZE_FORM}")
     if re.fullmatch(r"[1-9][0-9]{0,2}\.000", match[1]):
@@ -129,7 +129,7 @@ class DiskSpace(NamedTuple):
 
 def parse_space(text: str) -> DiskSpace:
     """Converts ``"5 %"`` or ``"50GB"`` to an amount of disk space."""
-    match = re.fullmatch(rf"({_NUMBER}) ?%", _normalised(text))
+    match = re.fullmatch(rf"({_NUMBER}) ?%", _normalise_spaces(text))
     if match and _number(match[1]) < 100:
         return DiskSpace(share=float(_number(match[1]) / 100))
     try:
@@ -188,11 +188,11 @@ def parse_time(text: str, now_ns: int) -> int:
 
 def is_time_of_day(text: str) -> bool:
     """Returns whether *text* is written as a time without a date."""
-    return bool(re.match(r"(?i)[0-9]{1,2}(:|\.[0-9]{2}$| ?[ap]\.?m)", _normalised(text)))
+    return bool(re.match(r"(?i)[0-9]{1,2}(:|\.[0-9]{2}$| ?[ap]\.?m)", _normalise_spaces(text)))
 
 
 def _parsed_time(text: str, now_ns: int) -> int:
-    written = _normalised(text)
+    written = _normalise_spaces(text)
     if written.lower() == "now":
         return now_ns
     ago = re.sub(r"(?i)^(?:now ?)?- ?| ago$", "", written)
@@ -206,9 +206,9 @@ def _parsed_time(text: str, now_ns: int) -> int:
                 day = _date(match.groupdict(), today)
                 if match["clock"] is None:
                     return round(datetime.combine(day, time()).timestamp()) * SECOND
-                return _instant(day, match["clock"])
+                return _parse_time_of_day(day, match["clock"])
         if is_time_of_day(unaccented):
-            return _instant(today, unaccented)
+            return _parse_time_of_day(today, unaccented)
         return now_ns - parse_duration(ago)
     except _Ambiguous as error:
         raise ValueError(f"expected an unambiguous time: {error}") from None
@@ -241,7 +241,7 @@ def _date(parts: dict[str, str | None], today: date) -> date:
     return date(year, month, day)
 
 
-def _instant(day: date, clock: str) -> int:
+def _parse_time_of_day(day: date, clock: str) -> int:
     match = _CLOCK.fullmatch(clock)
     if match is None or (match["mark"] == "" and len(match["hour"]) == 1):
         raise ValueError(clock)

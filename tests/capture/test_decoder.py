@@ -46,7 +46,7 @@ def chips(monkeypatch: pytest.MonkeyPatch) -> dict[str, Chip]:
     )
     monkeypatch.setattr(
         decoder.VideoDecoder,
-        "_opened",
+        "_open_hardware_decoder",
         lambda self, interface: found[interface.name].open(self._software),
     )
     return found

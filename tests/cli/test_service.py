@@ -70,7 +70,7 @@ def test_a_folder_below_one_that_the_user_can_change_is_not_created_by_root(tmp_
     monkeypatch.setattr(os, "geteuid", lambda: 1001)
     tmp_path.chmod(0o777)
     (tmp_path / "cache").mkdir()
-    (line,) = service._recreating(tmp_path / "cache")
+    (line,) = service._folder_creation_settings(tmp_path / "cache")
     assert line.startswith("ExecStartPre=-+/usr/bin/setpriv --reuid=1001 ")
 
 
@@ -78,7 +78,7 @@ def test_a_folder_in_run_is_left_to_systemd(monkeypatch, tmp_path):
     tmp_path.chmod(0o750)
     status = tmp_path.stat()
     monkeypatch.setattr(Path, "stat", lambda path, **options: status)
-    assert service._recreating(Path("/run/frigate/socket")) == [
+    assert service._folder_creation_settings(Path("/run/frigate/socket")) == [
         'RuntimeDirectory="frigate/socket"',
         "RuntimeDirectoryMode=750",
         "RuntimeDirectoryPreserve=yes",

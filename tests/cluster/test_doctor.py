@@ -99,7 +99,7 @@ def test_two_nodes_meet_and_exchange_a_message_and_a_group() -> None:
 
 
 def test_a_library_that_lets_no_nodes_meet_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
-    prepared = tls._prepared
+    prepared = tls._configure_context
 
     def broken(context: ssl.SSLContext, credentials: object) -> ssl.SSLContext:
         made = prepared(context, credentials)  # type: ignore[arg-type]
@@ -110,6 +110,6 @@ def test_a_library_that_lets_no_nodes_meet_is_noticed(monkeypatch: pytest.Monkey
             made.minimum_version = ssl.TLSVersion.TLSv1_3
         return made
 
-    monkeypatch.setattr(tls, "_prepared", broken)
+    monkeypatch.setattr(tls, "_configure_context", broken)
     with pytest.raises(ClusterError, match="meeting failed: no response within 1 s"):
         check_two_nodes(1)

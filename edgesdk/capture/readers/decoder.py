@@ -125,13 +125,13 @@ class VideoDecoder:
 
     def _take_next(self) -> None:
         for interface in self._untried:
-            self._hardware_context = self._opened(interface)
+            self._hardware_context = self._open_hardware_decoder(interface)
             if self._hardware_context is not None:
                 self.name, self._unconfirmed_packets = interface.name, []
                 return
         self.name, self._hardware_context, self._unconfirmed_packets = SOFTWARE, None, None
 
-    def _opened(self, interface: Interface) -> VideoCodecContext | None:
+    def _open_hardware_decoder(self, interface: Interface) -> VideoCodecContext | None:
         """Opens a hardware decoder. Returns None if FFmpeg, the driver or the device lacks it."""
         import av
 

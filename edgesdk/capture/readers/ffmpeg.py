@@ -165,9 +165,9 @@ class FFmpegReader:
         self._arrives = self._source.live and not (self._source.kind is Kind.HTTP and is_buffered)
 
     def __iter__(self) -> Iterator[DecodedFrame]:
-        return self._copied() if self._copy else self._decoded()
+        return self._copy_packets() if self._copy else self._decode_frames()
 
-    def _copied(self) -> Iterator[DecodedFrame]:
+    def _copy_packets(self) -> Iterator[DecodedFrame]:
         """Yields a frame without pixels for each frame passed to the recorder."""
         import av
 
@@ -192,7 +192,7 @@ class FFmpegReader:
         except av.error.FFmpegError as error:
             raise capture_error(self._source, error, last_frame_s) from None
 
-    def _decoded(self) -> Iterator[DecodedFrame]:
+    def _decode_frames(self) -> Iterator[DecodedFrame]:
         import av
 
         barren, last_frame_s = 0, time.monotonic()
@@ -228,7 +228,7 @@ class FFmpegReader:
                 f"{self._source.redacted}: no frame could be decoded; the stream is not "
                 f"{self._codec}, is damaged, or exceeds max_pixels={self._source.max_pixels}"
             )
-        self.note = self._missing(self._frames)
+        self.note = self._describe_missing_frames(self._frames)
 
     def _decode_now(self, packet: Packet[Any], lost: bool, now: int) -> Iterator[DecodedFrame]:
         if self._backlog is not None:
@@ -260,7 +260,7 @@ class FFmpegReader:
             self._frames += 1
             decoded_frame = self._wrap_frame(frame, jpeg_qp)
             if decoded_frame is not None:
-                yield self._timed(decoded_frame, frame.pts, now)
+                yield self._with_timestamps(decoded_frame, frame.pts, now)
 
     def _start_gop(self, now: int) -> Iterator[DecodedFrame]:
         """Starts deferring at a keyframe, if that is wanted and the last GOP showed it to be safe:
@@ -298,7 +298,7 @@ class FFmpegReader:
             *self._size, write_nothing, key=displayed.key, recorded=displayed.place
         )
         decoded_frame.load = partial(self._load, backlog, displayed)
-        yield self._timed(decoded_frame, displayed.pts, now)
+        yield self._with_timestamps(decoded_frame, displayed.pts, now)
         if self._caught_up:
             frames, self._caught_up = self._caught_up, []
             yield from self._intact_frames(frames, now)
@@ -427,7 +427,9 @@ class FFmpegReader:
         decoded_frame.key = bool(frame.key_frame if place is None else place.key)
         return decoded_frame
 
-    def _timed(self, decoded_frame: DecodedFrame, pts: int | None, now: int) -> DecodedFrame:
+    def _with_timestamps(
+        self, decoded_frame: DecodedFrame, pts: int | None, now: int
+    ) -> DecodedFrame:
         """Sets the times of the newest frame."""
         presented = _nanoseconds(pts, self._time_base)
         decoded_frame.frame_rate = self._rate
@@ -454,7 +456,7 @@ class FFmpegReader:
         except DamagedJpeg:
             return -1
 
-    def _missing(self, decoded: int) -> str | None:
+    def _describe_missing_frames(self, decoded: int) -> str | None:
         """Describes the shortfall if the container declared clearly more frames than arrived."""
         promised = self._stream.frames - self._cut
         if promised > 0 and decoded + self.damaged < promised:

@@ -115,7 +115,7 @@ _ANSWERED = re.compile(
 )
 
 
-def _redirected(log: Sequence[str]) -> str | None:
+def _redirect_target(log: Sequence[str]) -> str | None:
     """Returns the redirect target, if the camera sent one."""
     matches = [match[1] for line in log if (match := _REDIRECTED.match(line))]
     return matches[-1] if matches else None
@@ -129,7 +129,7 @@ def _login_again(source: Source, tried: str, log: Sequence[str]) -> str | None:
     refused = [match[1] for line in log if (match := _FAILED.match(line))]
     if refused[-1:] not in (["401"], ["403"]) or "@" not in tried:
         return None
-    home, moved = split_url(tried), split_url(_redirected(log) or tried)
+    home, moved = split_url(tried), split_url(_redirect_target(log) or tried)
     if moved.hostname != home.hostname:
         return None
     if "@" not in moved.netloc:
@@ -195,7 +195,7 @@ def capture_error(
         )
         if status == 401 and "@" not in source.redacted:
             message = _NO_LOGIN
-        moved = _redirected(log) or source.location
+        moved = _redirect_target(log) or source.location
         if status == 401 and split_url(moved).hostname != split_url(source.location).hostname:
             message = _REDIRECTED_ADVICE.format(moved)
         message = message.replace("{transport}", source.transport.upper())

@@ -102,11 +102,13 @@ class RecordingReader:
             rows = list(group)
             if any(row["decode"] for row in rows):
                 path = self._folder / hour.decode() / video_name(file_ms)
-                yield from self._decoded(path, {int(row["file_us"]): row for row in rows})
+                yield from self._decode_frames(path, {int(row["file_us"]): row for row in rows})
             else:
                 yield from map(_blank, rows)
 
-    def _decoded(self, path: Path, rows_by_time: dict[int, np.void]) -> Iterator[DecodedFrame]:
+    def _decode_frames(
+        self, path: Path, rows_by_time: dict[int, np.void]
+    ) -> Iterator[DecodedFrame]:
         from edgesdk.capture.readers.ffmpeg import FFmpegReader  # a query needs no OpenCV
 
         file = Source(

@@ -51,7 +51,7 @@ def open_public_rtsp(source: Source, open_source: Callable[[Source], T]) -> T:
                 redirects += 1
                 if redirects > _REDIRECTS_MAX:
                     raise _error(source, f"more than {_REDIRECTS_MAX} redirects") from None
-                url, basic = _redirected(source, url, relay.redirect), False
+                url, basic = _redirect_url(source, url, relay.redirect), False
             elif refused and relay.has_login and not basic and not relay.digest_challenged:
                 basic = True  # some cameras refuse without naming a scheme
             else:
@@ -68,7 +68,7 @@ def _connect(source: Source, url: str, *, basic: bool) -> _Relay:
         raise _error(source, str(error)) from None
 
 
-def _redirected(source: Source, url: str, location: str) -> str:
+def _redirect_url(source: Source, url: str, location: str) -> str:
     """Returns the URL to open next. Credentials stay with their host, and with TLS."""
     try:
         before, after = split_url(url), split_url(location)

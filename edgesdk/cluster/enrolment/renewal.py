@@ -89,7 +89,7 @@ def answer_renewal(folder: Path, credentials: Credentials, connection: ssl.SSLSo
     connection.settimeout(_REPLY_S)
     data = read_message(connection)
     try:
-        presented, key = _verified(data, challenge, credentials)
+        presented, key = _verify_request(data, challenge, credentials)
         authority = OnlineAuthority(folder)
         issued = authority.renew(presented, key, now)
         reply = _Reply(certificate=pem(issued), authority=pem(authority.certificate))
@@ -100,7 +100,7 @@ def answer_renewal(folder: Path, credentials: Credentials, connection: ssl.SSLSo
     write_message(connection, msgspec.msgpack.encode(reply))
 
 
-def _verified(
+def _verify_request(
     data: bytes, challenge: bytes, own: Credentials
 ) -> tuple[x509.Certificate, ec.EllipticCurvePublicKey]:
     """Returns the certificate and new key of a request that proves both keys. Raises PeerError."""
@@ -116,7 +116,7 @@ def _verified(
             and isinstance(new.curve, ec.SECP256R1)
         ):
             raise PeerError("expected P-256 keys", cause="protocol")
-        signed = _signed(challenge, own.certificate, request.public_key)
+        signed = _signed_message(challenge, own.certificate, request.public_key)
         old.verify(request.old_signature, signed, _ECDSA)
         new.verify(request.new_signature, signed, _ECDSA)
     except InvalidSignature:
@@ -126,7 +126,7 @@ def _verified(
     return presented, new
 
 
-def _signed(challenge: bytes, server: x509.Certificate, public_key: bytes) -> bytes:
+def _signed_message(challenge: bytes, server: x509.Certificate, public_key: bytes) -> bytes:
     """Returns what the node signs. It names the server, so that no other member can relay it."""
     server_hash = hashlib.sha256(server.public_bytes(_DER)).digest()
     return b"edgesdk renewal\0" + challenge + server_hash + public_key
@@ -165,7 +165,7 @@ def _exchange(credentials: Credentials, connection: ssl.SSLSocket) -> datetime:
     public_key = key.public_key().public_bytes(
         _DER, serialization.PublicFormat.SubjectPublicKeyInfo
     )
-    signed = _signed(greeting.challenge, server, public_key)
+    signed = _signed_message(greeting.challenge, server, public_key)
     signatures = (signer.sign(signed, _ECDSA) for signer in (credentials.key, key))
     request = _Request(credentials.certificate.public_bytes(_DER), public_key, *signatures)
     connection.settimeout(_REPLY_S)

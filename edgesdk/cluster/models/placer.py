@@ -45,7 +45,7 @@ class ModelPlacer:
 
     def expect(self) -> None:
         """Announces the node's own models, which it loads by itself before :meth:`start`."""
-        for card in self._own():
+        for card in self._local_cards():
             self._cards[model_key(card.digest)] = card
             self._expect(card)
 
@@ -97,7 +97,7 @@ class ModelPlacer:
 
     def _refresh_catalogue(self) -> None:
         cards, costs = {}, {}
-        for card in (*self._node.registry.cards(), *self._own()):
+        for card in (*self._node.registry.cards(), *self._local_cards()):
             if not any(map(card.is_present, card.variants)):
                 continue
             with suppress(EdgeError):  # the emulated accelerator has no cost for it
@@ -107,7 +107,7 @@ class ModelPlacer:
         self._cards = cards
         self._scheduler.catalogue = dict(costs)
 
-    def _own(self) -> list[ModelCard]:
+    def _local_cards(self) -> list[ModelCard]:
         plan = self._node.plan
         operators = () if plan is None else plan.operators
         return [p.model for p in operators if isinstance(p.model, ModelCard)]

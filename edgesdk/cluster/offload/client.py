@@ -333,7 +333,7 @@ class OffloadClient:
             header,
             parts,
             time_left_ns=left_ns,
-            done=lambda outcome: self._done(outgoing, action, outcome),
+            done=lambda outcome: self._on_call_done(outgoing, action, outcome),
         )
         self.counts.bytes += size
         self.counts.sent[action.peer] += 1
@@ -341,7 +341,7 @@ class OffloadClient:
         if outgoing.current_send is not action:
             call.cancel()
 
-    def _done(
+    def _on_call_done(
         self, outgoing: _OutgoingGroup, action: SendGroup, outcome: Reply | CallFailure
     ) -> None:
         current = outgoing.current_send is action

@@ -161,7 +161,7 @@ class ModelGroupCodec(GroupCodec):
         self._codec = model.codec
 
     def expected_bytes(self, image: Any, *, exact: bool) -> float:
-        return _expected_size(self._codec.picture_bytes, exact=exact)
+        return _expected_size(self._codec.image_bytes, exact=exact)
 
     def detach(self, images: Sequence[Any], *, for_jpeg: bool = False) -> list[Any]:
         # A backbone's outputs stay on this node and occupy no ring slot.
@@ -228,7 +228,7 @@ class ModelGroupCodec(GroupCodec):
         return LazyImages(range(len(parts)), decode), options
 
     def _name(self, *, exact: bool) -> str:
-        return choose_codec(self._codec.picture_bytes, exact=exact, colour=self._codec.input.colour)
+        return choose_codec(self._codec.image_bytes, exact=exact, colour=self._codec.input.colour)
 
 
 _Side = Annotated[int, msgspec.Meta(ge=1, le=1 << 14)]

@@ -70,13 +70,13 @@ class LocalRoute:
         if queue is None and (queue := self._client_queues.get(key)) is None:
             queue = self._client_queues[key] = LocalQueue("", 1.0, NO_DEADLINE_NS, _CLIENT_DEPTH)
         done = request.done
-        request.done = partial(self._ended, key, len(request.images), done)
+        request.done = partial(self._on_done, key, len(request.images), done)
         if self._pool.submit_queued(request, model, queue):
             return True
         request.done = done
         return False
 
-    def _ended(
+    def _on_done(
         self, key: int, items: int, done: Callable[[Outcome], None], outcome: Outcome
     ) -> None:
         done(outcome)

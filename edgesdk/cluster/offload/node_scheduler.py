@@ -114,10 +114,10 @@ class NodeScheduler(LocalScheduler):
         key = model_key(model.digest)
         variant = self._variants.get(key) or self._presumed.get(key)
         if variant is None:
-            variant = self._presumed[key] = self._presume(model)
+            variant = self._presumed[key] = self._presumed_execution_key(model)
         return variant
 
-    def _presume(self, model: ModelRef) -> int:
+    def _presumed_execution_key(self, model: ModelRef) -> int:
         if not isinstance(model, KnownModel):
             return 0
         executions = {
@@ -274,12 +274,12 @@ class SpeedCheck:
             record.used_ns = now_ns
             width, height = model.card.input_size
             blank = ImageRegion(np.zeros((height, width, 3), np.uint8), "BGR")
-            done = partial(_measured, record, time.monotonic_ns())
+            done = partial(_on_measured, record, time.monotonic_ns())
             deadline = now_ns + _DEADLINE_NS
             # With an origin, the outcome is not counted as the result of a camera.
             executor.submit(Request(-1, model, [blank], deadline, done, origin="speed check"))
 
 
-def _measured(record: _Record, start_ns: int, outcome: Outcome) -> None:
+def _on_measured(record: _Record, start_ns: int, outcome: Outcome) -> None:
     if outcome.values is not None:
         record.elapsed_ns = time.monotonic_ns() - start_ns

@@ -169,8 +169,8 @@ class Authority:
                 f"{name!r}: expected a name of at most 63 letters, digits, '_', '-' and single "
                 "dots that starts with a letter or digit and does not end with a dot"
             )
-        with self._changing():
-            if self._present(name) is not None:
+        with self._registry_transaction():
+            if self._current_entry(name) is not None:
                 raise UsageError(
                     f"{name} is already a member; run edgesdk cluster rotate {name} to issue a "
                     f"new certificate, or edgesdk cluster remove {name} to free the name"
@@ -190,9 +190,9 @@ class Authority:
         if not isinstance(public_key, ec.EllipticCurvePublicKey) or public_key.key_size != 256:
             raise UsageError("expected a P-256 public key")
         name = re.sub(r"[^A-Za-z0-9_-]+", "-", name).strip("-_")[:50] or "box"
-        with self._changing():
+        with self._registry_transaction():
             names = (name, *(f"{name}-{suffix}" for suffix in range(2, 10_000)))
-            free = next(n for n in names if self._present(n) is None)
+            free = next(n for n in names if self._current_entry(n) is None)
             with self._new_member(free, "node") as entry:
                 certificate = self._certify(
                     free, entry, public_key, DAYS, _whole_seconds(now), backdated=True
@@ -213,7 +213,7 @@ class Authority:
         The old certificate stays valid until it expires, so that the node is not interrupted;
         *revoke* ends it now, for a key that was stolen.
         """
-        with self._changing():
+        with self._registry_transaction():
             entry = self._member(name)
             old = list(entry.certificates) if revoke else []
             places = (self.folder / f"{name}-{suffix}.bundle" for suffix in range(1, 10_000))
@@ -225,8 +225,8 @@ class Authority:
 
         Does nothing if *name* was removed before.
         """
-        with self._changing():
-            if self._present(name) is None and self.registry.members.get(name):
+        with self._registry_transaction():
+            if self._current_entry(name) is None and self.registry.members.get(name):
                 return self.registry.members[name][-1]
             entry = self._member(name)
             entry.removed = _whole_seconds(now)
@@ -337,17 +337,17 @@ class Authority:
         write_whole(self.folder / "revoked.pem", pem(self._revoked), mode=0o644, replace=True)
 
     def _member(self, name: str) -> MemberEntry:
-        entry = self._present(name)
+        entry = self._current_entry(name)
         if entry is None:
-            names = sorted(n for n in self.registry.members if self._present(n))
+            names = sorted(n for n in self.registry.members if self._current_entry(n))
             raise UsageError(f"{name!r} is not a member; members are: {', '.join(names) or 'none'}")
         return entry
 
-    def _present(self, name: str) -> MemberEntry | None:
+    def _current_entry(self, name: str) -> MemberEntry | None:
         return next((e for e in self.registry.members.get(name, []) if e.removed is None), None)
 
     @contextlib.contextmanager
-    def _changing(self) -> Iterator[None]:
+    def _registry_transaction(self) -> Iterator[None]:
         with locked(self.folder):
             self._read()
             try:

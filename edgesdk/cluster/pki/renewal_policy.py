@@ -60,7 +60,7 @@ class OnlineAuthority(Authority):
         subject, serial = subject_of(presented), presented.serial_number
         if subject.role != "node":
             raise PeerError("only the certificates of nodes are renewed", cause="role")
-        with self._changing():
+        with self._registry_transaction():
             entry = self._note(subject, serial, presented.not_valid_after_utc, now)
             serials = (
                 [] if entry is None else [int(issued.serial, 16) for issued in entry.certificates]
@@ -90,10 +90,10 @@ class OnlineAuthority(Authority):
             credentials.certificate, self._authority
         ):
             return False
-        with self._changing():
+        with self._registry_transaction():
             serial, entry = (
                 credentials.certificate.serial_number,
-                self._present(credentials.node_id),
+                self._current_entry(credentials.node_id),
             )
             if (
                 entry is None
@@ -110,12 +110,12 @@ class OnlineAuthority(Authority):
 
     def replace_bundle(self, name: str, file: Path, now: datetime) -> None:
         """Overwrites the damaged bundle *file* of the member *name*. Raises EdgeError."""
-        with self._changing():
+        with self._registry_transaction():
             self._write_bundle(name, self._member(name), make_key(), DAYS, file, now)
 
     def backdate(self, now: datetime) -> None:
         """Makes the CA valid at *now*, after it was created while the clock was ahead."""
-        with self._changing():
+        with self._registry_transaction():
             self._reissue_authority(now)
 
     def reconcile(
@@ -135,7 +135,7 @@ class OnlineAuthority(Authority):
         # Earlier releases dated the list by the clock, which may have been ahead.
         is_early = self._authority.not_valid_before_utc <= now < self._revoked.last_update_utc
         if unknown or is_behind or is_early:
-            with self._changing():
+            with self._registry_transaction():
                 for subject, serial, expires in unknown:
                     self._note(subject, serial, expires, now)
                 if revocations.number > revocation_number(self._revoked):
@@ -182,7 +182,7 @@ class OnlineAuthority(Authority):
         )
         if entry is None:
             numbers = {e.number for entries in members.values() for e in entries}
-            if subject.number in numbers or self._present(subject.node_id):
+            if subject.number in numbers or self._current_entry(subject.node_id):
                 return None
             entry = MemberEntry(number=subject.number, role=subject.role, certificates=[])
             members.setdefault(subject.node_id, []).append(entry)

@@ -136,7 +136,7 @@ class CallClient:
             raise ValueError(f"a token must have {TOKEN_BYTES} bytes, not {len(token)}")
         if [len(part) for part in parts] != header.sizes:
             raise ValueError("the part sizes do not match the header")
-        ended = partial(self._ended, done)
+        ended = partial(self._on_call_ended, done)
         call = GroupCall(
             addressee.node_id,
             token,
@@ -144,7 +144,7 @@ class CallClient:
             parts,
             time_left_ns,
             done=ended,
-            cancelled=self._cancelled,
+            cancelled=self._on_cancelled,
         )
         peer_calls = self._peers.get(addressee.node_id)
         if peer_calls is not None and peer_calls.address != addressee.address:
@@ -225,14 +225,14 @@ class CallClient:
         with self._lock:
             return dict(self._counts)
 
-    def _ended(
+    def _on_call_ended(
         self, done: Callable[[Reply | CallFailure], None], outcome: Reply | CallFailure
     ) -> None:
         with self._lock:
             self._counts["answered" if isinstance(outcome, Reply) else outcome.reason] += 1
         done(outcome)
 
-    def _cancelled(self, call: GroupCall) -> None:
+    def _on_cancelled(self, call: GroupCall) -> None:
         if call.sent and not self._send_cancel(call.node_id, call.token):
             with self._lock:
                 for link in self._links:

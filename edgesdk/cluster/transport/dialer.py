@@ -130,11 +130,11 @@ class Dialer:
                 self._contexts, tcp_socket, address, self._hello(), deadline=deadline
             )
         except PeerError as error:
-            self._post(self._dialled, address, partial(self._failed, address, error))
+            self._post(self._on_dial_done, address, partial(self._failed, address, error))
         else:
-            self._post(self._dialled, address, partial(self._connected, connection, address))
+            self._post(self._on_dial_done, address, partial(self._connected, connection, address))
 
-    def _dialled(self, address: Address, go_on: Callable[[], object]) -> None:
+    def _on_dial_done(self, address: Address, go_on: Callable[[], object]) -> None:
         self._dialling[address] -= 1
         if not self._dialling[address]:
             del self._dialling[address]

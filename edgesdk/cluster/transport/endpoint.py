@@ -124,7 +124,7 @@ class Transport:
             listen,
             contexts,
             hello=partial(self._hello, 0),
-            accepted=self._accepted,
+            accepted=self._on_accepted,
             refused=lambda address, error: self._links.refused(address, error),
         )
         self.address: Address = self._listener.address
@@ -168,7 +168,7 @@ class Transport:
         self.deliver, self.prepare = client.deliver, client.prepare
         self.connected, self.connections = client.connected, client.connections
         self.held, self.held_bytes = self._server.held, self._server.held_bytes
-        credentials.revocations.subscribe(self._revoked)
+        credentials.revocations.subscribe(self._close_revoked)
 
     def start(self) -> None:
         self._listener.start()
@@ -205,7 +205,7 @@ class Transport:
         if self._closed:
             return
         self._closed = True
-        self.credentials.revocations.unsubscribe(self._revoked)
+        self.credentials.revocations.unsubscribe(self._close_revoked)
         self._listener.close()
         self._links.close()
         self._client.close()
@@ -260,7 +260,7 @@ class Transport:
             source=self._source,
         )
 
-    def _accepted(self, connection: SecureConnection) -> None:
+    def _on_accepted(self, connection: SecureConnection) -> None:
         if connection.hello.kind == CALLS:
             self._server.serve(connection)
         else:
@@ -270,7 +270,7 @@ class Transport:
         self._client.forget(peer.node_id)
         self._on_left(peer, reason)
 
-    def _revoked(self) -> None:
+    def _close_revoked(self) -> None:
         """Closes the connections of revoked nodes, starting with calls, which carry images."""
         revoked = self.credentials.revocations.revoked
 

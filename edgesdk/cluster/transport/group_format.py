@@ -173,7 +173,7 @@ def encode_images(
     if jpeg is None:
         parts = [np.asarray(p).tobytes() for p in images]
     else:
-        parts = [_encoded(pixels, jpeg) for pixels in images]
+        parts = [_encode_image(pixels, jpeg) for pixels in images]
     sizes = zip(headers, parts, strict=True)
     return tuple(EncodedImage(*shape, len(part)) for shape, part in sizes), parts
 
@@ -198,7 +198,7 @@ def decode_images(
     pairs = list(zip(parts, shapes, strict=True))
     if jpeg is None:
         return [_raw(part, shape) for part, shape in pairs]
-    return _parallel_map(lambda pair: _decoded(*pair, jpeg), pairs)
+    return _parallel_map(lambda pair: _decode_image(*pair, jpeg), pairs)
 
 
 def jpeg_size(data: bytes | memoryview) -> tuple[int, int, int]:
@@ -287,7 +287,7 @@ def _raw(part: bytes | memoryview, shape: tuple[int, ...]) -> NDArray[np.uint8]:
     return pixels
 
 
-def _encoded(pixels: NDArray[np.uint8] | YuvImage, jpeg: _Jpeg) -> bytes:
+def _encode_image(pixels: NDArray[np.uint8] | YuvImage, jpeg: _Jpeg) -> bytes:
     library = _simplejpeg()
     if isinstance(pixels, YuvImage):
         planes = pixels.luma, pixels.u, pixels.v
@@ -314,7 +314,9 @@ def _encoded(pixels: NDArray[np.uint8] | YuvImage, jpeg: _Jpeg) -> bytes:
     return coded.tobytes()
 
 
-def _decoded(part: bytes | memoryview, shape: tuple[int, ...], jpeg: _Jpeg) -> NDArray[np.uint8]:
+def _decode_image(
+    part: bytes | memoryview, shape: tuple[int, ...], jpeg: _Jpeg
+) -> NDArray[np.uint8]:
     height, width, components = jpeg_size(part)
     expected_channels = 3 if len(shape) == 3 and shape[2] == 3 else 1
     if (height, width, components) != (shape[0], shape[1], expected_channels):

@@ -191,7 +191,7 @@ class Listener:
                 self.counts["crowded"] += 1
                 _abort(oldest)
             self._handshaking[tls_socket] = address[0]
-        serve = self._renew if renews else self._greet
+        serve = self._renew if renews else self._handshake
         threading.Thread(target=serve, args=(tls_socket, address), daemon=True).start()
 
     def _renew(self, tls_socket: ssl.SSLSocket, address: Address) -> None:
@@ -207,7 +207,7 @@ class Listener:
                 self._handshaking.pop(tls_socket, None)
             tls_socket.close()
 
-    def _greet(self, tls_socket: ssl.SSLSocket, address: Address) -> None:
+    def _handshake(self, tls_socket: ssl.SSLSocket, address: Address) -> None:
         try:
             connection = SecureConnection.accept(self._contexts, tls_socket, address, self._hello())
         except PeerError as error:

@@ -118,7 +118,7 @@ class PeerLinks:
             post=self._post,
             opened=self._listens,
             connected=self._attach,
-            failed=self._unreached,
+            failed=self._record_dial_failure,
         )
         self.duplicates = DuplicateWatch()
         self._totals: Counter[str] = Counter()
@@ -237,17 +237,17 @@ class PeerLinks:
             if now >= self._next_ns:
                 # Reuse the same clock reading. If this thread stalls from here on, the next
                 # iteration sees the delay and extends the peers' timeouts before checking them.
-                self._do(self._tick, now)
+                self._call_guarded(self._tick, now)
             if self._woken or late or (timer_ns is not None and now >= timer_ns):
                 self._woken = False
-                timer_ns = self._do(self._timer, now, late)
+                timer_ns = self._call_guarded(self._timer, now, late)
             for key, mask in ready:
-                self._do(key.data, mask)
+                self._call_guarded(key.data, mask)
             for call in self._loop.posted():
-                self._do(call)
+                self._call_guarded(call)
         self._send_goodbye()
 
-    def _do(self, call: Callable[..., Any], *arguments: Any) -> Any:
+    def _call_guarded(self, call: Callable[..., Any], *arguments: Any) -> Any:
         """Calls a listener or a loop step, so that an error caused by one peer affects no others.
 
         A timer that failed is retried after one second.
@@ -287,7 +287,7 @@ class PeerLinks:
             if state.peer.address == address and not state.links:
                 state.until_ns = max(state.until_ns, state.broken_ns + _LISTENING_NS)
 
-    def _unreached(self, address: Address, error: PeerError) -> bool:
+    def _record_dial_failure(self, address: Address, error: PeerError) -> bool:
         """Records a failed attempt to dial *address*, and returns whether it was the first."""
         is_first, now = self._dialer.note(address, error, dialled=True), time.monotonic_ns()
         for state in list(self._peers.values()):
@@ -353,7 +353,7 @@ class PeerLinks:
         self._links[link] = state
         state.links.append(link)
         if is_news:
-            self._do(self._joined, peer)
+            self._call_guarded(self._joined, peer)
         self._next_ns = min(self._next_ns, now + _BUSY_TICK_NS)
         self._ready(link)  # messages may have arrived together with the hello
 
@@ -367,7 +367,7 @@ class PeerLinks:
         own, now = self._credentials, time.monotonic_ns()
         self.duplicates.met_own(Duplicate(own.node_id, own.number, address), now)
         self._dialer.schedule.add(address, now)  # to notice when it is gone
-        if self._unreached(address, PeerError(message, cause="identity")):
+        if self._record_dial_failure(address, PeerError(message, cause="identity")):
             _log.warning("%s", message)
 
     def _take_ignored(self, link: MessageLink, message: bytes) -> None:
@@ -409,13 +409,13 @@ class PeerLinks:
             elif message:
                 self._take_ignored(link, message)
         if ended:
-            self._broken(link)
+            self._on_connection_lost(link)
 
     def _take(self, state: PeerState, message: bytes) -> None:
         kind = message[0]
         if kind < PING:
             state.used_ns = state.last_received_ns
-            self._do(self._received, state.peer, message)
+            self._call_guarded(self._received, state.peer, message)
         elif kind == PING:
             self._write(state, bytes([PONG]))
         elif kind == BYE:
@@ -428,7 +428,7 @@ class PeerLinks:
             state.revocations, state.list_ns = _NUMBER.unpack_from(message, 1)[0], 0
             self._check_revocation_lists()
 
-    def _broken(self, link: MessageLink) -> None:
+    def _on_connection_lost(self, link: MessageLink) -> None:
         """Handles a connection that ended without a goodbye.
 
         The cause may be a forged reset, a network change or the peer's exit. Redialing shows which.
@@ -467,7 +467,7 @@ class PeerLinks:
                 self._close(link)
         if reason in _WORTH_REDIALLING:
             self._dialer.schedule.add(state.peer.address, time.monotonic_ns())
-        self._do(self._on_left, state.peer, reason)
+        self._call_guarded(self._on_left, state.peer, reason)
 
     def _refresh(self) -> None:
         """Disconnects newly revoked peers and announces the revocation list to the others."""

@@ -90,7 +90,7 @@ class IncomingGroup:
         self.parts: Sequence[memoryview] = ()
         self.cancelled = False
         """Whether the sender has stopped waiting, because it cancelled or the deadline passed."""
-        self._ended, self._is_over = ended, False
+        self._send_answer, self._is_over = ended, False
         self._lock = threading.Lock()
 
     @property
@@ -127,7 +127,7 @@ class IncomingGroup:
             if self._is_over:
                 return False
             self._is_over, self.cancelled, self.parts = True, cancelled, ()
-        self._ended(self, header, body)
+        self._send_answer(self, header, body)
         return True
 
 
@@ -274,7 +274,9 @@ class CallServer:
             self._serve_request(session, call.verb, payload_size)
             return True
         origin = session.connection.subject.number
-        group = IncomingGroup(origin, token, call.group, left_us, partial(self._ended, session))
+        group = IncomingGroup(
+            origin, token, call.group, left_us, partial(self._send_answer, session)
+        )
         if not payload_size or group.payload_bytes != payload_size:
             raise MalformedMessage(
                 f"a group of {payload_size} bytes whose images add up to {group.payload_bytes}"
@@ -318,7 +320,7 @@ class CallServer:
         session.expiry_ns = min(session.expiry_ns, group.deadline_ns)
         return ""
 
-    def _ended(
+    def _send_answer(
         self, session: _Session, group: IncomingGroup, header: AnswerHeader, body: bytes
     ) -> None:
         counter = f"refused:{header.reason}" if header.reason else "answered"

@@ -56,7 +56,7 @@ def server_context(credentials: Credentials) -> ssl.SSLContext:
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.num_tickets = 0  # every connection is checked afresh
-    return _prepared(context, credentials)
+    return _configure_context(context, credentials)
 
 
 def client_context(credentials: Credentials) -> ssl.SSLContext:
@@ -66,7 +66,7 @@ def client_context(credentials: Credentials) -> ssl.SSLContext:
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
-    return _prepared(context, credentials)
+    return _configure_context(context, credentials)
 
 
 def authenticated(
@@ -178,7 +178,7 @@ _REFUSALS_BY_PEERS: dict[str, tuple[Cause, str]] = {
 """Maps OpenSSL's handshake errors to the reason for a peer's rejection. The first match wins."""
 
 
-def _prepared(context: ssl.SSLContext, credentials: Credentials) -> ssl.SSLContext:
+def _configure_context(context: ssl.SSLContext, credentials: Credentials) -> ssl.SSLContext:
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.verify_mode = ssl.CERT_REQUIRED
     context.verify_flags |= ssl.VerifyFlags.VERIFY_CRL_CHECK_LEAF

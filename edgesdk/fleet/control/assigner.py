@@ -94,7 +94,7 @@ class FleetAssigner:
 
     def _hold(self, batch: Sequence[Stream], states: StateBundle, target: str = "") -> None:
         for stream in batch:
-            own_state = _selected([states], [stream]) if states.states else None
+            own_state = _select_states([states], [stream]) if states.states else None
             self._journal.record("/".join(stream), target, own_state)
 
     def _held_state(self, stream: int) -> StateBundle | None:
@@ -209,7 +209,7 @@ class FleetAssigner:
         assert host.address is not None  # it is ready
         sources = self._sources(host, new, hosts)
         arriving = set().union(*sources.values(), (s for s in new if self._held_state(s)))
-        joining = self._joining(host, self._state.machines[host.id], arriving, sources)
+        joining = self._slots_needing_state(host, self._state.machines[host.id], arriving, sources)
         awaited = {self._streams[s].camera for s in arriving - joining}
         is_repeated = any(self._target(s) == host.id for s in arriving)
         is_drained = not self._state.drained.isdisjoint(arriving - joining)
@@ -234,7 +234,7 @@ class FleetAssigner:
             self._journal.finish(self._streams[stream].name)
         return True
 
-    def _joining(
+    def _slots_needing_state(
         self, host: Host, machine: ManagedMachine, slots: set[int], sources: Mapping[str, set[int]]
     ) -> set[int]:
         """Returns those of *slots* whose state must be sent ahead of the assignment.
@@ -306,8 +306,10 @@ class FleetAssigner:
             self._stream_key(s): self._held_state(s) for s in slots.difference(*sources.values())
         }
         for batch in _batches(list(parked)):
-            states = _selected([bundle for stream in batch if (bundle := parked[stream])], batch)
-            is_whole &= _give(
+            states = _select_states(
+                [bundle for stream in batch if (bundle := parked[stream])], batch
+            )
+            is_whole &= _send_states(
                 self._ask, host.address, batch, states, self._report, in_advance=in_advance
             )
         return is_whole
@@ -354,7 +356,7 @@ def hand_over(
         for batch in _batches([stream for stream in streams if (stream[1] in in_use) == shared]):
             states = _take(ask, source, batch, seconds, report)
             on_taken(batch, states)
-            is_whole &= _give(ask, target, batch, states, report, in_advance=in_advance)
+            is_whole &= _send_states(ask, target, batch, states, report, in_advance=in_advance)
     return is_whole
 
 
@@ -390,7 +392,7 @@ def _take(
         return StateBundle(cameras=sorted({camera for _, camera in batch}))
 
 
-def _give(
+def _send_states(
     ask: Ask,
     target: Address,
     batch: Sequence[Stream],
@@ -416,7 +418,7 @@ def _give(
     return True
 
 
-def _selected(bundles: Sequence[StateBundle], batch: Sequence[Stream]) -> StateBundle:
+def _select_states(bundles: Sequence[StateBundle], batch: Sequence[Stream]) -> StateBundle:
     """Returns the part of the bundles *bundles* that belongs to the streams *batch*."""
     cameras = {camera for _, camera in batch}
     states = {

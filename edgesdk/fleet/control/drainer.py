@@ -53,7 +53,7 @@ class FleetDrainer:
             elif self._waits(host, len(streams), now_s):
                 continue
             else:
-                self._empty(host, streams)
+                self._hand_over_streams(host, streams)
             ended.add(id_)
             waiting.update(streams)
         for id_ in ended:
@@ -66,19 +66,19 @@ class FleetDrainer:
         if streams:
             return now_s < host.ends_s - _MARGIN_S - _PER_STREAM_S * streams
         end_s = self._emptied_s.setdefault(host.id, now_s) + _DELIVERY_S
-        return now_s < min(end_s, host.ends_s - _MARGIN_S) and self._undelivered(host) > 0
+        return now_s < min(end_s, host.ends_s - _MARGIN_S) and self._count_undelivered(host) > 0
 
-    def _undelivered(self, host: Host) -> int:
+    def _count_undelivered(self, host: Host) -> int:
         assert host.address is not None
         try:
             return msgspec.convert(self._ask(host.address, "lease", {}), LeaseReply).undelivered
         except (EdgeError, msgspec.ValidationError):
             return 0
 
-    def _empty(self, host: Host, streams: list[int]) -> None:
+    def _hand_over_streams(self, host: Host, streams: list[int]) -> None:
         assert host.address is not None
         self._assigner.park(host, streams)
-        if count := self._undelivered(host):
+        if count := self._count_undelivered(host):
             self._report(f"{host.id} ends with {count} records that its sinks could not deliver")
         with suppress(EdgeError):  # it ends the frames in flight, so that no result comes later
             self._ask(host.address, "assign", self._assigner.document([]))

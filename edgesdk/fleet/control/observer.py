@@ -152,7 +152,9 @@ class FleetObserver:
                 )
         return silent
 
-    def _faulty(self, before: MemberStatus, after: MemberStatus) -> dict[str, bool]:
+    def _report_faulty_applications(
+        self, before: MemberStatus, after: MemberStatus
+    ) -> dict[str, bool]:
         """Reports and returns the applications whose own code has failed between two statuses, each
         with whether it was quarantined all that time."""
         faulty = {}
@@ -185,7 +187,7 @@ class FleetObserver:
             return
         earlier = {(s.app, s.camera): s for s in before.streams}
         now = {(s.app, s.camera): s for s in after.streams}
-        faulty = self._faulty(before, after)
+        faulty = self._report_faulty_applications(before, after)
         for slot in slots:
             stream = self._streams[slot]
             key = (stream.class_name, stream.camera)

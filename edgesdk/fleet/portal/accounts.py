@@ -79,7 +79,9 @@ class Accounts(Passwords):
     ) -> str:
         """Creates an account and returns the secret of its link. Raises PortalError."""
         check_name(name)
-        settings = _checked(role=role, most_cameras=most_cameras, most_usd=most_usd, tag=tag)
+        settings = _validate_settings(
+            role=role, most_cameras=most_cameras, most_usd=most_usd, tag=tag
+        )
         try:
             done = self._database.read.execute(
                 "INSERT INTO user (name, role, most_cameras, most_usd, tag) "
@@ -150,7 +152,7 @@ class Accounts(Passwords):
             if row is None:
                 raise PortalError(f"there is no account {user}", status=404)
             changes = {name: value for name, value in requested.items() if value is not UNSET}
-            settings = _checked(**{"role": row["role"], **changes})
+            settings = _validate_settings(**{"role": row["role"], **changes})
             names = ", ".join(f"{name} = :{name}" for name in settings)
             done = rows.execute(f"UPDATE user SET {names} WHERE id = :id", {**settings, "id": user})
             _check_left(rows, done.rowcount, user)
@@ -162,7 +164,7 @@ class Accounts(Passwords):
             _check_left(rows, done.rowcount, user)
 
 
-def _checked(**settings: Any) -> dict[str, Any]:
+def _validate_settings(**settings: Any) -> dict[str, Any]:
     """Returns an account's *settings*, which include its role, as they are stored."""
     role, most_usd = settings["role"], settings.get("most_usd")
     if role not in ROLES:

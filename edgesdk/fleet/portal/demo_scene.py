@@ -81,7 +81,7 @@ class DrawnScene:
             self._background = minute, self._draw_background(light)
         image = self._background[1].copy()
         if self._harbour:
-            self._ships(image, time_s)
+            self._draw_ships(image, time_s)
         else:
             self._traffic(image, time_s, light)
         caption = f"DEMO  {self._caption}  {time.strftime('%H:%M:%S', time.gmtime(time_s))} UTC"
@@ -103,12 +103,12 @@ class DrawnScene:
         image[:_HORIZON] = (np.array(top) * (1 - part) + np.array(low) * part).astype(np.uint8)
         random = np.random.default_rng(self._seed)
         if self._harbour:
-            self._shore(image, light, random)
+            self._draw_shore(image, light, random)
         else:
-            self._houses(image, light, random)
+            self._draw_houses(image, light, random)
         return image
 
-    def _houses(self, image: Image, light: float, random: np.random.Generator) -> None:
+    def _draw_houses(self, image: Image, light: float, random: np.random.Generator) -> None:
         x = -int(random.integers(0, 40))
         while x < WIDTH:
             width, height = int(random.integers(58, 112)), int(random.integers(58, 150))
@@ -161,7 +161,7 @@ class DrawnScene:
             front = x + (length // 2 - 2) * (1 if forward else -1)
             cv2.circle(image, (front, ground - 15), 3, (190, 245, 255), -1, cv2.LINE_AA)
 
-    def _shore(self, image: Image, light: float, random: np.random.Generator) -> None:
+    def _draw_shore(self, image: Image, light: float, random: np.random.Generator) -> None:
         shade = 0.42 + 0.58 * light
         x = np.arange(WIDTH)
         for height, colour in ((44, (150, 140, 118)), (24, (112, 118, 92))):
@@ -172,7 +172,7 @@ class DrawnScene:
         depth = np.linspace(1, 0.62, HEIGHT - _HORIZON)[:, None, None]
         image[_HORIZON:] = (np.array((168, 132, 78)) * shade * depth).astype(np.uint8)
 
-    def _ships(self, image: Image, time_s: float) -> None:
+    def _draw_ships(self, image: Image, time_s: float) -> None:
         shade = 0.42 + 0.58 * self._light(time_s)
         for row in range(_HORIZON + 8, HEIGHT, 13):
             near = (row - _HORIZON) / (HEIGHT - _HORIZON)

@@ -201,7 +201,7 @@ def _measure(
         memory = max(0, resident_bytes() - before)
         timings = []
         for batch in spec.batches:
-            durations_ns = _timed(partial(session.infer, inputs(batch)), seconds)
+            durations_ns = _time_calls(partial(session.infer, inputs(batch)), seconds)
             timings.append(
                 ModelTiming(
                     model=model.name,
@@ -226,8 +226,8 @@ def _measure(
         if codec is None:
             return timings, None
         _, geometries = codec.encode([image])
-        encoding = _timed(partial(codec.encode, [image]), seconds / 2)
-        decoding = _timed(partial(codec.decode, outputs, geometries), seconds / 2)
+        encoding = _time_calls(partial(codec.encode, [image]), seconds / 2)
+        decoding = _time_calls(partial(codec.decode, outputs, geometries), seconds / 2)
         return timings, CodecRow(
             model=model.name,
             encode_p50_ms=_ms(np.quantile(encoding, 0.5)),
@@ -237,7 +237,7 @@ def _measure(
         session.unload()
 
 
-def _timed(call: Callable[[], object], seconds: float) -> list[int]:
+def _time_calls(call: Callable[[], object], seconds: float) -> list[int]:
     """Returns the duration of each call in nanoseconds, for *seconds* and at least five calls. Two
     warm-up calls are discarded.
     """

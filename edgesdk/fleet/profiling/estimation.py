@@ -137,7 +137,7 @@ def fit_together(groups: Sequence[Sequence[ResourceUse]]) -> list[Fit]:
     Accelerator time per frame is the median of the runs with the fewest streams, in which no frame
     waits for another's batch. Raises UsageError if a group has no usable run.
     """
-    usable = [_unsaturated(runs) for runs in groups]
+    usable = [_unsaturated_runs(runs) for runs in groups]
     runs = [run for group in usable for run in group]
     group_of_run = np.repeat(np.arange(len(usable)), [len(group) for group in usable])
     streams = np.array([run.streams for run in runs], dtype=np.float64)
@@ -175,7 +175,7 @@ def fit_together(groups: Sequence[Sequence[ResourceUse]]) -> list[Fit]:
     return fits
 
 
-def _unsaturated(runs: Sequence[ResourceUse]) -> list[ResourceUse]:
+def _unsaturated_runs(runs: Sequence[ResourceUse]) -> list[ResourceUse]:
     usable = [run for run in runs if run.eta >= SATURATED_ETA]
     if len({run.fps for run in usable}) == 1:
         # A single rate cannot give the cost per frame. Runs that missed their rate still show it,

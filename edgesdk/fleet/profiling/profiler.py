@@ -162,7 +162,7 @@ class Profiler:
                     seconds.append(line)
                 if len(seconds) > _WARM_SECONDS + self._length(streams * fps):
                     break
-        run = _summed(seconds[_WARM_SECONDS:], streams, fps, len(self.apps))
+        run = _total_resource_use(seconds[_WARM_SECONDS:], streams, fps, len(self.apps))
         self.told(
             f"  {run.cpu:.3f} cores, {run.memory / 1e6:.0f} MB, accelerator "
             f"{run.accelerator:.0%}, eta {run.eta:.2f}"
@@ -179,7 +179,7 @@ class Profiler:
     def _node(self, cameras: dict[str, str], fps: float) -> Iterator[Iterator[Ready | Second]]:
         task = Task(
             apps=tuple(self.apps),
-            cameras={name: _endless(uri) for name, uri in cameras.items()},
+            cameras={name: _looping_uri(uri) for name, uri in cameras.items()},
             fps=fps,
             config=self.config,
         )
@@ -201,7 +201,9 @@ def _reports(child: Child) -> Iterator[Ready | Second]:
         yield msgspec.json.decode(reply, type=Ready | Second)
 
 
-def _summed(seconds: Sequence[Second], streams: int, fps: float, apps: int) -> ResourceUse:
+def _total_resource_use(
+    seconds: Sequence[Second], streams: int, fps: float, apps: int
+) -> ResourceUse:
     first, last = seconds[0], seconds[-1]
     span = last.at - first.at
     done = {key: last.looked_at[key] - first.looked_at[key] for key in last.looked_at}
@@ -222,7 +224,7 @@ def _summed(seconds: Sequence[Second], streams: int, fps: float, apps: int) -> R
     )
 
 
-def _endless(uri: str) -> str:
+def _looping_uri(uri: str) -> str:
     """Makes *uri* repeat at its own pace if it is a file."""
     source = parse_source(uri)
     if source.kind != "file":

@@ -134,10 +134,10 @@ def _run(task: Task, report: Callable[[object], None]) -> None:
                         rates={n: c.fps for n, c in snapshot.cameras.items()},
                     )
                 )
-            report(_second(node))
+            report(_sample_second(node))
 
 
-def _second(node: Any) -> Second:
+def _sample_second(node: Any) -> Second:
     snapshot = node.snapshot()
     assert node.supervisor is not None
     workers = [node.supervisor.status(name).pid for name in snapshot.cameras]

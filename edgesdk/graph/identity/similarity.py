@@ -70,12 +70,12 @@ class PersonSimilarity:
         pair = np.stack([vector, np.mean(same, axis=0)]) - common
         products = pair @ pair.T
         if self._changes and self._changes[0].shape == vector.shape:
-            changes, weights = self._weighted()
+            changes, weights = self._variation_weights()
             along = pair @ changes.T
             products = products - along @ weights @ along.T
         return float(products[0, 1] / max(1e-9, np.sqrt(products[0, 0] * products[1, 1])))
 
-    def _weighted(self) -> tuple[Vector, Vector]:
+    def _variation_weights(self) -> tuple[Vector, Vector]:
         """Returns the directions of within-track variation, and their down-weighting."""
         if self._weights is None:
             changes = np.stack(list(self._changes))

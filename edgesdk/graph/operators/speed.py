@@ -68,7 +68,10 @@ class Speed:
         """
         latest = list(self._memory.latest(_MOVED_TRACKS))
         max_places = max(2, _MOVED_PLACES // max(len(latest), 1))
-        return {"v": 1, "ways": [[*head, _thinned(places, max_places)] for *head, places in latest]}
+        return {
+            "v": 1,
+            "ways": [[*head, _subsample(places, max_places)] for *head, places in latest],
+        }
 
     def import_state(self, state: Any, ahead_ns: int = 0) -> None:
         imported = read_state(state, _SpeedState)
@@ -77,7 +80,7 @@ class Speed:
         )
         self._memory.restore(
             (
-                (t, ago, last_ns, deque(_later(places, ahead_ns), _MAX_PLACES))
+                (t, ago, last_ns, deque(_shift_times(places, ahead_ns), _MAX_PLACES))
                 for t, ago, last_ns, places in imported.ways
             ),
             ahead_ns,
@@ -123,14 +126,14 @@ def _speed(places: Sequence[Place]) -> float:
     return float(np.hypot(*(times @ samples[:, 1:] / (times @ times))))
 
 
-def _thinned(places: Sequence[Place], limit: int) -> list[list[Any]]:
+def _subsample(places: Sequence[Place], limit: int) -> list[list[Any]]:
     indices = np.unique(
         np.linspace(0, len(places) - 1, min(limit, len(places))).round().astype(int)
     )
     return [list(places[i]) for i in indices]
 
 
-def _later(places: Sequence[Place], ahead_ns: int) -> list[Place]:
+def _shift_times(places: Sequence[Place], ahead_ns: int) -> list[Place]:
     return sorted((time_ns + ahead_ns, x, y) for time_ns, x, y in places)
 
 

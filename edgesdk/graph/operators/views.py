@@ -16,7 +16,7 @@ _GREY = 114
 Box = tuple[int, int, int, int]
 
 
-def _within(view: FrameView, box: Sequence[float]) -> Box:
+def _to_view_pixels(view: FrameView, box: Sequence[float]) -> Box:
     """Converts *box* in [0, 1] to whole pixels of the frame, one at least, cut to the view."""
     height, width = view.source.shape[:2]
     x1, y1, x2, y2 = view.area
@@ -34,7 +34,7 @@ class Crop:
         self._box = box
 
     def step(self, view: FrameView, info: FrameInfo) -> FrameView:
-        return view.with_box(_within(view, self._box))
+        return view.with_box(_to_view_pixels(view, self._box))
 
 
 class Zone:
@@ -47,8 +47,8 @@ class Zone:
 
     def step(self, view: FrameView, info: FrameInfo) -> FrameView:
         low, high = self._corners.min(axis=0), self._corners.max(axis=0)
-        box = _within(view, (*low, *high))
-        outside = self._outside(view.image.shape[0], view.image.shape[1], box)
+        box = _to_view_pixels(view, (*low, *high))
+        outside = self._outside_mask(view.image.shape[0], view.image.shape[1], box)
         x1, y1, x2, y2 = box
         # Zeroed pages are allocated lazily, so the area outside the box costs nothing.
         image = np.zeros(view.image.shape, np.uint8)
@@ -58,7 +58,7 @@ class Zone:
         image.flags.writeable = False
         return FrameView(image, view.colour, box)
 
-    def _outside(self, height: int, width: int, box: Box) -> NDArray[np.bool_]:
+    def _outside_mask(self, height: int, width: int, box: Box) -> NDArray[np.bool_]:
         import cv2
 
         key = (height, width, box)

@@ -88,7 +88,7 @@ class Layout:
             for box in ([target.box] if self.fits(target.box) else self._grid(target.box, 1.0))
         ]
         # Sweeping along either axis can be the better packing.
-        groups = min((self._grouped(pieces, axis) for axis in (0, 1)), key=len)
+        groups = min((self._group_regions(pieces, axis) for axis in (0, 1)), key=len)
         return [Region(self._crop(group.box), group.kind) for group in groups]
 
     def fits(self, box: Sequence[float]) -> bool:
@@ -106,7 +106,7 @@ class Layout:
         right, bottom = min(x2, int(box[2] + margin)), min(y2, int(box[3] + margin))
         return left, top, max(right, left + 1), max(bottom, top + 1)
 
-    def _grouped(self, pieces: Sequence[Region], axis: int) -> list[Region]:
+    def _group_regions(self, pieces: Sequence[Region], axis: int) -> list[Region]:
         groups: list[Region] = []
         for piece in sorted(pieces, key=lambda piece: piece.box[axis]):
             for index, group in enumerate(groups):

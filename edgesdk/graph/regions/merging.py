@@ -58,7 +58,7 @@ def merge(
     source = np.repeat(np.arange(len(found)), [len(part) for part in found])[order]
     combined = combined.select(order)
     windows = np.array([region.box for region in regions], np.float32)
-    cut = ~_within(combined.boxes, _interiors(windows, area)[source])
+    cut = ~_is_inside(combined.boxes, _interiors(windows, area)[source])
     is_whole = np.array([region.kind == "frame" for region in regions])
     small = (combined.boxes[:, 2:] - combined.boxes[:, :2]).max(axis=1) < _COARSE * max(
         area[2] - area[0], area[3] - area[1]
@@ -89,7 +89,7 @@ def shown_by(boxes: Array, regions: Sequence[Region], area: Box) -> Array:
     """Marks each of *boxes* ``[n, 4]`` that lies in one of *regions*, clear of its cutting
     edges."""
     windows = np.array([region.box for region in regions], np.float32).reshape(-1, 4)
-    return np.asarray(_within(boxes[:, None], _interiors(windows, area)[None]).any(axis=1))
+    return np.asarray(_is_inside(boxes[:, None], _interiors(windows, area)[None]).any(axis=1))
 
 
 def _interiors(windows: Array, area: Box) -> Array:
@@ -100,12 +100,12 @@ def _interiors(windows: Array, area: Box) -> Array:
     return np.concatenate([low, high], axis=1)
 
 
-def _within(boxes: Array, outer: Array) -> Array:
+def _is_inside(boxes: Array, outer: Array) -> Array:
     inside = (boxes[..., :2] >= outer[..., :2]) & (boxes[..., 2:] <= outer[..., 2:])
     return np.asarray(inside.all(axis=-1))
 
 
-def _clipped(a: Array, b: Array) -> Array:
+def _clip_boxes(a: Array, b: Array) -> Array:
     low, high = np.maximum(a[..., :2], b[..., :2]), np.minimum(a[..., 2:], b[..., 2:])
     return np.concatenate([low, high], axis=-1)
 
@@ -116,11 +116,11 @@ def _area(boxes: Array) -> Array:
 
 def iou(a: Array, b: Array) -> Array:
     """Returns the intersection over union of boxes ``[..., 4]``, which are broadcast."""
-    shared = _area(_clipped(a, b))
+    shared = _area(_clip_boxes(a, b))
     return np.asarray(shared / np.maximum(_area(a) + _area(b) - shared, 1e-6))
 
 
-def _touching(detections: Detections) -> tuple[Array, Array]:
+def _intersecting_pairs(detections: Detections) -> tuple[Array, Array]:
     """Returns the rows of all pairs of boxes that intersect, the better box first."""
     x1, y1, x2, y2 = detections.boxes.T
     touch = (x1[:, None] < x2) & (x1 < x2[:, None]) & (y1[:, None] < y2) & (y1 < y2[:, None])
@@ -132,13 +132,13 @@ def _same_object(
     detections: Detections, windows: Array, source: Array, cut: Array
 ) -> list[tuple[int, int]]:
     """Returns the pairs of rows that show one object in two regions, the most certain first."""
-    i, j = _touching(detections)
+    i, j = _intersecting_pairs(detections)
     related = (detections.label_ids[i] == detections.label_ids[j]) & (source[i] != source[j])
     i, j = i[related], j[related]
     a, b = detections.boxes[i], detections.boxes[j]
     # Only a box that was cut justifies ignoring the part of the other one beyond its region.
-    a = np.where(cut[j, None], _clipped(a, windows[j]), a)
-    b = np.where(cut[i, None], _clipped(b, windows[i]), b)
+    a = np.where(cut[j, None], _clip_boxes(a, windows[j]), a)
+    b = np.where(cut[i, None], _clip_boxes(b, windows[i]), b)
     overlap = iou(a, b)
     order = np.argsort(-overlap * detections.scores[j], kind="stable")
     order = order[overlap[order] > _SAME]
@@ -163,9 +163,9 @@ def _clusters(pairs: Sequence[tuple[int, int]], source: Array) -> list[Array]:
 
 def _redundant(detections: Detections, partial: Array) -> Array:
     """Marks duplicates of a better box, and *partial* boxes that lie within a credible one."""
-    i, j = _touching(detections)
+    i, j = _intersecting_pairs(detections)
     a, b = detections.boxes[i], detections.boxes[j]
-    shared = _area(_clipped(a, b))
+    shared = _area(_clip_boxes(a, b))
     same_label = detections.label_ids[i] == detections.label_ids[j]
     redundant = np.zeros(len(detections), np.bool_)
     redundant[j[same_label & (iou(a, b) > 0.65)]] = True

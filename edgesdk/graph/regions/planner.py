@@ -115,7 +115,9 @@ class RegionPlanner:
             is_unchanged &= np.array(
                 [layout.fits(layout.padded(b)) for b in remembered.boxes.tolist()], bool
             )
-            is_unchanged &= (remembered.scores >= _CREDIBLE) | ~self._overdue(plan.captured_ns)
+            is_unchanged &= (remembered.scores >= _CREDIBLE) | ~self._overdue_objects(
+                plan.captured_ns
+            )
         merged = merge(found, plan.regions, area, remembered.select(is_unchanged))
         if plan.captured_ns >= self._known_ns:
             self._remember(merged, is_unchanged, plan.captured_ns)
@@ -137,7 +139,7 @@ class RegionPlanner:
         self._objects, self._examined_ns = merged, np.array(times, np.int64)
         self._known_ns = now_ns
 
-    def _overdue(self, now_ns: int) -> NDArray[np.bool_]:
+    def _overdue_objects(self, now_ns: int) -> NDArray[np.bool_]:
         """Marks the objects that a whole sweep has not confirmed, since no tile contains them."""
         return self._examined_ns < now_ns - (len(self._tiles) + 2) * _TILE_NS
 
@@ -146,7 +148,7 @@ class RegionPlanner:
         remembered = self._objects
         credible = remembered.scores >= _CREDIBLE
         needs_region = credible & _touches(remembered.boxes, moving)
-        needs_region[np.flatnonzero(credible & self._overdue(now_ns))[:1]] = True
+        needs_region[np.flatnonzero(credible & self._overdue_objects(now_ns))[:1]] = True
         return [*remembered.boxes[needs_region].tolist(), *(box for box, _ in self._lost)]
 
     def _sweep(self, elapsed_ns: int, crops: Sequence[Region], room: int) -> list[Region]:

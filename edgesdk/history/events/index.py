@@ -141,7 +141,7 @@ class EventIndex:
         end_us = min(query.end_us, query.before[0] + 1)
         hours = self._hours(cameras, query.start_us, end_us)
         lacks_label = cache(partial(self._lacks_label, query.label.casefold()))
-        if recent := self._recent(query, hours, node, lacks_label):
+        if recent := self._recent_page(query, hours, node, lacks_label):
             return recent
         oldest_us = min(hours, default=0)
         page: list[EventRow] = []
@@ -159,7 +159,8 @@ class EventIndex:
                 labels |= header.labels
                 notes += [header.error] if header.error else []
                 matches += (
-                    (files, match) for match in self._matching(files, header, query, begins_us)
+                    (files, match)
+                    for match in self._matching_events(files, header, query, begins_us)
                 )
             for row, files, event in _newest(node, matches, query)[: query.limit + 1 - len(page)]:
                 row.end_us = self._end_of(event, files, begins_us)
@@ -186,12 +187,12 @@ class EventIndex:
                 older = (f for hour_us, f in hours.items() if hour_us <= begins_us)
                 summary = self._header(files, islice(older, _BATCH_HOURS)).outline
                 if summary.peaks and step_us < OUTLINE_PEAK_US:
-                    summary = self._cached(files).summary
+                    summary = self._cached_events(files).summary
                 inside = [peak for peak in summary.peaks if start_us <= peak[0] < end_us]
                 peaks_by_camera.setdefault(_camera(files), []).extend(inside)
         return peaks_by_camera, True
 
-    def _recent(
+    def _recent_page(
         self,
         query: EventQuery,
         hours: Mapping[int, list[str]],
@@ -267,7 +268,7 @@ class EventIndex:
                     folders_by_hour.setdefault(begins_ns // 1000, []).append(folder)
         return dict(sorted(folders_by_hour.items(), reverse=True))
 
-    def _matching(
+    def _matching_events(
         self, files: ResultFiles, header: CacheHeader, query: EventQuery, begins_us: int
     ) -> Iterator[StoredEvent]:
         """Yields the events of *query* that begin in *files*."""
@@ -281,7 +282,7 @@ class EventIndex:
         if header.outline.events:
             before = self._outline(files, begins_us - HOUR_US)
             earlier_events = before.events if before.is_continued_by(header.outline) else []
-        for event in self._cached(files).summary.events:
+        for event in self._cached_events(files).summary.events:
             if query.selects(event) and not any(
                 other.is_continued_by(event) for other in earlier_events
             ):
@@ -311,11 +312,13 @@ class EventIndex:
     def _header(self, files: ResultFiles, upcoming: Iterable[list[str]] = ()) -> CacheHeader:
         header = self._headers.get(files) or read_header(files)
         if header is None or header.read < files.lines or not applies_to(header, files):
-            return self._cached(files, upcoming).header
+            return self._cached_events(files, upcoming).header
         self._remember(files, header)
         return header
 
-    def _cached(self, files: ResultFiles, upcoming: Iterable[list[str]] = ()) -> CachedEvents:
+    def _cached_events(
+        self, files: ResultFiles, upcoming: Iterable[list[str]] = ()
+    ) -> CachedEvents:
         """Returns the current events of *files*. If that takes a subprocess, it also reads the
         folders that are needed *upcoming*."""
         cached = self._summary_in_memory(files)

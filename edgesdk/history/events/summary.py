@@ -234,7 +234,7 @@ def joined(early: EventSummary, late: EventSummary) -> EventSummary:
         if first_part is not None:
             open_tracks.remove(first_part)
             merged_ids.add(id(first_part))
-            events.append(_merged(first_part, event))
+            events.append(_merge_events(first_part, event))
         elif _identity(event) not in in_shared_frame:
             before = _BEYOND_RESTART
             if same_tracker and not early.restarted and event.before != _BEYOND_RESTART:
@@ -387,7 +387,7 @@ def _direction(counts: Column, frame: int) -> str:
     return "in" if entered else "out"
 
 
-def _merged(early: StoredEvent, late: StoredEvent) -> StoredEvent:
+def _merge_events(early: StoredEvent, late: StoredEvent) -> StoredEvent:
     return replace(
         late if late.score > early.score else early,
         outputs=tuple(dict.fromkeys(early.outputs + late.outputs)),

@@ -92,9 +92,11 @@ class _Walk:
         planned = self._plan.operators[index]
         detected = self._pointed_at(self._values[index])
         if detected is None:
-            return [_Chain((self._hidden(planned) or self._unseen(planned),))]
+            return [
+                _Chain((self._find_hiding_region(planned) or self._undetected_finding(planned),))
+            ]
         detection_finding = Finding(
-            planned.name, planned.location, True, f"{detected}{self._examined(index)}"
+            planned.name, planned.location, True, f"{detected}{self._describe_region(index)}"
         )
         return self._follow(index, detected, (detection_finding,))
 
@@ -114,7 +116,7 @@ class _Walk:
                     unknown = Finding(planned.name, planned.location, None, reason)
                     chains.append(_Chain((*so_far, unknown)))
                 continue
-            same = _same(value, detected)
+            same = _find_match(value, detected)
             if same is not None:
                 passed = Finding(planned.name, planned.location, True, str(same))
                 chains += self._follow(planned.index, same, (*so_far, passed))
@@ -122,7 +124,7 @@ class _Walk:
             reason = self._reason(planned, detected)
             losses = [Finding(planned.name, planned.location, False, reason)]
             if planned.kind in ("filter", "track") and _is_weak(planned, detected):
-                losses.append(self._suspected(so_far[0], detected))
+                losses.append(self._inconclusive_finding(so_far[0], detected))
             foreign = planned.kind == "filter" and _is_foreign(planned.params, detected)
             chains.append(_Chain((*so_far, *losses), foreign))
         return chains or [_Chain(so_far)]
@@ -150,7 +152,7 @@ class _Walk:
         filters = (p.params["classes"] for p in self._plan.operators if p.kind == "filter")
         return {name.casefold() for classes in filters for name in classes or ()}
 
-    def _hidden(self, planned: PlannedOperator) -> Finding | None:
+    def _find_hiding_region(self, planned: PlannedOperator) -> Finding | None:
         """Returns the crop or zone before a detector that hides the place, if one does."""
         waiting = list(planned.inputs)
         while waiting:
@@ -180,12 +182,12 @@ class _Walk:
             if x1 <= x <= x2 and y1 <= y <= y2
         )
 
-    def _examined(self, index: int) -> str:
+    def _describe_region(self, index: int) -> str:
         """Names the smallest region that contains the point; empty without regions."""
         regions = self._regions_here(index) if index in self._frame.regions else []
         return " (in a {}x{} {} region)".format(*regions[0]) if regions else ""
 
-    def _unseen(self, planned: PlannedOperator) -> Finding:
+    def _undetected_finding(self, planned: PlannedOperator) -> Finding:
         floor = float(planned.params.get("score") or 0.0)
         reason = f"no detection at that point with a score of at least {floor:g}"
         mode = planned.params.get("regions")
@@ -201,10 +203,10 @@ class _Walk:
                 'covered it; regions="tiles" covers every place in every frame'
             )
         else:
-            reason += self._examined(planned.index)
+            reason += self._describe_region(planned.index)
         return Finding(planned.name, planned.location, False, reason)
 
-    def _suspected(self, detector: Finding, detected: _DetectedObject) -> Finding:
+    def _inconclusive_finding(self, detector: Finding, detected: _DetectedObject) -> Finding:
         typical_score = self._frame.typical_scores.get(detected.label, 0.0)
         reason = f"or the model has low confidence: {detected}"
         if typical_score > 1.5 * detected.score:
@@ -215,7 +217,7 @@ class _Walk:
         """Explains why an operator that received *detected* did not output it."""
         params = planned.params
         if planned.kind == "filter":
-            return f"{detected} {_filtered(params, detected, self._info)}"
+            return f"{detected} {_explain_filter(params, detected, self._info)}"
         if planned.kind == "track":
             if detected.score < params["start"]:
                 threshold_name = "start" if detected.score >= params["low"] else "low"
@@ -232,7 +234,7 @@ class _Walk:
         return f"{detected} was removed"
 
 
-def _filtered(params: Any, detected: _DetectedObject, info: FrameInfo) -> str:
+def _explain_filter(params: Any, detected: _DetectedObject, info: FrameInfo) -> str:
     """Explains which condition of a filter *detected* does not meet."""
     if detected.score < params["score"]:
         return (
@@ -272,7 +274,7 @@ def _object_in_row(detections: Detections, row: int) -> _DetectedObject:
     )
 
 
-def _same(detections: Detections, detected: _DetectedObject) -> _DetectedObject | None:
+def _find_match(detections: Detections, detected: _DetectedObject) -> _DetectedObject | None:
     """Returns the detection in *detections* that matches *detected*, or None."""
     if not len(detections):
         return None

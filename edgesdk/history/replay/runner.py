@@ -204,7 +204,7 @@ class _Selection:
                         last = _continue_ids(rows, last)
                         rows = _quick_ones(rows, values) if self._quick else rows
                         report_progress((begin - start_ns) / (end_ns - start_ns))
-                        needed = self._needed(
+                        needed = self._rows_to_replay(
                             graph, rows, values, asks, keyframes, all_stored=use_stored_gates
                         )
                         out.write(needed.tobytes())
@@ -215,7 +215,7 @@ class _Selection:
             return gates if use_stored_gates and not self._quick else frozenset()
         raise AssertionError("without stored decisions a gate cannot lack one")
 
-    def _needed(
+    def _rows_to_replay(
         self,
         graph: StageGraph,
         rows: NDArray[np.void],

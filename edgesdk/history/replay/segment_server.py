@@ -120,7 +120,7 @@ class FillServer:
         except msgspec.ValidationError as error:
             raise WireError(f"malformed request: {error}") from None
         node = self._node()
-        busy = node.executor_pool.utilisation() > _BUSY or self._loses(node)
+        busy = node.executor_pool.utilisation() > _BUSY or self._is_losing_frames(node)
         if busy or not self._lock.acquire(blocking=False):
             return msgspec.to_builtins(FillAnswer(busy=True))
         try:
@@ -128,7 +128,7 @@ class FillServer:
         finally:
             self._lock.release()
 
-    def _loses(self, node: Node) -> bool:
+    def _is_losing_frames(self, node: Node) -> bool:
         """Returns whether live cameras have lost frames recently, which gives them the
         whole node.
         """
@@ -196,7 +196,7 @@ class FillServer:
             dispatcher.start()
             until = time.monotonic() + _SECONDS
             while not finished.wait(_POLL_SECONDS) and time.monotonic() < until:
-                if self._loses(node):
+                if self._is_losing_frames(node):
                     break
             open_frames: list[FrameInfo | None] = []
             dispatcher.call(lambda: open_frames.append(pipeline.oldest), 5.0)

@@ -78,7 +78,7 @@ class Housekeeper:
             format_period(round(abs(jump_ns) / SECOND) * SECOND),
             "; retention ignores the jump for a day" if self._clock.record.ahead_ns else "",
         )
-        with self._reporting():
+        with self._log_errors():
             write_atomically(self._clock_file, msgspec.json.encode(self._clock.record))
 
     def is_full(self) -> bool:
@@ -96,7 +96,7 @@ class Housekeeper:
         def is_full(folder: Path) -> bool:
             return self._disk_space(folder)[0] < _START_BYTES and self._is_full(folder)
 
-        with self._reporting():
+        with self._log_errors():
             root = self._folders.root
             folders = [root, *(root / name for name in self._folders.settings.keep_ns)]
             if any(folder.exists() and is_full(folder) for folder in folders):
@@ -109,12 +109,12 @@ class Housekeeper:
         """Deletes what has expired, then the oldest video while a disk is full. Returns the hours
         that this node owns."""
         hours: list[Hour] = []
-        with self._reporting():
+        with self._log_errors():
             hours = self._own_hours()
             plan = plan_retention(hours, self._marks, self._folders.owner, self._clock)
             done, self._done = self._done, {}
             for expiry in plan.expired:
-                with self._reporting():
+                with self._log_errors():
                     self._expire(expiry, done)
             if self.is_full():
                 self._make_room(plan, self._is_full, _CLOSED_S)
@@ -125,7 +125,7 @@ class Housekeeper:
         """Updates and reads the marks, and returns the hours that this node may delete from."""
         self._archive.check_version()
         for camera in self._folders.settings.keep_ns:
-            with self._reporting():
+            with self._log_errors():
                 self._folders.refresh(camera)
         self._marks = self._own_marks()
         hours = (hour for name in self._marks for hour in self._archive.hours(name))
@@ -138,7 +138,7 @@ class Housekeeper:
         for folder in self._folders.root.iterdir():
             if folder.name not in recorded and not (folder / MARK_FILE).is_file():
                 continue
-            with self._reporting():
+            with self._log_errors():
                 mark = self._folders.mark(folder)
                 if mark and mark.belongs_to(self._folders.owner, folder.name):
                     own[folder.name] = mark
@@ -185,12 +185,12 @@ class Housekeeper:
     ) -> None:
         rule = f"free = {self._folders.settings.free}"
         for hour in plan.finished:
-            with self._reporting():
+            with self._log_errors():
                 if is_full(hour.folder):
                     self._delete(hour, rule, results=False, level=logging.WARNING)
         videos = sorted(self._closed_videos(plan.unfinished, closed_s))
         for begins_ns, ends_ns, camera, file in videos:
-            with self._reporting():
+            with self._log_errors():
                 if is_full(file.parent):
                     size = delete_files([file])
                     log_deletion(camera, "video", (begins_ns, ends_ns), size, rule, logging.WARNING)
@@ -205,7 +205,7 @@ class Housekeeper:
         """Yields begin, end, camera and file of each video that is no longer written. The last of
         an hour is, unless it has not changed for *closed_s* seconds."""
         for hour in hours:
-            with self._reporting():
+            with self._log_errors():
                 with locked_folder(hour.folder):
                     videos = hour_files(hour.folder).videos
                 times = [
@@ -235,7 +235,7 @@ class Housekeeper:
                         folder.rmdir()
 
     @contextmanager
-    def _reporting(self) -> Iterator[None]:
+    def _log_errors(self) -> Iterator[None]:
         try:
             yield
         except FileNotFoundError:

@@ -200,7 +200,7 @@ class Archive:
         parts = []
         for hour, rows in indexes.items():
             own, incarnations = incarnations[: len(rows)], incarnations[len(rows) :]
-            chosen = _available(hour, rows, start_ns, end_ns)
+            chosen = _rows_with_video(hour, rows, start_ns, end_ns)
             parts.append(_selection(hour, rows[chosen]))
             parts[-1]["incarnation"] = own[chosen]
         selected = np.concatenate(parts)
@@ -272,10 +272,12 @@ def _stored_rows(hour: Hour, start_ns: int, end_ns: int) -> NDArray[np.void]:
     if hour.begins_ns >= end_ns or not _reaches(hour, start_ns):
         return np.zeros(0, FRAME_ROW)
     rows = read_rows(hour.folder)
-    return rows[_available(hour, rows, start_ns, end_ns)]
+    return rows[_rows_with_video(hour, rows, start_ns, end_ns)]
 
 
-def _available(hour: Hour, rows: NDArray[np.void], start_ns: int, end_ns: int) -> NDArray[np.intp]:
+def _rows_with_video(
+    hour: Hour, rows: NDArray[np.void], start_ns: int, end_ns: int
+) -> NDArray[np.intp]:
     """Returns the positions of those *rows* that are in the period and still have their video."""
     positions = np.flatnonzero((rows["utc_ns"] >= start_ns) & (rows["utc_ns"] < end_ns))
     if not len(positions):

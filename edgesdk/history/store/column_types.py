@@ -88,7 +88,9 @@ def type_of_output(value: Any) -> ColumnType:
     for name, field_value in value.items():
         if name != "type":
             fields[name] = (
-                _widened(fields[name], field_value) if name in fields else _scalar_type(field_value)
+                _widen_type(fields[name], field_value)
+                if name in fields
+                else _scalar_type(field_value)
             )
     return _struct(fields, kind)
 
@@ -101,20 +103,20 @@ def _scalar_type(value: Any) -> ColumnType:
     return None if value is None else _SCALARS.get(type(value), JSON)
 
 
-def _widened(declared: ColumnType, value: Any) -> ColumnType:
+def _widen_type(declared: ColumnType, value: Any) -> ColumnType:
     """Returns a type for *value* and all that *declared*, a part of a built-in type, holds."""
     if value is None or declared == JSON:
         return declared
     if isinstance(declared, ListType) and type(value) is list:
         item = declared.item
         for element in value:
-            item = _widened(item, element)
+            item = _widen_type(item, element)
         return declared if item is declared.item else ListType(item)
     if isinstance(declared, StructType) and type(value) is dict:
         changed = {}
         for name, element in value.items():
             before = declared.fields.get(name)
-            after = _widened(before or ("VARCHAR" if name == "identity" else JSON), element)
+            after = _widen_type(before or ("VARCHAR" if name == "identity" else JSON), element)
             if after is not before:
                 changed[name] = after
         return _struct(declared.fields | changed, "") if changed else declared

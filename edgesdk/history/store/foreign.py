@@ -77,7 +77,7 @@ def index_recordings(
         for number, file in enumerate(in_period):
             progress("reading the recordings' index", number / len(in_period))
             with suppress(FileNotFoundError):  # deleted meanwhile
-                _index(archive.root / _safe(file.camera), file, next_of.get(file.path))
+                _index(archive.root / _safe_name(file.camera), file, next_of.get(file.path))
     return archive
 
 
@@ -118,7 +118,7 @@ def _link(camera: Path, begins_ns: int) -> Path:
     return hour_folder(camera, begins_ns) / video_name(begins_ns % HOUR // 1_000_000)
 
 
-def _safe(camera: str) -> str:
+def _safe_name(camera: str) -> str:
     return re.sub(r"[^A-Za-z0-9._-]", "-", camera)
 
 

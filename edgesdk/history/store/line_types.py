@@ -68,7 +68,7 @@ def line_types(file: str, *, remember: bool = False) -> LineTypes:
     With *remember*, it stores them with the file if it can, and next time reads only new lines.
     """
     with open(file, "rb") as stream:
-        types = (_remembered(stream) if remember else None) or LineTypes()
+        types = (_read_cached_types(stream) if remember else None) or LineTypes()
         remembered_size = types.size
         stream.seek(remembered_size)
         previous: dict[tuple[str, str], msgspec.Raw] = {}
@@ -116,7 +116,7 @@ def _type_of(data: bytes) -> ColumnType:
     return type_of_output(decode_json(data))
 
 
-def _remembered(stream: BinaryIO) -> LineTypes | None:
+def _read_cached_types(stream: BinaryIO) -> LineTypes | None:
     with suppress(OSError, msgspec.DecodeError):
         types = msgspec.json.decode(os.getxattr(stream.fileno(), _ATTRIBUTE), type=LineTypes)
         if types.check == _check(stream, types.size):

@@ -96,7 +96,7 @@ class ValueWriter:
         self.lost = 0
         self._folder_of, self._live = folder_of, live
         self._queue: queue.Queue[KeptValue | None] = queue.Queue(_WAITING)
-        self._writing = 0
+        self._write_transaction = 0
         self._next_log_at = 0.0
         self._closed = False
         self._thread = threading.Thread(target=self._run, name="history", daemon=True)
@@ -131,16 +131,18 @@ class ValueWriter:
         self._thread.join(max(0.0, until - time.monotonic()))
         if self._thread.is_alive():
             self._next_log_at = 0.0
-            self._lose(self._writing + max(0, self._queue.qsize() - 1), "the disk is too slow")
+            self._count_lost(
+                self._write_transaction + max(0, self._queue.qsize() - 1), "the disk is too slow"
+            )
 
     def _put(self, camera: str, operator: str, info: FrameInfo, content: Any) -> None:
         frame = info.capture_utc_ns, info.incarnation, info.sequence
         try:
             self._queue.put_nowait(KeptValue(camera, *frame, operator, content))
         except queue.Full:
-            self._lose(1, "the disk is too slow")
+            self._count_lost(1, "the disk is too slow")
 
-    def _lose(self, count: int, reason: object) -> None:
+    def _count_lost(self, count: int, reason: object) -> None:
         self.lost += count
         if count and time.monotonic() >= self._next_log_at:
             self._next_log_at = time.monotonic() + _LOG_INTERVAL_S
@@ -149,16 +151,16 @@ class ValueWriter:
     def _run(self) -> None:
         ended = False
         while not ended:
-            entries, ended = self._gathered()
-            self._writing = len(entries)
+            entries, ended = self._next_batch()
+            self._write_transaction = len(entries)
             by_hour: dict[tuple[str, int], list[KeptValue]] = {}
             for entry in entries:
                 by_hour.setdefault((entry.camera, entry.utc_ns // HOUR), []).append(entry)
             for hour_entries in by_hour.values():
                 self._write(hour_entries)
-            self._writing = 0
+            self._write_transaction = 0
 
-    def _gathered(self) -> tuple[list[KeptValue], bool]:
+    def _next_batch(self) -> tuple[list[KeptValue], bool]:
         """Returns the entries queued within half a second, and whether they are the last."""
         entries: list[KeptValue] = []
         until = time.monotonic() + _BATCH_SECONDS
@@ -177,7 +179,7 @@ class ValueWriter:
             folder = hour_folder(self._folder_of(entries[0].camera), entries[0].utc_ns)
             self.lost += write_values(folder, entries, live=self._live)
         except (OSError, sqlite3.Error, HistoryError) as error:
-            self._lose(len(entries), error)
+            self._count_lost(len(entries), error)
 
 
 def write_values(folder: Path, entries: Sequence[KeptValue], *, live: bool = True) -> int:
@@ -186,7 +188,7 @@ def write_values(folder: Path, entries: Sequence[KeptValue], *, live: bool = Tru
     HistoryError where the file has a newer format."""
     lost = 0
     folder.mkdir(parents=True, exist_ok=True, mode=0o700)
-    with locked_folder(folder), _writing(folder / VALUES_FILE) as database, database:
+    with locked_folder(folder), _write_transaction(folder / VALUES_FILE) as database, database:
         frames = {(entry.incarnation, entry.sequence, entry.utc_ns) for entry in entries}
         database.executemany("INSERT OR IGNORE INTO frame_times VALUES(?,?,?)", frames)
         for entry in entries:
@@ -218,7 +220,7 @@ def _store(database: sqlite3.Connection, key: tuple[str, int, int], entry: KeptV
 
 
 @contextlib.contextmanager
-def _writing(file: Path) -> Iterator[sqlite3.Connection]:
+def _write_transaction(file: Path) -> Iterator[sqlite3.Connection]:
     with contextlib.closing(sqlite3.connect(file, timeout=10)) as database:
         marked = _version(database, file)
         database.execute("PRAGMA journal_mode=WAL")
@@ -301,7 +303,7 @@ def stored_frames(file: Path) -> tuple[dict[FrameKey, int], dict[FrameKey, int]]
 def delete_values(file: Path, frames: Sequence[FrameKey]) -> None:
     """Deletes and overwrites all that *file* has of *frames*. Raises HistoryError."""
     try:
-        with _writing(file) as database:
+        with _write_transaction(file) as database:
             database.executescript(
                 "PRAGMA secure_delete=ON; PRAGMA temp_store=MEMORY;"
                 "CREATE TEMP TABLE gone(incarnation INTEGER, sequence INTEGER)"

@@ -152,14 +152,14 @@ class FrameLabeller:
         names = {name.casefold(): name for name in self._model.card.classes}
         true = np.zeros((0, 4)), np.zeros(0), np.zeros(0, object)
         if self._teacher is not None:
-            true = self._taught(sample.image, names)
-        original, gain = self._labelled(sample, sample.image, true), gain_of(sample.image)
+            true = self._teacher_detections(sample.image, names)
+        original, gain = self._label_frame(sample, sample.image, true), gain_of(sample.image)
         if gain == 1:
             return original, original
         image = brightened(sample.image, gain)
-        return original, self._labelled(sample, image, true)._replace(bright=True)
+        return original, self._label_frame(sample, image, true)._replace(bright=True)
 
-    def _labelled(
+    def _label_frame(
         self, sample: SampleFrame, image: NDArray[np.uint8], true: _Objects
     ) -> LabelledFrame:
         detections = _detect(self._model, image, _PARTS[0])
@@ -190,7 +190,7 @@ class FrameLabeller:
                 missed.append(str(labels[index]))
         return LabelledFrame.from_image(sample.utc_ns, detections, image, right, missed)
 
-    def _taught(self, image: NDArray[np.uint8], names: dict[str, str]) -> _Objects:
+    def _teacher_detections(self, image: NDArray[np.uint8], names: dict[str, str]) -> _Objects:
         """Returns the boxes, scores and labels of the teacher's detections, without duplicates."""
         assert self._teacher is not None
         height, width = image.shape[:2]
@@ -322,7 +322,7 @@ def examine(adapted: AdaptedModel, samples: Sequence[LabelledFrame]) -> Adaptati
             f"{(correctness == 1).sum()} correct and {(correctness == 0).sum()} false detections "
             "in "
             f"{len(samples)} frames are too few to train on; choose a longer or busier period "
-            "(--from, --pictures), or annotate some in the node's web UI"
+            "(--from, --frames), or annotate some in the node's web UI"
         )
     head = msgspec.structs.replace(head, seen_ns=samples[-1].utc_ns)
     if judged.better and judged.things >= _MIN_OBJECTS:

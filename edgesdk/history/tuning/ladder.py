@@ -80,7 +80,7 @@ class LadderSearch:
     def is_done(self) -> bool:
         """Returns whether all ladders are known for the current scene and frame rate."""
         try:
-            survey = self._measured(lambda reference, classes: (), _SURVEY_ONE_IN)
+            survey = self._measure_rungs(lambda reference, classes: (), _SURVEY_ONE_IN)
             surveyed = survey.ladders(self._camera, defaultdict(float))
         except UsageError:  # too few detections to decide
             return any(camera == self._camera for camera, _ in self._stored_ladders)
@@ -108,16 +108,16 @@ class LadderSearch:
         if other_ladders and not full:
             others, work_ms = known_rungs(other_ladders, self._registry)
             with suppress(UsageError):  # too few detections in this small sample
-                survey = self._measured(others, _SURVEY_ONE_IN)
+                survey = self._measure_rungs(others, _SURVEY_ONE_IN)
                 learnt = survey.ladders(self._camera, work_ms, other_ladders)
                 if learnt:
                     return learnt
         alternatives = Alternatives(self._registry, open_sessions(self._registry, self._config))
         with closing(alternatives):
             self._progress("searching for faster models", None)
-            return self._measured(alternatives).ladders(self._camera, alternatives.work_ms)
+            return self._measure_rungs(alternatives).ladders(self._camera, alternatives.work_ms)
 
-    def _measured(self, others: Others, one_in: int = 1) -> LadderMeasurement:
+    def _measure_rungs(self, others: Others, one_in: int = 1) -> LadderMeasurement:
         with self._open_node(comparison(self._application, others, one_in)) as node:
             measurement = LadderMeasurement(node)
             subject = "them" if one_in == 1 else "score heads from other cameras"
@@ -307,7 +307,7 @@ class LadderMeasurement:
                 interval_ns=int(np.median(gaps)) if len(gaps) else 0,
             )
         if stored_ladders is None:
-            return {k: msgspec.structs.replace(ladder, rungs=_useful(ladder.rungs))
+            return {k: msgspec.structs.replace(ladder, rungs=_pareto_front(ladder.rungs))
                     for k, ladder in by_operator.items()}  # fmt: skip
         learnt: dict[str, Ladder] = {}
         for operator, surveyed in by_operator.items():
@@ -316,7 +316,7 @@ class LadderMeasurement:
                 for (name, operator_id), ladder in stored_ladders.items()
                 if operator_id == operator
             }
-            borrowed = _learnt(surveyed, others)
+            borrowed = _ladder_from_similar_camera(surveyed, others)
             if borrowed is None:
                 return {}
             learnt[operator] = borrowed
@@ -348,7 +348,9 @@ def _scene(per_frame: Sequence[Detections], frames: Sequence[_Frame]) -> SceneSu
     )
 
 
-def _learnt(surveyed: Ladder, stored_ladders: Mapping[str, Ladder]) -> Ladder | None:
+def _ladder_from_similar_camera(
+    surveyed: Ladder, stored_ladders: Mapping[str, Ladder]
+) -> Ladder | None:
     """Returns *surveyed* as a ladder with the rungs of the most similar camera in *stored_ladders*,
     or None if these frames do not confirm them.
     """
@@ -366,10 +368,12 @@ def _learnt(surveyed: Ladder, stored_ladders: Mapping[str, Ladder]) -> Ladder | 
         measured = measured_rungs.get((rung.model, rung.frames))
         if measured is None or abs(measured.accuracy - rung.accuracy) > _CONFIRMED:
             return None
-    return msgspec.structs.replace(surveyed, rungs=_useful(surveyed.rungs), learnt_from=camera)
+    return msgspec.structs.replace(
+        surveyed, rungs=_pareto_front(surveyed.rungs), learnt_from=camera
+    )
 
 
-def _useful(measured: Sequence[MeasuredRung]) -> tuple[MeasuredRung, ...]:
+def _pareto_front(measured: Sequence[MeasuredRung]) -> tuple[MeasuredRung, ...]:
     """Returns the Pareto front of cost and accuracy, most accurate first."""
     first, *others = measured
     front = [first]

@@ -46,7 +46,7 @@ class ClipEncoder:
         if "libx264" not in av.codecs_available:
             raise HistoryError("encoding needs libx264, which this installation of PyAV lacks")
         scale = min(1.0, preview / max(*size, 1)) if preview else 1.0
-        self._size = self._inner = _even(size, scale)
+        self._size = self._inner = _even_size(size, scale)
         self._output, self._overlay_of = output, overlay
         self._overlay: Overlay = {}
         self._step = max(1, round(step_us * CLOCK.denominator / 1e6))
@@ -71,7 +71,7 @@ class ClipEncoder:
         scale = min(
             full_side / max(1, side) for full_side, side in zip(self._size, size, strict=True)
         )
-        self._inner = _even(size, scale)
+        self._inner = _even_size(size, scale)
         if all(
             full_side - side <= 2 for full_side, side in zip(self._size, self._inner, strict=True)
         ):
@@ -124,7 +124,7 @@ class ClipEncoder:
             self._output.mux_one(packet)
 
 
-def _even(size: tuple[int, int], scale: float) -> tuple[int, int]:
+def _even_size(size: tuple[int, int], scale: float) -> tuple[int, int]:
     width, height = (max(2, round(side * scale) // 2 * 2) for side in size)
     return width, height
 

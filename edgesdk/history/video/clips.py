@@ -174,7 +174,7 @@ def write_clip(
                 encoder = ClipEncoder(output, size, step_us, overlay, preview=preview)
             for number, segment in enumerate(readable):
                 progress(number / len(readable))
-                with _reading(segment, damaged) as video:
+                with _open_video(segment, damaged) as video:
                     if encoder is None:
                         _copy(video, segment, output, clock, damaged)
                     else:
@@ -261,7 +261,7 @@ class _ClipClock:
 
 
 @contextmanager
-def _reading(segment: VideoSegment, damaged: list[str]) -> Iterator[Any]:
+def _open_video(segment: VideoSegment, damaged: list[str]) -> Iterator[Any]:
     """Yields the open file, or None if retention has just deleted it."""
     try:
         # Not open_video: an error in the block may be the output's, such as a full disk.

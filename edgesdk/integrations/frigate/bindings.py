@@ -258,9 +258,9 @@ class ModelBindings:
         except EdgeError as error:
             self._work.put(partial(self._end, handshake, f"the model {name} is missing: {error}"))
         else:
-            self._work.put(partial(self._selected, handshake))
+            self._work.put(partial(self._select_card, handshake))
 
-    def _selected(self, handshake: _Handshake) -> None:
+    def _select_card(self, handshake: _Handshake) -> None:
         binding = handshake.binding
         try:
             card = self._card_for(KnownDetector(binding.name), None)

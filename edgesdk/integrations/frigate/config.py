@@ -177,7 +177,7 @@ def _parse(path: Path, raw: bytes) -> dict[str, Any]:
                 f"{path} is not a Frigate configuration: it has no cameras:, mqtt: or detectors:"
             )
         sections = {key: loader.construct_document(nodes[key]) for key in _SECTIONS if key in nodes}
-        return sections | {"tracked": _tracked(loader, root)}
+        return sections | {"tracked": _tracked_classes(loader, root)}
     except (yaml.YAMLError, ValueError, RecursionError) as error:
         mark = getattr(error, "problem_mark", None)
         where = f", line {mark.line + 1}, column {mark.column + 1}" if mark else ""
@@ -186,7 +186,7 @@ def _parse(path: Path, raw: bytes) -> dict[str, Any]:
         ) from None
 
 
-def _tracked(loader: _Loader, root: yaml.Node | None) -> tuple[str, ...]:
+def _tracked_classes(loader: _Loader, root: yaml.Node | None) -> tuple[str, ...]:
     cameras = list(loader.children(loader.children(root).get("cameras")).values())
     classes: dict[str, None] = {}
     for section in (root, *cameras[:_MAX_TRACKED]):

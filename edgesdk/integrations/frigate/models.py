@@ -125,7 +125,8 @@ class FrigateModels:
             raise ModelInvalid(f"Frigate's model {name} is damaged: {message}") from None
         self._adopt_waiting(name, target)
         return next(
-            (stored for stored in self._received.values() if _same(stored, received)), received
+            (stored for stored in self._received.values() if _is_same_file(stored, received)),
+            received,
         )
 
     def waiting_folder(self, name: str) -> Path:
@@ -225,7 +226,7 @@ class FrigateModels:
         if received.form:
             return received.form
         forms = read_json(self._forms, dict[str, InputForm]) or {}
-        names = [name for name, stored in self._received.items() if _same(stored, received)]
+        names = [name for name, stored in self._received.items() if _is_same_file(stored, received)]
         configured = next((forms[name] for name in reversed(names) if name in forms), None)
         return likely_form(self.files(received)[0], configured)
 
@@ -315,5 +316,5 @@ def _variants_in(folder: Path) -> list[Path]:
     return sorted(path for path in folder.glob("variant-*") if _VARIANT.fullmatch(path.name))
 
 
-def _same(first: ReceivedModel, other: ReceivedModel) -> bool:
+def _is_same_file(first: ReceivedModel, other: ReceivedModel) -> bool:
     return (first.sha256, first.suffix) == (other.sha256, other.suffix)

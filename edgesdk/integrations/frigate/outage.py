@@ -90,7 +90,7 @@ class OutageWatch:
                 for detector in self.awaited(idle=idle)
             }
             by_key |= {detector.key: detector for detector in connected}
-            alive = self._modified()
+            alive = self._modified_time()
             try:
                 write_if_changed(self._file, msgspec.json.encode(list(by_key.values())))
             except EdgeError as error:
@@ -104,7 +104,7 @@ class OutageWatch:
     def _is_waiting(self, idle: bool) -> bool:
         return bool(self._absent) and not (idle and self._was_brief)
 
-    def _modified(self) -> float:
+    def _modified_time(self) -> float:
         with suppress(OSError):
             return self._file.stat().st_mtime
         return 0.0

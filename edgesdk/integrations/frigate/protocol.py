@@ -120,7 +120,7 @@ def rows_of(answer: Answer, form: InputForm) -> bytes:
     )
     best = sorted(entries, key=itemgetter(0), reverse=True)
     if form.model_type == "dfine":
-        best = _suppressed(best)
+        best = _apply_nms(best)
     height, width = form.height, form.width
     rows = [
         _ROW.pack(label, score, y1 / height, x1 / width, y2 / height, x2 / width)
@@ -129,7 +129,7 @@ def rows_of(answer: Answer, form: InputForm) -> bytes:
     return b"".join(rows).ljust(len(EMPTY_RESPONSE), b"\0")
 
 
-def _suppressed(ranked: list[tuple[float, int, _Box]]) -> list[tuple[float, int, _Box]]:
+def _apply_nms(ranked: list[tuple[float, int, _Box]]) -> list[tuple[float, int, _Box]]:
     """Applies the class-agnostic NMS of Frigate's ``post_process_dfine``."""
     survivors: list[tuple[float, int, _Box]] = []
     for candidate in ranked:

@@ -99,7 +99,7 @@ class _Tester:
         """Tests *model*, then its variants, one device at a time. Yields at least once."""
         path, name = model.path or "", upload_name(model)
         if path.endswith(REGISTRY_SUFFIX):
-            yield from self._registered(name.removesuffix(REGISTRY_SUFFIX))
+            yield from self._check_registered_model(name.removesuffix(REGISTRY_SUFFIX))
             return
         models = FrigateModels(self._registry)
         file = config.on_host(path.replace("plus://", "/config/model_cache/"))
@@ -114,7 +114,7 @@ class _Tester:
         for variant in models.variants_for(name):
             yield from self._file(f"the variant of {name}", variant, model)
 
-    def _registered(self, name: str) -> Iterator[ReadinessCheck]:
+    def _check_registered_model(self, name: str) -> Iterator[ReadinessCheck]:
         try:
             yield from self._card(f"{name}{REGISTRY_SUFFIX}", self._registry.obtain(name).card)
         except EdgeError as error:

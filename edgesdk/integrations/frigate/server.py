@@ -364,7 +364,9 @@ class FrigateServer:
             image_of(tensor, form, card),
             client=client.name,
             deadline_ns=deadline,
-            done=partial(self._done, client_key, self._expect(client_key, client, deadline), form),
+            done=partial(
+                self._on_done, client_key, self._expect(client_key, client, deadline), form
+            ),
         )
 
     def _expect(self, client_key: tuple[int, bytes], client: _Client, deadline: int) -> int:
@@ -383,7 +385,7 @@ class FrigateServer:
         self._expect(client_key, client, time.monotonic_ns() + (_UNKNOWN_MODEL_NS << client.delays))
         client.delays = min(client.delays + 1, _MAX_DOUBLINGS)
 
-    def _done(
+    def _on_done(
         self, client_key: tuple[int, bytes], number: int, form: InputForm, answer: Answer
     ) -> None:
         """Runs in one of the node's threads."""

@@ -179,9 +179,9 @@ class HomeAssistant:
         self._broker.configure(client)
         client.will_set(availability_topic(self._identity.id), "offline", qos=1, retain=True)
         client.reconnect_delay_set(1, 30)
-        client.on_connect = self._connected
-        client.on_connect_fail = self._failed
-        client.on_disconnect = self._disconnected
+        client.on_connect = self._on_connected
+        client.on_connect_fail = self._on_connect_failed
+        client.on_disconnect = self._on_disconnected
         client.on_message = lambda _client, _data, message: self._inbox.append(message)
         client.connect_async(self._broker.host, self._broker.port, keepalive=30)
         client.loop_start()
@@ -193,7 +193,7 @@ class HomeAssistant:
             client.loop_stop()
         self._inbox.clear()
 
-    def _connected(
+    def _on_connected(
         self, client: Client, _data: Any, _flags: Any, reason: Any, _details: Any
     ) -> None:
         self._has_responded = True
@@ -207,12 +207,14 @@ class HomeAssistant:
         for topic in (_STATUS, f"homeassistant/device/{device}/+", f"edgesdk/{device}/#"):
             client.subscribe(topic, qos=1)
 
-    def _failed(self, _client: Client, _data: Any) -> None:
+    def _on_connect_failed(self, _client: Client, _data: Any) -> None:
         # paho passes no reason, but calls this while it handles the exception.
         failure = self._broker.tls_failure(sys.exc_info()[1])
         self._warn(f"is reachable, but {failure}" if failure else "does not answer")
 
-    def _disconnected(self, _client: Client, _data: Any, _flags: Any, reason: Any, _: Any) -> None:
+    def _on_disconnected(
+        self, _client: Client, _data: Any, _flags: Any, reason: Any, _: Any
+    ) -> None:
         had_responded, self._has_responded = self._has_responded, False
         if not had_responded and self._client is not None:
             closes = f"closes the connection; {self._broker.early_close_hint()}"

@@ -32,7 +32,7 @@ def with_device_status(box: BoxView, model_limits: Mapping[str, float]) -> BoxVi
             if inference_ms is None:
                 problems += [device.unused[model]] if model in device.unused else []
             elif _exceeds(inference_ms, limit_ms):
-                problems.append(f"too slow: {_slowness(model, inference_ms, limit_ms)}")
+                problems.append(f"too slow: {_slow_model_warning(model, inference_ms, limit_ms)}")
             else:
                 in_use = True
         # A device that is lost, or has no working runtime, has one reason for all models.
@@ -69,7 +69,7 @@ def too_slow(boxes: Sequence[BoxView], model: str, limit_ms: float) -> str:
     ]
     if not times or not _exceeds(min(times), limit_ms):
         return ""
-    return f"every device is too slow: {_slowness(model, min(times), limit_ms)}"
+    return f"every device is too slow: {_slow_model_warning(model, min(times), limit_ms)}"
 
 
 def explain_failure(card: ModelCard, error: str, boxes: Sequence[BoxView]) -> str:
@@ -104,7 +104,7 @@ def _exceeds(inference_ms: float, limit_ms: float) -> bool:
     return 0 < limit_ms < inference_ms + _DELIVERY_MS
 
 
-def _slowness(model: str, inference_ms: float, limit_ms: float) -> str:
+def _slow_model_warning(model: str, inference_ms: float, limit_ms: float) -> str:
     timeout = 100 * math.ceil(1.5 * inference_ms / 100)
     return (
         f"{model} takes {inference_ms:.0f} ms, and the answer limit is {limit_ms:.0f} ms. Use a "

@@ -23,7 +23,7 @@ def frigate_instructions(
         where = f"Frigate: add the volume {folder}:/socket to its container, and in its config.yml:"
         endpoints = [f"ipc://{CONTAINER_SOCKET}"]
     effective = (settings or default_settings()).with_answer_limit(answer_limit_ms)
-    sections = effective.to_yaml([_reachable(endpoint) for endpoint in endpoints])
+    sections = effective.to_yaml([_reachable_address(endpoint) for endpoint in endpoints])
     if settings is None:
         sections += "\n# To keep your own model or a Coral: edgesdk serve --frigate-config FILE"
     else:
@@ -34,12 +34,12 @@ def frigate_instructions(
 
 def http_instructions(listen: str) -> str:
     """Returns the line for clients of the HTTP API at *listen*."""
-    host, _, port = _reachable(listen).rpartition(":")
+    host, _, port = _reachable_address(listen).rpartition(":")
     exposure_note = "" if listen == f"{host}:{port}" else " (open to everybody on the network)"
     return f"Blue Iris, Agent DVR and others: CodeProject.AI at {host}, port {port}{exposure_note}"
 
 
-def _reachable(address: str) -> str:
+def _reachable_address(address: str) -> str:
     """Replaces a wildcard host, to which no client can connect, by this machine's address."""
     scheme, slashes, rest = address.rpartition("//")
     host, _, port = rest.rpartition(":")

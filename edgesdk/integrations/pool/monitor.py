@@ -90,12 +90,12 @@ class PoolMonitor:
         self._moments.append(now)
         minute, recent = self._moments[0], self._moments[max(-len(self._moments), -_RECENT - 1)]
         seconds = max(0.1, now.at_s - recent.at_s)
-        latest = _grown(now.answered, recent.answered)
-        done = _grown(now.detections, recent.detections)
-        unanswered = _grown(now.empty_by_reason, recent.empty_by_reason)
+        latest = _counter_increases(now.answered, recent.answered)
+        done = _counter_increases(now.detections, recent.detections)
+        unanswered = _counter_increases(now.empty_by_reason, recent.empty_by_reason)
         answered, lost = latest.total(), unanswered.total()
-        in_time = _grown(now.answered, minute.answered).total()
-        requests = in_time + _grown(now.empty_by_reason, minute.empty_by_reason).total()
+        in_time = _counter_increases(now.answered, minute.answered).total()
+        requests = in_time + _counter_increases(now.empty_by_reason, minute.empty_by_reason).total()
         models = Counter[str]()
         for client in clients:
             models[client.model] += latest[client.name] + unanswered[client.name] + 1
@@ -104,7 +104,7 @@ class PoolMonitor:
         limits = {card.name: limit_ms for card in self._service.required}
         model_limits = {name: limits.get(name, 0.0) for name in (model, *limits) if name}
         boxes = [with_device_status(box, model_limits) for box in boxes]
-        possible = sum(_possible(box, model) for box in boxes)
+        possible = sum(_capacity_fps(box, model) for box in boxes)
         # Losses from a loading model or a node that just left do not indicate low capacity.
         short = lost > 0 and (answered + lost) / seconds > _SHORT * possible
         before, self._view = (
@@ -123,7 +123,9 @@ class PoolMonitor:
                     (Counter(client.nothing) for client in clients), self._service.departed_counts
                 ),
                 one_more=_one_more(boxes, model) if short else {},
-                blind=self._blind(boxes, model_limits, silent=() if answered else +unanswered),
+                blind=self._unavailable_reason(
+                    boxes, model_limits, silent=() if answered else +unanswered
+                ),
                 unheard=self.outage_warning(),
                 missing=self._service.missing,
             ),
@@ -140,7 +142,7 @@ class PoolMonitor:
                 present[name] = replace(before, away=reason, load=0.0, loading=())
         self._peer_views = {n: b for n, b in present.items() if not (b.away and self.is_removed(n))}
 
-    def _blind(
+    def _unavailable_reason(
         self,
         boxes: Sequence[BoxView],
         model_limits: Mapping[str, float],
@@ -156,7 +158,7 @@ class PoolMonitor:
         if self._service.given_up:
             return self._service.given_up
         for model, limit_ms in model_limits.items():
-            if any(_possible(box, model) for box in boxes):
+            if any(_capacity_fps(box, model) for box in boxes):
                 if reason := self._service.run_error(model) or too_slow(boxes, model, limit_ms):
                     return reason
             elif problems := self._service.problems(model):
@@ -196,7 +198,7 @@ def _log_changes(before: PoolView, now: PoolView) -> None:
             log.info("detection is available")
 
 
-def _possible(box: BoxView, model: str) -> float:
+def _capacity_fps(box: BoxView, model: str) -> float:
     return 0.0 if box.away else box.possible.get(model, 0.0)
 
 
@@ -210,7 +212,7 @@ def _one_more(boxes: Sequence[BoxView], model: str) -> dict[str, float]:
     return rates
 
 
-def _grown(now: Mapping[str, int], before: Mapping[str, int]) -> Counter[str]:
+def _counter_increases(now: Mapping[str, int], before: Mapping[str, int]) -> Counter[str]:
     """Returns the increase of each counter. A counter that was reset counts from zero."""
     return Counter(
         {k: n - before.get(k, 0) if n >= before.get(k, 0) else n for k, n in now.items()}

@@ -97,7 +97,7 @@ class _Drafting:
         self._doubtful: list[str] = []
         self._image, self._layout = _image_of(self._spec.inputs)
         self._shape: list[int] = []
-        self._decoding = self._recognised(session)
+        self._decoding = self._recognise_format(session)
 
     def draft(self) -> Draft:
         path, facts, decoding = self._file.path, self._facts, self._decoding
@@ -150,7 +150,7 @@ class _Drafting:
             return []
         return ["[[variants]]", f"file = {_toml(compiled.name)}", 'backend = "coral"', ""]
 
-    def _recognised(self, session: Session) -> OutputFormat:
+    def _recognise_format(self, session: Session) -> OutputFormat:
         """Infers the decoder from the model's outputs for noise, or from zeros if it cannot run.
 
         A file with dynamic height and width gets the exporter's size, or a common default.
@@ -166,7 +166,7 @@ class _Drafting:
             self._shape = [n or (3 if len(shape) + i - 4 else 1) for i, n in enumerate(shape)]
             for i, side in zip(axes if is_open else (), size, strict=False):
                 self._shape[i] = shape[i] or side
-            outputs = self._tried(session)
+            outputs = self._outputs_for_noise(session)
             arrays = outputs or {
                 t.name: np.zeros([n or 0 for n in t.shape], t.dtype) for t in self._spec.outputs
             }
@@ -197,7 +197,7 @@ class _Drafting:
         axes = (-2, -3) if self._layout == "NHWC" else (-1, -2)
         return (self._shape[axes[0]], self._shape[axes[1]]) if self._shape else (0, 0)
 
-    def _tried(self, session: Session) -> Tensors:
+    def _outputs_for_noise(self, session: Session) -> Tensors:
         """Returns the model's outputs for noise; empty if it cannot run."""
         if self._image is None:
             return {}
@@ -283,7 +283,7 @@ class _Drafting:
         zoo = takes_raw_pixels or (ir and not yolo)
         channels = self._shape[self._layout.index("C") - 4]
         colour = "GRAY" if channels == 1 else facts.colour or ("BGR" if zoo else "RGB")
-        normalisation, quantised_lines = self._quantised(image, decoding, channels)
+        normalisation, quantised_lines = self._quantised_normalisation(image, decoding, channels)
         colour = "BGR" if normalisation is CAFFE else colour
         colour = str(pixels.get("colour", colour)) if channels == 3 else colour
         colour += "A" if channels == 4 else ""
@@ -326,7 +326,7 @@ class _Drafting:
             ]
         return lines
 
-    def _quantised(
+    def _quantised_normalisation(
         self, image: TensorSpec, decoding: OutputFormat, channels: int
     ) -> tuple[Normalisation | None, list[str]]:
         """Returns the normalisation of a quantised input, and the card's lines if it needs any."""

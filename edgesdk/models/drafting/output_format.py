@@ -105,11 +105,13 @@ class OutputFormatDetector:
 
     def detect(self) -> OutputFormat:
         """Returns the likeliest decoding; of the task ``raw`` where no kind fits."""
-        output_format = self._rows() or self._classifier() or self._dense() or self._by_stride()
+        output_format = (
+            self._rows() or self._classifier() or self._dense_format() or self._by_stride()
+        )
         output_format = (
             output_format
             or self._maps()
-            or self._binned()
+            or self._nanodet_format()
             or self._by_anchors()
             or self._separate_tensors()
         )
@@ -202,7 +204,7 @@ class OutputFormatDetector:
         )
         return OutputFormat("detect", "yolo-nmsfree", {"predictions": name}, options, assumption)
 
-    def _dense(self) -> OutputFormat | None:
+    def _dense_format(self) -> OutputFormat | None:
         """All boxes of a YOLO in one tensor, maybe beside masks or what the boxes were made of."""
         # a box each is [n, boxes, 1, 4] of YOLOv4
         dense = {n: a for n, a in self._arrays.items() if a.ndim < 4 or a.shape[-2:] == (1, 4)}
@@ -300,7 +302,7 @@ class OutputFormatDetector:
         pixels = _NANODET if bins == 8 else _YOLO
         return OutputFormat("detect", "anchor-free", {}, options, classes=classes, pixels=pixels)
 
-    def _binned(self) -> OutputFormat | None:
+    def _nanodet_format(self) -> OutputFormat | None:
         """NanoDet's scores and distances of all strides in one tensor."""
         if len(self._arrays) != 1:
             return None
@@ -357,9 +359,9 @@ class OutputFormatDetector:
             y_first = "detection_boxes" in roles["boxes"] or "Identity" in roles["boxes"]
             order = "yxyx" if y_first else "xyxy"
             return OutputFormat("detect", "ssd-nms", roles, {"box_order": order})
-        return self._unthinned(roles, arrays)
+        return self._format_without_nms(roles, arrays)
 
-    def _unthinned(
+    def _format_without_nms(
         self, roles: Mapping[str, str], arrays: Mapping[str, NDArray[Any]]
     ) -> OutputFormat | None:
         """Recognises boxes with one score per class. Anchor encodings differ in having many

@@ -115,7 +115,7 @@ class Detector:
         match kind:
             case SsdNms() | TflitePostprocess():
                 order = kind.box_order if isinstance(kind, SsdNms) else "yxyx"
-                boxes, scores, classes = self._thinned(roles, image, score)
+                boxes, scores, classes = self._decode_after_nms(roles, image, score)
             case SsdAnchors():
                 boxes, scores, classes = self._by_anchors(kind, roles, image, score)
             case BoxesAndScores():
@@ -137,7 +137,9 @@ class Detector:
             boxes = boxes * np.array([*sides, *sides, 1][: boxes.shape[1]], np.float32)
         return finite_boxes(to_corners(boxes, order), scores, classes)
 
-    def _thinned(self, roles: Mapping[str, NDArray[Any]], image: int, score: float) -> Candidates:
+    def _decode_after_nms(
+        self, roles: Mapping[str, NDArray[Any]], image: int, score: float
+    ) -> Candidates:
         """Decodes boxes after built-in NMS, of which the first ``count`` are valid."""
 
         def column(role: str) -> NDArray[Any]:
@@ -147,7 +149,7 @@ class Detector:
 
         boxes = self._image_of(roles["boxes"], image, 3)
         if boxes.shape[-1] not in ((4, 5) if "scores" in roles else (5,)):
-            raise self._misfit("boxes", roles["boxes"].shape, "[n, boxes, 4]")
+            raise self._shape_error("boxes", roles["boxes"].shape, "[n, boxes, 4]")
         scores = column("scores") if "scores" in roles else boxes[:, 4]
         classes = column("classes")
         n = min(len(boxes), len(scores), len(classes))
@@ -172,7 +174,7 @@ class Detector:
             scores = scores.T
         if boxes.shape[1] != 4 or len(scores) != len(boxes):
             expected = "[n, boxes, 4], as many boxes as there are rows of scores"
-            raise self._misfit("boxes", roles["boxes"].shape, expected)
+            raise self._shape_error("boxes", roles["boxes"].shape, expected)
         if kind.activation != "none":
             scores = sigmoid(scores) if kind.activation == "sigmoid" else softmax(scores)
         if kind.background is not None:
@@ -191,7 +193,7 @@ class Detector:
             part = self._image_of(roles[role], image, 3)
             if part.size % count or part.size < min_width * count:
                 expected = f"as many as the {count} anchors of the card"
-                raise self._misfit(role, roles[role].shape, expected)
+                raise self._shape_error(role, roles[role].shape, expected)
             parts.append(part.reshape(count, -1))
         return decode_anchors(parts[0], parts[1], self._anchors, kind, score)
 
@@ -210,7 +212,7 @@ class Detector:
             candidates = decode_cells(kind, arrays, self._size, self._classes, score)
         if candidates is None:
             expected = f"boxes for each cell of an input of {self._size[0]} x {self._size[1]}"
-            raise self._misfit("an output", next(iter(outputs.values())).shape, expected)
+            raise self._shape_error("an output", next(iter(outputs.values())).shape, expected)
         return candidates
 
     def _rows(
@@ -230,7 +232,7 @@ class Detector:
             )
         names = columns.split()
         if not len(names) <= rows.shape[-1] <= MAX_COLUMNS:
-            raise self._misfit(role, rows.shape, f"rows of {columns!r}")
+            raise self._shape_error(role, rows.shape, f"rows of {columns!r}")
         if "image" in names:
             rows = rows.reshape(-1, rows.shape[-1])
             number = rows[:, names.index("image")]
@@ -267,10 +269,10 @@ class Detector:
         rows = rows.T if is_transposed else rows
         if rows.shape[1] - extra <= 4:
             expected = f"at least {fixed + 1} numbers per box"
-            raise self._misfit("predictions", roles["predictions"].shape, expected)
+            raise self._shape_error("predictions", roles["predictions"].shape, expected)
         if layout.cells is not None and len(rows) != len(layout.cells):
             expected = f"{len(layout.cells)} boxes for its strides"
-            raise self._misfit("predictions", rows.shape, expected)
+            raise self._shape_error("predictions", rows.shape, expected)
         return rows
 
     def _image_of(self, array: NDArray[Any], image: int, dimensions: int) -> NDArray[Any]:
@@ -280,10 +282,12 @@ class Detector:
         if array.ndim == dimensions - 1 and image == 0:
             return array
         if array.ndim != dimensions or image >= array.shape[0]:
-            raise self._misfit("an output", array.shape, f"{dimensions} dimensions, batch first")
+            raise self._shape_error(
+                "an output", array.shape, f"{dimensions} dimensions, batch first"
+            )
         return np.asarray(array[image])
 
-    def _misfit(self, role: str, shape: Sequence[int], expected: str) -> ModelInvalid:
+    def _shape_error(self, role: str, shape: Sequence[int], expected: str) -> ModelInvalid:
         return ModelInvalid(
             f"{self._name}: {role} has shape {list(shape)}; "
             f"decoding {type(self._kind).__struct_config__.tag!r} expects {expected}"

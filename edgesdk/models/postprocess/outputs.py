@@ -128,9 +128,11 @@ def infer_roles(missing: Sequence[str], tensors: Mapping[str, Any]) -> dict[str,
         "predictions": lambda n: len(shapes[n]) == 3,
         "count": lambda n: (
             (len(shapes[n]) == 1 or shapes[n] in ((1, 1), ()))
-            and not (_hinted("classes", n) or _hinted("scores", n))
+            and not (_name_suggests_role("classes", n) or _name_suggests_role("scores", n))
         ),
-        "classes": lambda n: np.dtype(tensors[n].dtype).kind in "iu" or _hinted("classes", n),
+        "classes": lambda n: (
+            np.dtype(tensors[n].dtype).kind in "iu" or _name_suggests_role("classes", n)
+        ),
         "scores": lambda n: np.dtype(tensors[n].dtype).kind == "f",
         "vector": lambda n: len(shapes[n]) >= 2,
     }
@@ -140,7 +142,7 @@ def infer_roles(missing: Sequence[str], tensors: Mapping[str, Any]) -> dict[str,
         if role in missing:
             fitting = [n for n in unassigned if rules[role](n)]
             if len(fitting) > 1:
-                fitting = [n for n in fitting if _hinted(role, n)]
+                fitting = [n for n in fitting if _name_suggests_role(role, n)]
             if len(fitting) == 1:
                 inferred[role] = fitting[0]
                 unassigned.discard(fitting[0])
@@ -157,7 +159,7 @@ _HINTS = {
 }
 
 
-def _hinted(role: str, name: str) -> bool:
+def _name_suggests_role(role: str, name: str) -> bool:
     return any(hint in name.lower() for hint in _HINTS.get(role, ()))
 
 

@@ -95,7 +95,7 @@ def golden_image(width: int, height: int) -> NDArray[np.uint8]:
     for centre in (300, 680):
         for part, colour in _figure(u - centre, v):
             image[part] = np.array(colour) + (texture[part] * 3 // 5)[:, None]
-    return _blurred(np.clip(image, 0, 255), max(1, width // 60) | 1).astype(np.uint8)
+    return _box_blur(np.clip(image, 0, 255), max(1, width // 60) | 1).astype(np.uint8)
 
 
 def distant_image(width: int, height: int, distance: int) -> NDArray[np.uint8]:
@@ -129,7 +129,7 @@ def _figure(
     ]
 
 
-def _blurred(image: NDArray[np.int64], size: int) -> NDArray[np.int64]:
+def _box_blur(image: NDArray[np.int64], size: int) -> NDArray[np.int64]:
     """A box filter of *size*, odd, in integers."""
     half = size // 2
     padded = np.pad(image, ((half + 1, half), (half + 1, half), (0, 0)), "edge")

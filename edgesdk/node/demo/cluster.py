@@ -232,7 +232,7 @@ class Collector:
         self._playing = set()
         for camera, offered in self._offered.items():
             counts = self._counts[len(self._start_times) - 1].setdefault(camera, Counter())
-            counts["dropped"] += offered - _passed(counts)
+            counts["dropped"] += offered - _count_passed(counts)
 
     def poll(self) -> None:
         """Copies and counts new results. Raises SinkError if they cannot be written."""
@@ -282,7 +282,7 @@ class Collector:
         for counts in self._counts[number].values():
             total += counts
         return DemoHalf(
-            passed=_passed(total),
+            passed=_count_passed(total),
             ok=total["ok"],
             late=total["late"],
             dropped=total["dropped"],
@@ -290,7 +290,7 @@ class Collector:
             elsewhere=total["elsewhere"],
             goodput=_goodput(total),
             by_camera={name: _goodput(counts) for name, counts in self._counts[number].items()},
-            passed_by_camera={name: _passed(c) for name, c in self._counts[number].items()},
+            passed_by_camera={name: _count_passed(c) for name, c in self._counts[number].items()},
         )
 
 
@@ -306,9 +306,9 @@ def _people(record: ResultRecord) -> float:
     return float(sum(item["score"] for item in items))
 
 
-def _passed(counts: Counter[str]) -> int:
+def _count_passed(counts: Counter[str]) -> int:
     return sum(counts[state] for state in ("ok", "late", "dropped", "failed"))
 
 
 def _goodput(counts: Counter[str]) -> float | None:
-    return counts["ok"] / _passed(counts) if _passed(counts) else None
+    return counts["ok"] / _count_passed(counts) if _count_passed(counts) else None

@@ -108,7 +108,7 @@ def write_video(
     frame_count = max(1, round(seconds * FPS))
     numbers = scene.offered_frames(seconds) if sparse else range(frame_count)
     try:
-        images = list(islice(_shot(source, scene), 1 if frozen else None))
+        images = list(islice(_read_clip(source, scene), 1 if frozen else None))
         with av.open(str(target), "w") as container:
             stream = container.add_stream("libx264", rate=FPS)
             stream.width, stream.height = scene.size
@@ -142,7 +142,7 @@ def read_frame(video: Path, index: int) -> NDArray[np.uint8]:
     return np.ascontiguousarray(image, np.uint8)
 
 
-def _shot(source: Path, scene: Scene) -> Iterator[NDArray[np.uint8]]:
+def _read_clip(source: Path, scene: Scene) -> Iterator[NDArray[np.uint8]]:
     """Reads the frames of the scene's clip from *source* at :data:`FPS`."""
     import av
     import cv2

@@ -36,21 +36,21 @@ def check_accelerators(
         best = best_trial(t for t in trials if (t.backend, t.device) in accelerator.routes)
         if accelerator.obstacle and (best is None or best.outcome not in _HAS_RUN):
             reported.update(accelerator.routes)
-            yield _blocked(accelerator)
+            yield _blocked_check(accelerator)
         else:
             route = accelerator.routes[0] if best is None else (best.backend, best.device)
             reported.add(route)
-            yield _tried(accelerator.name, f"{accelerator.where}: ", route, best)
+            yield _trial_check(accelerator.name, f"{accelerator.where}: ", route, best)
     # Some devices are known only to the runtime: a second one of a type, one in a container without
     # bus access, or a remote server.
     for backend, names in devices.items():
         for device in names:
             if (route := (backend, device)) not in reported:
                 best = best_trial(t for t in trials if (t.backend, t.device) == route)
-                yield _tried(f"{backend} device", "", route, best)
+                yield _trial_check(f"{backend} device", "", route, best)
 
 
-def _blocked(accelerator: Accelerator) -> Check:
+def _blocked_check(accelerator: Accelerator) -> Check:
     step = accelerator.remedy
     if accelerator.closed is not None:
         group = _group(accelerator.closed)
@@ -64,7 +64,9 @@ def _blocked(accelerator: Accelerator) -> Check:
     return Check(accelerator.name, "limited", detail, step, level="present")
 
 
-def _tried(name: str, where: str, route: tuple[str, str], trial: VerifyResult | None) -> Check:
+def _trial_check(
+    name: str, where: str, route: tuple[str, str], trial: VerifyResult | None
+) -> Check:
     """Reports *trial*, the test inference on the backend and device in *route*."""
     device = ":".join(route)
     if trial is None:

@@ -92,7 +92,7 @@ class _Examination:
         addresses: dict[str, str] = {}
         if self._network and not ready:
             onvif = self._ask_onvif()
-            if self._failed("stream") and self._other_path:
+            if self._has_failed("stream") and self._other_path:
                 addresses = self._suggestions(onvif)
                 working = [address for address in addresses.values() if self._answers(address)]
         return CameraDoctorDocument(
@@ -107,7 +107,7 @@ class _Examination:
         self._steps.append(Check(name, state, detail, next_step))
         return state == "ok"
 
-    def _failed(self, name: str) -> bool:
+    def _has_failed(self, name: str) -> bool:
         return any(step.name == name and step.state == "broken" for step in self._steps)
 
     def _connect(self) -> bool:
@@ -249,7 +249,7 @@ class _Examination:
         from edgesdk.capture.onvif import ask_onvif
 
         # Repeating a wrong password could lock the account.
-        if self._failed("name") or self._failed("login"):
+        if self._has_failed("name") or self._has_failed("login"):
             return None
         onvif_camera = ask_onvif(self._source.location)
         if onvif_camera is None:

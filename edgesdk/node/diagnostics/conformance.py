@@ -68,9 +68,9 @@ class _Suite:
         with tempfile.TemporaryDirectory(prefix="edgesdk-") as self._folder:
             # With a store, a model that takes minutes to compile is compiled once.
             self._options = replace(self._options, store=ArtifactCache(self._folder))
-            checks = [_checked(self.the_model_loads_and_runs)]
+            checks = [_run_checks(self.the_model_loads_and_runs)]
             try:
-                checks += map(_checked, remaining if checks[0]["passed"] else ())
+                checks += map(_run_checks, remaining if checks[0]["passed"] else ())
             finally:
                 if hasattr(self, "session"):
                     self.session.unload()
@@ -149,7 +149,7 @@ class _Suite:
             rules.require(is_same, f"{name!r} differs from its first result for the same input")
 
 
-def _checked(rule: Callable[[], None]) -> dict[str, Any]:
+def _run_checks(rule: Callable[[], None]) -> dict[str, Any]:
     result = {"name": rule.__name__.replace("_", " "), "passed": True, "detail": ""}
     try:
         rule()

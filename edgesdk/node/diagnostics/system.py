@@ -48,7 +48,7 @@ def check_machine(root: Path = Path("/"), now: float | None = None) -> list[Chec
         ("cluster", _cluster),
         ("cluster", _pool),
         ("extras", _extras),
-        ("extras", _impostors),
+        ("extras", _conflicting_packages),
     )
     findings = []
     for area, check in checks:
@@ -61,7 +61,7 @@ def check_machine(root: Path = Path("/"), now: float | None = None) -> list[Chec
     return findings
 
 
-def _usable(name: str, is_ok: bool, detail: str, step: str) -> Check:
+def _component_check(name: str, is_ok: bool, detail: str, step: str) -> Check:
     """Returns the check for an installed component. *step* is the remedy if it is not *is_ok*."""
     return Check(name, "ok" if is_ok else "limited", detail, "" if is_ok else step)
 
@@ -98,7 +98,7 @@ def _shared_memory(root: Path) -> Iterator[Check]:
     free = shutil.disk_usage(folder).free
     detail = f"{free >> 20} MB free in {folder}, {free // (4 * _FRAME_1080P)} cameras at 1080p"
     step = "enlarge /dev/shm (in a container: --shm-size=1g)"
-    yield _usable("shared memory", free >= _RINGS_WANTED, detail, step)
+    yield _component_check("shared memory", free >= _RINGS_WANTED, detail, step)
 
 
 def _clock(now: float) -> Iterator[Check]:
@@ -119,7 +119,7 @@ def _video() -> Iterator[Check]:
         return
     missing = [codec for codec in ("h264", "hevc", "mjpeg") if codec not in av.codecs_available]
     decodes = f"cannot decode {', '.join(missing)}" if missing else "decodes H.264, H.265, MJPEG"
-    yield _usable("PyAV", not missing, f"{av.__version__}, {decodes}", step)
+    yield _component_check("PyAV", not missing, f"{av.__version__}, {decodes}", step)
     if "libx264" in av.codecs_available:
         decoders = _decodes() or "software: no hardware video decoder found"
         yield Check("decode", "ok", f'"auto" is {decoders}')
@@ -153,7 +153,7 @@ def _v4l2(root: Path) -> Iterator[Check]:
     closed = [d for d in devices if not os.access(d, os.R_OK | os.W_OK)]
     detail = ", ".join(f"/dev/{d.name}" for d in devices)
     detail += f"; no permission for {len(closed)} of them" if closed else ""
-    yield _usable("V4L2", not closed, detail, "add this user to the group video")
+    yield _component_check("V4L2", not closed, detail, "add this user to the group video")
 
 
 def _gstreamer() -> Iterator[Check]:
@@ -193,7 +193,7 @@ def _cache() -> Iterator[Check]:
         return
     free = shutil.disk_usage(above).free >> 20
     step = "free disk space, or set XDG_CACHE_HOME"
-    yield _usable("cache", free >= 200, f"{folder}, {free} MB free", step)
+    yield _component_check("cache", free >= 200, f"{folder}, {free} MB free", step)
     present = [entry.name for entry in registry.list() if entry.present]
     if present:
         yield Check("on this machine", "ok", ", ".join(present))
@@ -240,7 +240,7 @@ def _pool() -> Iterator[Check]:
         return
     present = sum(not box.away for box in pool.boxes)
     detail = f"detection is unavailable: {pool.blind}" if pool.blind else f"nodes online: {present}"
-    yield _usable("pool", not pool.blind, detail, "edgesdk top")
+    yield _component_check("pool", not pool.blind, detail, "edgesdk top")
 
 
 def _extras() -> Iterator[Check]:
@@ -257,7 +257,7 @@ def _extras() -> Iterator[Check]:
             yield Check(extra, "ok", purpose)
 
 
-def _impostors() -> Iterator[Check]:
+def _conflicting_packages() -> Iterator[Check]:
     """Finds installed packages that are not the expected ones, or that break another package."""
     try:
         summary = str(distribution("pycoral").metadata["Summary"] or "")
@@ -267,7 +267,7 @@ def _impostors() -> Iterator[Check]:
         detail = f"the installed pycoral is {summary!r}, not Google's, and hides it"
         yield Check("pycoral", "limited", detail, "pip uninstall pycoral (edgesdk needs neither)")
     names = ("opencv-python", "opencv-contrib-python", "opencv-python-headless")
-    rivals = [name for name in names if _installed(name)]
+    rivals = [name for name in names if _is_installed(name)]
     if rivals:
         expected = "opencv-contrib-python-headless"
         detail = f"{', '.join(rivals)}: writes the same files as {expected}"
@@ -275,7 +275,7 @@ def _impostors() -> Iterator[Check]:
         yield Check("opencv", "limited", detail, step)
 
 
-def _installed(name: str) -> bool:
+def _is_installed(name: str) -> bool:
     try:
         distribution(name)
     except PackageNotFoundError:

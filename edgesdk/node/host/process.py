@@ -106,7 +106,7 @@ class NodeProcess:
         try:
             identity = msgspec.json.decode(self._identity.read_bytes(), type=_Identity)
         except (OSError, msgspec.DecodeError):
-            return self._unrecorded()
+            return self._find_unrecorded_process()
         stat = _stat(identity.pid)
         return (
             identity.pid
@@ -173,7 +173,7 @@ class NodeProcess:
         if self._child is not None and self._child.stdin is not None:
             self._child.stdin.close()
 
-    def _unrecorded(self) -> int | None:
+    def _find_unrecorded_process(self) -> int | None:
         """Finds a process that release 9540f5f started, or whose parent died before recording it.
 
         The working directory alone proves nothing: an administrator's shell may have it too.

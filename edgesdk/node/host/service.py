@@ -136,7 +136,7 @@ def service_unit(command: str, file: Path, config: Config) -> str:
     ):
         settings.append(f"WorkingDirectory=-{working_directory}")
     for folder in folders:
-        settings += _recreating(folder.resolve())
+        settings += _folder_creation_settings(folder.resolve())
     return render_unit(
         command,
         origin=f"Written by edgesdk {command} --install. To remove it: {removal(command)}",
@@ -149,7 +149,7 @@ def service_unit(command: str, file: Path, config: Config) -> str:
     )
 
 
-def _recreating(folder: Path) -> list[str]:
+def _folder_creation_settings(folder: Path) -> list[str]:
     """Returns the settings that create *folder* again, as it is now, if it is missing at a start.
 
     The service cannot do that itself, because the folder's parent is read-only for it.

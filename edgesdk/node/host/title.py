@@ -24,7 +24,7 @@ def conceal_arguments() -> None:
         if not start or len(command_line) != end - start:
             return
         arguments = [
-            _concealed(argument.decode(errors="surrogateescape"))
+            _redact_argument(argument.decode(errors="surrogateescape"))
             for argument in command_line.split(b"\0")
         ]
         concealed = "\0".join(arguments).encode(errors="surrogateescape")
@@ -33,7 +33,7 @@ def conceal_arguments() -> None:
         ctypes.memmove(start, concealed, len(concealed))
 
 
-def _concealed(argument: str) -> str:
+def _redact_argument(argument: str) -> str:
     from edgesdk.support.redaction import redact, redact_url
 
     # A URL extends to the end of the argument, whatever characters its password contains.

@@ -74,7 +74,7 @@ def _draw_shape(canvas: Canvas, shape: PreviewShape, measured: Mapping[str, Any]
         if shape.is_line:
             _draw_arrow(canvas, points, colour, thickness)
     x, y = points.mean(axis=0) if shape.is_line else points[points[:, 1].argmin()]
-    captions = [_measured(name, measured.get(name)) for name in shape.outputs]
+    captions = [_describe_output(name, measured.get(name)) for name in shape.outputs]
     if captions:
         _draw_label(canvas, "   ".join(captions), round(x) + 8, round(y) - 4, _SHAPE)
 
@@ -91,7 +91,7 @@ def _draw_arrow(canvas: Canvas, line: NDArray[np.float64], colour: Colour, thick
     cv2.arrowedLine(canvas, start, end, colour, thickness, cv2.LINE_AA, tipLength=0.4)
 
 
-def _measured(output: str, value: Any) -> str:
+def _describe_output(output: str, value: Any) -> str:
     """Describes an output in a few words: ``line  in 3  out 1``."""
     fields = value.items() if isinstance(value, Mapping) else ()
     numbers = [

@@ -300,14 +300,14 @@ def _pool(now: PoolView) -> Iterator[Metric]:
 
 
 def _counter(name: str, help_text: str, labels: Sequence[str], rows: Rows) -> Metric:
-    return _filled(CounterMetricFamily(f"edgesdk_{name}", help_text, labels=labels), rows)
+    return _metric_family(CounterMetricFamily(f"edgesdk_{name}", help_text, labels=labels), rows)
 
 
 def _gauge(name: str, help_text: str, labels: Sequence[str], rows: Rows) -> Metric:
-    return _filled(GaugeMetricFamily(f"edgesdk_{name}", help_text, labels=labels), rows)
+    return _metric_family(GaugeMetricFamily(f"edgesdk_{name}", help_text, labels=labels), rows)
 
 
-def _filled(family: CounterMetricFamily | GaugeMetricFamily, rows: Rows) -> Metric:
+def _metric_family(family: CounterMetricFamily | GaugeMetricFamily, rows: Rows) -> Metric:
     for labels, value in rows:
         family.add_metric(labels, float(value))
     return family

@@ -22,10 +22,10 @@ def temperatures(root: Path = Path("/")) -> dict[str, float]:
 
 def powers(root: Path = Path("/")) -> dict[str, float]:
     """Returns watts by the name of a supply rail, such as a Jetson's ``VDD_IN``."""
-    return dict(_rails(root))
+    return dict(_power_rails(root))
 
 
-def _rails(root: Path) -> Iterator[tuple[str, float]]:
+def _power_rails(root: Path) -> Iterator[tuple[str, float]]:
     for sensor in sorted((root / "sys/class/hwmon").glob("hwmon*")):
         name = _text(sensor / "name")
         for current in sorted(sensor.glob("curr*_input")):  # of an INA3221: rails by number

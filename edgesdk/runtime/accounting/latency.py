@@ -55,7 +55,7 @@ class LatencyHistogram:
         for index, n in enumerate(self._buckets):
             remaining -= n
             if remaining <= 0:
-                return min(_upper(index), self.maximum)
+                return min(_bucket_upper_bound(index), self.maximum)
         return self.maximum
 
     def ms(self, q: float) -> float | None:
@@ -63,7 +63,7 @@ class LatencyHistogram:
         return None if ns is None else round(ns / 1e6, 3)
 
 
-def _upper(index: int) -> int:
+def _bucket_upper_bound(index: int) -> int:
     if index < _SUB:
         return index
     shift, offset = divmod(index, _SUB)

@@ -280,7 +280,7 @@ class Journal:
             before = self._open_file()
             saved = self._read_names()
             self.incarnations = dict(saved.incarnations)
-            self.unfinished = tuple(_unfinished(before, saved.channels))
+            self.unfinished = tuple(_read_unfinished(before, saved.channels))
             recover(self.unfinished)
             self._map_file()
             self._write_names()
@@ -424,7 +424,7 @@ class Journal:
         self._has_own_names |= self._has_names
 
 
-def _unfinished(data: bytes, channels: Sequence[tuple[str, str]]) -> list[UnfinishedEntry]:
+def _read_unfinished(data: bytes, channels: Sequence[tuple[str, str]]) -> list[UnfinishedEntry]:
     entries: list[UnfinishedEntry] = []
     if not data.startswith(_MAGIC):
         return entries

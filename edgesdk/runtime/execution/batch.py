@@ -76,7 +76,7 @@ class InferredBatch:
                 for options in {request.options for request in self.requests}
             }
         except Exception as error:
-            return _failed(self.requests, model, error, self.started_ns)
+            return _failure_outcomes(self.requests, model, error, self.started_ns)
         decode_ns = time.monotonic_ns() - start_ns
         elapsed_ns = self.inferred_ns - self.started_ns + decode_ns
         execution = None if model is self.requests[0].model else model.execution()
@@ -108,7 +108,7 @@ def infer_batch(requests: Sequence[Request], model: Runnable) -> InferredBatch |
     try:
         return _infer(requests, model, started)
     except Exception as error:
-        return _failed(requests, model, error, started)
+        return _failure_outcomes(requests, model, error, started)
 
 
 def run_batch(requests: Sequence[Request], model: Runnable) -> list[Outcome]:
@@ -146,7 +146,7 @@ def _infer(requests: Sequence[Request], model: Runnable, started: int) -> Inferr
     )
 
 
-def _failed(
+def _failure_outcomes(
     requests: Sequence[Request], model: Runnable, error: Exception, started: int
 ) -> list[Outcome]:
     if is_gone(error):

@@ -73,14 +73,14 @@ class Executor:
         self._busy = BusyShare()
         self._stopping = False
         self._started = False
-        self._failover = Failover(self._changed)
+        self._failover = Failover(self._on_device_changed)
         self._models = ScheduledModels(self._scheduler, self._failover)
         self._reservations = Reservations(self._scheduler, self._models.numbers)
         self._active: dict[int, ActiveBatch] = {}
         self._serving: set[int] = set()  # lanes with a thread that is not hung
         self._threads: list[threading.Thread] = []
         self._overlap = overlap
-        self._host = HostStage(f"host-{device}", self._wake, self._upcoming, self._deliver)
+        self._host = HostStage(f"host-{device}", self._wake, self._upcoming_requests, self._deliver)
 
     @property
     def executed(self) -> int:
@@ -120,7 +120,7 @@ class Executor:
             instances = [instance for instance in model.instances if self._has_device(instance)]
             self._failover.register(model, instances)
         for instance in instances[1:]:
-            self._changed(self._failover.devices[instance.runs_on])
+            self._on_device_changed(self._failover.devices[instance.runs_on])
 
     def models(self) -> list[Runnable]:
         """Returns its models, in the order in which they were added."""
@@ -408,7 +408,7 @@ class Executor:
         if busy and any(map(self._overlaps, self._active.values())):
             self._host.prepare_upcoming()
 
-    def _upcoming(self) -> list[Request]:
+    def _upcoming_requests(self) -> list[Request]:
         """Returns the most urgent waiting requests: a batch per device, and one in case a newer
         frame displaces another. Call it with the lock held."""
         max_batch = max((model.max_batch for model in self._models.numbers), default=1)
@@ -496,7 +496,7 @@ class Executor:
             if active.device.lost is None:
                 self._start_lanes(active.device)
 
-    def _changed(self, device: DeviceState) -> None:
+    def _on_device_changed(self, device: DeviceState) -> None:
         """Updates the scheduler after *device* was lost or has recovered."""
         with self._lock:
             self._models.update(device)

@@ -58,7 +58,7 @@ class UserOperatorRunner:
         """
         calls = self._calls(thread)
         if lossless or calls.qsize() < _WAITING:
-            calls.put((function, self._posting(done)))
+            calls.put((function, self._via_dispatcher(done)))
         else:
             self._post([partial(done, Outcome(dropped="backlog"))])
 
@@ -66,7 +66,7 @@ class UserOperatorRunner:
         self, thread: str, function: Callable[[], Any], done: Callable[[Outcome], None]
     ) -> None:
         """Calls *function* after the current call of *thread*, before all that wait."""
-        self._calls(thread).put_first((function, self._posting(done)))
+        self._calls(thread).put_first((function, self._via_dispatcher(done)))
 
     def run(self, thread: str, function: Callable[[], Any]) -> Any:
         """Runs *function* on *thread* ahead of queued calls, and returns its result or raises its
@@ -81,7 +81,7 @@ class UserOperatorRunner:
             raise Cancelled("the node was stopped")
         return outcome.values[0]
 
-    def _posting(self, done: Callable[[Outcome], None]) -> Callable[[Outcome], None]:
+    def _via_dispatcher(self, done: Callable[[Outcome], None]) -> Callable[[Outcome], None]:
         return lambda outcome: self._post([partial(done, outcome)])
 
     def _calls(self, thread: str) -> _Calls:

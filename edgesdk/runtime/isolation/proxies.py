@@ -83,7 +83,7 @@ class WorkerStep:
         if not self.supervisor.is_installed:
             # An exception in a constructor rejects the application. A crash fails only its frames.
             with contextlib.suppress(ApplicationFailed):
-                self._started()
+                self._running_worker()
 
     def step(self, *arguments: Any) -> Any:
         *values, info = arguments
@@ -100,7 +100,7 @@ class WorkerStep:
             raise
 
     def _step(self, values: Sequence[Any], info: FrameInfo) -> Any:
-        worker, limits, start_s = self._started(), self.supervisor.limits, time.monotonic()
+        worker, limits, start_s = self._running_worker(), self.supervisor.limits, time.monotonic()
         seconds, setting = limits.call_s, "timeout"
         firsts, source = self.supervisor.first_calls, self._operator.source
         is_first, self._is_first = self._is_first, False
@@ -120,12 +120,12 @@ class WorkerStep:
 
     def export_state(self) -> Any:
         try:
-            return unpack_data(self._call(self._started(), "export_state"))
+            return unpack_data(self._call(self._running_worker(), "export_state"))
         except ValueError as error:
             raise UsageError(f"its state is {error}") from None
 
     def import_state(self, state: Any, ahead_ns: int = 0) -> None:
-        self._call(self._started(), "import_state", state)
+        self._call(self._running_worker(), "import_state", state)
 
     def succeed(self, before: WorkerStep) -> None:
         """Continues with the state of *before*, in the worker of an earlier version of the file.
@@ -136,7 +136,7 @@ class WorkerStep:
         """Fetches the predecessor's state, because its worker is about to end."""
         if self._predecessor is not None:
             with contextlib.suppress(EdgeError):  # its frames report that
-                self._started()
+                self._running_worker()
 
     def _call(self, worker: ApplicationProcess, method: str, *arguments: Any) -> Any:
         seconds = self.supervisor.limits.start_s
@@ -144,7 +144,7 @@ class WorkerStep:
             self._where, method, self._number, *arguments, seconds=seconds, setting="start_timeout"
         )
 
-    def _started(self) -> ApplicationProcess:
+    def _running_worker(self) -> ApplicationProcess:
         with self._lock:
             worker = self.supervisor.worker()
             if worker is not self._worker:

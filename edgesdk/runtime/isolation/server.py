@@ -185,7 +185,7 @@ class _Code:
         writer, encoded, refused = self._writers[address], [], {}
         for entry in entries:
             try:
-                encoded.append(_encoded(writer, entry) if entry.route == UNENCODED else entry)
+                encoded.append(_encode_entry(writer, entry) if entry.route == UNENCODED else entry)
             except Exception as error:  # noqa: PERF203  # one record must not fail the others
                 refused[entry.sequence] = f"it cannot be serialized: {format_user_error(error)}"
         try:
@@ -219,7 +219,7 @@ class _Code:
             return self._built[request]
 
 
-def _encoded(writer: RecordWriter, entry: OutboxEntry) -> OutboxEntry:
+def _encode_entry(writer: RecordWriter, entry: OutboxEntry) -> OutboxEntry:
     record = msgspec.json.decode(entry.payload, type=ResultRecord)
     outputs = [value for value in (record.outputs or {}).values() if isinstance(value, dict)]
     for value in (*outputs, *(field for output in outputs for field in output.values())):

@@ -217,7 +217,9 @@ class WorkerSupervisor:
             try:
                 load = self.name, self._address, os.getcwd(), sys.path, list(self._graphs)
                 memory = self.limits.memory
-                worker = ApplicationProcess(self._forks, self.name, memory, load, self._ended)
+                worker = ApplicationProcess(
+                    self._forks, self.name, memory, load, self._on_worker_exit
+                )
             except OSError as error:
                 raise ApplicationFailed(f"cannot start a worker: {error}") from None
             self._workers.add(worker)
@@ -247,13 +249,13 @@ class WorkerSupervisor:
         try:
             worker = worker or self._load(self._spawn())[0]
         except EdgeError as error:
-            self._failed("", f"cannot be imported: {error}")
+            self._record_failure("", f"cannot be imported: {error}")
             return
         with self._lock:
             self._restarts += self._state == "restarting"
             self._active, self._state = worker, "running"
 
-    def _ended(self, worker: ApplicationProcess) -> None:
+    def _on_worker_exit(self, worker: ApplicationProcess) -> None:
         with self._lock:
             self._workers.discard(worker)
         if worker is self._active and self.is_installed:
@@ -263,9 +265,9 @@ class WorkerSupervisor:
     def _note_end(self, worker: ApplicationProcess | None) -> None:
         if worker is not None:
             self._active = None
-            self._failed(worker.suspect, f"its worker {worker.reason}")
+            self._record_failure(worker.suspect, f"its worker {worker.reason}")
 
-    def _failed(self, operator: str, error: str) -> None:
+    def _record_failure(self, operator: str, error: str) -> None:
         if self.is_closed:
             return
         now = time.monotonic()

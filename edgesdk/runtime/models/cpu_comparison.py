@@ -127,10 +127,10 @@ def gross_fault(card: ModelCard, reference: GoldenDocument, verdict: VerifyResul
         return ""
     # Built-in NMS drops the low scores, so only raw scores can show that a model is blind.
     has_raw_scores = verdict.outputs and not isinstance(card.decode, verify.BUILT_IN_NMS)
-    missed = _unconfirmed(
+    missed = _best_unconfirmed_box(
         expected, actual, _VISIBLE if has_raw_scores and not actual else _CONFIDENT
     )
-    invented = _unconfirmed(actual, expected, _CONFIDENT)
+    invented = _best_unconfirmed_box(actual, expected, _CONFIDENT)
     if not (differing := missed or invented):
         return ""
     name = card.labels.get(differing.label_id) or f"class {differing.label_id}"
@@ -144,7 +144,7 @@ def gross_fault(card: ModelCard, reference: GoldenDocument, verdict: VerifyResul
     )
 
 
-def _unconfirmed(
+def _best_unconfirmed_box(
     boxes: Sequence[ProbeBox], others: Sequence[ProbeBox], min_score: float
 ) -> ProbeBox | None:
     """Returns the best of *boxes* from the score *min_score*, if *others* has no trace of any

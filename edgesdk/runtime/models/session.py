@@ -411,7 +411,7 @@ class ModelLoader:
             for variant in card.variants:
                 if not runnable_backends & set(variant.backends):
                     continue
-                devices, why_not = _usable(entry)
+                devices, why_not = _usable_devices(entry)
                 if devices and not card.is_present(variant):
                     devices, why_not = [], f"{card.file_of(variant)} is missing"
                 # A backend that only borrows variants, such as TensorRT, is not missed.
@@ -448,10 +448,12 @@ class ModelLoader:
         # Few models benefit from batching on a CPU, and each size is compiled separately. Larger
         # sizes are tried only if a batch of two is cheaper per image.
         measured_batches = options.batches[:2] if on_cpu else options.batches
-        session, costs = _warmed(option, file, replace(options, batches=measured_batches), request)
+        session, costs = _open_and_warm_up(
+            option, file, replace(options, batches=measured_batches), request
+        )
         if measured_batches != options.batches and worthwhile_sizes(costs) != (1,):
             session.unload()
-            session, costs = _warmed(option, file, options, request)
+            session, costs = _open_and_warm_up(option, file, options, request)
         try:
             spec = session.describe()
             # Report a card that does not match its model now, rather than on every frame.
@@ -478,7 +480,7 @@ class ModelLoader:
             raise
 
 
-def _usable(entry: BackendEntry) -> tuple[list[Device], str]:
+def _usable_devices(entry: BackendEntry) -> tuple[list[Device], str]:
     """Returns the devices of a backend, or why it has none."""
     probe = entry.probe()
     if not probe.available or entry.backend is None:
@@ -502,7 +504,7 @@ def _with_same_input_format(first: LoadedModel, others: Sequence[LoadedModel]) -
     return compatible
 
 
-def _warmed(
+def _open_and_warm_up(
     option: _RunOption, file: ModelFile, options: LoadOptions, request: _LoadRequest
 ) -> tuple[Session, Mapping[int, int]]:
     """Returns a warmed-up session, and the duration of each batch size."""

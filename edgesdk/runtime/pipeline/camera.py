@@ -32,7 +32,7 @@ IDLE_POLL_NS = 500_000_000
 # An unread ring retains only its newest frame or two, so a missing ring is polled frequently at
 # first. Polling slows down once the camera has been absent for this long.
 _HURRIED_POLL_NS = 4_000_000
-_IMPATIENT_NS = 10_000_000_000
+_MISSING_TOO_LONG_NS = 10_000_000_000
 _AT_LEISURE_NS = 50_000_000
 _AFTER_ERROR_NS = 1_000_000_000
 _STATUS_INTERVAL_NS = 50_000_000
@@ -116,7 +116,7 @@ class CameraFeed:
         if self.done:
             return IDLE_POLL_NS
         if self.reader is None or self._missing_since_ns:
-            if not self._patient:
+            if not self._missing_too_long:
                 return _HURRIED_POLL_NS
             # A worker reports its first frame, but other processes do not.
             return _AT_LEISURE_NS if self._source.kind is Kind.RING else IDLE_POLL_NS
@@ -255,21 +255,21 @@ class CameraFeed:
         except RingMissing:
             self._ring_is_missing(now_ns)
             return False
-        self._attached(self.reader)
+        self._on_attached(self.reader)
         return True
 
-    def _attached(self, reader: RingReader) -> None:
+    def _on_attached(self, reader: RingReader) -> None:
         self._missing_since_ns = 0
         self._held_frames.fit(reader.max_holds, private=self._tagged)
 
     @property
-    def _patient(self) -> bool:
+    def _missing_too_long(self) -> bool:
         since = self._missing_since_ns
-        return since > 0 and time.monotonic_ns() - since > _IMPATIENT_NS
+        return since > 0 and time.monotonic_ns() - since > _MISSING_TOO_LONG_NS
 
     def _ring_is_missing(self, now_ns: int) -> None:
         self._missing_since_ns = self._missing_since_ns or now_ns
-        if self._patient and self._source.kind is Kind.RING:
+        if self._missing_too_long and self._source.kind is Kind.RING:
             self._recheck_until_ns = now_ns + _AT_LEISURE_NS
         self._check_status(now_ns, empty=True)
 
@@ -281,7 +281,7 @@ class CameraFeed:
             # The ring is being replaced or is gone; the camera's status will show which.
             self._ring_is_missing(now_ns)
         else:
-            self._attached(self.reader)
+            self._on_attached(self.reader)
             self._has_more_frames = True
 
     def _close(self) -> None:

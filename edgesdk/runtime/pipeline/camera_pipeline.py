@@ -353,7 +353,7 @@ class CameraPipeline:
             holds_frame = self.keep_pixels or task.needs_pixels_later()
         if stage.index in task.rescored:
             port = replace(port, options=task.rescored[stage.index].options(port.options))
-        done = partial(self._inferred, task, stage, first)
+        done = partial(self._on_inference_done, task, stage, first)
         if stage.regions is not None:
             stage.regions.in_flight += len(images)
             done = partial(stage.regions.ended, len(images), done)
@@ -369,7 +369,9 @@ class CameraPipeline:
         deadlines = [w.deadline_ns for w in task.pending_results if w.requested.app in apps]
         return min((d for d in deadlines if d > after_ns), default=task.deadline_ns)
 
-    def _inferred(self, task: FrameTask, stage: Stage, first: int, outcome: Outcome) -> None:
+    def _on_inference_done(
+        self, task: FrameTask, stage: Stage, first: int, outcome: Outcome
+    ) -> None:
         if task.key not in self._tasks:
             return  # the frame was abandoned
         if outcome.dropped == "deadline" and self._try_later(task, stage, first, outcome):
@@ -391,7 +393,7 @@ class CameraPipeline:
         elif task.values[stage.index] is Mark.RUNNING:
             if stage.regions and gathered.frame and outcome.dropped in ("deadline", "queue"):
                 stage.regions.missed(gathered.frame)
-            self._settle(task, stage, self._missing(stage, outcome))
+            self._settle(task, stage, self._missing_value(stage, outcome))
         if gathered.groups_pending == 0 and task.values[stage.index] is Mark.RUNNING:
             self._settle(task, stage, self._complete(task, stage))
 
@@ -432,16 +434,16 @@ class CameraPipeline:
     def _call(self, task: FrameTask, stage: Stage, inputs: Sequence[Any]) -> None:
         run = partial(stage.run, inputs, task.info)
         self._services.call(
-            stage.thread, run, partial(self._called, task, stage), lossless=self.lossless
+            stage.thread, run, partial(self._on_call_done, task, stage), lossless=self.lossless
         )
 
-    def _called(self, task: FrameTask, stage: Stage, outcome: Outcome) -> None:
+    def _on_call_done(self, task: FrameTask, stage: Stage, outcome: Outcome) -> None:
         if task.key not in self._tasks:
             return  # the frame was abandoned
         self._clocks[stage.index].latency.add(outcome.times.infer)
         if outcome.dropped is None:
             self.backlog.returned(stage, outcome.error, time.monotonic_ns())
-        value = outcome.values[0] if outcome.values else self._missing(stage, outcome)
+        value = outcome.values[0] if outcome.values else self._missing_value(stage, outcome)
         self._settle(task, stage, value)
 
     def _settle(self, task: FrameTask, stage: Stage, value: Any) -> None:
@@ -466,7 +468,7 @@ class CameraPipeline:
             else:
                 self._settle(task, stage, self._run(task, stage, value))
 
-    def _missing(self, stage: Stage, outcome: Outcome) -> Missing:
+    def _missing_value(self, stage: Stage, outcome: Outcome) -> Missing:
         if outcome.dropped is not None:
             return Missing(End("dropped", outcome.dropped))
         assert outcome.error is not None

@@ -87,7 +87,7 @@ def view_of(frame: Frame, max_pixels: int) -> FrameView:
     if properties.format in _COLOURS:
         return FrameView(frame.pixels(), _COLOURS[properties.format])
     if properties.format is PixelFormat.JPEG:
-        return FrameView(_decoded(frame.data, max_pixels))
+        return FrameView(_decode_image(frame.data, max_pixels))
     try:
         if not (0 < properties.width <= properties.stride and properties.height):
             raise ValueError("no pixels, or overlapping rows")
@@ -108,7 +108,7 @@ def view_of(frame: Frame, max_pixels: int) -> FrameView:
     return FrameView.of_planes(planes)
 
 
-def _decoded(data: NDArray[np.uint8], max_pixels: int) -> NDArray[np.uint8]:
+def _decode_image(data: NDArray[np.uint8], max_pixels: int) -> NDArray[np.uint8]:
     import cv2
 
     header = read_header(data.tobytes())

@@ -146,7 +146,7 @@ def export_states(
     def ask() -> None:
         for index, (_, stage) in enumerate(stateful):
             done = partial(keep, index)
-            export = partial(_exported, stage.step)
+            export = partial(_export_step, stage.step)
             if stage.own:
                 # Export on the operator's thread, ahead of its queue, which may be long: streams
                 # migrate away from overloaded nodes.
@@ -286,7 +286,7 @@ def _boot() -> str:
         return ""
 
 
-def _exported(step: Step | None) -> bytes:
+def _export_step(step: Step | None) -> bytes:
     """Returns the state of *step* as msgpack. Raises UsageError, and any exception from
     user code.
     """

@@ -336,7 +336,7 @@ class StageLatencies:
                 self._durations_ns[index] = (self._durations_ns.get(index, mean) + mean) // 2
         after: dict[int, set[int]] = {}
         for index in own:
-            for before in _before(graph, index):
+            for before in _upstream_stages(graph, index):
                 after.setdefault(before, set()).add(index)
         # The operators share one thread, so a call may have to wait for the longest of them.
         longest = max((self._durations_ns.get(index, 0) for index in own), default=0)
@@ -347,7 +347,7 @@ class StageLatencies:
         }
 
 
-def _before(graph: StageGraph, index: int) -> set[int]:
+def _upstream_stages(graph: StageGraph, index: int) -> set[int]:
     """Returns the stages on whose values stage *index* depends."""
     ancestors: set[int] = set()
     waiting = list(graph.stages[index].inputs)

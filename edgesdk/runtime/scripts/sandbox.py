@@ -215,7 +215,7 @@ class ScriptProcess:
         os.close(info_writer)
         self._pid = _child(info_reader)
         helpers.add(self._pid)
-        with self._within(START_S, f"did not start reading its camera within {START_S:g} s"):
+        with self._time_limit(START_S, f"did not start reading its camera within {START_S:g} s"):
             self.ended = self._answer().ended
         if self.ended:
             self.close()
@@ -227,7 +227,7 @@ class ScriptProcess:
         If the script fails or takes longer than 10 s, it is terminated and ProgramError is raised
         with its traceback.
         """
-        with self._within(FRAME_S, f"took more than {FRAME_S:g} s for a frame"):
+        with self._time_limit(FRAME_S, f"took more than {FRAME_S:g} s for a frame"):
             encoded = msgspec.msgpack.encode(header)
             self._socket.sendall(LENGTH.pack(len(encoded)) + encoded)
             self._socket.sendall(np.ascontiguousarray(pixels).data.cast("B"))
@@ -263,7 +263,7 @@ class ScriptProcess:
         helpers.discard(self._pid)
 
     @contextlib.contextmanager
-    def _within(self, seconds: float, timeout_message: str) -> Iterator[None]:
+    def _time_limit(self, seconds: float, timeout_message: str) -> Iterator[None]:
         """Terminates the process if the block fails or exceeds *seconds*. Raises ProgramError, with
         *timeout_message* on a timeout.
         """

@@ -81,7 +81,7 @@ def read_struct(
     describes the expected form. *check* adds cross-field errors and is called only if all fields
     are valid. Raises ConfigError.
     """
-    document, lines = _parsed(text, file, form)
+    document, lines = _parse_document(text, file, form)
     errors = ErrorList(file, lines)
     if check_raw is not None:
         check_raw(document, errors)
@@ -96,10 +96,10 @@ def read_struct(
 
 def read_document(text: str, *, file: str) -> dict[str, Any]:
     """Parses TOML *text*. *file* is the name used in messages. Raises ConfigError."""
-    return _parsed(text, file, "toml")[0]
+    return _parse_document(text, file, "toml")[0]
 
 
-def _parsed(
+def _parse_document(
     text: str, file: str, form: Literal["toml", "json"]
 ) -> tuple[dict[str, Any], dict[KeyPath, int]]:
     try:
@@ -160,7 +160,7 @@ def dotted(path: KeyPath) -> str:
             text += f"[{part}]"
         else:
             part = part if len(part) <= _SHOWN_CHARACTERS else part[: _SHOWN_CHARACTERS - 1] + "…"
-            bare = part if re.fullmatch(r"[A-Za-z0-9_-]+", part) else _quoted(part)
+            bare = part if re.fullmatch(r"[A-Za-z0-9_-]+", part) else _quote(part)
             text += f".{bare}" if text else bare
     return text
 
@@ -171,11 +171,11 @@ def format_value(value: object) -> str:
         text = "a table"
     else:
         is_url = isinstance(value, str) and "://" in value
-        text = redact(_quoted(redact_url(str(value)) if is_url else value))
+        text = redact(_quote(redact_url(str(value)) if is_url else value))
     return text if len(text) <= _SHOWN_CHARACTERS else text[: _SHOWN_CHARACTERS - 1] + "…"
 
 
-def _quoted(value: object) -> str:
+def _quote(value: object) -> str:
     return json.dumps(value, ensure_ascii=False, default=str)
 
 
@@ -209,14 +209,16 @@ class _Builder:
 
     def build(self, value: object, kind: Any, path: KeyPath) -> Any:
         kind = _table_kind(kind)
-        tagged = _tagged(kind)
+        tagged = _types_by_tag(kind)
         if tagged and isinstance(value, dict):
             return self._one_of(value, tagged, path)
         if isinstance(kind, type) and issubclass(kind, msgspec.Struct):
             return self._struct(value, kind, path)
         if get_origin(kind) is dict and _has_places(get_args(kind)[1]):
             return self._tables(value, kind, path)
-        if get_origin(_bare(kind)) is tuple and _is_struct(get_args(_bare(kind))[0]):
+        if get_origin(_without_annotations(kind)) is tuple and _is_struct(
+            get_args(_without_annotations(kind))[0]
+        ):
             return self._array(value, kind, path)
         try:
             return msgspec.convert(value, kind, dec_hook=self._dec_hook)
@@ -285,7 +287,7 @@ class _Builder:
         if not isinstance(value, list):
             self._errors.add_value(path, value, f"an array of tables, [[{dotted(path)}]]")
             return None
-        inner = get_args(_bare(kind))[0]
+        inner = get_args(_without_annotations(kind))[0]
         built = tuple(self.build(entry, inner, (*path, i)) for i, entry in enumerate(value))
         if None not in built:
             try:
@@ -326,12 +328,12 @@ def _is_struct(kind: Any) -> bool:
     return isinstance(kind, type) and issubclass(kind, msgspec.Struct)
 
 
-def _bare(kind: Any) -> Any:
+def _without_annotations(kind: Any) -> Any:
     """Returns *kind* without its annotations."""
     return get_args(kind)[0] if get_origin(kind) is Annotated else kind
 
 
-def _tagged(kind: Any) -> dict[str, type[msgspec.Struct]]:
+def _types_by_tag(kind: Any) -> dict[str, type[msgspec.Struct]]:
     """Returns the struct types of a tagged union by tag, or nothing for any other *kind*."""
     structs = [part for part in get_args(kind) if _is_struct(part)]
     if len(structs) < 2:

@@ -190,17 +190,17 @@ class _PatientProtocol(H11Protocol):
             self._request_timer.cancel()
 
     def _wait_for_request(self) -> None:
-        if self._answering():
+        if self._is_responding():
             if self._request_timer is not None:
                 self._request_timer.cancel()
                 self._request_timer = None
         elif self._request_timer is None:
             self._request_timer = self.loop.call_later(_REQUEST_S, self._hang_up)
 
-    def _answering(self) -> bool:
+    def _is_responding(self) -> bool:
         request: RequestResponseCycle | None = self.cycle
         return request is not None and not request.response_complete
 
     def _hang_up(self) -> None:
-        if not self._answering() and not self.transport.is_closing():
+        if not self._is_responding() and not self.transport.is_closing():
             self.transport.close()

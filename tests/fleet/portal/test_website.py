@@ -30,7 +30,7 @@ from edgesdk.errors import CaptureError, ProgramError
 from edgesdk.fleet.portal.cameras.fetch import fetch_jpeg
 from edgesdk.fleet.portal.jobs.process import Usage
 from edgesdk.fleet.portal.jobs.results import image_bytes, results_csv
-from edgesdk.fleet.portal.jobs.supervisor import _judged
+from edgesdk.fleet.portal.jobs.supervisor import _final_state
 from edgesdk.fleet.portal.lists.reader import read_camera_list
 from edgesdk.runtime.scripts.sandbox import check_sandbox
 from edgesdk.support.web.server import HttpServer
@@ -292,9 +292,9 @@ def test_a_table_has_so_many_columns_only_and_no_formula(tmp_path: Path) -> None
 
 def test_a_job_whose_program_fails_on_every_frame_fails_with_the_reason() -> None:
     failed = {"camera": "c1", "state": "failed", "reason": "it raised", "outputs": None}
-    assert _judged([failed]) == ("failed", "it raised")
-    assert _judged([{**failed, "state": "ok", "outputs": {"a": 1}}, failed]) == ("done", "")
-    assert _judged([])[0] == "failed"
+    assert _final_state([failed]) == ("failed", "it raised")
+    assert _final_state([{**failed, "state": "ok", "outputs": {"a": 1}}, failed]) == ("done", "")
+    assert _final_state([])[0] == "failed"
 
 
 def test_a_new_portal_adopts_running_jobs_and_stops_them(demo_portal: RunningPortal) -> None:

@@ -21,7 +21,13 @@ from edgesdk.errors import UsageError
 from edgesdk.graph.ladders import Ladder, MeasuredRung, SceneSummary
 from edgesdk.history import node_history
 from edgesdk.history.node_history import LiveHistory
-from edgesdk.history.tuning.ladder import LadderSearch, _f1, _learnt, _repeated_results, _useful
+from edgesdk.history.tuning.ladder import (
+    LadderSearch,
+    _f1,
+    _ladder_from_similar_camera,
+    _pareto_front,
+    _repeated_results,
+)
 from edgesdk.models import ModelRegistry
 from edgesdk.models.score_head import ScoreHead
 from edgesdk.runtime import Node
@@ -72,7 +78,7 @@ def test_ways_that_another_beats_are_left_out() -> None:
         return MeasuredRung(model="m", accuracy=accuracy, work_ms=work_ms)
 
     best, good, dear, cheap = rung(1, 40), rung(0.9, 20), rung(0.85, 30), rung(0.6, 5)
-    assert _useful([best, cheap, dear, good]) == (best, good, cheap)
+    assert _pareto_front([best, cheap, dear, good]) == (best, good, cheap)
 
 
 def test_a_ladder_is_learnt_from_the_camera_whose_scene_is_most_alike() -> None:
@@ -83,11 +89,13 @@ def test_a_ladder_is_learnt_from_the_camera_whose_scene_is_most_alike() -> None:
         return Ladder(rungs=rungs, pictures=600, things=900, scene=scene)
 
     known = {"near": measured(-0.7, 0.95), "far": measured(-2.3, 0.6)}
-    learnt = _learnt(measured(-2.0, 0.64), known)
+    learnt = _ladder_from_similar_camera(measured(-2.0, 0.64), known)
     assert learnt is not None
     assert learnt.learnt_from == "far"
     assert learnt.rungs[1].accuracy == 0.64
-    assert _learnt(measured(-2.0, 0.9), known) is None, "the pictures do not confirm it"
+    assert _ladder_from_similar_camera(measured(-2.0, 0.9), known) is None, (
+        "the pictures do not confirm it"
+    )
 
 
 def test_a_missing_ladder_is_retried_if_too_few_frames_had_objects(

@@ -8,7 +8,7 @@ import pytest
 from edgesdk.config import parse_config
 from edgesdk.errors import ConfigError, UsageError
 from edgesdk.runtime.agent import Agent
-from edgesdk.runtime.pipeline.operator_state import MAX_STATE_BYTES, _exported
+from edgesdk.runtime.pipeline.operator_state import MAX_STATE_BYTES, _export_step
 from tests.waiting import wait_for
 
 APPLICATION = """
@@ -151,12 +151,12 @@ class Keeper:
 )
 def test_state_that_is_not_plain_data_is_not_moved_and_the_reason_is_given(state, why):
     with pytest.raises(UsageError, match=why):
-        _exported(Keeper(state))
+        _export_step(Keeper(state))
 
 
 def test_a_state_is_copied_the_operator_goes_on_changing_its_own():
     state = {"list": [1]}
-    taken = _exported(Keeper(state))
+    taken = _export_step(Keeper(state))
     state["list"].append(2)
     assert msgspec.msgpack.decode(taken) == {"list": [1]}
 

@@ -50,7 +50,7 @@ class Snapshots:
         Raises PortalError if the camera does not exist or may not be opened, and CaptureError if it
         delivers no frame.
         """
-        cached = self._recent(camera)
+        cached = self._fresh_snapshot(camera)
         if cached:
             return cached
         camera_addresses = self._cameras.addresses([camera]).get(camera)
@@ -64,7 +64,7 @@ class Snapshots:
                 urlsplit(address).netloc.rpartition("@")[2], threading.Lock()
             )
         with host:
-            cached = self._recent(camera)
+            cached = self._fresh_snapshot(camera)
             if cached:
                 return cached
             try:
@@ -79,7 +79,7 @@ class Snapshots:
                 self._cache.popitem(last=False)
         return data
 
-    def _recent(self, camera: int) -> bytes:
+    def _fresh_snapshot(self, camera: int) -> bytes:
         with self._lock:
             fetched_s, data = self._cache.get(camera, (0.0, b""))
         return data if time.monotonic() < fetched_s + _FRESH_S else b""

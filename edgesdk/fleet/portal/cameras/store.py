@@ -204,7 +204,7 @@ class Cameras:
         one array, little endian."""
         cached_at, points = self._points.get(self._tag, (0.0, b""))
         if not points or time.monotonic() > cached_at + _STATES_S:
-            where, values = _where({}, self._tag)
+            where, values = _where_clause({}, self._tag)
             query = f"SELECT lon, lat, id, state FROM camera {where} ORDER BY id"
             table = self._database.numbers(query, values)
             parts = [np.array([len(table)], "<u4")]
@@ -220,7 +220,7 @@ class Cameras:
 
     def matches(self, query: Mapping[str, str]) -> bytes:
         """Returns the ids of the cameras that *query* finds, ascending, uint32 little endian."""
-        where, values = _where(query, self._tag)
+        where, values = _where_clause(query, self._tag)
         # Fetch the ids as one string: 100,000 rows would take three times as long in Python.
         joined = f"SELECT group_concat(id) FROM camera {where}"
         if where == f"WHERE {_TEXT_SEARCH_SQL}":  # the common case needs only the full-text index
@@ -235,18 +235,18 @@ class Cameras:
         ``state``, ``source``, ``tag``, ``height`` (minimum), ``ids`` and ``after`` (an id). Raises
         PortalError.
         """
-        where, values = _where(query, self._tag)
+        where, values = _where_clause(query, self._tag)
         limit = min(1000, _integer(query.get("limit", "60"), "limit"))
         rows = self._database.read.execute(
             f"SELECT * FROM camera {where} ORDER BY id LIMIT ?", [*values, limit]
         ).fetchall()
         addresses = self._addresses([row["id"] for row in rows]) if rows else {}
-        return [_described(row, addresses[row["id"]][0], admin=admin) for row in rows]
+        return [_describe_camera(row, addresses[row["id"]][0], admin=admin) for row in rows]
 
     def summary(self) -> dict[str, Any]:
         """Returns the filter choices: the sources and the most frequent tags."""
         read = self._database.read
-        where, values = _where({}, self._tag)
+        where, values = _where_clause({}, self._tag)
         sources = read.execute(
             f"SELECT source, count(*) FROM camera {where} GROUP BY source ORDER BY source", values
         )
@@ -359,7 +359,7 @@ def _values(camera: ListedCamera, source: str, trusted: bool) -> tuple[Any, ...]
     return *(getattr(camera, name) for name in own), source, camera.key, int(trusted)
 
 
-def _where(query: Mapping[str, str], only: str) -> tuple[str, list[Any]]:
+def _where_clause(query: Mapping[str, str], only: str) -> tuple[str, list[Any]]:
     terms: list[str] = []
     values: list[Any] = []
 
@@ -413,7 +413,7 @@ def _integer(text: str, name: str) -> int:
     return int(text)
 
 
-def _described(row: sqlite3.Row, uri: str, *, admin: bool) -> dict[str, Any]:
+def _describe_camera(row: sqlite3.Row, uri: str, *, admin: bool) -> dict[str, Any]:
     """Describes a camera for its viewers. Only admins see more of its address than the host."""
     # A query can hold credentials under any name.
     visible_address = redact_url(uri).partition("?")[0] if admin else public_origin(uri)

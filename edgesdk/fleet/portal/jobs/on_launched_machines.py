@@ -102,7 +102,7 @@ class LaunchedJob(JobProcess):
         return None  # usage on other machines does not predict local usage
 
     def outcome(self) -> str | None:
-        result = self._ended(ManageDocument)
+        result = self._read_outcome(ManageDocument)
         return (
             result if result is None or isinstance(result, str) else "" if result.released else None
         )

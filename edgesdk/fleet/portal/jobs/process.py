@@ -144,7 +144,7 @@ class JobProcess:
         """Returns the error of a failed run, an empty string on success, or None if it was
         killed.
         """
-        result = self._ended(RunSummary)
+        result = self._read_outcome(RunSummary)
         return "" if isinstance(result, RunSummary) else result
 
     def camera_states(self, *, running: bool) -> Mapping[str, Mapping[str, Any]]:
@@ -167,7 +167,7 @@ class JobProcess:
                 )
                 for name, now in document["cameras"].items()
             }
-        summary = None if running else self._ended(RunSummary)
+        summary = None if running else self._read_outcome(RunSummary)
         if not isinstance(summary, RunSummary):
             return unseen
         summary_fields = msgspec.to_builtins(summary)
@@ -180,7 +180,7 @@ class JobProcess:
             for name, now in summary_fields["cameras"].items()
         }
 
-    def _ended(self, kind: type[T]) -> T | str | None:
+    def _read_outcome(self, kind: type[T]) -> T | str | None:
         """Returns the document that the process left, or why it failed; None where it was
         killed."""
         with contextlib.suppress(OSError, msgspec.DecodeError):

@@ -137,7 +137,7 @@ def _figures(record: Mapping[str, Any]) -> dict[str, float]:
     return {k: v for k, v in _numbers(record["outputs"]).items() if isinstance(v, (int, float))}
 
 
-def _filtered(file: Path, reasons: Callable[[str], str]) -> Iterator[dict[str, Any]]:
+def _filter_records(file: Path, reasons: Callable[[str], str]) -> Iterator[dict[str, Any]]:
     for record in records(file):
         yield {**record, "reason": reasons(record["reason"])} if record.get("reason") else record
 
@@ -150,7 +150,7 @@ def results_jsonl(
     of each, which may name the camera's address."""
     encode = msgspec.json.Encoder().encode_lines
     batch = []
-    for record in _filtered(file, reasons):
+    for record in _filter_records(file, reasons):
         camera_facts = names.get(record["camera"], {})
         for name, image in () if stored_paths else _find_images(record["outputs"]):
             if image.get("file"):
@@ -176,7 +176,7 @@ def results_csv(file: Path, names: Names, reasons: Callable[[str], str] = str) -
             break
 
     def rows() -> Iterator[list[Any]]:
-        for record in _filtered(file, reasons):
+        for record in _filter_records(file, reasons):
             camera_facts = names.get(record["camera"], {})
             values = _numbers(record["outputs"])
             yield [

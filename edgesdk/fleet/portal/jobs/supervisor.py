@@ -358,7 +358,7 @@ class Jobs:
             self._end(job, "failed", outcome)
         elif outcome is not None:
             # Judge by all results: after a restart, this run may have covered only a second.
-            self._end(job, *_judged(newest(process.results)))
+            self._end(job, *_final_state(newest(process.results)))
         elif row["on_nodes"]:
             self._begin(row, process, now)  # the nodes kept running it while the portal was down
         elif row["started"] and now >= row["started"] + row["seconds"]:
@@ -443,7 +443,7 @@ class Jobs:
                 self._processes.pop(job, None)
 
 
-def _judged(last: Sequence[Mapping[str, Any]]) -> tuple[str, str]:
+def _final_state(last: Sequence[Mapping[str, Any]]) -> tuple[str, str]:
     """Returns the final state and reason of a completed job, from its *last* records."""
     if any(record["outputs"] for record in last):
         return "done", ""

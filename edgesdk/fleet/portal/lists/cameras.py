@@ -118,7 +118,7 @@ class RowConverter:
         ]
         errors = {}
         for text in address_cells:
-            address = self._resolved(values.address_of(text) or text)
+            address = self._resolve_address(values.address_of(text) or text)
             errors[address] = self._address_error(address)
         usable = [address for address, error in errors.items() if not error]
         for error in filter(None, errors.values()):
@@ -131,7 +131,7 @@ class RowConverter:
             usable = [address for address in usable if address not in pages] or usable
         return usable[0], usable[1] if len(usable) > 1 else ""
 
-    def _resolved(self, address: str) -> str:
+    def _resolve_address(self, address: str) -> str:
         if self._base and _is_relative(address):
             with suppress(ValueError):
                 return urljoin(self._base, address)
@@ -165,7 +165,9 @@ class RowConverter:
         for name, value, limit in ((filled[0], lat, 90), (filled[1], lon, 180)):
             if not abs(value) <= limit:
                 hint = "; is it the longitude?" if abs(value) <= 180 else ""
-                return f"has no position: {self._unexpected(cells, name, -limit, limit)}{hint}"
+                return (
+                    f"has no position: {self._range_error_text(cells, name, -limit, limit)}{hint}"
+                )
         return "has no position" if lat == lon == 0 else (lat, lon)  # lists use 0,0 for "unknown"
 
     def _point(self, text: str) -> tuple[float, float] | None:
@@ -192,7 +194,9 @@ class RowConverter:
         if low <= value <= high:
             return value
         if not (name == "heading" and math.isnan(value)):  # often "Northbound"
-            self._warnings.append(f"{self._unexpected(cells, name, low, high)}; it is ignored")
+            self._warnings.append(
+                f"{self._range_error_text(cells, name, low, high)}; it is ignored"
+            )
         return None
 
     def _text(self, cells: Mapping[str, str], name: str) -> str:
@@ -201,7 +205,7 @@ class RowConverter:
             self._warnings.append(f"{self._columns[name]} is cut to {_MAX_TEXT} characters")
         return text[:_MAX_TEXT]
 
-    def _unexpected(self, cells: Mapping[str, str], name: str, low: int, high: int) -> str:
+    def _range_error_text(self, cells: Mapping[str, str], name: str, low: int, high: int) -> str:
         excerpt = public_text(cells[name][:_MAX_ADDRESS])[:40]
         return f"{self._columns[name]} is {excerpt!r}: expected a number from {low} to {high}"
 

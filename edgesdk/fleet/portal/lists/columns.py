@@ -48,7 +48,7 @@ def choose_columns(samples: Samples, overrides: Mapping[str, str | None]) -> Col
 
     Raises PortalError if a given column does not exist.
     """
-    fixed = {name: _existing(column, samples) for name, column in overrides.items() if column}
+    fixed = {name: _require_column(column, samples) for name, column in overrides.items() if column}
     unused = {name for name, column in overrides.items() if column is None}
     choice = ColumnChoice()
     column_of = _addresses(samples, [] if "uri" in fixed else choice.notes)
@@ -63,7 +63,7 @@ def choose_columns(samples: Samples, overrides: Mapping[str, str | None]) -> Col
     used_columns = {*column_of.values(), *fixed.values()}
     free = {column: cells for column, cells in samples.items() if column not in used_columns}
     for name in COLUMNS.keys() - {"uri", "snapshot", "lat", "lon", "position", "name", "key"}:
-        ranked = _ranked(name, free)
+        ranked = _rank_columns(name, free)
         if name == "place":  # a region's number is not its name
             ranked = [column for column in ranked if _share(free[column], str.isdecimal) < 1]
         if ranked:
@@ -80,7 +80,7 @@ def choose_columns(samples: Samples, overrides: Mapping[str, str | None]) -> Col
     return choice
 
 
-def _existing(column: str, samples: Samples) -> str:
+def _require_column(column: str, samples: Samples) -> str:
     if column in samples:
         return column
     for name in samples:
@@ -93,7 +93,7 @@ def _share(cells: Sequence[str], test: Callable[[str], object]) -> float:
     return sum(bool(test(cell)) for cell in cells) / len(cells) if cells else 0.0
 
 
-def _ranked(name: str, samples: Samples) -> list[str]:
+def _rank_columns(name: str, samples: Samples) -> list[str]:
     """Returns the columns whose names suit the field *name*: the best first, empty ones last."""
     ranks = {
         column: column_rank for column in samples if (column_rank := rank(name, column)) is not None
@@ -133,14 +133,14 @@ def _addresses(samples: Samples, notes: list[str]) -> dict[str, str]:
         video = next(
             (
                 c
-                for c in _ranked("uri", dict.fromkeys(empty, ()))
+                for c in _rank_columns("uri", dict.fromkeys(empty, ()))
                 if _VIDEO_NAME.search(normalised_name(c))
             ),
             None,
         )
     if video and not image and general:
         image = general
-    if image and (rivals := _rivals(image, by_kind.get("image", []))):
+    if image and (rivals := _describe_alternatives(image, by_kind.get("image", []))):
         notes.append(
             f"Images are taken from the column {image!r}, but {rivals} could have them too. If "
             "that is wrong, assign the other column."
@@ -152,10 +152,10 @@ def _addresses(samples: Samples, notes: list[str]) -> dict[str, str]:
     if "page" in best:
         return {"uri": best["page"]}
     # No valid address at all: the rows then explain what is wrong with each.
-    return {"uri": next(iter(_ranked("uri", samples)), "")}
+    return {"uri": next(iter(_rank_columns("uri", samples)), "")}
 
 
-def _rivals(chosen: str, candidates: Sequence[tuple[tuple[float, ...], str]]) -> str:
+def _describe_alternatives(chosen: str, candidates: Sequence[tuple[tuple[float, ...], str]]) -> str:
     """Names the other columns whose merit differs from that of *chosen* only by their name."""
     merits = {column: merit[:3] for merit, column in candidates}
     equal = [c for c, merit in merits.items() if c != chosen and merit == merits.get(chosen)]
@@ -209,7 +209,7 @@ def _coordinates(samples: Samples, notes: list[str]) -> dict[str, str]:
     """Chooses ``lat`` and ``lon``, preferring degrees to projected coordinates."""
     chosen = {}
     for name in ("lat", "lon"):
-        ranked = _ranked(name, samples)
+        ranked = _rank_columns(name, samples)
         # A name such as "Lat/Long" suits both, and is the column of a position.
         ranked = [c for c in ranked if None in (rank("lat", c), rank("lon", c))]
         usable = [column for column in ranked if _share(samples[column], _is_degrees) >= 0.5]
@@ -286,7 +286,7 @@ def _name(samples: Samples, chosen: Mapping[str, str]) -> str:
     def is_varied(column: str) -> bool:
         return len(set(samples[column])) > len(samples[column]) / 4
 
-    ranked = [column for column in _ranked("name", samples) if samples[column]]
+    ranked = [column for column in _rank_columns("name", samples) if samples[column]]
     if ranked and normalised_name(ranked[0]) == "name":
         return ranked[0]
     ids = [column for column in ranked if tokenise(column)[-1:] == ("id",)]
@@ -306,7 +306,9 @@ def _name(samples: Samples, chosen: Mapping[str, str]) -> str:
 
 def _key(samples: Samples) -> str:
     """Chooses the id column with the most distinct values: a view's, not its site's."""
-    ranked = [c for c in _ranked("key", samples) if len(set(samples[c])) >= len(samples[c]) / 2]
+    ranked = [
+        c for c in _rank_columns("key", samples) if len(set(samples[c])) >= len(samples[c]) / 2
+    ]
     return max(ranked, key=lambda column: (len(set(samples[column])), "[]" in column), default="")
 
 

@@ -44,10 +44,10 @@ _CELL_START = re.compile(rb'[^,;\t\r\n">\x80-\xff]*\Z')
 def decode(data: bytes, encoding: str = "") -> tuple[str, str, bool]:
     """Returns the text, its encoding, and whether that is a guess. Raises PortalError."""
     guessed = False
-    encoding = encoding or _evident(data)
+    encoding = encoding or _declared_encoding(data)
     if not encoding:
         try:
-            return _checked(data.decode()), "utf-8", False
+            return _validate_text(data.decode()), "utf-8", False
         except UnicodeDecodeError:
             encoding, guessed = _guess(data), True
     try:
@@ -57,17 +57,17 @@ def decode(data: bytes, encoding: str = "") -> tuple[str, str, bool]:
         raise PortalError(
             f"unknown encoding {encoding[:30]!r}: expected one of {valid_names}"
         ) from None
-    return _checked(text), codecs.lookup(encoding).name, guessed
+    return _validate_text(text), codecs.lookup(encoding).name, guessed
 
 
-def _checked(text: str) -> str:
+def _validate_text(text: str) -> str:
     text = text.lstrip("\ufeff").rstrip("\0\x1a")
     if "\0" in text:
         raise PortalError("this is not a text file: save a spreadsheet as CSV or xlsx")
     return text
 
 
-def _evident(data: bytes) -> str:
+def _declared_encoding(data: bytes) -> str:
     """Returns the encoding that a byte order mark, the zeros of UTF-16 or XML itself states."""
     for mark, encoding in _MARKS:
         if data.startswith(mark):

@@ -33,7 +33,9 @@ def read_csv(text: str) -> ListTable:
     start = stated.end() if stated else 0
     head = text[start : start + (64 << 10)]
     separator = (
-        stated[1] if stated else max(",;\t|", key=lambda candidate: _fitness(head, candidate))
+        stated[1]
+        if stated
+        else max(",;\t|", key=lambda candidate: _separator_score(head, candidate))
     )
     if separator not in head and "://" not in head:
         raise PortalError(_NO_LIST)
@@ -41,7 +43,7 @@ def read_csv(text: str) -> ListTable:
     return ListTable("CSV", read_grid(lines)[1])
 
 
-def _fitness(head: str, separator: str) -> tuple[int, int, int]:
+def _separator_score(head: str, separator: str) -> tuple[int, int, int]:
     """Rates a separator by the column names that it reveals, then by rows of equal width."""
     rows: list[list[str]] = []
     with suppress(csv.Error):

@@ -53,7 +53,7 @@ class _Walk:
         """Searches a list, or an object that is not an item of a list."""
         if isinstance(node, list):
             for item in node:
-                yield from self._item(item, group, _deeper(depth))
+                yield from self._item(item, group, _next_depth(depth))
             return
         if not isinstance(node, dict):
             return
@@ -66,16 +66,16 @@ class _Walk:
         }
         own = self._flat({key: value for key, value in node.items() if key not in inner})[0]
         if not inner or (_has_position(own) and not any(map(self._is_placed, inner.values()))):
-            yield from self._item(node, group, _deeper(depth))
+            yield from self._item(node, group, _next_depth(depth))
             return
         has_lists = any(self._flat({key: value})[1] for key, value in inner.items())
         for key, value in inner.items():
             if isinstance(value, list) or self._flat(value)[1]:
                 keys_are_names = len(inner) > 1 and not _GENERIC.fullmatch(normalised_name(key))
-                yield from self.search(value, key if keys_are_names else group, _deeper(depth))
+                yield from self.search(value, key if keys_are_names else group, _next_depth(depth))
             elif not has_lists or self._is_placed(value):
                 keyed = {"id": key, **value} if len(inner) > 1 else value
-                yield from self.search(keyed, group, _deeper(depth))
+                yield from self.search(keyed, group, _next_depth(depth))
 
     def _item(self, item: Any, group: str, depth: int) -> Iterator[list[tuple[str, _Cells]]]:
         if isinstance(item, list):
@@ -136,7 +136,7 @@ class _Walk:
                 value = _without_list(value, path, branches)
             if isinstance(value, dict):
                 inner = prefix if key in _TRANSPARENT else f"{path}."
-                self._add(value, inner, cells, branches, _deeper(depth))
+                self._add(value, inner, cells, branches, _next_depth(depth))
             elif value is not None:
                 cells[path] = str(value).strip()
 
@@ -172,7 +172,7 @@ def _without_list(items: list[Any], path: str, branches: _Branches) -> Any:
     return (", " if is_pair else " ").join(texts)
 
 
-def _deeper(depth: int) -> int:
+def _next_depth(depth: int) -> int:
     if depth >= _MAX_DEPTH:
         raise PortalError(f"the document is nested more than {_MAX_DEPTH} levels deep")
     return depth + 1
@@ -183,7 +183,7 @@ def _has_address(node: Any, depth: int = 0) -> bool:
         return is_address(node.strip())
     if not isinstance(node, (dict, list)):
         return False
-    inner = _deeper(depth)
+    inner = _next_depth(depth)
     return any(
         _has_address(item, inner) for item in (node.values() if isinstance(node, dict) else node)
     )

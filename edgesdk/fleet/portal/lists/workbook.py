@@ -43,7 +43,7 @@ def read_workbook(data: bytes, archive: zipfile.ZipFile, sheet: str = "") -> Lis
     that have its columns. Raises PortalError.
     """
     _check_size(archive, len(data))
-    with _reading(), warnings.catch_warnings():
+    with _translate_errors(), warnings.catch_warnings():
         warnings.simplefilter("ignore")  # about styles and extensions, which are not needed
         book = openpyxl.load_workbook(
             io.BytesIO(data), read_only=True, data_only=True, keep_links=False
@@ -111,7 +111,7 @@ def _cell_data(archive: zipfile.ZipFile, member: zipfile.ZipInfo) -> Iterator[by
 
 
 @contextmanager
-def _reading() -> Iterator[None]:
+def _translate_errors() -> Iterator[None]:
     try:
         yield
     except PortalError:
@@ -127,7 +127,7 @@ def _links_and_merges(
 ) -> tuple[dict[tuple[int, int], str], dict[int, dict[int, int]]]:
     """Returns the hyperlinks by row and column, and the last row of each merged cell by its first
     row and its column. openpyxl omits both when it streams a sheet."""
-    with _reading():
+    with _translate_errors():
         path = sheet._worksheet_path
         xml = read_member(archive, path)
         formulas = _LINK_FORMULA.findall(xml) if b"HYPERLINK(" in xml else []
@@ -159,7 +159,7 @@ def _lines(
     sheet.reset_dimensions()  # some programs state wrong ones
     count = 0
     spanning: dict[int, tuple[int, str]] = {}  # the last row and the text, by column
-    with _reading():
+    with _translate_errors():
         for number, values in enumerate(sheet.iter_rows(values_only=True), 1):
             count += max(len(values), *spanning, 0)
             check_count(number, limit=1 << 20)

@@ -56,7 +56,7 @@ def _import(call: Call) -> Any:
     report = {"source": source, **_report(camera_list)}
     if query.get("store") != "1":
         plan = call.cameras.merged(source, camera_list, overwrite=overwrite)
-        rows = [_previewed(camera) for camera in camera_list.cameras[:_PREVIEWED]]
+        rows = [_preview_row(camera) for camera in camera_list.cameras[:_PREVIEWED]]
         return {**report, "would": plan.counts(), "edits_kept": plan.kept, "preview": rows}
     if not camera_list.cameras:
         raise PortalError(f"the list has no valid row: {camera_list.mistakes[0]}")
@@ -104,7 +104,7 @@ def _report(camera_list: CameraList) -> dict[str, Any]:
     return {"cameras": len(camera_list.cameras), **report, "encodings": ENCODINGS}
 
 
-def _previewed(camera: ListedCamera) -> dict[str, Any]:
+def _preview_row(camera: ListedCamera) -> dict[str, Any]:
     names = ("row", "name", "lat", "lon", "place", "country", "tags", "width", "height")
     return {
         **{name: getattr(camera, name) for name in names},

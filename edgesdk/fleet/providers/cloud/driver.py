@@ -85,8 +85,12 @@ def usable_driver(name: str) -> Any:
         ) from None
     user_data_argument(kind)
     needed = [
-        *_required(kind.__init__)[3:],  # after self, the key and the secret
-        *(p for p in _required(kind.create_node)[1:] if p not in ("name", "size", "image")),
+        *_required_parameters(kind.__init__)[3:],  # after self, the key and the secret
+        *(
+            p
+            for p in _required_parameters(kind.create_node)[1:]
+            if p not in ("name", "size", "image")
+        ),
     ]
     if needed:
         raise ProviderError(
@@ -118,6 +122,6 @@ def _parameters(function: Callable[..., Any]) -> Mapping[str, inspect.Parameter]
     return inspect.signature(function).parameters
 
 
-def _required(function: Callable[..., Any]) -> list[str]:
+def _required_parameters(function: Callable[..., Any]) -> list[str]:
     positional = (p for p in _parameters(function).values() if p.kind is p.POSITIONAL_OR_KEYWORD)
     return [p.name for p in positional if p.default is p.empty]

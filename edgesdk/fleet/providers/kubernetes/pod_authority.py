@@ -74,7 +74,7 @@ class PodAuthority(Authority):
         with self._lock:
             number = next(self._numbers, None)
             if number is None:
-                with self._changing():
+                with self._registry_transaction():
                     number = self.registry.next_number
                     self.registry.next_number += _NUMBERS
                 self._numbers = iter(range(number + 1, number + _NUMBERS))
@@ -115,7 +115,7 @@ class PodAuthority(Authority):
         """Revokes the certificates of the pods *names*, in one new list."""
         with self._lock:
             now = _now()
-            with self._changing():
+            with self._registry_transaction():
                 revoked, members = self._revoked_serials(), dict(self._certificates())
                 revoked |= {
                     certificate.serial_number: now
@@ -136,7 +136,7 @@ class PodAuthority(Authority):
         self, subject: CertificateSubject, key: ec.EllipticCurvePublicKey, now: datetime
     ) -> x509.Certificate:
         if (self._authority.not_valid_after_utc - now).days < 2 * DAYS:
-            with self._changing():
+            with self._registry_transaction():
                 self._reissue_authority(now)
         return make_node_certificate(
             subject, key, self._authority, self._key(), now, DAYS, backdated=True

@@ -110,7 +110,7 @@ class KubernetesJobs:
             self.fleet = self.operator.fingerprint[:32]
             """The value of the label ``edgesdk/fleet``."""
             self._templates = {
-                kind: _checked(MachineTemplate(settings, self.fleet, kind, shape))
+                kind: _validate_template(MachineTemplate(settings, self.fleet, kind, shape))
                 for kind, shape in shapes.items()
             }
             self._digests = {kind: template.digest() for kind, template in self._templates.items()}
@@ -410,7 +410,7 @@ def _warning(event: Document) -> tuple[str, str, bool, str]:
     return event.get("lastTimestamp") or "", machine, is_of_job, message + remedy_for(message)
 
 
-def _checked(template: MachineTemplate) -> MachineTemplate:
+def _validate_template(template: MachineTemplate) -> MachineTemplate:
     """Raises UsageError if the user's settings make *template* invalid."""
     if unknown := unknown_fields(template.job("job")):
         raise UsageError(
