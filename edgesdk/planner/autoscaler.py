@@ -272,7 +272,7 @@ class RunningFleet:
     smoothed over 3 minutes), stateless, fps, pixels, started_s, moved_s (-inf if never moved).
 
     Per machine: kind (index of the type), capacity (machines, resources), price (dollars per hour),
-    began_s, ready_s.
+    launched_s, ready_s.
     """
 
     def __init__(self, *, resources: int, streams: int, machines: int, groups: int) -> None:
@@ -305,9 +305,12 @@ class RunningFleet:
         """Makes sure that there are slots for this many more machines."""
         if np.count_nonzero(~self.present) < machines:
             growth = max(machines, len(self.present))
-            for name in ("there", "kind", "capacity", "price", "began_s", "ready_s"):
-                old = getattr(self, name)
-                setattr(self, name, np.pad(old, [(0, growth)] + [(0, 0)] * (old.ndim - 1)))
+            self.present = np.pad(self.present, (0, growth))
+            self.kind = np.pad(self.kind, (0, growth))
+            self.capacity = np.pad(self.capacity, [(0, growth), (0, 0)])
+            self.price = np.pad(self.price, (0, growth))
+            self.launched_s = np.pad(self.launched_s, (0, growth))
+            self.ready_s = np.pad(self.ready_s, (0, growth))
 
     def streams_by_machine(self) -> dict[int, list[int]]:
         """Returns the streams of each machine slot that has any, in ascending order."""

@@ -108,6 +108,10 @@ lowest price per item of this kind, or the lowest cost for all remaining items o
 """
 
 
+def _doubled(rows: Ints) -> Ints:
+    return np.concatenate([rows, np.zeros_like(rows)])
+
+
 class OpenMachines:
     """The free capacity of open machines. Row i represents *times[i]* identical machines.
 
@@ -125,9 +129,10 @@ class OpenMachines:
     def append(self, kind: int, times: int, copy_of: int | None = None) -> int:
         """Adds an empty row, or a copy of row *copy_of*, and returns its index."""
         if self.size == len(self.kind):
-            for name in ("kind", "times", "left", "counts"):
-                old = getattr(self, name)
-                setattr(self, name, np.concatenate([old, np.zeros_like(old)]))
+            self.kind = _doubled(self.kind)
+            self.times = _doubled(self.times)
+            self.free = _doubled(self.free)
+            self.counts = _doubled(self.counts)
         row = self.size
         self.size += 1
         self.kind[row], self.times[row] = kind, times

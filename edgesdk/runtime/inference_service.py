@@ -51,7 +51,7 @@ class ClusterMember(Protocol):
     drop. Only the first outcome counts. Later ones with values are counted as duplicates and
     discarded, so a request that was abandoned on a peer can be retried locally at once.
 
-    The pixels of ``request.pictures`` are in the camera's ring, which has few slots. Copy them
+    The pixels of ``request.images`` are in the camera's ring, which has few slots. Copy them
     early if they are queued or sent (``model.codec.shrink``, or an operator's ``shrink``); the
     request can still run locally afterwards.
     """

@@ -91,7 +91,7 @@ members = st.builds(
 exchanges = st.builds(
     ExchangeMessage,
     reply=st.booleans(),
-    wanted=st.lists(u16, max_size=8).map(tuple),
+    needed_keys=st.lists(u16, max_size=8).map(tuple),
     members=st.lists(members, max_size=8).map(tuple),
 )
 messages = (

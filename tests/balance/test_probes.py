@@ -49,6 +49,16 @@ def test_one_slow_round_trip_is_forgotten():
     assert set(receivers(net, 2)) == {3}
 
 
+def test_a_stall_does_not_hide_a_peer_from_camera_frames():
+    net, join = two_peers(20, 20)
+    join()
+    receivers(net, 3, interactive=False)
+    record = net.balancers[1].peers()[3]
+    record.srtt_ns, record.latency_ns = 900 * MILLISECOND, 450 * MILLISECOND
+    assert set(receivers(net, 2, interactive=False)) == {2}
+    assert 3 in receivers(net, 12, interactive=False)
+
+
 def test_a_probe_reserves_nothing_and_makes_the_peer_measure_itself():
     net, join = two_peers(10, 100)
     join()

@@ -160,7 +160,7 @@ def test_a_node_whose_address_or_link_changes_is_found_again(cluster):
         "import sys,time,json\n"
         "from edgesdk.cluster.pki.credentials import Credentials\n"
         "from edgesdk.cluster.discovery import Discovery\n"
-        "d=Discovery(Credentials.load(sys.argv[1]),'0.0.0.0',int(sys.argv[2]),look_seconds=0.2,"
+        "d=Discovery(Credentials.load(sys.argv[1]),'0.0.0.0',int(sys.argv[2]),poll_seconds=0.2,"
         "found=lambda n: print(json.dumps(n.addresses),flush=True))\n"
         "d.start(); print('started',flush=True); sys.stdin.read(); d.close()\n"
     )

@@ -37,3 +37,11 @@ def walkers(card: str, score: float) -> edge.Application[Any]:
         return {"tracks": tracks, "all": tracks.count()}
 
     return walkers
+
+
+@pytest.fixture(autouse=True)
+def private_state(
+    tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Nodes of the same application on other test workers would compete for its ledger."""
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path_factory.mktemp("state")))

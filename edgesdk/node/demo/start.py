@@ -53,7 +53,7 @@ def start_demo(
         for agent, video in zip(cluster.agents, videos, strict=True):
             cut = partial(write_video, agent.scene, video)
             tasks += [
-                pool.submit(cut, agent.folder / "still.mp4", 1 / FPS, still=True),  # type: ignore[arg-type]
+                pool.submit(cut, agent.folder / "still.mp4", 1 / FPS, frozen=True),  # type: ignore[arg-type]
                 pool.submit(cut, agent.folder / "scene.mp4", seconds, sparse=True),  # type: ignore[arg-type]
             ]
         for work in tasks:

@@ -341,7 +341,7 @@ class CameraPipeline:
         if rescoring is None:
             return view
         task.rescored[stage.index] = rescoring
-        return rescoring.lit(view)
+        return rescoring.adjust_light(view)
 
     def _ask(
         self, task: FrameTask, stage: Stage, first: int, images: Sequence[Any], deadline_ns: int
@@ -405,7 +405,7 @@ class CameraPipeline:
             in_time = time.monotonic_ns() <= task.deadline_ns
             values = stage.regions.finish(gathered.frame, values, in_time=in_time)
         if stage.index in task.rescored:
-            values = [task.rescored[stage.index].scored(values[0]), *values[1:]]
+            values = [task.rescored[stage.index].rescore(values[0]), *values[1:]]
         runs = self.ladders.runs(task, stage)
         self._stored.keep(task.info, stage, runs, values, partial(self._stage_made_by, task, stage))
         return self._value(task, stage, values)

@@ -110,11 +110,11 @@ class Rescoring(NamedTuple):
         """
         return tuple((k, min(v, FLOOR) if k == "score" else v) for k, v in options)
 
-    def lit(self, view: FrameView) -> FrameView:
+    def adjust_light(self, view: FrameView) -> FrameView:
         """Returns *view* with the brightness that the detector should receive."""
         return FrameView(brightened(view.image, self.gain), view.colour, view.box)
 
-    def scored(self, detections: Detections) -> Detections:
+    def rescore(self, detections: Detections) -> Detections:
         """Returns *detections* with the head's scores."""
         return self.head.scored(detections, self.thumbnail, self.width, self.min_score)
 

@@ -167,8 +167,8 @@ def test_frames_of_a_camera_in_another_order_of_colours_come_back_so() -> None:
         {"box": (60, 40, 92, 64), "size": (48, 64)},
         {"box": (48, 36, 16, 12)},
         {"size": None},
-        {"at": 5},
-        {"at": 0},
+        {"position": 5},
+        {"position": 0},
         {"colour": "GRAY"},
     ],
 )

@@ -124,7 +124,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
     database, programs = Database(folder / "portal.sqlite"), Programs(folder / "programs")
     accounts, cameras = Accounts(database), Cameras(database)
     jobs = Jobs(database, cameras, programs, folder / "jobs")
-    parts = Portal(accounts, cameras, Mock(picture=lambda camera: b"jpeg"), programs, jobs)
+    parts = Portal(accounts, cameras, Mock(jpeg=lambda camera: b"jpeg"), programs, jobs)
     for name, (role, tag) in ACCOUNTS.items():
         accounts.add(name, role, tag=tag)
     database.read.execute("UPDATE user SET password = ?", [b"hash"])

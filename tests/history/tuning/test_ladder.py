@@ -19,7 +19,6 @@ from edgesdk.cli.main import subcommand
 from edgesdk.config import ApplicationConfig, Config, NodeConfig
 from edgesdk.errors import UsageError
 from edgesdk.graph.ladders import Ladder, MeasuredRung, SceneSummary
-from edgesdk.history import node_history
 from edgesdk.history.node_history import LiveHistory
 from edgesdk.history.tuning.ladder import (
     LadderSearch,
@@ -33,6 +32,7 @@ from edgesdk.models.score_head import ScoreHead
 from edgesdk.runtime import Node
 from edgesdk.runtime.pipeline.ladders import read_ladders, write_ladders
 from edgesdk.runtime.pipeline.score_heads import AdaptedModel, read_heads, write_heads
+from edgesdk.support import child
 from tests.conftest import Cards
 from tests.waiting import PATIENCE, wait_for
 
@@ -125,10 +125,16 @@ def test_a_camera_is_measured_by_command_and_a_node_learns_the_next_one_from_it_
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     monkeypatch.setattr(os, "nice", lambda more: more)  # it is for the whole process
     # Idle work leaves the processor to whoever else wants it: on a busy machine it would not end.
-    idle = "import os, time; os.sched_setscheduler = lambda *args: None"
+    setup = "import os, time; os.sched_setscheduler = lambda *args: None"
     # Played at full speed, the film's pictures have times ahead of the clock.
-    idle += "; now = time.time_ns; time.time_ns = lambda: now() + 10**10"
-    monkeypatch.setattr(node_history, "_IDLE_WORK", f"{idle}; {node_history._IDLE_WORK}")
+    setup += "; now = time.time_ns; time.time_ns = lambda: now() + 10**10"
+    python_command = child.python_command
+
+    def with_setup(code, *arguments, **options):
+        prefix = f"{setup}; " if "idle" in arguments else ""
+        return python_command(prefix + code, *arguments, **options)
+
+    monkeypatch.setattr(child, "python_command", with_setup)
     monkeypatch.chdir(tmp_path)
     ModelRegistry().add(cards.cells)
     (tmp_path / "app.py").write_text(APP.format(card=cards.slow_cells))

@@ -18,12 +18,12 @@ class MockHeads:
     def adapted(self, camera, planned):
         return SimpleNamespace(head=True, trial=None)
 
-    def look(self, camera, planned, info, view):
+    def rescoring(self, camera, planned, info, view):
         return SimpleNamespace(
-            lit=lambda view: view,
+            adjust_light=lambda view: view,
             options=lambda options: options,
-            scored=lambda found: replace(found, scores=found.scores / 2),
-            made_by=lambda provenance: provenance,
+            rescore=lambda found: replace(found, scores=found.scores / 2),
+            mark_provenance=lambda provenance: provenance,
         )
 
 
