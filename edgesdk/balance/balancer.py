@@ -151,6 +151,8 @@ class Balancer:
         self._router.route(group, now_ns)
         if group.interactive:
             self._probes.consider(group, now_ns)
+        else:
+            self._probes.recheck_distant(group, now_ns)
         self._broadcast.demand_changed(now_ns)
 
     def is_overloaded(self, model: int, now_ns: int) -> bool:

@@ -49,7 +49,7 @@ class SpeedProbes:
     def __init__(self, context: BalancerContext, membership: Membership) -> None:
         self._context, self._membership = context, membership
         self._open: dict[int, _Probe] = {}
-        self._last_ns = NEVER_NS
+        self._last_ns = self._last_rtt_check_ns = NEVER_NS
 
     def consider(self, group: FrameGroup, now_ns: int) -> None:
         """Probes the holder of *group*'s model that has gone longest without an offer, if due.
@@ -68,12 +68,27 @@ class SpeedProbes:
         due = [
             peer
             for peer in self._membership.holders(key_of(group.model))
-            if now_ns - peer.last_offer_ns >= pace.unasked_ns
-            and (group.reach == "cluster" or peer.site == context.site)
+            if self._is_due(peer, group, pace, now_ns)
             and (group.interactive or self._seems_too_slow(peer, group))
         ]
         if due:
             self._send(min(due, key=lambda peer: peer.last_offer_ns), group, now_ns)
+
+    def recheck_distant(self, group: FrameGroup, now_ns: int) -> None:
+        """Probes a holder of *group*'s model whose round trip seems too long for it, if due.
+
+        A stall of either node inflates that estimate, and the peer then gets no offer that would
+        correct it. Call it for every group that is not interactive.
+        """
+        if now_ns - self._last_rtt_check_ns < _OTHERS.between_ns or group.reach == "node":
+            return
+        self._last_rtt_check_ns = now_ns
+        # Offer, reply and data cross the link once each; the other half is left for the inference.
+        max_latency_ns = (group.deadline_ns - group.captured_ns) // 6
+        for peer in self._membership.holders(key_of(group.model)):
+            if peer.latency_ns > max_latency_ns and self._is_due(peer, group, _OTHERS, now_ns):
+                self._send(peer, group, now_ns)
+                return
 
     def on_reply(self, peer: PeerRecord, reply: OfferReply, now_ns: int) -> bool:
         """Applies *reply* and returns True if it answers a probe."""
@@ -85,6 +100,10 @@ class SpeedProbes:
         if reply.cost_ns:
             self._context.costs.learn(peer, probe.group.model, probe.group.items, reply.cost_ns)
         return True
+
+    def _is_due(self, peer: PeerRecord, group: FrameGroup, pace: _Pace, now_ns: int) -> bool:
+        in_reach = group.reach == "cluster" or peer.site == self._context.site
+        return in_reach and now_ns - peer.last_offer_ns >= pace.unasked_ns
 
     def _seems_too_slow(self, peer: PeerRecord, group: FrameGroup) -> bool:
         cost = self._context.costs.estimate_ns(peer, (group.model, group.items))
