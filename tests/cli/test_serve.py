@@ -1,12 +1,16 @@
-"""What ``edgesdk serve`` and ``join`` write, and what they look at before."""
+"""The configuration and checks of ``edgesdk serve`` and ``join``, and a real run of ``serve``."""
 
 from __future__ import annotations
 
+import contextlib
 import re
 import socket
 from collections.abc import Callable
 from pathlib import Path
 
+import cv2
+import httpx
+import numpy as np
 import pytest
 
 from edgesdk.cli import serve
@@ -16,6 +20,8 @@ from edgesdk.config import load_config
 from edgesdk.errors import EdgeError
 from edgesdk.integrations.pool import setup as pool_setup
 from edgesdk.integrations.pool.setup import write_config
+from edgesdk.support.listen import free_port
+from tests.waiting import PATIENCE, wait_for
 
 
 def test_settings_of_the_owner_stay_and_count_more(tmp_path: Path) -> None:
@@ -101,3 +107,32 @@ def test_frigates_timeout_and_detector_servers_reach_the_configuration(
     shown = in_process("serve", *options, "--print-only", "--answer-limit", "785ms")[1]
     assert "request_timeout_ms: 800" in shown
     assert len(started) == 1
+
+
+def test_serve_answers_an_nvr_and_ends_on_sigterm(edgesdk, cards, tmp_path: Path) -> None:
+    web, peers, http, frigate = (f"127.0.0.1:{free_port()}" for _ in range(4))
+    file = tmp_path / "state" / "edgesdk" / "pool" / "node.toml"
+    file.parent.mkdir(parents=True)
+    file.write_text(f'[web]\nlisten = "{web}"\n[cluster]\nlisten = "{peers}"\ndiscovery = false\n')
+    process = edgesdk(
+        "serve", "--model", cards.cells, "--http", http, "--frigate", f"tcp://{frigate}"
+    )
+    image = np.zeros((64, 64, 3), np.uint8)
+    image[:16, 48:] = 255
+    files = {"image": cv2.imencode(".png", image)[1].tobytes()}
+
+    def detect():
+        assert process.poll() is None, process.communicate()[1]
+        with contextlib.suppress(httpx.TransportError):
+            url = f"http://{http}/v1/vision/detection"
+            return httpx.post(url, files=files, trust_env=False).json().get("predictions")
+        return None
+
+    (prediction,) = wait_for(detect, "serve answers with a detection", every=0.2)
+    assert prediction["label"] == "bright"
+    assert [prediction[key] for key in ("x_min", "y_min", "x_max", "y_max")] == [48, 0, 64, 16]
+    # The servers answer before the instructions are printed.
+    assert any("edgesdk join" in line for line in process.stdout)
+    process.terminate()
+    errors = process.communicate(timeout=PATIENCE)[1]
+    assert process.returncode == 0, errors

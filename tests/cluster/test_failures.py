@@ -38,6 +38,8 @@ def cluster(cards: Any, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cl
         ModelRegistry(made.agents["busy"].folder / "cache").add(Path(cards.cells))
         made.start()
         yield made
+        for agent in made.agents.values():
+            end(agent)
 
 
 @pytest.fixture
@@ -107,6 +109,7 @@ def test_a_spike_is_carried_by_the_others(cluster: Cluster, busy: Agent) -> None
 def test_the_operator_sees_members_residents_and_links(
     cluster: Cluster, busy: Agent, in_process: Any
 ) -> None:
+    wait_for(lambda: where(busy.records()).keys() - {"busy"}, "a peer works for busy")
     bundle, peer = cluster.authority.operator_bundle, f"{busy.host}:{busy.port}"
     words = ("cluster", "status", "--json", "--bundle", bundle, "--peer", peer)
     code, out, errors = in_process(*words)
@@ -307,18 +310,20 @@ def test_a_newcomer_fetches_the_model_that_is_missed_loads_it_and_takes_its_shar
     newcomer = cluster.add("newcomer", seeds=[busy])
     file = newcomer.folder / "node.toml"
     file.write_text(file.read_text().partition("[cameras.")[0] + IDLE)
-    for name in ("one", "two", "three", "shy"):
-        end(cluster.agents.pop(name))
-    newcomer.start()
-    wait_for(lambda: "cells" in newcomer.status().get("residents", ()), "it is loaded")
-    wait_for(lambda: where(busy.records()[-90:])["newcomer"] > 5, "it is used")
-    wait_until_served(busy)
-    fetched, original = (ModelRegistry(a.folder / "cache") for a in (newcomer, busy))
-    assert fetched.resolve("cells").digest == original.resolve("cells").digest
-    check_ledgers(cluster)
-
-
-def test_the_ledgers_close_at_the_end(cluster: Cluster) -> None:
-    """Last of all."""
-    for agent in cluster.agents.values():
-        end(agent)
+    helpers = {name: cluster.agents.pop(name) for name in ("one", "two", "three", "shy")}
+    try:
+        for agent in helpers.values():
+            end(agent)
+        newcomer.start()
+        wait_for(lambda: "cells" in newcomer.status().get("residents", ()), "it is loaded")
+        wait_for(lambda: where(busy.records()[-90:])["newcomer"] > 5, "it is used")
+        wait_until_served(busy)
+        fetched, original = (ModelRegistry(a.folder / "cache") for a in (newcomer, busy))
+        assert fetched.resolve("cells").digest == original.resolve("cells").digest
+        check_ledgers(cluster)
+        end(cluster.agents.pop("newcomer"))
+    finally:  # the other tests share this cluster
+        cluster.agents.update(helpers)
+        for agent in helpers.values():
+            agent.start()
+        cluster.meet()

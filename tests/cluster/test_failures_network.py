@@ -62,6 +62,9 @@ def cluster(
         late.environment = {"LD_PRELOAD": str(slow_clock), "EDGE_TEST_CLOCK_OFF": str(-HOUR)}
         made.start()
         yield made
+        for agent in made.agents.values():
+            end(agent)
+    assert not [name for name in os.listdir("/dev/shm") if f"agent-{os.getpid()}-" in name]
 
 
 @pytest.fixture
@@ -155,10 +158,3 @@ def checksum(data: bytes | bytearray) -> bytes:
     total = sum(int.from_bytes(data[i : i + 2], "big") for i in range(0, len(data), 2))
     total = (total & 0xFFFF) + (total >> 16)
     return (~(total + (total >> 16)) & 0xFFFF).to_bytes(2, "big")
-
-
-def test_the_ledgers_close_at_the_end(cluster: Cluster) -> None:
-    """Last of all."""
-    for agent in cluster.agents.values():
-        end(agent)
-    assert not [name for name in os.listdir("/dev/shm") if f"agent-{os.getpid()}-" in name]
