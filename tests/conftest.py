@@ -55,23 +55,17 @@ SIDE = 32
 
 
 LONGEST = (
-    *(
-        "test_docs",
-        "cli/test_demo",
-        "cluster/test_failures",
-        "test_examples",
-        "models/test_exports",
-    ),
-    *("provision/test_", "runtime/test_", "firmware/test_", "core/test_native", "profiling/test_"),
-    *("cluster/test_", "cli/test_", "integrations/test_", "portal/test_", "sim/test_"),
+    *("test_docs", "models/drafting/test_exports", "cli/test_demo", "cluster/test_failures"),
+    *("test_examples", "compatibility/", "test_structure", "sim/", "fleet/", "cluster/", "cli/"),
+    *("runtime/", "firmware/", "core/test_native", "integrations/", "models/"),
 )
-"""Files that are run first: a long one at the end would leave the other worker without work."""
+"""Files that are run first: a long one at the end would leave the other workers idle."""
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     def rank(item: pytest.Item) -> int:
-        found = (n for n, part in enumerate(LONGEST) if f"tests/{part}" in item.nodeid)
-        return next(found, len(LONGEST))
+        ranks = (n for n, prefix in enumerate(LONGEST) if f"tests/{prefix}" in item.nodeid)
+        return next(ranks, len(LONGEST))
 
     items.sort(key=rank)
 
@@ -81,7 +75,7 @@ def pytest_configure() -> None:
 
 
 def pytest_collection_finish() -> None:
-    # Three thousand tests are a large heap, which every collection would search again.
+    # Five thousand tests are a large heap, which every collection would search again.
     gc.collect()
     gc.freeze()
     gc.enable()

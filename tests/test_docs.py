@@ -28,6 +28,7 @@ def anchors(page):
     return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
 
 
+@pytest.mark.slow
 def test_the_generated_references_are_current(tmp_path):
     subprocess.run([sys.executable, DOCS / "tools" / "generate.py", tmp_path], check=True)
     made = [file for file in tmp_path.rglob("*") if file.is_file()]
@@ -92,12 +93,14 @@ def test_the_readme_and_the_tutorials_run_as_printed(tmp_path, records):
     assert any(r["outputs"]["cars"]["total"] for r in records(tmp_path / "cars.jsonl"))
 
 
+@pytest.mark.slow
 def test_the_planners_examples_run_as_printed(tmp_path):
     assert follow(["docs/planner.md"], tmp_path) == 2
     (program,) = re.findall(r"```python\n(.*?)```", (DOCS / "planner.md").read_text(), re.DOTALL)
     exec(program, {})
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not shutil.which("cmake") or not shutil.which("pkg-config"), reason="no CMake")
 def test_the_c_example_links_as_printed(tmp_path):
     assert follow(["docs/firmware.md"], tmp_path) == 2

@@ -15,6 +15,8 @@ from edgesdk.errors import NetworkUnavailable
 from edgesdk.models import ModelRegistry, default_cache
 from tests.waiting import PATIENCE
 
+pytestmark = pytest.mark.slow
+
 EXAMPLES = Path(__file__).parents[1] / "examples"
 CACHE = default_cache()
 

@@ -3,6 +3,8 @@
 import subprocess
 import sys
 
+import pytest
+
 from edgesdk.support.listen import free_port
 
 # The first choice is always the port that is given as an argument.
@@ -23,6 +25,7 @@ def test_another_process_does_not_get_the_same_port(tmp_path):
     assert int(subprocess.check_output(command, cwd=tmp_path)) != port
 
 
+@pytest.mark.slow
 def test_no_port_repeats_among_the_last_128():
     ports = [free_port() for _ in range(2000)]
     assert all(len(set(ports[at : at + 128])) == 128 for at in range(len(ports) - 127))

@@ -56,6 +56,7 @@ def scenario(fault):
     }
 
 
+@pytest.mark.slow
 @needs_promtool
 def test_each_fault_fires_its_alert_and_no_other(tmp_path):
     groups = yaml.safe_load(RULES.read_text())["groups"]

@@ -3,6 +3,7 @@
 import ast
 import collections
 import functools
+import gc
 import graphlib
 import importlib.metadata
 import re
@@ -106,6 +107,15 @@ def syntax_tree(module: str) -> ast.Module:
         if isinstance(node, ast.If) and "TYPE_CHECKING" in ast.unparse(node.test):
             node.body = []
     return tree
+
+
+@pytest.fixture(scope="module", autouse=True)
+def release_syntax_trees():
+    """Their millions of objects would slow down every garbage collection, also in later tests."""
+    gc.disable()
+    yield
+    syntax_tree.cache_clear()
+    gc.enable()
 
 
 @functools.cache

@@ -46,6 +46,7 @@ def boards(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Path:
     return fault
 
 
+@pytest.mark.slow
 def test_a_hef_runs_on_its_own_accelerator_and_is_refused_elsewhere(
     boards: Path, tmp_path: Path
 ) -> None:
@@ -64,6 +65,7 @@ def test_a_hef_runs_on_its_own_accelerator_and_is_refused_elsewhere(
         open_session(backend, ModelFile.of(path), first.name)
 
 
+@pytest.mark.slow
 def test_show_and_add_report_a_hef_for_another_accelerator(
     boards: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, in_process: Callable[..., Any]
 ) -> None:
@@ -81,6 +83,7 @@ def open_detector(folder: Path, backend: hailo.Hailo, order: bytes = b"nms") -> 
     return open_session(backend, ModelFile.of(folder / "yolo.hef"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("release", "order"), [("4.23.0", b"nms by score"), ("5.2.0", b"nms")])
 def test_built_in_nms_gives_boxes_by_descending_score(
     boards: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, release: str, order: bytes
@@ -99,6 +102,7 @@ def test_built_in_nms_gives_boxes_by_descending_score(
     session.unload()
 
 
+@pytest.mark.slow
 def test_a_failed_hailo_job_is_an_error_and_three_in_a_row_lose_the_device(
     boards: Path, tmp_path: Path
 ) -> None:
@@ -114,6 +118,7 @@ def test_a_failed_hailo_job_is_an_error_and_three_in_a_row_lose_the_device(
     session.unload()
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(np.__version__.startswith("1."), reason="the conflict needs NumPy 2")
 def test_hailort_4_with_numpy_2_is_explained(
     boards: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -137,6 +142,7 @@ def test_a_driver_of_another_release_is_named(monkeypatch: pytest.MonkeyPatch) -
     assert "HailoRT is version 4.23.0, but its driver is 4.20.0" in probe.detail
 
 
+@pytest.mark.slow
 def test_an_rknn_file_runs_on_each_npu_core_separately(boards: Path, tmp_path: Path) -> None:
     backend = rknn.Rknn()
     assert [d.name for d in backend.devices()] == ["npu:0", "npu:1", "npu:2"]
@@ -162,6 +168,7 @@ def test_an_rknn_file_runs_on_each_npu_core_separately(boards: Path, tmp_path: P
         open_session(backend, ModelFile.of(paths["rk3566"], **IMAGE))
 
 
+@pytest.mark.slow
 def test_without_an_accelerator_there_is_no_device(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:

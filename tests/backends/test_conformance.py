@@ -24,6 +24,7 @@ def backend_named(name: str) -> Backend:
     return found
 
 
+@pytest.mark.slow
 class TestOpenVinoOnOnnx(BackendConformance):
     format = "onnx"
 
@@ -43,6 +44,7 @@ class TestOpenVinoOnTflite(BackendConformance):
         return backend_named("openvino")
 
 
+@pytest.mark.slow
 class TestLiteRt(BackendConformance):
     format = "tflite"
 
@@ -50,6 +52,7 @@ class TestLiteRt(BackendConformance):
         return backend_named("litert")
 
 
+@pytest.mark.slow
 class TestOnnxRuntime(BackendConformance):
     format = "onnx"
 
@@ -78,6 +81,7 @@ class TestZmq(BackendConformance):
         server.close()
 
 
+@pytest.mark.slow
 class TestCoral(BackendConformance):
     """With a mock of libedgetpu; LiteRT, its delegate and the worker are real."""
 
@@ -99,6 +103,7 @@ class TestCoral(BackendConformance):
             yield
 
 
+@pytest.mark.slow
 class TestHailo(BackendConformance):
     """With a mock of HailoRT's package; the worker is real."""
 
@@ -118,6 +123,7 @@ class TestHailo(BackendConformance):
             yield
 
 
+@pytest.mark.slow
 class TestRknn(BackendConformance):
     """With a mock of rknn-toolkit-lite2; the worker is real."""
 
@@ -140,6 +146,7 @@ class TestRknn(BackendConformance):
             yield
 
 
+@pytest.mark.slow
 class TestTensorRt(BackendConformance):
     """With mocks of TensorRT and CUDA; the memory that both share is real."""
 

@@ -11,6 +11,8 @@ import pytest
 
 from tests.waiting import PATIENCE
 
+pytestmark = pytest.mark.slow
+
 CAUGHT_BY = {
     "Casts": "test_inputs_of_a_wrong_name_dtype_or_shape_are_refused_by_name",
     "Overwrites": "test_outputs_are_never_overwritten",

@@ -56,6 +56,7 @@ def stick(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Stick:
     return Stick(tmp_path, monkeypatch)
 
 
+@pytest.mark.slow
 def test_a_model_runs_on_each_stick_with_its_own_clock(
     stick: Stick, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -72,6 +73,7 @@ def test_a_model_runs_on_each_stick_with_its_own_clock(
         session.unload()
 
 
+@pytest.mark.slow
 def test_googles_pycoral_is_used_where_it_is_installed_and_its_namesake_is_not(
     stick: Stick, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -95,6 +97,7 @@ def test_googles_pycoral_is_used_where_it_is_installed_and_its_namesake_is_not(
     assert stick.options() == ["device=usb:0", "by=pycoral"]
 
 
+@pytest.mark.slow
 def test_a_mismatched_library_is_named_with_or_without_a_model(
     stick: Stick, tmp_path: Path
 ) -> None:
@@ -115,6 +118,7 @@ def install_as_debian_package(folder, monkeypatch, version):
     monkeypatch.setenv("PATH", str(folder), prepend=":")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("package", "available", "built_for"),
     [("16.0", False, "2.5"), ("16.0tf2.13.1-2", True, "2.13.1")],
@@ -129,6 +133,7 @@ def test_the_debian_package_names_the_release_that_the_library_is_built_for(
     assert f"libedgetpu (built for TensorFlow {built_for}) and ai-edge-litert" in message
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("package", ["16.0tf2.17.1-1", "16.0tf2.19.1-1"])
 def test_a_recent_library_runs_under_litert_without_a_warning(
     stick, tmp_path, monkeypatch, package
@@ -147,6 +152,7 @@ def test_a_recent_library_runs_under_litert_without_a_warning(
     session.unload()
 
 
+@pytest.mark.slow
 def test_a_stick_that_another_process_has_claimed_is_not_reset(stick, tmp_path, monkeypatch):
     monkeypatch.setenv("EDGETPU_PATH", str(tmp_path / "2-1"))
     first = stick.open("usb:0")
@@ -167,6 +173,7 @@ def test_the_embedded_model_is_the_generated_one() -> None:
     assert tflite_custom_operator("edgetpu-custom-op") == coral._EMPTY_OPERATOR
 
 
+@pytest.mark.slow
 def test_a_worker_crash_caused_by_the_usb_device_is_reported_and_a_new_session_works(
     stick: Stick, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -193,6 +200,7 @@ def test_a_worker_crash_caused_by_the_usb_device_is_reported_and_a_new_session_w
     session.unload()
 
 
+@pytest.mark.slow
 def test_a_missing_stick_and_a_file_for_the_cpu_are_refused_with_the_reason(
     stick: Stick, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -213,6 +221,7 @@ def test_a_missing_stick_and_a_file_for_the_cpu_are_refused_with_the_reason(
         write_draft(stick.models.cnn)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("added", ["colour.tflite", "colour_edgetpu.tflite"])
 def test_a_file_for_the_stick_and_its_twin_have_one_card_though_the_stick_is_busy(
     stick: Stick, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, added: str

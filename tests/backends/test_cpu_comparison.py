@@ -78,6 +78,7 @@ def card_with(folder: Path, on_npu: bytes, on_cpu: float = 0.8) -> ModelCard:
     return load_card(folder / "probe.toml")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("on_npu", "on_cpu", "outcome"),
     [
@@ -103,6 +104,7 @@ def test_a_node_leaves_out_exactly_the_devices_that_doctor_finds_wrong(
     assert ("wrong results" in str(loader.failures)) == (outcome == "disagrees")
 
 
+@pytest.mark.slow
 def test_a_refused_device_is_not_loaded_again(npu: MockNpu, tmp_path: Path) -> None:
     loader = ModelLoader(threads=1)
     model = loader.load(card_with(tmp_path, detector(0)))

@@ -29,6 +29,7 @@ def put(path: Path, text: str = "") -> None:
     path.write_text(text)
 
 
+@pytest.mark.slow
 def test_a_stopped_pool_gets_the_advice_to_serve_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -41,6 +42,7 @@ def test_a_stopped_pool_gets_the_advice_to_serve_again(
     assert named(check_machine(), "pool").next_step == "edgesdk serve"
 
 
+@pytest.mark.slow
 def test_doctor_prints_one_document_of_working_components(in_process):
     code, out, errors = in_process("doctor", "--json")
     assert code == 0, errors
@@ -58,6 +60,7 @@ def test_doctor_prints_one_document_of_working_components(in_process):
             assert finding.next_step, finding.name
 
 
+@pytest.mark.slow
 def test_doctor_without_a_backend_exits_with_4_and_the_reason(in_process, monkeypatch):
     monkeypatch.setenv("EDGESDK_BACKENDS", "absent")
     code, out, _ = in_process("doctor", "--json")
@@ -72,6 +75,7 @@ def test_doctor_without_a_backend_exits_with_4_and_the_reason(in_process, monkey
     assert "Traceback" not in errors
 
 
+@pytest.mark.slow
 def test_missing_shared_memory_gets_the_advice_to_mount_it(tmp_path):
     assert named(check_machine(tmp_path), "shared memory").state == "broken"
     (tmp_path / "dev/shm").mkdir(parents=True)
@@ -196,6 +200,7 @@ def test_a_clock_without_a_battery_is_noticed():
     assert "NTP" in clock.next_step
 
 
+@pytest.mark.slow
 def test_bench_measures_a_file_on_every_backend_that_reads_it(in_process, tmp_path):
     path = tmp_path / "cnn.onnx"
     path.write_bytes(models.onnx_cnn())
@@ -215,6 +220,7 @@ def test_bench_measures_a_file_on_every_backend_that_reads_it(in_process, tmp_pa
         assert (row.threads, row.executed_on) == (1, "CPU")
 
 
+@pytest.mark.slow
 def test_bench_reports_failed_measurements_and_exits_with_4(in_process, tmp_path):
     path = tmp_path / "broken.onnx"
     path.write_bytes(models.onnx_cnn()[:500])

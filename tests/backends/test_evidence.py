@@ -62,6 +62,7 @@ def test_the_self_test_is_a_valid_onnx_model() -> None:
     onnx.checker.check_model(onnx.load_from_string(test.content), full_check=True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("factor", "fault", "state", "level"),
     [(1, "", "ok", "agrees"), (0, "", "broken", "ran"), (1, "fails", "broken", "loads")],
@@ -82,6 +83,7 @@ def test_only_a_gpu_that_passes_the_self_test_is_ok_and_gets_the_model(
     assert (found.state, found.level) == (state, level)
 
 
+@pytest.mark.slow
 def test_the_report_has_the_conformance_checks_of_every_device(gpu: MockGpu, in_process) -> None:
     gpu.factor = 2
     _, shown, _ = in_process("doctor", "--report")
@@ -92,6 +94,7 @@ def test_the_report_has_the_conformance_checks_of_every_device(gpu: MockGpu, in_
     assert (wrong["outcome"], failed) == ("failed", ["outputs match the cpu"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("white", "outcome"), [(255, "agrees"), (99, "disagrees"), (0, "runs")])
 def test_an_edge_tpu_is_compared_with_the_cpu_variant_of_an_installed_model(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, white: int, outcome: str

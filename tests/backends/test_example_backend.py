@@ -4,11 +4,14 @@ import runpy
 from pathlib import Path
 from unittest import mock
 
+import pytest
+
 from edgesdk.testing.conformance import BackendConformance
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "backend.py"
 
 
+@pytest.mark.slow
 class TestOpenCv(BackendConformance):
     format = "onnx"
 

@@ -52,6 +52,7 @@ def right(session, image) -> bool:
     return all(np.allclose(got[k], want[k], rtol=1e-4, atol=1e-5) for k in want)
 
 
+@pytest.mark.slow
 def test_a_second_load_comes_from_the_store_and_answers_the_same(cnn, store):
     backend = get_backend("openvino")
     options = LoadOptions(threads=1, batches=(1, 2), store=store)
@@ -64,12 +65,14 @@ def test_a_second_load_comes_from_the_store_and_answers_the_same(cnn, store):
     assert store.writes == 2, "one compilation a batch size, none in the second turn"
 
 
+@pytest.mark.slow
 def test_without_a_store_a_model_is_compiled_from_its_file(cnn):
     session = open_session(get_backend("openvino"), cnn, "CPU", LoadOptions(threads=1))
     assert session.describe().compiled_from == "model"
     session.unload()
 
 
+@pytest.mark.slow
 def test_an_artefact_that_the_runtime_refuses_is_made_anew(cnn, store):
     backend = get_backend("openvino")
     options = LoadOptions(threads=1, store=store)
@@ -87,6 +90,7 @@ def test_an_artefact_that_the_runtime_refuses_is_made_anew(cnn, store):
     again.unload()
 
 
+@pytest.mark.slow
 def test_a_flipped_byte_in_an_artefact_is_never_loaded(cnn, store):
     backend = get_backend("openvino")
     options = LoadOptions(threads=1, store=store)
@@ -101,6 +105,7 @@ def test_a_flipped_byte_in_an_artefact_is_never_loaded(cnn, store):
     assert store.writes == 2, "compiled again"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "other",
     [LoadOptions(threads=2), LoadOptions(threads=1, precision="fast")],
@@ -116,6 +121,7 @@ def test_other_options_are_another_artefact(cnn, store, other):
     assert len(keys) == 2
 
 
+@pytest.mark.slow
 def test_preparing_reports_progress_and_stops_between_batches(cnn, store):
     backend = get_backend("openvino")
     cancel = threading.Event()
@@ -132,6 +138,7 @@ def test_preparing_reports_progress_and_stops_between_batches(cnn, store):
     assert told == [0.0, 0.0, 0.5, 1.0]
 
 
+@pytest.mark.slow
 def test_open_sizes_are_fixed_by_the_card_and_else_free(tmp_path):
     from onnx import helper
 
@@ -161,6 +168,7 @@ def test_open_sizes_are_fixed_by_the_card_and_else_free(tmp_path):
     session.unload()
 
 
+@pytest.mark.slow
 def test_an_ir_is_checked_with_the_weights_beside_it(tmp_path, cnn):
     path = tmp_path / "ir.xml"
     ov.save_model(ov.Core().read_model(cnn.path), path, compress_to_fp16=False)
@@ -178,6 +186,7 @@ def test_an_ir_is_checked_with_the_weights_beside_it(tmp_path, cnn):
         open_session(get_backend("openvino"), ModelFile(path), "CPU")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("dtype", "zero"), [("uint8", 0), ("int8", -128)])
 def test_quantised_outputs_of_a_tflite_file_are_real_numbers(tmp_path, store, dtype, zero):
     writer, quantisation = models.TfliteWriter(), (1 / 256, zero)
@@ -194,6 +203,7 @@ def test_quantised_outputs_of_a_tflite_file_are_real_numbers(tmp_path, store, dt
     np.testing.assert_allclose(session.infer({"image": picture})["scores"], 0.25, atol=1e-6)
 
 
+@pytest.mark.slow
 def test_the_number_of_threads_is_that_of_the_options(cnn):
     for threads in (1, 2):
         session = open_session(get_backend("openvino"), cnn, "CPU", LoadOptions(threads))
@@ -201,6 +211,7 @@ def test_the_number_of_threads_is_that_of_the_options(cnn):
         session.unload()
 
 
+@pytest.mark.slow
 def test_auto_reports_the_actual_device(cnn):
     session = open_session(get_backend("openvino"), cnn, "AUTO:CPU")
     assert (session.describe().device, session.describe().executed_on) == ("AUTO:CPU", "CPU")
@@ -281,6 +292,7 @@ def resizing_loop(path: Path, size: int) -> ModelFile:
     return ModelFile.of(path)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("size", "loops"), [(8, 0), (4, 1)])
 def test_a_loop_that_resizes_images_to_their_own_size_is_removed(tmp_path, size, loops):
     model = resizing_loop(tmp_path / "resizing.xml", size)

@@ -26,6 +26,7 @@ print("inferences", session.stats().inferences)
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["openvino", "litert", "onnxruntime"])
 def test_loading_a_model_opens_no_socket_and_writes_nothing_to_the_home(name, tmp_path: Path):
     (entry,) = [e for e in discover() if e.name == name]

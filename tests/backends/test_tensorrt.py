@@ -124,6 +124,7 @@ def test_errors_after_the_first_model_keep_their_reason(model: ModelFile) -> Non
     session.unload()
 
 
+@pytest.mark.slow
 def test_a_fatal_cuda_error_ends_the_worker_and_the_cached_engine_loads_in_a_new_one(
     model: ModelFile, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -169,6 +170,7 @@ except Exception as error:
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("release", ["10.3.0", "11.4.0.106"])
 def test_nvidias_own_bindings_have_every_name_that_the_stand_in_has(
     release: str, tmp_path: Path

@@ -397,6 +397,7 @@ def test_equal_histories_give_equal_decisions():
     assert history() == history()
 
 
+@pytest.mark.slow
 @given(
     reach=st.sampled_from(["node", "site"]),
     sites=st.lists(st.integers(1, 3), min_size=1, max_size=6),

@@ -96,6 +96,7 @@ def test_the_local_interface_queue_is_known_exactly():
     assert not congestion.is_full(190 * MILLISECOND)
 
 
+@pytest.mark.slow
 @given(
     weights=st.lists(st.sampled_from([0.5, 1.0, 3.0, 10.0]), min_size=2, max_size=4),
     sizes=st.lists(st.integers(20_000, 300_000), min_size=4, max_size=4),
@@ -142,6 +143,7 @@ def weighed(number, app, weight, size, now):
     )
 
 
+@pytest.mark.slow
 def test_two_applications_of_weights_1_and_3_share_a_saturated_link_1_to_3():
     net = Net(nic_bps=1e7)
     net.delivers = True
@@ -163,6 +165,7 @@ def test_two_applications_of_weights_1_and_3_share_a_saturated_link_1_to_3():
     assert sent[2] / sent[1] == pytest.approx(3, rel=0.1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("weights", [(1.0, 3.0), (3.0, 1.0), (1.0, 2.0)])
 def test_weights_hold_on_a_link_that_is_slower_than_the_node_knows(weights):
     net = Net(nic_bps=1e8)

@@ -109,6 +109,7 @@ def a_digest() -> Digest:
     return Digest(7, 1, 250 * MS, 3, 2, 3, 0.4, 0, 0.0, 1.0, 0, 0, (1, 2, 3))
 
 
+@pytest.mark.slow
 @given(messages)
 def test_every_message_survives_the_wire(message):
     assert unpack(message.pack()) == message

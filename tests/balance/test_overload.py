@@ -3,6 +3,8 @@
 from collections import Counter
 from itertools import count
 
+import pytest
+
 from edgesdk.balance import SendGroup
 from tests.balance.nodes import MILLISECOND, SECOND, DropGroup, Machine, Net, RunLocally, a_group
 
@@ -68,6 +70,7 @@ def test_a_frame_that_arrives_after_a_newer_one_is_shed_itself():
     assert node.dropped() == [(older.id, "queue")]
 
 
+@pytest.mark.slow
 def test_applications_share_by_weight_and_their_cameras_evenly():
     node = OverloadedNode()
     node.serve_one_at_a_time()

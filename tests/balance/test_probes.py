@@ -1,5 +1,7 @@
 """Peers that get no work are measured, so that no guess or old sample hides a fast one."""
 
+import pytest
+
 from tests.balance.nodes import MILLISECOND, SECOND, Machine, Net, RunLocally, SendGroup, a_group
 
 
@@ -24,6 +26,7 @@ def receivers(net, seconds, *, interactive=True):
     return [sent.peer for sent in net.of(SendGroup, 1)]
 
 
+@pytest.mark.slow
 def test_a_slow_peer_does_not_hide_a_fast_one_of_its_class():
     for interactive in (True, False):
         net, join = two_peers(300, 20)

@@ -58,6 +58,7 @@ def test_a_fast_pace_never_waits_and_keeps_distances(steps: list[int], clock: li
         previous = (capture, media)
 
 
+@pytest.mark.slow
 @given(st.lists(st.floats(0, 1, exclude_max=True), min_size=1, max_size=80))
 def test_a_backoff_grows_to_its_cap_and_starts_anew_after_success(draws: list[float]) -> None:
     drawn = iter([*draws, 0.0])

@@ -60,12 +60,14 @@ def read(video: Path, decode: str = "auto") -> tuple[int, str]:
     return count, reader.codec
 
 
+@pytest.mark.slow
 def test_a_working_hardware_decoder_is_used_and_named(videos: dict[str, Path], chips: Any) -> None:
     chips["cuda"] = Chip()
     assert read(videos["h264"]) == (FRAMES, "h264 (cuda)")
     assert read(videos["h264"], "software") == (FRAMES, "h264 (software)")
 
 
+@pytest.mark.slow
 def test_hardware_decoders_that_fail_at_the_start_lose_no_frame(
     videos: dict[str, Path], chips: Any
 ) -> None:
@@ -85,6 +87,7 @@ def test_a_lost_hardware_decoder_loses_frames_up_to_the_next_key_frame(
     assert FRAMES - 10 <= count < FRAMES
 
 
+@pytest.mark.slow
 def test_a_camera_reports_its_decoder(videos: dict[str, Path], cameras: Cameras) -> None:
     name = cameras.add(f"{videos['h264']}?decode=auto&pace=fast")
     assert len(cameras.read(name, visit=lambda frame: frame.sequence)) == FRAMES

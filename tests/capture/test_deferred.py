@@ -56,6 +56,7 @@ def read(path: Path, wanted: Callable[[int], bool], *, defer: bool) -> list[tupl
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stream", STREAMS)
 def test_deferred_frames_have_the_same_times_and_pixels(
     stream: str, make_video: Callable[..., Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -51,6 +51,7 @@ def wrapped_structures(gstreamer, monkeypatch, tmp_path):
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=":")
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("wrapped_structures", "own_fork_server")
 def test_a_pipeline_is_read_with_the_bindings_of_debian_13(cameras):
     camera = cameras.add("gst:videotestsrc is-live=true ! video/x-raw,width=322,height=240")
@@ -58,6 +59,7 @@ def test_a_pipeline_is_read_with_the_bindings_of_debian_13(cameras):
     assert shapes == [(240, 322, 3)] * 3
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("gstreamer", "own_fork_server")
 def test_a_pipeline_is_read_and_its_end_and_errors_are_reported(cameras: Cameras) -> None:
     caps = "video/x-raw,width=322,height=240,framerate=50/1"

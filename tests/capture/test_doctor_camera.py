@@ -41,6 +41,7 @@ def no_onvif(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(onvif.ask_onvif, "__kwdefaults__", {"timeout": 2.0, "ports": ()})
 
 
+@pytest.mark.slow
 def test_a_working_camera_is_reported_as_working(
     lasting_server: Server, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -50,6 +51,7 @@ def test_a_working_camera_is_reported_as_working(
     assert states(found) == dict.fromkeys(("connection", "login", "stream", "pictures"), "ok")
 
 
+@pytest.mark.slow
 def test_each_failure_has_its_step(
     camera_server: Server, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -65,6 +67,7 @@ def test_each_failure_has_its_step(
     assert states(wrong) == {"connection": "ok", "login": "broken"}
 
 
+@pytest.mark.slow
 def test_where_the_path_is_wrong_the_addresses_of_known_makes_are_tried(
     rtsp: Server,
     videos: dict[str, Path],
@@ -114,6 +117,7 @@ def test_a_camera_names_its_streams_by_onvif(strict: bool) -> None:
     assert "wrong user name or password" in refused.problem
 
 
+@pytest.mark.slow
 def test_the_page_of_a_camera_and_one_that_is_silent_have_advice_that_fits(
     lasting_server: Server, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -56,6 +56,7 @@ def test_every_frame_of_a_file_arrives_once_in_order_with_its_properties(
     assert abs((first.capture_utc_ns - before[0]) - age) < 1e9
 
 
+@pytest.mark.slow
 def test_a_slow_reader_loses_nothing_of_a_fast_file(
     videos: dict[str, Path], cameras: Cameras
 ) -> None:
@@ -81,6 +82,7 @@ def test_a_fast_file_is_some_frames_ahead_of_its_reader(
         assert [frame.sequence for frame in reader.take()] == [2, 3, 4]
 
 
+@pytest.mark.slow
 def test_a_file_plays_at_its_own_rate(videos: dict[str, Path], cameras: Cameras) -> None:
     name = cameras.add(str(videos["h264"]))
     seen = cameras.read(
@@ -96,6 +98,7 @@ def test_a_file_plays_at_its_own_rate(videos: dict[str, Path], cameras: Cameras)
     assert np.allclose(steps[np.diff([n for n, _, _ in seen[1:]]) == 1], 40e6, atol=1e6)
 
 
+@pytest.mark.slow
 def test_a_looped_file_goes_on_in_one_incarnation_and_forwards_in_time(
     videos: dict[str, Path], cameras: Cameras
 ) -> None:
@@ -149,6 +152,7 @@ def test_the_pixels_of_the_scene_survive_coding_and_conversion(videos: dict[str,
     assert np.median(np.abs(image.astype(int) - drawn)) <= 3
 
 
+@pytest.mark.slow
 def test_a_stream_that_changes_its_size_goes_on_without_losing_a_frame(
     cameras: Cameras, make_video: Callable[..., Path], tmp_path: Path
 ) -> None:
@@ -250,6 +254,7 @@ def test_an_image_bomb_is_refused_before_it_is_decoded(
         decode(f"{path}?max_pixels=500000")
 
 
+@pytest.mark.slow
 def test_a_frame_that_becomes_oversized_in_mid_stream_is_not_decoded(
     cameras: Cameras, make_video: Callable[..., Path], tmp_path: Path
 ) -> None:
@@ -271,6 +276,7 @@ def test_a_file_may_have_any_name(file: str, videos: dict[str, Path], tmp_path: 
     assert len(pictures(f"{tmp_path / file}?pace=fast", 100)) == FRAMES
 
 
+@pytest.mark.slow
 def test_no_frame_is_missed_at_the_start_of_a_file_however_late_its_reader_comes(
     videos: dict[str, Path], cameras: Cameras
 ) -> None:
@@ -280,6 +286,7 @@ def test_no_frame_is_missed_at_the_start_of_a_file_however_late_its_reader_comes
     assert cameras.read(name, count=10, visit=index_of) == list(range(10))
 
 
+@pytest.mark.slow
 def test_samples_are_counted_from_the_first_frame_whatever_the_source_waited_for(
     videos: dict[str, Path], cameras: Cameras
 ) -> None:
@@ -358,6 +365,7 @@ def test_earlier_displayed_frames_that_depend_on_a_damaged_one_are_dropped(
     assert [index for index in shown if index > 4] == list(range(20, 30))
 
 
+@pytest.mark.slow
 def test_damage_in_a_looped_file_adds_up(
     make_video: Callable[..., Path], cameras: Cameras, tmp_path: Path
 ) -> None:
@@ -379,6 +387,7 @@ def test_a_video_on_its_side_is_turned(make_video: Callable[..., Path], tmp_path
     assert np.median(np.abs(turned.astype(int) - np.rot90(upright, -1))) <= 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", ["mp4", "mpegts"])
 def test_a_recording_whose_time_jumps_by_an_hour_plays_on(
     form: str, cameras: Cameras, tmp_path: Path

@@ -187,6 +187,7 @@ def test_an_interlaced_frame_shows_one_instant() -> None:
     assert grey[:, 170:190].max() < 40
 
 
+@pytest.mark.slow
 def test_the_converter_uses_pyavs_ffmpeg_although_opencv_loads_another() -> None:
     # Only PyAV's is silenced: the other warns on stderr about the pixel format of every JPEG.
     code = """import av, cv2

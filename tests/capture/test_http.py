@@ -16,6 +16,8 @@ from edgesdk.errors import CaptureError
 
 from .conftest import Cameras, Server, pictures
 
+pytestmark = pytest.mark.slow
+
 
 def uri(server: Server, path: str, credentials: str = "") -> str:
     return f"http://{credentials}127.0.0.1:{server.port}/{path}"

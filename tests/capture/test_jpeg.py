@@ -61,6 +61,7 @@ BETWEEN = {
 }
 
 
+@pytest.mark.slow
 @given(cuts=st.lists(st.integers(1, 900), min_size=1), between=st.sampled_from(list(BETWEEN)))
 def test_jpegs_are_extracted_whole_from_any_framing(cuts: list[int], between: str) -> None:
     body = b"".join(

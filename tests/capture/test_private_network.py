@@ -156,6 +156,7 @@ def test_a_name_is_connected_to_at_the_address_that_was_checked(
         pictures(f"{scheme}://localhost:{private.partition(':')[2]}/?edge.private=0", 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("challenge", [None, "", f"{DIGEST}, algorithm=SHA-256"])
 def test_a_public_rtsp_camera_plays_behind_a_public_redirect(
     challenge: str | None, rtsp: Server, videos: dict[str, Path], tmp_path: Path

@@ -17,6 +17,8 @@ from edgesdk.core.ring import RingMissing, unlink
 
 from .conftest import Cameras
 
+pytestmark = pytest.mark.slow
+
 FIRMWARE = """
 import sys, time
 import numpy as np

@@ -30,6 +30,7 @@ def uri(rtsp: Server, videos: dict[str, Path], tmp_path: Path) -> str:
     return f"rtsp://admin:s3cret-word@127.0.0.1:{rtsp.port}/stream.mp4?play_count=0&edge.timeout=1s"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["h264", "h265"])
 def test_frames_of_an_rtsp_camera_arrive_in_order(
     kind: str, rtsp: Server, videos: dict[str, Path], cameras: Cameras, tmp_path: Path
@@ -52,6 +53,7 @@ def test_frames_of_an_rtsp_camera_arrive_in_order(
     )
 
 
+@pytest.mark.slow
 def test_the_first_frames_of_a_connection_have_increasing_times(
     rtsp: Server, make_video: Callable[..., Path], tmp_path: Path
 ) -> None:
@@ -62,6 +64,7 @@ def test_the_first_frames_of_a_connection_have_increasing_times(
     assert shown[-1].taken_ns - shown[0].taken_ns > 150_000_000, "of 240 ms"
 
 
+@pytest.mark.slow
 def test_frames_that_depend_on_a_lost_packet_are_dropped(
     rtsp: Server,
     make_video: Callable[..., Path],
@@ -103,6 +106,7 @@ def test_frames_that_depend_on_a_lost_packet_are_dropped(
     assert reader.damaged == 10
 
 
+@pytest.mark.slow
 def test_a_camera_that_restarts_with_another_resolution_comes_back(
     rtsp: Server, uri: str, cameras: Cameras, make_video: Callable[..., Path], tmp_path: Path
 ) -> None:
@@ -129,6 +133,7 @@ def test_a_camera_that_restarts_with_another_resolution_comes_back(
     assert status.restarts == 0, "the worker itself reconnects"
 
 
+@pytest.mark.slow
 def test_a_frozen_camera_is_stalled_then_reconnected_and_no_other_camera_notices(
     rtsp: Server, uri: str, cameras: Cameras
 ) -> None:
@@ -156,6 +161,7 @@ def test_a_frozen_camera_is_stalled_then_reconnected_and_no_other_camera_notices
     assert cameras.supervisor.status(other).fps > 40
 
 
+@pytest.mark.slow
 def test_a_refusal_or_end_of_stream_is_reported_and_retried(
     rtsp: Server, uri: str, cameras: Cameras
 ) -> None:
@@ -175,6 +181,7 @@ def test_a_refusal_or_end_of_stream_is_reported_and_retried(
     cameras.wait_state(name, "reconnecting", since=time.monotonic())
 
 
+@pytest.mark.slow
 def test_a_camera_that_is_not_there_yet_is_waited_for(
     rtsp: Server, uri: str, cameras: Cameras
 ) -> None:
@@ -185,6 +192,7 @@ def test_a_camera_that_is_not_there_yet_is_waited_for(
     assert cameras.read(name, count=3)
 
 
+@pytest.mark.slow
 def test_a_server_that_accepts_and_never_answers_is_reported_as_silent(cameras: Cameras) -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = server.getsockname()[1]
@@ -230,6 +238,7 @@ LOGINS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("kind", "moved"), [*((x, False) for x in LOGINS), ("no scheme", True)])
 def test_a_right_password_opens_a_camera_that_asks_with(
     kind: str, moved: bool, rtsp: Server, uri: str

@@ -89,6 +89,7 @@ def test_an_error_names_the_expected_value(uri: str, said: str) -> None:
 words = st.text(st.characters(codec="utf-8", exclude_categories=["C", "Z"]), min_size=4)
 
 
+@pytest.mark.slow
 @given(user=words, password=words, scheme=st.sampled_from(["rtsp", "rtsps", "http", "https"]))
 def test_no_spelling_of_a_password_is_ever_shown(user: str, password: str, scheme: str) -> None:
     user, password = f"u{user}u", f"p{password}p"

@@ -33,6 +33,7 @@ def index_of(frame: Frame) -> int:
     return read_index(frame.pixels())
 
 
+@pytest.mark.slow
 def test_a_dead_worker_is_replaced_and_costs_no_other_camera_a_frame(
     cameras: Cameras, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -69,6 +70,7 @@ def test_a_dead_worker_is_replaced_and_costs_no_other_camera_a_frame(
     assert sequences == list(range(sequences[0], sequences[0] + len(sequences)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("blow", [signal.SIGKILL, signal.SIGTERM])
 def test_a_fast_file_goes_on_behind_the_frame_at_which_its_worker_died(
     blow: int, videos: dict[str, Path], cameras: Cameras
@@ -88,6 +90,7 @@ def test_a_fast_file_goes_on_behind_the_frame_at_which_its_worker_died(
     assert cameras.wait_state(name, "ended").frames == FRAMES
 
 
+@pytest.mark.slow
 def test_a_file_that_kills_its_decoder_at_the_same_frame_is_given_up(
     videos: dict[str, Path], cameras: Cameras
 ) -> None:
@@ -110,6 +113,7 @@ def test_a_file_that_kills_its_decoder_at_the_same_frame_is_given_up(
     assert "giving up" in (status.reason or "")
 
 
+@pytest.mark.slow
 def test_a_worker_that_hangs_is_killed_and_replaced(
     cameras: Cameras, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -124,6 +128,7 @@ def test_a_worker_that_hangs_is_killed_and_replaced(
     assert cameras.wait_state(name, "streaming", since=time.monotonic()).restarts > 0
 
 
+@pytest.mark.slow
 def test_all_workers_stop_even_those_that_wait(
     camera_server: Server, videos: dict[str, Path]
 ) -> None:
@@ -150,6 +155,7 @@ def test_closing_twice_and_removing_an_unknown_camera_are_no_riddles() -> None:
         group.add("door", parse_source("synthetic:"), ring="test-closed")
 
 
+@pytest.mark.slow
 def test_a_removed_camera_is_gone_and_its_name_free(cameras: Cameras) -> None:
     name = cameras.add("synthetic:")
     pid = cameras.wait_state(name, "streaming").pid
@@ -177,6 +183,7 @@ time.sleep(600)
 """
 
 
+@pytest.mark.slow
 def test_workers_die_with_a_killed_agent_and_the_next_one_finds_no_old_frames(
     videos: dict[str, Path], cameras: Cameras
 ) -> None:
@@ -200,6 +207,7 @@ def test_workers_die_with_a_killed_agent_and_the_next_one_finds_no_old_frames(
     assert cameras.read("again", count=3) == [1, 2, 3]
 
 
+@pytest.mark.slow
 def test_a_ring_that_another_process_writes_is_not_taken_away(cameras: Cameras) -> None:
     name = f"test-{os.getpid()}-taken"
     with RingWriter(name, slot_bytes=100):
@@ -209,6 +217,7 @@ def test_a_ring_that_another_process_writes_is_not_taken_away(cameras: Cameras) 
         assert name in (status.reason or "")
 
 
+@pytest.mark.slow
 def test_no_process_shows_a_password(camera_server: Server, cameras: Cameras) -> None:
     camera_server.start("--user", "admin", "--password", "s3cret-word")
     name = cameras.add(f"http://admin:s3cret-word@127.0.0.1:{camera_server.port}/stream")
@@ -222,6 +231,7 @@ def test_no_process_shows_a_password(camera_server: Server, cameras: Cameras) ->
     assert "s3cret-word" not in line
 
 
+@pytest.mark.slow
 def test_no_log_shows_a_password(
     camera_server: Server, cameras: Cameras, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -237,6 +247,7 @@ def test_no_log_shows_a_password(
         assert secret not in repr(cameras.history)
 
 
+@pytest.mark.slow
 def test_a_callback_that_raises_stops_nothing(caplog: pytest.LogCaptureFixture) -> None:
     def raises(*_: object) -> None:
         raise RuntimeError("the user's mistake")
@@ -248,6 +259,7 @@ def test_a_callback_that_raises_stops_nothing(caplog: pytest.LogCaptureFixture) 
     assert "the user's mistake" in caplog.text
 
 
+@pytest.mark.slow
 def test_a_worker_is_small_and_stays_so(
     cameras: Cameras, make_video: Callable[..., Path], tmp_path: Path
 ) -> None:
@@ -266,6 +278,7 @@ def private_kilobytes(pid: int) -> int:
     return fields["Pss"] - fields["Pss_Shmem"]
 
 
+@pytest.mark.slow
 def test_cameras_that_hang_send_garbage_or_change_size_cost_a_good_one_no_frame(
     camera_server: Server, cameras: Cameras, make_video: Callable[..., Path], tmp_path: Path
 ) -> None:
@@ -286,6 +299,7 @@ def test_cameras_that_hang_send_garbage_or_change_size_cost_a_good_one_no_frame(
         cameras.wait(other, lambda status, width=width: status.width == width)
 
 
+@pytest.mark.slow
 def test_an_agent_that_was_away_itself_does_not_take_its_workers_for_silent(
     cameras: Cameras, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -312,6 +326,7 @@ def test_an_agent_that_was_away_itself_does_not_take_its_workers_for_silent(
     assert (status.pid, status.restarts) == (pid, 0)
 
 
+@pytest.mark.slow
 def test_a_worker_that_is_given_up_before_it_begins_ends_no_other() -> None:
     server = ForkServer()
     server.start("gone", "synthetic").close()  # the server has not even begun

@@ -98,6 +98,7 @@ def end(process: subprocess.Popen[str], number: int = signal.SIGTERM) -> tuple[A
     return json.loads(out), errors
 
 
+@pytest.mark.slow
 def test_starts_empty_and_applies_a_later_configuration(
     agent: Agent, systemd: Notifications, wait_for: Any, in_shared_memory: Any
 ) -> None:
@@ -120,6 +121,7 @@ def test_starts_empty_and_applies_a_later_configuration(
     assert in_shared_memory(process.pid) == []
 
 
+@pytest.mark.slow
 def test_a_hangup_keeps_unchanged_streams_without_losing_a_frame(
     agent: Agent, wait_for: Any
 ) -> None:
@@ -143,6 +145,7 @@ def test_a_hangup_keeps_unchanged_streams_without_losing_a_frame(
     assert summary["inferences"]["cells"] < 2 * len(found)
 
 
+@pytest.mark.slow
 def test_an_error_at_a_hangup_is_reported_and_the_streams_continue(
     agent: Agent, wait_for: Any
 ) -> None:
@@ -162,6 +165,7 @@ def test_an_error_at_a_hangup_is_reported_and_the_streams_continue(
     assert SECRET not in errors
 
 
+@pytest.mark.slow
 def test_credentials_of_a_camera_are_in_no_log_and_no_title(agent: Agent, wait_for: Any) -> None:
     uri = f"rtsp://me:{SECRET}@127.0.0.1:9/x"
     port = free_port()
@@ -203,6 +207,7 @@ def test_a_missing_file_is_an_error_too(agent: Agent, in_process: Any) -> None:
     assert (code, "node.toml" in errors) == (2, True)
 
 
+@pytest.mark.slow
 def test_a_signal_during_the_load_of_a_model_ends_it_in_time(agent: Agent, wait_for: Any) -> None:
     agent.write({}, {})
     process = agent.start()
@@ -223,6 +228,7 @@ def test_a_signal_during_the_load_of_a_model_ends_it_in_time(agent: Agent, wait_
     end(process)
 
 
+@pytest.mark.slow
 def test_the_web_surface_moves_with_the_file(agent: Agent, wait_for: Any) -> None:
     first, second = free_port(), free_port()
     agent.write({}, {}, more=f'[web]\nlisten = "127.0.0.1:{first}"')
@@ -238,6 +244,7 @@ def test_the_web_surface_moves_with_the_file(agent: Agent, wait_for: Any) -> Non
     end(process)
 
 
+@pytest.mark.slow
 def test_after_a_kill_the_next_agent_accounts_for_open_frames(agent: Agent, wait_for: Any) -> None:
     agent.write({}, {})
     process = agent.start()

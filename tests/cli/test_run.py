@@ -25,6 +25,7 @@ def whole_lines(path: Path) -> int:
     return path.read_bytes().count(b"\n") if path.exists() else 0
 
 
+@pytest.mark.slow
 def test_json_is_one_document_on_standard_output_and_nothing_else(
     in_process: Command, application: Path
 ) -> None:
@@ -40,6 +41,7 @@ def test_json_is_one_document_on_standard_output_and_nothing_else(
     assert document["applications"]["bright"]["cameras"]["cam"]["outputs"]["bright"]["total"] >= 1
 
 
+@pytest.mark.slow
 def test_people_get_a_summary(in_process: Command, application: Path) -> None:
     camera = f"cam={FAST.format(30)}"
     code, out, errors = in_process("run", f"{application}:bright", "--camera", camera)
@@ -49,6 +51,7 @@ def test_people_get_a_summary(in_process: Command, application: Path) -> None:
     assert "inferences: cells 30" in out
 
 
+@pytest.mark.slow
 def test_a_files_question_chooses_the_cameras(
     in_process: Command, application: Path, tmp_path: Path
 ) -> None:
@@ -67,6 +70,7 @@ def test_a_files_question_chooses_the_cameras(
     assert (code, "no application has a camera" in errors) == (2, True)
 
 
+@pytest.mark.slow
 def test_two_applications_and_a_file_of_results(
     in_process: Command, application: Path, tmp_path: Path, records: Any
 ) -> None:
@@ -107,6 +111,7 @@ def test_a_signal_ends_a_run_with_everything_counted(
     assert in_shared_memory(process.pid) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seconds", [0.0, 0.4])
 def test_ctrl_c_while_it_starts_is_no_error(
     edgesdk: Command, application: Path, in_shared_memory: Any, seconds: float
@@ -124,6 +129,7 @@ def test_ctrl_c_while_it_starts_is_no_error(
     assert in_shared_memory(process.pid) == []
 
 
+@pytest.mark.slow
 def test_ctrl_c_ends_a_start_that_heeds_nothing(
     edgesdk: Command, tmp_path: Path, in_shared_memory: Any, wait_for: Any
 ) -> None:
@@ -142,6 +148,7 @@ def test_ctrl_c_ends_a_start_that_heeds_nothing(
     assert in_shared_memory(process.pid) == []
 
 
+@pytest.mark.slow
 def test_credentials_are_not_in_the_process_list(
     edgesdk: Command, application: Path, wait_for: Any
 ) -> None:
@@ -158,6 +165,7 @@ def test_credentials_are_not_in_the_process_list(
     assert "sekret" not in out + errors
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("words", "closed"),
     [
@@ -200,6 +208,7 @@ def test_ctrl_c_during_the_first_imports_leaves_no_traceback(words: list[str]) -
     assert (done.returncode, done.stderr) == (130, "")
 
 
+@pytest.mark.slow
 def test_file_that_is_no_video_is_an_error_of_its_source(
     in_process: Command, application: Path
 ) -> None:
@@ -216,6 +225,7 @@ def _loaded(pid: int) -> bytes:
     return b"typer" if b"msgspec" in maps or b"_native" in maps or b"_json" in maps else b""
 
 
+@pytest.mark.slow
 def test_kill_9_and_a_restart_leave_whole_lines_and_every_frame_once(
     edgesdk: Command,
     application: Path,
@@ -245,6 +255,7 @@ def test_kill_9_and_a_restart_leave_whole_lines_and_every_frame_once(
     assert in_shared_memory(again.pid) == in_shared_memory(killed.pid) == []
 
 
+@pytest.mark.slow
 def test_entries_open_at_a_kill_become_failures_of_the_restart(
     edgesdk: Command, cards: Any, tmp_path: Path, records: Any, wait_for: Any
 ) -> None:
@@ -287,6 +298,7 @@ def _open_slots(journal: Path) -> int:
     return sum(data[at : at + 4] != b"\0\0\0\0" for at in range(4096, len(data), 64))
 
 
+@pytest.mark.slow
 def test_camera_that_hangs_or_sends_garbage_stops_no_other(
     edgesdk: Command, application: Path, tmp_path: Path
 ) -> None:
@@ -372,6 +384,7 @@ def test_each_configuration_error_is_a_line(in_process: Command, tmp_path: Path)
     assert all(line.startswith(f"error: {tmp_path / 'node.toml'}:") for line in lines)
 
 
+@pytest.mark.slow
 def test_help_is_quick_and_loads_nothing_heavy(edgesdk: Command) -> None:
     process = edgesdk("--help")
     out, _ = process.communicate(timeout=PATIENCE)
@@ -382,6 +395,7 @@ def test_help_is_quick_and_loads_nothing_heavy(edgesdk: Command) -> None:
     assert (process.returncode, out.split()[0]) == (0, "edgesdk")
 
 
+@pytest.mark.slow
 def test_results_that_a_full_disk_refused_are_an_error_at_the_end(
     in_process: Command, application: Path, tmp_path: Path
 ) -> None:
@@ -396,6 +410,7 @@ def test_results_that_a_full_disk_refused_are_an_error_at_the_end(
     assert not list((tmp_path / "state/ledger").iterdir()), "the next run owes them to nobody"
 
 
+@pytest.mark.slow
 def test_operator_that_hangs_does_not_hold_up_the_end(
     edgesdk: Command, cards: Any, tmp_path: Path, wait_for: Any
 ) -> None:
@@ -420,6 +435,7 @@ def test_operator_that_hangs_does_not_hold_up_the_end(
     assert frames["passed"] == frames["dropped"] > 0
 
 
+@pytest.mark.slow
 def test_second_ctrl_c_ends_at_once(
     edgesdk: Command, application: Path, tmp_path: Path, wait_for: Any
 ) -> None:

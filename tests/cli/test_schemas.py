@@ -52,6 +52,7 @@ def document(ended: tuple[int, str, str], code: int = 0) -> str:
     return ended[1]
 
 
+@pytest.mark.slow
 def test_a_run_and_its_results_are_documents_whose_counts_add_up(in_process, tmp_path):
     (tmp_path / "app.py").write_text(APPLICATION)
     camera = "a=synthetic:?width=160&height=120&fps=30&frames=30"
@@ -70,6 +71,7 @@ def test_a_failure_is_an_error_document_with_its_exit_code(in_process):
     assert error["error"]["exit_code"] == 2
 
 
+@pytest.mark.slow
 def test_other_commands_print_one_document_with_its_version(in_process, tmp_path):
     (tmp_path / "app.py").write_text(APPLICATION)
     card = ROOT / "examples" / "models" / "colour.toml"

@@ -24,6 +24,7 @@ from edgesdk.support.listen import free_port
 from tests.waiting import PATIENCE, wait_for
 
 
+@pytest.mark.slow
 def test_settings_of_the_owner_stay_and_count_more(tmp_path: Path) -> None:
     ours = {"http": "127.0.0.1:32168", "frigate": ["tcp://127.0.0.1:5555"]}
     write_config(tmp_path, serve=ours)

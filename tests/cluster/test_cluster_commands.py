@@ -30,6 +30,7 @@ def run(monkeypatch, capfd, own_logging):
     return call
 
 
+@pytest.mark.slow
 def test_a_cluster_is_made_filled_and_thinned_out(run, tmp_path):
     folder = tmp_path / "home"
     code, made, _ = run("init", folder, "--json")
@@ -81,6 +82,7 @@ def test_an_error_is_one_line_with_its_exit_code(run, cluster, monkeypatch, word
     assert set(cluster.authority.registry.members) == {"operator"}
 
 
+@pytest.mark.slow
 def test_a_removal_is_pushed_to_a_node_that_is_named_and_gossip_does_the_rest(run, cluster):
     with contextlib.ExitStack() as stack:
         nodes = []

@@ -68,6 +68,7 @@ def looking():
         yield start
 
 
+@pytest.mark.slow
 def test_nodes_of_one_machine_find_each_other(cluster, looking):
     one = looking(cluster.credentials(1), 7001)
     two = looking(cluster.credentials(2), 7002)
@@ -77,6 +78,7 @@ def test_nodes_of_one_machine_find_each_other(cluster, looking):
     assert one.found[0].version == "0.1"
 
 
+@pytest.mark.slow
 def test_a_network_without_multicast_is_reported_once(cluster, looking, monkeypatch, caplog):
     tries = []
 
@@ -109,6 +111,7 @@ def stranger_seen(looking):
     return "node-2" in {stranger.node_id for stranger in looking.discovery.foreign_nodes()}
 
 
+@pytest.mark.slow
 def test_strangers_and_nonsense_are_ignored(cluster, looking, tmp_path):
     other = Authority.create(tmp_path / "other")
     stranger = Credentials.load(other.add("node-2").bundle)
@@ -154,6 +157,7 @@ def test_all_addresses_but_loopback_are_used_and_the_nearest_of_a_peer_is_tried(
     assert nearest_first(["172.16.0.1", "172.17.0.1"], NETWORKS) == ["172.16.0.1", "172.17.0.1"]
 
 
+@pytest.mark.slow
 @needs_namespaces
 def test_a_node_whose_address_or_link_changes_is_found_again(cluster):
     watch = (

@@ -98,6 +98,7 @@ def test_two_nodes_meet_and_exchange_a_message_and_a_group() -> None:
     assert "two nodes connected and exchanged a message and a frame group" in check_two_nodes()
 
 
+@pytest.mark.slow
 def test_a_library_that_lets_no_nodes_meet_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
     prepared = tls._configure_context
 

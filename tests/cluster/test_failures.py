@@ -97,6 +97,7 @@ def check_ledgers(cluster: Cluster) -> None:
             assert stream["passed"] == ended
 
 
+@pytest.mark.slow
 def test_a_spike_is_carried_by_the_others(cluster: Cluster, busy: Agent) -> None:
     places = where(wait_until_served(busy, 0.9))
     assert places["busy"] > 3
@@ -106,6 +107,7 @@ def test_a_spike_is_carried_by_the_others(cluster: Cluster, busy: Agent) -> None
     check_ledgers(cluster)
 
 
+@pytest.mark.slow
 def test_the_operator_sees_members_residents_and_links(
     cluster: Cluster, busy: Agent, in_process: Any
 ) -> None:
@@ -147,6 +149,7 @@ def test_a_killed_peer_is_replaced_at_once_and_rejoins_under_its_name(
     check_ledgers(cluster)
 
 
+@pytest.mark.slow
 def test_a_frozen_peer_costs_its_groups_little_and_is_used_again(
     cluster: Cluster, busy: Agent
 ) -> None:
@@ -162,6 +165,7 @@ def test_a_frozen_peer_costs_its_groups_little_and_is_used_again(
     check_ledgers(cluster)
 
 
+@pytest.mark.slow
 def test_a_slow_peer_slows_only_itself(cluster: Cluster, busy: Agent) -> None:
     victim = cluster.agents["three"]
     over = threading.Event()
@@ -183,6 +187,7 @@ def test_a_slow_peer_slows_only_itself(cluster: Cluster, busy: Agent) -> None:
     check_ledgers(cluster)
 
 
+@pytest.mark.slow
 def test_a_member_that_lies_about_its_load_is_found_out(
     cluster: Cluster, busy: Agent, cards: Any
 ) -> None:
@@ -202,6 +207,7 @@ def link_to(agent: Agent, name: str) -> dict[str, Any]:
     return next(link for link in agent.status()["links"] if link["node"] == name)
 
 
+@pytest.mark.slow
 def test_a_member_that_answers_nonsense_is_left_out_and_the_log_stays_short(
     cluster: Cluster, busy: Agent, cards: Any
 ) -> None:
@@ -216,6 +222,7 @@ def test_a_member_that_answers_nonsense_is_left_out_and_the_log_stays_short(
     check_ledgers(cluster)
 
 
+@pytest.mark.slow
 def test_a_member_that_floods_malformed_messages_is_excluded_without_harm(
     cluster: Cluster, busy: Agent, cards: Any
 ) -> None:
@@ -248,6 +255,7 @@ def test_a_member_that_floods_malformed_messages_is_excluded_without_harm(
     check_ledgers(cluster)
 
 
+@pytest.mark.slow
 def test_a_removed_member_is_cut_off_when_the_list_arrives(
     cluster: Cluster, busy: Agent, cards: Any
 ) -> None:
@@ -266,6 +274,7 @@ def test_a_removed_member_is_cut_off_when_the_list_arrives(
     wait_until_served(busy)
 
 
+@pytest.mark.slow
 def test_a_newer_version_may_send_more_fields(cluster: Cluster, cards: Any) -> None:
     credentials = Credentials.load(cluster.authority.add("newer").bundle)
     idle = cluster.agents["one"]
@@ -282,6 +291,7 @@ def test_a_newer_version_may_send_more_fields(cluster: Cluster, cards: Any) -> N
     check_ledgers(cluster)
 
 
+@pytest.mark.slow
 def test_unauthenticated_connections_cost_nothing(cluster: Cluster, busy: Agent) -> None:
     rng = random.Random(3)
     with contextlib.ExitStack() as stack:
@@ -303,6 +313,7 @@ load = "1s"
 """
 
 
+@pytest.mark.slow
 def test_a_newcomer_fetches_the_model_that_is_missed_loads_it_and_takes_its_share(
     cluster: Cluster, busy: Agent
 ) -> None:

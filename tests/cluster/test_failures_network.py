@@ -25,7 +25,7 @@ from tests.cluster.test_failures import (
 )
 from tests.waiting import wait_for
 
-pytestmark = needs_namespaces
+pytestmark = [pytest.mark.slow, needs_namespaces]
 
 HOUR = 3600
 

@@ -16,7 +16,7 @@ from tests.cluster.conftest import Cluster
 from tests.cluster.namespaces import Lan, needs_namespaces
 from tests.cluster.transport_processes import NodeProcess
 
-pytestmark = needs_namespaces
+pytestmark = [pytest.mark.slow, needs_namespaces]
 
 
 @pytest.fixture(scope="module")

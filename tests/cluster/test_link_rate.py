@@ -60,6 +60,7 @@ def test_a_connection_shows_its_interface_and_a_closed_one_nothing():
     assert LinkRate(100 * MEGABIT).update([sock], 1) == 100 * MEGABIT
 
 
+@pytest.mark.slow
 @needs_namespaces
 def test_a_bottleneck_behind_a_fast_interface_is_measured():
     with Lan(2) as lan:

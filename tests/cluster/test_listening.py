@@ -71,6 +71,7 @@ def knock(address):
         return secure.recv(100)
 
 
+@pytest.mark.slow
 @needs_namespaces
 def test_a_member_listens_on_one_port_whose_strangers_get_nothing_and_others_on_none(
     cluster, tmp_path

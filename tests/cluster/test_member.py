@@ -23,6 +23,8 @@ from edgesdk.support.listen import free_port
 from tests.cluster.agents import APPLICATION
 from tests.waiting import wait_for
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[2]
 
 PEER = """

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections import Counter
 
+import pytest
+
 from edgesdk.cluster.member import Member
 from edgesdk.cluster.offload.codec import ModelGroupCodec
 from edgesdk.cluster.pki.authority import Authority
@@ -37,6 +39,7 @@ base = "40ms"
 """
 
 
+@pytest.mark.slow
 def test_an_overloaded_member_without_peers_reserves_and_copies_nothing(
     cards, tmp_path, monkeypatch
 ):

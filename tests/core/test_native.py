@@ -50,6 +50,7 @@ def library(prefix: Path) -> Path:
     return (prefix / "lib/libedgesdk.so").resolve()
 
 
+@pytest.mark.slow
 def test_the_c_tests_pass(prefix: Path) -> None:
     listing = run("ctest", "--output-on-failure", cwd=prefix.parent / "build")
     assert "100% tests passed" in listing
@@ -60,6 +61,7 @@ def exported(library: Path) -> set[str]:
     return set(re.findall(r"^\S+ T (\w+)", symbols, re.MULTILINE))
 
 
+@pytest.mark.slow
 def test_the_symbol_map_matches_the_exports_and_the_headers(library: Path) -> None:
     listed = set(re.findall(r"^\s+(edge_\w+);", (NATIVE / "libedgesdk.map").read_text(), re.M))
     declared: set[str] = set()
@@ -79,6 +81,7 @@ def lost(old: Any, new: Any, path: str = "") -> list[str]:
     return [] if old == new else [f"{path}: {old} became {new}"]
 
 
+@pytest.mark.slow
 def test_nothing_of_a_released_abi_is_gone_or_changed(library: Path) -> None:
     current = runpy.run_path(str(NATIVE / "abi/dump.py"))["dump"]()
     assert set(current["functions"]) == exported(library), "install the package again"
@@ -94,18 +97,21 @@ def test_the_abi_check_notices_a_changed_type_and_a_lost_function() -> None:
     assert lost(old, {"functions": {**old["functions"], "edge_c": "int(*)()"}}) == []
 
 
+@pytest.mark.slow
 def test_it_needs_only_libc_and_pthread(library: Path) -> None:
     needed = re.findall(r"NEEDED\s+(\S+)", run("objdump", "-p", library))
     assert needed
     assert all(re.match(r"lib(c|pthread)\.|ld-linux", name) for name in needed), needed
 
 
+@pytest.mark.slow
 def test_it_is_under_100_kb_stripped(library: Path, tmp_path: Path) -> None:
     stripped = tmp_path / "libedgesdk.so"
     run("strip", "-o", stripped, library)
     assert stripped.stat().st_size < 100_000
 
 
+@pytest.mark.slow
 def test_it_keeps_no_global_state_and_writes_to_no_stream(prefix: Path) -> None:
     symbols = run("nm", prefix / "lib/libedgesdk.a")
     writable = re.findall(r"^\S+ [bBdDC] (\S+)", symbols, re.MULTILINE)
@@ -142,6 +148,7 @@ int main(void)
 """
 
 
+@pytest.mark.slow
 def test_a_program_outside_links_by_find_package(prefix: Path, tmp_path: Path) -> None:
     (tmp_path / "main.c").write_text(f'#define NAME "pytest.consumer.{tmp_path.name}"' + CONSUMER)
     (tmp_path / "CMakeLists.txt").write_text(
@@ -160,6 +167,7 @@ def test_a_program_outside_links_by_find_package(prefix: Path, tmp_path: Path) -
         assert ("libedgesdk" in run("objdump", "-p", program)) is needs
 
 
+@pytest.mark.slow
 def test_a_program_outside_links_by_pkg_config(prefix: Path, tmp_path: Path) -> None:
     if shutil.which("pkg-config") is None:
         pytest.skip("pkg-config is not installed")
@@ -172,6 +180,7 @@ def test_a_program_outside_links_by_pkg_config(prefix: Path, tmp_path: Path) -> 
         run(output)
 
 
+@pytest.mark.slow
 def test_the_pkg_config_file_knows_the_prefix_that_was_chosen_when_installing(
     prefix: Path, tmp_path: Path
 ) -> None:
@@ -181,6 +190,7 @@ def test_the_pkg_config_file_knows_the_prefix_that_was_chosen_when_installing(
     assert f"prefix={tmp_path / 'chosen'}\n" in pc.read_text()
 
 
+@pytest.mark.slow
 def test_a_c_program_reads_pythons_frames_through_every_change_of_format_and_size(
     prefix: Path, tmp_path: Path
 ) -> None:
@@ -215,6 +225,7 @@ def test_a_c_program_reads_pythons_frames_through_every_change_of_format_and_siz
     assert len(wanted) == 20
 
 
+@pytest.mark.slow
 def test_the_headers_compile_as_cxx(prefix: Path, tmp_path: Path) -> None:
     if shutil.which("c++") is None:
         pytest.skip("no C++ compiler")

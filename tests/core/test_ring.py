@@ -213,6 +213,7 @@ def test_frames_outlive_their_closed_reader_and_writer(name: str) -> None:
     assert not mapped(segment)
 
 
+@pytest.mark.slow
 def test_frames_are_released_by_any_thread(name: str) -> None:
     with RingWriter(name, slot_bytes=16, slots=8) as writer, RingReader(name) as reader:
         for round_ in range(200):
@@ -302,6 +303,7 @@ def test_garbage_under_the_name_is_refused_by_readers_and_replaced_by_a_writer(n
         assert len(reader.take()) == 1
 
 
+@pytest.mark.slow
 def test_use_after_fork_is_a_harmless_error(name: str) -> None:
     program = """
 import os, sys
@@ -327,6 +329,7 @@ writer.close()
     subprocess.run([sys.executable, "-c", program, name], check=True, timeout=PATIENCE)
 
 
+@pytest.mark.slow
 def test_a_killed_writer_is_followed_by_another_and_no_frame_is_torn(
     name: str, spawn: Callable[..., subprocess.Popen[str]]
 ) -> None:
@@ -357,6 +360,7 @@ def test_a_killed_writer_is_followed_by_another_and_no_frame_is_torn(
         unlink(name)
 
 
+@pytest.mark.slow
 def test_slots_of_killed_readers_come_back(
     name: str, spawn: Callable[..., subprocess.Popen[str]]
 ) -> None:
@@ -374,6 +378,7 @@ def test_slots_of_killed_readers_come_back(
             held += reader.take(1)
 
 
+@pytest.mark.slow
 def test_a_source_that_can_wait_loses_no_frame(
     name: str, spawn: Callable[..., subprocess.Popen[str]]
 ) -> None:
@@ -399,6 +404,7 @@ print(n, reader.overruns, flush=True)
     writer.close()
 
 
+@pytest.mark.slow
 def test_one_bell_serves_many_rings(name: str) -> None:
     with Bell(f"{name}.bell") as bell:
         assert not bell.wait(0)
@@ -418,6 +424,7 @@ def test_one_bell_serves_many_rings(name: str) -> None:
             writer.close()
 
 
+@pytest.mark.slow
 def test_a_bell_is_rung_by_another_process_and_by_another_thread(
     name: str, spawn: Callable[..., subprocess.Popen[str]]
 ) -> None:
@@ -450,6 +457,7 @@ def test_closed_handles_raise_an_error(name: str) -> None:
             call()
 
 
+@pytest.mark.slow
 def test_two_fresh_processes_leave_nothing_in_shared_memory(name: str) -> None:
     program = """
 import sys

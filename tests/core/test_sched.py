@@ -190,6 +190,7 @@ def test_costs_are_learnt_and_carry_over_to_sizes_that_never_ran() -> None:
     assert sched.cost_upper(model, 2) >= sched.cost(model, 2)
 
 
+@pytest.mark.slow
 def test_the_upper_estimate_covers_all_but_a_few_of_noisy_batches() -> None:
     import random
 
@@ -225,6 +226,7 @@ def test_one_hiccup_does_not_shut_a_stream_out() -> None:
     pytest.fail("never ran again")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("usual", [(40,), (80, 40)])
 def test_a_device_that_was_slow_for_a_while_regains_its_throughput(
     usual: tuple[int, ...],

@@ -57,6 +57,7 @@ def test_overload_is_served_in_time_fairly_and_without_starving_anyone(
     assert figures.jain >= jain
 
 
+@pytest.mark.slow
 def test_over_minutes_of_overload_no_stream_of_a_thousand_starves(benchmark: ModuleType) -> None:
     made = benchmark.make_load(1000, 20, 1.6, 5, 150.0)
     figures = benchmark.simulate(benchmark.Ours(made), made)

@@ -13,6 +13,8 @@ from scipy.sparse.csgraph import maximum_bipartite_matching
 
 from edgesdk.core.sched import Batch, Scheduler
 
+pytestmark = pytest.mark.slow
+
 
 @dataclass(frozen=True)
 class Job:

@@ -18,6 +18,8 @@ from edgesdk.errors import ConfigError, UsageError
 from edgesdk.support.listen import free_port
 from tests.waiting import wait_for
 
+pytestmark = pytest.mark.slow
+
 APP = """
 import edgesdk as edge
 

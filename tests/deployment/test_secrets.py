@@ -53,6 +53,7 @@ def zip_of(files):
     return hashlib.sha256(out.getvalue()).hexdigest(), out.getvalue()
 
 
+@pytest.mark.slow
 def test_a_folder_is_packed_without_its_secrets(project, tmp_path):
     write(tmp_path, {"outside/notes.txt": "private"})
     write(
@@ -100,6 +101,7 @@ def test_a_folder_is_packed_without_its_secrets(project, tmp_path):
     }
 
 
+@pytest.mark.slow
 def test_state_beside_the_application_is_left_out(tmp_path):
     state = {"history-owner": "1", "assignment.json": "{}", "outbox/a.sqlite": ""}
     write(tmp_path, {"__main__.py": APP, "zones.json": "{}", **state})
@@ -138,6 +140,7 @@ def test_the_portal_refuses_a_script_with_a_key(project, monkeypatch):
     assert not (project / "scripts").exists()
 
 
+@pytest.mark.slow
 def test_a_dry_run_lists_the_files_without_a_cluster(project, tmp_path):
     def run(*flags):
         command = [sys.executable, "-m", "edgesdk", "deploy", "project/__main__.py:people", *flags]
@@ -159,6 +162,7 @@ def test_a_node_refuses_a_program_with_a_key_and_keeps_none_of_it(project, tmp_p
     assert not list((tmp_path / "store").iterdir())
 
 
+@pytest.mark.slow
 def test_a_node_warns_of_an_earlier_upload_and_does_not_serve_it(site, project, caplog):  # noqa: F811
     key = (project / "ca.key").read_text()
     digest, data = zip_of({"__main__.py": APP, "ca.key": key, ".env": "A=1", ".gitignore": ""})

@@ -9,6 +9,8 @@ import os
 import zipfile
 from pathlib import Path
 
+import pytest
+
 from edgesdk.history.sql.query import CameraRow, ResultTables
 from edgesdk.runtime.programs import ProgramStore, pack_program
 
@@ -26,6 +28,7 @@ def test_detected_classes_are_a_table_even_without_results(tmp_path: Path) -> No
     assert ResultTables([file], cameras).query(sql).rows == [("yard",)]
 
 
+@pytest.mark.slow
 def test_a_needed_program_is_never_evicted(tmp_path: Path) -> None:
     digests: list[str] = []
     store = ProgramStore(tmp_path, lambda: digests[:1])
@@ -40,6 +43,7 @@ def test_a_needed_program_is_never_evicted(tmp_path: Path) -> None:
     assert len(list(tmp_path.glob(".*.zip"))) == 65
 
 
+@pytest.mark.slow
 def test_modules_that_are_imported_only_inside_functions_are_packed(tmp_path: Path) -> None:
     (tmp_path / "lib").mkdir()
     sources = {

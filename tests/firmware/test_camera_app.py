@@ -19,6 +19,8 @@ from tests.waiting import PATIENCE
 
 from . import square
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[2]
 WIDTH, HEIGHT, SIDE = 640, 480, 48
 RESULT = re.compile(

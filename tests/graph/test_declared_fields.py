@@ -27,6 +27,7 @@ def measured(camera):
     }
 
 
+@pytest.mark.slow
 def test_declared_fields_are_produced_and_queried(tmp_path):
     pytest.importorskip("duckdb")
     config, out = Config(node=NodeConfig(state=str(tmp_path))), tmp_path / "out.jsonl"

@@ -129,6 +129,7 @@ MISTAKES = {
 }  # fmt: skip
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("expression", "message"), MISTAKES.items(), ids=MISTAKES)
 def test_an_error_names_file_line_operator_parameter_value_and_expectation(
     built: Callable[[str], ExecutionPlan], expression: str, message: str

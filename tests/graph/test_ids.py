@@ -63,6 +63,7 @@ def test_ids_are_those_they_have_always_been(
     assert {name: found[:12] for name, found in ids(plan).items()} == GOLDEN_IDS
 
 
+@pytest.mark.slow
 def test_ids_are_the_same_in_another_process_and_from_another_file(
     write: Callable[..., str], compiled: Callable[..., ExecutionPlan]
 ) -> None:
@@ -200,6 +201,7 @@ plain = st.recursive(
 )
 
 
+@pytest.mark.slow
 @given(st.dictionaries(st.text(), plain, min_size=1, max_size=4), st.randoms())
 def test_an_id_does_not_depend_on_the_order_of_parameters(parameters, random) -> None:
     shuffled = list(parameters.items())

@@ -259,6 +259,7 @@ choices = st.tuples(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=40)
 @given(st.lists(choices, min_size=1, max_size=4), st.integers(0, 5))
 def test_results_are_those_of_running_alone(chosen: list, seed: int) -> None:
@@ -276,6 +277,7 @@ def test_results_are_those_of_running_alone(chosen: list, seed: int) -> None:
         assert together[app.name] == alone[app.name]
 
 
+@pytest.mark.slow
 @settings(max_examples=40)
 @given(st.lists(choices, min_size=1, max_size=5), st.data())
 def test_a_plan_does_not_depend_on_the_order_of_its_applications(chosen, data) -> None:

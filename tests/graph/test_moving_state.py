@@ -78,6 +78,7 @@ def info(t: float, *, incarnation: int = 1, ahead_ns: int = 0) -> FrameInfo:
     return FrameInfo(round(t * 30), incarnation, now, now, 1280, 720, 30.0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("at", [1, 2, 37, 90])
 def test_an_operator_moved_between_two_frames_gives_unchanged_results(at: int) -> None:
     stays, moves, ahead = Chain(), Chain(), 0
@@ -136,6 +137,7 @@ def test_a_window_that_is_open_keeps_its_bounds_and_its_content(tracks: Any) -> 
     assert (said.fields["value"], said.fields["frames"], said.fields["running"]) == (9, 9, 1)
 
 
+@pytest.mark.slow
 def test_thousands_of_tracks_are_still_small_enough_and_the_latest_are_kept(at: Callable) -> None:
     chain = Chain()
     for k in range(20):
@@ -209,6 +211,7 @@ PLAIN = st.recursive(
 )
 
 
+@pytest.mark.slow
 @example(name="track", field="tracks", value=[[0, 1, 0, 1 << 62, True, [1e9 - 1] * 20]])
 @given(name=st.sampled_from(sorted(WELL_FORMED)), field=st.text(), value=PLAIN)
 def test_whatever_comes_is_refused_or_used_and_the_next_frame_is_measured(

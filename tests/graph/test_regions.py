@@ -101,6 +101,7 @@ def test_a_small_moving_object_is_found_with_few_regions(mode, size):
     assert max(len(regions) for regions, _ in frames[1:]) <= 3
 
 
+@pytest.mark.slow
 def test_auto_keeps_an_object_that_stops_and_motion_examines_nothing():
     def parks(number):
         return [walker(min(number, 5))]
@@ -111,6 +112,7 @@ def test_auto_keeps_an_object_that_stops_and_motion_examines_nothing():
     assert (regions, len(found)) == ([], 0)
 
 
+@pytest.mark.slow
 def test_stationary_objects_cost_no_regions_and_end_when_they_leave():
     parked = [(100 + 300 * (n % 6), 100 + 700 * (n // 6)) for n in range(12)]
     cars = [(x, y, x + 150, y + 80) for x, y in parked]

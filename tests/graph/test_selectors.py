@@ -136,6 +136,7 @@ def test_a_light_that_changes_everywhere_is_no_motion() -> None:
     assert not any(passes(Gate(**OPTIONS), shots)[1:])
 
 
+@pytest.mark.slow
 def test_the_background_absorbs_stationary_objects() -> None:
     shot = street()
     parked = [shot() for _ in range(5)] + [shot((300, 200)) for _ in range(100)]
@@ -205,6 +206,7 @@ def test_a_frame_of_any_shape_is_accepted_and_never_enlarged(shape: tuple[int, .
     assert max(gate._recent[0][1].shape) <= (80 if max(shape) <= 1024 else 400)
 
 
+@pytest.mark.slow
 def test_the_gate_is_deterministic() -> None:
     def run() -> list[bool]:
         shot = street(noise=20)
@@ -215,6 +217,7 @@ def test_the_gate_is_deterministic() -> None:
     assert run() == run()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["night", "rain", "lamps", "sign", "dense"])
 def test_a_gate_sees_all_that_moves_and_holds_as_much_as_mog2(
     kind: str, monkeypatch: pytest.MonkeyPatch
@@ -242,6 +245,7 @@ def test_a_lamp_that_is_on_in_every_second_frame_is_learnt_within_seconds() -> N
     assert not any(passes(Gate(**OPTIONS), [off, on] * 50)[50:])
 
 
+@pytest.mark.slow
 def test_where_a_car_was_parked_nothing_moves_once_it_has_left() -> None:
     shot, gate = street(), Gate(**OPTIONS)
     parked = [shot((300, 200)) for _ in range(200)]  # the background has taken it in
@@ -251,6 +255,7 @@ def test_where_a_car_was_parked_nothing_moves_once_it_has_left() -> None:
     assert not any(found[-12:])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("width", [1280, 1920, 2560])
 @pytest.mark.parametrize("sign", [1, -1], ids=["lit", "dark"])
 def test_rain_in_a_large_frame_is_held_and_a_distant_walker_passes(width: int, sign: int) -> None:

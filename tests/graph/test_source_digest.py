@@ -127,6 +127,7 @@ HASHED = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("program", HASHED.values(), ids=HASHED)
 def test_data_that_an_operator_reads_is_part_of_its_id(planned, program):
     first, again, other = (planned(program.format(n=n)) for n in (1, 1, 2))
@@ -142,6 +143,7 @@ NEIGHBOURS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("program", NEIGHBOURS.values(), ids=NEIGHBOURS)
 def test_the_users_other_modules_are_followed(planned, program):
     first, again, other = (planned(program, zones=f"ZONE = [{n}]" + READ) for n in (1, 1, 2))
@@ -190,6 +192,7 @@ LOCAL = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("program", LOCAL.values(), ids=LOCAL)
 def test_an_operator_that_reads_anything_else_has_an_id_of_its_own(planned, program):
     first, second = (planned(program, zones="ZONE = 1") for _ in range(2))
@@ -293,6 +296,7 @@ UNCHANGED = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("program", "stored_id"), UNCHANGED.values(), ids=UNCHANGED)
 def test_operators_that_read_nothing_more_keep_their_ids(planned, program, stored_id):
     assert planned(program).id[:12] == stored_id

@@ -88,6 +88,7 @@ def compared(scene: str, rate: str, every: int) -> tuple[tuple[float, float], tu
     return quality(truth, np.array(rows)), quality(truth, reference)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scene", ["crossing", "crowd", "shaky"])
 def test_idf1_and_mota_are_no_worse_than_the_references(scene: str) -> None:
     ours, theirs = compared(scene, "all", 1)
@@ -96,6 +97,7 @@ def test_idf1_and_mota_are_no_worse_than_the_references(scene: str) -> None:
     assert ours[1] >= theirs[1]
 
 
+@pytest.mark.slow
 def test_at_five_frames_a_second_they_are_no_worse_over_all_scenes() -> None:
     found = [compared(scene, "sixth", 6) for scene in ("crossing", "crowd", "shaky")]
     ours, theirs = np.mean(found, axis=0)
@@ -237,6 +239,7 @@ boxes = st.tuples(
 )
 
 
+@pytest.mark.slow
 @given(st.lists(st.lists(boxes, max_size=6), min_size=1, max_size=15))
 def test_whatever_is_seen_ids_are_one_a_row_and_never_repeat_in_a_frame(shots) -> None:
     tracker, most = ByteTrack(**OPTIONS), 0

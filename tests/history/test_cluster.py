@@ -24,6 +24,8 @@ from edgesdk.runtime.agent import Agent
 from tests.history.stored import NOW, store_result
 from tests.waiting import wait_for
 
+pytestmark = pytest.mark.slow
+
 SQL = "SELECT count(*) AS n FROM people"
 
 

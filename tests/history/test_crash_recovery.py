@@ -18,6 +18,8 @@ from edgesdk.support.records import encode_line
 from tests.history.stored import NOW, hour_folder
 from tests.waiting import wait_for
 
+pytestmark = pytest.mark.slow
+
 APP = """
 import edgesdk as edge
 from tests.history.test_crash_recovery import Receiver

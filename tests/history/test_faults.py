@@ -57,6 +57,7 @@ def record(recorder: Recorder, clock: Clock, sequence: int, size: int = 0) -> No
     wait_for(lambda: not recorder.waiting, every=0.001)
 
 
+@pytest.mark.slow
 def test_a_clock_that_is_set_back_loses_and_mixes_no_frames(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -88,6 +89,7 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
     subprocess.run(["umount", "-l", folder], check=True)
 
 
+@pytest.mark.slow
 def test_a_full_disk_costs_the_oldest_video_and_recording_goes_on(
     small_disk: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

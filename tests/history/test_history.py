@@ -86,6 +86,7 @@ def test_frames_covered_live_are_answered_without_inference_and_equal(
     assert without_times(past) == without_times(live)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("other_fps", [None, 0.7])
 def test_a_run_on_keyframes_is_recorded_whole_and_its_values_are_reused(
     keep: Keep, cards: Cards, tmp_path: Path, other_fps: float | None
@@ -108,6 +109,7 @@ def test_a_run_on_keyframes_is_recorded_whole_and_its_values_are_reused(
     ]
 
 
+@pytest.mark.slow
 def test_another_threshold_needs_no_inference_and_equals_a_separate_run(
     keep: Keep, cards: Cards, tmp_path: Path
 ) -> None:
@@ -118,6 +120,7 @@ def test_another_threshold_needs_no_inference_and_equals_a_separate_run(
     assert [r["outputs"] for r in past] == [r["outputs"] for r in own]
 
 
+@pytest.mark.slow
 def test_values_that_are_gone_are_made_again_from_the_video_with_the_same_bytes(
     keep: Keep, cards: Cards, tmp_path: Path
 ) -> None:
@@ -142,6 +145,7 @@ def test_values_that_are_gone_are_made_again_from_the_video_with_the_same_bytes(
         assert len({json.loads(one)["execution_id"] for (one,) in made_by}) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("score", "at", "expected"),
     [
@@ -166,6 +170,7 @@ def test_the_operator_that_lost_an_object_is_named(
     assert [f.operator + verbs[f.kept] for f in found] == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name",
     ["2026-12-17/15/door/26.05.mp4", "door/2026-12-17_15-26-05-000000.mp4"],
@@ -216,6 +221,7 @@ def test_recordings_of_others_may_seem_to_overlap_and_go_when_they_are_deleted(
     assert len(pictures()) == 0
 
 
+@pytest.mark.slow
 def test_why_looks_into_recordings_of_others_too(
     film: Path, cards: Cards, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -231,6 +237,7 @@ def test_why_looks_into_recordings_of_others_too(
     assert "lost     filter" in capsys.readouterr().out
 
 
+@pytest.mark.slow
 def test_a_killed_recording_lacks_one_frame_at_most(
     film: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -276,6 +283,7 @@ def test_a_disk_that_refuses_costs_the_recording_and_not_the_camera(tmp_path: Pa
     assert "not recorded" in (recorder.error or "")
 
 
+@pytest.mark.slow
 def test_nothing_of_a_forgotten_span_is_left(keep: Keep, cards: Cards, tmp_path: Path) -> None:
     records = keep(walkers(cards.cells, 0.5))
     archive = Archive(tmp_path / "past")
@@ -289,6 +297,7 @@ def test_nothing_of_a_forgotten_span_is_left(keep: Keep, cards: Cards, tmp_path:
     assert archive.cameras() == []
 
 
+@pytest.mark.slow
 def test_sql_counts_results_packed_or_not_and_reads_nothing_else(
     keep: Keep, cards: Cards, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -321,6 +330,7 @@ def test_sql_counts_results_packed_or_not_and_reads_nothing_else(
             tables.query(hostile)
 
 
+@pytest.mark.slow
 def test_the_nodes_of_a_cluster_are_asked_each_of_its_own_and_forget_alike(tmp_path: Path) -> None:
     answers = {}
     for node, numbers in {"n1": (1.5, 2.5), "n2": (4,)}.items():
@@ -341,6 +351,7 @@ def test_the_nodes_of_a_cluster_are_asked_each_of_its_own_and_forget_alike(tmp_p
     assert answer_forget(str(tmp_path / "n1"), span) == answer_forget(None, span) == [0, 0]
 
 
+@pytest.mark.slow
 def test_an_applications_cameras_are_chosen_by_a_question() -> None:
     places = {"door": "hall", "stairs": "hall", "gate": "yard"}
     cameras = {name: CameraConfig(uri="synthetic:", place=place) for name, place in places.items()}
@@ -390,6 +401,7 @@ def test_a_frame_of_a_jpeg_camera_is_kept_as_the_jpeg_that_it_was(tmp_path: Path
     assert [(int(r["incarnation"]), int(r["sequence"])) for r in rows] == [(4, 1), (4, 2)]
 
 
+@pytest.mark.slow
 def test_a_node_that_keeps_nothing_loads_nothing_of_it() -> None:
     parts = "edgesdk.cli.agent, edgesdk.runtime, edgesdk.cluster.member, edgesdk.support.web.server"
     code = f"import sys, {parts}; print([m for m in sys.modules if 'edgesdk.history' in m])"
@@ -397,6 +409,7 @@ def test_a_node_that_keeps_nothing_loads_nothing_of_it() -> None:
     assert done.stdout.strip() == "[]"
 
 
+@pytest.mark.slow
 def test_after_a_kill_only_the_frames_in_flight_are_computed_again(
     keep: Keep, cards: Cards, tmp_path: Path
 ) -> None:
@@ -421,6 +434,7 @@ def sampled(card: str, fps: float) -> edge.Application[Any]:
     return app
 
 
+@pytest.mark.slow
 def test_runs_over_one_archive_do_not_disturb_each_other(
     keep: Keep, cards: Cards, tmp_path: Path
 ) -> None:
@@ -443,6 +457,7 @@ def test_runs_over_one_archive_do_not_disturb_each_other(
     assert len(records) == FRAMES, "what other runs skipped was not lost live"
 
 
+@pytest.mark.slow
 def test_a_read_only_archive_gives_its_stored_values(
     keep: Keep, cards: Cards, tmp_path: Path
 ) -> None:
@@ -468,6 +483,7 @@ def test_a_peer_cannot_choose_where_its_video_is_written(tmp_path: Path, hour: s
     assert not list(tmp_path.iterdir())
 
 
+@pytest.mark.slow
 def test_a_quick_run_takes_key_frames_in_unprocessed_periods(
     keep: Keep, cards: Cards, tmp_path: Path
 ) -> None:

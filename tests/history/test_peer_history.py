@@ -20,6 +20,8 @@ from edgesdk.support.time_units import SECOND
 from tests.history.scenes import record
 from tests.history.web_nodes import START, TITLE, WebNodes, store_visit
 
+pytestmark = pytest.mark.slow
+
 AT = START // 10**6
 
 

@@ -37,6 +37,7 @@ def open_files() -> list[str]:
     return found
 
 
+@pytest.mark.slow
 def test_a_reload_starts_and_stops_recordings_and_changes_their_periods(
     film: Path, tmp_path: Path
 ) -> None:
@@ -67,6 +68,7 @@ def test_a_reload_starts_and_stops_recordings_and_changes_their_periods(
     ]
 
 
+@pytest.mark.slow
 def test_a_node_that_only_records_runs_to_the_end_and_has_a_summary(
     film: Path, tmp_path: Path
 ) -> None:
@@ -77,6 +79,7 @@ def test_a_node_that_only_records_runs_to_the_end_and_has_a_summary(
     assert (camera.state, camera.frames, camera.unrecorded) == ("ended", 40, 0)
 
 
+@pytest.mark.slow
 def test_analysis_starts_although_the_disk_hangs_and_recording_follows(
     film: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -38,6 +38,7 @@ def page(film: Path, cards: Cards, tmp_path_factory: pytest.TempPathFactory) -> 
     server.close()
 
 
+@pytest.mark.slow
 def test_a_frame_has_its_image_and_each_operators_output(page: Any) -> None:
     client, record = page
     at = record["captured"]["utc_ns"] // 1_000_000
@@ -55,6 +56,7 @@ def test_a_frame_has_its_image_and_each_operators_output(page: Any) -> None:
     assert int(later["sequence"]) > record["sequence"], "the nearest one that there is"
 
 
+@pytest.mark.slow
 def test_a_timeline_has_the_video_and_the_detections(page: Any) -> None:
     client, record = page
     at = record["captured"]["utc_ns"] // 1_000_000
@@ -100,6 +102,7 @@ def test_a_verdict_on_nothing_is_refused(page: Any, change: dict[str, Any]) -> N
     assert client.post("/past/verdicts", json={**body, **change}).status_code == 400
 
 
+@pytest.mark.slow
 def test_a_query_is_answered_and_only_for_this_page(page: Any) -> None:
     client, _ = page
     sql = "SELECT camera, hour(time) FROM walkers GROUP BY ALL"

@@ -112,6 +112,7 @@ def test_a_place_that_cannot_be_written_costs_the_cache_only(
     assert "not cached" in caplog.text
 
 
+@pytest.mark.slow
 def test_a_full_disk_costs_the_cache_only(tmp_path: Path) -> None:
     program = """
 import resource, sys
@@ -127,6 +128,7 @@ sys.exit(cache.get("big") is not None or cache.get("small") is None)
     assert not list(tmp_path.glob("*.partial"))
 
 
+@pytest.mark.slow
 def test_writers_and_readers_at_once_see_whole_blobs_only(tmp_path: Path) -> None:
     # each writer's blob differs, as exports do: any whole one is right, a mixture is not
     wrong: list[str] = []

@@ -42,6 +42,7 @@ def machine(tmp_path: Path) -> Path:
     return tmp_path
 
 
+@pytest.mark.slow
 def test_a_fatal_error_ends_the_worker_and_a_new_one_works(backend: Backend, machine: Path) -> None:
     (machine / "cnn.onnx").write_bytes(onnx_cnn())
     session = open_session(backend, ModelFile.of(machine / "cnn.onnx"), "CUDA")
@@ -54,12 +55,14 @@ def test_a_fatal_error_ends_the_worker_and_a_new_one_works(backend: Backend, mac
     session.unload()
 
 
+@pytest.mark.slow
 def test_the_cpu_build_beside_a_gpu_is_reported_with_the_extra(machine: Path) -> None:
     ((name, reason),) = bus.unusable_accelerators(machine)
     assert name == "NVIDIA GPU"
     assert "pip install" in reason
 
 
+@pytest.mark.slow
 def test_missing_libraries_are_named(
     backend: Backend, machine: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -79,6 +82,7 @@ def test_a_gpu_without_kernels_in_the_wheel_is_named(
     assert remedy in result.detail
 
 
+@pytest.mark.slow
 def test_a_gpu_with_wrong_results_is_refused(backend: Backend, tmp_path: Path) -> None:
     (tmp_path / "fault").write_text("wrong")
     with pytest.raises(DeviceUnavailable, match="CUDA failed its self-test: its result differs"):

@@ -154,6 +154,7 @@ def test_a_name_that_nothing_has_is_answered_with_those_there_are():
         get_backend("openvimo")
 
 
+@pytest.mark.slow
 def test_finding_backends_imports_no_runtime():
     code = (
         "import sys; from edgesdk.inference import discover; discover(); "
@@ -165,6 +166,7 @@ def test_finding_backends_imports_no_runtime():
     assert done.stdout.strip() == "[]"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "modules", "package"),
     [

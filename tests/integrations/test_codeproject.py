@@ -201,6 +201,7 @@ def test_the_calls_at_start_are_known(tmp_path: Path) -> None:
     assert asked.post("/v1/vision/face").json()["success"] is False
 
 
+@pytest.mark.slow
 def test_the_default_model_is_loaded_before_the_first_request(tmp_path: Path, cards: Cards) -> None:
     address = f"127.0.0.1:{free_port()}"
     folders = NodeConfig(state=str(tmp_path / "state"), cache=str(tmp_path / "cache"))

@@ -89,6 +89,7 @@ def encode_every_way(spec: InputTensor, image: Any) -> tuple[np.ndarray, Resized
     return placed, at
 
 
+@pytest.mark.slow
 def test_pixels_are_resized_as_by_opencv() -> None:
     for seed in range(400):
         rng = np.random.default_rng(seed)
@@ -117,6 +118,7 @@ def random_yuv(rng: np.random.Generator, width: int, height: int) -> YuvImage:
     )
 
 
+@pytest.mark.slow
 def test_yuv_planes_are_resized_and_then_converted() -> None:
     errors = []
     for seed in range(300):

@@ -48,6 +48,7 @@ def assert_same_state(got: dict[str, Any], wanted: dict[str, Any]) -> None:
     np.testing.assert_allclose(*numbers, rtol=1e-9, atol=1e-9)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
 def test_tracks_and_state_are_those_of_the_reference(seed: int) -> None:
     rng = np.random.default_rng(seed)

@@ -198,6 +198,7 @@ def test_hostile_text_is_an_error_of_the_card(write_card: Write, text: str, name
         load_card(path)
 
 
+@pytest.mark.slow
 def test_a_huge_table_of_labels_is_refused(write_card: Write) -> None:
     labels = ", ".join(f'"{i}"' for i in range(100_001))
     text = GOOD.replace('labels = { 1 = "person", 7 = "dog" }', f"labels = [{labels}]")

@@ -13,6 +13,8 @@ from edgesdk.models import Codec, ModelCard, ModelRegistry
 from edgesdk.models.validation.verify import verify
 from edgesdk.values import Detections
 
+pytestmark = pytest.mark.slow
+
 NAMES = ("person-ssdlite", "objects-ssd", "face-blazeface", "text-angle")
 
 

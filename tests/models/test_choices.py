@@ -104,6 +104,7 @@ def test_a_choice_outlives_a_better_model_but_not_the_removal_of_its_own(
             registry.choose(*wrong)
 
 
+@pytest.mark.slow
 def test_a_silent_network_falls_back_and_names_the_missing_classes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -135,6 +136,7 @@ def warnings_of(cache, **app_keys):
     return next(one.model.name for one in plan.operators if one.model), warnings
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("choice", [[], ["person-ssdlite"]])
 def test_a_fallback_is_reported_at_every_start_until_its_command_is_run(
     tmp_path, in_process, choice

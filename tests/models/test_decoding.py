@@ -339,6 +339,7 @@ def test_quantised_outputs_are_made_real_first(detector_card: Make) -> None:
     )  # fmt: skip
 
 
+@pytest.mark.slow
 def test_suppression_agrees_with_a_plain_loop() -> None:
     n = 300
     corners = RNG.uniform(0, 80, (n, 2))

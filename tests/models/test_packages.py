@@ -145,6 +145,7 @@ def files_below(folder: Path) -> list[str]:
     )
 
 
+@pytest.mark.slow
 def test_a_file_is_fetched_checked_and_not_fetched_again(index: Index, tmp_path: Path) -> None:
     seen: list[int] = []
     item = wanted(tmp_path)
@@ -157,6 +158,7 @@ def test_a_file_is_fetched_checked_and_not_fetched_again(index: Index, tmp_path:
     assert len(index.requests) == 1
 
 
+@pytest.mark.slow
 def test_a_file_that_was_damaged_since_is_fetched_again(index: Index, tmp_path: Path) -> None:
     item = wanted(tmp_path)
     fetch([item], tmp_path / "staging")
@@ -165,6 +167,7 @@ def test_a_file_that_was_damaged_since_is_fetched_again(index: Index, tmp_path: 
     assert item.target.read_bytes() == MODEL
 
 
+@pytest.mark.slow
 def test_two_files_of_one_package_cost_one_download(index: Index, tmp_path: Path) -> None:
     whole = wanted(tmp_path)
     tail = wanted(tmp_path, offset=100, size=50, sha256=hashlib.sha256(MODEL[100:150]).hexdigest())
@@ -174,6 +177,7 @@ def test_two_files_of_one_package_cost_one_download(index: Index, tmp_path: Path
     assert len(index.requests) == 1
 
 
+@pytest.mark.slow
 def test_other_bytes_than_pinned_are_refused_and_nothing_is_kept(
     index: Index, tmp_path: Path
 ) -> None:
@@ -186,11 +190,13 @@ def test_other_bytes_than_pinned_are_refused_and_nothing_is_kept(
     assert (tmp_path / "models" / "m.bin").read_bytes() == MODEL
 
 
+@pytest.mark.slow
 def test_a_version_that_the_index_lacks_is_not_found(index: Index, tmp_path: Path) -> None:
     with pytest.raises(ModelNotFound, match=r"edgesdk-test-model 9\.9"):
         fetch([wanted(tmp_path, version="9.9")], tmp_path / "staging")
 
 
+@pytest.mark.slow
 def test_an_index_out_of_reach_is_network_unavailable(
     index: Index, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -202,6 +208,7 @@ def test_an_index_out_of_reach_is_network_unavailable(
     assert error.value.exit_code == 6
 
 
+@pytest.mark.slow
 def test_a_connection_that_breaks_is_taken_up_where_it_broke(index: Index, tmp_path: Path) -> None:
     index.stop_at = [300_000]
     item = wanted(tmp_path)
@@ -272,6 +279,7 @@ def start_pull(tmp_path: Path) -> Iterator[Callable[..., subprocess.Popen[str]]]
             process.stdout.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", [signal.SIGINT, signal.SIGKILL])
 def test_a_pull_that_is_interrupted_leaves_nothing_wrong_and_can_be_run_again(
     index: Index, tmp_path: Path, start_pull: Callable[..., subprocess.Popen[str]], how: int
@@ -290,6 +298,7 @@ def test_a_pull_that_is_interrupted_leaves_nothing_wrong_and_can_be_run_again(
     assert (tmp_path / "models" / "m.bin").read_bytes() == MODEL
 
 
+@pytest.mark.slow
 def test_a_package_that_was_complete_is_not_downloaded_again(index: Index, tmp_path: Path) -> None:
     folder = tmp_path / "staging" / "pip-edgesdk-test-model-1.0"
     folder.mkdir(parents=True)
@@ -303,6 +312,7 @@ def test_a_package_that_was_complete_is_not_downloaded_again(index: Index, tmp_p
     assert len(index.requests) == 1, "a damaged package is downloaded again"
 
 
+@pytest.mark.slow
 def test_two_processes_fetch_into_one_cache(
     index: Index, tmp_path: Path, start_pull: Callable[..., subprocess.Popen[str]]
 ) -> None:
@@ -313,6 +323,7 @@ def test_two_processes_fetch_into_one_cache(
     assert len(index.requests) == 1, "the second waits for the first"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("limit", [400_000, len(wheel()) - 1])
 def test_a_full_disk_is_a_clear_error_and_leaves_nothing(
     index: Index, tmp_path: Path, start_pull: Callable[..., subprocess.Popen[str]], limit: int
@@ -380,6 +391,7 @@ def test_an_archive_that_unpacks_without_end_is_given_up(
         extract(tmp_path / "p-1.tgz", npm_source(), SHA, tmp_path / "m")
 
 
+@pytest.mark.slow
 def test_a_zip_member_is_read_no_further_than_its_pinned_size(tmp_path: Path) -> None:
     bomb = io.BytesIO()
     with zipfile.ZipFile(bomb, "w", zipfile.ZIP_DEFLATED) as z:
@@ -391,6 +403,7 @@ def test_a_zip_member_is_read_no_further_than_its_pinned_size(tmp_path: Path) ->
     assert (tmp_path / "m").stat().st_size == 1000
 
 
+@pytest.mark.slow
 def test_the_command_ends_with_6_when_the_registry_is_away(
     index: Index, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, in_process: Any
 ) -> None:

@@ -212,6 +212,7 @@ def test_a_card_without_its_file_is_not_added(
         registry.add(tmp_path / "mine.toml")
 
 
+@pytest.mark.slow
 def test_processes_that_add_at_once_lose_nothing(
     add: Callable[..., ModelRegistry], tmp_path: Path
 ) -> None:

@@ -79,6 +79,7 @@ def test_a_download_follows_redirects_reports_progress_and_happens_once(
     assert len(server.requests) == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ranges", [True, False])
 def test_a_broken_download_resumes_in_the_same_run_and_in_the_next(
     server: FileServer, tmp_path: Path, ranges: bool
@@ -93,6 +94,7 @@ def test_a_broken_download_resumes_in_the_same_run_and_in_the_next(
     assert server.requests[-1][1] == ("bytes=1000-" if ranges else None)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("status", [0, 408, 429, 500, 502, 503, 504])
 def test_a_transient_failure_is_retried(server, tmp_path, status):
     server.failures = [(status, {"Retry-After": "soon"})] * 4
@@ -112,6 +114,7 @@ def test_retries_end(server, tmp_path, status, error, requests):
     assert len(server.requests) == requests
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("as_date", [False, True])
 def test_a_retry_waits_for_retry_after(server, tmp_path, as_date):
     due = int(time.time()) + 2
@@ -137,6 +140,7 @@ def test_the_wait_for_a_retry_can_be_cancelled(server, tmp_path):
         remote.transfer(f"{server.url}/m.onnx", tmp_path / "partial", cancel)
 
 
+@pytest.mark.slow
 def test_other_bytes_are_never_published_and_do_not_spoil_the_next_attempt(
     server: FileServer, tmp_path: Path
 ) -> None:
@@ -152,6 +156,7 @@ def test_other_bytes_are_never_published_and_do_not_spoil_the_next_attempt(
     assert pull(card) == DATA
 
 
+@pytest.mark.slow
 def test_a_download_is_bounded_and_keeps_https(
     server: FileServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -167,6 +172,7 @@ def test_a_download_is_bounded_and_keeps_https(
         pull(card_for(tmp_path, f"{server.url}/m.onnx"))
 
 
+@pytest.mark.slow
 def test_an_ir_comes_with_its_weights(server: FileServer, tmp_path: Path) -> None:
     server.files |= {"/n.xml": b"<net/>", "/n.bin": DATA}
     card = card_for(tmp_path, f"{server.url}/n.xml", "n.xml", b"<net/>" + DATA)
@@ -174,6 +180,7 @@ def test_an_ir_comes_with_its_weights(server: FileServer, tmp_path: Path) -> Non
     card.check_file(card.variants[0])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["m.onnx", "remote/m.onnx"])
 @pytest.mark.parametrize("kind", ["folder", "url"])
 def test_a_mirror_replaces_the_publisher(
@@ -192,6 +199,7 @@ def test_a_mirror_replaces_the_publisher(
     assert all(path.startswith("/mirror/") for path, _, _ in server.requests)
 
 
+@pytest.mark.slow
 def test_the_hub_token_goes_to_the_hub_alone(
     server: FileServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -222,6 +230,7 @@ def added(in_process: Run, address: str) -> ModelCard:
     return ModelRegistry().resolve(json.loads(out)["model"]["name"])
 
 
+@pytest.mark.slow
 def test_add_pins_a_url_and_can_pull_it_again(server: FileServer, in_process: Run) -> None:
     server.files["/colours.onnx"] = server.files["/colours.onnx?key=secret"] = colours_model()
     url = f"{server.url}/colours.onnx"
@@ -237,6 +246,7 @@ def test_add_pins_a_url_and_can_pull_it_again(server: FileServer, in_process: Ru
     card.check_file(card.variants[0])
 
 
+@pytest.mark.slow
 def test_add_pins_the_commit_of_a_hub_model(
     server: FileServer, in_process: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -268,6 +278,7 @@ def test_add_refuses_a_malformed_address(server: FileServer, in_process: Run, ad
     assert not server.requests
 
 
+@pytest.mark.slow
 def test_add_leaves_a_read_only_folder_unchanged(
     tmp_path: Path, in_process: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -65,6 +65,7 @@ def same(one: Any, other: Any) -> bool:
     return bool(one == other)
 
 
+@pytest.mark.slow
 @given(PLAIN)
 def test_plain_data_comes_back_as_it_was(value: Any) -> None:
     assert same(there_and_back(value), value)
@@ -125,6 +126,7 @@ def test_a_value_that_would_not_round_trip_is_refused(value: Any) -> None:
         pack_values([value])
 
 
+@pytest.mark.slow
 @given(value=PLAIN, data=st.data())
 def test_damaged_bytes_are_refused_or_are_plain_data(value: Any, data: st.DataObject) -> None:
     packed = bytearray(pack_values([value]))

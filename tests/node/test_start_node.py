@@ -87,6 +87,7 @@ def started(way: str, file: Path) -> Iterator[None]:
         assert process.wait(PATIENCE) == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", ["start_node", "run", "agent"])
 def test_every_table_is_applied(way: str, app: edgesdk.Application, tmp_path: Path) -> None:
     pytest.importorskip("duckdb")
@@ -108,6 +109,7 @@ def test_node_warns_about_ignored_settings(app, tmp_path: Path, caplog) -> None:
     assert "[cluster], [serve], [web], [history], cameras.door.keep, apps.ones.where" in caplog.text
 
 
+@pytest.mark.slow
 def test_two_nodes_on_threads_yield_all_records_silently(app, tmp_path: Path, capfd) -> None:
     def run(name: str) -> list[int]:
         with edgesdk.start_node(settings(tmp_path / name), [app], {"c": SOURCE}, frames=5) as node:
@@ -123,6 +125,7 @@ def test_two_nodes_on_threads_yield_all_records_silently(app, tmp_path: Path, ca
     assert capfd.readouterr() == ("", "")
 
 
+@pytest.mark.slow
 def test_unread_results_are_bounded(app, tmp_path: Path) -> None:
     config = settings(tmp_path, "[outbox]\nrecords = 2")
     with edgesdk.start_node(config, [app], {"c": SOURCE}, frames=6) as node:
@@ -130,6 +133,7 @@ def test_unread_results_are_bounded(app, tmp_path: Path) -> None:
     assert (len(list(node.results())), node.results_discarded) == (2, 4)
 
 
+@pytest.mark.slow
 def test_an_idle_node_is_reloaded_and_closed_from_another_thread(app, tmp_path: Path) -> None:
     with edgesdk.start_node(settings(tmp_path), [app]) as node:
         assert not node.wait(0.1)
@@ -146,6 +150,7 @@ def test_an_idle_node_is_reloaded_and_closed_from_another_thread(app, tmp_path: 
         node.reload()
 
 
+@pytest.mark.slow
 def test_a_failed_start_leaves_nothing_behind(app, tmp_path: Path) -> None:
     pytest.importorskip("duckdb")
     port = free_port(3)
@@ -156,6 +161,7 @@ def test_a_failed_start_leaves_nothing_behind(app, tmp_path: Path) -> None:
     edgesdk.start_node(file).close()
 
 
+@pytest.mark.slow
 def test_check_lists_every_error_and_writes_nothing(app, tmp_path: Path) -> None:
     pytest.importorskip("duckdb")
     file = whole_file(tmp_path, 1)

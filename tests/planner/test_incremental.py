@@ -6,6 +6,7 @@ import time
 from dataclasses import replace
 
 import numpy as np
+import pytest
 
 from benchmarks.planner_problems import own_vectors, random_problem
 from edgesdk.errors import PlanInfeasible
@@ -34,6 +35,7 @@ def plan_of(problem: Problem, seconds: float = 20.0, **options: float) -> Plan:
     return solve(problem, clock=time.process_time, seconds=seconds, **options)
 
 
+@pytest.mark.slow
 def test_after_a_loss_only_the_lost_streams_move() -> None:
     problem = own_vectors(
         np.random.default_rng(1), scenario_problem(builtin_scenarios(), "3"), spread=0.1
@@ -46,6 +48,7 @@ def test_after_a_loss_only_the_lost_streams_move() -> None:
     assert moved_streams(plan.machines, after.machines) == sum(lost.streams.values())
 
 
+@pytest.mark.slow
 def test_when_needs_change_few_streams_move_for_nearly_the_cost_of_a_fresh_plan() -> None:
     rng = np.random.default_rng(0)
     problem = scenario_problem(builtin_scenarios(), "3", target_ppm=800_000)
@@ -69,6 +72,7 @@ def test_when_needs_change_few_streams_move_for_nearly_the_cost_of_a_fresh_plan(
     assert list(found.trade_off) == sorted(found.trade_off, key=lambda point: point.moved)
 
 
+@pytest.mark.slow
 def test_five_percent_less_of_streams_that_all_differ_ends_in_fewer_machines() -> None:
     problem = own_vectors(np.random.default_rng(0), scenario_problem(builtin_scenarios(), "2"))
     before = plan_of(problem, 5.0, gap=0.01)
@@ -108,6 +112,7 @@ def test_streams_go_back_home_where_there_is_room_or_two_may_change_places() -> 
     assert {m.id: dict(m.streams) for m in back} == {m.id: dict(m.streams) for m in before}
 
 
+@pytest.mark.slow
 def test_an_earlier_plan_against_new_rules_is_carried_as_far_as_these_allow() -> None:
     problem = Problem(
         CPU_MEMORY,
@@ -125,6 +130,7 @@ def test_an_earlier_plan_against_new_rules_is_carried_as_far_as_these_allow() ->
         assert verify(ruled, found.plan) == []
 
 
+@pytest.mark.slow
 def test_random_plans_replanned_for_other_needs_limits_and_types_hold() -> None:
     checked = 0
     for seed in range(20_000, 20_006):

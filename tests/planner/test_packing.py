@@ -43,6 +43,7 @@ OPTIMA = {  # dollars an hour, with the paper's types and with all six
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("every", [False, True], ids=["paper's types", "all six"])
 @pytest.mark.parametrize("scenario", OPTIMA)
 def test_each_scenario_of_the_paper_is_solved_to_its_proven_optimum(
@@ -94,6 +95,7 @@ def fits_somehow(
     return False
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(25))
 def test_small_problems_agree_with_trying_everything(seed: int) -> None:
     rng = np.random.default_rng(seed)
@@ -130,6 +132,7 @@ def test_small_problems_agree_with_trying_everything(seed: int) -> None:
         assert plan.microusd < expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rules", [False, True], ids=["plain", "with rules"])
 def test_random_problems_break_no_rule_and_are_never_dearer_than_first_fit(rules: bool) -> None:
     solved = 0
@@ -148,6 +151,7 @@ def test_random_problems_break_no_rule_and_are_never_dearer_than_first_fit(rules
     assert solved > 4
 
 
+@pytest.mark.slow
 def test_a_plan_that_is_valid_comes_first_and_cheaper_ones_follow() -> None:
     problem = scenario_problem(builtin_scenarios(), "3")
     seen: list[Plan] = []
@@ -159,6 +163,7 @@ def test_a_plan_that_is_valid_comes_first_and_cheaper_ones_follow() -> None:
     assert all(plan.bound_microusd <= last.microusd for plan in seen)
 
 
+@pytest.mark.slow
 def test_a_slow_progress_callback_is_called_less_often() -> None:
     problem = large_fleet(np.random.default_rng(2), streams=3000, classes=50)
     told: list[Plan] = []
@@ -188,6 +193,7 @@ def test_time_comes_from_the_clock_that_is_given() -> None:
     assert plan.status == "feasible"
 
 
+@pytest.mark.slow
 def test_a_hundred_thousand_streams_come_within_a_quarter_percent_of_a_bound() -> None:
     problem = large_fleet(np.random.default_rng(0))
     plan = plan_of(problem, 60.0, gap=0.0025)
@@ -195,6 +201,7 @@ def test_a_hundred_thousand_streams_come_within_a_quarter_percent_of_a_bound() -
     assert plan.gap <= 0.0025
 
 
+@pytest.mark.slow
 def test_streams_with_vectors_of_their_own_come_within_three_percent_of_a_bound() -> None:
     problem = own_vectors(
         np.random.default_rng(0), scenario_problem(builtin_scenarios(), "3"), spread=0.2
@@ -257,6 +264,7 @@ def test_rules_that_ask_for_more_machines_than_there_are_are_named() -> None:
     assert plan_of(replace(apart, machines=(replace(box, limit=3),))).status == "optimal"
 
 
+@pytest.mark.slow
 def test_scarce_machines_go_to_those_that_may_be_nowhere_else() -> None:
     found = 0
     for seed in (1378, 1849, 2065, 2206, 3259, 3418, 3441, 3668, 3741, 3772):
@@ -266,6 +274,7 @@ def test_scarce_machines_go_to_those_that_may_be_nowhere_else() -> None:
     assert found == 10
 
 
+@pytest.mark.slow
 def test_patterns_that_leave_nothing_are_found_whatever_their_neighbours() -> None:
     rng = np.random.default_rng(5)
     parts = rng.integers(20, 40, (30, 2, 3))

@@ -26,6 +26,7 @@ def planned(in_process: Command, *words: str | Path) -> dict[str, Any]:
     return document
 
 
+@pytest.mark.slow
 def test_a_scenario_of_the_paper_is_planned_as_one_document(in_process: Command) -> None:
     document = planned(in_process, SCENARIOS, "--scenario", "A")
     jsonschema.validate(document, schema("plan"))
@@ -50,18 +51,21 @@ def test_an_infeasible_problem_is_refused_with_the_shortfall(in_process: Command
     assert "hold 84 cores at 70 %" in document["error"]["message"]
 
 
+@pytest.mark.slow
 def test_a_limit_on_one_type_leaves_the_others(in_process: Command) -> None:
     document = planned(in_process, SCENARIOS, "--scenario", "3", "--limit", "c4.xlarge=5")
     assert document["instances"]["c4.xlarge"] <= 5
     assert sum(document["instances"].values()) > 5
 
 
+@pytest.mark.slow
 def test_the_papers_example_is_an_example(in_process: Command) -> None:
     document = planned(in_process, EXAMPLES / "paper_example.toml")
     assert document["streams"] == 1100
     assert document["status"] == "optimal"
 
 
+@pytest.mark.slow
 def test_an_earlier_plan_is_repaired_and_replanned(in_process: Command, tmp_path: Path) -> None:
     fleet, before = EXAMPLES / "site_and_cloud.toml", tmp_path / "plan.json"
     first = planned(in_process, fleet)

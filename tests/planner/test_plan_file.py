@@ -177,6 +177,7 @@ def test_streams_too_far_from_every_machine_are_reported_with_the_excess() -> No
         solve(problem, clock=time.monotonic)
 
 
+@pytest.mark.slow
 def test_links_keep_streams_where_latency_and_bandwidth_allow() -> None:
     text = (EXAMPLES / "site_and_cloud.toml").read_text(encoding="utf-8")
     problem = problem_of(read_plan_input(text, file="p", form="toml"))
@@ -232,6 +233,7 @@ def test_texts_that_are_printed_hold_no_orders_to_a_terminal() -> None:
         assert "\x1b" not in mistake
 
 
+@pytest.mark.slow
 def test_a_file_with_a_table_a_stream_is_read_in_seconds() -> None:
     streams = {f"s{i}": {"count": 1, "needs": {"cpu": 1}, "loads": ["m"]} for i in range(20_000)}
     machines = {f"m{i}": {"capacity": {"cpu": 4}, "usd_per_hour": 1} for i in range(30)}

@@ -36,6 +36,7 @@ def scattered(streams: int, seed: int = 1, machines: tuple[MachineType, ...] = (
     return Problem(CORES_GB, classes, machines or unlike_machines())
 
 
+@pytest.mark.slow
 def test_streams_that_all_differ_come_near_the_bound_on_machines_of_unlike_proportions() -> None:
     problem = scattered(1500)
     plan = solve(problem, clock=time.process_time, seconds=20.0, gap=0.05)
@@ -44,6 +45,7 @@ def test_streams_that_all_differ_come_near_the_bound_on_machines_of_unlike_propo
     assert len(plan.instances()) > 1
 
 
+@pytest.mark.slow
 def test_shared_loads_and_streams_apart_are_no_reason_to_pack_by_totals() -> None:
     plain = scattered(1000)
     loaded = tuple(replace(c, loads=("model",)) for c in plain.classes)
@@ -55,6 +57,7 @@ def test_shared_loads_and_streams_apart_are_no_reason_to_pack_by_totals() -> Non
     assert len(plan.instances()) > 1
 
 
+@pytest.mark.slow
 def test_the_bound_knows_that_one_types_memory_is_no_help_to_anothers_cores() -> None:
     """Resource by resource, ten full fast ones and one wide one would have enough of both."""
     machines = (
@@ -70,6 +73,7 @@ def test_the_bound_knows_that_one_types_memory_is_no_help_to_anothers_cores() ->
     assert solve(problem, clock=time.process_time).status == "optimal"
 
 
+@pytest.mark.slow
 def test_when_needs_change_a_little_few_streams_move_for_hardly_more_than_a_fresh_plan() -> None:
     problem = scattered(1500)
     before = solve(problem, clock=time.process_time, seconds=10.0, gap=0.02)

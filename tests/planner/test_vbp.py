@@ -14,6 +14,7 @@ from edgesdk.planner import solve, verify
 FOLDER = Path(__file__).parent / "vbp"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "optimum", "allowed"),
     [("class7_20_3_0", 9, 0), ("class3_20_3_5", 7, 0), ("classF_60_3_0", 20, 1)],

@@ -54,21 +54,25 @@ def dollars(answers):
     return [round(answer.usd_per_hour, 3) for answer in answers]
 
 
+@pytest.mark.slow
 def test_cost_grows_with_the_frame_rate(given):
     # 3 streams of 1.0 core fill a machine of 3.6 usable cores; of 0.5 cores 7, of 2 cores 1.
     assert dollars(cost_of_rates(given, (0.5, 1.0, 2.0), clock)) == [0.2, 1.0, 3.6]
 
 
+@pytest.mark.slow
 def test_cost_falls_as_machines_are_filled_more(problem):
     caps = dollars(cost_of_caps(problem, (0.6, 0.9), clock))
     assert caps[0] > caps[1]
 
 
+@pytest.mark.slow
 def test_twice_the_streams_cost_at_least_twice_the_launched_machines(problem):
     one, two = dollars(cost_of_sizes(problem, (1.0, 2.0), clock))
     assert two >= 2 * one
 
 
+@pytest.mark.slow
 def test_the_cheapest_fleet_for_a_goodput_leaves_the_dearest_streams_out(problem):
     whole, most = cost_of_goodputs(problem, (1.0, 0.8), clock)
     assert whole.left_out == {}
@@ -76,6 +80,7 @@ def test_the_cheapest_fleet_for_a_goodput_leaves_the_dearest_streams_out(problem
     assert most.usd_per_hour < whole.usd_per_hour
 
 
+@pytest.mark.slow
 def test_the_machine_whose_upgrade_saves_most_comes_first(problem):
     (best,) = upgrades(problem, clock)
     assert best.type == "box"
@@ -88,6 +93,7 @@ def test_an_infeasible_case_gives_the_reason(problem):
     assert "traffic" in answer.why or "cpu" in answer.why
 
 
+@pytest.mark.slow
 def test_the_command_prints_one_document_and_draws_it(tmp_path):
     (tmp_path / "fleet.toml").write_text(FLEET)
     words = [str(tmp_path / "fleet.toml"), "--what-if", "--plot", str(tmp_path / "p"), "--json"]

@@ -43,6 +43,7 @@ def results(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, dict[str, l
     return folder, found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", PROGRAMS)
 def test_each_frame_has_all_outputs_with_images_as_files(
     name: str, results: tuple[Path, dict[str, list[Any]]]

@@ -103,6 +103,7 @@ def pairs(agent: Agent) -> set[tuple[str, str]]:
     return set(agent.node.plan.outputs)
 
 
+@pytest.mark.slow
 def test_an_assignment_runs_and_holds_over_a_restart_until_it_is_taken_back(
     start: Callable[[], Agent], tmp_path: Path, wait_for: Any, records: Any
 ) -> None:
@@ -131,6 +132,7 @@ def test_an_assignment_runs_and_holds_over_a_restart_until_it_is_taken_back(
     assert len(keys) == len(set(keys))
 
 
+@pytest.mark.slow
 def test_an_assignment_that_cannot_run_changes_nothing_and_is_not_kept(
     start: Callable[[], Agent], tmp_path: Path
 ) -> None:
@@ -142,6 +144,7 @@ def test_an_assignment_that_cannot_run_changes_nothing_and_is_not_kept(
     assert not (tmp_path / "state" / "assignment.json").exists()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "text", ["no json", json.dumps(given({}, {"theirs": ["a"]}, "gone.py:finder"))]
 )

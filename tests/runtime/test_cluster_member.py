@@ -79,6 +79,7 @@ def frames_of(node: Node) -> Any:
     return frames
 
 
+@pytest.mark.slow
 def test_a_peer_gives_the_values_of_the_node_itself_and_is_named(
     cards: Any, peer: Peer, here: dict[int, Any]
 ) -> None:
@@ -113,6 +114,7 @@ def test_a_peer_gives_the_values_of_the_node_itself_and_is_named(
     assert member.closed.is_set()
 
 
+@pytest.mark.slow
 def test_compression_and_another_runtime_appear_in_the_provenance(
     cards: Any, tmp_path: Path, here: dict[int, Any]
 ) -> None:
@@ -136,6 +138,7 @@ def test_compression_and_another_runtime_appear_in_the_provenance(
     assert made_by["execution_id"] != here[10]["provenance"][0]["execution_id"]
 
 
+@pytest.mark.slow
 def test_frames_that_crops_of_went_to_two_nodes_name_both(cards: Any, peer: Peer) -> None:
     class Half(PeerPlacer):
         """Detects at the peer; of the crops it keeps every other group."""
@@ -158,6 +161,7 @@ def test_frames_that_crops_of_went_to_two_nodes_name_both(cards: Any, peer: Peer
     assert placed.offloaded > 0
 
 
+@pytest.mark.slow
 def test_the_second_result_of_a_request_is_a_duplicate_and_is_discarded(
     cards: Any, peer: Peer, here: dict[int, Any]
 ) -> None:
@@ -172,6 +176,7 @@ def test_the_second_result_of_a_request_is_a_duplicate_and_is_discarded(
         assert there[30]["outputs"]["bright"] == here[30]["outputs"]["bright"]
 
 
+@pytest.mark.slow
 def test_a_request_abandoned_on_a_peer_and_run_locally_counts_once(cards: Any, peer: Peer) -> None:
     class Impatient(PeerPlacer):
         def place(self, request: Any) -> None:
@@ -189,6 +194,7 @@ def test_a_request_abandoned_on_a_peer_and_run_locally_counts_once(cards: Any, p
     assert sum(node.summary().inferences.values()) == member.pictures
 
 
+@pytest.mark.slow
 def test_a_result_that_comes_after_the_deadline_is_late(cards: Any, peer: Peer) -> None:
     @edge.app(deadline="150ms")
     def watching(camera: edge.Camera) -> dict[str, object]:
@@ -209,6 +215,7 @@ def test_a_result_that_comes_after_the_deadline_is_late(cards: Any, peer: Peer) 
     assert all(r["outputs"] for r in there.values())
 
 
+@pytest.mark.slow
 def test_a_peer_that_fails_is_named(cards: Any, peer: Peer) -> None:
     def broken(outcome: Outcome) -> list[Outcome]:
         error = PeerFailed("out of memory", node="peer", backend="onnxruntime", device="CPU")
@@ -222,6 +229,7 @@ def test_a_peer_that_fails_is_named(cards: Any, peer: Peer) -> None:
     assert reason.endswith("): onnxruntime:CPU: out of memory")
 
 
+@pytest.mark.slow
 def test_requests_that_a_placer_never_answers_end_with_the_node(cards: Any, peer: Peer) -> None:
     node = Node([watching(cards)], {"cam": LIVE}, member=PeerPlacer(peer, meddle=lambda _: []))
     with node:
@@ -234,6 +242,7 @@ def frames_of_open(node: Node) -> int:
     return sum(feed.pipeline.open_tasks for feed in node.feeds.values())
 
 
+@pytest.mark.slow
 def test_a_model_that_has_no_room_here_is_run_by_the_peer(cards: Any, peer: Peer) -> None:
     times = {name: EmulatedModel(base=1_000_000) for name in ("cells", "colours")}
     config = Config(emulated=EmulatedConfig(name="small", residents=1, models=times))
@@ -253,6 +262,7 @@ def test_a_model_that_has_no_room_here_is_run_by_the_peer(cards: Any, peer: Peer
     assert sorted(map(str, differs.values())) == ["None", "[]"]
 
 
+@pytest.mark.slow
 def test_terms_that_change_under_way_hold_from_then_on(
     cards: Any, peer: Peer, wait_for: Callable[..., None]
 ) -> None:
@@ -273,6 +283,7 @@ def test_terms_that_change_under_way_hold_from_then_on(
     assert frames.ok > 0
 
 
+@pytest.mark.slow
 def test_a_placer_that_breaks_fails_the_frame_and_not_the_camera(cards: Any, peer: Peer) -> None:
     class Broken(PeerPlacer):
         def place(self, request: Any) -> None:

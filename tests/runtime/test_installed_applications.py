@@ -74,6 +74,7 @@ def folder(tmp_path: Path) -> Path:
     return tmp_path
 
 
+@pytest.mark.slow
 def test_applications_without_cameras_are_installed_with_the_ids_that_others_know(
     folder: Path,
 ) -> None:
@@ -109,6 +110,7 @@ def test_a_node_alone_installs_nothing(folder: Path) -> None:
         assert node.inference.operator_registry.executors == {}
 
 
+@pytest.mark.slow
 def test_calls_from_peers_reach_the_current_worker_of_an_isolated_application(folder: Path) -> None:
     text = '[apps.one]\napp = "one.py:app"\nisolation = "process"\n'
     isolated, file = parse_config(text, directory=folder), folder / "one.py"

@@ -42,6 +42,7 @@ def publish(writer: RingWriter, width: int, height: int, form: PixelFormat, fill
     writer.publish(np.full((rows, width * channels), fill, np.uint8), properties)
 
 
+@pytest.mark.slow
 def test_a_ring_may_change_size_and_format_and_an_invalid_frame_fails_alone(
     cards: Any, tmp_path: Path, records: Records, wait_for: Any
 ) -> None:
@@ -133,6 +134,7 @@ def test_inference_that_fails_names_node_backend_and_cause_and_spares_the_rest(
     assert [r["state"] for r in found if r["app"] == "finder"] == ["ok"] * 3
 
 
+@pytest.mark.slow
 def test_slow_operator_makes_its_results_late_and_no_others(
     cards: Any, tmp_path: Path, records: Records
 ) -> None:
@@ -163,6 +165,7 @@ def test_slow_operator_makes_its_results_late_and_no_others(
     assert others.count("ok") >= 0.8 * len(others) > 0
 
 
+@pytest.mark.slow
 def test_each_camera_has_a_thread_for_the_operators_of_an_application(
     tmp_path: Path, records: Records
 ) -> None:
@@ -203,6 +206,7 @@ def test_truncated_model_is_a_model_error_that_names_it(cards: Any, tmp_path: Pa
         Node([broken], {"cam": LIVE}).start()
 
 
+@pytest.mark.slow
 def test_configuration_file_runs_a_node(cards: Any, tmp_path: Path, records: Records) -> None:
     (tmp_path / "app.py").write_text(
         "import edgesdk as edge\n"
@@ -239,6 +243,7 @@ weight = 2.0
     assert place == "box/onnxruntime:CPU"
 
 
+@pytest.mark.slow
 def test_web_shows_metrics_and_previews_of_a_running_node(cards: Any, wait_for: Any) -> None:
     from edgesdk.node.web import WebServer
 
@@ -265,6 +270,7 @@ def test_web_shows_metrics_and_previews_of_a_running_node(cards: Any, wait_for: 
             node.preview("nobody")
 
 
+@pytest.mark.slow
 def test_preview_goes_on_while_no_frame_passes(cards: Any, wait_for: Any) -> None:
     @edge.app
     def rare(camera: edge.Camera) -> dict[str, object]:

@@ -7,6 +7,8 @@ import subprocess
 import sys
 from typing import Any
 
+import pytest
+
 from tests.waiting import PATIENCE
 
 MEASURED = """
@@ -43,6 +45,7 @@ print(json.dumps(samples))
 """
 
 
+@pytest.mark.slow
 def test_memory_is_flat_after_warm_up(cards: Any) -> None:
     command = [sys.executable, "-c", MEASURED, cards.cells]
     ran = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE)

@@ -41,6 +41,7 @@ def sums_hold(frames: Any) -> bool:
     return bool(frames.captured == captured and frames.passed == passed)
 
 
+@pytest.mark.slow
 def test_every_frame_of_a_file_becomes_one_record_with_its_provenance(
     cards: Any, tmp_path: Path, records: Records
 ) -> None:
@@ -68,6 +69,7 @@ def test_every_frame_of_a_file_becomes_one_record_with_its_provenance(
     assert 0 < times["infer"] <= times["total"]
 
 
+@pytest.mark.slow
 def test_selectors_are_counted_and_add_up(cards: Any) -> None:
     @edge.app(deadline="2s")
     def sampled(camera: edge.Camera) -> dict[str, object]:
@@ -83,6 +85,7 @@ def test_selectors_are_counted_and_add_up(cards: Any) -> None:
     assert summary.inferences["cells"] == frames.passed
 
 
+@pytest.mark.slow
 def test_a_recording_gives_the_same_samples_in_each_run(
     cards: Any, tmp_path: Path, records: Records
 ) -> None:
@@ -95,6 +98,7 @@ def test_a_recording_gives_the_same_samples_in_each_run(
         assert [r["sequence"] for r in records(tmp_path / name)] == [1, 6, 11, 16, 21, 26]
 
 
+@pytest.mark.slow
 def test_two_applications_share_one_detector_with_unchanged_results(
     cards: Any, tmp_path: Path, records: Records
 ) -> None:
@@ -111,6 +115,7 @@ def test_two_applications_share_one_detector_with_unchanged_results(
     assert summary.inferences == {"cells": 40}
 
 
+@pytest.mark.slow
 def test_classifier_runs_on_the_crop_of_each_detection(
     cards: Any, tmp_path: Path, records: Records
 ) -> None:
@@ -132,6 +137,7 @@ def test_classifier_runs_on_the_crop_of_each_detection(
     assert [p["operator"] for p in both["provenance"]] == ["detect", "classify"]
 
 
+@pytest.mark.slow
 def test_operator_that_raises_fails_its_frame_and_its_application_only(
     cards: Any, tmp_path: Path, records: Records
 ) -> None:
@@ -157,6 +163,7 @@ def test_operator_that_raises_fails_its_frame_and_its_application_only(
     assert {r["state"] for r in found if r["app"] == "tracking"} == {"ok"}
 
 
+@pytest.mark.slow
 def test_an_output_that_json_cannot_encode_fails_its_frame_with_the_reason(
     cards: Any, tmp_path: Path, records: Records
 ) -> None:
@@ -185,6 +192,7 @@ def test_an_output_that_json_cannot_encode_fails_its_frame_with_the_reason(
     assert summary.applications["careless"].cameras["cam"].frames.failed == 3
 
 
+@pytest.mark.slow
 def test_operator_that_exits_fails_its_frame_and_no_thread(
     cards: Any, tmp_path: Path, records: Records
 ) -> None:
@@ -204,6 +212,7 @@ def test_operator_that_exits_fails_its_frame_and_no_thread(
     assert "SystemExit: enough" in records(out)[1]["reason"]
 
 
+@pytest.mark.slow
 def test_stateful_operator_of_the_users_own_sees_frames_in_order(
     cards: Any, tmp_path: Path, records: Records
 ) -> None:
@@ -223,6 +232,7 @@ def test_stateful_operator_of_the_users_own_sees_frames_in_order(
     assert all(o["ordered"] for o in outputs)
 
 
+@pytest.mark.slow
 def test_operator_that_hangs_stops_its_own_application_only(cards: Any) -> None:
     @edge.operator(version=1)
     def hangs(found: edge.Detections, info: edge.FrameInfo) -> edge.Measurement:
@@ -249,6 +259,7 @@ def test_operator_that_hangs_stops_its_own_application_only(cards: Any) -> None:
     assert summary.applications["stuck"].cameras["cam"].dropped_by_reason["shutdown"] > 0
 
 
+@pytest.mark.slow
 def test_frames_ends_each_camera_after_so_many(cards: Any) -> None:
     endless = "synthetic:?width=64&height=64&fps=200&pace=fast"
     summary = run([tracking(cards)], {"a": endless, "b": endless}, frames=25)
@@ -256,6 +267,7 @@ def test_frames_ends_each_camera_after_so_many(cards: Any) -> None:
         assert summary.applications["tracking"].cameras[camera].frames.captured == 25
 
 
+@pytest.mark.slow
 def test_a_stream_has_a_sink_of_its_own_and_two_into_one_are_two_records(
     cards: Any, tmp_path: Path, records: Records
 ) -> None:
@@ -273,6 +285,7 @@ def test_a_stream_has_a_sink_of_its_own_and_two_into_one_are_two_records(
     assert [list(r["outputs"]) for r in everything] == [["n"]] * 10
 
 
+@pytest.mark.slow
 def test_files_at_full_speed_lose_no_frame_while_a_later_stage_holds_all_that_the_ring_allows(
     cards: Any, tmp_path: Path, records: Records
 ) -> None:
@@ -288,6 +301,7 @@ def test_files_at_full_speed_lose_no_frame_while_a_later_stage_holds_all_that_th
     assert found == [(n, "ok") for n in range(1, 51)]
 
 
+@pytest.mark.slow
 def test_overload_drops_with_reasons_and_loses_no_count(cards: Any) -> None:
     @edge.app(deadline="2s")  # a shorter one is refused where the machine is busy
     def heavy(camera: edge.Camera) -> dict[str, object]:
@@ -344,6 +358,7 @@ def test_stop_twice_and_before_start_is_harmless(cards: Any) -> None:
     assert node.summary().inferences == {}
 
 
+@pytest.mark.slow
 def test_a_file_at_full_speed_loses_no_frame_however_many_calls_wait_for_a_users_operator(
     cards: Any,
 ) -> None:

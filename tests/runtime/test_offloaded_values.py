@@ -18,6 +18,8 @@ from edgesdk.runtime.models.session import LoadedModel, ModelLoader
 from tests.runtime.peers import Peer
 from tests.waiting import PATIENCE
 
+pytestmark = pytest.mark.slow
+
 YOLO_CARD = """
 schema = 1
 name = "dots"

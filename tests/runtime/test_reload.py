@@ -106,6 +106,7 @@ def adds_up(node: Node) -> bool:
 CAMERAS = {"a": LIVE.format(seed=1), "b": LIVE.format(seed=2)}
 
 
+@pytest.mark.slow
 def test_a_standing_node_may_begin_with_nothing_and_end_with_nothing(
     bench: Bench, wait_for: Any
 ) -> None:
@@ -123,6 +124,7 @@ def test_a_standing_node_may_begin_with_nothing_and_end_with_nothing(
     assert view.frames.captured == view.frames.passed == len(bench.records()) + lost > 10
 
 
+@pytest.mark.slow
 def test_unchanged_streams_lose_no_frame_and_no_state(bench: Bench, wait_for: Any) -> None:
     node = bench.start(bench.config(CAMERAS, {"first": ["a"]}))
     turns: list[dict[str, list[str]]] = [
@@ -160,6 +162,7 @@ def test_unchanged_streams_lose_no_frame_and_no_state(bench: Bench, wait_for: An
             assert told + lost == view.frames.passed == view.frames.captured
 
 
+@pytest.mark.slow
 def test_an_application_that_joins_does_not_inherit_the_state_of_one_that_was_there(
     bench: Bench, wait_for: Any
 ) -> None:
@@ -181,6 +184,7 @@ def test_an_application_that_joins_does_not_inherit_the_state_of_one_that_was_th
     assert node.inference.inferences["cells"] == frames, "the detector ran once for both"
 
 
+@pytest.mark.slow
 def test_a_source_that_moved_is_another_incarnation_and_its_neighbour_goes_on(
     bench: Bench, wait_for: Any
 ) -> None:
@@ -197,6 +201,7 @@ def test_a_source_that_moved_is_another_incarnation_and_its_neighbour_goes_on(
     assert len(keys) == len(set(keys))
 
 
+@pytest.mark.slow
 def test_an_error_changes_nothing_and_gives_the_reason(bench: Bench, wait_for: Any) -> None:
     node = bench.start(bench.config(CAMERAS, {"first": ["a"]}))
     wait_for(lambda: len(bench.records()) > 5, "results")
@@ -228,6 +233,7 @@ def test_an_error_changes_nothing_and_gives_the_reason(bench: Bench, wait_for: A
     assert {r["app"] for r in bench.records()} == {"first"}
 
 
+@pytest.mark.slow
 def test_an_edited_application_is_read_again(bench: Bench, wait_for: Any) -> None:
     config = bench.config(CAMERAS, {"first": ["a"], "cascade": ["a"]})
     node = bench.start(config)
@@ -243,6 +249,7 @@ def test_an_edited_application_is_read_again(bench: Bench, wait_for: Any) -> Non
     assert told[-1]["outputs"]["seen"]["frames"] == len(told)
 
 
+@pytest.mark.slow
 def test_counts_add_up_at_every_moment_of_many_turns(bench: Bench) -> None:
     node = bench.start(bench.config(CAMERAS, {"first": ["a"]}))
     turns: list[dict[str, list[str]]] = [
@@ -286,6 +293,7 @@ def test_counts_add_up_at_every_moment_of_many_turns(bench: Bench) -> None:
     )
 
 
+@pytest.mark.slow
 def test_work_of_removed_streams_is_accounted_for_even_if_it_hangs(
     bench: Bench, cards: Any, wait_for: Any
 ) -> None:
@@ -322,6 +330,7 @@ def test_work_of_removed_streams_is_accounted_for_even_if_it_hangs(
     assert complete(node, bench.records(app="first"))
 
 
+@pytest.mark.slow
 def test_remaining_sinks_continue_and_unused_ones_are_closed(bench: Bench, wait_for: Any) -> None:
     more = {"first": ["a"], "second": ["a"]}
     node = bench.start(bench.config(CAMERAS, more))
@@ -343,6 +352,7 @@ def test_remaining_sinks_continue_and_unused_ones_are_closed(bench: Bench, wait_
     assert view.frames.passed == len(here + there) + lost
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wanted", ["queue = 1024", "slots = 64", "slots = 256"])
 def test_the_longest_queue_of_a_standing_node_finds_room_in_a_ring(
     bench: Bench, wait_for: Any, wanted: str
@@ -370,6 +380,7 @@ def test_a_restart_is_needed_while_the_file_differs_from_the_first_configuration
     assert node.apply(bench.config({}, {})).restart_needed == []
 
 
+@pytest.mark.slow
 def test_a_node_that_stops_ends_a_reconfiguration_under_way(bench: Bench) -> None:
     node = bench.start(bench.config(CAMERAS, {"first": ["a"]}))
     failures: list[BaseException] = []

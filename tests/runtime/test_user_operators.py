@@ -258,6 +258,7 @@ def results(uri: str, member: Any) -> tuple[dict[int, Any], Node]:
     return found, node
 
 
+@pytest.mark.slow
 def test_results_and_ids_are_the_same_with_a_placer_and_without() -> None:
     alone, _ = results(LIVE, None)
     member = HomePlacer()

@@ -2,6 +2,8 @@
 
 import random
 
+import pytest
+
 from edgesdk.sim.accelerator import SimulatedAccelerator
 from edgesdk.sim.events import EventQueue
 from edgesdk.sim.hardware import CLASSES, MODELS, PooledCapacity, ServiceTimes
@@ -32,6 +34,7 @@ def test_a_batch_takes_the_time_of_the_cost_model() -> None:
     assert ServiceTimes(1.5).costs[3][1][0] == 108 * MS
 
 
+@pytest.mark.slow
 def test_waiting_follows_the_formula_of_a_queue_with_fixed_service() -> None:
     # M/D/1 without batches: groups of 8 fill a batch.
     bench = Bench()

@@ -8,6 +8,7 @@ import pytest
 Command = Callable[..., tuple[int, str, str]]
 
 
+@pytest.mark.slow
 def test_one_document_with_the_figures_asked_for(in_process: Command) -> None:
     words = ("sim", "--nodes", 12, "--load", 0.8, "--seed", 4, "--duration", 12, "--json")
     raw = json.loads(in_process(*words)[1])
@@ -20,6 +21,7 @@ def test_one_document_with_the_figures_asked_for(in_process: Command) -> None:
     assert {**again, "seconds": 0} == {**raw, "seconds": 0}
 
 
+@pytest.mark.slow
 def test_people_see_the_balancer_beside_the_omniscient_dispatcher(in_process: Command) -> None:
     _, out, _ = in_process("sim", "--nodes", 6, "--duration", 8, "--case", "nic20")
     assert "balancer" in out

@@ -40,26 +40,31 @@ def results(day):
     }
 
 
+@pytest.mark.slow
 def test_ours_is_cheaper_than_a_static_fleet_and_the_papers_rules(results):
     ours = results["ours"].usd_per_second_billing
     assert ours < 0.8 * results["static"].usd_per_second_billing
     assert ours < results["paper"].usd_per_second_billing
 
 
+@pytest.mark.slow
 def test_nothing_is_cheaper_than_the_clairvoyant_bound(results, day):
     bound = clairvoyant_usd(day, KINDS)
     assert all(r.usd_hourly_billing >= bound for r in results.values())
 
 
+@pytest.mark.slow
 def test_the_streams_of_every_program_are_served(results):
     assert all(min(r.eta.values()) > 0.98 for r in results.values())
 
 
+@pytest.mark.slow
 def test_no_stream_flaps_and_few_move(results):
     assert results["ours"].flapping == 0
     assert results["ours"].migrations_a_stream < 0.5
 
 
+@pytest.mark.slow
 def test_billing_by_the_hour_never_costs_less(results):
     assert all(r.usd_hourly_billing >= r.usd_per_second_billing for r in results.values())
 
@@ -71,6 +76,7 @@ def test_the_same_seed_gives_the_same_day():
     assert (Day(STREAMS, seed=4).cpu(77)[:10] != one.cpu(77)[:10]).any()
 
 
+@pytest.mark.slow
 def test_cpu_follows_the_hour_of_the_zone(day):
     quiet, busy = day.mean_cpu(0), day.mean_cpu(13 * 60)
     here = (day.kind == 0) & (day.zone == 0)

@@ -5,6 +5,8 @@ import pytest
 from edgesdk.sim.report import run_balancer, run_ladders
 from edgesdk.sim.workload import case, draw
 
+pytestmark = pytest.mark.slow
+
 
 def test_below_full_load_nothing_changes() -> None:
     workload = draw(case("reference", nodes=12, seed=301, duration_s=10, load=0.7))

@@ -31,6 +31,7 @@ def goodputs(reference: Workload) -> dict[str, float]:
     return {name: simulate(reference, name).goodput for name in POLICIES}
 
 
+@pytest.mark.slow
 def test_policies_come_in_the_order_of_the_independent_study(goodputs: dict[str, float]) -> None:
     order = ("local", "argmin", "random", "two-choices", "balancer")
     found = [goodputs[name] for name in order]
@@ -39,6 +40,7 @@ def test_policies_come_in_the_order_of_the_independent_study(goodputs: dict[str,
     assert goodputs["local"] < min(goodputs["distream"], goodputs["videojam"])
 
 
+@pytest.mark.slow
 def test_no_policy_beats_the_fluid_bound(reference: Workload, goodputs: dict[str, float]) -> None:
     assert max(goodputs.values()) <= pooled(reference)
 
@@ -48,6 +50,7 @@ def test_the_bound_falls_below_one_when_the_load_does_not_fit() -> None:
     assert 0.8 < pooled(workload) < 0.95
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name",
     [
@@ -71,6 +74,7 @@ def test_the_balancer_is_never_below_local(name: str) -> None:
     assert sum(gains) / len(gains) >= -0.005
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["crashes", "crash10"])
 @pytest.mark.parametrize("chosen", ["local", "two-choices", "balancer", "omniscient"])
 def test_every_group_ends_once_while_nodes_crash_and_return(name: str, chosen: str) -> None:
@@ -92,6 +96,7 @@ def test_every_group_ends_once_while_nodes_crash_and_return(name: str, chosen: s
         assert ends.count(LOST) == 0
 
 
+@pytest.mark.slow
 def test_the_balancer_recovers_the_groups_of_a_crashed_node(goodputs: dict[str, float]) -> None:
     workload = draw(case("crash10", nodes=30, seed=5, duration_s=20, crash_at_s=8))
     found = simulate(workload, "balancer")
@@ -100,6 +105,7 @@ def test_the_balancer_recovers_the_groups_of_a_crashed_node(goodputs: dict[str, 
     assert found.goodput > simulate(workload, "local").goodput + 0.2
 
 
+@pytest.mark.slow
 def test_equal_seeds_give_equal_figures_and_others_do_not(reference: Workload) -> None:
     again = draw(reference.parameters)
     assert again.arrivals == reference.arrivals
@@ -110,6 +116,7 @@ def test_equal_seeds_give_equal_figures_and_others_do_not(reference: Workload) -
     assert len(other.nodes) == len(reference.nodes)
 
 
+@pytest.mark.slow
 def test_the_offered_work_is_the_load_asked_for() -> None:
     workload = draw(case("reference", nodes=150, seed=1, duration_s=120, load=0.6))
     pool, costs = workload.pool, workload.service.costs

@@ -37,6 +37,7 @@ class UnannouncedLimit(BalancerPolicy):
         self.announced_calls = MAX_CALLS
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "cell",
     [
@@ -59,18 +60,21 @@ def test_every_node_adds_its_capacity(cell):
     assert beyond.failures.total() <= 0.01 * beyond.calls
 
 
+@pytest.mark.slow
 def test_calls_that_wait_for_a_connection_outlive_their_reservations():
     site = Site(UnannouncedLimit, load=1.3, calls=4)
     assert site.failures["token"] > 0.1 * site.calls
     assert site.used < Site(load=1.3, calls=4).used - 0.03
 
 
+@pytest.mark.slow
 def test_a_balancer_that_knows_the_limit_reserves_no_more():
     site = Site(load=1.3, calls=4)
     assert not site.failures
     assert site.used >= 0.95
 
 
+@pytest.mark.slow
 def test_large_frames_are_accepted_only_while_the_buffer_has_room():
     site = Site(load=1.3, nodes=3, senders=2, frame_bytes=1_200_000, nic_mbps=10_000)
     assert site.refusals["buffer"]
@@ -78,6 +82,7 @@ def test_large_frames_are_accepted_only_while_the_buffer_has_room():
     assert site.used >= 0.95
 
 
+@pytest.mark.slow
 def test_excess_frames_are_not_offered():
     site = Site(load=3)
     assert site.used >= 0.95
@@ -85,6 +90,7 @@ def test_excess_frames_are_not_offered():
     assert site.refusals.total() < 0.1 * site.figures.dropped["queue"]
 
 
+@pytest.mark.slow
 def test_the_frames_that_are_served_are_spread_over_time():
     simulation = Site(load=2).simulation
     for camera in range(8):
@@ -96,18 +102,21 @@ def test_the_frames_that_are_served_are_spread_over_time():
         assert all(any(ends[at : at + 4]) for at in range(len(ends) - 4))
 
 
+@pytest.mark.slow
 def test_two_overloaded_nodes_both_stay_busy():
     site = Site(load=1.3, senders=2)
     assert site.used >= 0.95
     assert site.figures.p10_camera >= 0.9 * site.figures.goodput
 
 
+@pytest.mark.slow
 def test_the_senders_cpu_limits_a_cluster_of_fast_devices():
     site = Site(load=0.9, nodes=4, device_ms=8, frame_cpu_ms=4, duration_s=8)
     assert site.figures.dropped["overrun"]
     assert site.figures.goodput < 250 / 450
 
 
+@pytest.mark.slow
 def test_inference_on_the_hosts_core_loses_the_hosts_time():
     costs = {"load": 1.3, "frame_cpu_ms": 3, "offload_cpu_ms": 1}
     assert 0.6 < Site(cpu_inference=True, **costs).used < 0.9 < Site(**costs).used

@@ -51,6 +51,7 @@ def run_and_kill(state, kind, params, first: int) -> int:
     return int(rest[-1]) if rest else kept
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["webhook", "mqtt"])
 @pytest.mark.parametrize("away", [True, False], ids=["receiver away", "receiver there"])
 def test_every_record_kept_by_a_killed_agent_reaches_the_receiver(

@@ -1,5 +1,7 @@
 import threading
 
+import pytest
+
 from edgesdk.sinks.callback import CallbackSink
 from edgesdk.sinks.outbox import OutboxLimits
 from tests.waiting import LONGER_THAN_PATIENCE, PATIENCE
@@ -34,6 +36,7 @@ def test_a_function_that_fails_once_is_called_again_with_the_same_record(record)
     assert (stats.delivered, stats.discarded, stats.retries) == (1, 0, 1)
 
 
+@pytest.mark.slow
 def test_a_record_that_always_makes_it_fail_is_discarded_and_the_next_is_delivered(record):
     seen = []
 

@@ -38,6 +38,7 @@ def start(folder, make_writer, cameras=CAMERAS):
     return edge.start_node(Config(node=NodeConfig(state=str(folder))), [ones], cameras, frames=3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("broken", [lambda ids: 1 / 0, lambda ids: False])
 def test_undelivered_records_arrive_after_a_restart(tmp_path, broken):
     with start(tmp_path, lambda: Mock(broken)) as node:

@@ -171,6 +171,7 @@ def test_the_backlog_of_a_full_disk_is_bounded(record, eventually):
     sink.close()
 
 
+@pytest.mark.slow
 def test_putting_never_waits_for_a_reader_that_does_not_read(tmp_path, record):
     os.mkfifo(tmp_path / "pipe")
     sink = JsonLinesSink(tmp_path / "pipe", limits=OutboxLimits(records=50))

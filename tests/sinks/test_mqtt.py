@@ -25,6 +25,7 @@ def publish(tmp_path, broker):
         sink.close()
 
 
+@pytest.mark.slow
 def test_records_are_published_on_the_topic_of_their_application_and_camera(
     publish, broker, record, eventually
 ):
@@ -41,6 +42,7 @@ def test_records_are_published_on_the_topic_of_their_application_and_camera(
     assert sink.stats().delivered == 199
 
 
+@pytest.mark.slow
 def test_nothing_is_lost_while_the_broker_is_stopped_and_restarted(
     publish, broker, record, eventually
 ):
@@ -62,6 +64,7 @@ def test_nothing_is_lost_while_the_broker_is_stopped_and_restarted(
     assert (stats.delivered, stats.pending, stats.discarded) == (60, 0, 0)
 
 
+@pytest.mark.slow
 def test_records_that_the_broker_missed_are_delivered_by_the_next_agent(
     publish, broker, record, eventually
 ):
@@ -79,6 +82,7 @@ def test_records_that_the_broker_missed_are_delivered_by_the_next_agent(
     assert len(set(ids)) == 30
 
 
+@pytest.mark.slow
 def test_a_refused_password_is_reported_without_the_password(
     publish, broker, record, tmp_path, eventually
 ):
@@ -139,6 +143,7 @@ class TouchyBroker:
                     self.acknowledged += 1
 
 
+@pytest.mark.slow
 def test_a_record_that_makes_the_broker_hang_up_does_not_hold_up_the_others(
     tmp_path, record, monkeypatch
 ):
@@ -155,6 +160,7 @@ def test_a_record_that_makes_the_broker_hang_up_does_not_hold_up_the_others(
     assert (stats.delivered, stats.discarded) == (4, 1)
 
 
+@pytest.mark.slow
 def test_closing_does_not_wait_for_a_silent_broker(tmp_path, record):
     silent = TouchyBroker(answers=False)
     sink = MqttSink(f"mqtt://127.0.0.1:{silent.port}", outbox=tmp_path / "o.sqlite")

@@ -55,6 +55,7 @@ def snapshot():
     return NodeSnapshot(name="pi", version="1", seconds=1, ready=True)
 
 
+@pytest.mark.slow
 def test_a_private_ca_is_trusted(broker, tmp_path):
     ca, port, _ = broker
     url = f"mqtts://127.0.0.1:{port}"
@@ -69,6 +70,7 @@ def test_a_private_ca_is_trusted(broker, tmp_path):
     sink.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("url", "has_ca", "cause"),
     [

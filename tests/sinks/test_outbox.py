@@ -121,6 +121,7 @@ while True:
 """
 
 
+@pytest.mark.slow
 def test_records_on_disk_survive_kill_9_in_mid_write(tmp_path):
     path = tmp_path / "box.sqlite"
     promised = 0
@@ -153,6 +154,7 @@ def test_a_second_agent_is_refused_an_outbox_in_use(tmp_path):
     DiskOutbox(path, LIMITS).close(5)
 
 
+@pytest.mark.slow
 def test_a_file_that_is_no_database_is_renamed_and_reported(tmp_path, eventually):
     path = tmp_path / "box.sqlite"
     path.write_bytes(b"not a database at all, but long enough to be read as one" * 100)
@@ -172,6 +174,7 @@ def test_a_folder_that_cannot_be_made_is_an_error_at_once(tmp_path):
         DiskOutbox(tmp_path / "file" / "box.sqlite", LIMITS)
 
 
+@pytest.mark.slow
 def test_a_full_disk_is_visible_and_records_go_on_from_memory(small_disk: Path, eventually):
     outbox = DiskOutbox(small_disk / "box.sqlite", OutboxLimits(records=10_000, bytes=64 << 20))
     fill(outbox, 0, 100, size=1000)

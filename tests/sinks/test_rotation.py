@@ -109,6 +109,7 @@ def test_a_full_disk_after_copytruncate_leaves_no_hole(small_disk, record):
     assert sequences(path) == [1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("other_file", [False, True])
 def test_the_settings_apply_to_the_configured_file_only(tmp_path, other_file):
     text = """results = { out = "results.jsonl", max_size = "2kB", backups = 1 }

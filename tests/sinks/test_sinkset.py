@@ -35,6 +35,7 @@ def test_each_sink_has_a_name_of_its_own_without_credentials(sinks):
     assert "hunter2" not in repr(sinks.stats())
 
 
+@pytest.mark.slow
 def test_a_new_password_finds_the_records_of_the_old_one(tmp_path, receiver, record):
     receiver.stop()
     first = SinkSet(tmp_path)

@@ -49,6 +49,7 @@ def test_while_the_server_is_away_records_wait_and_then_arrive(hook, receiver, r
     assert sink.stats().last_error is None
 
 
+@pytest.mark.slow
 def test_permanently_refused_records_are_isolated_discarded_and_counted(
     hook, receiver, record, caplog
 ):
@@ -66,6 +67,7 @@ def test_permanently_refused_records_are_isolated_discarded_and_counted(
     assert "422" in caplog.text
 
 
+@pytest.mark.slow
 def test_a_server_that_refuses_everything_is_logged_once_not_for_each_record(
     hook, receiver, record, caplog
 ):
@@ -93,6 +95,7 @@ def test_an_error_about_the_endpoint_keeps_the_outbox(hook, receiver, record, ev
     assert receiver.sequences == list(range(40))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("status", [408, 429, 500, 503])
 def test_temporary_failures_are_retried(hook, receiver, record, status):
     answers = iter([(status, {}), (status, {})])
@@ -104,6 +107,7 @@ def test_temporary_failures_are_retried(hook, receiver, record, status):
     assert sink.stats().retries == 2
 
 
+@pytest.mark.slow
 def test_a_server_that_names_a_pause_is_left_alone_for_it(hook, receiver, record, eventually):
     answers, asked = iter([(503, {"Retry-After": "1"})]), []
 
@@ -149,6 +153,7 @@ def test_a_token_in_the_path_is_not_shown(tmp_path):
     sink.close()
 
 
+@pytest.mark.slow
 def test_closing_does_not_wait_for_a_server_that_does_not_answer(
     hook, receiver, record, eventually
 ):

@@ -74,10 +74,12 @@ def test_an_exit_without_a_reply_is_a_failure(child):
         child("leave").call(b"", 120)
 
 
+@pytest.mark.slow
 def test_a_child_runs_at_its_priority(child):
     assert int(child("niceness", priority="low").call(b"", 300)) == min(os.nice(0) + 10, 19)
 
 
+@pytest.mark.slow
 def test_a_child_sends_several_replies_and_ends_when_the_channel_closes(child, tmp_path):
     process = child("count")
     process.send(bytes(tmp_path / "ended"))

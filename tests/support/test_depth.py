@@ -60,6 +60,7 @@ def test_as_many_tables_in_each_other_as_are_allowed_may_be_written() -> None:
     assert deep_key_at(".".join(["a"] * (MAX_LEVELS + 1)) + " = 1") == 0
 
 
+@pytest.mark.slow
 def test_only_the_first_of_very_many_errors_are_reported() -> None:
     text = "".join(f"k{i} = 1\n" for i in range(50_000))
     with pytest.raises(ConfigError) as error:
@@ -70,6 +71,7 @@ def test_only_the_first_of_very_many_errors_are_reported() -> None:
     assert "more errors" in lines[-1]
 
 
+@pytest.mark.slow
 def test_a_name_of_megabytes_is_truncated_in_messages() -> None:
     with pytest.raises(ConfigError) as error:
         read_struct(f'"{"k" * 1_000_000}" = 1', Anything, file="f.toml")

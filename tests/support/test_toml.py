@@ -1,3 +1,4 @@
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -82,6 +83,7 @@ VALUES = st.recursive(
 ENTRIES = st.lists(st.tuples(st.sampled_from(["", "[t{}]", "[[rows]]"]), VALUES), max_size=6)
 
 
+@pytest.mark.slow
 @given(ENTRIES)
 def test_the_scanner_finds_exactly_the_keys_that_the_parser_finds(entries):
     text = ""

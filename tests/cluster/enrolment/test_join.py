@@ -117,6 +117,7 @@ def test_an_inviter_of_an_earlier_release_sends_no_proof_and_is_joined(
     assert Credentials.load(tmp_path / "box").node_id == "attic"
 
 
+@pytest.mark.slow
 def test_wrong_tokens_are_tried_ten_times_a_minute_at_most(
     server: JoinServer, tmp_path: Path
 ) -> None:

@@ -89,6 +89,7 @@ def test_a_certificate_that_is_not_due_is_left_alone(pool_of):
     assert files == {file: file.read_bytes() for file in files}
 
 
+@pytest.mark.slow
 def test_only_the_newest_certificate_with_its_key_is_renewed(pool_of, tmp_path):
     pool = pool_of(400)
     address, copy = pool.serve().address, shutil.copy(pool.bundle, tmp_path / "copy")
@@ -127,6 +128,7 @@ def test_a_certificate_of_another_cluster_is_not_renewed(pool_of, cluster):
         )
 
 
+@pytest.mark.slow
 def test_a_renewal_that_was_cut_off_is_repeated(pool_of, monkeypatch):
     pool = pool_of(400)
     address, write = pool.serve().address, renewal.write_whole
@@ -158,6 +160,7 @@ def test_a_wrong_clock_leaves_nothing_invalid_behind(pool_of, wrong_days):
     assert request(Credentials.load(pool.bundle), pool.serve().address, "who")["node"] == "nvr"
 
 
+@pytest.mark.slow
 def test_a_pool_created_with_a_clock_in_the_future_recovers(pool_of, monkeypatch):
     monkeypatch.setattr(certificate_keeper, "_SETTLE_S", -1)
     monkeypatch.setattr(certificate_keeper, "_UPKEEP_S", 0.05)

@@ -139,6 +139,7 @@ def test_a_group_that_would_unpack_to_too_much_is_refused_before():
         decode_images([b"x" * 10] * 8, pictures, "jpeg-90")
 
 
+@pytest.mark.slow
 @settings(suppress_health_check=list(HealthCheck))
 @given(data=st.data())
 def test_arbitrary_bytes_as_an_image_only_raise_an_error(data):

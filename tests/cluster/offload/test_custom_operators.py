@@ -15,6 +15,8 @@ from edgesdk.runtime import Node
 from tests.cluster.agents import Agent, Cluster, ledger_closes
 from tests.waiting import PATIENCE, wait_for
 
+pytestmark = pytest.mark.slow
+
 Record = dict[str, Any]
 
 # At eight frames a second twice what one thread can do; to sleep leaves this machine to others.

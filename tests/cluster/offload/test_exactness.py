@@ -13,6 +13,8 @@ from edgesdk.runtime import Node
 from tests.cluster.agents import Cluster
 from tests.waiting import PATIENCE, wait_for
 
+pytestmark = pytest.mark.slow
+
 Record = dict[str, Any]
 
 

@@ -10,6 +10,8 @@ from edgesdk.support.listen import free_port
 from tests.cluster.agents import Cluster, ledger_closes
 from tests.waiting import PATIENCE, wait_for
 
+pytestmark = pytest.mark.slow
+
 CAMERA = '[cameras.door{number}]\nuri = "synthetic:?width=320&height=240&fps=10"\n'
 
 

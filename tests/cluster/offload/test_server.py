@@ -17,6 +17,8 @@ from edgesdk.config import parse_config
 from edgesdk.models import ModelRegistry
 from edgesdk.runtime import Node
 
+pytestmark = pytest.mark.slow
+
 MS = 1_000_000
 CONFIG = """
 [node]

@@ -79,6 +79,7 @@ def test_numbers_are_never_given_twice(cluster):
     assert set(cluster.authority.registry.members) >= {"a", "c", "d", "operator"}
 
 
+@pytest.mark.slow
 def test_two_operators_at_once_give_different_numbers(cluster):
     code = "import sys; from edgesdk.cli.entry import main; main()"
     words = [sys.executable, "-c", code, "cluster", "add", "--json", "--dir", str(cluster.folder)]

@@ -82,6 +82,7 @@ def announce(size, token=b"", seconds=60):
     return struct.pack("!II", len(fixed + header), size) + fixed + header
 
 
+@pytest.mark.slow
 @pytest.mark.newest
 def test_a_group_reaches_the_peer_and_its_answer_comes_back(cluster, origin, peer):
     answer = Call(origin, peer.there, b"e" * 200_000, number=7, seconds=50).reply()
@@ -94,6 +95,7 @@ def test_a_group_reaches_the_peer_and_its_answer_comes_back(cluster, origin, pee
     assert peer.counters()["held"] == [0, 0]
 
 
+@pytest.mark.slow
 def test_calls_to_a_killed_peer_end_at_once_and_its_restart_is_found(origin, start_process):
     peer = start_process(3)
     calls = [kept(origin, peer)[0] for _ in range(3)]
@@ -107,6 +109,7 @@ def test_calls_to_a_killed_peer_end_at_once_and_its_restart_is_found(origin, sta
     wait_for(lambda: isinstance(Call(origin, again.there).result(), Reply))
 
 
+@pytest.mark.slow
 def test_a_frozen_peer_costs_its_own_calls_their_time_and_others_nothing(
     origin, peer, start_process
 ):
@@ -127,6 +130,7 @@ def test_a_frozen_peer_costs_its_own_calls_their_time_and_others_nothing(
     assert all(len(call.outcomes) == 1 for call in late + stuck)
 
 
+@pytest.mark.slow
 def test_the_deadline_is_reported_even_if_every_thread_is_stuck(origin):
     with contextlib.ExitStack() as stack:
         mute = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(10)]
@@ -140,6 +144,7 @@ def test_the_deadline_is_reported_even_if_every_thread_is_stuck(origin):
         assert all(len(call.outcomes) == 1 for call in calls)
 
 
+@pytest.mark.slow
 def test_a_cancelled_call_ends_here_and_there(origin, peer):
     call, number = kept(origin, peer)
     call.call.cancel()
@@ -211,6 +216,7 @@ def test_a_serial_peer_gets_as_many_calls_at_once_as_the_balancer_allows(serial_
     assert all(call.reply() for call in calls)
 
 
+@pytest.mark.slow
 def test_a_call_that_expires_or_is_cancelled_in_the_queue_is_never_sent(serial_peer):
     transport, there, peer = serial_peer
     busy = [Call(transport, peer) for _ in range(call_limit(peer.calls))]
@@ -232,6 +238,7 @@ def test_a_reservation_that_expires_while_this_node_connects_is_its_own_delay(cl
     assert Call(here.transport, to).failure().reason == "token"
 
 
+@pytest.mark.slow
 def test_a_peer_that_does_not_answer_is_let_go_at_the_deadline(origin, peer):
     call, number = kept(origin, peer, seconds=2)
     assert call.failure().reason == "deadline"
@@ -310,6 +317,7 @@ def test_a_member_that_sends_nonsense_is_refused_and_counted(cluster, origin, pe
     assert peer.counters()["in:malformed"] == len(nonsense)
 
 
+@pytest.mark.slow
 def test_members_that_announce_much_and_send_nothing_block_no_others(cluster, origin, peer):
     Call(origin, peer.there, b"e" * 1000).reply()
     before = peer.counters()["memory"]
@@ -328,6 +336,7 @@ def test_members_that_announce_much_and_send_nothing_block_no_others(cluster, or
     wait_for(lambda: peer.counters()["held"] == [0, 0])
 
 
+@pytest.mark.slow
 def test_a_flooded_slow_peer_stays_small_and_its_callers_do_not_wait(origin, peer):
     Call(origin, peer.there, b"e" * 500_000).reply()
     before = peer.counters()["memory"]
@@ -340,6 +349,7 @@ def test_a_flooded_slow_peer_stays_small_and_its_callers_do_not_wait(origin, pee
     assert peer.counters()["memory"] - before < 20 << 20
 
 
+@pytest.mark.slow
 def test_a_member_has_eight_connections_for_calls_and_takes_none_of_others(cluster, origin, peer):
     assert Call(origin, peer.there).reply()
     before = origin.counters()["out:connections"]
@@ -362,6 +372,7 @@ def test_closing_ends_every_call_once(cluster, start_node, peer):
     assert [len(call.outcomes) for call in calls] == [1] * 6
 
 
+@pytest.mark.slow
 def test_the_interpreter_ends_with_connections_open(cluster, peer):
     code = """
 import sys

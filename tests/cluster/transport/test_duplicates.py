@@ -3,6 +3,8 @@
 import signal
 import time
 
+import pytest
+
 from tests.waiting import wait_for
 
 
@@ -23,6 +25,7 @@ def test_a_clone_is_reported_by_all_three_and_takes_over_when_the_other_stops(cl
     assert duplicates(hub) == []
 
 
+@pytest.mark.slow
 def test_a_node_that_restarts_at_another_address_is_no_duplicate(
     cluster, start_node, start_process
 ):

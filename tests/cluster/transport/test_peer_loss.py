@@ -11,6 +11,8 @@ import pytest
 from tests.cluster.namespaces import Lan, needs_namespaces
 from tests.waiting import wait_for
 
+pytestmark = pytest.mark.slow
+
 
 def test_an_idle_peer_that_is_killed_has_left_at_once(start_process):
     one = start_process(1, "127.0.0.1", 0, "patient")

@@ -84,6 +84,7 @@ def test_both_may_dial_at_once(cluster, start_node):
     assert one.left == two.left == []
 
 
+@pytest.mark.slow
 def test_nodes_that_all_dial_each_other_end_in_a_full_mesh(cluster, start_node):
     nodes = [start_node(cluster.credentials(i)) for i in range(5)]
     for one in nodes:
@@ -189,6 +190,7 @@ def test_an_operator_is_no_peer(cluster, start_node):
     assert one.joined == []
 
 
+@pytest.mark.slow
 @pytest.mark.newest
 def test_a_removed_node_is_cut_off_and_the_news_gets_round(cluster, start_node):
     one, two, three, gone = nodes = [start_node(cluster.credentials(i)) for i in range(4)]
@@ -250,6 +252,7 @@ def reset_links(node):
             socket.socket.shutdown(link.sock, socket.SHUT_RDWR)
 
 
+@pytest.mark.slow
 def test_a_peer_too_busy_to_answer_after_a_reset_has_not_left(cluster, start_process, start_node):
     one = start_node(cluster.credentials(1))
     two = start_process(2, "127.0.0.1", 0, "{}:{}".format(*one.address), "patient")
@@ -263,6 +266,7 @@ def test_a_peer_too_busy_to_answer_after_a_reset_has_not_left(cluster, start_pro
     assert one.left == []
 
 
+@pytest.mark.slow
 def test_an_injected_reset_is_not_taken_for_a_departure(cluster, start_node):
     one, two = start_node(cluster.credentials(1)), start_node(cluster.credentials(2))
     meet(one, two)
@@ -290,6 +294,7 @@ def test_a_message_of_a_newer_version_is_ignored_and_so_are_further_fields(clust
     assert msgspec.msgpack.decode(longer, type=Hello) == Hello(1, CALLS, 5, 1, 0)
 
 
+@pytest.mark.slow
 def test_malformed_messages_from_a_member_are_harmless(cluster, start_node):
     one, two = start_node(cluster.credentials(1)), start_node(cluster.credentials(2))
     meet(one, two)
@@ -383,6 +388,7 @@ def test_a_timer_that_is_late_by_a_moment_is_not_late(cluster, start_node):
     assert all(late_ns == 0 or late_ns > 20_000_000 for late_ns in late)
 
 
+@pytest.mark.slow
 def test_a_dial_to_a_mute_host_ends(cluster, start_node):
     one = start_node(cluster.credentials(1))
     with socket.create_server(("127.0.0.1", 0)) as mute:

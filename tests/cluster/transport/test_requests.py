@@ -74,6 +74,7 @@ def test_another_node_than_was_expected_is_named(cluster, start_node):
     assert raised.value.cause == "identity"
 
 
+@pytest.mark.slow
 def test_certificates_that_are_not_good_are_named(cluster, start_node, tmp_path):
     ahead = datetime.now(timezone.utc) + timedelta(days=30)
     stranger = Credentials.load(Authority.create(tmp_path / "other").add("stranger").bundle)
@@ -95,6 +96,7 @@ def test_a_removed_node_learns_that_it_is_removed(cluster, start_node):
     node.wait(lambda: node.transport.counters()["refused_removed"])
 
 
+@pytest.mark.slow
 def test_the_causes_of_a_missing_answer_are_distinguished(cluster):
     with socket.create_server(("127.0.0.1", 0)) as mute:
         address = mute.getsockname()

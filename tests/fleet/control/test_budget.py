@@ -38,6 +38,7 @@ def test_a_budget_that_means_nothing_is_refused(usd):
         Budget(usd)
 
 
+@pytest.mark.slow
 @given(
     usd=st.floats(0, 20),
     billed=st.sampled_from([1.0, 60.0, 3600.0]),

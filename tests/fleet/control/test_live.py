@@ -9,6 +9,8 @@ import pytest
 from edgesdk.fleet.providers.local import LocalProcesses
 from tests.fleet.control.site import managed, results, step_until
 
+pytestmark = pytest.mark.slow
+
 APPLICATION = """
 import edgesdk as edge
 

@@ -14,6 +14,8 @@ import pytest
 from edgesdk.fleet.providers.local import LocalProcesses
 from tests.waiting import PATIENCE, wait_for
 
+pytestmark = pytest.mark.slow
+
 APPLICATION = """
 import edgesdk as edge
 

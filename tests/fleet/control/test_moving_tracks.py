@@ -3,6 +3,8 @@
 from contextlib import closing
 from functools import partial
 
+import pytest
+
 from edgesdk.cluster.transport.endpoint import request
 from edgesdk.fleet.control.assigner import FleetAssigner
 from edgesdk.fleet.control.state import FleetState, ManagedStream
@@ -10,6 +12,8 @@ from edgesdk.fleet.providers.local import LocalProcesses
 from edgesdk.planner.autoscaler import LaunchableType, RunningFleet
 from tests.fleet.control.site import results
 from tests.waiting import wait_for
+
+pytestmark = pytest.mark.slow
 
 # Every 0.7 s somebody comes, to a place of his own, and stays for 3.5 s.
 APPLICATION = """

@@ -62,6 +62,7 @@ def nodes(tmp_path: Path) -> Iterator[LocalProcesses]:
         found.close()
 
 
+@pytest.mark.slow
 def test_a_machine_gets_the_program_and_its_results_come_home(
     program: str, nodes: LocalProcesses, tmp_path: Path
 ) -> None:
@@ -96,6 +97,7 @@ def test_a_machine_gets_the_program_and_its_results_come_home(
         assert (tmp_path / "home" / output["input"]["file"]).read_bytes().startswith(b"\xff\xd8")
 
 
+@pytest.mark.slow
 def test_equal_programs_are_equal_bytes_and_hold_only_imported_files(program: str) -> None:
     packed = pack_program(program)
     assert packed is not None
@@ -201,6 +203,7 @@ def test_results_that_do_not_fit_are_counted(tmp_path: Path) -> None:
     results.close(1.0)
 
 
+@pytest.mark.slow
 def test_a_node_whose_owner_did_not_allow_it_takes_no_program(program: str) -> None:
     def ask(address: tuple[str, int], verb: str, body: Any) -> Any:
         raise PeerError("box: this node does not accept programs", cause="refused")

@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
+import pytest
+
 from edgesdk.fleet.providers.local import LocalProcesses
 from tests.fleet.control.site import managed, results, step_until
 
@@ -34,6 +36,7 @@ capacity = { cpu = 1.2, memory = 4 }
 """
 
 
+@pytest.mark.slow
 def test_a_stream_that_the_new_plan_moves_keeps_its_state(tmp_path: Path) -> None:
     (tmp_path / "tally.py").write_text(APPLICATION)
     (tmp_path / "first.toml").write_text(FLEET)

@@ -52,6 +52,7 @@ def tags(client: httpx.Client) -> list[list[str]]:
     return [camera["tags"] for camera in client.get("/api/cameras").json()["cameras"]]
 
 
+@pytest.mark.slow
 def test_only_the_owner_and_admins_replace_a_list_or_a_script(portal: RunningPortal) -> None:
     first, second = sign_up(portal, "first", "author"), sign_up(portal, "second", "author")
     admin = portal.client("admin")
@@ -65,6 +66,7 @@ def test_only_the_owner_and_admins_replace_a_list_or_a_script(portal: RunningPor
     assert "private addresses" in admin.post("/api/owners", json=given).text
 
 
+@pytest.mark.slow
 def test_the_property_of_a_removed_account_waits_for_an_admin(portal: RunningPortal) -> None:
     admin, first = portal.client("admin"), sign_up(portal, "first", "author")
     assert (store(first, "list"), upload(first)) == (200, 200)
@@ -78,11 +80,13 @@ def test_the_property_of_a_removed_account_waits_for_an_admin(portal: RunningPor
     assert (store(heir, "list"), upload(heir)) == (200, 200)
 
 
+@pytest.mark.slow
 def test_a_rejected_upload_reserves_no_name(portal: RunningPortal) -> None:
     assert upload(sign_up(portal, "first", "author"), "= =") == 400
     assert upload(sign_up(portal, "second", "author")) == 200
 
 
+@pytest.mark.slow
 def test_a_confined_author_imports_within_the_tag(portal: RunningPortal) -> None:
     admin = portal.client("admin")
     shop, school = sign_up(portal, "a", "author", "shop"), sign_up(portal, "b", "viewer", "school")
@@ -95,6 +99,7 @@ def test_a_confined_author_imports_within_the_tag(portal: RunningPortal) -> None
     assert tags(shop) == []
 
 
+@pytest.mark.slow
 def test_an_account_keeps_the_settings_that_a_request_does_not_name(portal: RunningPortal) -> None:
     admin = portal.client("admin")
     limits = {"tag": "shop", "most_cameras": 2, "most_usd": 5.0}
@@ -115,6 +120,7 @@ def test_an_account_keeps_the_settings_that_a_request_does_not_name(portal: Runn
     assert len(admin.get("/api/users").json()["users"]) == 2
 
 
+@pytest.mark.slow
 def test_a_new_password_ends_every_earlier_credential(portal: RunningPortal) -> None:
     old, known = sign_up(portal, "anna", "runner"), portal.parts.accounts
     bearer = {"authorization": f"Bearer {old.post('/api/token').json()['token']}"}
@@ -129,6 +135,7 @@ def test_a_new_password_ends_every_earlier_credential(portal: RunningPortal) -> 
             known.accept(used, PASSWORD)
 
 
+@pytest.mark.slow
 def test_a_token_can_be_revoked_by_its_owner_and_by_an_admin(portal: RunningPortal) -> None:
     owner, admin = sign_up(portal, "anna", "viewer"), portal.client("admin")
     for client, path in ((owner, "/api/token"), (admin, "/api/users/1/token")):
@@ -137,6 +144,7 @@ def test_a_token_can_be_revoked_by_its_owner_and_by_an_admin(portal: RunningPort
         assert owner.get("/api/portal", headers=bearer).status_code == 401
 
 
+@pytest.mark.slow
 def test_a_request_under_way_does_not_outlive_a_password_reset(
     portal: RunningPortal, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -163,6 +171,7 @@ def test_a_request_under_way_does_not_outlive_a_password_reset(
         known.sign_in("anna", "another password", "")
 
 
+@pytest.mark.slow
 def test_guessing_is_limited_by_account_and_by_client() -> None:
     throttle = SignInThrottle()
     assert sum(throttle.admit(1, f"client {n}", 0) for n in range(200)) == PER_ACCOUNT
@@ -193,6 +202,7 @@ ADDRESSES = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("columns", [["url"], ["url", "id"]])
 def test_no_answer_shows_a_viewer_more_of_an_address_than_its_host(
     portal: RunningPortal, monkeypatch: pytest.MonkeyPatch, columns: list[str]
@@ -247,6 +257,7 @@ def test_errors_stay_useful() -> None:
     assert Reasons(ADDRESSES, admin=False)(of_a_script) == of_a_script
 
 
+@pytest.mark.slow
 def test_a_jobs_port_answers_the_portal_only(demo_portal: RunningPortal) -> None:
     guest = demo_portal.client()
     wanted = {"program": "image_archival", "cameras": [1], "fps": 2, "seconds": 600}

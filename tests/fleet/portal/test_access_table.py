@@ -169,6 +169,7 @@ def test_every_route_has_a_rule(site: Site) -> None:
     assert served == RULES.keys()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("route", RULES)
 def test_route_by_role_and_tag(site: Site, route: str) -> None:
     answers = {name: site.ask(route, name) for name in (None, *ASKING)}
@@ -201,6 +202,7 @@ def test_no_write_is_taken_from_another_site(site: Site, authorization: str | No
             assert site.ask(route, "admin", **headers).status_code in (401, 403), route
 
 
+@pytest.mark.slow
 def test_a_write_that_names_nothing_to_own_is_for_admins(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -73,6 +73,7 @@ def cluster_of(nodes: LocalProcesses) -> JobCluster:
     return JobCluster(nodes.operator, [host.address for host in nodes.hosts().values()])  # type: ignore[misc]
 
 
+@pytest.mark.slow
 def test_a_job_runs_on_the_nodes_while_the_portal_is_away_and_its_results_come_home(
     nodes: LocalProcesses, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -110,6 +110,7 @@ def test_deletion_keeps_ids_costs_and_the_access_to_old_jobs(
     assert jobs.add(NewJob(program="image_archival", cameras=[2], fps=0.01, seconds=1), user) == 2
 
 
+@pytest.mark.slow
 def test_an_author_gets_the_image_in_place_of_a_playlist(portal: RunningPortal) -> None:
     text = "video,image\nhttp://cameras.invalid/a.m3u8,http://cameras.invalid/a.jpg"
     found = portal.client("author").post("/api/imports?source=a", content=text).json()
@@ -117,6 +118,7 @@ def test_an_author_gets_the_image_in_place_of_a_playlist(portal: RunningPortal) 
     assert "playlists" in found["warnings"][0]
 
 
+@pytest.mark.slow
 def test_only_the_map_may_load_from_the_tile_server(portal: RunningPortal) -> None:
     admin = portal.client("admin")
 

@@ -44,6 +44,7 @@ def device(*answers: bytes) -> Iterator[tuple[str, int]]:
         thread.join()
 
 
+@pytest.mark.slow
 def test_a_camera_that_answers_is_listed_with_its_login(monkeypatch: pytest.MonkeyPatch) -> None:
     with (
         onvif_camera("me", "p@ss", "rtsp://192.0.2.1/main") as port,
@@ -60,6 +61,7 @@ def test_a_camera_that_answers_is_listed_with_its_login(monkeypatch: pytest.Monk
     assert (camera.width, camera.name) == (1920, "Hikvision DS-2CD 127.0.0.1")
 
 
+@pytest.mark.slow
 def test_a_wrong_login_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     with (
         onvif_camera("me", "p@ss", "rtsp://192.0.2.1/main") as port,
@@ -70,6 +72,7 @@ def test_a_wrong_login_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
             onvif.onvif_list("me", "wrong", seconds=0.5)
 
 
+@pytest.mark.slow
 def test_a_device_without_an_address_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     with (
         onvif_camera("me", "p@ss", "rtsp://[::1/x") as port,
@@ -116,6 +119,7 @@ def test_each_channel_becomes_a_camera_with_its_largest_stream(monkeypatch):
     ]
 
 
+@pytest.mark.slow
 def test_the_preview_numbers_inputs_and_names_devices_that_failed(portal, monkeypatch):
     used = [Profile(f"p{n}", f"rtsp://127.0.0.1:1/{n}", source=f"in{n}") for n in (3, 16)]
     inputs = [f"in{n}" for n in range(1, 17)]
@@ -189,6 +193,7 @@ print(*find_cameras(1.5))
 """
 
 
+@pytest.mark.slow
 @needs_namespaces
 def test_devices_behind_every_interface_are_found_once():
     command = ["unshare", "--net", sys.executable, "-c", TWO_NETWORKS]

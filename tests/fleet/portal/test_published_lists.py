@@ -292,6 +292,7 @@ def test_a_huge_row_is_refused_before_it_is_parsed(name: str, xml: str) -> None:
         read(zipped({"xl/workbook.xml": "", name: xml.format("<c/>" * 2_000_000)}))
 
 
+@pytest.mark.slow
 def test_many_wide_rows_in_a_small_workbook_are_refused_before_they_are_parsed() -> None:
     sheet = f"<row>{'<c/>' * 16_000}</row>" * 1000
     with pytest.raises(PortalError, match="cells and formats in a file of this size"):

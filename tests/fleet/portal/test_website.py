@@ -65,6 +65,7 @@ def test_an_unauthenticated_client_gets_no_data(portal: RunningPortal) -> None:
     assert nobody.get("/api/points").status_code == 401
 
 
+@pytest.mark.slow
 def test_a_viewer_finds_no_password_anywhere_and_can_start_nothing(portal: RunningPortal) -> None:
     store(portal)
     viewer = portal.client("viewer")
@@ -78,6 +79,7 @@ def test_a_viewer_finds_no_password_anywhere_and_can_start_nothing(portal: Runni
     assert viewer.post("/api/imports?source=x", content=LIST).status_code == 403
 
 
+@pytest.mark.slow
 def test_search_and_window_find_the_same_as_the_points(portal: RunningPortal) -> None:
     store(portal)
     viewer = portal.client("viewer")
@@ -97,6 +99,7 @@ def test_search_and_window_find_the_same_as_the_points(portal: RunningPortal) ->
     assert matches.tolist() == [1, 2]
 
 
+@pytest.mark.slow
 def test_an_account_may_be_confined_to_cameras_and_to_a_sum(portal: RunningPortal) -> None:
     store(portal)
     admin, runner = portal.client("admin"), portal.client("runner")
@@ -115,6 +118,7 @@ def test_an_account_may_be_confined_to_cameras_and_to_a_sum(portal: RunningPorta
     assert "are left for this account" in runner.post("/api/jobs", json=job).json()["error"]
 
 
+@pytest.mark.slow
 def test_a_list_that_comes_again_changes_its_cameras_and_deletes_none(
     portal: RunningPortal,
 ) -> None:
@@ -134,6 +138,7 @@ def test_a_list_that_comes_again_changes_its_cameras_and_deletes_none(
     assert (sent.status_code, "belongs to an admin" in sent.text) == (403, True)
 
 
+@pytest.mark.slow
 def test_another_sites_page_can_do_nothing_in_its_visitors_name(portal: RunningPortal) -> None:
     admin = portal.client("admin")
     elsewhere = {"origin": "https://elsewhere.example"}
@@ -141,6 +146,7 @@ def test_another_sites_page_can_do_nothing_in_its_visitors_name(portal: RunningP
     assert admin.get("/", headers={"host": "elsewhere.example"}).status_code == 421
 
 
+@pytest.mark.slow
 def test_the_eleventh_wrong_password_is_not_looked_at(portal: RunningPortal) -> None:
     portal.client("viewer")
     nobody = portal.client()
@@ -154,6 +160,7 @@ def test_the_eleventh_wrong_password_is_not_looked_at(portal: RunningPortal) -> 
     assert portal.parts.accounts.sign_in("viewer", "p" * 10, "another client")
 
 
+@pytest.mark.slow
 def test_a_link_is_used_once_and_the_last_admin_stays(portal: RunningPortal) -> None:
     secret = portal.parts.accounts.invite_first()
     given = {"invitation": secret, "password": "a long password"}
@@ -250,6 +257,7 @@ def test_a_programs_needs_are_not_measured_from_the_end_of_a_job(
     assert needs[1].frame_cpu == pytest.approx(0.1)
 
 
+@pytest.mark.slow
 def test_machines_that_see_no_camera_are_not_paid_for_until_the_jobs_end(
     portal: RunningPortal, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -297,6 +305,7 @@ def test_a_job_whose_program_fails_on_every_frame_fails_with_the_reason() -> Non
     assert _final_state([])[0] == "failed"
 
 
+@pytest.mark.slow
 def test_a_new_portal_adopts_running_jobs_and_stops_them(demo_portal: RunningPortal) -> None:
     from edgesdk.fleet.portal.jobs.supervisor import Jobs
 
@@ -316,6 +325,7 @@ def test_a_new_portal_adopts_running_jobs_and_stops_them(demo_portal: RunningPor
         later.close(end_jobs=True)
 
 
+@pytest.mark.slow
 def test_a_script_is_uploaded_by_authors_and_runs_in_its_sandbox(
     demo_portal: RunningPortal,
 ) -> None:

@@ -9,6 +9,8 @@ import pytest
 
 from tests.waiting import PATIENCE
 
+pytestmark = pytest.mark.slow
+
 APPLICATION = """
 import edgesdk as edge
 
@@ -51,7 +53,6 @@ def profile(folder: Any, *words: str) -> "subprocess.CompletedProcess[str]":
     )
 
 
-@pytest.mark.slow
 def test_an_emulated_device_is_profiled_with_its_stated_times_and_labelled(
     tmp_path: Any, cards: Any
 ) -> None:

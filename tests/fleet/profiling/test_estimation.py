@@ -84,6 +84,7 @@ def test_a_resolution_between_two_lies_on_the_line_through_them():
     assert (between.cpu, between.memory, between.accelerator) == (2, 20, pytest.approx(0.1))
 
 
+@pytest.mark.slow
 @given(
     st.lists(
         st.tuples(st.integers(1, 8), st.floats(0.1, 30), st.floats(0, 8)), min_size=1, max_size=8

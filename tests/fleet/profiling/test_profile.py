@@ -75,16 +75,19 @@ def profile(folder):
     return json.loads(done.stdout)
 
 
+@pytest.mark.slow
 def test_ten_milliseconds_a_frame_are_measured_as_such(profile):
     fit = profile["resolutions"][0]["fit"]
     # A busy machine loses frames, and shifts some of it from what a frame takes to what is fixed.
     assert fit["cpu_fixed"] + 10 * fit["cpu_per_frame"] > 10 * 0.005
 
 
+@pytest.mark.slow
 def test_operators_shared_by_two_applications_are_counted_once(profile):
     assert sorted(name.split()[0] for name in profile["shared"]) == ["sample", "work"]
 
 
+@pytest.mark.slow
 def test_a_rate_between_the_measured_ones_is_predicted(profile):
     (guess,) = profile["predictions"]
     fit = profile["resolutions"][0]["fit"]
@@ -92,10 +95,12 @@ def test_a_rate_between_the_measured_ones_is_predicted(profile):
     assert guess["basis"] == "measured"
 
 
+@pytest.mark.slow
 def test_the_document_obeys_its_schema_and_can_be_read_again(profile, folder):
     assert load_profile(folder / "p.json").applications == ("work.py:busy", "work.py:also")
 
 
+@pytest.mark.slow
 def test_the_same_operators_are_not_measured_again(profile, folder):
     again = edgesdk("work.py:busy", "work.py:also", *CAMERAS, folder=folder)
     (one,) = json.loads(again.stdout)["resolutions"]
@@ -118,6 +123,7 @@ def test_an_error_is_one_line(in_process, words, said):
     assert errors.count("\n") == 1
 
 
+@pytest.mark.slow
 def test_a_camera_without_frames_is_named(folder):
     done = edgesdk("work.py:busy", "--camera", "gone=none.mp4", folder=folder)
     assert done.returncode != 0

@@ -112,6 +112,7 @@ def plugin(folder, program, **keys):
     return {"exec": {"apiVersion": version, "command": "./plugin", "env": None} | keys}
 
 
+@pytest.mark.slow
 def test_a_ca_without_key_usage_is_accepted_and_still_verified(tls_server, tmp_path):
     with connect(tmp_path, tls_server.entry) as api:
         assert api.get("Job", "job") == JOB
@@ -132,6 +133,7 @@ def test_the_proxy_and_the_server_name_apply_together(tls_server, serve, tmp_pat
     assert proxy.requests == ["cluster.invalid:6443"]
 
 
+@pytest.mark.slow
 def test_client_certificates_come_from_files_data_or_a_plugin(tls_server, tmp_path):
     certificate, key = ((tmp_path / f"leaf.{end}").read_bytes() for end in ("crt", "key"))
     status = {"clientCertificateData": certificate.decode(), "clientKeyData": key.decode()}
@@ -148,6 +150,7 @@ def test_client_certificates_come_from_files_data_or_a_plugin(tls_server, tmp_pa
         assert tls_server.requests.pop()[1:] == (None, True)
 
 
+@pytest.mark.slow
 def test_a_plugin_gets_the_cluster_and_runs_again_when_its_token_is_refused(serve, tmp_path):
     server = serve()
     program = """

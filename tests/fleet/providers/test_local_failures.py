@@ -19,6 +19,7 @@ def gone(source: LocalProcesses, name: str) -> Host:
     return source.hosts()[name]
 
 
+@pytest.mark.slow
 def test_an_agent_that_exits_at_start_is_reported_with_its_log_and_retried_with_backoff(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

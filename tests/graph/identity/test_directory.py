@@ -62,6 +62,7 @@ def handovers(found: dict[int, str]) -> int:
     return sum(found.get(track - 1) == name for track, name in found.items() if track % 10)
 
 
+@pytest.mark.slow
 def test_as_many_are_known_again_as_if_every_frame_were_looked_at_but_for_an_eighth_of_them() -> (
     None
 ):
@@ -73,6 +74,7 @@ def test_as_many_are_known_again_as_if_every_frame_were_looked_at_but_for_an_eig
     assert len(set(found.values())) > 0.9 * 20  # and few are taken for somebody else
 
 
+@pytest.mark.slow
 def test_features_common_to_all_people_do_not_distinguish_them() -> None:
     walkers = Walkers(20)
     walkers.looks += 8  # as general embedders do: a person is a person
@@ -81,6 +83,7 @@ def test_features_common_to_all_people_do_not_distinguish_them() -> None:
     assert len(set(found.values())) > 0.9 * 20
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("everywhere", [False, True])
 def test_people_in_similar_clothes_are_distinguished(everywhere: bool) -> None:
     walkers = Walkers(20)
@@ -90,6 +93,7 @@ def test_people_in_similar_clothes_are_distinguished(everywhere: bool) -> None:
     assert len(set(found.values())) == 20
 
 
+@pytest.mark.slow
 def test_features_that_vary_between_frames_do_not_distinguish_people() -> None:
     walkers = Walkers(20, noise=0.1)
     changes = walkers.random.normal(size=(6, 64))  # as pose and light do in general embeddings

@@ -71,6 +71,7 @@ def results(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return out
 
 
+@pytest.mark.slow
 def test_a_person_keeps_their_identity_in_the_next_view(results: Path) -> None:
     seen: dict[str, set[str]] = defaultdict(set)
     for line in results.read_text().splitlines():
@@ -82,6 +83,7 @@ def test_a_person_keeps_their_identity_in_the_next_view(results: Path) -> None:
     assert sorted(map(sorted, seen.values())) == [["left", "right"]] * 2
 
 
+@pytest.mark.slow
 def test_a_query_returns_where_and_when_a_person_was_seen(results: Path) -> None:
     tables = ResultTables([results])
     (someone, *_) = tables.query("SELECT identity FROM sightings").rows[0]
@@ -90,6 +92,7 @@ def test_a_query_returns_where_and_when_a_person_was_seen(results: Path) -> None
     assert where.rows[0][2] < where.rows[1][1]
 
 
+@pytest.mark.slow
 def test_embeddings_are_in_no_result(results: Path) -> None:
     items = [
         item
@@ -111,6 +114,7 @@ def test_an_invalid_embedder_is_reported_with_its_location() -> None:
         wrong.build("door")
 
 
+@pytest.mark.slow
 def test_a_track_that_was_first_taken_for_somebody_else_is_no_sighting_of_them(
     results: Path, tmp_path: Path
 ) -> None:

@@ -115,6 +115,7 @@ def test_pages_list_each_event_once_also_if_the_search_runs_out_of_time(
     assert len(positions) == 18
 
 
+@pytest.mark.slow
 def test_new_results_appear_and_deleted_ones_leave_no_cache(tmp_path: Path) -> None:
     root = tmp_path / "history"
     node = StoringNode(root, tmp_path / "state", {"door": DAY}, results_ns=DAY)
@@ -138,6 +139,7 @@ def test_new_results_appear_and_deleted_ones_leave_no_cache(tmp_path: Path) -> N
     assert not cache.parent.exists()
 
 
+@pytest.mark.slow
 def test_results_that_arrive_during_a_search_lose_no_events(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

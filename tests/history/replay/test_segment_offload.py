@@ -22,6 +22,8 @@ from tests.conftest import Cards
 from tests.history.conftest import FRAMES, NEVER
 from tests.waiting import PATIENCE, wait_for
 
+pytestmark = pytest.mark.slow
+
 APP = """
 import edgesdk as edge
 

@@ -167,6 +167,7 @@ def card(cards: Cards, tmp_path_factory: pytest.TempPathFactory) -> str:
     return str(folder / "people.toml")
 
 
+@pytest.mark.slow
 def test_a_planted_fault_is_named_in_95_of_100_cascades(
     card: str, cards: Cards, resolve: Callable[[str], Any], tmp_path: Path
 ) -> None:

@@ -138,6 +138,7 @@ class Machine:
         self.world.full = False
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
 def test_nothing_foreign_and_nothing_within_its_period_is_deleted(
     tmp_path: Path, seed: int

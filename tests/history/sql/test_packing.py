@@ -119,6 +119,7 @@ def read_outputs(root):
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [*range(20), 97, 139])
 def test_random_records_are_equal_after_packing(tmp_path, seed):
     rng = random.Random(seed)
@@ -141,6 +142,7 @@ def test_random_records_are_equal_after_packing(tmp_path, seed):
     assert rows(tmp_path, "SELECT count(*) >= 0 FROM detections") == [(True,)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("packed", [False, True])
 def test_values_of_a_single_frame_can_be_queried(tmp_path, packed):
     quiet = {"cars": {"type": "detections", "items": []}, "alarm": None, "counts": {}}
@@ -185,6 +187,7 @@ def test_lines_stay_if_the_packed_file_differs(tmp_path, monkeypatch, caplog):
     assert [file.name[:5] for file in sorted(folder.iterdir())] == ["gate.", "other"]
 
 
+@pytest.mark.slow
 def test_late_results_and_a_kill_before_the_deletion_leave_each_record_once(tmp_path):
     folder = store(tmp_path, [{"n": 1}, {"n": 2}])
     lines = (folder / "gate.jsonl").read_bytes()
@@ -198,6 +201,7 @@ def test_late_results_and_a_kill_before_the_deletion_leave_each_record_once(tmp_
     assert rows(tmp_path, "SELECT n, late FROM gate ORDER BY n") == expected
 
 
+@pytest.mark.slow
 def test_a_torn_line_is_kept_until_a_span_is_forgotten(tmp_path):
     folder = store(tmp_path, [{"n": {}}])
     with (folder / "gate.jsonl").open("ab") as file:
@@ -229,6 +233,7 @@ def test_remembered_types_follow_appends_and_rewrites(tmp_path):
     assert line_types(str(file), remember=True).apps == {"gate": {"m": "VARCHAR"}}
 
 
+@pytest.mark.slow
 def test_a_file_that_cannot_be_packed_does_not_hold_up_the_others(tmp_path, caplog):
     odd = store(tmp_path, [{"n": 1}])
     with (odd / "gate.jsonl").open("a") as file:

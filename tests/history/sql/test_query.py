@@ -69,6 +69,7 @@ def history(tmp_path_factory):
     return root
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sql", QUERIES)
 def test_a_query_reads_the_hours_that_can_affect_it(history, sql):
     days = {(START + hour * HOUR) // DAY * DAY for hour in HOURS}
@@ -81,6 +82,7 @@ def test_a_query_reads_the_hours_that_can_affect_it(history, sql):
     assert sorted(rows(history, sql), key=repr) == sorted(unpruned, key=repr)
 
 
+@pytest.mark.slow
 def test_a_list_of_files_is_read_whole(history):
     sql = f"SELECT count(*) FROM gate WHERE time >= {T2}"
     assert ResultTables(Archive(history).results()).query(sql).rows == [(4,)]
@@ -97,6 +99,7 @@ def test_other_days_and_tables_are_not_listed_or_opened(history, monkeypatch):
     assert len(hours) == 2  # and one that shows that anything is stored
 
 
+@pytest.mark.slow
 def test_a_column_or_table_that_the_span_lacks_is_null_or_empty(tmp_path):
     pack_hour(store(tmp_path, [{"alarm": "on", "cars": detections(plate="X"), "n": "text"}]))
     store(tmp_path, [{"n": 1}], app="retired")
@@ -112,6 +115,7 @@ def test_a_column_or_table_that_the_span_lacks_is_null_or_empty(tmp_path):
     assert rows(tmp_path, "SHOW TABLES") == [("gate",), ("retired",)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("damaged_hour", [0, 1])
 @pytest.mark.parametrize("damage", ["empty", "truncated", "overwritten", "other columns"])
 def test_a_damaged_hour_is_skipped_with_a_warning(tmp_path, damage, damaged_hour):
@@ -132,6 +136,7 @@ def test_a_damaged_hour_is_skipped_with_a_warning(tmp_path, damage, damaged_hour
     assert rows(tmp_path, "SELECT m FROM other") == [(1,)]
 
 
+@pytest.mark.slow
 def test_applications_whose_names_differ_in_case_are_separate_tables(tmp_path):
     store(tmp_path, [{"n": 1}], app="Gate")
     store(tmp_path, [{"n": 2}], app="gate")
@@ -146,6 +151,7 @@ def test_a_history_whose_path_has_special_characters(tmp_path):
     assert rows(root, "SELECT sum(n) FROM gate") == [(3,)]
 
 
+@pytest.mark.slow
 def test_output_of_the_query_process_is_not_taken_for_its_reply(history, tmp_path, monkeypatch):
     noise = "import atexit, os\nos.write(1, b'starting')\natexit.register(os.write, 1, b'100%')\n"
     (tmp_path / "sitecustomize.py").write_text(noise)
@@ -153,6 +159,7 @@ def test_output_of_the_query_process_is_not_taken_for_its_reply(history, tmp_pat
     assert ask(history, "SELECT count(*) FROM gate").rows == [(8,)]
 
 
+@pytest.mark.slow
 def test_large_integers_and_rare_fields_cross_the_cluster(tmp_path):
     store(tmp_path, [{"n": 2**64 - 1, "m": 2**70}])
     answer = answer_query(str(tmp_path), {"sql": "SELECT n, m FROM gate"})

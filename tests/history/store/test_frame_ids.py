@@ -35,6 +35,7 @@ class MjpegCamera(http.server.BaseHTTPRequestHandler):
                 time.sleep(0.05)  # its frame rate
 
 
+@pytest.mark.slow
 def test_the_index_follows_the_results_across_restarts_of_the_worker(tmp_path):
     server = http.server.ThreadingHTTPServer(("127.0.0.1", 0), MjpegCamera)
     threading.Thread(target=server.serve_forever, daemon=True).start()

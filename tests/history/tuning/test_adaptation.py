@@ -63,6 +63,7 @@ def labelled(
     return LabelledFrame.from_image(number, found, image, np.where(wrong, 1 - right, right), ())
 
 
+@pytest.mark.slow
 def test_a_head_that_is_better_on_held_out_frames_is_accepted() -> None:
     chance = np.random.default_rng(1)
     done = examine(AdaptedModel(name="m"), [labelled(n, chance) for n in range(120)])
@@ -72,6 +73,7 @@ def test_a_head_that_is_better_on_held_out_frames_is_accepted() -> None:
     assert done.model.undo().head is None
 
 
+@pytest.mark.slow
 def test_verdicts_that_are_partly_wrong_do_not_hurt() -> None:
     chance = np.random.default_rng(2)
     said = [labelled(n, chance, mistaken=0.2) for n in range(120)]
@@ -82,6 +84,7 @@ def test_verdicts_that_are_partly_wrong_do_not_hurt() -> None:
         assert walking > lamp
 
 
+@pytest.mark.slow
 def test_brightened_frames_are_used_if_the_detector_finds_more_in_them() -> None:
     chance = np.random.default_rng(4)
     bright = [labelled(n, chance)._replace(bright=True) for n in range(120)]
@@ -98,6 +101,7 @@ def test_brightened_frames_are_used_if_the_detector_finds_more_in_them() -> None
     assert gain_of(picture(0)) == 1
 
 
+@pytest.mark.slow
 def test_a_trial_is_decided_on_later_frames() -> None:
     chance = np.random.default_rng(3)
     learnt = examine(AdaptedModel(name="m"), [labelled(n, chance) for n in range(120)]).model.head
@@ -113,6 +117,7 @@ def test_a_trial_is_decided_on_later_frames() -> None:
     assert examine(trial, useless).model == AdaptedModel(name="m")
 
 
+@pytest.mark.slow
 def test_annotations_of_recorded_frames_change_scores_until_they_are_undone(
     cards: Cards, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

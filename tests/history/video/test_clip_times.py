@@ -50,6 +50,7 @@ def root(tmp_path, request):
     return tmp_path
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("boxes", [False, True])
 def test_a_clip_plays_evenly_at_real_speed(root, boxes):
     summary, _ = export(root, 0, 24, boxes=boxes)
@@ -58,6 +59,7 @@ def test_a_clip_plays_evenly_at_real_speed(root, boxes):
     assert played(root / "clip.mp4")[1] == pytest.approx(np.arange(240) / 10, abs=0.02)
 
 
+@pytest.mark.slow
 def test_marks_give_each_frame_its_capture_time(root):
     archive = Archive(root)
     segments = find_segments(archive, "door", START + 1_500_000_000, START + 24 * SECOND)
@@ -68,6 +70,7 @@ def test_marks_give_each_frame_its_capture_time(root):
     assert np.abs(captured_ms + (seconds - starts) * 1000 - indexed_ms).max() < 50
 
 
+@pytest.mark.slow
 def test_playback_has_every_frame_once(root):
     store, at_ns, seconds = ClipStore(Archive(root)), START, 0.0
     while clip := store.playback("door", at_ns, ["h264"], seek=at_ns == START):

@@ -88,6 +88,7 @@ def test_a_clip_of_open_gops_has_every_frame_once(open_gops: Path, boxes: bool) 
     assert played(open_gops / "clip.mp4")[1] == [number / 10 for number in range(40)]
 
 
+@pytest.mark.slow
 def test_every_frame_of_open_gops_can_be_shown(open_gops: Path) -> None:
     rows = Archive(open_gops).frame_rows("door", START, START + HOUR)
     greys = [pixels_of(open_gops / "door", row).mean() for row in rows]
@@ -123,6 +124,7 @@ def test_an_encoded_clip_is_upright(tmp_path: Path, matrix: Any, size: Any) -> N
     assert np.abs(shown.astype(int) - expected).mean() < 3
 
 
+@pytest.mark.slow
 def test_boxes_follow_the_object_between_analysed_frames(tmp_path: Path) -> None:
     record(tmp_path / "door", START, 1, scale=4)
     assert "no boxes were drawn" in export(tmp_path, 0, 1, boxes=True)[1][0]

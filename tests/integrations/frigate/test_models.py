@@ -175,6 +175,7 @@ USUAL = (yologeneric, yolox, yolonas, rfdetr, dfine, ssd)
 OTHERS = (yologeneric_maps, yolox_maps, yolonas_without_nms, ssd_of_openvino, dfine_with_duplicates)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("outputs", [*USUAL, *OTHERS])
 def test_a_model_type_gives_frigates_rows(
     outputs: Callable[[], dict[str, NDArray[Any]]], tmp_path: Path
@@ -231,6 +232,7 @@ def test_yolov9_for_the_edge_tpu_is_decoded_from_quantised_bins_and_logits(tmp_p
     assert not rows[1:].any()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("data", "backend"),
     [
@@ -248,6 +250,7 @@ def test_a_file_for_an_accelerator_of_another_node_gets_a_card(
     assert variant.backends == (backend,)
 
 
+@pytest.mark.slow
 def test_openvino_weights_are_read_from_the_recorded_path_at_each_upload(tmp_path: Path) -> None:
     openvino = pytest.importorskip("openvino")
     source, xml = tmp_path / "source.onnx", tmp_path / "model.xml"
@@ -266,6 +269,7 @@ def test_openvino_weights_are_read_from_the_recorded_path_at_each_upload(tmp_pat
     assert models.store(xml.name, xml.read_bytes()).sha256 != first.sha256
 
 
+@pytest.mark.slow
 def test_pruning_deletes_only_unused_files_of_the_pool(tmp_path: Path) -> None:
     registry = ModelRegistry(tmp_path)
     models = FrigateModels(registry)
@@ -285,6 +289,7 @@ def test_pruning_deletes_only_unused_files_of_the_pool(tmp_path: Path) -> None:
     assert sum(entry.origin == "added" for entry in registry.list()) == 2
 
 
+@pytest.mark.slow
 def test_a_peer_deletes_only_transferred_copies_that_are_no_longer_wanted(tmp_path: Path) -> None:
     models, peer = FrigateModels(ModelRegistry(tmp_path / "host")), ModelRegistry(tmp_path / "peer")
     digests = {}

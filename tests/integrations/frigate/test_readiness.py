@@ -15,6 +15,8 @@ from tests.backends import edgetpu
 from tests.backends.test_coral import install_as_debian_package
 from tests.integrations.frigate.test_server import BOXES, SIDE, Client, serving, yolo
 
+pytestmark = pytest.mark.slow
+
 CORAL = "detectors: {c: {type: edgetpu, device: usb}}\n"
 YOLO = f"model_type: yolo-generic, width: {SIDE}, height: {SIDE}"
 CORAL_YOLO = f"{CORAL}model: {{path: /config/yolo_edgetpu.tflite, {YOLO}}}"

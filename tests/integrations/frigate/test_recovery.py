@@ -41,6 +41,7 @@ def served(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Served]:
         yield started
 
 
+@pytest.mark.slow
 def test_a_wrong_model_type_is_explained_and_its_correction_is_accepted(served: Served) -> None:
     image = red(0.8)
     header = {"shape": list(image.shape), "dtype": "float32", "model_type": "ssd"}
@@ -55,6 +56,7 @@ def test_a_wrong_model_type_is_explained_and_its_correction_is_accepted(served: 
         assert label_of(client) == 2
 
 
+@pytest.mark.slow
 def test_an_unpredicted_format_is_remembered_once_it_has_worked(served: Served) -> None:
     models = served.node.registry
     with closing(Client(served.endpoint)) as client:
@@ -64,6 +66,7 @@ def test_an_unpredicted_format_is_remembered_once_it_has_worked(served: Served) 
         assert form.scale == 1
 
 
+@pytest.mark.slow
 def test_a_model_that_loads_but_fails_on_every_request_stays_reported(served: Served) -> None:
     model = onnx.load_from_string(yolo(2))
     model.graph.output.append(helper.make_tensor_value_info("scores", 1, [1, 84, BOXES]))
@@ -89,6 +92,7 @@ def test_a_detector_with_a_long_timeout_is_still_made_to_upload(
     assert served.blind() == "none of the last requests was answered"
 
 
+@pytest.mark.slow
 def test_a_known_model_needs_no_disk_space(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def upload() -> str:
         models = FrigateModels(ModelRegistry(tmp_path))
@@ -111,6 +115,7 @@ def test_the_pool_and_a_command_may_write_one_file_at_once(tmp_path: Path) -> No
     assert [file.read_bytes() in contents for file in tmp_path.iterdir()] == [True]
 
 
+@pytest.mark.slow
 def test_the_configured_size_applies_only_to_a_file_that_hides_its_own(tmp_path: Path) -> None:
     (tmp_path / "config.yml").write_text(
         "detectors: {h: {type: hailo8l}}\n"

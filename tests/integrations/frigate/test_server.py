@@ -165,6 +165,7 @@ def red(strength: float) -> np.ndarray[Any, Any]:
     return picture
 
 
+@pytest.mark.slow
 def test_frigate_sends_its_model_and_gets_boxes(endpoint: str, model: Path) -> None:
     client = Client(endpoint)
     client.send_model(model)
@@ -186,6 +187,7 @@ def test_whatever_comes_the_answer_has_the_shape_that_frigate_reads(endpoint: st
     client.close()
 
 
+@pytest.mark.slow
 def test_status_surfaces_report_clients_and_their_answers(
     served: Served, model: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -210,6 +212,7 @@ def test_status_surfaces_report_clients_and_their_answers(
     assert (later.clients, later.nothing) == ((), pool.nothing)
 
 
+@pytest.mark.slow
 def test_damaged_models_are_refused_with_the_reason_and_not_kept(
     served: Served, model: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -231,6 +234,7 @@ def test_damaged_models_are_refused_with_the_reason_and_not_kept(
     client.close()
 
 
+@pytest.mark.slow
 def test_a_model_that_runs_nowhere_is_refused_with_the_cause(
     served: Served, model: Path, tmp_path: Path
 ) -> None:
@@ -254,6 +258,7 @@ def label_of(client: Client) -> int | None:
     return int(label) if score else None
 
 
+@pytest.mark.slow
 def test_each_detector_keeps_its_own_file_and_replaced_files_are_deleted(
     served: Served, tmp_path: Path
 ) -> None:
@@ -271,6 +276,7 @@ def test_each_detector_keeps_its_own_file_and_replaced_files_are_deleted(
     second.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("labels", [(2,), (2, 16)])
 def test_after_a_restart_a_detector_without_handshake_gets_its_model_or_none(
     labels: tuple[int, ...], tmp_path: Path
@@ -290,6 +296,7 @@ def test_after_a_restart_a_detector_without_handshake_gets_its_model_or_none(
             assert again.servers.detection.clients()[0].nothing == {"no model": 1}
 
 
+@pytest.mark.slow
 def test_a_detector_that_stays_away_after_an_outage_raises_an_alarm(
     tmp_path: Path, model: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -310,6 +317,7 @@ def test_a_detector_that_stays_away_after_an_outage_raises_an_alarm(
             wait_for(lambda: not again.blind(), "the alarm to end")
 
 
+@pytest.mark.slow
 def test_a_device_that_exceeds_the_answer_limit_is_reported(tmp_path: Path, model: Path) -> None:
     address = f"ipc://{tmp_path}/socket"
     with serving(tmp_path, address, 10**6) as slow, closing(Client(address)) as client:
@@ -322,6 +330,7 @@ def test_a_device_that_exceeds_the_answer_limit_is_reported(tmp_path: Path, mode
         assert "--answer-limit" in device.problem
 
 
+@pytest.mark.slow
 def test_a_model_of_the_registry_needs_no_upload(served: Served, model: Path) -> None:
     image = {"shape": [1, 3, SIDE, SIDE], "scale": 255}
     card = {"schema": 1, "name": "mine", "task": "detect", "decode": {"kind": "yolo-v8"}}
@@ -336,6 +345,7 @@ def test_a_model_of_the_registry_needs_no_upload(served: Served, model: Path) ->
             assert rows[0, :3] == pytest.approx([2, 0.8, 42 / 96], abs=0.01)
 
 
+@pytest.mark.slow
 def test_an_added_variant_is_verified_and_makes_the_model_run(
     served: Served, tmp_path: Path
 ) -> None:
@@ -372,6 +382,7 @@ def test_a_model_that_cannot_be_stored_is_named_as_the_cause(
     client.close()
 
 
+@pytest.mark.slow
 def test_a_detector_that_connects_anew_after_a_late_answer_keeps_its_name(
     served: Served, model: Path, tmp_path: Path
 ) -> None:
@@ -398,6 +409,7 @@ def test_a_detector_that_connects_anew_after_a_late_answer_keeps_its_name(
     server.close()
 
 
+@pytest.mark.slow
 def test_an_expired_request_is_answered_without_processing(
     served: Served, model: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -426,6 +438,7 @@ def test_an_expired_request_is_answered_without_processing(
     server.close()
 
 
+@pytest.mark.slow
 def test_such_a_server_is_a_device_of_another_node(
     endpoint: str, model: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -465,6 +478,7 @@ def connects_as(user, folder):
     return subprocess.run([sys.executable, "-c", program], cwd=folder).returncode == 0
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can open a socket as another user")
 @pytest.mark.parametrize("has_acl", [True, False])
 @pytest.mark.parametrize("mode", [0o755, 0o700])

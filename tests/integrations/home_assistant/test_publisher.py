@@ -66,6 +66,7 @@ def test_each_number_of_an_applications_outputs_has_a_name_of_its_own() -> None:
     }
 
 
+@pytest.mark.slow
 def test_a_broker_that_does_not_answer_is_named(caplog: pytest.LogCaptureFixture) -> None:
     port = free_port()
     shown = HomeAssistant(f"mqtt://me:secret@127.0.0.1:{port}", "box", node)
@@ -107,6 +108,7 @@ def broker() -> Iterator[Callable[[], tuple[subprocess.Popen[bytes], int]]]:
         process.wait()
 
 
+@pytest.mark.slow
 def test_the_device_is_announced_again_by_a_broker_that_forgot_it(
     broker: Callable[[], tuple[subprocess.Popen[bytes], int]],
 ) -> None:
@@ -224,6 +226,7 @@ def site(
 DOOR, YARD = "edgesdk_pi: door people now", "edgesdk_pi: yard people now"
 
 
+@pytest.mark.slow
 def test_entities_follow_their_cameras(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(publisher, "_HEARTBEAT_S", LONGER_THAN_PATIENCE)
     counts: dict[str, int | None] = {"door": 0, "yard": 0}
@@ -238,6 +241,7 @@ def test_entities_follow_their_cameras(site: Site, monkeypatch: pytest.MonkeyPat
     site.shows({DOOR: 2})
 
 
+@pytest.mark.slow
 def test_a_restart_removes_a_deleted_camera_but_not_a_dead_one(site: Site) -> None:
     first = site.start("one", {"door": 1, "yard": 1, "shed": 1})
     site.shows({DOOR: 1, YARD: 1, "edgesdk_pi: shed people now": 1})
@@ -246,6 +250,7 @@ def test_a_restart_removes_a_deleted_camera_but_not_a_dead_one(site: Site) -> No
     site.shows({DOOR: "n/a", YARD: 2})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_clone", [False, True])
 def test_a_second_node_of_one_name_gets_its_own_device(
     site: Site, is_clone: bool, monkeypatch: pytest.MonkeyPatch
@@ -268,6 +273,7 @@ def test_a_second_node_of_one_name_gets_its_own_device(
     site.shows(both)
 
 
+@pytest.mark.slow
 def test_an_upgraded_node_keeps_the_ids_of_the_earlier_release(site: Site) -> None:
     key = f"door_people_now_{zlib.crc32(b'door people now'):08x}"
     entity = {"p": "sensor", "name": "door people now", "uniq_id": f"edgesdk_pi_{key}"}

@@ -289,6 +289,7 @@ def run(model: Path, backend: str, frame: Any = FRAME) -> tuple[Any, str]:
         session.unload()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "half"),
     [
@@ -308,6 +309,7 @@ def test_a_detector_finds_the_object_at_its_position(tmp_path: Path, name: str, 
         np.testing.assert_allclose(found.scores, [0.9], atol=0.11, err_msg=card)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "shape", "seen"),
     [
@@ -349,12 +351,14 @@ def test_an_image_reaches_a_model_with_any_input_form(
         assert np.allclose(found.arrays["mean"].ravel(), seen, atol=0.6), card
 
 
+@pytest.mark.slow
 def test_eighty_classes_without_names_are_those_of_coco(tmp_path: Path) -> None:
     outputs = {"output": rows(*CENTRE, 0.9, *classes(80), boxes=3 * CELLS)}
     found, _ = run(build_onnx(tmp_path / "m.onnx", outputs), "onnxruntime")
     assert found.labels == ("bicycle",)
 
 
+@pytest.mark.slow
 def test_a_detector_may_have_no_batch(tmp_path: Path) -> None:
     outputs = {"output0": column(*CENTRE, 0, 0.9)[0]}
     model = build_onnx(tmp_path / "m.onnx", outputs, shape=(3, 64, 64), metadata=YOLO)
@@ -363,6 +367,7 @@ def test_a_detector_may_have_no_batch(tmp_path: Path) -> None:
         np.testing.assert_allclose(found.boxes, [LETTERBOXED], atol=0.2, err_msg=card)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "outputs",
     [
@@ -389,6 +394,7 @@ def test_nothing_found_is_an_empty_list(tmp_path: Path, outputs: dict[str, np.nd
         assert len(found) == 0
 
 
+@pytest.mark.slow
 def test_an_open_dimension_gets_the_usual_size(tmp_path: Path) -> None:
     """Hugging Face's exporter leaves even the channels open."""
     import onnx
@@ -404,6 +410,7 @@ def test_an_open_dimension_gets_the_usual_size(tmp_path: Path) -> None:
         assert "inputs.shape" in " ".join(draft.doubtful)
 
 
+@pytest.mark.slow
 def test_a_second_input_gets_the_size_of_the_image(tmp_path: Path) -> None:
     """RT-DETR and D-FINE scale their boxes by ``orig_target_sizes``."""
     outputs = {
@@ -430,6 +437,7 @@ def test_a_classifier_that_is_sure_is_not_taken_for_a_box(tmp_path: Path) -> Non
             assert found.task == "classify", (n, sure)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shape", [(1, 3), (1, 3, 1, 1), (1, 1, 1, 3), (1, 3, 1), (3,), (3, 1, 1)])
 def test_a_classifier_runs_whatever_shape_its_scores_have(
     tmp_path: Path, shape: tuple[int, ...]
@@ -442,6 +450,7 @@ def test_a_classifier_runs_whatever_shape_its_scores_have(
         assert found.labels == ("dog", "cow", "cat")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("outputs", "names"),
     [
@@ -480,6 +489,7 @@ def test_a_single_score_is_that_of_one_label_or_of_the_second_of_two(
     assert dict(zip(found.labels, found.scores, strict=True)) == pytest.approx(scores, abs=1e-3)
 
 
+@pytest.mark.slow
 def test_heads_of_one_classifier_are_distinguished(tmp_path: Path) -> None:
     outputs = {"type": SCORES.reshape(1, 3, 1, 1), "color": np.array([[[[0.8]], [[0.2]]]])}
     model = build_onnx(tmp_path / "m.onnx", outputs)
@@ -496,6 +506,7 @@ def test_heads_of_one_classifier_are_distinguished(tmp_path: Path) -> None:
         }, card
 
 
+@pytest.mark.slow
 def test_an_ir_of_version_10_with_half_inputs_runs(tmp_path: Path) -> None:
     """Its file says FP16, and the runtime takes float32."""
     import openvino as ov
@@ -520,6 +531,7 @@ def test_an_ir_of_version_10_with_half_inputs_runs(tmp_path: Path) -> None:
         assert found.label_ids[0] == 1
 
 
+@pytest.mark.slow
 def test_a_quantised_model_is_not_called_fp32(tmp_path: Path) -> None:
     import onnx
     from onnx import TensorProto, helper, numpy_helper

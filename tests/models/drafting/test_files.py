@@ -114,6 +114,7 @@ def on_every_backend() -> Backends:
     return run
 
 
+@pytest.mark.slow
 def test_onnx_metadata_makes_a_whole_card(
     tmp_path: Path, on_every_backend: Backends, ultralytics_onnx: Make
 ) -> None:
@@ -241,6 +242,7 @@ def quantised_yolo(path: Path) -> Path:
     return path
 
 
+@pytest.mark.slow
 def test_a_quantised_detector_is_recognised_by_its_real_values(
     tmp_path: Path, on_every_backend: Backends
 ) -> None:
@@ -251,6 +253,7 @@ def test_a_quantised_detector_is_recognised_by_its_real_values(
     assert (item["label_id"], item["box"]) == (1, [75.0, 0.0, 125.0, 100.0])
 
 
+@pytest.mark.slow
 def test_an_ir_provides_its_model_api_metadata(tmp_path: Path, on_every_backend: Backends) -> None:
     model = ir_of_detections(tmp_path / "det.xml")
     path, draft = write_draft(model)
@@ -268,6 +271,7 @@ def test_an_ir_without_rt_info_is_a_draft_without_labels(tmp_path: Path) -> None
     assert 'colour = "BGR"' in draft.text
 
 
+@pytest.mark.slow
 def test_an_ir_is_normalised_like_its_source_unless_model_optimizer_did_it(
     tmp_path: Path, onnx_of_constants: Make
 ) -> None:
@@ -283,6 +287,7 @@ def test_an_ir_is_normalised_like_its_source_unless_model_optimizer_did_it(
         network.set_rt_info("2022.3.0", "MO_version")
 
 
+@pytest.mark.slow
 def test_hugging_faces_sidecar_files_are_used(tmp_path: Path, onnx_of_constants: Make) -> None:
     folder = tmp_path / "pets-vit"
     (folder / "onnx").mkdir(parents=True)
@@ -302,6 +307,7 @@ def test_hugging_faces_sidecar_files_are_used(tmp_path: Path, onnx_of_constants:
     assert (spec.resize, spec.crop_fraction) == ("crop", 0.8)
 
 
+@pytest.mark.slow
 def test_a_model_without_a_decoder_is_drafted_as_raw_with_a_note(
     tmp_path: Path, onnx_of_constants: Make
 ) -> None:
@@ -374,6 +380,7 @@ def test_an_impossible_setting_is_an_error_of_the_card(
         check(card)
 
 
+@pytest.mark.slow
 def test_the_runtimes_types_override_the_cards(
     yolo: Callable[..., ModelCard], on_every_backend: Backends
 ) -> None:
@@ -382,6 +389,7 @@ def test_the_runtimes_types_override_the_cards(
         assert [i["label"] for i in items] == ["thing 17"]
 
 
+@pytest.mark.slow
 def test_labels_that_the_card_leaves_out_are_the_files(
     yolo: Callable[..., ModelCard], on_every_backend: Backends
 ) -> None:
@@ -391,6 +399,7 @@ def test_labels_that_the_card_leaves_out_are_the_files(
         assert [i["label"] for i in items] == ["thing 17"]
 
 
+@pytest.mark.slow
 def test_an_input_without_a_name_takes_the_files_only_one(
     yolo: Callable[..., ModelCard], on_every_backend: Backends
 ) -> None:
@@ -399,6 +408,7 @@ def test_an_input_without_a_name_takes_the_files_only_one(
         assert [i["label"] for i in items] == ["thing 17"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("suffix", [".onnx", ".tflite", ".xml"])
 def test_damaged_files_are_named_errors_and_runtimes_write_nothing(
     tmp_path: Path,

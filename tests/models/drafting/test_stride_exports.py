@@ -15,6 +15,8 @@ from edgesdk.values import Detections, RawOutputs
 from tests.models.conftest import build_onnx
 from tests.models.drafting.test_exports import CORNERS, LETTERBOXED, STRETCHED, classes, column, run
 
+pytestmark = pytest.mark.slow
+
 Arrays = dict[str, np.ndarray]
 
 

@@ -24,6 +24,8 @@ from tests.models import bare_loops, blobs
 from tests.models.bare_loops import HEIGHT, SCORE, WIDTH, Bare, Found, Image, iou
 from tests.waiting import PATIENCE
 
+pytestmark = pytest.mark.slow
+
 FRAMES = 24
 COLOURS = ((40, 40, 230), (40, 230, 40), (230, 40, 40))  # BGR: classes 0, 1, 2
 

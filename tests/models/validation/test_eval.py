@@ -94,6 +94,7 @@ def evaluated(in_process: Run, *words: object) -> list[dict[str, Any]]:
     return json.loads(out)["results"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("layout", [coco, ultralytics, roboflow, flat])
 def test_every_layout_gives_the_known_figures(
     layout: Callable[[Path], Path], tmp_path: Path, cards: Cards, in_process: Run
@@ -107,6 +108,7 @@ def test_every_layout_gives_the_known_figures(
     assert result["milliseconds"] > 0
 
 
+@pytest.mark.slow
 def test_the_report_and_the_plot(tmp_path: Path, cards: Cards, in_process: Run) -> None:
     words = "models", "eval", cards.cells, coco(tmp_path / "set"), "--plot", "pr.svg"
     code, out, _ = in_process(*words, "--score", "1")
@@ -166,6 +168,7 @@ def coco_map(annotations: Path, detect: Callable[[Path], list[tuple[str, float, 
     return float(evaluator.stats[0])
 
 
+@pytest.mark.slow
 def test_eval_and_serve_agree_with_a_plain_onnx_runtime_loop(
     yolox: tuple[Path, Path], tmp_path: Path, in_process: Run
 ) -> None:
@@ -259,6 +262,7 @@ def as_planes(frame: Any, model: KnownModel) -> list[Any]:
     return [(YuvImage.from_buffer(planes, frame.width, frame.height, frame.width), "BGR", None)]
 
 
+@pytest.mark.slow
 def test_resizing_yuv_planes_keeps_the_average_precision(yolox: tuple[Path, Path]) -> None:
     """The other side converts the same whole frames with FFmpeg first."""
     whole = map_of_video_frames(

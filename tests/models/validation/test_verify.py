@@ -77,6 +77,7 @@ def test_the_golden_image_is_the_same_on_every_machine() -> None:
     assert golden_image(7, 5).shape == (5, 7, 3)
 
 
+@pytest.mark.slow
 def test_without_golden_outputs_backends_are_held_against_each_other(
     make_card: Callable[..., ModelCard],
 ) -> None:
@@ -89,6 +90,7 @@ def test_without_golden_outputs_backends_are_held_against_each_other(
     assert second.milliseconds is not None
 
 
+@pytest.mark.slow
 def test_outputs_that_were_recorded_are_agreed_with_until_something_changes(
     make_card: Callable[..., ModelCard], tmp_path: Path
 ) -> None:
@@ -102,6 +104,7 @@ def test_outputs_that_were_recorded_are_agreed_with_until_something_changes(
     assert "allowed: 0.001" in outcomes[0].detail
 
 
+@pytest.mark.slow
 def test_a_colour_swapped_on_the_card_is_noticed(
     make_card: Callable[..., ModelCard], tmp_path: Path
 ) -> None:
@@ -137,6 +140,7 @@ def test_a_damaged_golden_file_is_an_error_of_the_card(
         list(verify(make_card(GOLDEN)))
 
 
+@pytest.mark.slow
 def test_a_golden_input_is_never_unpickled(
     make_card: Callable[..., ModelCard], tmp_path: Path
 ) -> None:
@@ -161,6 +165,7 @@ def test_a_file_that_is_absent_and_a_backend_that_is_not_there_are_verdicts(
     assert {v.outcome for v in verify(card)} == {"absent"}
 
 
+@pytest.mark.slow
 def test_an_absent_or_failing_accelerator_does_not_affect_the_other_results(
     make_card: Callable[..., ModelCard], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -208,6 +213,7 @@ def command(*words: Any) -> Result:
     return CliRunner().invoke(app, [str(w) for w in words], catch_exceptions=True)
 
 
+@pytest.mark.slow
 def test_the_commands_take_a_bare_file_from_draft_to_verdict(
     make_card: Callable[..., ModelCard], tmp_path: Path
 ) -> None:
@@ -229,6 +235,7 @@ def test_the_commands_take_a_bare_file_from_draft_to_verdict(
     assert "mean" not in {m["name"] for m in json.loads(command("list", *cache).stdout)["models"]}
 
 
+@pytest.mark.slow
 def test_verify_ends_with_3_when_a_backend_disagrees(
     make_card: Callable[..., ModelCard], tmp_path: Path
 ) -> None:

@@ -60,6 +60,7 @@ def test_a_variant_that_detects_something_else_disagrees(tmp_path: Path, change:
     assert "missing cat with score 0.90" in second.detail
 
 
+@pytest.mark.slow
 def test_rounding_and_another_layout_agree(tmp_path: Path) -> None:
     turned = np.ascontiguousarray(predictions().transpose(0, 2, 1))
     card = card_of(tmp_path, predictions(), predictions(0.82, x=102), turned)
@@ -77,6 +78,7 @@ def test_two_empty_results_do_not_agree(tmp_path: Path) -> None:
     assert "golden.input" in verdicts[1].detail
 
 
+@pytest.mark.slow
 def test_recorded_detections_judge_a_single_variant(tmp_path: Path) -> None:
     (first,) = verify(card_of(tmp_path, predictions(), more=GOLDEN), recording=True)
     (tmp_path / "golden.json").write_bytes(record_golden(first))
@@ -84,6 +86,7 @@ def test_recorded_detections_judge_a_single_variant(tmp_path: Path) -> None:
     assert outcomes(card_of(tmp_path, predictions(label=1), more=GOLDEN)) == ["disagrees"]
 
 
+@pytest.mark.slow
 def test_a_golden_file_without_detections_still_works(tmp_path: Path) -> None:
     (first,) = verify(card_of(tmp_path, predictions()))
     document = json.loads(record_golden(first))

@@ -36,6 +36,7 @@ def test_a_bystander_in_the_folder_is_not_the_job(tmp_path: Path, bystander) -> 
     assert bystander.poll() is None
 
 
+@pytest.mark.slow
 def test_a_node_is_adopted_with_its_address_and_stopped(tmp_path: Path, bystander) -> None:
     first = NodeProcess(tmp_path)
     first.configure(IDLE)
@@ -53,6 +54,7 @@ def test_a_node_is_adopted_with_its_address_and_stopped(tmp_path: Path, bystande
         stop_all([first], 0)
 
 
+@pytest.mark.slow
 def test_a_job_of_an_earlier_release_is_adopted(tmp_path: Path, bystander) -> None:
     (tmp_path / "node.toml").write_text(
         'node.state = "s"\nweb.listen = "127.0.0.1:0"\nserve.frigate = []\n'

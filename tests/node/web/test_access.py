@@ -55,6 +55,7 @@ def listener() -> Iterator[socket.socket]:
         yield made
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("_as_another_user")
 @pytest.mark.parametrize("token", [TOKEN, ""])
 def test_another_user_gets_only_health_and_metrics(scene: Any, token: str) -> None:
@@ -80,6 +81,7 @@ def test_the_token_admits_programs_and_browsers(scene: Any) -> None:
         assert client.get("/cameras").status_code == 200
 
 
+@pytest.mark.slow
 def test_a_required_token_guards_every_route_against_the_own_user_too(scene: Any) -> None:
     with (
         closing(serve(scene, required=True)) as server,

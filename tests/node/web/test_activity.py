@@ -1,5 +1,6 @@
 """The time series and the camera test of the cluster view."""
 
+import pytest
 from msgspec.structs import replace
 
 from edgesdk.node.diagnostics.activity import SAMPLES, STEP_S, ActivityLog, counters_of
@@ -37,6 +38,7 @@ def test_requests_of_an_nvr_count_only_on_the_node_that_serves_them(scene):
     assert ("dropped", "pool") not in counters_of(now, {}, None)
 
 
+@pytest.mark.slow
 def test_a_camera_test_ignores_modules_in_the_working_directory(tmp_path, monkeypatch):
     (tmp_path / "msgspec.py").write_text("raise SystemExit(1)")
     monkeypatch.chdir(tmp_path)

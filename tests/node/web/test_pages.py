@@ -50,6 +50,7 @@ def test_the_counters_match_the_prometheus_metrics(server):
     assert len(series) == len(set(series)), "Prometheus refuses a series that is there twice"
 
 
+@pytest.mark.slow
 def test_health_readiness_and_cameras_are_documents(server, scene):
     health = get(server, "/healthz").json()
     assert (health["status"], health["node"]) == ("ok", "node-1")
@@ -81,6 +82,7 @@ def test_a_request_under_this_machines_name_is_answered(server, host):
     assert get(server, "/cameras", host=host).status_code == 200
 
 
+@pytest.mark.slow
 def test_no_other_site_may_read_or_embed_responses(server):
     for path in ("/", "/cameras", "/metrics", "/nothing"):
         headers = get(server, path, origin="http://evil.example").headers
@@ -89,6 +91,7 @@ def test_no_other_site_may_read_or_embed_responses(server):
         assert "default-src 'none'" in headers["content-security-policy"]
 
 
+@pytest.mark.slow
 def test_the_page_loads_nothing_from_elsewhere(server):
     page = get(server, "/").text
     loaded = re.findall(r'(?:src|rel="stylesheet" href)="([^"]*)"', page)
@@ -111,6 +114,7 @@ def test_an_error_in_the_node_is_reported_without_its_message(server, scene, mon
     assert "Traceback" not in answer.text
 
 
+@pytest.mark.slow
 def test_a_client_that_sends_nothing_is_disconnected(server, monkeypatch):
     monkeypatch.setattr("edgesdk.support.web.server._REQUEST_S", 0.2)
     port = int(server.url.rpartition(":")[2])
@@ -134,6 +138,7 @@ def test_a_request_head_without_end_is_refused(server):
         assert greedy.recv(100).startswith(b"HTTP/1.1 400")
 
 
+@pytest.mark.slow
 def test_a_faulty_application_is_named_with_its_operator(server, scene, monkeypatch):
     bad = ApplicationHealth(state="stalled", operator="upload (bad.py:9)", error="it hangs")
     healthy, said = scene.snapshot(), "application bad is stalled: upload (bad.py:9): it hangs"

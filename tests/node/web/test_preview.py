@@ -32,6 +32,7 @@ def pictures(server, camera: str, count: int) -> list[np.ndarray]:
     return found
 
 
+@pytest.mark.slow
 def test_it_shows_frame_after_frame_with_boxes(server):
     first, *_, last = pictures(server, "door", 4)
     assert first.shape == (540, 960, 3)
@@ -40,6 +41,7 @@ def test_it_shows_frame_after_frame_with_boxes(server):
     assert edge.max() > 180, "the box at 700..820 of 1280 is not there"
 
 
+@pytest.mark.slow
 def test_the_first_preview_of_a_streaming_camera_is_a_frame(server, scene, monkeypatch):
     frames = iter([None, None, None])
     original = scene.frame
@@ -76,6 +78,7 @@ def test_a_camera_that_there_is_not_is_not_found(server):
     assert answer.status_code == 404
 
 
+@pytest.mark.slow
 def test_the_node_is_asked_only_while_somebody_looks(server, scene, eventually):
     assert scene.watched == []
     pictures(server, "door", 2)
@@ -85,6 +88,7 @@ def test_the_node_is_asked_only_while_somebody_looks(server, scene, eventually):
     assert scene.asked == asked
 
 
+@pytest.mark.slow
 def test_many_viewers_of_a_camera_share_its_previews(server, scene, eventually):
     threads = [
         threading.Thread(target=pictures, args=(server, "door", 8), daemon=True) for _ in range(6)
@@ -98,6 +102,7 @@ def test_many_viewers_of_a_camera_share_its_previews(server, scene, eventually):
     assert scene.asked < 60
 
 
+@pytest.mark.slow
 def test_a_viewer_that_does_not_read_slows_no_other_and_is_disconnected(
     server, scene, eventually, monkeypatch
 ):
@@ -118,6 +123,7 @@ def test_asking_for_the_head_only_does_not_look(server, scene, eventually):
     eventually(lambda: scene.watched == [])
 
 
+@pytest.mark.slow
 def test_a_still_is_the_newest_frame_and_rendering_ends_soon_after(
     server, scene, eventually, monkeypatch
 ):
@@ -131,6 +137,7 @@ def test_a_still_is_the_newest_frame_and_rendering_ends_soon_after(
     assert httpx.get(f"{server.url}/preview/door.png").status_code == 404
 
 
+@pytest.mark.slow
 def test_there_is_a_bound_on_viewers(server, scene, eventually):
     port = int(server.url.rpartition(":")[2])
     viewers = []

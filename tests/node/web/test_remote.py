@@ -50,6 +50,7 @@ def visitor(node, tmp_path):
         yield made
 
 
+@pytest.mark.slow
 def test_even_the_nodes_own_user_must_sign_in(visitor, tmp_path):
     assert {visitor.get(path).status_code for path in GUARDED} == {401}
     page = visitor.get("/events?camera=door", headers={"Accept": "text/html"})
@@ -60,6 +61,7 @@ def test_even_the_nodes_own_user_must_sign_in(visitor, tmp_path):
     assert visitor.get(f"/cameras?token={token}").status_code == 401
 
 
+@pytest.mark.slow
 def test_an_account_from_its_link_to_its_removal(node, visitor, in_process):
     url, body = invitation(in_process)
     assert url == node.remote_url
@@ -77,6 +79,7 @@ def test_an_account_from_its_link_to_its_removal(node, visitor, in_process):
     assert visitor.get("/cameras").status_code == 401
 
 
+@pytest.mark.slow
 def test_guessing_is_limited_whatever_address_the_client_claims(visitor):
     def guess(n):
         body, claim = {"name": "anna", "password": "wrong"}, {"X-Forwarded-For": f"10.0.0.{n}"}
@@ -85,6 +88,7 @@ def test_guessing_is_limited_whatever_address_the_client_claims(visitor):
     assert [guess(n) for n in range(PER_ACCOUNT_AND_CLIENT + 1)][-2:] == [403, 429]
 
 
+@pytest.mark.slow
 def test_unfinished_handshakes_are_bounded(node, visitor):
     address = "127.0.0.1", httpx.URL(node.remote_url).port
     with ExitStack() as held:
@@ -102,6 +106,7 @@ def test_unfinished_handshakes_are_bounded(node, visitor):
     wait_for(answers, "the server accepts connections again")
 
 
+@pytest.mark.slow
 def test_a_reload_takes_a_renewed_certificate_and_survives_a_broken_one(tmp_path, caplog):
     own = tmp_path / "own.pem"
     first = ensure_self_signed(own, ["127.0.0.1"])
@@ -120,6 +125,7 @@ def test_a_reload_takes_a_renewed_certificate_and_survives_a_broken_one(tmp_path
         edgesdk.start_node(config)
 
 
+@pytest.mark.slow
 def test_behind_a_proxy_only_its_name_is_served_and_sign_in_stays(tmp_path, in_process):
     remote = f'remote = "127.0.0.1:{free_port()}"\n'
     with edgesdk.start_node(settings(tmp_path, remote)) as node:

@@ -41,6 +41,7 @@ def test_a_copied_shape_can_be_pasted_into_an_application():
     assert set(pasted.build().outputs) == {"a", "b"}
 
 
+@pytest.mark.slow
 def test_a_point_outside_the_image_is_clamped_to_its_border():
     box = "{left: 100, top: 50, width: 400, height: 200}"
     assert script(f"[pointAt(300, 100, {box}), pointAt(0, 999, {box})]") == [[0.5, 0.25], [0, 1]]

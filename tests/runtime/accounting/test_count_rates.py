@@ -74,6 +74,7 @@ def slowly_nothing(frame: np.ndarray) -> edge.Detections:
     return edge.Detections.empty()
 
 
+@pytest.mark.slow
 def test_only_the_application_with_too_few_frames_is_reported():
     @edge.app(deadline="60s")
     def sparse(camera):
@@ -93,6 +94,7 @@ def test_only_the_application_with_too_few_frames_is_reported():
     assert "warning: counts are unreliable: 1 FPS" in "\n".join(summary_lines(summary))
 
 
+@pytest.mark.slow
 def test_overload_shows_in_the_status_and_the_metric():
     @edge.app(deadline="5s")
     def people(camera):

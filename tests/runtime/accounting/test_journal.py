@@ -55,6 +55,7 @@ def test_incarnations_go_on_where_the_last_run_was(tmp_path: Path) -> None:
         assert journal.incarnations == {"door": 3}
 
 
+@pytest.mark.slow
 def test_kill_9_leaves_exactly_the_open_entries(tmp_path: Path) -> None:
     child = (
         "import sys, pathlib\n"

@@ -50,6 +50,7 @@ def detecting(cards: Any, tmp_path: Path) -> Any:
     return detecting
 
 
+@pytest.mark.slow
 def test_a_file_is_worked_off_by_both_devices_and_each_result_names_its_own(
     chips: Any, detecting: Any, tmp_path: Path, records: Records
 ) -> None:
@@ -63,6 +64,7 @@ def test_a_file_is_worked_off_by_both_devices_and_each_result_names_its_own(
     assert made_by.count("quick") > made_by.count("slow")
 
 
+@pytest.mark.slow
 def test_a_gpu_that_two_backends_offer_is_one_device_run_by_the_faster(
     chips: Any, detecting: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -75,6 +77,7 @@ def test_a_gpu_that_two_backends_offer_is_one_device_run_by_the_faster(
     loader.close()
 
 
+@pytest.mark.slow
 def test_a_present_device_that_takes_no_model_is_reported(
     chips: Any, detecting: Any, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -84,6 +87,7 @@ def test_a_present_device_that_takes_no_model_is_reported(
     assert "does not run on slow:chip: slow: slow failed" in caplog.text
 
 
+@pytest.mark.slow
 def test_the_pool_learns_the_capacity_of_a_model_that_runs_only_on_the_second_device(
     chips: Any, detecting: Any, tmp_path: Path, wait_for: Any
 ) -> None:
@@ -105,6 +109,7 @@ def test_the_pool_learns_the_capacity_of_a_model_that_runs_only_on_the_second_de
         assert "no variant for this device" in wait_for(reasons, "the devices")["quick:chip"]
 
 
+@pytest.mark.slow
 def test_a_device_that_comes_later_is_taken_up(
     chips: Any, detecting: Any, wait_for: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -117,6 +122,7 @@ def test_a_device_that_comes_later_is_taken_up(
         wait_for(lambda: quick.inferences > 10, "work for the device that came")
 
 
+@pytest.mark.slow
 def test_an_application_that_wants_exact_results_has_them_from_one_device(
     chips: Any, detecting: Any, tmp_path: Path, records: Records
 ) -> None:
@@ -127,6 +133,7 @@ def test_an_application_that_wants_exact_results_has_them_from_one_device(
     assert {made["backend"] for r in records(out) for made in r["provenance"]} == {"quick"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["gone", "hangs", "fails"])
 def test_a_device_that_is_lost_under_load_costs_no_frame_and_comes_back_by_itself(
     chips: Any, detecting: Any, wait_for: Any, fault: Fault, caplog: pytest.LogCaptureFixture
@@ -154,6 +161,7 @@ def test_a_device_that_is_lost_under_load_costs_no_frame_and_comes_back_by_itsel
     assert "device quick:chip recovered" in caplog.text
 
 
+@pytest.mark.slow
 def test_an_inference_whose_session_is_renewed_meanwhile_runs_on_the_new_one(
     chips: Any, detecting: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -21,6 +21,8 @@ from edgesdk.runtime.models.session import LoadedModel, ModelLoader
 from tests.conftest import CELLS_CARD, SIDE, cells_model
 from tests.waiting import PATIENCE
 
+pytestmark = pytest.mark.slow
+
 S = 1_000_000_000
 
 

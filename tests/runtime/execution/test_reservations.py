@@ -245,6 +245,7 @@ def test_a_request_without_a_stream_claims_a_place_or_is_dropped(
     )
 
 
+@pytest.mark.slow
 def test_backlog_counts_running_waiting_and_reserved_work(
     bench: Callable[..., Bench], wait_for: Callable[..., None]
 ) -> None:
@@ -281,6 +282,7 @@ def test_claimed_reservations_end_with_the_executor(bench: Callable[..., Bench])
     assert b.reserve(model, 1) is None
 
 
+@pytest.mark.slow
 def test_of_many_threads_that_promise_claim_cancel_and_submit_each_request_ends_once(
     bench: Callable[..., Bench], wait_for: Callable[..., None]
 ) -> None:

@@ -23,6 +23,8 @@ from edgesdk.runtime.isolation.applications import ApplicationWorkers
 from edgesdk.runtime.pipeline.operator_state import export_states
 from tests.waiting import wait_for
 
+pytestmark = pytest.mark.slow
+
 HEAD = """
 import ctypes, dataclasses, datetime, logging, os, pathlib, resource, threading, time
 import numpy as np

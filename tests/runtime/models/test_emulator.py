@@ -72,6 +72,7 @@ def test_service_time_is_the_batch_law_of_the_configuration() -> None:
     assert service_ns(stated, 4) == 100 * MS * (0.25 + 0.75 * 4)
 
 
+@pytest.mark.slow
 def test_results_are_the_models_own_whatever_batches_it_can_do(loaded: LoadedModel) -> None:
     stand_in = StandInModel.for_model(loaded, EmulatedDevice(emulated("1ms")))
     pictures = [picture(seed) for seed in range(5)]
@@ -85,6 +86,7 @@ def test_results_are_the_models_own_whatever_batches_it_can_do(loaded: LoadedMod
     assert [v.to_json() for v in values] == [v.to_json() for v in alone]
 
 
+@pytest.mark.slow
 def test_the_scheduler_begins_with_the_stated_costs(loaded: LoadedModel) -> None:
     device = EmulatedDevice(emulated("100ms"))
     stand_in = StandInModel.for_model(loaded, device)
@@ -110,6 +112,7 @@ def test_an_idle_device_gives_nothing_away() -> None:
     assert device.begin(30 * MS, ready_ns=0, now_ns=1000 * MS) == 1030 * MS
 
 
+@pytest.mark.slow
 def test_two_threads_share_the_one_device(loaded: LoadedModel) -> None:
     device = EmulatedDevice(emulated("40ms"))
     model = StandInModel.for_model(loaded, device)
@@ -123,6 +126,7 @@ def test_two_threads_share_the_one_device(loaded: LoadedModel) -> None:
     assert time.monotonic_ns() - began >= 120 * MS
 
 
+@pytest.mark.slow
 def test_a_model_that_nothing_is_stated_of_is_refused(loaded: LoadedModel) -> None:
     config = EmulatedConfig(name="tpu", residents=1, models={})
     with pytest.raises(BackendError, match=r"\[emulated\.models\.cells\]"):
@@ -142,6 +146,7 @@ def config_of(folder: Path, cards: Any, base: str = "12ms") -> Config:
     return parse_config(text + EMULATED.format(base=base), directory=folder)
 
 
+@pytest.mark.slow
 def test_a_nodes_results_are_real_and_marked_as_those_of_a_stand_in(
     cards: Any, tmp_path: Path, records: Records
 ) -> None:
@@ -186,6 +191,7 @@ def test_a_node_alone_is_refused_more_models_than_its_device_holds(
         Node(config=config).start()
 
 
+@pytest.mark.slow
 def test_a_load_under_way_takes_its_time_and_is_announced(
     cards: Any, tmp_path: Path, wait_for: Any
 ) -> None:
@@ -223,6 +229,7 @@ def test_a_load_under_way_takes_its_time_and_is_announced(
     model_manager.close()
 
 
+@pytest.mark.slow
 def test_a_model_that_is_at_work_is_unloaded_when_its_promise_has_ended(
     cards: Any, tmp_path: Path, wait_for: Any
 ) -> None:

@@ -33,6 +33,7 @@ def test_one_card_is_loaded_once_for_all(cards: Any) -> None:
     sessions.close()
 
 
+@pytest.mark.slow
 def test_of_several_backends_the_fastest_is_kept_and_later_loaded_alone(
     cards: Any, tmp_path: Path
 ) -> None:
@@ -56,6 +57,7 @@ def test_of_several_backends_the_fastest_is_kept_and_later_loaded_alone(
     )  # a slower moment changes no later choice
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", ["onnxruntime", "openvino"])
 def test_concurrent_inferences_equal_single_ones(cards: Any, tmp_path: Path, backend: str) -> None:
     card = card_for(cards, tmp_path, f'"{backend}"')
@@ -95,6 +97,7 @@ def test_frames_that_run_in_a_row_keep_their_own_values_and_share_the_time(cards
     sessions.close()
 
 
+@pytest.mark.slow
 def test_preference_is_obeyed(cards: Any, tmp_path: Path) -> None:
     card = card_for(cards, tmp_path, '["onnxruntime", "openvino"]')
     for name in ("onnxruntime", "openvino"):
@@ -103,6 +106,7 @@ def test_preference_is_obeyed(cards: Any, tmp_path: Path) -> None:
         sessions.close()
 
 
+@pytest.mark.slow
 def test_a_model_without_a_working_backend_lists_the_attempts(cards: Any, tmp_path: Path) -> None:
     card = card_for(cards, tmp_path, '"coral"')
     with pytest.raises(BackendUnavailable, match=r"'cells'.*coral"):
@@ -114,6 +118,7 @@ def test_a_model_without_a_working_backend_lists_the_attempts(cards: Any, tmp_pa
         ModelLoader().load(card)
 
 
+@pytest.mark.slow
 def test_batches_are_used_as_far_as_they_pay(cards: Any) -> None:
     sessions = ModelLoader(threads=1)
     model = sessions.load(load_card(cards.cells), batches=(1, 2, 4, 8))
@@ -130,6 +135,7 @@ def test_batches_are_used_as_far_as_they_pay(cards: Any) -> None:
     sessions.close()
 
 
+@pytest.mark.slow
 def test_a_file_with_a_fixed_batch_of_four_takes_one_image(tmp_path: Path) -> None:
     scores = np.tile([0.1, 0.7, 0.2], (4, 1))
     model = build_onnx(tmp_path / "four.onnx", {"p": scores}, shape=(4, 3, 64, 64))

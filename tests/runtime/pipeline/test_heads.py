@@ -97,6 +97,7 @@ def run(*apps: edge.Application[Any], **options: Any) -> tuple[list[Any], dict[s
     return found, node.summary().inferences
 
 
+@pytest.mark.slow
 def test_a_shared_backbone_runs_once_and_each_application_keeps_its_results(
     folder: Path,
 ) -> None:
@@ -123,6 +124,7 @@ def test_a_shared_backbone_runs_once_and_each_application_keeps_its_results(
         assert [by_id[0], by_id[1]] == pytest.approx(list(powers / powers.sum()), abs=1e-3)
 
 
+@pytest.mark.slow
 def test_heads_look_at_crops_too_and_share_them(folder: Path, cards: Cards) -> None:
     helmet, vest = (str(folder / f"{name}.toml") for name in ("helmet", "vest"))
 
@@ -138,6 +140,7 @@ def test_heads_look_at_crops_too_and_share_them(folder: Path, cards: Cards) -> N
     assert {item["helmet"]["label"] for item in things} <= {"yes", "no"}
 
 
+@pytest.mark.slow
 def test_recordings_are_answered_from_the_stored_outputs_of_heads(
     folder: Path, tmp_path: Path
 ) -> None:
@@ -186,6 +189,7 @@ def test_a_wrong_backbone_is_reported(folder: Path, tmp_path: Path, line: str, s
         ModelRegistry(tmp_path / "cache").resolve(str(tmp_path / "helmet.toml"))
 
 
+@pytest.mark.slow
 def test_a_detector_on_a_backbone_gives_the_boxes_of_the_whole_one(
     cards: Cards, tmp_path: Path
 ) -> None:

@@ -48,6 +48,7 @@ def measured(cards: Cards, tmp_path: Path) -> Config:
     return config
 
 
+@pytest.mark.slow
 def test_under_load_records_name_their_rung_and_model(cards: Cards, measured: Config) -> None:
     found: list[dict[str, Any]] = []
     app = bright(cards.slow_cells, 0.8)
@@ -62,6 +63,7 @@ def test_under_load_records_name_their_rung_and_model(cards: Cards, measured: Co
     assert totals == sorted(totals), "counts go on from rung to rung"
 
 
+@pytest.mark.slow
 def test_a_rung_with_another_spelling_and_ids_reports_those_of_the_first_model(
     cards: Cards, measured: Config, tmp_path: Path
 ) -> None:
@@ -124,6 +126,7 @@ def test_an_unmeasured_ladder_is_requested(
     assert "edgesdk ladder APP --camera yard" in caplog.text
 
 
+@pytest.mark.slow
 def test_a_ladder_that_was_measured_meanwhile_is_taken_up_by_a_reload(
     cards: Cards, measured: Config, tmp_path: Path
 ) -> None:

@@ -85,6 +85,7 @@ def outputs(folder):
     return [record["outputs"] for record in records if record["state"] == "ok"]
 
 
+@pytest.mark.slow
 def test_exportable_state_continues_and_the_rest_restarts_and_is_named(two):
     (one, other), folder = two
     one.assign(GIVEN)
@@ -107,6 +108,7 @@ def test_exportable_state_continues_and_the_rest_restarts_and_is_named(two):
     assert first["shy"]["frames"] == 1
 
 
+@pytest.mark.slow
 def test_a_state_that_the_operator_refuses_does_not_keep_the_stream_from_running(two):
     (one, other), folder = two
     one.assign(GIVEN)
@@ -161,6 +163,7 @@ def test_a_state_is_copied_the_operator_goes_on_changing_its_own():
     assert msgspec.msgpack.decode(taken) == {"list": [1]}
 
 
+@pytest.mark.slow
 def test_a_state_is_taken_before_the_steps_that_wait(two):
     (one, _), folder = two
     slow = APPLICATION.replace(

@@ -10,6 +10,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -237,6 +238,7 @@ actions = st.lists(
 )
 
 
+@pytest.mark.slow
 @given(actions)
 def test_whatever_happens_every_frame_ends_once_and_the_counters_add_up(
     steps: list[tuple[str, bool, int]],

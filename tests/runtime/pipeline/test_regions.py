@@ -37,6 +37,7 @@ def walker(number):
     return [(500 + 8 * number, 400, 530 + 8 * number, 480)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["tiles", "motion", "auto"])
 def test_results_of_a_file_do_not_depend_on_the_order_of_answers(mode):
     def run(seed):
@@ -129,6 +130,7 @@ def test_a_tiled_request_of_a_client_is_answered_once(lost):
     assert answer.dropped if lost else answer.values[0].boxes.tolist() == [[620, 600, 650, 680]]
 
 
+@pytest.mark.slow
 def test_regions_are_stored_reused_and_explained(cards, tmp_path, records):
     video, root = tmp_path / "walk.mp4", tmp_path / "history"
     with av.open(str(video), "w") as output:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from types import SimpleNamespace
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -60,6 +61,7 @@ def run(apps, adapted, dice=None):
     return node
 
 
+@pytest.mark.slow
 @settings(max_examples=25, deadline=None)
 @given(SETTINGS, st.lists(SETTINGS, max_size=2), st.booleans(), st.randoms(use_true_random=False))
 def test_sharing_never_changes_results(first, others, adapted, dice):

@@ -74,6 +74,7 @@ def run(apps: list[Any], uri: str, **options: Any) -> tuple[dict[str, list[int]]
     return picked, node
 
 
+@pytest.mark.slow
 def test_only_picked_frames_are_published_and_they_are_the_same(video: str) -> None:
     apps = [sampled("two", fps=2), sampled("three", fps=3), sampled("keys", fps=1, keyframes=True)]
     alone, node = run(apps, video)
@@ -86,12 +87,14 @@ def test_only_picked_frames_are_published_and_they_are_the_same(video: str) -> N
     assert node.feeds["cam"].status.published == 100
 
 
+@pytest.mark.slow
 def test_keyframes_alone_are_numbered_among_all_frames(video: str) -> None:
     picked, node = run([sampled("keys", fps=1, keyframes=True)], video)
     assert picked == {"keys": [1, 31, 51, 81]}
     assert (node.feeds["cam"].frames, node.feeds["cam"].status.published) == (100, 4)
 
 
+@pytest.mark.slow
 def test_a_frame_limit_counts_skipped_frames(video: str) -> None:
     picked, node = run([slow], video, frames=40)
     assert (picked, node.feeds["cam"].frames) == ({"slow": [1, 25]}, 40)
@@ -118,6 +121,7 @@ def test_keyframes_enter_the_operator_id_only_if_true() -> None:
         sampled("a", fps=1, keyframes="yes").build()
 
 
+@pytest.mark.slow
 def test_the_worker_follows_reloads_previews_and_other_readers() -> None:
     def config(app: str) -> Config:
         apps = {"app": ApplicationConfig(app=f"{__name__}:{app}")}
@@ -148,6 +152,7 @@ def test_the_worker_follows_reloads_previews_and_other_readers() -> None:
     assert counts.captured == node.feeds["cam"].frames
 
 
+@pytest.mark.slow
 def test_a_killed_worker_resumes_a_sampled_file_at_the_same_numbers() -> None:
     records: list[dict[str, Any]] = []
     uri = f"{LIVE}&frames=100"
@@ -170,6 +175,7 @@ def test_lost_frames_that_the_worker_picked_are_dropped() -> None:
     assert (channel.counts.skipped_sample, channel.counts.dropped) == (99, 3)
 
 
+@pytest.mark.slow
 def test_gates_crops_and_detectors_convert_no_frame(
     video: str, cards: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:

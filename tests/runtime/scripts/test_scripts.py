@@ -20,6 +20,8 @@ from edgesdk.runtime import Node
 from edgesdk.runtime.scripts import application, sandbox
 from tests.waiting import PATIENCE, wait_for
 
+pytestmark = pytest.mark.slow
+
 try:
     sandbox.check_sandbox()
 except ProgramError as error:
