@@ -165,7 +165,7 @@ def test_a_node_whose_address_or_link_changes_is_found_again(cluster):
         "from edgesdk.cluster.pki.credentials import Credentials\n"
         "from edgesdk.cluster.discovery import Discovery\n"
         "d=Discovery(Credentials.load(sys.argv[1]),'0.0.0.0',int(sys.argv[2]),poll_seconds=0.2,"
-        "found=lambda n: print(json.dumps(n.addresses),flush=True))\n"
+        "on_discovered=lambda n: print(json.dumps(n.addresses),flush=True))\n"
         "d.start(); print('started',flush=True); sys.stdin.read(); d.close()\n"
     )
     with Lan(3) as lan, contextlib.ExitStack() as stack:

@@ -168,7 +168,7 @@ class FleetController:
         """Checks every machine and applies the autoscaler's decisions.
 
         Machines that responded less than *fresh_s* seconds ago are not queried again. Machine
-        errors are reported through *told*, not raised.
+        errors are reported through *report*, not raised.
         """
         try:
             hosts = self.provider.hosts()
