@@ -46,6 +46,7 @@ def application(file: str) -> edge.Application[Any]:
     return edge.app(name=name, deadline=_DEADLINE)(script)
 
 
+# The source of this class is part of the operator id of every script, so even a rename changes it.
 @edge.operator(version=1, stateful=True)
 class Script:
     """Runs a script in its sandbox, and gives what it saves for each frame.
@@ -77,7 +78,7 @@ class Script:
                 self._end()
                 self._process = ScriptProcess(self._path, program_folder(self._path) or self._path)
                 self._end = weakref.finalize(self, self._process.finish)
-            return edge.Measurement("script", self._process.process_frame(header, image))
+            return edge.Measurement("script", self._process.look(header, image))
         except ProgramError as error:
             now = time.monotonic()
             self._failures = [t for t in self._failures if now - t < _FORGOTTEN_S] + [now]

@@ -39,7 +39,7 @@ ANSWER_BYTES = 8 << 20
 VALUE_BYTES = 256 << 10
 KEEP_OUTPUT = b"# edgesdk: keep-output"
 """A script with this line gets what it prints added to its results, as the field ``stdout``."""
-LAST_OUTPUT = re.compile(r"^.*edgesdk\.scripts\.sandbox: after frame (\d+): (.*)\n", re.MULTILINE)
+LAST_OUTPUT = re.compile(r"^.*\.scripts\.sandbox: after frame (\d+): (.*)\n", re.MULTILINE)
 """Matches a log line with output that no result can carry, because the stream has ended. Its
 groups are the capture time of the last frame in UTC microseconds, and the text."""
 
@@ -253,6 +253,8 @@ class ScriptProcess:
     def join(self) -> None:
         """Waits for the effect of :meth:`finish`."""
         self._listener.join(2 * _EXIT_S)
+
+    look = process_frame  # the name in the Script operator, whose source is part of its id
 
     def close(self) -> None:
         """Terminates the process and its children. Idempotent."""

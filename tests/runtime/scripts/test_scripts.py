@@ -16,6 +16,7 @@ import edgesdk as edge
 from edgesdk import load_application
 from edgesdk.errors import ProgramError
 from edgesdk.inference import host
+from edgesdk.models import ModelRegistry
 from edgesdk.runtime import Node
 from edgesdk.runtime.scripts import application, sandbox
 from tests.waiting import PATIENCE, wait_for
@@ -349,3 +350,17 @@ def test_a_program_of_several_files_has_its_folders_name_and_sees_them(tmp_path:
     file = write(folder, "import tools\nvideo.read()\ncamera.save(n=tools.LEVEL)\n", "__main__.py")
     assert load_application(str(file)).name == "levels"
     assert looker(file)()["n"] == 7
+
+
+def test_the_operator_id_of_a_script_is_that_of_7956fbe8(tmp_path: Path) -> None:
+    script = tmp_path / "s.py"
+    script.write_text("import cv2\nv=cv2.VideoCapture(0)\nv.read()\n")
+    applications = [(load_application(str(script)), "camera")]
+    plan = edge.compile_applications(applications, ModelRegistry(tmp_path).resolve)
+    assert plan.operators[-1].id.startswith("2bf6456f8642")
+
+
+@pytest.mark.parametrize("logger", ["edgesdk.scripts.sandbox", sandbox.__name__])
+def test_last_output_is_recognised_in_the_logs_of_all_releases(logger: str) -> None:
+    line = f"W {logger}: after frame 17: finished\n"
+    assert sandbox.LAST_OUTPUT.findall(line) == [("17", "finished")]
