@@ -224,7 +224,7 @@ def test_a_gate_sees_all_that_moves_and_holds_as_much_as_mog2(
 ) -> None:
     monkeypatch.syspath_prepend(Path(__file__).parents[2] / "benchmarks")
     benchmark = importlib.import_module("gate")
-    shots = list(benchmark.film(kind, seconds=25))
+    shots = list(benchmark.generate_video(kind, seconds=25))
     gate, mog2 = (benchmark.judge(benchmark.GATES[name](), shots) for name in ("edgesdk", "MOG2"))
     assert gate.unseen == 0
     assert gate.missed <= 0.04 * gate.moving
