@@ -69,8 +69,8 @@ class FrameBatcher(Generic[Frame]):
     ) -> list[list[Frame]]:
         """Adds a frame of the stream *key*, and returns the groups that are complete, oldest first.
 
-        items: the frame's images. at_once: do not wait for further frames. ring_frames: how many
-        can wait without being copied. options: must be equal within a group.
+        items: the frame's images. immediately: do not wait for further frames. ring_frames: how
+        many can wait without being copied. options: must be equal within a group.
         """
         stream = self._stream(key)
         if stream.last_ns is not None:

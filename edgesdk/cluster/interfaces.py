@@ -31,6 +31,7 @@ _TCP_INFO = struct.Struct("=7x B 112x Q 32x Q")
 _APP_LIMITED = 1
 _MEMORY_NS = 10_000_000_000
 _MIN_SAMPLE_BYTES = 64 << 10  # less says more about the round-trip time than about the rate
+_OUTLIER_SAMPLES = 4  # from this many samples on, the fastest is ignored
 _MIN_BPS = 1e5
 
 
@@ -121,11 +122,16 @@ class RateSample(NamedTuple):
 def estimate_bps(samples: Iterable[RateSample], interface: float | None, assumed: float) -> float:
     """Returns the link's rate in bits per second, from the recent *samples*.
 
-    The fastest sample counts, as in BBR, because a slow peer says nothing about this node's link.
+    The fastest samples count, as in BBR, because a slow peer says nothing about this node's link.
     Without evidence of a limit, the rate is that of the *interface*, or else at least *assumed*.
     """
     recent = list(samples)
-    fastest = max((sample.bps for sample in recent), default=0.0)
+    rates = sorted(sample.bps for sample in recent)
+    # A sample covers one round trip, so the burst that a shaper allows after a pause can exceed
+    # the link's rate many times. A real rate shows more than once.
+    if len(rates) >= _OUTLIER_SAMPLES:
+        rates.pop()
+    fastest = max(rates, default=0.0)
     if any(sample.was_full for sample in recent):
         return max(_MIN_BPS, min(fastest, interface or fastest))
     return interface or max(fastest, assumed)

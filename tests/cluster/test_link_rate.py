@@ -43,6 +43,8 @@ while sock.recv(1 << 16):
         ([(20, True)], 1000, 20),  # a slower link lies behind the interface
         ([(20, True), (900, False)], 1000, 900),  # only one peer is slow
         ([(3000, True)], 1000, 1000),
+        ([(20, True), (400, True), (20, True), (19, True)], 1000, 20),  # a shaper's burst
+        ([(20, True), (900, False), (20, True), (890, False)], 1000, 890),
     ],
 )
 def test_the_rate_follows_the_evidence(samples, interface, expected):
