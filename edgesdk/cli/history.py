@@ -162,10 +162,13 @@ def why(
         capture_time = datetime.fromtimestamp(frame.capture_utc_ns / 1e9)
         print(f"{name.rpartition(':')[2]}, frame at {capture_time.isoformat(' ', 'milliseconds')}:")
         for finding in findings:
-            print(f"  {_VERBS[finding.kept]}  {finding.operator} ({finding.where}): {finding.why}")
+            print(
+                f"  {_VERBS[finding.passed]}  {finding.operator} ({finding.where}): "
+                f"{finding.reason}"
+            )
         if not findings:
             print("  the application has no detector, so there is nothing to trace")
-        elif findings[-1].kept:
+        elif findings[-1].passed:
             print("  nothing was lost: the object is in the application's results")
 
 

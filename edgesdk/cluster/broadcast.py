@@ -9,10 +9,8 @@ import msgspec
 
 from edgesdk.cluster.administration import operator_of, status_collector
 from edgesdk.errors import ClusterError
-from edgesdk.support.node_requests import Body, NodeRequest, Replies, Reply
+from edgesdk.support.node_requests import LONG_REQUEST_S, Body, NodeRequest, Replies, Reply
 
-# A node answers or aborts a query within a minute.
-_ANSWER_S = 70.0
 _ROSTER = NodeRequest[dict[str, Any], list[tuple[int, str]]](
     "roster", list[tuple[int, str]], timeout_s=5.0, total_s=12.0
 )
@@ -49,15 +47,7 @@ class ClusterNodes:
         absent = {node: ClusterError(reason) for node, reason in self.absent.items()}
         return Replies(replies.answers, {**absent, **replies.errors})
 
-    def ask(
-        self, verb: str, body: Any, seconds: float = _ANSWER_S
-    ) -> tuple[dict[str, Any], dict[str, str]]:
-        """Sends any *verb* to all nodes. Returns the unvalidated responses and the failure reasons,
-        by node."""
-        replies = self.ask_all(NodeRequest[Any, Any](verb, Any, seconds), body)
-        return replies.answers, replies.reasons()
-
-    def request(self, node: str, verb: str, body: Any, seconds: float = _ANSWER_S) -> Any:
+    def request(self, node: str, verb: str, body: Any, seconds: float = LONG_REQUEST_S) -> Any:
         """Queries one *node* that is not absent. Raises EdgeError."""
         from edgesdk.cluster.transport.endpoint import request
 

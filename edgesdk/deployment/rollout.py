@@ -25,13 +25,13 @@ from edgesdk.deployment.survey import TOO_OLD, ClusterSurvey, find_cameras, patt
 from edgesdk.errors import ClusterError, EdgeError, PeerError, UsageError
 from edgesdk.runtime.programs import PackedProgram, upload_program
 from edgesdk.support.durations import SIZE_FORM, format_size, parse_size
-from edgesdk.support.node_requests import NodeRequest
+from edgesdk.support.node_requests import LONG_REQUEST_S, NodeRequest
 
 Command = Literal["deploy", "deploy --rollback", "undeploy"]
 OnNode = Callable[[NodeOutcome], object]
 
 _REQUEST_S = 20.0
-_PUBLISH = NodeRequest[SignedRecord, Any]("deploy.publish", Any, timeout_s=70.0)
+_PUBLISH = NodeRequest[SignedRecord, Any]("deploy.publish", Any, LONG_REQUEST_S)
 _PUBLISH_STEP = NodeRequest[SignedRecord, Any](_PUBLISH.verb, Any, timeout_s=_REQUEST_S)
 _MAX_TIMEOUT_S = 86400.0
 _TRIAL_S = 1800.0  # beyond the watch: a small board may download and compile models

@@ -21,14 +21,15 @@ from edgesdk.deployment.records import DeploymentRecord, SignedRecord
 from edgesdk.errors import MalformedMessage, UsageError
 from edgesdk.history.sql.criteria import needs_video
 from edgesdk.history.sql.query import CameraRow, lacks_results
-from edgesdk.support.node_requests import Body, NodeRequest, Reply
+from edgesdk.support.node_requests import LONG_REQUEST_S, Body, NodeRequest, Reply
 
 TOO_OLD = "its edgesdk is too old for deployments; upgrade it"
-_ANSWER_S = 70.0  # a node answers or aborts a query within a minute
 _REVOCATIONS = NodeRequest[None, bytes]("revocations", bytes, timeout_s=5.0, total_s=12.0)
-_INVENTORY = NodeRequest[None, NodeInventory]("deploy.status", NodeInventory, _ANSWER_S)
-_LIST = NodeRequest[CameraQuestion, list[CameraRow]]("cameras.list", list[CameraRow], _ANSWER_S)
-_SELECT = NodeRequest[CameraQuestion, list[str]]("cameras.select", list[str], _ANSWER_S)
+_INVENTORY = NodeRequest[None, NodeInventory]("deploy.status", NodeInventory, LONG_REQUEST_S)
+_LIST = NodeRequest[CameraQuestion, list[CameraRow]](
+    "cameras.list", list[CameraRow], LONG_REQUEST_S
+)
+_SELECT = NodeRequest[CameraQuestion, list[str]]("cameras.select", list[str], LONG_REQUEST_S)
 
 
 def connect(bundle: str | Path | None = None, peers: Sequence[str] | None = None) -> ClusterNodes:

@@ -9,15 +9,16 @@ from edgesdk.errors import UsageError
 from edgesdk.history.questions import ForgetRequest, QueryRequest
 from edgesdk.history.retention.deletion import Erasure
 from edgesdk.history.sql.query import MAX_ROWS, QueryResult, combined, lacks_results
-from edgesdk.support.node_requests import Body, NodeRequest, Replies, Reply
+from edgesdk.support.node_requests import LONG_REQUEST_S, Body, NodeRequest, Replies, Reply
 
-_ANSWER_S = 70.0  # a node answers or aborts a query within a minute
-_QUERY = NodeRequest[QueryRequest, QueryResult]("history.query", QueryResult, _ANSWER_S)
+_QUERY = NodeRequest[QueryRequest, QueryResult]("history.query", QueryResult, LONG_REQUEST_S)
 # Release 9540f5f replies with the numbers of frames and results.
 _ErasureReply = Erasure | tuple[int, int]
-_FORGET = NodeRequest[ForgetRequest, _ErasureReply]("history.forget", _ErasureReply, _ANSWER_S)
+_FORGET = NodeRequest[ForgetRequest, _ErasureReply]("history.forget", _ErasureReply, LONG_REQUEST_S)
 # A separate verb, because an older node would ignore a dry-run flag and delete.
-_PREVIEW = NodeRequest[ForgetRequest, _ErasureReply]("history.preview", _ErasureReply, _ANSWER_S)
+_PREVIEW = NodeRequest[ForgetRequest, _ErasureReply](
+    "history.preview", _ErasureReply, LONG_REQUEST_S
+)
 
 
 class AskedNodes(Protocol):

@@ -117,7 +117,7 @@ class FrameDetails:
             raise UsageError(f"no application runs on {camera}; use edgesdk why with --app")
         frame = self._evaluate(plan, camera, rows, utc_ns)
         findings = explain(plan, frame, place)
-        if all(finding.kept is not False for finding in findings):
+        if all(finding.passed is not False for finding in findings):
             result_ns = frame.info.capture_utc_ns // 1000 * 1000
             for app, app_results in results_between(
                 self._archive.root / camera, result_ns, result_ns + 1000
@@ -126,7 +126,7 @@ class FrameDetails:
                     reason = result.reason or "after its deadline"
                     message = f"in the live run, this frame was {result.state} ({reason})"
                     findings.append(Finding("the node", app, False, message))
-        return [finding._asdict() for finding in findings]
+        return [finding.to_json() for finding in findings]
 
     def overlay(self, camera: str, start_ns: int, end_ns: int) -> Overlay:
         """Returns the boxes of a short period. Raises HistoryError.

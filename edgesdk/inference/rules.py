@@ -7,7 +7,7 @@ generated model. Each raises RuleViolation, or whatever a faulty adapter raises.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 
 import numpy as np
 
@@ -73,8 +73,13 @@ def threads_get_their_own_outputs(
         for _ in range(_ROUNDS):
             check(index, session.infer(inputs[index]))
 
-    with ThreadPoolExecutor(len(inputs)) as threads:
-        list(threads.map(infer_repeatedly, range(len(inputs))))
+    threads = ThreadPoolExecutor(len(inputs))
+    calls = [threads.submit(infer_repeatedly, index) for index in range(len(inputs))]
+    threads.shutdown(wait=False)  # a deadlocked backend must fail the rule instead of hanging it
+    for call in calls:
+        is_done = bool(wait([call], _TIMEOUT_S).done)
+        require(is_done, f"concurrent calls did not end within {_TIMEOUT_S} s")
+        call.result()
 
 
 def unloading_ends_the_session(session: Session, inputs: Tensors) -> None:

@@ -27,6 +27,9 @@ Raises EdgeError. Must be thread-safe."""
 UNKNOWN_VERB = "is unknown to this version"
 """Ends a node's refusal of a verb that it lacks. Released nodes give no other sign of that."""
 
+LONG_REQUEST_S = 70.0
+"""The timeout of a request that makes a node work: it answers or aborts within a minute."""
+
 _MAX_THREADS = 32
 _MAX_ATTEMPTS = 3
 

@@ -21,6 +21,7 @@ from edgesdk.config import parse_config
 from edgesdk.errors import HistoryError
 from edgesdk.node.member import member_of
 from edgesdk.runtime.agent import Agent
+from edgesdk.support.node_requests import LONG_REQUEST_S, NodeRequest
 from tests.history.stored import NOW, store_result
 from tests.waiting import wait_for
 
@@ -102,7 +103,8 @@ def test_without_the_registry_the_nodes_remember_a_missing_node_until_it_is_remo
     assert "south" in ClusterNodes(bundle, site.peer).absent
     site.authority.remove("south")
     assert list(ClusterNodes(site.bundle, site.peer).absent) == ["spare"]
-    ClusterNodes(bundle, site.peer).ask("revoke", site.authority.revoked_der)
+    revoke = NodeRequest("revoke", Any, LONG_REQUEST_S)
+    ClusterNodes(bundle, site.peer).ask_all(revoke, site.authority.revoked_der)
     assert "south" not in ClusterNodes(bundle, site.peer).absent
 
 
@@ -113,7 +115,7 @@ def test_a_node_that_answers_slowly_is_not_reported_as_offline(
     snapshot = node.snapshot
 
     def slow_snapshot() -> Any:
-        time.sleep(STATUS.timeout_s + 0.5)
+        time.sleep(STATUS.timeout_s + 0.5)  # the fault under test: it misses the first attempt
         return snapshot()
 
     monkeypatch.setattr(node, "snapshot", slow_snapshot)

@@ -167,7 +167,7 @@ def test_the_operator_that_lost_an_object_is_named(
     assert frame.info.capture_utc_ns == moment
     found = explain(plan, frame, at)
     verbs = {True: "", False: " lost it", None: " may have lost it"}
-    assert [f.operator + verbs[f.kept] for f in found] == expected
+    assert [f.operator + verbs[f.passed] for f in found] == expected
 
 
 @pytest.mark.slow

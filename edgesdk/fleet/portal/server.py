@@ -94,4 +94,4 @@ def _add_demo_cameras(cameras: Cameras, stack: ExitStack) -> None:
             demo_cameras.add_video(ModelRegistry().asset("bikes.mp4"))
             cameras.store("demo", demo_cameras.camera_list(), trusted=True)
 
-    threading.Thread(target=add_video, name="film", daemon=True).start()
+    threading.Thread(target=add_video, name="demo video", daemon=True).start()

@@ -25,14 +25,23 @@ _SAME = 0.5  # the IoU from which two boxes are the same object
 
 
 class Finding(NamedTuple):
-    """Describes what one operator did with the object. *kept* is None if it is one of several
-    suspects.
+    """Describes what one operator did with the object. *passed* says whether it output the object,
+    and is None if it is one of several suspects.
     """
 
     operator: str
     where: str
-    kept: bool | None
-    why: str
+    passed: bool | None
+    reason: str
+
+    def to_json(self) -> dict[str, object]:
+        """Returns the document of ``POST /past/why``, whose keys are released."""
+        return {
+            "operator": self.operator,
+            "where": self.where,
+            "kept": self.passed,
+            "why": self.reason,
+        }
 
 
 class _Chain(NamedTuple):
@@ -81,11 +90,11 @@ class _Walk:
             for chain in self._from_detector(index)
         ]
         # Where one detector or branch has it, others that are for other classes did not lose it.
-        if any(chain.findings[0].kept for chain in chains):
-            chains = [chain for chain in chains if chain.findings[0].kept]
+        if any(chain.findings[0].passed for chain in chains):
+            chains = [chain for chain in chains if chain.findings[0].passed]
         if not all(chain.foreign for chain in chains):
             chains = [chain for chain in chains if not chain.foreign]
-        chains.sort(key=lambda chain: not chain.findings[-1].kept)
+        chains.sort(key=lambda chain: not chain.findings[-1].passed)
         return list(dict.fromkeys(finding for chain in chains for finding in chain.findings))
 
     def _from_detector(self, index: int) -> list[_Chain]:

@@ -50,7 +50,7 @@ def trace_object(
 
     frame, plan = evaluate_span(application, utc_ns - BEFORE_NS, utc_ns + AFTER_NS)
     findings = explain(plan, frame, place, label)
-    lost = next((finding for finding in findings if finding.kept is False), None)
+    lost = next((finding for finding in findings if finding.passed is False), None)
     rows = archive.frame_rows(camera, utc_ns - BEFORE_NS, utc_ns + AFTER_NS)
     requested_ns = int(rows[abs(rows["utc_ns"] - utc_ns).argmin()]["utc_ns"])
     samples = next((p for p in plan.operators if p.kind == "sample"), None)
@@ -61,7 +61,7 @@ def trace_object(
             application.at_rate(1000), requested_ns, requested_ns + 1
         )
         requested_findings = explain(full_rate_plan, requested_frame, place, label)
-        if requested_findings and all(finding.kept for finding in requested_findings):
+        if requested_findings and all(finding.passed for finding in requested_findings):
             reason = (
                 "it skipped this frame, and the object is gone in the frame "
                 f"{distance_ns / 1e9:.1f} s "

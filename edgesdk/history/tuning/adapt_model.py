@@ -97,7 +97,7 @@ def adapt_model(
         head=None if model.head is None else model.head.digest,
         before=None if judged is None else round(judged.before, 4),
         after=None if judged is None else round(judged.after, 4),
-        pictures=0 if judged is None else judged.pictures,
-        things=0 if judged is None else judged.things,
+        pictures=0 if judged is None else judged.frame_count,
+        things=0 if judged is None else judged.object_count,
         file=str(write_heads(state, camera, card.digest, model)),
     )

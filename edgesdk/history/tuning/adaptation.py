@@ -249,15 +249,15 @@ def _overlaps(a: NDArray[np.floating], b: NDArray[np.floating]) -> NDArray[np.fl
 
 
 class HeadComparison(NamedTuple):
-    """Compares a head with its predecessor on *pictures* held-out frames that contain *things*
+    """Compares a head with its predecessor on *frame_count* held-out frames with *object_count*
     objects: average precision, and the fraction of bootstrap samples in which the new head won.
     """
 
     before: float
     after: float
     won: float
-    pictures: int
-    things: int
+    frame_count: int
+    object_count: int
 
     @property
     def better(self) -> bool:
@@ -310,7 +310,7 @@ def examine(adapted: AdaptedModel, samples: Sequence[LabelledFrame]) -> Adaptati
     trial = adapted.trial
     if trial is not None:
         judged = _judge(trial, adapted.head, [p for p in samples if p.utc_ns > trial.seen_ns])
-        if judged is None or judged.things < _MIN_OBJECTS:
+        if judged is None or judged.object_count < _MIN_OBJECTS:
             return AdaptationResult(adapted, "trial", judged)
         if judged.better:
             return AdaptationResult(adapted.accept(trial), "accepted", judged)
@@ -325,7 +325,7 @@ def examine(adapted: AdaptedModel, samples: Sequence[LabelledFrame]) -> Adaptati
             "(--from, --frames), or annotate some in the node's web UI"
         )
     head = msgspec.structs.replace(head, seen_ns=samples[-1].utc_ns)
-    if judged.better and judged.things >= _MIN_OBJECTS:
+    if judged.better and judged.object_count >= _MIN_OBJECTS:
         return AdaptationResult(adapted.accept(head), "accepted", judged)
     if judged.after > judged.before and judged.won > 0.5:
         return AdaptationResult(msgspec.structs.replace(adapted, trial=head), "trial", judged)

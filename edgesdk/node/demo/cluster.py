@@ -10,7 +10,6 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
 
 import msgspec
 
@@ -79,6 +78,7 @@ class DemoCluster:
         from edgesdk.cluster.pki.authority import Authority
         from edgesdk.cluster.pki.credentials import Credentials
         from edgesdk.cluster.status import MemberStatus, StatusCollector
+        from edgesdk.cluster.transport.requests import sender
 
         self.real_devices, self.cache, self._web = real_devices, cache, web
         self.model = MODEL
@@ -88,7 +88,8 @@ class DemoCluster:
         self.reachable: set[str] = set()
         self._offloads = True
         authority = Authority.create(folder / "operator", "demo")
-        self._operator = Credentials.load(authority.operator_bundle)
+        operator = Credentials.load(authority.operator_bundle)
+        self._send = sender(operator)
         first = free_port(len(SCENES))
         for port, scene in enumerate(SCENES, first):
             own = folder / scene.name
@@ -96,14 +97,7 @@ class DemoCluster:
             authority.add(scene.name, out=own / "node.bundle")
             self.agents.append(DemoAgent(scene, own, port, NodeProcess(own, log="agent.log")))
         addresses = [("127.0.0.1", agent.port) for agent in self.agents]
-        self._status = StatusCollector(
-            self._send, self._operator.fingerprint, addresses, retry=False
-        )
-
-    def _send(self, address: tuple[str, int], verb: str, body: Any, timeout_s: float) -> Any:
-        from edgesdk.cluster.transport.endpoint import request
-
-        return request(self._operator, address, verb, body, timeout=timeout_s)
+        self._status = StatusCollector(self._send, operator.fingerprint, addresses, retry=False)
 
     def poll(self) -> None:
         """Retries unconfirmed reloads, and updates :attr:`newest` and :attr:`reachable`."""

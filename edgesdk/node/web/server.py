@@ -42,7 +42,7 @@ class WebServer(PreviewServer):
         self,
         view: NodeView,
         listen: str,
-        past: HistoryView | None = None,
+        past: HistoryView | None = None,  # a released keyword
         *,
         access: WebAccess | None = None,
         cluster: ClusterView | None = None,

@@ -183,7 +183,7 @@ def test_a_planted_fault_is_named_in_95_of_100_cascades(
         rows = played(plan, folder, truth, fault, dice)
         frame = evaluate(plan, "door", folder, rows, BEGIN + (FRAMES - 1) * 10**8)
         found = explain(plan, frame, (0.5, 0.55))
-        blamed = [finding.operator for finding in found if finding.kept is not True]
+        blamed = [finding.operator for finding in found if finding.passed is not True]
         if NAMED[fault] not in blamed or len(blamed) > (2 if fault in BOTH else 1):
             wrong.append((case, fault, blamed))
     assert len(wrong) <= 5, wrong
@@ -198,7 +198,7 @@ def test_both_causes_are_suspected_when_scores_are_ambiguous(
     rows = played(plan, tmp_path / "door", [("person", [450.0, 300, 550, 600])], "threshold", dice)
     frame = evaluate(plan, "door", tmp_path / "door", rows, BEGIN)
     found = explain(plan, frame, (0.5, 0.55))
-    assert [(f.operator, f.kept) for f in found] == [
+    assert [(f.operator, f.passed) for f in found] == [
         ("detect", True),
         ("filter", False),
         ("detect", None),

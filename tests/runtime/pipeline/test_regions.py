@@ -160,7 +160,7 @@ def test_regions_are_stored_reused_and_explained(cards, tmp_path, records):
 
     rows = archive.frame_rows("c", *archive.bounds("c", 0, NEVER))
     frame = evaluate(node.plan, "c", root / "c", rows, int(rows["utc_ns"][-1]))
-    assert "motion region" in explain(node.plan, frame, (450 / 1920, 400 / 1080))[0].why
-    assert "placed no crop there" in explain(node.plan, frame, (0.95, 0.95))[0].why
+    assert "motion region" in explain(node.plan, frame, (450 / 1920, 400 / 1080))[0].reason
+    assert "placed no crop there" in explain(node.plan, frame, (0.95, 0.95))[0].reason
     shown = HistoryPage(root, lambda: node.plan).frame_outputs("c", int(rows["utc_ns"][-1]))
     assert shown["operators"][0]["regions"][-1]["box"] == [0, 0, 1, 1]

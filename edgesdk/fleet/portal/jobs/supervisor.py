@@ -262,7 +262,7 @@ class Jobs:
             return self._processes[job]
 
     def _cost(self, condition: str, *values: object) -> float:
-        """Returns the past and committed cost of the last 30 days' jobs that match the SQL
+        """Returns the incurred and committed cost of the last 30 days' jobs that match the SQL
         *condition*. Jobs that used no instances count at cloud prices.
         """
         (total,) = self._database.read.execute(
