@@ -60,6 +60,8 @@ class Detections:
         labels: *n* class names.
         track_ids: int64 ``[n]``, or None before tracking.
         attributes: Further columns of length *n* by name, such as a classification or a speed.
+        keypoints: float32 ``[n, k, 3]``, or None unless the model estimates poses: ``x, y`` in
+            pixels of the original frame, and a confidence in [0, 1] (1 if the model has none).
     """
 
     boxes: NDArray[np.float32]
@@ -68,6 +70,7 @@ class Detections:
     labels: tuple[str, ...]
     track_ids: NDArray[np.int64] | None = None
     attributes: Mapping[str, tuple[JsonValue, ...]] = field(default_factory=dict)
+    keypoints: NDArray[np.float32] | None = None
 
     @classmethod
     def empty(cls) -> Detections:
@@ -90,12 +93,19 @@ class Detections:
             labels=tuple([self.labels[i] for i in positions]),
             track_ids=None if self.track_ids is None else self.track_ids[index],
             attributes={k: tuple([v[i] for i in positions]) for k, v in self.attributes.items()},
+            keypoints=None if self.keypoints is None else self.keypoints[index],
         )
 
     def with_track_ids(self, track_ids: NDArray[np.int64]) -> Detections:
         """Returns a copy with *track_ids*, one per row. It shares the other columns."""
         return type(self)(
-            self.boxes, self.scores, self.label_ids, self.labels, track_ids, self.attributes
+            self.boxes,
+            self.scores,
+            self.label_ids,
+            self.labels,
+            track_ids,
+            self.attributes,
+            self.keypoints,
         )
 
     def with_attribute(self, name: str, column: tuple[JsonValue, ...]) -> Detections:
