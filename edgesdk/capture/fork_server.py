@@ -36,6 +36,7 @@ _START = (
 _MODULES = {
     "http": ("edgesdk.capture.readers.http", "httpcore", "av"),
     "synthetic": ("edgesdk.capture.readers.synthetic",),
+    "pipe": ("edgesdk.capture.readers.pipe",),
     "gst": (),
 }
 _DEFAULT_MODULES = ("edgesdk.capture.readers.ffmpeg", "av")

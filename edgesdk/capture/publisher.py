@@ -15,6 +15,7 @@ from edgesdk.capture.clock import Pace
 from edgesdk.capture.demand import TAG_BYTES, FramePicker, FrameTag, private_ring, ring_slots
 from edgesdk.capture.frames import SPARE_BYTES, DecodedFrame, luma_row_bytes, row_bytes
 from edgesdk.capture.recording.recorder import Recorder
+from edgesdk.capture.source import Kind
 from edgesdk.capture.status import CameraState, WorkerConfig
 from edgesdk.capture.worker_control import STOP_GRACE, WorkerControl
 from edgesdk.core.ring import FrameProperties, PixelFormat, RingReader, RingWriter
@@ -30,6 +31,8 @@ _STATUS_INTERVAL_NS = SECOND // 8
 RATE_FRAMES = 32
 RATE_SPAN_NS = 5 * SECOND
 FIRST_READER_SECONDS = 1.0
+# The first image says nothing about the size of the others, so their ring stays short.
+_PIPE_SLOTS = 4
 
 
 class Publisher:
@@ -257,7 +260,9 @@ class Publisher:
 
     def _open(self, size: int, pixels: int) -> RingWriter:
         slots, self._largest = self._config.slots, 0
-        if self._private:
+        if self._source.kind is Kind.PIPE:
+            slots = _PIPE_SLOTS
+        elif self._private:
             slots = ring_slots(slots, self._config.min_slots, size, pixels)
         self._max_lead = max(1, slots // 4) if self._source.lossless else 1
         try:

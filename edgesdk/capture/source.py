@@ -43,6 +43,8 @@ class Kind(str, Enum):
     SYNTHETIC = "synthetic"
     RECORDING = "recording"
     """Frames recorded by this node. Created by :mod:`edgesdk.history`; it has no URI form."""
+    PIPE = "pipe"
+    """Arrays and images that :func:`edgesdk.run` writes to a FIFO."""
 
 
 class Source(msgspec.Struct, frozen=True, kw_only=True):
@@ -91,7 +93,7 @@ class Source(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def live(self) -> bool:
         """Whether the source never ends and is reconnected after a failure."""
-        return self.kind not in (Kind.FILE, Kind.SYNTHETIC, Kind.RECORDING)
+        return self.kind not in (Kind.FILE, Kind.SYNTHETIC, Kind.RECORDING, Kind.PIPE)
 
     @property
     def lossless(self) -> bool:
@@ -171,6 +173,9 @@ def parse_source(uri: str) -> Source:
     if scheme == "file":
         return _file(unquote(_without_authority(rest)), text)
     path, options = _split_options(rest)
+    if scheme == "pipe" and "fps" in options:
+        options["pace"] = "fast"
+        return _build(Kind.PIPE, unquote(path), "images", options, {"pace": _PACE, "fps": _rate})
     if scheme == "v4l2":
         if not path.startswith("/dev/"):
             raise UsageError(f"source {text!r}: expected a device, such as v4l2:/dev/video0")

@@ -66,6 +66,8 @@ class CameraStatus(msgspec.Struct, frozen=True, kw_only=True, metaclass=deprecat
     """
     pid: int = 0
     """The worker's process id, or 0 if none is running."""
+    length: int = 0
+    """The number of frames that a file declares, which may be inexact, or 0 if it is unknown."""
 
     decode_errors = deprecated.attribute("CameraStatus.decode_errors")
 

@@ -127,6 +127,10 @@ def open_reader(
         from edgesdk.capture.readers.synthetic import SyntheticReader
 
         return SyntheticReader(source)
+    if source.kind is Kind.PIPE:
+        from edgesdk.capture.readers.pipe import PipeReader
+
+        return PipeReader(source, sleep)
     no_images_error: CaptureError | None = None
     if source.kind is Kind.HTTP:
         from edgesdk.capture.readers.http import HttpReader, NotJpeg
@@ -227,6 +231,7 @@ def _play(config: WorkerConfig, control: WorkerControl, publisher: Publisher) ->
             control.progress()
             reader = _connect(config, control, publisher)
             damaged = control.status.damaged  # in the rounds before
+            control.set(length=0 if source.loop else getattr(reader, "length", source.frames))
             control.describe(reader, damaged)
             media, first, last = MediaTime(), None, None
             for frame in reader:

@@ -149,6 +149,12 @@ class FFmpegReader:
         show_decoder = self._source.decode and not self._copy
         return f"{self._codec} ({self._decoder.name})" if show_decoder else self._codec
 
+    @property
+    def length(self) -> int:
+        """The number of frames that the container declares or implies, or 0."""
+        seconds = (self._container.duration or 0) / 1e6
+        return self._stream.frames or round(seconds * self._rate)
+
     def _note_stream(self) -> None:
         context = self._stream.codec_context
         self._codec = context.name
