@@ -10,13 +10,12 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
-import msgspec
-
-from edgesdk.config import Config, OutboxConfig, load_config
+from edgesdk.config import Config, load_config
 from edgesdk.errors import ConfigError, DamagedBundle, EdgeError, UsageError
 from edgesdk.node.cluster_view import ClusterOverview
 from edgesdk.node.history import chosen_cameras, history_of, with_cameras
 from edgesdk.node.member import member_of
+from edgesdk.node.result_buffer import ResultBuffer
 from edgesdk.node.web_listeners import WebListeners
 from edgesdk.runtime.agent import Agent
 from edgesdk.runtime.models.manager import Progress, no_progress
@@ -24,8 +23,6 @@ from edgesdk.runtime.node_spec import Changes, state_directory
 from edgesdk.runtime.pipeline.ladders import measured_ns
 from edgesdk.runtime.pipeline_manager import ReloadableHistory
 from edgesdk.runtime.video_probe import VideoProbe
-from edgesdk.sinks.base import DeliveryReport, RecordWriter, Sink
-from edgesdk.sinks.outbox import Outbox, OutboxEntry, OutboxLimits
 from edgesdk.support.snapshot import MembershipView
 
 if TYPE_CHECKING:
@@ -57,6 +54,7 @@ def start_node(
     folder: Path | None = None,
     progress: Progress = no_progress,
     cancel: threading.Event | None = None,
+    before_start: Callable[[Node], object] | None = None,
 ) -> RunningNode:
     """Starts a node with everything that its configuration describes, and returns once it runs.
 
@@ -84,6 +82,7 @@ def start_node(
             Default: the configuration file's folder.
         progress: Receives progress reports while models are downloaded and loaded.
         cancel: Set it from another thread to abort the start with Cancelled.
+        before_start: Receives the lower layer before the first frame, to add observers.
 
     Raises:
         EdgeError: The configuration is invalid or cannot be applied. Nothing is left running.
@@ -100,6 +99,8 @@ def start_node(
             frames=frames,
             standing=standing,
         )
+        if before_start is not None:
+            before_start(running.node)
         running._start(buffer_results, progress, cancel)
     except BaseException:
         running.close()
@@ -164,9 +165,10 @@ class RunningNode:
         """Yields the result records, oldest first, as dicts in the format of docs/results.md.
 
         Records are buffered from the start of the node, up to the limits of ``[outbox]``; beyond
-        them the oldest are discarded. Each record is yielded once, so a later call continues where
-        an earlier one stopped. The iterator ends after the last record, once all cameras have ended
-        or the node is closed. It raises EdgeError if the node itself fails.
+        them the oldest are discarded. While the iterator exists, files with ``pace=fast`` wait for
+        it instead. Each record is yielded once, so a later call continues where an earlier one
+        stopped. The iterator ends after the last record, once all cameras have ended or the node is
+        closed. It raises EdgeError if the node itself fails.
         """
         if self._buffer is None:
             raise UsageError("this node was started with buffer_results=False")
@@ -177,6 +179,8 @@ class RunningNode:
 
         A node without cameras runs until it is closed. Raises EdgeError if the node itself fails.
         """
+        if timeout is None and self._buffer is not None:
+            self._buffer.release_thread()  # or this thread and the files would wait for each other
         remaining_s = float("inf") if timeout is None else timeout
         while not self._has_ended():
             if remaining_s <= 0:
@@ -386,50 +390,3 @@ def _source_of(config: str | Path | Config) -> Path | Config:
             f"the configuration is a {type(config).__name__}; expected a file's path or an "
             "edgesdk.config.Config"
         ) from None
-
-
-class ResultBuffer(Sink):
-    """A sink that is never started: records wait in its outbox, in memory, until :meth:`read` takes
-    them. Beyond *limits*, the oldest are discarded. Thread-safe.
-    """
-
-    def __init__(self, limits: OutboxConfig) -> None:
-        outbox = Outbox(OutboxLimits(records=limits.records, bytes=limits.megabytes << 20))
-        super().__init__("results()", _NoWriter(), outbox)
-        self._reading = threading.Lock()
-        self._warned = False
-
-    def read(self, ended: Callable[[], bool]) -> Iterator[dict[str, Any]]:
-        """Yields each record once, oldest first, until none is left and *ended* returns true."""
-        while True:
-            entry = self._take()
-            # Take again: the last records may have arrived between the two calls.
-            if entry is None and ended() and (entry := self._take()) is None:
-                return
-            if entry is None:
-                self.outbox.wait(_POLL_S)
-            else:
-                yield msgspec.json.decode(entry.payload)
-
-    def _take(self) -> OutboxEntry | None:
-        with self._reading:
-            if not self._warned and (discarded := self.outbox.counts().discarded):
-                self._warned = True
-                log.warning(
-                    "results() is behind, and the %d oldest records were discarded; read faster, "
-                    "or raise records and megabytes in [outbox]",
-                    discarded,
-                )
-            # A full outbox may discard the entry meanwhile; it has then been counted as lost.
-            while entries := self.outbox.peek(1, 0):
-                if self.outbox.remove([entries[0].sequence]):
-                    return entries[0]
-        return None
-
-
-class _NoWriter(RecordWriter):
-    kind = "callback"  # like a callback's, these records do not outlive the process
-    target = "results()"
-
-    def deliver(self, entries: Sequence[OutboxEntry]) -> DeliveryReport:
-        return DeliveryReport()

@@ -115,6 +115,7 @@ class InferenceService:
         self.offloaded = 0
         self.duplicates = 0
         self.observers: list[Observer] = []
+        self.observes_every_frame = False
         self.operator_runner = UserOperatorRunner(post)
         self.call = self.operator_runner.call
         self.operator_registry = OperatorRegistry(self.operator_runner, self.report)
@@ -271,7 +272,7 @@ class InferenceService:
     ) -> None:
         """Passes a frame and its results to previews and observers."""
         self._previews.show(camera, info, view, results)
-        for observer in self.observers if results else ():
+        for observer in self.observers if results or self.observes_every_frame else ():
             observer(camera, info, view, results)
 
     def _execution(self, planned: PlannedOperator) -> Execution | None:

@@ -356,7 +356,10 @@ class Node(DeprecatedNodeMembers):
             raise EdgeError(f"the dispatcher thread failed: {failure!r}") from failure
 
     def stop(self) -> None:
-        """Finishes in-flight frames, flushes the sinks and stops, within 2 s. Idempotent."""
+        """Finishes in-flight frames, flushes the sinks and stops, within 2 s. Idempotent.
+
+        Operators with ``close()`` get up to 10 s more; see :attr:`close_errors`.
+        """
         with self._lock:
             if self._stopped_ns:
                 return
@@ -380,7 +383,7 @@ class Node(DeprecatedNodeMembers):
         executors = self.executor_pool.executors.values()
         busy = [executor for executor in executors if not executor.stop(remaining(_EXECUTORS_S))]
         self.inference.operator_registry.stop()
-        self.inference.operator_runner.stop()
+        self.inference.operator_runner.drop_queued()
         self.dispatcher.post([self.pipeline_manager.abandon])
         self.dispatcher.stop(remaining(_DISPATCHER_S))
         if closing.ident is not None:
@@ -391,7 +394,9 @@ class Node(DeprecatedNodeMembers):
         storing = threading.Thread(target=None if history is None else history.close, daemon=True)
         storing.start()
         self.result_store.close(max(_SINKS_MIN_S, remaining(_SINKS_S)))
-        self._workers.close()  # after the sinks, whose code may run there
+        self.pipeline_manager.operators.keep(())
+        self.inference.operator_runner.stop()
+        self._workers.close()  # after the sinks and operators, whose code may run there
         storing.join()
         self.previews.close()
         if busy:
@@ -428,13 +433,15 @@ class Node(DeprecatedNodeMembers):
             raise KeyError(camera)
         return self.previews.open(camera)
 
-    def observe(self, observer: Observer) -> None:
-        """Calls *observer* with each passed frame, its pixels and its results.
+    def observe(self, observer: Observer, *, every_frame: bool = False) -> None:
+        """Calls *observer* with each passed frame, its pixels and its results. With *every_frame*,
+        the node's observers also receive skipped and held frames, without results.
 
         Register it before :meth:`start`. It runs on the dispatcher thread, so it must return
         quickly and copy any data that it keeps.
         """
         self.inference.observers.append(observer)
+        self.inference.observes_every_frame |= every_frame
 
     def report(self, outcomes: Sequence[Outcome]) -> None:
         """Accepts the *outcomes* of requests that the cluster member routed."""
@@ -444,6 +451,11 @@ class Node(DeprecatedNodeMembers):
     def sinks(self) -> dict[str, SinkStats]:
         """Returns each sink's delivery counters, by name."""
         return self.result_store.stats()
+
+    @property
+    def close_errors(self) -> tuple[str, ...]:
+        """Returns a message for each operator whose ``close()`` failed or did not return."""
+        return tuple(self.pipeline_manager.operators.errors)
 
     @property
     def seconds(self) -> float:
@@ -507,7 +519,7 @@ class Node(DeprecatedNodeMembers):
     def _sweep(self, now_ns: int) -> None:
         """Acknowledges delivered records and checks whether the run is complete."""
         self.result_store.acknowledge()
-        if self.pipeline_manager.ended:
+        if self.pipeline_manager.close_ended() and self.pipeline_manager.ended:
             self._finished.set()
         self.ladder_control.poll(now_ns)
         backlogs = (feed.pipeline.backlog for feed in self.feeds.values())
@@ -524,4 +536,4 @@ class Node(DeprecatedNodeMembers):
         feed = self.feeds.get(camera)
         if feed is not None:
             feed.pipeline.keep_pixels = keep or bool(self.inference.observers)
-            feed.watch(keep)
+            feed.watch(keep or self.inference.observes_every_frame)

@@ -22,6 +22,7 @@ from edgesdk.runtime.node_spec import NodeSpec, state_directory, terms_on
 from edgesdk.runtime.pipeline.camera import CameraFeed, rates_needed, slots_needed
 from edgesdk.runtime.pipeline.camera_pipeline import CameraPipeline, FrameHistory
 from edgesdk.runtime.pipeline.identities import NodeIdentities
+from edgesdk.runtime.pipeline.operator_lifetimes import OperatorLifetimes
 from edgesdk.runtime.pipeline.operator_state import States, restore
 from edgesdk.runtime.pipeline.results import ResultStore, ResultStream
 from edgesdk.runtime.pipeline.stages import StageClock, StageGraph
@@ -80,7 +81,8 @@ class PipelineManager:
     ``feeds``, ``polled`` (which includes cameras that are ending), ``result_streams`` and
     ``clocks`` are replaced, never mutated, so any thread may read them. ``result_streams``, by
     application and camera, includes removed ones, whose counts stay in the totals. Mutating methods
-    run on the dispatcher, except :meth:`prepare`, :meth:`hand_over` and :meth:`disconnect`.
+    run on the dispatcher, except :meth:`prepare`, :meth:`close_unused`, :meth:`hand_over` and
+    :meth:`disconnect`.
     """
 
     def __init__(
@@ -98,6 +100,7 @@ class PipelineManager:
         self.result_streams: Mapping[tuple[str, str], ResultStream] = {}
         self.clocks: Mapping[tuple[str, str], StageClock] = {}
         self.identities = NodeIdentities(inference.privacy)
+        self.operators = OperatorLifetimes(inference.operator_runner)
         self._inference = inference
         self._ledger = ledger
         self._store = store
@@ -124,7 +127,8 @@ class PipelineManager:
         ones.
 
         *models* is keyed by card digest, *sinks* are the plan's in order, and *states* are imported
-        into new operators. Raises AdmissionRefused or UsageError, and then leaves nothing behind.
+        into new operators. Raises AdmissionRefused or UsageError; :meth:`close_unused` then closes
+        the operators that it has constructed.
         """
         self._ledger.add(plan.outputs)
         feeds, running = self.feeds, self._running
@@ -147,7 +151,9 @@ class PipelineManager:
                     state = state_directory(spec.config.node) if live else None
                     self.identities.connect(graph, state)
                     before = feeds[camera].pipeline if camera in stay else None
-                    restore(graph, states, None if before is None else before.graph)
+                    old_graph = None if before is None else before.graph
+                    self.operators.start(graph, old_graph)
+                    restore(graph, states, old_graph)
                     diff.pipelines[camera] = CameraPipeline(
                         graph,
                         {
@@ -220,7 +226,8 @@ class PipelineManager:
             keeps_pixels=pipeline.keep_pixels or diff.spec.config.web.has_ui,
             spare=_SPARE_SLOTS if self._standing else 0,
         )
-        demand = FrameDemand(rates=rates_needed(source, pipeline.graph))
+        watched = self._inference.observes_every_frame
+        demand = FrameDemand(rates=None if watched else rates_needed(source, pipeline.graph))
         feed = CameraFeed(
             camera,
             source,
@@ -230,7 +237,10 @@ class PipelineManager:
             max_held=slots - 2,  # the writer needs two
             frames=self._frames,
             on_incarnation=self._store.note_incarnation,
+            on_replaced=self.operators.close,
             waits_until_ns=waits_until_ns,
+            frames_allowed=lambda: self._store.frames_allowed(len(self.result_streams)),
+            watched=watched,
         )
         if source.kind is Kind.RING:
             self._store.open_ring(camera, source.location, feed.epoch_of)
@@ -303,7 +313,10 @@ class PipelineManager:
     def ended(self) -> bool:
         """Returns whether the analysed cameras have ended; without any, the recorded ones."""
         if self.feeds or self._finishing:
-            return all(feed.ended for feed in self.feeds.values())
+            feeds = self.feeds.values()
+            is_paced = not self._finishing and any(feed.pipeline.lossless for feed in feeds)
+            has_ended = all(feed.ended for feed in feeds)
+            return has_ended and not (is_paced and self._store.has_waiting_callbacks)
         return all(
             status.state is CameraState.ENDED or status.frames >= (self._frames or math.inf)
             for status in map(self.status, self._copied)
@@ -323,6 +336,19 @@ class PipelineManager:
         self.polled = tuple(self.feeds.values())
         used = {(p.camera, p.id) for p in diff.plan.operators}
         self.clocks = {key: clock for key, clock in self.clocks.items() if key in used}
+
+    def close_ended(self) -> bool:
+        """Starts closing the operators of cameras that have ended. Returns whether all are done."""
+        for feed in self.polled:
+            if feed.ended and feed.replaced:
+                self.operators.close(feed.pipeline.graph)
+        return self.operators.poll()
+
+    def close_unused(self, starting: Iterable[CameraPipeline] = ()) -> None:
+        """Closes the operators that neither the running nor the *starting* pipelines have. It may
+        block."""
+        pipelines = (*starting, *(feed.pipeline for feed in self.feeds.values()))
+        self.operators.keep([pipeline.graph for pipeline in pipelines])
 
     def hand_over(self, diff: PipelineDiff) -> None:
         """Moves operator states out of the workers that *diff* has replaced. It may block."""

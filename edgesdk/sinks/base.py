@@ -138,6 +138,11 @@ class Sink:
         self._empty = threading.Condition(self._lock)
         self._thread = threading.Thread(target=self._run, name=f"{THREAD_NAME}{name}", daemon=True)
 
+    @property
+    def paces_files(self) -> bool:
+        """Returns whether lossless sources wait for it, so that it discards no record."""
+        return False
+
     def start(self) -> None:
         """Starts the delivery thread. Raises SinkError or UsageError if it can never work."""
         self._writer.open()

@@ -18,7 +18,8 @@ class CallbackSink(Sink):
 
     Each call receives a new dict in the format of docs/results.md. If the function raises, it is
     retried, and after three attempts the record is discarded and counted. A slow function does not
-    block the pipeline: records are buffered up to *limits*, and then the oldest are discarded.
+    block live cameras: records are buffered up to *limits*, and then the oldest are discarded.
+    Lossless sources wait for it, unless it is failing.
     """
 
     def __init__(
@@ -31,6 +32,10 @@ class CallbackSink(Sink):
         writer = _FunctionWriter(function)
         outbox = Outbox(limits or OutboxLimits(records=10_000))
         super().__init__(name or f"callback:{writer.target}", writer, outbox)
+
+    @property
+    def paces_files(self) -> bool:
+        return self._last_error is None
 
 
 class _FunctionWriter(RecordWriter):

@@ -93,10 +93,16 @@ class EntryQueue:
     def __init__(self, limits: OutboxLimits) -> None:
         self._limits = limits
         self._entries: deque[OutboxEntry] = deque()
-        self._bytes = 0
+        self._bytes = self._largest = 0
 
     def __len__(self) -> int:
         return len(self._entries)
+
+    def room(self) -> int:
+        """Returns how many entries as large as the largest so far still fit. Before the first
+        entry, whose size is unknown, that is one."""
+        by_size = (self._limits.bytes - self._bytes) // self._largest if self._largest else 1
+        return min(self._limits.records - len(self._entries), by_size)
 
     def append(self, entry: OutboxEntry) -> int:
         """Adds *entry* and returns the number discarded: the oldest, or *entry* if too large."""
@@ -104,6 +110,7 @@ class EntryQueue:
             return 1
         self._entries.append(entry)
         self._bytes += len(entry.payload)
+        self._largest = max(self._largest, len(entry.payload))
         given_up = 0
         while len(self._entries) > self._limits.records or self._bytes > self._limits.bytes:
             self._bytes -= len(self._entries.popleft().payload)
@@ -184,6 +191,11 @@ class Outbox:
         """Returns the numbers of pending and discarded records."""
         with self._changed:
             return OutboxCounts(len(self._queue), 0, self._discarded, None)
+
+    def room(self) -> int:
+        """Returns an estimate of how many more records fit into its memory."""
+        with self._changed:
+            return self._queue.room()
 
     def settled(self) -> int:
         """Returns how many of the ``added`` records a crash can no longer lose: they were

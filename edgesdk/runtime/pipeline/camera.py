@@ -45,8 +45,10 @@ class CameraFeed:
     *incarnations_before* is added to the ring's epochs, so that incarnations keep increasing across
     restarts. *frames* limits the number of frames, and *max_held* the number whose pixels are held.
     Until *waits_until_ns*, frames are skipped and not counted, because operator state is being
-    transferred from another node (see :meth:`claim`). All methods except the properties and
-    :meth:`watch` run on the dispatcher.
+    transferred from another node (see :meth:`claim`). *frames_allowed* returns how many frames of
+    a lossless source the consumers of results have room for. All methods except the properties and
+    :meth:`watch` run on the dispatcher. *on_replaced* receives the old and the new stages before
+    the first frame of a new pipeline.
     """
 
     def __init__(
@@ -59,8 +61,11 @@ class CameraFeed:
         incarnations_before: int = 0,
         frames: int | None = None,
         on_incarnation: Callable[[str, int], None] = lambda camera, number: None,
+        on_replaced: Callable[[StageGraph, StageGraph], None] = lambda old, new: None,
         waits_until_ns: int = 0,
         max_held: int = _MAX_SLOTS,
+        frames_allowed: Callable[[], int] = lambda: LOSSLESS_OPEN,
+        watched: bool = False,
     ) -> None:
         self.name = name
         self.pipeline = pipeline
@@ -79,6 +84,7 @@ class CameraFeed:
         self._before = incarnations_before
         self._limit = frames
         self._on_incarnation = on_incarnation
+        self._on_replaced = on_replaced
         self._waits_until_ns = waits_until_ns
         self._is_paused = False
         unknown = source.kind == "ring" or waits_until_ns > 0
@@ -86,7 +92,8 @@ class CameraFeed:
         self._sequence = 0  # of the newest frame that is counted; _last has the ring's numbers
         self._tagged = False
         self._held_frames = HeldFrames(max_held)
-        self._watched = False
+        self._frames_allowed = frames_allowed
+        self._watched = watched
         self._requesting = threading.Lock()
         self._listening = self._was_signalled = False
         self._origin_ns: int | None = None
@@ -149,6 +156,7 @@ class CameraFeed:
             if pipeline.open_tasks:
                 return  # newer frames wait in the ring
             self._successor.take_over(pipeline)
+            self._on_replaced(pipeline.graph, self._successor.graph)
             self.pipeline, self._successor, self._until_ns = self._successor, None, 0
         if (
             self.done
@@ -162,7 +170,8 @@ class CameraFeed:
             self._held_frames.is_shared_with_code = True
         room = min(_TAKE, self._held_frames.room())
         if self.pipeline.lossless:
-            room = 0 if waiting else min(room, LOSSLESS_OPEN - self.pipeline.open_tasks)
+            allowed = min(LOSSLESS_OPEN, self._frames_allowed())
+            room = 0 if waiting else min(room, allowed - self.pipeline.open_tasks)
         if self._limit is not None:
             room = min(room, self._limit - self.frames)
         frames: list[Frame] = []

@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import logging
 import math
+import sys
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -418,6 +419,7 @@ class ResultStore:
         journal: None if no result outlives the process.
         incarnations: Each camera's last incarnation, including earlier runs.
         jobs: On a standing node, stores results for the cluster's administrators.
+        is_backed_up: Returns whether a reader of frames, rather than of records, is behind.
     """
 
     def __init__(self, config: Config) -> None:
@@ -427,6 +429,7 @@ class ResultStore:
         self.sinks = SinkSet(self._state, self._limits)
         self.shared_sinks: list[Sink] = []
         self.jobs: JobResults | None = None
+        self.is_backed_up: Callable[[], bool] = lambda: False
         self.journal: Journal | None = None
         self.incarnations: dict[str, int] = {}
         self._rings: dict[str, ResultsRing] = {}
@@ -541,6 +544,25 @@ class ResultStore:
         self._awaited.append(({outbox: outbox.added for outbox in outboxes}, forget))
         if len(self._awaited) > _AWAITED:
             self._awaited.popleft()[1]()
+
+    def frames_allowed(self, streams: int) -> int:
+        """Returns how many frames a lossless camera may have in flight without a consumer losing a
+        result. *streams* is the number of result streams that share the sinks."""
+        if self.is_backed_up():
+            return 0
+        allowed = sys.maxsize
+        for sink in self._pacing_sinks():
+            at_least = 0 if sink.outbox.counts().pending else 1
+            allowed = min(allowed, max(at_least, sink.outbox.room() // streams))
+        return allowed
+
+    @property
+    def has_waiting_callbacks(self) -> bool:
+        """Returns whether a working callback has not yet received all of its records."""
+        return any(sink.paces_files and sink.stats().pending for sink in self.sinks.opened())
+
+    def _pacing_sinks(self) -> list[Sink]:
+        return [sink for sink in (*self.shared_sinks, *self.sinks.opened()) if sink.paces_files]
 
     def acknowledge(self) -> None:
         """Clears the journal entries whose records have reached all durable sinks."""

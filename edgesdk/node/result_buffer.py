@@ -1,0 +1,81 @@
+"""Buffers result records for :meth:`edgesdk.RunningNode.results`."""
+
+from __future__ import annotations
+
+import logging
+import threading
+import weakref
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any
+
+import msgspec
+
+from edgesdk.config import OutboxConfig
+from edgesdk.sinks.base import DeliveryReport, RecordWriter, Sink
+from edgesdk.sinks.outbox import Outbox, OutboxEntry, OutboxLimits
+
+log = logging.getLogger(__name__)
+
+_POLL_S = 0.05
+
+
+class ResultBuffer(Sink):
+    """A sink that is never started: records wait in its outbox, in memory, until :meth:`read` takes
+    them. Beyond *limits*, the oldest are discarded. Lossless sources wait only while an iterator
+    exists, because a program may never read its results. Thread-safe.
+    """
+
+    def __init__(self, limits: OutboxConfig) -> None:
+        outbox = Outbox(OutboxLimits(records=limits.records, bytes=limits.megabytes << 20))
+        super().__init__("results()", _NoWriter(), outbox)
+        self._reading = threading.Lock()
+        self._warned = False
+        self._readers: dict[int, weakref.ref[Iterator[dict[str, Any]]]] = {}  # by thread
+
+    @property
+    def paces_files(self) -> bool:
+        return any(reader() is not None for reader in list(self._readers.values()))
+
+    def release_thread(self) -> None:
+        """Stops lossless sources from waiting for the iterator that this thread has opened."""
+        self._readers.pop(threading.get_ident(), None)
+
+    def read(self, ended: Callable[[], bool]) -> Iterator[dict[str, Any]]:
+        """Yields each record once, oldest first, until none is left and *ended* returns true."""
+        records = self._records(ended)
+        self._readers[threading.get_ident()] = weakref.ref(records)
+        return records
+
+    def _records(self, ended: Callable[[], bool]) -> Iterator[dict[str, Any]]:
+        while True:
+            entry = self._take()
+            # Take again: the last records may have arrived between the two calls.
+            if entry is None and ended() and (entry := self._take()) is None:
+                return
+            if entry is None:
+                self.outbox.wait(_POLL_S)
+            else:
+                yield msgspec.json.decode(entry.payload)
+
+    def _take(self) -> OutboxEntry | None:
+        with self._reading:
+            if not self._warned and (discarded := self.outbox.counts().discarded):
+                self._warned = True
+                log.warning(
+                    "results() is behind, and the %d oldest records were discarded; read faster, "
+                    "or raise records and megabytes in [outbox]",
+                    discarded,
+                )
+            # A full outbox may discard the entry meanwhile; it has then been counted as lost.
+            while entries := self.outbox.peek(1, 0):
+                if self.outbox.remove([entries[0].sequence]):
+                    return entries[0]
+        return None
+
+
+class _NoWriter(RecordWriter):
+    kind = "callback"  # like a callback's, these records do not outlive the process
+    target = "results()"
+
+    def deliver(self, entries: Sequence[OutboxEntry]) -> DeliveryReport:
+        return DeliveryReport()
