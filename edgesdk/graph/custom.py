@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import inspect
+import re
+import threading
 import typing
 from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property, partial
@@ -22,7 +24,7 @@ from typing import (
 
 import numpy as np
 
-from edgesdk.errors import EdgeError, GraphError
+from edgesdk.errors import Cancelled, EdgeError, GraphError
 from edgesdk.graph import parameters as check
 from edgesdk.graph.frames import FrameInfo, FrameView
 from edgesdk.graph.place import Place, deployed_version, format_user_error, graph_error
@@ -48,6 +50,12 @@ _ACCEPTED_KINDS: dict[object, tuple[str, ...]] = {
     FrameView: ("frames",),
     np.ndarray: ("frames",),
 }
+# How NumPy, OpenCV and Cython refuse to write into a read-only array.
+_READ_ONLY = re.compile(r"(?:destination|array|operand|output)\b.* (?:is|marked as) read-?only")
+_COPY_FIRST = (
+    "its input is read-only, because other operators and applications share the same memory; "
+    "change or draw on a copy: frame = frame.copy()"
+)
 
 
 class Operator(Generic[V, W]):
@@ -127,6 +135,12 @@ class Operator(Generic[V, W]):
     @property
     def takes_info(self) -> bool:
         return any(p.name == "info" for p in self._step_parameters)
+
+    @property
+    def declares_close(self) -> bool:
+        """Returns whether its class, or the class of its state, has a ``close`` method. Such an
+        operator has side effects, so it is not run only to inspect a recorded frame."""
+        return callable(getattr(self.state or self.function, "close", None))
 
     def bind(self, streams: Sequence[str], params: Mapping[str, Any]) -> dict[str, Any]:
         """Checks *params* and the kinds of *streams*; returns the parameters with defaults."""
@@ -216,20 +230,24 @@ class Operator(Generic[V, W]):
 
 
 class CustomStep:
-    """Calls a custom operator's function or ``step`` method.
+    """Calls a custom operator's function or ``step`` method, and at the end its ``close``.
 
     Raises GraphError, with the operator and its source line, if the operator raises an exception or
-    returns a type that differs from its annotation.
+    returns a type that differs from its annotation. *closes* is whether the instance, or the state
+    of a function, has ``close()``. Then calls exclude each other, and raise Cancelled after it.
     """
 
     def __init__(self, operator: Operator[Any, Any], params: Mapping[str, Any]) -> None:
         self._operator = operator
         try:
             self._run, self._keeper = operator.start(params)
+            self.closes = _has_close(self._keeper)
         except EdgeError:
             raise
         except (Exception, SystemExit) as error:
             raise self._graph_error(error) from error
+        self._lock = threading.Lock() if self.closes else contextlib.nullcontext()
+        self._is_closed = False
 
     def step(self, *arguments: Any) -> Any:
         *values, info = arguments
@@ -240,7 +258,9 @@ class CustomStep:
             for i, value in enumerate(values)
         ]
         try:
-            output = self._run(step_inputs, info)
+            with self._lock:
+                self._require_open()
+                output = self._run(step_inputs, info)
         except EdgeError:
             raise
         except (Exception, SystemExit) as error:
@@ -253,11 +273,27 @@ class CustomStep:
             )
         return output
 
+    def retire(self) -> bool:
+        """Returns whether :meth:`close` must be called, now that its stream has ended."""
+        return self.closes and not self._is_closed
+
+    def close(self) -> None:
+        """Calls the operator's ``close()``, if any, after a running step. Idempotent."""
+        with self._lock:
+            if self.closes and not self._is_closed:
+                self._is_closed = True
+                try:
+                    self._keeper.close()
+                except (Exception, SystemExit) as error:
+                    raise self._graph_error(error) from error
+
     def export_state(self) -> Any:
         """Returns the state with which the operator can continue on another node. Raises TypeError
         if it cannot be exported."""
         if callable(getattr(self._keeper, "export_state", None)):
-            return self._keeper.export_state()
+            with self._lock:
+                self._require_open()
+                return self._keeper.export_state()
         if isinstance(self._keeper, (dict, list)):
             return self._keeper.copy()
         raise TypeError("it has no export_state(), and its state is not a dict")
@@ -276,10 +312,31 @@ class CustomStep:
         else:
             raise TypeError("it has no import_state(), and its state is not a dict")
 
+    def _require_open(self) -> None:
+        if self._is_closed:
+            raise Cancelled(f"{self._operator.name} is closed, because its stream has ended")
+
     def _graph_error(self, error: BaseException) -> GraphError:
         operator = self._operator
         place = Place.of_traceback(error.__traceback__, operator.place.file) or operator.place
-        return GraphError(f"{place}: {operator.name}: {format_user_error(error)}")
+        reason = format_user_error(error)
+        if _READ_ONLY.search(str(error)) and not isinstance(error, OSError):
+            # The first line of OpenCV's message says only "Bad argument".
+            reason = f"{_COPY_FIRST} ({reason})"
+        return GraphError(f"{place}: {operator.name}: {reason}")
+
+
+def _has_close(keeper: object) -> bool:
+    """Returns whether *keeper* has a ``close`` that needs no arguments. One that does, such as
+    ``close(self, track)``, is an ordinary method."""
+    close = getattr(keeper, "close", None)
+    try:
+        inspect.signature(close).bind()  # type: ignore[arg-type]
+    except TypeError:
+        return False
+    except ValueError:  # a method written in C may have no signature
+        pass
+    return True
 
 
 def _bgr(view: FrameView) -> Any:
@@ -327,6 +384,9 @@ def operator(
     @edge.operator(version=1, state=dict)
     def seen(state: dict, tracks: edge.Detections) -> edge.Measurement: ...
     ```
+
+    If the class (or the state object) has a ``close()`` method, it is called once, after the last
+    ``step``: when the stream ends, a reload removes or replaces the operator, or the node stops.
 
     When a stream migrates to another node, its state moves with it if the state is a
     JSON-compatible dict, or if the class (or the state object) implements ``export_state()`` and

@@ -51,7 +51,7 @@ def evaluate(
     """Evaluates the frame nearest to *moment_ns* (UTC) that *plan* processed or held.
 
     *rows* are the camera's frames before and around it in *folder*, at least one. Operators whose
-    values are not stored, or that need pixels, have no value.
+    values are not stored, that need pixels, or whose class has ``close()``, have no value.
     """
     graph, stored = StageGraph(plan, camera), ValueReader(folder)
     best: dict[str, list[float]] = {}
@@ -75,6 +75,7 @@ def evaluate(
                     best.setdefault(label, []).append(float(max(scores)))
     finally:
         stored.close()
+        _discard_states(graph)
     assert nearest is not None
     typical_scores = {label: float(np.median(scores)) for label, scores in best.items()}
     return nearest._replace(typical_scores=typical_scores, damage=stored.damage)
@@ -84,8 +85,17 @@ def evaluate_all(
     plan: ExecutionPlan, camera: str, folder: Path, rows: NDArray[np.void]
 ) -> list[EvaluatedFrame]:
     """Evaluates each of *rows*, as :func:`evaluate` does."""
-    with closing(ValueReader(folder)) as stored:
-        return list(_frames(StageGraph(plan, camera), rows, stored))
+    graph = StageGraph(plan, camera)
+    try:
+        with closing(ValueReader(folder)) as stored:
+            return list(_frames(graph, rows, stored))
+    finally:
+        _discard_states(graph)
+
+
+def _discard_states(graph: StageGraph) -> None:
+    for stage in graph.stages.values():
+        stage.discard()
 
 
 def _frames(
@@ -117,6 +127,8 @@ def _frames(
                         regions[stage.index] = stored_value.values[1]
                 elif not count:
                     values[stage.index] = []
+            elif stage.planned.custom is not None and stage.planned.custom.declares_close:
+                continue  # it could overwrite the files of the running instance
             elif not stage.takes_frames and all(i in values for i in stage.inputs):
                 values[stage.index] = stage.run([values[i] for i in stage.inputs], info)
         holding_gate = None

@@ -24,7 +24,7 @@ from edgesdk.capture import CaptureSupervisor, parse_source
 from edgesdk.capture.demand import FrameDemand
 from edgesdk.capture.readers.recordings import SELECTED_ROW, VIDEO_FOLDER
 from edgesdk.capture.recording.recorder import video_name
-from edgesdk.errors import UsageError, WireError
+from edgesdk.errors import Cancelled, UsageError, WireError
 from edgesdk.graph import Application, compile_applications, load_application
 from edgesdk.graph.frames import FrameInfo
 from edgesdk.history.store.blank_history import BlankHistory
@@ -43,6 +43,7 @@ from edgesdk.runtime.pipeline.camera_pipeline import (
     Port,
 )
 from edgesdk.runtime.pipeline.dispatcher import FrameDispatcher
+from edgesdk.runtime.pipeline.operator_lifetimes import OperatorLifetimes
 from edgesdk.runtime.pipeline.results import FrameResult, ResultStream, decoder_of, provenance
 from edgesdk.runtime.pipeline.score_heads import ScoreHeads
 from edgesdk.runtime.pipeline.stages import Stage, StageClock, StageGraph
@@ -167,6 +168,13 @@ class FillServer:
             folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="edgesdk-")))
             source = parse_source(f"recording:{_unpack(request, folder)}")
             services = _Services(node, decoder_of(source))
+            operators, needed = OperatorLifetimes(services.runner), graph.feeding_inferences()
+            stack.callback(services.runner.stop)
+            stack.callback(operators.keep, ())
+            for index, stage in graph.stages.items():
+                if stage.own and stage.stateful and index not in needed:
+                    stage.step = _UnneededStep()
+            operators.start(graph)
             ports = stack.enter_context(self._ports(node, graph))
             clocks = {
                 index: StageClock(stage.planned.name, stage.planned.id)
@@ -202,7 +210,7 @@ class FillServer:
             dispatcher.call(lambda: open_frames.append(pipeline.oldest), 5.0)
             started_rows = feed.frames
             dispatcher.stop(1.0)
-            services.runner.stop()
+            services.runner.drop_queued()
             if dispatcher.failure is not None or feed.status.failed or not open_frames:
                 raise UsageError(f"{node.name} did not finish: {feed.status.reason}")
         return services.collected.answer(request, started_rows, open_frames[0])
@@ -271,6 +279,14 @@ def _unpack(request: FillRequest, folder: Path) -> Path:
 
 def _deliver_nothing(result: FrameResult, done: Callable[[], None]) -> None:
     done()
+
+
+class _UnneededStep:
+    """Replaces a stateful custom operator that no inference depends on. Only model outputs are
+    returned, and the operator could overwrite the files of the run that asked for them."""
+
+    def step(self, *arguments: Any) -> Any:
+        raise Cancelled("it runs on the node that reprocesses the recording")
 
 
 class _Services:

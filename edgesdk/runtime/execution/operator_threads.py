@@ -97,9 +97,9 @@ class UserOperatorRunner:
     def waiting(self) -> int:
         return sum(calls.qsize() for calls in self._queues.values())
 
-    def stop(self) -> None:
-        """Drops queued calls (``shutdown``), and stops each thread after its current call."""
-        for calls in self._queues.values():
+    def drop_queued(self) -> None:
+        """Drops the calls that have not started (``shutdown``)."""
+        for calls in list(self._queues.values()):
             while True:
                 try:
                     item = calls.get_nowait()
@@ -107,6 +107,11 @@ class UserOperatorRunner:
                     break
                 if item is not None:
                     item[1](Outcome(dropped="shutdown"))
+
+    def stop(self) -> None:
+        """Drops queued calls (``shutdown``), and stops each thread after its current call."""
+        self.drop_queued()
+        for calls in list(self._queues.values()):
             calls.put_nowait(None)
         self._queues.clear()
 

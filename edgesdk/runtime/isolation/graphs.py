@@ -60,6 +60,7 @@ class DescribedOperator(msgspec.Struct, frozen=True):
     place: Place
     announced: str
     views: tuple[bool, ...]
+    declares_close: bool = False
 
 
 class DescribedWriter(msgspec.Struct, frozen=True):
@@ -186,6 +187,7 @@ def _operator(custom: Operator[Any, Any], inputs: int) -> DescribedOperator:
         custom.place,
         announced,
         views,
+        custom.declares_close,
     )
 
 

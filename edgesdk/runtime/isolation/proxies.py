@@ -15,9 +15,9 @@ from typing import Any
 
 import msgspec
 
-from edgesdk.errors import EdgeError, SinkError, UsageError
+from edgesdk.errors import Cancelled, EdgeError, SinkError, UsageError
 from edgesdk.graph.frames import FrameInfo
-from edgesdk.graph.plan import OperatorProxy, Step
+from edgesdk.graph.plan import OperatorProxy, PlannedOperator, Step
 from edgesdk.runtime.isolation.graphs import CodeAddress, DescribedOperator, DescribedWriter
 from edgesdk.runtime.isolation.process import ApplicationFailed, ApplicationProcess
 from edgesdk.runtime.isolation.server import UNENCODED
@@ -58,6 +58,10 @@ class WorkerOperator(OperatorProxy):
     def announced(self) -> type[Any] | None:
         return VALUE_CLASSES.get(self._described.announced)
 
+    @property
+    def declares_close(self) -> bool:
+        return self._described.declares_close
+
     def takes_view(self, index: int) -> bool:
         return any(self._described.views[index : index + 1])
 
@@ -68,9 +72,15 @@ class WorkerOperator(OperatorProxy):
 class WorkerStep:
     """Runs a custom operator on one stream, in whichever worker is active. After a restart, its
     state starts afresh. Methods raise ApplicationFailed and GraphError.
+
+    *closes* is whether the operator has ``close()``, once it has been constructed. If it is known
+    in advance, the constructor waits for the first call; see :func:`successor_of`.
     """
 
-    def __init__(self, operator: WorkerOperator, params: Mapping[str, Any]) -> None:
+    def __init__(
+        self, operator: WorkerOperator, params: Mapping[str, Any], *, closes: bool = False
+    ) -> None:
+        self.closes = closes
         self.supervisor = operator.supervisor
         self._operator = operator
         self._params = dict(params)
@@ -80,7 +90,9 @@ class WorkerStep:
         self._worker: ApplicationProcess | None = None
         self._is_first = True
         self._predecessor: WorkerStep | None = None
-        if not self.supervisor.is_installed:
+        self._has_successor = self._is_retired = False
+        self._final_state: bytes | str | None = None  # for the successor, or why there is none
+        if not self.supervisor.is_installed and not closes:
             # An exception in a constructor rejects the application. A crash fails only its frames.
             with contextlib.suppress(ApplicationFailed):
                 self._running_worker()
@@ -130,13 +142,42 @@ class WorkerStep:
     def succeed(self, before: WorkerStep) -> None:
         """Continues with the state of *before*, in the worker of an earlier version of the file.
         Does not block: the state moves at the first call, or at :meth:`finish_succession`."""
-        self._predecessor = before if self._operator.stateful else None
+        if self._operator.stateful:
+            self._predecessor, before._has_successor = before._predecessor or before, True
 
     def finish_succession(self) -> None:
         """Fetches the predecessor's state, because its worker is about to end."""
-        if self._predecessor is not None:
+        if self._predecessor is not None and not self.closes:  # or close() has saved it
             with contextlib.suppress(EdgeError):  # its frames report that
                 self._running_worker()
+
+    def retire(self) -> bool:
+        """Constructs no further instance, and returns whether :meth:`close` must be called. Does
+        not block."""
+        self._is_retired = True
+        return self.closes or self._lock.locked()  # a constructor may be running
+
+    def close(self) -> None:
+        """Calls the operator's ``close()``, if any, after saving its state for a successor."""
+        with self._lock:
+            worker = self._worker
+        if worker is not None and self.closes:
+            if self._has_successor:
+                self._hand_over()
+            seconds = self.supervisor.limits.call_s
+            worker.call(self._where, "close", self._number, seconds=seconds, setting="timeout")
+
+    def _hand_over(self) -> bytes | str | None:
+        """Returns its pickled state, or why that failed; None if it has no instance."""
+        with self._lock:
+            if self._final_state is None and self._worker is not None:
+                try:
+                    self._final_state = self._worker.call(
+                        self._where, "hand_over", self._number, seconds=_HAND_OVER_S
+                    )
+                except EdgeError as error:
+                    self._final_state = str(error)
+            return self._final_state
 
     def _call(self, worker: ApplicationProcess, method: str, *arguments: Any) -> Any:
         seconds = self.supervisor.limits.start_s
@@ -148,21 +189,38 @@ class WorkerStep:
         with self._lock:
             worker = self.supervisor.worker()
             if worker is not self._worker:
+                if self._is_retired:
+                    raise Cancelled(f"the stream of {self._where} has ended")
                 operator = self._operator
-                code = operator.source, operator.file_digest
-                self._call(worker, "start", operator.address, *code, self._params)
+                code = operator.address, operator.source, operator.file_digest
+                self.closes = bool(self._call(worker, "start", *code, self._params))
                 worker.release_with(self, self._number)
                 self._worker, self._is_first = worker, True
             before, self._predecessor = self._predecessor, None
-            if before is not None and before._worker is not None:
+            state = None if before is None else before._hand_over()
+            if isinstance(state, bytes):
                 try:
-                    state = before._worker.call(
-                        self._where, "hand_over", before._number, seconds=_HAND_OVER_S
-                    )
                     self._call(worker, "take_over", state)
                 except EdgeError as error:
-                    log.warning("%s starts without its earlier state: %s", self._where, error)
+                    state = str(error)
+            if isinstance(state, str):
+                log.warning("%s starts without its earlier state: %s", self._where, state)
             return worker
+
+
+def successor_of(old: Step | None, planned: PlannedOperator) -> WorkerStep | None:
+    """Returns a step for *planned*, the same operator as *old*, if a reload has given it another
+    worker; None if *old* goes on.
+
+    An operator with ``close()`` is constructed only at its first frame, when *old* is closed,
+    because both instances would open the same files.
+    """
+    operator = planned.custom
+    if not isinstance(old, WorkerStep) or not isinstance(operator, WorkerOperator):
+        return None
+    if operator.supervisor is old.supervisor:
+        return None
+    return WorkerStep(operator, planned.params, closes=old.closes)
 
 
 def continued(new: Step | None, old: Step | None) -> Step | None:

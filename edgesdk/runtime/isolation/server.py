@@ -123,7 +123,8 @@ class _Code:
 
     def start(
         self, step: int, address: CodeAddress, source: str, file_digest: str, params: dict[str, Any]
-    ) -> None:
+    ) -> bool:
+        """Constructs an operator, and returns whether it has ``close()``."""
         nodes = graphs.nodes_of(self._graph(address.build))[address.position :]
         custom = nodes[0].custom if nodes else None
         # An unchanged file may compute other data in a restarted worker, such as random colours.
@@ -131,7 +132,11 @@ class _Code:
             raise GraphError(_CHANGED)
         if address.build not in self._described:  # a camera was added after this worker started
             self.build(address.build)
-        self.steps[step] = CustomStep(custom, params)
+        started = self.steps[step] = CustomStep(custom, params)
+        return started.closes
+
+    def close(self, step: int) -> None:
+        self.steps[step].close()
 
     def step(self, step: int, info: tuple[Any, ...], *values: Any) -> PackedValue:
         value = self.steps[step].step(*values, FrameInfo(*info))

@@ -265,14 +265,15 @@ def restore(graph: StageGraph, states: States, before: StageGraph | None = None)
 
 
 def _restore_one(stage: Stage, camera: str, state: Any, ahead_ns: int) -> bool:
-    take_over: Callable[[Any, int], None] | None = getattr(stage.step, "import_state", None)
+    take_over: Callable[[Any, int], None] | None = getattr(stage.start(), "import_state", None)
     try:
         if take_over is None:
             raise TypeError("the operator cannot import state")
         take_over(state, ahead_ns)
     except Exception as error:  # user code, with a state from another node
         log.warning("%s on %s starts without its earlier state: %s", stage.where, camera, error)
-        stage.step = stage.planned.start()
+        stage.discard()
+        stage.start()
         return False
     log.info("%s on %s continues with its earlier state", stage.where, camera)
     return True

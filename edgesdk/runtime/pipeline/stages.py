@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
 from typing import TYPE_CHECKING, Any
 
 from edgesdk.capture.demand import Rate
+from edgesdk.errors import EdgeError
 from edgesdk.graph.frames import FrameInfo, FrameView
 from edgesdk.graph.operators.frame_rate import COUNTERS
 from edgesdk.graph.plan import ExecutionPlan, PlannedOperator, PlannedRung, Step, Verdict
@@ -23,6 +25,8 @@ if TYPE_CHECKING:
     from edgesdk.runtime.pipeline.services import FrameHistory
     from edgesdk.sinks import Sink
     from edgesdk.values import Detections
+
+log = logging.getLogger(__name__)
 
 _POLL_INTERVAL_NS = 500_000_000
 # A call shorter than this runs locally: offloading would take longer, and it easily fits between
@@ -43,6 +47,8 @@ class Stage:
     Attributes:
         index: Its index in the plan.
         inputs: The indices of its input stages.
+        step: Its state. A stateful custom operator, whose constructor may open files, has none
+            until :meth:`start` or its first frame.
         thread: For a custom operator, the name of the thread that calls it.
         is_running: Whether that thread is calling it now.
         boxes: For an inference on *crops*, the stage that provides their boxes.
@@ -68,20 +74,41 @@ class Stage:
         self.thread = f"{thread_of(planned)}/{planned.camera}"
         self.is_running = False
         runs_here = planned.role not in ("source", "inference")
-        self.step: Step | None = planned.start() if runs_here else None
+        starts_now = runs_here and not (self.own and self.stateful)
+        self.step: Step | None = planned.start() if starts_now else None
         thresholds = ((name, planned.params.get(name)) for name in ("score", "iou"))
         self.options = tuple((name, value) for name, value in thresholds if value is not None)
         has_regions = planned.role == "inference" and "regions" in planned.params
         self.regions = RegionControl(planned) if has_regions else None
         self.exact_twin: Stage | None = None
 
+    def start(self) -> Step:
+        """Returns its state, which is created if necessary. Raises GraphError."""
+        if self.step is None:
+            self.step = self.planned.start()
+        return self.step
+
     def run(self, inputs: Sequence[Any], info: FrameInfo) -> Any:
-        assert self.step is not None
         self.is_running = True
         try:
-            return self.step.step(*inputs, info)
+            return (self.step or self.start()).step(*inputs, info)
         finally:
             self.is_running = False
+
+    def discard(self) -> None:
+        """Closes and forgets a state that no other thread uses. A failure is logged."""
+        step, self.step = self.step, None
+        try:
+            getattr(step, "close", lambda: None)()
+        except EdgeError as error:
+            log.error("%s", self.not_closed(str(error)))
+
+    def not_closed(self, reason: str) -> str:
+        """Returns the message for a ``close()`` that has failed."""
+        return (
+            f"closing {self.where} on camera {self.planned.camera} failed, so its output may be "
+            f"incomplete: {reason}"
+        )
 
     def asks(self, inputs: Sequence[Any], info: FrameInfo) -> Sequence[ImageRegion | OperatorCall]:
         """Returns the items of this stage's request: the frame, one crop per detection, the
@@ -213,6 +240,10 @@ class StageGraph:
         other_stages = {identity(stage): stage for stage in other.stages.values()}
         own_stages = ((stage, identity(stage)) for stage in self.stages.values())
         return [(stage, other_stages[key]) for stage, key in own_stages if key in other_stages]
+
+    def feeding_inferences(self) -> set[int]:
+        """Returns the stages on whose values an inference depends."""
+        return {i for stage in self.inferences for i in _upstream_stages(self, stage.index)}
 
     def rates(self) -> tuple[Rate, ...] | None:
         """Returns the rates that select every frame which any stage or output needs, or None if
