@@ -27,11 +27,13 @@ _UNITS = {
 
 class ScoredBoxes(NamedTuple):
     """Holds one image's boxes: float32 ``[n, 4]`` x1, y1, x2, y2, float32 ``[n]`` scores and int32
-    ``[n]`` classes."""
+    ``[n]`` classes. uint32 ``[n]`` *rows* is where the model's output has each; None stands for
+    their positions here."""
 
     boxes: NDArray[np.float32]
     scores: NDArray[np.float32]
     classes: NDArray[np.int32]
+    rows: NDArray[np.uint32] | None = None
 
 
 class YoloLayout(NamedTuple):
@@ -93,15 +95,15 @@ class BoxSelector:
     ) -> ScoredBoxes:
         """Selects from *candidates*, whose scores are not NaN; without NMS if *iou* is None."""
         count = len(candidates.scores)
-        if [array.shape for array in candidates] != [(count, 4), (count,), (count,)]:
-            raise ValueError(f"boxes, scores and classes differ: {[a.shape for a in candidates]}")
-        pointers = _pointers(
-            ScoredBoxes(*map(dense, candidates, (np.float32, np.float32, np.int32)))
-        )
+        columns = [array for array in candidates if array is not None]
+        if [array.shape for array in columns] != [(count, 4)] + [(count,)] * (len(columns) - 1):
+            raise ValueError(f"boxes, scores and classes differ: {[a.shape for a in columns]}")
+        dtypes = np.float32, np.float32, np.int32, np.uint32
+        fields = _fields(ScoredBoxes(*map(dense, columns, dtypes)), count)
         room = self._allocate_output(count)
-        out = ffi.new("edge_boxes *", _pointers(room))
+        out = ffi.new("edge_boxes *", _fields(room))
         code = lib.edge_boxes_select(
-            ffi.new("edge_boxes *", (*pointers, count)),
+            ffi.new("edge_boxes *", fields),
             self._selection(iou),
             ffi.new("edge_mapping *", mapping),
             out,
@@ -157,7 +159,7 @@ class BoxSelector:
             *(_UNITS[layout.normalised], *layout.size, cells, score),
         )
         rooms = [self._allocate_output(rows) for _ in range(images)]
-        jobs = ffi.new("edge_yolo_job[]", [{"found": _pointers(room)} for room in rooms])
+        jobs = ffi.new("edge_yolo_job[]", [{"found": _fields(room)} for room in rooms])
         arguments = ffi.new("edge_yolo *", yolo), self._selection(iou)
         return _YoloCall(form, arguments, jobs, rooms, (layout, cells))
 
@@ -168,7 +170,10 @@ class BoxSelector:
     def _allocate_output(self, candidates: int) -> ScoredBoxes:
         n = min(self._keep, candidates)
         return ScoredBoxes(
-            np.empty((n, 4), np.float32), np.empty(n, np.float32), np.empty(n, np.int32)
+            np.empty((n, 4), np.float32),
+            np.empty(n, np.float32),
+            np.empty(n, np.int32),
+            np.empty(n, np.uint32),
         )
 
 
@@ -176,18 +181,23 @@ def _floats(array: NDArray[Any]) -> Any:
     return ffi.from_buffer("float[]", dense(array, np.float32))
 
 
-def _pointers(scored: ScoredBoxes) -> tuple[Any, Any, Any]:
+def _fields(scored: ScoredBoxes, count: int = 0) -> tuple[Any, ...]:
+    """Returns the fields of an ``edge_boxes``; they keep the arrays alive."""
     return (
         ffi.from_buffer("float[]", scored.boxes),
         ffi.from_buffer("float[]", scored.scores),
         ffi.from_buffer("int32_t[]", scored.classes),
+        count,
+        ffi.NULL if scored.rows is None else ffi.from_buffer("uint32_t[]", scored.rows),
     )
 
 
 def _copy_first_rows(room: ScoredBoxes, count: int) -> ScoredBoxes:
     """Copies the rows, because views would keep all of *room* alive."""
+    boxes, scores, classes, rows = room
+    assert rows is not None
     return ScoredBoxes(
-        room.boxes[:count].copy(), room.scores[:count].copy(), room.classes[:count].copy()
+        boxes[:count].copy(), scores[:count].copy(), classes[:count].copy(), rows[:count].copy()
     )
 
 

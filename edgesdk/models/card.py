@@ -99,6 +99,11 @@ class ModelCard:
         tables = [self.labels, *self.heads.values()]
         return tuple(dict.fromkeys(name for table in tables for name in table.values()))
 
+    @property
+    def keypoints(self) -> tuple[int, int] | None:
+        """Returns a pose model's points per object and numbers per point; else None."""
+        return getattr(self.decode, "keypoints", None) or None
+
     @cached_property
     def input_size(self) -> tuple[int, int]:
         """Returns width and height in pixels of the image input of the first variant."""
@@ -288,6 +293,9 @@ def _check_document(doc: CardDocument, decode: Decode, errors: ErrorList) -> Non
             text = 'kind = "ssd-anchors" needs either the table [decode.anchors] or anchors_file'
             _add(errors, ("decode",), text)
         paths.append((("decode", "anchors_file"), decode.anchors_file))
+    if getattr(decode, "extra", 0) not in (0, extra_columns(decode)):
+        text = f"the key points take {extra_columns(decode)} numbers of each box; remove extra"
+        _add(errors, ("decode", "extra"), text)
     if doc.golden is not None:
         paths.append((("golden", "input"), doc.golden.input))
         paths.append((("golden", "outputs"), doc.golden.outputs))
@@ -399,6 +407,12 @@ def roles_of(decode: Decode) -> tuple[tuple[str, ...], tuple[str, ...]]:
             return (), ()
         case _:
             return ("predictions",), ()
+
+
+def extra_columns(decode: Decode) -> int:
+    """Returns how many numbers follow the scores in each row that *decode* reads."""
+    points, numbers = getattr(decode, "keypoints", None) or (0, 0)
+    return points * numbers or getattr(decode, "extra", 0)
 
 
 def _role_problems(decode: Decode, outputs: Outputs) -> Iterator[tuple[str, str]]:

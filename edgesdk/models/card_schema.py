@@ -10,13 +10,14 @@ from __future__ import annotations
 from typing import Annotated, Literal
 
 import msgspec
-from msgspec import Meta
+from msgspec import UNSET, Meta, UnsetType
 
 from edgesdk.inference import Quantisation
 
 MAX_SIDE = 8192
 MAX_LABELS = 100_000
 MAX_LABEL_LENGTH = 256
+MAX_KEYPOINTS = 1024
 
 Name = Annotated[str, Meta(pattern=r"^[A-Za-z0-9][A-Za-z0-9._-]*$", max_length=100)]
 Sha256 = Annotated[str, Meta(pattern=r"^[0-9a-fA-F]{64}$")]
@@ -37,6 +38,11 @@ Dimension = Annotated[int, Meta(ge=-1, le=MAX_SIDE)]
 Names = Annotated[tuple[str, ...], Meta(max_length=MAX_LABELS)]
 # names from id 0; names by id; or, for a classifier with several heads, one list per head
 Labels = Names | Annotated[dict[str, str | Names], Meta(max_length=MAX_LABELS)]
+# Its default is UNSET, which is not encoded, so that the digests of cards without it stay the same.
+KeypointShape = Annotated[
+    tuple[Annotated[int, Meta(ge=1, le=MAX_KEYPOINTS)], Literal[2, 3]],
+    Meta(description="[points per object, numbers per point]: 2 for x and y, 3 with a confidence"),
+]
 Columns = Literal[
     "x1 y1 x2 y2 score class",
     "class score x1 y1 x2 y2",
@@ -215,35 +221,39 @@ class YoloV5(_DetectWithNms, frozen=True, tag="yolo-v5"):
     """Decodes ``[n, boxes, 5 + classes]``: cx, cy, w, h, objectness, class scores.
 
     *extra* counts the numbers after the scores: 32 for masks, or 1 for the angle of an oriented
-    box.
+    box. A pose model has *keypoints* there instead.
     """
 
     iou: Unit = 0.45
     normalised: bool | None = None
     extra: Annotated[int, Meta(ge=0, le=1024)] = 0
+    keypoints: KeypointShape | UnsetType = UNSET
 
 
 class YoloV8(_DetectWithNms, frozen=True, tag="yolo-v8"):
     """Decodes ``[n, 4 + classes, boxes]`` (v8, v9, v11), or transposed: cx, cy, w, h, class scores.
 
     *extra* counts the numbers after the scores: 32 for masks, or 1 for the angle of an oriented
-    box.
+    box. A pose model has *keypoints* there instead.
     """
 
     iou: Unit = 0.45
     normalised: bool | None = None
     extra: Annotated[int, Meta(ge=0, le=1024)] = 0
+    keypoints: KeypointShape | UnsetType = UNSET
 
 
 class YoloNmsFree(_Detect, frozen=True, tag="yolo-nmsfree"):
     """Decodes a model that needs no NMS: one row per box, with its score and class.
 
-    *columns* names a row's columns; further ones are ignored. The default is the first layout (YOLO
-    v10, 26, or exported with NMS), or the third for ``[boxes, 7]`` (v7 with ``--end2end``).
+    *columns* names a row's columns. The default is the first layout (YOLO v10, 26, or exported with
+    NMS), or the third for ``[boxes, 7]`` (v7 with ``--end2end``). A pose model's *keypoints* follow
+    them; other further columns are ignored.
     """
 
     normalised: bool | None = None
     columns: Columns | None = None
+    keypoints: KeypointShape | UnsetType = UNSET
 
 
 class YoloX(_DetectWithNms, frozen=True, tag="yolox"):

@@ -19,7 +19,7 @@ from numpy.typing import NDArray
 
 from edgesdk.errors import CardError, ModelInvalid
 from edgesdk.inference import IOSpec, TensorSpec
-from edgesdk.models.card import ModelCard
+from edgesdk.models.card import ModelCard, extra_columns
 from edgesdk.models.card_schema import (
     BoxesAndScores,
     Classify,
@@ -30,13 +30,14 @@ from edgesdk.models.card_schema import (
     SsdAnchors,
     TflitePostprocess,
     Variant,
+    YoloNmsFree,
     YoloV5,
     YoloV8,
     YoloX,
 )
 from edgesdk.models.features import FeatureEncoder
 from edgesdk.models.input_range import UNIT, convention_of, input_range
-from edgesdk.models.metadata import facts_of, labels_of
+from edgesdk.models.metadata import facts_of, labels_of, ultralytics_sidecar
 from edgesdk.models.postprocess.classification import classify, embed
 from edgesdk.models.postprocess.detection import Detector
 from edgesdk.models.postprocess.outputs import Binding, bind_outputs, real_values
@@ -75,6 +76,7 @@ class Codec:
     def __init__(self, card: ModelCard, variant: Variant, spec: IOSpec | None = None) -> None:
         inputs = card.inputs_of(variant)
         if spec is not None:
+            _check_keypoints(card, variant, spec)
             if spec.decoded:
                 card, variant = _as_decoded(card, variant)
             inputs = tuple(_as_taken(card, variant, declared, spec.inputs) for declared in inputs)
@@ -200,13 +202,17 @@ class Codec:
             ]
         assert self._detector is not None
         threshold = decode.score if score is None else score
-        detections = self._detector.detect(
-            roles, [geometry.mapping for geometry in geometries], threshold, iou
-        )
+        mappings = [geometry.mapping for geometry in geometries]
         name_of = self._name_of if named else str
         return [
-            Detections(boxes, scores, ids, tuple(map(name_of, ids.tolist())))
-            for boxes, scores, ids in detections
+            Detections(
+                detected.boxes,
+                detected.scores,
+                detected.classes,
+                tuple(map(name_of, detected.classes.tolist())),
+                keypoints=self._detector.keypoints(roles, i, mappings[i], threshold, detected),
+            )
+            for i, detected in enumerate(self._detector.detect(roles, mappings, threshold, iou))
         ]
 
     def bind(self, outputs: Mapping[str, Any]) -> Binding:
@@ -273,7 +279,7 @@ class Codec:
             if decode.background is not None:
                 counts |= {c - 1 for c in counts}
         elif isinstance(decode, YoloV5 | YoloV8 | YoloX) and "predictions" in shapes:
-            fixed = (4 if isinstance(decode, YoloV8) else 5) + getattr(decode, "extra", 0)
+            fixed = (4 if isinstance(decode, YoloV8) else 5) + extra_columns(decode)
             # boxes and columns may be transposed, so the labels may fit either dimension
             counts = {d - fixed for d in shapes["predictions"][-2:] if d and d > fixed}
         elif isinstance(decode, TflitePostprocess | DetectionOutput) and thinned:
@@ -379,6 +385,19 @@ def _check_normalisation(card: ModelCard, image: InputTensor, metadata: Mapping[
             f"values and loses accuracy; it probably needs {real_range.normalisation} under "
             "[[inputs]]"
         )
+
+
+def _check_keypoints(card: ModelCard, variant: Variant, spec: IOSpec) -> None:
+    """Warns if the model has key points that will not be reported."""
+    if card.keypoints and spec.decoded:
+        _warn_once(f"{card.path}: the runtime of {variant.file} reports boxes without key points")
+    elif not card.keypoints and isinstance(card.decode, YoloV5 | YoloV8 | YoloNmsFree):
+        metadata = {**ultralytics_sidecar(card.file_of(variant)), **spec.metadata}
+        if shape := facts_of(metadata).keypoints:
+            _warn_once(
+                f"{card.path}: the model's key points are discarded; to report them, add "
+                f"keypoints = {list(shape)} under [decode]"
+            )
 
 
 @lru_cache(maxsize=256)  # a model is loaded on each device, and again after it was unused

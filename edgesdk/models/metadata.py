@@ -3,13 +3,14 @@
 A runtime returns it as strings by key. Ultralytics writes ``names``, ``imgsz``, ``stride`` and
 ``task``. OpenVINO's ModelAPI writes ``labels``, ``mean_values``, ``resize_type`` and more. TFLite
 files have an appended zip with label files. Hugging Face's exporters write two files beside the
-model.
+model, and Ultralytics one beside an OpenVINO IR.
 """
 
 from __future__ import annotations
 
 import ast
 import json
+import os
 import re
 from collections.abc import Mapping
 from contextlib import suppress
@@ -18,7 +19,11 @@ from pathlib import Path
 from typing import Any
 
 from edgesdk.errors import CardError
+from edgesdk.models.card_schema import MAX_KEYPOINTS
 from edgesdk.models.labels import parse_labels
+
+MASK_COEFFICIENTS = 32  # per box of a YOLO that segments
+COCO_KEYPOINTS = (17, 3)
 
 _MAX_TEXT = 8 << 20
 _RESIZE = {
@@ -40,7 +45,7 @@ class ExportedFacts:
     """Holds the card values found in *metadata*; None or empty where it has none.
 
     *yolo* is set for Ultralytics' exporter. *size* is height and width. *extra* counts the numbers
-    after each box's class scores. *crop_fraction* and *quality* are as in the card.
+    after each box's class scores. *crop_fraction*, *quality* and *keypoints* are as in the card.
     """
 
     labels: Mapping[int, str]
@@ -56,20 +61,23 @@ class ExportedFacts:
     iou: float | None
     extra: int
     quality: float | None
+    keypoints: tuple[int, int] | None = None
 
 
 def facts_of(metadata: Mapping[str, str]) -> ExportedFacts:
     """Reads *metadata* as Ultralytics' exporters and OpenVINO's ModelAPI write it."""
     kind = metadata.get("model_type", "").lower()
     task = metadata.get("task", "").lower()
-    extra = 0
+    extra, keypoints = 0, None
     if task == "obb":  # the angle of an oriented box
         extra = 1
     elif task == "segment":
-        extra = 32
+        extra = MASK_COEFFICIENTS
     elif task == "pose":
-        points = _numbers(metadata.get("kpt_shape", ""))
-        extra = int(points[0] * points[1]) if len(points) == 2 else 51
+        shape = _numbers(metadata.get("kpt_shape", ""))
+        is_valid = len(shape) == 2 and 1 <= shape[0] <= MAX_KEYPOINTS and shape[1] in (2, 3)
+        keypoints = (int(shape[0]), int(shape[1])) if is_valid else COCO_KEYPOINTS
+        extra = keypoints[0] * keypoints[1]
     size = tuple(int(n) for n in _numbers(metadata.get("imgsz", "")))
     reverse = metadata.get("reverse_input_channels")
     return ExportedFacts(
@@ -87,6 +95,7 @@ def facts_of(metadata: Mapping[str, str]) -> ExportedFacts:
         iou=_unit(metadata.get("iou_threshold", "")),
         extra=extra,
         quality=_published_quality(metadata.get("description", "")),
+        keypoints=keypoints,
     )
 
 
@@ -113,11 +122,12 @@ def labels_of(metadata: Mapping[str, str]) -> dict[int, str]:
 
 def sidecar_metadata(model: Path) -> dict[str, str]:
     """Returns the metadata in Hugging Face's ``config.json`` and ``preprocessor_config.json`` for a
-    model beside them or in their ``onnx`` subfolder, under the keys that `facts_of` reads.
+    model beside them or in their ``onnx`` subfolder, under the keys that `facts_of` reads, and that
+    of :func:`ultralytics_sidecar`.
     """
     above = model.parent.parent if model.parent.name == "onnx" else model.parent
     config, images = (_json(above / f"{name}config.json") for name in ("", "preprocessor_"))
-    metadata = {}
+    metadata = ultralytics_sidecar(model)
     if isinstance(config.get("id2label"), dict):
         metadata["names"] = repr(config["id2label"])
     if timm := timm_settings(above):
@@ -141,6 +151,23 @@ def sidecar_metadata(model: Path) -> dict[str, str]:
     if (fraction := _crop_of(images)) is not None:
         metadata |= {"resize_type": "crop", "crop_fraction": str(fraction)}
     return metadata
+
+
+def ultralytics_sidecar(model: Path) -> dict[str, str]:
+    """Returns ``task`` and ``kpt_shape`` from the ``metadata.yaml`` beside an OpenVINO IR, since
+    Ultralytics does not write them into the IR; empty if there is none."""
+    file = model.with_name("metadata.yaml")
+    if model.suffix != ".xml" or not os.path.isfile(file):
+        return {}
+    import yaml
+
+    with suppress(OSError, ValueError, RecursionError, yaml.YAMLError), file.open("rb") as f:
+        match yaml.safe_load(f.read(_MAX_TEXT)):
+            case {"task": "pose", "kpt_shape": [int(points), int(numbers)]}:
+                return {"task": "pose", "kpt_shape": f"{points} {numbers}"}
+            case {"task": str(task)}:
+                return {"task": task}
+    return {}
 
 
 def timm_settings(folder: Path) -> dict[str, Any]:

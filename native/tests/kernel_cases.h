@@ -212,6 +212,7 @@ static inline void yolo_case(struct draw *d)
     job.found.corners = owned(d, 4 * most * sizeof(float));
     job.found.scores = owned(d, most * sizeof(float));
     job.found.classes = owned(d, most * sizeof(int32_t));
+    job.found.rows = below(d, 2) ? owned(d, most * sizeof(uint32_t)) : NULL;
     size_t room = (yolo.rows + EDGE_BOXES_SPARE) * EDGE_BOXES_SCRATCH;
     void *scratch = owned(d, room);
 
@@ -221,6 +222,7 @@ static inline void yolo_case(struct draw *d)
     for (uint32_t i = 0; i < job.found.count; i++) {
         const float *box = job.found.corners + 4 * i, *score = job.found.scores + i;
         int32_t label = job.found.classes[i];
+        CHECK(job.found.rows == NULL || job.found.rows[i] < yolo.rows);
         CHECK(0 <= box[0] && box[0] < box[2] && box[2] <= 100);
         CHECK(0 <= box[1] && box[1] < box[3] && box[3] <= 80);
         CHECK(*score >= yolo.threshold && *score <= (i > 0 ? score[-1] : 1));

@@ -18,7 +18,7 @@ _BLOCK = 64
 
 
 def take(found: ScoredBoxes, rows: NDArray[Any]) -> ScoredBoxes:
-    return ScoredBoxes(*(array[rows] for array in found))
+    return ScoredBoxes(*(array[rows] for array in found if array is not None))
 
 
 def decode_yolo(layout: YoloLayout, rows: NDArray[np.float32], score: float) -> ScoredBoxes:
@@ -36,9 +36,10 @@ def decode_yolo(layout: YoloLayout, rows: NDArray[np.float32], score: float) -> 
         boxes = from_offsets(boxes, layout.cells[found])
     if layout.normalised or (layout.normalised is None and not (boxes[:, :4] > 2).any()):
         boxes = boxes * np.array([*layout.size, *layout.size, 1][: boxes.shape[1]], np.float32)
-    return finite_boxes(
+    finite = finite_boxes(
         to_corners(boxes, "turned" if layout.oriented else "centre"), scores, classes
     )
+    return finite._replace(rows=found[finite.rows].astype(np.uint32))
 
 
 def select(
@@ -51,6 +52,8 @@ def select(
     class_offset: int,
     ignore: Sequence[int],
 ) -> ScoredBoxes:
+    if found.rows is None:
+        found = found._replace(rows=np.arange(len(found.scores), dtype=np.uint32))
     found = take(found, ~np.isin(found.classes + class_offset, ignore))
     if iou is None:
         found = take(found, np.argsort(-found.scores, kind="stable")[:keep])
@@ -58,7 +61,7 @@ def select(
         found = suppress(found, iou=iou, agnostic=agnostic, keep=keep)
     boxes = geometry.to_frame(found.boxes)
     solid = (boxes[:, 2] > boxes[:, 0]) & (boxes[:, 3] > boxes[:, 1])
-    return take(ScoredBoxes(boxes, found.scores, found.classes + np.int32(class_offset)), solid)
+    return take(found._replace(boxes=boxes, classes=found.classes + np.int32(class_offset)), solid)
 
 
 def suppress(found: ScoredBoxes, *, iou: float, agnostic: bool, keep: int) -> ScoredBoxes:

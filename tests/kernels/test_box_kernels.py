@@ -46,6 +46,7 @@ def random_output(rng: np.random.Generator, layout: YoloLayout, columns: int) ->
 def assert_same(got: ScoredBoxes, wanted: ScoredBoxes, pixels: float = 0) -> None:
     np.testing.assert_array_equal(got.scores, wanted.scores, strict=True)
     np.testing.assert_array_equal(got.classes, wanted.classes, strict=True)
+    np.testing.assert_array_equal(got.rows, wanted.rows, strict=True)
     np.testing.assert_allclose(got.boxes, wanted.boxes, rtol=0, atol=pixels)
 
 

@@ -16,6 +16,7 @@ import tomlkit
 from edgesdk.errors import CardError, EdgeError
 from edgesdk.inference import IOSpec, ModelFile, Session, Tensors, TensorSpec
 from edgesdk.models.bare_file import EDGE_TPU_SUFFIX, open_model_file
+from edgesdk.models.drafting.discarded_outputs import discarded_outputs
 from edgesdk.models.drafting.output_format import OutputFormat, OutputFormatDetector
 from edgesdk.models.input_range import (
     CAFFE,
@@ -37,7 +38,7 @@ _PRECISIONS = {"fp32+int8": "int8"}
 @dataclass(frozen=True, slots=True)
 class Draft:
     """Holds a drafted card's text. *missing_keys* lists the keys that the user must still fill in,
-    and *doubtful* the assumed values that work as written.
+    and *doubtful* the assumed values that work as written, and the outputs that are discarded.
     """
 
     text: str
@@ -185,6 +186,7 @@ class _Drafting:
                 output_format = OutputFormat("detect", "tflite-postprocess", roles)
             elif outputs and output_format.task in ("classify", "embed"):
                 break
+        self._doubtful += discarded_outputs(output_format, arrays, self._facts)
         if is_open and not self._facts.size and not self._facts.yolo:
             width, height = self._size()
             self._doubtful.append(

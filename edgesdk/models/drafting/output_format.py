@@ -13,7 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from edgesdk.models.card_schema import Anchors
-from edgesdk.models.metadata import ExportedFacts
+from edgesdk.models.metadata import COCO_KEYPOINTS, ExportedFacts
 from edgesdk.models.postprocess.anchors import make_anchors
 from edgesdk.models.postprocess.boxes import to_corners
 from edgesdk.models.postprocess.detection import MAX_COLUMNS, boxes_of_strides
@@ -176,7 +176,7 @@ class OutputFormatDetector:
             return None
         ((name, array),) = tables.items()
         width = array.shape[-1]
-        if not 6 <= width <= MAX_COLUMNS:
+        if not 6 <= width <= max(MAX_COLUMNS, 6 + self._facts.extra):
             return None
         if array.ndim > 2 and {self._cells, 3 * self._cells} & {*array.shape[-2:]}:
             return None
@@ -196,7 +196,9 @@ class OutputFormatDetector:
             return OutputFormat("detect", "openvino-detection-output", {"detections": name})
         columns = next((c for c in fitting if "flat" in name and "score class" in c), fitting[0])
         is_default_order = columns == "x1 y1 x2 y2 score class"
-        options = {} if is_default_order else {"columns": columns}
+        options: dict[str, object] = {} if is_default_order else {"columns": columns}
+        if facts.keypoints and width == len(columns.split()) + facts.extra:
+            options["keypoints"] = facts.keypoints
         assumption = (
             ""
             if has_rows or len(fitting) == 1
@@ -215,8 +217,7 @@ class OutputFormatDetector:
         labels = len(facts.labels)
         for kind, fixed in (("yolo-v8", 4), ("yolo-v5", 5)):
             if labels and fixed + labels + facts.extra in sides:
-                extra = {"extra": facts.extra} if facts.extra else {}
-                return OutputFormat("detect", kind, {"predictions": name}, extra)
+                return self._yolo_format(kind, name, facts.extra)
         if not cells or not {cells, 3 * cells} & set(sides):
             return None
         boxes = 3 * cells if 3 * cells in sides else cells
@@ -236,9 +237,18 @@ class OutputFormatDetector:
         scores = labels or (
             int(non_score_columns[0]) + 1 if len(non_score_columns) else rows.shape[1] - fixed
         )
-        extra = {"extra": n} if (n := rows.shape[1] - fixed - scores) > 0 else {}
         kind = "yolo-v8" if fixed == 4 else "yolo-v5"
-        return OutputFormat("detect", kind, {"predictions": name}, extra, classes=scores)
+        return self._yolo_format(kind, name, rows.shape[1] - fixed - scores, scores)
+
+    def _yolo_format(self, kind: str, name: str, extra: int, classes: int = 0) -> OutputFormat:
+        """A YOLO whose output *name* has *extra* numbers after the scores of each box."""
+        keypoints, assumption = self._facts.keypoints or COCO_KEYPOINTS, ""
+        options: dict[str, object] = {"extra": extra} if extra > 0 else {}
+        if extra == math.prod(keypoints):
+            options = {"keypoints": keypoints}
+            if not self._facts.keypoints:
+                assumption = f"decode.keypoints ({extra} numbers per box are usually COCO's pose)"
+        return OutputFormat("detect", kind, {"predictions": name}, options, assumption, classes)
 
     def _by_stride(self) -> OutputFormat | None:
         """Boxes and scores of each stride in tensors of their own, as face detectors have them."""

@@ -58,10 +58,12 @@ def to_corners(boxes: NDArray[Any], order: str) -> NDArray[Any]:
 
 
 def finite_boxes(boxes: NDArray[Any], scores: NDArray[Any], classes: NDArray[Any]) -> ScoredBoxes:
-    """Returns *boxes* in input pixels without those that are not finite; scores in [0, 1]."""
+    """Returns *boxes* in input pixels without those that are not finite; scores in [0, 1].
+    Their rows are their positions in the arguments."""
     is_finite = np.isfinite(boxes).all(axis=1) & np.isfinite(scores) & np.isfinite(classes)
     return ScoredBoxes(
         boxes[is_finite].astype(np.float32, copy=False),
         np.clip(scores[is_finite], 0.0, 1.0).astype(np.float32, copy=False),
         np.round(classes[is_finite]).astype(np.int32),
+        np.flatnonzero(is_finite).astype(np.uint32),
     )

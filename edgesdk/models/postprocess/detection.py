@@ -10,7 +10,7 @@ from numpy.typing import NDArray
 
 from edgesdk.core.boxes import BoxSelector, FrameMapping, ScoredBoxes, YoloLayout
 from edgesdk.errors import CardError, ModelInvalid
-from edgesdk.models.card import ModelCard, roles_of
+from edgesdk.models.card import ModelCard, extra_columns, roles_of
 from edgesdk.models.card_schema import (
     AnchorFree,
     BoxesAndScores,
@@ -30,6 +30,7 @@ from edgesdk.models.card_schema import (
 )
 from edgesdk.models.postprocess.anchors import decode_anchors, load_anchors
 from edgesdk.models.postprocess.boxes import best_class, finite_boxes, sigmoid, softmax, to_corners
+from edgesdk.models.postprocess.keypoints import decode_keypoints
 from edgesdk.models.postprocess.strides import (
     Candidates,
     decode_anchors_of_cells,
@@ -37,7 +38,8 @@ from edgesdk.models.postprocess.strides import (
     grid_of,
 )
 
-MAX_COLUMNS = 256  # x1, y1, x2, y2, score, class, and what a mask or key points add
+MAX_COLUMNS = 256  # x1, y1, x2, y2, score, class, and what a mask adds; key points come on top
+_CORNERS, _TURNED = ("x1", "y1", "x2", "y2"), ("cx", "cy", "w", "h", "angle")
 _NO_BOXES = ScoredBoxes(
     np.empty((0, 4), np.float32), np.empty(0, np.float32), np.empty(0, np.int32)
 )
@@ -69,6 +71,7 @@ class Detector:
             ignore=kind.ignore,
         )
         self._yolo = _yolo_layout(kind, size)
+        self._keypoints = card.keypoints
 
     def check(self, shapes: Mapping[str, tuple[int | None, ...]]) -> None:
         """Tries to decode zeros of *shapes*, by role, where all of them are known.
@@ -105,6 +108,33 @@ class Detector:
             else image_candidates
             for image_candidates, mapping in zip(candidates, mappings, strict=True)
         ]
+
+    def keypoints(
+        self,
+        roles: Mapping[str, NDArray[Any]],
+        image: int,
+        mapping: FrameMapping,
+        score: float,
+        detected: ScoredBoxes,
+    ) -> NDArray[np.float32] | None:
+        """Returns the key points ``[n, k, 3]`` in frame pixels of the boxes that :meth:`detect`
+        *detected* in image number *image* at *score*; None unless the card has key points."""
+        kind, shape = self._kind, self._keypoints
+        if shape is None:
+            return None
+        if not len(detected.scores):
+            return np.zeros((0, shape[0], 3), np.float32)
+        assert isinstance(kind, YoloV5 | YoloV8 | YoloNmsFree)
+        if isinstance(kind, YoloNmsFree):
+            names, table = self._table(kind, roles, image, score)
+            rows, start = table[detected.rows], len(names)
+            boxes = rows[:, [i for i, name in enumerate(names) if name in _CORNERS + _TURNED[:4]]]
+        else:
+            assert self._yolo is not None
+            rows = self._predictions(roles, image, self._yolo)[detected.rows]
+            boxes, start = rows[:, :4], rows.shape[1] - self._yolo.extra
+        points = rows[:, start:].reshape(len(rows), *shape)
+        return decode_keypoints(points, boxes, kind.normalised, self._size, mapping)
 
     def _candidates(
         self, roles: Mapping[str, NDArray[Any]], image: int, score: float
@@ -223,6 +253,20 @@ class Detector:
         score: float,
     ) -> tuple[str, NDArray[Any], NDArray[Any], NDArray[Any]]:
         """Decodes boxes after built-in NMS, one per row, in the card's column order."""
+        names, rows = self._table(kind, roles, image, score)
+        turned = "angle" in names
+        boxes = rows[:, [names.index(name) for name in (_TURNED if turned else _CORNERS)]]
+        order = "turned" if turned else "xyxy"
+        return order, boxes, rows[:, names.index("score")], rows[:, names.index("class")]
+
+    def _table(
+        self,
+        kind: DetectionOutput | YoloNmsFree,
+        roles: Mapping[str, NDArray[Any]],
+        image: int,
+        score: float,
+    ) -> tuple[list[str], NDArray[Any]]:
+        """Returns the names of the leading columns, and the image's rows at or above *score*."""
         ((role, rows),) = roles.items()
         columns = kind.columns if isinstance(kind, YoloNmsFree) else "image class score x1 y1 x2 y2"
         if columns is None:
@@ -231,7 +275,11 @@ class Detector:
                 "image x1 y1 x2 y2 class score" if has_image_column else "x1 y1 x2 y2 score class"
             )
         names = columns.split()
-        if not len(names) <= rows.shape[-1] <= MAX_COLUMNS:
+        if self._keypoints is not None:
+            if rows.shape[-1] != len(names) + extra_columns(kind):
+                expected = f"rows of {columns!r} and keypoints = {list(self._keypoints)}"
+                raise self._shape_error(role, rows.shape, expected)
+        elif not len(names) <= rows.shape[-1] <= MAX_COLUMNS:
             raise self._shape_error(role, rows.shape, f"rows of {columns!r}")
         if "image" in names:
             rows = rows.reshape(-1, rows.shape[-1])
@@ -240,12 +288,7 @@ class Detector:
             rows = rows[(np.minimum.accumulate(number) >= 0) & (number == image)]
         else:
             rows = self._image_of(rows, image, 3)
-        rows = rows[rows[:, names.index("score")] >= score]
-        turned = "angle" in names
-        box = ("cx", "cy", "w", "h", "angle") if turned else ("x1", "y1", "x2", "y2")
-        boxes = rows[:, [names.index(name) for name in box]]
-        order = "turned" if turned else "xyxy"
-        return order, boxes, rows[:, names.index("score")], rows[:, names.index("class")]
+        return names, rows[rows[:, names.index("score")] >= score]
 
     def _predictions(
         self, roles: Mapping[str, NDArray[Any]], image: int, layout: YoloLayout
@@ -268,7 +311,7 @@ class Detector:
             is_transposed = tall < wide or (tall == wide and isinstance(self._kind, YoloV8))
         rows = rows.T if is_transposed else rows
         if rows.shape[1] - extra <= 4:
-            expected = f"at least {fixed + 1} numbers per box"
+            expected = f"at least {fixed + 1 + extra} numbers per box"
             raise self._shape_error("predictions", roles["predictions"].shape, expected)
         if layout.cells is not None and len(rows) != len(layout.cells):
             expected = f"{len(layout.cells)} boxes for its strides"
@@ -298,9 +341,9 @@ def _yolo_layout(kind: Decode, size: tuple[int, int]) -> YoloLayout | None:
     """Returns the layout of a kind with one row of predictions per box; None for other kinds."""
     match kind:
         case YoloV8():
-            return YoloLayout(size, False, kind.extra, kind.extra == 1, kind.normalised)
+            return YoloLayout(size, False, extra_columns(kind), kind.extra == 1, kind.normalised)
         case YoloV5():
-            return YoloLayout(size, True, kind.extra, normalised=kind.normalised)
+            return YoloLayout(size, True, extra_columns(kind), normalised=kind.normalised)
         case YoloX():
             return YoloLayout(
                 size, True, cells=None if kind.decoded else grid_of(kind.strides, size)

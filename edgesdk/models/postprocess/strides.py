@@ -10,6 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from edgesdk.models.card_schema import AnchorFree, YoloAnchors
+from edgesdk.models.metadata import MASK_COEFFICIENTS
 from edgesdk.models.postprocess.boxes import best_class, logit, sigmoid, softmax
 
 Candidates = tuple[NDArray[Any], NDArray[Any], NDArray[Any]]
@@ -19,7 +20,6 @@ Candidates = tuple[NDArray[Any], NDArray[Any], NDArray[Any]]
 _FINE = 10, 13, 16, 30, 33, 23, 30, 61, 62, 45, 59, 119, 116, 90, 156, 198, 373, 326
 _COARSE = 12, 16, 19, 36, 40, 28, 36, 75, 76, 55, 72, 146, 142, 110, 192, 243, 459, 401
 _TINY = 23, 27, 37, 58, 81, 82, 81, 82, 135, 169, 344, 319
-_MASK_COEFFICIENTS = 32  # in YOLO's segmentation models
 _ROUNDING = 0.02  # by which quantisation may change a probability
 _ANCHORS = {"v3": _FINE, "v4": _COARSE, "v5": _FINE, "v7": _COARSE}
 
@@ -121,7 +121,7 @@ def _class_count(kind: AnchorFree, layers: Sequence[Sequence[NDArray[Any]]], min
         return 1
     fitting = {width for width in wider if width >= min_width}
     if len(fitting) > 1:
-        fitting.discard(_MASK_COEFFICIENTS)
+        fitting.discard(MASK_COEFFICIENTS)
     width = min_width if min_width in fitting else max(fitting, default=0)
     if min_width > 1 or 1 not in widths:
         return width

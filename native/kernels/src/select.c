@@ -69,8 +69,16 @@ static bool is_ignored(int32_t label, const edge_selection *selection)
                    compare_classes) != NULL;
 }
 
-static void append(edge_boxes *boxes, const float *box, float score, int32_t label)
+static uint32_t row_of(const edge_boxes *boxes, uint32_t i)
 {
+    return boxes->rows != NULL ? boxes->rows[i] : i;
+}
+
+static void append(edge_boxes *boxes, const float *box, float score, int32_t label, uint32_t row)
+{
+    if (boxes->rows != NULL) {
+        boxes->rows[boxes->count] = row;
+    }
     memcpy(boxes->corners + 4 * boxes->count, box, 4 * sizeof *box);
     boxes->scores[boxes->count] = score;
     boxes->classes[boxes->count++] = label;
@@ -87,7 +95,7 @@ static void map_to_frame(edge_boxes *boxes, const edge_mapping *mapping)
             box[k] = (float)(at < 0 ? 0 : at > mapping->size[k % 2] ? mapping->size[k % 2] : at);
         }
         if (box[2] > box[0] && box[3] > box[1]) {
-            append(boxes, box, boxes->scores[i], boxes->classes[i]);
+            append(boxes, box, boxes->scores[i], boxes->classes[i], row_of(boxes, i));
         }
     }
 }
@@ -117,7 +125,7 @@ void edge_select(const edge_boxes *candidates, const edge_selection *selection,
         }
         allowed--;
         if (!selection->suppress || !is_suppressed(box, label, out, selection)) {
-            append(out, box, candidates->scores[best], label);
+            append(out, box, candidates->scores[best], label, row_of(candidates, best));
         }
     }
     map_to_frame(out, mapping);

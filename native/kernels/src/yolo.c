@@ -122,10 +122,11 @@ static bool to_corners(const struct output *output, uint32_t row, bool normalise
            isfinite(corners[3]);
 }
 
-/* `rows` is scratch memory with an entry per row. */
-static void find_candidates(const struct output *output, edge_boxes *found, uint32_t *rows)
+/* `found` needs room for every row. */
+static void find_candidates(const struct output *output, edge_boxes *found)
 {
     const edge_yolo *yolo = output->yolo;
+    uint32_t *rows = found->rows;
     flag_likely(output, rows);
     found->count = 0;
     for (uint32_t row = 0; row < yolo->rows; row++) {
@@ -148,6 +149,7 @@ static void find_candidates(const struct output *output, edge_boxes *found, uint
                        found->corners + 4 * kept) &&
             isfinite(score)) {
             found->scores[kept] = score < 0 ? 0 : score > 1 ? 1 : score;
+            rows[kept] = rows[i];
             found->classes[kept++] = found->classes[i];
         }
     }
@@ -167,12 +169,13 @@ int edge_yolo_detect(const edge_yolo *yolo, const edge_selection *selection, edg
     candidates.corners = arena_take(&arena, yolo->rows, 4 * sizeof(float));
     candidates.scores = arena_take(&arena, yolo->rows, sizeof(float));
     candidates.classes = arena_take(&arena, yolo->rows, sizeof(int32_t));
-    uint32_t *indices = arena_take(&arena, yolo->rows, sizeof(uint32_t));
+    candidates.rows = arena_take(&arena, yolo->rows, sizeof(uint32_t));
+    uint32_t *heap = arena_take(&arena, yolo->rows, sizeof(uint32_t));
     for (uint32_t i = 0; i < count; i++) {
         struct output output = {yolo, jobs[i].output, yolo->transposed ? 1 : yolo->columns,
                                 yolo->transposed ? yolo->rows : 1};
-        find_candidates(&output, &candidates, indices);
-        edge_select(&candidates, selection, &jobs[i].mapping, &jobs[i].found, indices);
+        find_candidates(&output, &candidates);
+        edge_select(&candidates, selection, &jobs[i].mapping, &jobs[i].found, heap);
     }
     return 0;
 }

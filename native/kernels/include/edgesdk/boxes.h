@@ -22,6 +22,9 @@ typedef struct edge_boxes {
     float *scores;
     int32_t *classes;
     uint32_t count;
+    /* NULL, or each box's row in the model's output, where the caller finds its key points. A
+     * candidate without one has its position as its row. */
+    uint32_t *rows;
 } edge_boxes;
 
 /* Which candidates become detections. */
