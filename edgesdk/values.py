@@ -31,6 +31,9 @@ __all__ = [
 JsonValue = Any  # any value that the json module can write
 # The built-in keys of a detection in a record, which attributes must not use.
 OWN_COLUMNS = ("box", "score", "label_id", "label", "track_id")
+# The keys of key points in the data of supervision's detections.
+_SV_XY, _SV_CONFIDENCE, _SV_SLOTS = "keypoints_xy", "keypoints_confidence", "keypoints_class_id"
+_SV_KEYPOINTS = (_SV_SLOTS, "keypoints_class_name", "keypoints_visible")
 _PLAIN_TYPES = frozenset({int, float, str, bool, type(None)})
 
 
@@ -62,6 +65,7 @@ class Detections:
         attributes: Further columns of length *n* by name, such as a classification or a speed.
         keypoints: float32 ``[n, k, 3]``, or None unless the model estimates poses: ``x, y`` in
             pixels of the original frame, and a confidence in [0, 1] (1 if the model has none).
+            Another shape raises ValueError.
     """
 
     boxes: NDArray[np.float32]
@@ -71,6 +75,17 @@ class Detections:
     track_ids: NDArray[np.int64] | None = None
     attributes: Mapping[str, tuple[JsonValue, ...]] = field(default_factory=dict)
     keypoints: NDArray[np.float32] | None = None
+
+    def __post_init__(self) -> None:
+        if self.keypoints is None:
+            return
+        points = np.ascontiguousarray(self.keypoints, np.float32)
+        if points.ndim != 3 or points.shape[::2] != (len(self), 3):
+            raise ValueError(
+                f"keypoints has shape {list(points.shape)}; expected [{len(self)}, k, 3], with x, "
+                "y and confidence for each detection. Use select() to remove rows"
+            )
+        object.__setattr__(self, "keypoints", points)
 
     @classmethod
     def empty(cls) -> Detections:
@@ -118,10 +133,16 @@ class Detections:
         """Converts to ``supervision.Detections``, for its annotators; needs the package
         ``supervision``.
 
-        Labels go into ``data["class_name"]``, attributes into ``data`` by name.
+        Labels go into ``data["class_name"]``, attributes into ``data`` by name. Key points go
+        where ``supervision.KeyPoints.from_detections`` reads them.
         """
         other = importlib.import_module("supervision").Detections
         data = {name: _column(column) for name, column in self.attributes.items()}
+        if self.keypoints is not None:
+            # Attributes that came from supervision describe another order of the points.
+            data = {name: column for name, column in data.items() if name not in _SV_KEYPOINTS}
+            data[_SV_XY] = self.keypoints[..., :2].copy()
+            data[_SV_CONFIDENCE] = self.keypoints[..., 2].copy()
         return other(
             xyxy=self.boxes.copy(),
             confidence=self.scores.copy(),
@@ -136,6 +157,9 @@ class Detections:
         n = len(other.xyxy)
         ids = np.zeros(n) if other.class_id is None else other.class_id
         names = other.data.get("class_name", [str(int(i)) for i in ids])
+        keypoints = _keypoints_of(other)
+        is_converted = keypoints is not None and _SV_SLOTS not in other.data
+        converted = ("class_name", _SV_XY, _SV_CONFIDENCE) if is_converted else ("class_name",)
         return cls(
             np.ascontiguousarray(other.xyxy, np.float32).reshape(n, 4),
             np.ones(n, np.float32)
@@ -147,12 +171,17 @@ class Detections:
             {
                 name: tuple(np.asarray(column).tolist())
                 for name, column in other.data.items()
-                if name != "class_name" and len(column) == n
+                if name not in converted and len(column) == n
             },
+            keypoints,
         )
 
     def to_json(self) -> JsonValue:
-        """Returns ``{"type": "detections", "items": [...]}``, with one item per row."""
+        """Returns ``{"type": "detections", "items": [...]}``, with one item per row.
+
+        With key points, each item has ``keypoints`` and the whole has ``keypoint_count``. If an
+        attribute has that name, it keeps it, and the key points are ``keypoints_``.
+        """
         # Lists, because reading an array item by item costs more than the rest together.
         boxes, scores = _rounded(self.boxes, 2), _rounded(self.scores, 5)
         ids = _as_list(self.label_ids)
@@ -170,7 +199,38 @@ class Detections:
         for name, column in self.attributes.items():
             for i, row in enumerate(rows):
                 row[name] = plain(column[i])
-        return {"type": "detections", "items": rows}
+        document: dict[str, JsonValue] = {"type": "detections", "items": rows}
+        if self.keypoints is not None:
+            key = "keypoints"
+            while key in self.attributes:
+                key += "_"
+            for row, points in zip(rows, _rounded_keypoints(self.keypoints), strict=True):
+                row[key] = points
+            if key == "keypoints":
+                document["keypoint_count"] = self.keypoints.shape[1]
+        return document
+
+
+def _keypoints_of(other: Any) -> NDArray[np.float32] | None:
+    """Returns the key points ``[n, k, 3]`` in the data of a ``supervision.Detections``, if any."""
+    xy, confidence = other.data.get(_SV_XY), other.data.get(_SV_CONFIDENCE)
+    if getattr(xy, "shape", ())[2:] != (2,):
+        return None
+    if _SV_SLOTS in other.data:  # missing points are left out, and the others have moved up
+        unpack = getattr(importlib.import_module("supervision").KeyPoints, "from_detections", None)
+        if unpack is None:  # an older release; they remain attributes
+            return None
+        unpacked = unpack(other)
+        xy, confidence = unpacked.xy, unpacked.keypoint_confidence
+    if confidence is None:
+        confidence = xy.any(axis=2)  # supervision has a missing point at 0, 0
+    return np.dstack([xy, confidence]).astype(np.float32)
+
+
+def _rounded_keypoints(keypoints: NDArray[np.float32]) -> Any:
+    """Returns nested lists, with positions as precise as boxes, and confidences to 3 digits."""
+    factors = np.array([100.0, 100.0, 1000.0])
+    return (np.rint(keypoints * factors) / factors).tolist()
 
 
 def _as_list(column: Any) -> Any:

@@ -12,7 +12,7 @@ import re
 import sys
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, Literal
+from typing import Annotated, Any, Literal
 
 import msgspec
 
@@ -36,6 +36,15 @@ _MARKUP = re.compile(r"(?::\w+:)?`+~?([^`]*)`+")
 _REF = "#/$defs/{name}"
 
 
+_Keypoints = Annotated[
+    Any,
+    msgspec.Meta(
+        description="In an output with keypoint_count: that many [x, y, confidence], in pixels of "
+        "the original frame. Otherwise an application's own column, of any type."
+    ),
+]
+
+
 class DetectionItem(msgspec.Struct, kw_only=True):
     """Describes one detection or track; its further columns are further keys."""
 
@@ -44,6 +53,7 @@ class DetectionItem(msgspec.Struct, kw_only=True):
     label_id: int
     label: str
     track_id: int | None
+    keypoints: _Keypoints = msgspec.UNSET
 
 
 class DetectionsOutput(msgspec.Struct, kw_only=True):
@@ -51,6 +61,7 @@ class DetectionsOutput(msgspec.Struct, kw_only=True):
 
     type: Literal["detections"]
     items: list[DetectionItem]
+    keypoint_count: int | msgspec.UnsetType = msgspec.UNSET
 
 
 class ClassificationItem(msgspec.Struct, kw_only=True):

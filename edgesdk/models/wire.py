@@ -59,6 +59,7 @@ class _Detections(msgspec.Struct, frozen=True, array_like=True, tag="d"):
     name_of: bytes  # u16 index into names, one per row
     track_ids: bytes | None
     attributes: dict[_Name, tuple[Any, ...]]
+    keypoints: _Array | None = None
 
 
 class _Classification(msgspec.Struct, frozen=True, array_like=True, tag="c"):
@@ -181,6 +182,7 @@ def _packed_known(value: Any) -> _BuiltInValue:
             _bytes_of(np.asarray(rows, np.uint16), "<u2"),
             None if value.track_ids is None else _bytes_of(value.track_ids, "<i8"),
             {name: tuple(plain(column)) for name, column in value.attributes.items()},
+            None if value.keypoints is None else _packed_array(value.keypoints),
         )
     if isinstance(value, Classification):
         return _packed_classification(value)
@@ -250,8 +252,9 @@ def _detections(packed: _Detections) -> Detections:
     if rows and int(name_of.max()) >= len(packed.names):
         raise WireError("a detection with an unknown label")
     labels = tuple(packed.names[i] for i in name_of.tolist())
+    keypoints = None if packed.keypoints is None else _unpacked_array(packed.keypoints)
     return Detections(
-        boxes.reshape(rows, 4), scores, label_ids, labels, track_ids, packed.attributes
+        boxes.reshape(rows, 4), scores, label_ids, labels, track_ids, packed.attributes, keypoints
     )
 
 

@@ -47,12 +47,14 @@ def merge(
     if len(found) == 1:
         return found[0]
     if not any(map(len, found)):
-        return Detections.empty()
+        return found[0] if found else Detections.empty()
+    keypoints = [part.keypoints for part in found if part.keypoints is not None]
     combined = Detections(
         np.concatenate([part.boxes for part in found]),
         np.concatenate([part.scores for part in found]),
         np.concatenate([part.label_ids for part in found]),
         tuple(label for part in found for label in part.labels),
+        keypoints=np.concatenate(keypoints) if keypoints else None,
     )
     order = np.argsort(-combined.scores, kind="stable")[:_MAX_CANDIDATES]
     source = np.repeat(np.arange(len(found)), [len(part) for part in found])[order]
@@ -67,7 +69,7 @@ def merge(
     # Another crop shows all of the box, so it is either found there or a misleading fragment.
     superseded = (cut | coarse) & shown_by(combined.boxes, crops, area)
     same = _same_object(combined, windows[source], source, cut)
-    rows, boxes, scores, partial = [], [], [], []
+    rows, boxes, shown_in, partial = [], [], [], []
     for members in _clusters(same, source):
         if superseded[members].all():
             continue
@@ -75,12 +77,15 @@ def merge(
         complete = credible[~cut[credible]]
         precise = complete[~coarse[complete]]
         best = precise if len(precise) else complete
-        parts = combined.boxes[best[:1] if len(best) else credible]
+        shown_in.append(best[:1] if len(best) else credible)
+        parts = combined.boxes[shown_in[-1]]
         rows.append(members[0])
         boxes.append([*parts[:, :2].min(axis=0), *parts[:, 2:].max(axis=0)])
-        scores.append(combined.scores[members[0]])
         partial.append(not len(best))
     merged = replace(combined.select(rows), boxes=np.array(boxes, np.float32).reshape(-1, 4))
+    if combined.keypoints is not None and rows:
+        points = [_most_confident(combined.keypoints[members]) for members in shown_in]
+        merged = replace(merged, keypoints=np.array(points))
     kept_rows = np.flatnonzero(~_redundant(merged, np.array(partial, np.bool_)))
     return merged.select(kept_rows[:_MAX_DETECTIONS])
 
@@ -90,6 +95,11 @@ def shown_by(boxes: Array, regions: Sequence[Region], area: Box) -> Array:
     edges."""
     windows = np.array([region.box for region in regions], np.float32).reshape(-1, 4)
     return np.asarray(_is_inside(boxes[:, None], _interiors(windows, area)[None]).any(axis=1))
+
+
+def _most_confident(keypoints: Array) -> Array:
+    """Joins the key points ``[parts, k, 3]`` of one object's parts into ``[k, 3]``."""
+    return np.asarray(keypoints[keypoints[..., 2].argmax(axis=0), np.arange(keypoints.shape[1])])
 
 
 def _interiors(windows: Array, area: Box) -> Array:

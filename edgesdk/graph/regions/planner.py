@@ -8,6 +8,7 @@ confirms the object or finds that it is gone.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -50,14 +51,16 @@ class RegionPlanner:
     """Chooses regions for one detector on one stream. Not thread-safe; frames in order.
 
     *mode* is ``tiles``, ``motion`` or ``auto``. *model_size* is the width and height of the
-    model's input. Time is capture time. The state starts again when the source reconnects,
-    changes its size or its clock goes back.
+    model's input, and *keypoint_count* its key points per object. Time is capture time. The state
+    starts again when the source reconnects, changes its size or its clock goes back.
     """
 
-    def __init__(self, mode: str, model_size: tuple[int, int]) -> None:
+    def __init__(self, mode: str, model_size: tuple[int, int], keypoint_count: int = 0) -> None:
         self.mode = mode
         self._model_size = model_size
         self._incarnation = self._seen_ns = 0
+        points = np.zeros((0, keypoint_count, 3), np.float32) if keypoint_count else None
+        self._nothing = replace(Detections.empty(), keypoints=points)
         self._restart((0, 0, 1, 1))
 
     def _restart(self, area: Box) -> None:
@@ -101,6 +104,8 @@ class RegionPlanner:
     def finish(self, plan: FramePlan, found: Sequence[Detections]) -> Detections:
         """Returns the detections of a frame, given those *found* in each region of its *plan*."""
         area = plan.layout.area
+        if not found:
+            return self._nothing
         if self.mode != "auto" or plan.layout is not self._layout or plan.layout.is_small:
             return merge(found, plan.regions, area)
         remembered = self._objects

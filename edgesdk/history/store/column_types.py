@@ -55,6 +55,7 @@ DETECTION = StructType(
         "track_id": "BIGINT",
     }
 )
+_POSE = StructType({**DETECTION.fields, "keypoints": ListType(ListType("DOUBLE"))})
 _IDS = ListType("BIGINT")
 # Declared, so that the columns exist after a quiet night, when every list was empty.
 _BUILT_IN_FIELDS: dict[str, dict[str, ColumnType]] = {
@@ -85,6 +86,8 @@ def type_of_output(value: Any) -> ColumnType:
     if declared is None:
         return _struct({name: _scalar_type(field_value) for name, field_value in value.items()}, "")
     fields = dict(declared.fields)
+    if kind == "detections" and "keypoint_count" in value:  # else "keypoints" is an attribute
+        fields["items"] = ListType(_POSE)
     for name, field_value in value.items():
         if name != "type":
             fields[name] = (

@@ -202,6 +202,8 @@ class Alternatives:
             other = self._registry.resolve(name)
             other_classes = set(map(str.casefold, other.classes))
             is_compatible = other.task == instead_of.task and classes <= other_classes
+            if instead_of.keypoints is not None:  # the application may depend on them
+                is_compatible &= other.keypoints == instead_of.keypoints
             if not is_compatible or other.backbone is not None:
                 return False
             return self._time(other) < _SAVES * self._time(instead_of)

@@ -47,7 +47,8 @@ class RegionControl:
 
     def __init__(self, planned: PlannedOperator) -> None:
         assert planned.model is not None
-        self.planner = RegionPlanner(planned.params["regions"], planned.model.input_size)
+        points, _ = getattr(planned.model, "keypoints", None) or (0, 0)
+        self.planner = RegionPlanner(planned.params["regions"], planned.model.input_size, points)
         self.in_flight = 0
         self.waiting: deque[Callable[[], None]] = deque()
         self._planned = planned
