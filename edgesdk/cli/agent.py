@@ -165,7 +165,7 @@ def run_agent(
             ended = started_nodes[0].summary()
     # Imported late because rich is slow to import and would delay joining the cluster.
     from edgesdk.cli.display import EMPTY_SUMMARY, summary_lines
-    from edgesdk.cli.run import check_written
+    from edgesdk.cli.run import check_closed, check_written
     from edgesdk.support.records import print_line
 
     summary = msgspec.structs.replace(ended or EMPTY_SUMMARY, command="agent")
@@ -175,6 +175,7 @@ def run_agent(
         for line in summary_lines(summary):
             print(line)
     check_written(summary)
+    check_closed(started_nodes[0].node.close_errors if started_nodes else ())
 
 
 def _supervise(running: RunningNode, manager: ServiceManager, lease_s: float | None = None) -> None:

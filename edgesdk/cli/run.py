@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -19,7 +20,7 @@ from edgesdk.cli.options import (
     WebAddress,
     duration_option,
 )
-from edgesdk.errors import CaptureError, SinkError, UsageError
+from edgesdk.errors import CaptureError, EdgeError, SinkError, UsageError
 from edgesdk.node.host.settings import at_rate, named_cameras, run_settings
 from edgesdk.node.host.status import prints_to_log, publish_status
 from edgesdk.support import aliases
@@ -39,6 +40,14 @@ def run(
     camera: Cameras = None,
     config: ConfigFile = None,
     out: ResultsFile = None,
+    video: Annotated[
+        Path | None,
+        typer.Option(
+            "--video",
+            metavar="FILE",
+            help="Write every frame with its results drawn in to this .mp4 file.",
+        ),
+    ] = None,
     duration: Annotated[
         float | None,
         duration_option("--duration", help="Stop after this time, such as 90 (seconds) or 10m."),
@@ -89,6 +98,7 @@ def run(
     \b
     Example:
       edgesdk run people.py:people --camera door=rtsp://192.168.1.20/stream1
+      edgesdk run people.py:people --camera street=clip.mp4 --video out.mp4
       edgesdk run people.py:people --from 1d --history recordings
     """
     from edgesdk.cli.display import EMPTY_SUMMARY, progress_display, show_node, summary_lines
@@ -102,6 +112,8 @@ def run(
     if verbose:
         log_to_stderr(verbose=True)
     settings = run_settings(config, state, web)
+    if since is not None and video is not None:
+        raise UsageError("--video does not go with --from; for recordings, use edgesdk export")
     if since is not None:
         from edgesdk.cli.replay import find_span, run_over
 
@@ -119,12 +131,19 @@ def run(
             span, applications, chosen, out=out, complete=complete, quiet=as_json, config=settings
         )
         summary = EMPTY_SUMMARY if exact is None else exact.summary()
+        close_errors = () if exact is None else exact.close_errors
     elif until is not None or history is not None or quick or complete:
         option_names = "--to, --quick, --complete and --history"
         raise UsageError(f"{option_names} go with --from: add --from TIME")
     else:
         camera_uris = named_cameras(camera or ())
         started_nodes: list[RunningNode] = []
+        videos = None
+        if video is not None:
+            from edgesdk.node.loop.camera_videos import CameraVideos, without_frame_loss
+
+            videos = CameraVideos(video, on_error=interrupts.requested.set)
+            settings, camera_uris = without_frame_loss(settings, camera_uris)
 
         def start() -> None:
             # Runs in the background: imports take seconds on a cold disk, and user code runs here.
@@ -142,6 +161,7 @@ def run(
                     folder=None if config is None else config.parent,
                     progress=show_progress,
                     cancel=interrupts.requested,
+                    before_start=None if videos is None else videos.attach,
                 )
             )
 
@@ -158,15 +178,29 @@ def run(
 
                     started_nodes[0].close()
                     finish_scripts()
+                if videos is not None:
+                    videos.close()
+        for written in videos.videos.values() if videos and not as_json else ():
+            print(f"video {written.path}: {written.frames} frames")
         summary = started_nodes[0].summary() if started_nodes else EMPTY_SUMMARY
+        close_errors = started_nodes[0].node.close_errors if started_nodes else ()
     if as_json:
         print_line(summary)
     else:
         for line in summary_lines(summary):
             print(line)
     check_written(summary)
+    check_closed(close_errors)
     if since is None:
         check_seen(summary)
+
+
+def check_closed(close_errors: Sequence[str]) -> None:
+    """Exits with EdgeError's code if an operator's ``close()`` has failed."""
+    for message in close_errors:
+        print(f"error: {message}", file=sys.stderr)
+    if close_errors:
+        raise typer.Exit(EdgeError.exit_code)
 
 
 def check_seen(summary: RunSummary) -> None:

@@ -90,6 +90,7 @@ class Reloader:
         except BaseException:
             if prepared is not None:
                 node.pipeline_manager.disconnect(prepared.diff.pipelines.values())
+            node.pipeline_manager.close_unused()
             operators.keep(old_operator_ids)
             node.model_manager.unload_all(node.model_manager.models.keys() - old_models)
             sinks.close_some(set(sinks.opened()) - set(old_sinks), _CLOSE_SINKS_S)
@@ -170,6 +171,7 @@ class Reloader:
                 break
         node.dispatcher.call(lambda: pipelines.forget(diff), _SWITCH_S)
         pipelines.disconnect(diff.replaced)
+        pipelines.close_unused(diff.pipelines.values())
         pipelines.hand_over(diff)
         node.executor_pool.weigh(plan)
         unused = set(store.sinks.opened()) - {*prepared.shared_sinks, *prepared.declared_sinks}
