@@ -8,6 +8,9 @@ def people(camera: edge.Camera):
     moving = camera.sample(fps=10).gate()
     tracks = moving.detect("detect, has class person", classes=["person"]).track()
     return {"tracks": tracks, "people": tracks.count()}
+
+for result in edge.run(people, "clip.mp4"):
+    print(result["tracks"].boxes)
 ```
 
 Names are imported on first use, so that ``import edgesdk`` is fast.
@@ -47,6 +50,8 @@ if TYPE_CHECKING:
         operator,
     )
     from edgesdk.node import RunningNode, check_node, start_node
+    from edgesdk.node.loop.result import Result
+    from edgesdk.node.loop.run import Run, run
     from edgesdk.values import (
         Classification,
         Detections,
@@ -56,6 +61,8 @@ if TYPE_CHECKING:
         Picture,
         RawOutputs,
     )
+
+    Plan = ExecutionPlan
 
 __all__ = [
     "Application",
@@ -79,6 +86,8 @@ __all__ = [
     "Plan",
     "RawOutputs",
     "RawStream",
+    "Result",
+    "Run",
     "RunningNode",
     "Stream",
     "TrackStream",
@@ -89,11 +98,14 @@ __all__ = [
     "ground_plane",
     "load_application",
     "operator",
+    "run",
     "start_node",
 ]
 
 _HOMES = {
     "edgesdk.node": ("RunningNode", "check_node", "start_node"),
+    "edgesdk.node.loop.result": ("Result",),
+    "edgesdk.node.loop.run": ("Run", "run"),
     "edgesdk.errors": ("EdgeError", "GraphError"),
     "edgesdk.values": (
         *("Classification", "Detections", "Embedding", "JpegImage", "Measurement"),
@@ -103,7 +115,7 @@ _HOMES = {
 _HOME_OF = {name: home for home, names in _HOMES.items() for name in names}
 
 
-def __getattr__(name: str) -> Any:
+def _load(name: str) -> Any:
     if _aliases.new_paths(f"edgesdk.{name}"):
         return importlib.import_module(f"edgesdk.{name}")
     if name not in __all__ or name == "Plan":
@@ -114,6 +126,10 @@ def __getattr__(name: str) -> Any:
     value = getattr(importlib.import_module(_HOME_OF.get(name, "edgesdk.graph")), name)
     globals()[name] = value
     return value
+
+
+if not TYPE_CHECKING:  # or a type checker would accept any name
+    __getattr__ = _load
 
 
 def __dir__() -> list[str]:

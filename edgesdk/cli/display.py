@@ -18,6 +18,7 @@ from rich.table import Table
 from rich.text import Text
 
 from edgesdk.cli.interrupts import interrupts
+from edgesdk.node.loop.progress import ProgressLines, describe_progress
 from edgesdk.support.records import CameraFrames, Check, RunSummary, print_line
 from edgesdk.support.snapshot import CameraView, FrameRates, NodeSnapshot
 
@@ -185,12 +186,13 @@ def _ms(value: float | None) -> str:
 def show_node(running: RunningNode, *, duration: float | None, quiet: bool) -> None:
     """Shows a node until it ends, *duration* seconds have passed, or a signal arrives.
 
-    The table is on standard error, where that is a terminal and *quiet* is false.
+    Unless *quiet* is set, standard error gets the progress of files, and a table if it is a
+    terminal.
     """
     with ExitStack() as stack:
         if running.url:
             console.print(f"metrics, health and previews: {running.url}")
-        rates = FrameRates()
+        rates, print_progress = FrameRates(), ProgressLines()
         live: Live | None = None
         if not quiet and console.is_terminal:
             # The table shows the camera states, and log lines would disrupt it.
@@ -206,7 +208,23 @@ def show_node(running: RunningNode, *, duration: float | None, quiet: bool) -> N
             if live is not None:
                 now = running.node.snapshot()
                 rates.update(now)
-                live.update(render(now, rates), refresh=True)
+                lines = [
+                    Text(f"{camera}: {describe_progress(fraction, now.seconds)}")
+                    for camera, fraction in _file_progress(running).items()
+                ]
+                live.update(Group(render(now, rates), *lines), refresh=True)
+            elif not quiet:
+                for camera, fraction in _file_progress(running).items():
+                    print_progress(camera, fraction)
+
+
+def _file_progress(running: RunningNode) -> dict[str, float]:
+    """Returns the fraction read of each file that has begun and not ended, by camera."""
+    return {
+        camera: feed.frames / feed.status.length
+        for camera, feed in running.node.feeds.items()
+        if feed.frames and feed.status.length and not feed.done
+    }
 
 
 def print_table(columns: Sequence[str], rows: Iterable[Sequence[Any]]) -> None:
@@ -254,8 +272,8 @@ def progress_display(quiet: bool) -> Iterator[ShowProgress]:
                 start_times[step] = now
                 console.print(step)
             elif part and now - last_print_s > _PROGRESS_LINE_INTERVAL_S:
-                remaining_s = (now - start_times[step]) * (1 - part) / part
-                console.print(f"{step}: {part:.0%}, {_time(remaining_s)} left{why_slow()}")
+                elapsed_s = now - start_times[step]
+                console.print(f"{step}: {describe_progress(part, elapsed_s)}{why_slow()}")
             else:
                 return
             last_print_s = now
@@ -275,12 +293,6 @@ def progress_display(quiet: bool) -> Iterator[ShowProgress]:
                 bars.update(task, total=1.0, completed=part, description=description)  # type: ignore[arg-type]
 
         yield show
-
-
-def _time(seconds: float) -> str:
-    if seconds < 90:
-        return f"about {seconds:.0f} s"
-    return f"about {seconds / 60:.0f} min" if seconds < 5400 else f"about {seconds / 3600:.1f} h"
 
 
 def _processor_seconds() -> tuple[float, float]:

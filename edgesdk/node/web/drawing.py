@@ -1,4 +1,4 @@
-"""Draws a frame with its detections as a JPEG for the web UI."""
+"""Draws a frame with its results, for the web UI and for :meth:`edgesdk.Result.plot`."""
 
 from __future__ import annotations
 
@@ -16,7 +16,15 @@ from edgesdk.values import Detections
 
 _MIN_SIDE = 640
 _QUALITY = 80
-_BOXES = 200
+_BOXES = 1000
+# Lines and labels grow with frames whose shorter side is longer than this.
+_PLAIN_SIDE = 720
+_KEYPOINT_SCORE = 0.5
+# The limbs between COCO's 17 key points.
+_LIMBS = (
+    *((0, 1), (0, 2), (1, 3), (2, 4), (5, 6), (5, 7), (7, 9), (6, 8), (8, 10)),
+    *((5, 11), (6, 12), (11, 12), (11, 13), (13, 15), (12, 14), (14, 16)),
+)
 _FONT = cv2.FONT_HERSHEY_SIMPLEX
 _GREY = (150, 150, 150)
 _SHAPE = (255, 200, 60)
@@ -46,11 +54,36 @@ def draw(frame: PreviewFrame, max_width: int = 960, *, regions: bool = False) ->
         canvas = canvas.copy()
     for examined in frame.regions if regions else ():
         _draw_regions(canvas, examined, scale)
+    _draw_results(canvas, frame, scale)
+    return _encode(canvas)
+
+
+def annotate(frame: PreviewFrame, note: str = "") -> Canvas:
+    """Returns a BGR copy of *frame* at its own size, with its results drawn in.
+
+    *note*, and the outputs that belong to no line or zone, are listed in the upper left corner.
+    """
+    canvas = frame.pixels.copy()
+    _draw_results(canvas, frame, 1.0)
+    on_shapes = {name for shape in frame.shapes for name in shape.outputs}
+    captions = [note] if note else []
+    for name, value in frame.measurements.items():
+        if name not in on_shapes and _summarise(value):
+            captions.append(_describe_output(name, value))
+    for row, caption in enumerate(captions):
+        _draw_label(canvas, caption, 4, round((row + 1) * 22 * _zoom(canvas)), _SHAPE)
+    return canvas
+
+
+def _draw_results(canvas: Canvas, frame: PreviewFrame, scale: float) -> None:
     for shape in frame.shapes:
         _draw_shape(canvas, shape, frame.measurements)
     for detections in frame.detections.values():
         _draw_boxes(canvas, detections, scale)
-    return _encode(canvas)
+
+
+def _zoom(canvas: Canvas) -> float:
+    return max(1.0, float(min(canvas.shape[:2])) / _PLAIN_SIDE)
 
 
 def placeholder(text: str) -> bytes:
@@ -69,7 +102,8 @@ def _draw_shape(canvas: Canvas, shape: PreviewShape, measured: Mapping[str, Any]
         filled = canvas.copy()
         cv2.fillPoly(filled, [corners], _SHAPE, cv2.LINE_AA)
         cv2.addWeighted(filled, 0.15, canvas, 0.85, 0, dst=canvas)
-    for colour, thickness in ((_DARK, 4), (_SHAPE, 2)):  # visible on light and dark frames
+    for colour, weight in ((_DARK, 4), (_SHAPE, 2)):  # visible on light and dark frames
+        thickness = round(weight * _zoom(canvas))
         cv2.polylines(canvas, [corners], not shape.is_line, colour, thickness, cv2.LINE_AA)
         if shape.is_line:
             _draw_arrow(canvas, points, colour, thickness)
@@ -86,20 +120,29 @@ def _draw_arrow(canvas: Canvas, line: NDArray[np.float64], colour: Colour, thick
     if length < 1:
         return
     middle = line.mean(axis=0)
-    tip = middle + np.array([y1 - y2, x2 - x1]) / length * 28
+    tip = middle + np.array([y1 - y2, x2 - x1]) / length * 28 * _zoom(canvas)
     start, end = ((round(x), round(y)) for x, y in (middle.tolist(), tip.tolist()))
     cv2.arrowedLine(canvas, start, end, colour, thickness, cv2.LINE_AA, tipLength=0.4)
 
 
 def _describe_output(output: str, value: Any) -> str:
     """Describes an output in a few words: ``line  in 3  out 1``."""
-    fields = value.items() if isinstance(value, Mapping) else ()
-    numbers = [
-        f"{field} {number:.4g}"
-        for field, number in fields
+    return "  ".join([output.partition(".")[2], *_summarise(value)])
+
+
+def _summarise(value: Any) -> list[str]:
+    """Returns the numbers of an output's JSON form, or the best class of a classification."""
+    if not isinstance(value, Mapping):
+        return [str(value)[:80]] if isinstance(value, int | float | str) else []
+    if value.get("type") == "picture":
+        return []
+    if value.get("type") == "classification" and "items" in value:
+        return [f"{item['label']} {item['score']:.2f}" for item in value["items"][:1]]
+    return [
+        f"{field} {number}" if isinstance(number, int) else f"{field} {number:.4g}"
+        for field, number in value.items()
         if isinstance(number, int | float) and not isinstance(number, bool)
     ]
-    return "  ".join([output.partition(".")[2], *numbers])
 
 
 def _draw_regions(canvas: Canvas, regions: Detections, scale: float) -> None:
@@ -111,29 +154,49 @@ def _draw_regions(canvas: Canvas, regions: Detections, scale: float) -> None:
 
 
 def _draw_boxes(canvas: Canvas, detections: Detections, scale: float) -> None:
-    # Huge or NaN coordinates would overflow OpenCV's 32-bit integers.
-    limit = 2.0 * max(canvas.shape[:2])
-    boxes = np.nan_to_num(detections.boxes[:_BOXES] * scale, nan=0.0, posinf=limit, neginf=-limit)
-    corners = np.clip(boxes, -limit, limit).round().astype(int)
-    for row, (x1, y1, x2, y2) in enumerate(corners.tolist()):
+    thickness = round(2 * _zoom(canvas))
+    for row, (x1, y1, x2, y2) in enumerate(_to_pixels(canvas, detections.boxes[:_BOXES], scale)):
         track = None if detections.track_ids is None else int(detections.track_ids[row])
         label = detections.labels[row]
         colour = _colour(label if track is None else track)
         caption = f"{label} {detections.scores[row]:.2f}" if track is None else f"{label} #{track}"
-        cv2.rectangle(canvas, (x1, y1), (x2, y2), colour, 2, cv2.LINE_AA)
+        cv2.rectangle(canvas, (x1, y1), (x2, y2), colour, thickness, cv2.LINE_AA)
+        if detections.keypoints is not None:
+            _draw_keypoints(canvas, detections.keypoints[row], scale, colour, thickness)
         _draw_label(canvas, caption, x1, y1, colour)
+
+
+def _draw_keypoints(
+    canvas: Canvas, keypoints: NDArray[np.float32], scale: float, colour: Colour, thickness: int
+) -> None:
+    points = _to_pixels(canvas, keypoints[:, :2], scale)
+    is_visible = keypoints[:, 2] >= _KEYPOINT_SCORE
+    for start, end in _LIMBS if len(points) == 17 else ():
+        if is_visible[start] and is_visible[end]:
+            cv2.line(canvas, points[start], points[end], colour, thickness, cv2.LINE_AA)
+    for index in np.flatnonzero(is_visible):
+        cv2.circle(canvas, points[index], thickness + 1, colour, cv2.FILLED, cv2.LINE_AA)
+
+
+def _to_pixels(canvas: Canvas, coordinates: NDArray[np.float32], scale: float) -> list[list[int]]:
+    # Huge or NaN coordinates would overflow OpenCV's 32-bit integers.
+    limit = 2.0 * max(canvas.shape[:2])
+    finite = np.nan_to_num(np.asarray(coordinates) * scale, nan=0.0, posinf=limit, neginf=-limit)
+    pixels: list[list[int]] = np.clip(finite, -limit, limit).round().astype(int).tolist()
+    return pixels
 
 
 def _draw_label(canvas: Canvas, caption: str, x: int, y: int, colour: Colour) -> None:
     caption = caption.encode("ascii", "replace").decode()  # the font is ASCII only
-    (width, height), below = cv2.getTextSize(caption, _FONT, 0.45, 1)
+    size, weight = 0.45 * _zoom(canvas), int(_zoom(canvas))
+    (width, height), below = cv2.getTextSize(caption, _FONT, size, weight)
     x = max(0, min(x, canvas.shape[1] - width - 6))
     top = y - height - below - 4
     if top < 0:
         top = max(0, y)
     cv2.rectangle(canvas, (x, top), (x + width + 6, top + height + below + 4), colour, cv2.FILLED)
     place = (x + 3, top + height + 2)
-    cv2.putText(canvas, caption, place, _FONT, 0.45, _DARK, 1, cv2.LINE_AA)
+    cv2.putText(canvas, caption, place, _FONT, size, _DARK, weight, cv2.LINE_AA)
 
 
 @lru_cache(maxsize=1024)

@@ -1,0 +1,131 @@
+"""Feeds arrays and image files to a ``pipe:`` source."""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import logging
+import os
+import select
+import threading
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Any
+from urllib.parse import quote
+
+import numpy as np
+from numpy.typing import NDArray
+
+from edgesdk.capture.readers.pipe import HEADER
+from edgesdk.errors import CaptureError, UsageError
+
+log = logging.getLogger(__name__)
+
+_MAX_PIXELS = 64_000_000  # as for any source
+_PIPE_BYTES = 1 << 20
+_POLL_MS = 100
+_STOP_S = 1.0
+
+
+class ImageFeeder:
+    """Writes *images* (arrays or paths) to a new FIFO at *pipe*, on a thread of its own.
+
+    The pipe is short, so *images* is read only a few frames ahead of the analysis. An unreadable
+    file is skipped with a warning. Any other error ends the stream.
+
+    Attributes:
+        uri: The source that reads the frames.
+        error: What ended the stream early, or None.
+        paths: The files of the frames that were written, by frame index. The consumer pops them.
+        unreadable: The files that were skipped.
+    """
+
+    def __init__(self, images: Iterable[Any], pipe: Path, fps: float) -> None:
+        self.uri = f"pipe:{quote(str(pipe))}?fps={fps:f}"
+        self.error: BaseException | None = None
+        self.paths: dict[int, Path] = {}
+        self.unreadable: list[Path] = []
+        self._images = images
+        self._stopping = threading.Event()
+        self._thread = threading.Thread(target=self._run, name="images", daemon=True)
+        os.mkfifo(pipe, 0o600)
+        # Also for reading, so that it opens before the worker does, and outlives it.
+        self._pipe = os.open(pipe, os.O_RDWR | os.O_NONBLOCK)
+        with contextlib.suppress(OSError):  # only slower without it
+            fcntl.fcntl(self._pipe, fcntl.F_SETPIPE_SZ, _PIPE_BYTES)
+        self._writable = select.poll()
+        self._writable.register(self._pipe, select.POLLOUT)
+        self._thread.start()
+
+    def close(self) -> None:
+        """Stops reading *images*. An iterator that is blocked is left to finish its call."""
+        self._stopping.set()
+        self._thread.join(_STOP_S)
+
+    def _run(self) -> None:
+        count = 0
+        try:
+            for image in self._images:
+                frame = self._load(image, count)
+                if frame is not None:
+                    self._write(HEADER.pack(count, frame.shape[1], frame.shape[0]))
+                    self._write(frame.reshape(-1).data)
+                    count += 1
+                if self._stopping.is_set():
+                    break
+            if not count:
+                problem = "has no readable image" if self.unreadable else "is empty"
+                raise CaptureError(f"the source {problem}; expected at least one frame")
+        except BaseException as error:
+            self.error = error
+        self._write(HEADER.pack(count, 0, 0))
+        self._stopping.wait()  # closing the pipe would discard what is unread
+        os.close(self._pipe)
+
+    def _load(self, image: Any, index: int) -> NDArray[np.uint8] | None:
+        if not isinstance(image, str | os.PathLike):
+            return _as_bgr(image, index)
+        path = Path(image)
+        try:
+            frame = _decode(path)
+        except CaptureError as error:
+            log.warning("%s; it is skipped", error)
+            self.unreadable.append(path)
+            return None
+        self.paths[index] = path
+        return frame
+
+    def _write(self, data: bytes | memoryview) -> None:
+        remaining = memoryview(data)
+        while len(remaining) and not self._stopping.is_set():
+            if self._writable.poll(_POLL_MS):
+                remaining = remaining[os.write(self._pipe, remaining) :]
+
+
+def _decode(path: Path) -> NDArray[np.uint8]:
+    """Returns the image as BGR, upright. Raises CaptureError."""
+    import cv2
+
+    try:
+        frame = cv2.imdecode(np.fromfile(path, np.uint8), cv2.IMREAD_COLOR)
+    except OSError as error:
+        raise CaptureError(f"{path}: {error.strerror}") from None
+    except cv2.error:
+        frame = None
+    if frame is None:
+        raise CaptureError(f"{path}: not an image, or damaged")
+    if frame.size > 3 * _MAX_PIXELS:
+        raise CaptureError(f"{path}: over the limit of {_MAX_PIXELS} pixels")
+    return np.ascontiguousarray(frame, np.uint8)
+
+
+def _as_bgr(image: Any, index: int) -> NDArray[np.uint8]:
+    """Returns a grey, BGR or BGRA array as contiguous BGR. Raises UsageError."""
+    expected = "expected a uint8 array: BGR [height, width, 3], or grey [height, width]"
+    if not isinstance(image, np.ndarray):
+        raise UsageError(f"frame {index} is a {type(image).__name__}; {expected}")
+    has_channels = image.ndim == 2 or (image.ndim == 3 and image.shape[2] in (1, 3, 4))
+    if image.dtype != np.uint8 or not has_channels or not image.size:
+        raise UsageError(f"frame {index} is {image.dtype} {list(image.shape)}; {expected}")
+    channels = np.atleast_3d(image)[..., :3]
+    return np.ascontiguousarray(np.broadcast_to(channels, (*image.shape[:2], 3)))

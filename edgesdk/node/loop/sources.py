@@ -1,0 +1,125 @@
+"""Interprets the source of :func:`edgesdk.run`."""
+
+from __future__ import annotations
+
+import glob
+import os
+import re
+import shutil
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Any, TypeAlias
+from urllib.parse import quote, urlsplit
+
+import numpy as np
+from numpy.typing import NDArray
+
+from edgesdk.capture.source import Kind, parse_source
+from edgesdk.errors import CaptureError, UsageError
+from edgesdk.runtime.models.manager import Progress
+
+AnyPath: TypeAlias = "str | os.PathLike[str]"
+LoopSource: TypeAlias = "AnyPath | int | NDArray[Any] | Iterable[NDArray[Any] | AnyPath]"
+
+_IMAGE_SUFFIXES = {
+    ".avif",
+    ".bmp",
+    ".jpeg",
+    ".jpg",
+    ".pgm",
+    ".png",
+    ".ppm",
+    ".tif",
+    ".tiff",
+    ".webp",
+}
+_VIDEO_SUFFIXES = {".avi", ".m4v", ".mkv", ".mov", ".mp4", ".webm"}
+
+
+def resolve_source(source: LoopSource) -> str | Iterable[Any]:
+    """Returns a camera's URI, or the arrays and image paths to analyse.
+
+    Raises UsageError, and CaptureError for a source that does not exist.
+    """
+    if isinstance(source, int) and not isinstance(source, bool):
+        source = f"v4l2:/dev/video{source}"
+    if isinstance(source, np.ndarray) and source.dtype != object:
+        return source if source.ndim == 4 else [source]
+    if isinstance(source, str | os.PathLike):
+        return _resolve_text(os.path.expanduser(source))
+    if not isinstance(source, Iterable) or isinstance(source, bytes):
+        raise UsageError(
+            f"the source is a {type(source).__name__}; expected a video, a URL, a folder or glob "
+            "of images, or BGR arrays"
+        )
+    return source
+
+
+def _resolve_text(text: str) -> str | list[Path]:
+    if os.path.isdir(text):
+        return _images_among(text, [p for p in Path(text).iterdir() if not p.name.startswith(".")])
+    if os.path.isfile(text):
+        if Path(text).suffix.lower() in _IMAGE_SUFFIXES:
+            return [Path(text)]
+        return f"file:{quote(os.fsencode(text))}?pace=fast"
+    source = parse_source(text)
+    is_pattern = source.kind is Kind.FILE and re.search(r"[*?[]", source.location)
+    if is_pattern and not os.path.exists(source.location):
+        return _images_among(text, map(Path, glob.glob(text, recursive=True)))
+    source.check()
+    return at_full_speed(text)
+
+
+def _images_among(source: str, paths: Iterable[Path]) -> list[Path]:
+    images = [path for path in paths if path.suffix.lower() in _IMAGE_SUFFIXES and path.is_file()]
+    if not images:
+        raise CaptureError(
+            f"{source}: no images; expected files such as .jpg or .png. Pass videos one at a time"
+        )
+    return sorted(images, key=_natural_order)
+
+
+def _natural_order(path: Path) -> list[Any]:
+    """Sorts ``frame2`` before ``frame10``."""
+    parts = re.split(r"(\d+)", str(path))
+    return [int(part) if position % 2 else part for position, part in enumerate(parts)]
+
+
+def at_full_speed(uri: str) -> str:
+    """Returns *uri* with ``pace=fast`` if it is a file or scene that sets no pace."""
+    if parse_source(uri).live or re.search(r"[?&]pace=", uri):
+        return uri
+    return f"{uri}{'&' if re.search(r'[?][a-z_]+=[^?]*$', uri) else '?'}pace=fast"
+
+
+def download_if_finite(uri: str, folder: Path, progress: Progress) -> str:
+    """Returns the URI of a copy in *folder* if *uri* is a video file on a web server, and otherwise
+    *uri*: as a camera, it would lose frames and repeat forever. Raises CaptureError."""
+    source = parse_source(uri)
+    suffix = Path(urlsplit(source.location).path).suffix.lower() if source.kind is Kind.HTTP else ""
+    if suffix not in _VIDEO_SUFFIXES or not source.private:
+        return uri
+    import httpx
+
+    file = folder / f"video{suffix}"
+    try:
+        with httpx.stream(
+            "GET",
+            source.location,
+            headers={"Accept-Encoding": "identity"},
+            follow_redirects=True,
+            timeout=source.timeout,
+            verify=source.verify,
+        ) as response:
+            size = int(response.headers.get("Content-Length", 0))
+            if response.status_code != 200 or not size:
+                return uri  # a stream, or an error that the camera's reader explains
+            if size > shutil.disk_usage(folder).free:
+                raise OSError(f"its {size} bytes do not fit into {folder.parent}; set TMPDIR")
+            with file.open("wb") as output:
+                for chunk in response.iter_raw():
+                    output.write(chunk)
+                    progress(f"fetching {source.redacted}", output.tell() / size)
+    except (httpx.HTTPError, OSError) as error:
+        raise CaptureError(f"{source.redacted}: {source.conceal(str(error))}") from None
+    return f"file:{quote(str(file))}?pace=fast"

@@ -1,0 +1,164 @@
+"""Takes completed frames out of a node, in capture order and with their results."""
+
+from __future__ import annotations
+
+import copy
+import threading
+from collections import deque
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from edgesdk.core.yuv import YuvImage
+from edgesdk.graph.frames import FrameInfo, FrameView
+from edgesdk.node.loop.result import Result, State
+from edgesdk.runtime.pipeline.preview import shapes_on
+from edgesdk.support.snapshot import PreviewShape
+
+if TYPE_CHECKING:
+    from edgesdk.runtime import Node
+    from edgesdk.runtime.pipeline.results import FrameResult
+
+# Files wait, and live frames are dropped, once this many frames or BGR bytes are unread.
+_MAX_FRAMES, _MIN_FRAMES, _MAX_BYTES = 32, 2, 96 << 20
+_STATES: tuple[State, ...] = ("failed", "dropped", "late", "ok")  # the worst first
+
+Position = tuple[int, int]  # incarnation and sequence
+
+
+@dataclass
+class _CameraState:
+    """*completed* holds frames that wait for older ones. *latest* has each output's last value."""
+
+    shapes: Sequence[PreviewShape]
+    completed: dict[Position, tuple[Result, Sequence[FrameResult]]] = field(default_factory=dict)
+    latest: dict[str, Any] = field(default_factory=dict)
+    first_ns: int | None = None
+
+
+class FrameTap:
+    """Copies the completed frames of a node for one consumer, which calls :meth:`take`.
+
+    Memory is bounded: lossless sources wait for the consumer, and live ones lose their oldest
+    unread frame, which :attr:`dropped` counts. With *every_frame*, frames without results are
+    included. With *newest_only*, a live frame is dropped as soon as two newer ones are unread.
+    """
+
+    def __init__(self, *, every_frame: bool, newest_only: bool = False) -> None:
+        self.dropped = 0
+        self._every_frame, self._newest_only = every_frame, newest_only
+        self._node: Node | None = None
+        self._cameras: dict[str, _CameraState] = {}
+        self._unread: deque[tuple[str, Result]] = deque()
+        self._changed = threading.Condition()
+        self._held = 0  # frames that are unread, or wait for older ones
+        self._limit = _MAX_FRAMES
+        self._has_paused = False
+
+    def attach(self, node: Node) -> None:
+        """Connects to *node*, which has not started yet."""
+        self._node = node
+        node.observe(self._observe, every_frame=self._every_frame)
+        node.result_store.is_backed_up = self._is_backed_up
+
+    def take(self, timeout: float) -> tuple[str, Result] | None:
+        """Returns the next frame with its camera's name, or None after *timeout* seconds."""
+        with self._changed:
+            if not self._changed.wait_for(lambda: self._unread, timeout):
+                return None
+            self._held -= 1
+            if self._has_paused and self._held <= self._limit // 2:
+                self._has_paused = False
+                assert self._node is not None
+                self._node.dispatcher.post([self._resume])
+            return self._unread.popleft()
+
+    def flush(self) -> None:
+        """Releases frames that still wait for older ones. Call it once the node has ended."""
+        with self._changed:
+            for camera in self._cameras:
+                self._release(camera, None)
+
+    def _is_backed_up(self) -> bool:
+        self._has_paused = self._has_paused or self._held >= self._limit
+        return self._held >= self._limit
+
+    def _resume(self) -> None:
+        assert self._node is not None
+        for feed in self._node.feeds.values():
+            feed.pipeline.touched = True
+
+    def _observe(
+        self, camera: str, info: FrameInfo, view: FrameView, results: Sequence[FrameResult]
+    ) -> None:
+        node = self._node
+        assert node is not None
+        assert node.plan is not None
+        result, pipeline = _result_of(info, view, results), node.feeds[camera].pipeline
+        with self._changed:
+            if camera not in self._cameras:
+                by_app = shapes_on(node.plan, camera).values()
+                self._cameras[camera] = _CameraState([s for shapes in by_app for s in shapes])
+            frames_that_fit = _MAX_BYTES // (3 * info.width * info.height or 1)
+            self._limit = max(_MIN_FRAMES, min(_MAX_FRAMES, frames_that_fit))
+            self._cameras[camera].completed[info.incarnation, info.sequence] = result, results
+            self._held += 1
+            self._release(camera, pipeline.oldest)
+            if not pipeline.lossless:
+                self._drop_oldest(camera)
+
+    def _release(self, camera: str, oldest_in_flight: FrameInfo | None) -> None:
+        state, oldest = self._cameras[camera], oldest_in_flight
+        for position in sorted(state.completed):
+            if oldest is not None and position > (oldest.incarnation, oldest.sequence):
+                break
+            result, app_results = state.completed.pop(position)
+            _note_latest(state.latest, app_results)
+            if result.state == "dropped" and not self._every_frame:
+                self._held -= 1  # the ledger counts it
+                continue
+            if state.first_ns is None:
+                state.first_ns = result.info.capture_mono_ns
+            result.seconds = (result.info.capture_mono_ns - state.first_ns) / 1e9
+            result._latest, result._shapes = dict(state.latest), state.shapes
+            self._unread.append((camera, result))
+            self._changed.notify()
+
+    def _drop_oldest(self, camera: str) -> None:
+        unread = [entry for entry in self._unread if entry[0] == camera]
+        for entry in unread[: -(_MIN_FRAMES if self._newest_only else self._limit)]:
+            self._unread.remove(entry)
+            self._held -= 1
+            self.dropped += 1
+
+
+def _result_of(info: FrameInfo, view: FrameView, results: Sequence[FrameResult]) -> Result:
+    outputs: dict[str, Any] = {}
+    for result in results:
+        outputs.update(result.values or {})
+    reasons = {str(result.record.state): result.record.reason for result in results}
+    state: State = next((state for state in _STATES if state in reasons), "skipped")
+    return Result(info, state, reasons.get(state), 0.0, _copy_pixels(view), outputs)
+
+
+def _note_latest(latest: dict[str, Any], results: Sequence[FrameResult]) -> None:
+    for result in results:
+        prefix = f"{result.record.app}."
+        if result.record.state == "failed":
+            for name in [name for name in latest if name.startswith(prefix)]:
+                del latest[name]
+        for name, value in (result.values or {}).items():
+            latest[prefix + name] = value
+
+
+def _copy_pixels(view: FrameView) -> NDArray[np.uint8] | YuvImage:
+    """Copies a frame out of the ring. YUV is converted only if the consumer reads the frame."""
+    source = view.source
+    if isinstance(source, YuvImage):
+        return copy.deepcopy(source)
+    if view.colour == "GRAY":
+        return np.repeat(source[..., None], 3, axis=2)
+    return (source[..., ::-1] if view.colour == "RGB" else source).copy()
