@@ -24,22 +24,28 @@ def discarded_outputs(
     # A decoder without roles takes all outputs. A single number is a count or the best class.
     used = decoding.outputs.values() or arrays
     unused = [name for name, array in arrays.items() if name not in used and array.size != 1]
-    names, extra = " ".join(arrays).lower(), decoding.options.get("extra", 0)
-    has_masks = "mask" in names or MASK_COEFFICIENTS in (
-        facts.extra * (not facts.keypoints),
-        extra if unused else 0,
-    )
+    names, extra = " ".join(arrays).lower(), _unread_columns(decoding, arrays)
+    has_coefficients = extra == MASK_COEFFICIENTS and bool(unused)  # the other output is the basis
+    has_masks = has_coefficients or "mask" in names
     has_keypoints = facts.keypoints or re.search("kps|kpt|key_?point|landmark", names)
     if decoding.task == "detect" and has_masks:
         yield f"decode (masks are discarded, and only boxes are reported; {_REMEDY})"
     elif decoding.task == "detect" and has_keypoints and "keypoints" not in decoding.options:
         yield f"decode (key points are discarded, and only boxes are reported; {_REMEDY})"
-    elif extra == 1 or "angle" in str(decoding.options.get("columns")):
+    elif decoding.options.get("extra") == 1 or "angle" in str(decoding.options.get("columns")):
         yield "decode (angles are discarded: oriented boxes are reported as their upright bounds)"
     elif extra:
         yield (
-            f"decode.extra ({extra} numbers of each box are discarded; if they are key points, "
+            f"decode ({extra} numbers of each box are discarded; if they are key points, "
             "add keypoints = [COUNT, 2 or 3])"
         )
     elif unused:
         yield f"outputs (discarded: {', '.join(map(repr, unused))}; {_REMEDY})"
+
+
+def _unread_columns(decoding: OutputFormat, arrays: Mapping[str, NDArray[Any]]) -> object:
+    """Returns how many numbers of each box *decoding* does not read."""
+    if decoding.kind != "yolo-nmsfree" or "keypoints" in decoding.options:
+        return decoding.options.get("extra", 0)
+    columns = str(decoding.options.get("columns", "x1 y1 x2 y2 score class")).split()
+    return arrays[decoding.outputs["predictions"]].shape[-1] - len(columns)

@@ -196,11 +196,10 @@ class OutputFormatDetector:
             return OutputFormat("detect", "openvino-detection-output", {"detections": name})
         columns = next((c for c in fitting if "flat" in name and "score class" in c), fitting[0])
         is_default_order = columns == "x1 y1 x2 y2 score class"
-        options: dict[str, object] = {} if is_default_order else {"columns": columns}
-        if facts.keypoints and width == len(columns.split()) + facts.extra:
-            options["keypoints"] = facts.keypoints
+        keypoints, keypoints_assumption = self._keypoints(width - len(columns.split()))
+        options = keypoints if is_default_order else {"columns": columns, **keypoints}
         assumption = (
-            ""
+            keypoints_assumption
             if has_rows or len(fitting) == 1
             else "decode.columns (the test image produced no detections)"
         )
@@ -242,13 +241,19 @@ class OutputFormatDetector:
 
     def _yolo_format(self, kind: str, name: str, extra: int, classes: int = 0) -> OutputFormat:
         """A YOLO whose output *name* has *extra* numbers after the scores of each box."""
-        keypoints, assumption = self._facts.keypoints or COCO_KEYPOINTS, ""
-        options: dict[str, object] = {"extra": extra} if extra > 0 else {}
-        if extra == math.prod(keypoints):
-            options = {"keypoints": keypoints}
-            if not self._facts.keypoints:
-                assumption = f"decode.keypoints ({extra} numbers per box are usually COCO's pose)"
+        options, assumption = self._keypoints(extra)
+        if extra > 0 and not options:
+            options = {"extra": extra}
         return OutputFormat("detect", kind, {"predictions": name}, options, assumption, classes)
+
+    def _keypoints(self, extra: int) -> tuple[dict[str, object], str]:
+        """Returns the option for *extra* further numbers per box if they are key points, and the
+        assumption if the file does not state that."""
+        shape = self._facts.keypoints or COCO_KEYPOINTS
+        if extra != math.prod(shape):
+            return {}, ""
+        assumption = f"decode.keypoints ({extra} numbers per box are usually COCO's key points)"
+        return {"keypoints": shape}, "" if self._facts.keypoints else assumption
 
     def _by_stride(self) -> OutputFormat | None:
         """Boxes and scores of each stride in tensors of their own, as face detectors have them."""
