@@ -22,6 +22,7 @@ from typing import Any, Generic, TypeVar, overload
 
 from edgesdk.errors import EdgeError, GraphError
 from edgesdk.graph import parameters as check
+from edgesdk.graph.model_lookup import locate_model
 from edgesdk.graph.node import Build, DeclaredSink, GraphNode
 from edgesdk.graph.place import Place, did_you_mean, format_user_error, graph_error, module_location
 from edgesdk.graph.streams import Camera, Frames, Stream
@@ -87,6 +88,7 @@ class Application(Generic[Returned]):
         self.weight = weight
         self.cameras = cameras
         self.place = place
+        self._model_pins: Mapping[str, str] | None = None
         self.__name__ = name
         self.__doc__ = function.__doc__
 
@@ -114,6 +116,16 @@ class Application(Generic[Returned]):
         other = copy(self)
         other.name = other.__name__ = name
         return other
+
+    def _deployed(self, model_pins: Mapping[str, str]) -> Application[Returned]:
+        """Returns a copy of the application that uses the models of a deployment."""
+        other = copy(self)
+        other._model_pins = model_pins
+        return other
+
+    def _locate_model(self, reference: str) -> str:
+        """See :func:`~edgesdk.graph.model_lookup.locate_model`."""
+        return locate_model(reference, self.place.file, self._model_pins)
 
     def __call__(self, camera: Camera) -> Returned:
         """Returns the application's streams for *camera*, for use inside another application."""
@@ -228,6 +240,11 @@ def app(*args: Any, **kwargs: Any) -> Any:
       has the model.
     - ``accuracy``: allow graceful degradation under load, as long as the application finds this
       fraction of the best configuration's detections. Default: 1, no degradation.
+
+    Example:
+        >>> @edge.app(deadline="500ms")
+        ... def cars(camera: edge.Camera):
+        ...     return {"cars": camera.detect("yolox-nano", classes="car").track().count()}
     """
     if len(args) == 1 and not kwargs and isinstance(args[0], FunctionType):
         return _make(args[0])
@@ -310,6 +327,10 @@ def load_application(address: str) -> Application[Any]:
     Raises:
         GraphError: The file or name does not exist, or running the file failed. The message is one
             line and includes the location.
+
+    Example:
+        >>> edge.load_application("people.py:people").name
+        'people'
     """
     where, _, name = address.rpartition(":") if ":" in address else (address, "", "")
     if not where:

@@ -204,7 +204,8 @@ def comparison(application: Application[Any], others: Others, one_in: int = 1) -
             if keeps_state(inference.params):
                 inference = replace(inference, selectors=selectors)
             assert inference.model is not None
-            for model in ("", *others(inference.model, filtered.params["classes"])):
+            reference = application._locate_model(inference.model)
+            for model in ("", *others(reference, filtered.params["classes"])):
                 node = replace(inference, model=model) if model else inference
                 stream = DetectionStream(replace(filtered, inputs=(node,)), selectors)
                 outputs[f"{number}/{model}"] = stream

@@ -2,11 +2,25 @@
 
 from __future__ import annotations
 
+import shlex
+from pathlib import Path
+
 from edgesdk.errors import BackendUnavailable, EdgeError, ModelInvalid
 from edgesdk.inference import Backend, ModelFile, Session, discover, open_session
 from edgesdk.inference.backend import first_device
+from edgesdk.support.model_references import PYTORCH_SUFFIXES
 
 EDGE_TPU_SUFFIX = "_edgetpu.tflite"  # edgetpu_compiler's replacement for ".tflite"
+
+
+def check_not_pytorch(path: Path) -> None:
+    """Raises ModelInvalid, with the command that exports it, if *path* is a PyTorch checkpoint."""
+    if path.suffix.lower() in PYTORCH_SUFFIXES:
+        raise ModelInvalid(
+            f"{path} is a PyTorch checkpoint, which edgesdk does not load; export it to ONNX and "
+            f"use {path.with_suffix('.onnx')}. For an Ultralytics model, run: yolo export "
+            f"model={shlex.quote(str(path))} format=onnx"
+        )
 
 
 def open_model_file(file: ModelFile) -> tuple[Session, list[str]]:
@@ -29,6 +43,7 @@ def open_model_file(file: ModelFile) -> tuple[Session, list[str]]:
     if unfit and not capable:
         raise ModelInvalid("; ".join(unfit))
     if not capable:
+        check_not_pytorch(file.path)
         name = file.path.name
         text = (
             f"{file.path}: neither a card (.toml, .json) nor a model that an installed backend "

@@ -7,7 +7,7 @@ import hashlib
 import logging
 import os
 import re
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -34,6 +34,14 @@ from edgesdk.models.requirements import Requirements as Requirements
 from edgesdk.models.requirements import parse_requirements as parse_requirements
 from edgesdk.models.requirements import quality_of as quality_of
 from edgesdk.support import toml
+from edgesdk.support.model_references import (
+    CARD_SUFFIXES,
+    PINNED,
+    SIZED,
+    is_address,
+    is_path,
+    split_size,
+)
 
 CATALOGUE = Path(__file__).parent / "catalogue"
 MAX_REGISTRY_BYTES = 16 << 20
@@ -42,7 +50,6 @@ FALLBACK_TIMEOUT_S = 5.0
 _CLASSES_SHOWN = 16  # of COCO: the vehicles, and up to cat and dog
 _BACKBONES = 4
 """The maximum length of a chain of backbones and heads."""
-_SIZED = re.compile(r"(.+)@([1-9][0-9]{0,4})x([1-9][0-9]{0,4})")
 
 log = logging.getLogger(__name__)
 
@@ -51,6 +58,15 @@ def default_cache() -> Path:
     """Returns ``$XDG_CACHE_HOME/edgesdk``."""
     home = os.environ.get("XDG_CACHE_HOME", "")
     return (Path(home) if os.path.isabs(home) else Path.home() / ".cache") / "edgesdk"
+
+
+def pin_of(card: ModelCard) -> str:
+    """Returns the hex SHA-256 by which a deployment names *card*; may read its files.
+
+    Beyond the card's digest, it covers the keys that change results without entering that one.
+    """
+    keys = card.digest, card.similarity, [variant.backends for variant in card.variants]
+    return hashlib.sha256(msgspec.msgpack.encode(keys)).hexdigest()
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,12 +120,11 @@ class ModelRegistry:
         """Lists everything known: added first, then the catalogue in its order of preference."""
         added = [self._added_entry(n, Path(p)) for n, p in sorted(self._read_index().items())]
         names = {entry.name for entry in added}
-        built_in = []
-        for path in _catalogue_cards():
-            card = _read_card(path, directory=self._models / path.stem)
-            if card.name not in names:
-                built_in.append(RegisteredModel(card.name, "catalogue", path, card))
-        return [*added, *built_in]
+        built_in = (card for card in self._catalogue() if card.name not in names)
+        return [*added, *(RegisteredModel(c.name, "catalogue", c.path, c) for c in built_in)]
+
+    def _catalogue(self) -> Iterator[ModelCard]:
+        return (_read_card(path, directory=self._models / path.stem) for path in _catalogue_cards())
 
     def unnamed_folder(self, digest: str) -> Path:
         """Returns the folder for a peer's model whose name belongs to another model here.
@@ -118,26 +133,72 @@ class ModelRegistry:
         """
         return self._models / "by-digest" / digest
 
+    def pinned_folder(self, pin: str) -> Path:
+        """Returns the folder for the copy of a deployment's model. Like an :meth:`unnamed_folder`,
+        it gives the model no name."""
+        return self._models / "deployed" / pin
+
     def cards(self) -> Sequence[ModelCard]:
-        """Lists the usable cards, including those in an :meth:`unnamed_folder`."""
+        """Lists the usable cards, including those that have no name here."""
         cards = [entry.card for entry in self.list() if entry.card is not None]
-        for path in sorted(self.unnamed_folder("").glob("*/card.*")):
-            with suppress(EdgeError):
-                cards.append(_read_card(path))
+        for folder in self.unnamed_folder(""), self.pinned_folder(""):
+            cards += _usable_cards(sorted(folder.glob("*/card.*")))
         return cards
 
-    def resolve(self, reference: str) -> ModelCard:
-        """Returns the card for a name, a ``sha256:`` prefix, requirements or a card's path.
+    def pinned(self, pin: str) -> Iterator[ModelCard]:
+        """Yields the cards with this :func:`pin_of`: the deployment's copy, the catalogue's even if
+        an added card hides it, then any other. Their files may be missing."""
+
+        def candidates() -> Iterator[ModelCard]:
+            yield from _usable_cards(self.pinned_folder(pin).glob("card.*"))
+            yield from self._catalogue()
+            yield from self.cards()
+
+        for card in candidates():
+            with suppress(EdgeError):  # its digest needs files that are not here
+                if pin_of(card) == pin:
+                    yield card
+
+    def resolve(self, reference: str, progress: Progress | None = None) -> ModelCard:
+        """Returns the card for a name, a ``sha256:`` prefix, requirements, the path of a card or a
+        model file, or an ``https://`` or ``hf://`` address.
 
         ``NAME@320x320`` selects that input width and height, if the model file allows it. A head is
         returned with its ``backbone``. Requirements resolve to their recorded choice (see
-        :meth:`choosing`), or else to the best model. Nothing is downloaded.
+        :meth:`choosing`), or else to the best model. Only an address is downloaded, once, with
+        *progress*. The card of a model file or an address is drafted in the cache, and not added.
 
         Raises:
             ModelNotFound: No model matches. The message lists the available ones.
             CardError: The model's card is invalid.
+            EdgeError: A model file cannot be loaded, or an address cannot be fetched.
         """
-        return self._with_backbone(self._find(reference), 0)
+        model, size = split_size(reference)
+        if model.startswith(PINNED):
+            card = self._find_pinned(model.removeprefix(PINNED).split("+"))
+        elif is_address(model) or self._is_model_file(model):
+            from edgesdk.models.drafting import direct  # names and cards need none of it
+
+            card = self._with_backbone(
+                direct.card_of_address(model, self.cache, progress or (lambda *step: None))
+                if is_address(model)
+                else direct.card_of_file(Path(model), self.cache),
+                0,
+            )
+        else:
+            return self._with_backbone(self._find(reference), 0)
+        return at_size(card, *map(int, size[1:].split("x"))) if size else card
+
+    def _is_model_file(self, reference: str) -> bool:
+        is_card = reference.endswith(CARD_SUFFIXES)
+        return is_path(reference) and not is_card and reference not in self._read_index()
+
+    def _find_pinned(self, pins: Sequence[str]) -> ModelCard:
+        """Returns the card of the first of *pins*, with the others as its backbones."""
+        card = next(self.pinned(pins[0]), None) if re.fullmatch("[0-9a-f]{64}", pins[0]) else None
+        if card is None:
+            raise ModelNotFound("a model that the deployment pins is not here; deploy it again")
+        return replace(card, backbone=self._find_pinned(pins[1:])) if pins[1:] else card
 
     def _with_backbone(self, card: ModelCard, above: int) -> ModelCard:
         backbone_name = card.document.backbone
@@ -147,7 +208,7 @@ class ModelRegistry:
             raise CardError(
                 f"{card.path}: its backbone has a backbone itself, which is not supported"
             )
-        if backbone_name.endswith((".toml", ".json")):
+        if backbone_name.endswith(CARD_SUFFIXES):
             backbone_name = str(card.path.parent / backbone_name)
         try:
             backbone = self._with_backbone(self._find(backbone_name), above + 1)
@@ -162,10 +223,10 @@ class ModelRegistry:
         return replace(card, backbone=backbone)
 
     def _find(self, reference: str) -> ModelCard:
-        sized = _SIZED.fullmatch(reference)
+        sized = SIZED.fullmatch(reference)
         if sized:
             return at_size(self._find(sized[1]), int(sized[2]), int(sized[3]))
-        if reference.endswith((".toml", ".json")):
+        if reference.endswith(CARD_SUFFIXES):
             return load_card(Path(reference))
         path = self._read_index().get(reference)
         added = None if path is None else self._added_entry(reference, Path(path))
@@ -187,9 +248,9 @@ class ModelRegistry:
 
     def is_requirement(self, reference: str) -> bool:
         """Returns whether *reference* states requirements instead of naming one model."""
-        if reference.endswith((".toml", ".json")) or reference in self._read_index():
+        if reference in self._read_index():
             return False
-        return not _SIZED.fullmatch(reference) and parse_requirements(reference) is not None
+        return not SIZED.fullmatch(reference) and parse_requirements(reference) is not None
 
     def _rank_models(self, reference: str, *, earlier: bool = False) -> Sequence[RankedModel]:
         """Ranks the models that meet *reference*. Raises ModelNotFound if there are none, unless
@@ -266,7 +327,8 @@ class ModelRegistry:
             )
             best, spare = first.card, next(usable, None)
         else:
-            best, spare = self.resolve(reference), self.resolve(fallback) if fallback else None
+            best = self.resolve(reference, progress)
+            spare = self.resolve(fallback) if fallback else None
         if spare is None or not _from_publisher(best):
             self._provide(best, progress)
             return ObtainedModel(best)
@@ -322,13 +384,13 @@ class ModelRegistry:
             return (choices or {}).get(reference, "")
 
         def resolve(reference: str) -> ModelCard:
-            sized = _SIZED.fullmatch(reference)
+            sized = SIZED.fullmatch(reference)
             if sized:
                 return at_size(resolve(sized[1]), int(sized[2]), int(sized[3]))
             if reference not in chosen and self.is_requirement(reference):
                 name = self._pull_pinned(reference, (pinned or {}).get(reference, ""), progress)
                 chosen[reference] = name or self._choose_for_run(reference, used_before, progress)
-            return self.resolve(chosen.get(reference, reference))
+            return self.resolve(chosen.get(reference, reference), progress)
 
         yield resolve
         try:
@@ -553,6 +615,14 @@ def _read_card(path: Path, *, directory: Path | None = None) -> ModelCard:
         _card_cache.pop(next(iter(_card_cache)), None)
     _card_cache[path, directory] = [path, *files], before + _stamp(files), card
     return card
+
+
+def _usable_cards(paths: Iterable[Path]) -> list[ModelCard]:
+    cards = []
+    for path in paths:
+        with suppress(EdgeError):
+            cards.append(_read_card(path))
+    return cards
 
 
 def _stamp(files: Sequence[Path]) -> list[object]:

@@ -11,8 +11,10 @@ from edgesdk.errors import UsageError
 from edgesdk.inference.model_file import model_files
 from edgesdk.models.card import ModelCard, size_of
 from edgesdk.models.card_schema import PackageSource
+from edgesdk.models.labels import similar_class
+from edgesdk.support.model_references import TASKS as TASKS
+from edgesdk.support.model_references import states_requirements
 
-TASKS = ("detect", "classify", "embed", "raw")
 DEFAULT_DETECTOR = "yolox-nano"
 PACKAGED = ("person-ssdlite", "face-blazeface", "objects-ssd", "text-angle")
 """The catalogue's models that come from package registries: all that earlier releases had."""
@@ -50,21 +52,21 @@ class Requirements:
         classes = sorted({name for card in cards for name in card.classes})
         for class_name in self.classes:
             if class_name.casefold() not in map(str.casefold, classes):
-                near = difflib.get_close_matches(class_name, classes, n=1)
-                hint = f"did you mean {near[0]!r}?" if near else "see: edgesdk models show NAME"
+                similar = similar_class(class_name, classes)
+                hint = f"did you mean {similar!r}?" if similar else "see: edgesdk models show NAME"
                 return f"none has a class {class_name!r}; {hint}"
         examples = [card.name for card in cards if self.task in ("", card.task)]
         return f"models for {self.task or 'any task'}: {', '.join(examples[:8]) or 'none'}"
 
 
 def parse_requirements(text: str) -> Requirements | None:
-    """Reads *text* as requirements; returns None if it is a plain name.
+    """Reads *text* as requirements; returns None if it is a name, a path or an address.
 
     :raises UsageError: it is meant as requirements and one of them is invalid.
     """
-    parts = [part.strip() for part in text.split(",")]
-    if len(parts) == 1 and parts[0] not in TASKS and not parts[0].startswith("has class "):
+    if not states_requirements(text):
         return None
+    parts = [part.strip() for part in text.split(",")]
     fields: dict[str, str] = {}
     classes = []
     for part in parts:

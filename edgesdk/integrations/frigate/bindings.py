@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING
 from edgesdk.errors import EdgeError
 from edgesdk.integrations.frigate.cards import InputForm, input_size
 from edgesdk.integrations.frigate.outage import KnownDetector, OutageWatch
+from edgesdk.support.model_references import is_path
 
 if TYPE_CHECKING:
     from edgesdk.integrations.detection import DetectionService
@@ -432,7 +433,7 @@ def _cards_of(binding: ModelBinding) -> list[ModelCard]:
 
 
 def _checked_name(name: str) -> str:
-    """Raises EdgeError if *name* would make the registry read a card at a client's path."""
-    if "/" in name or name.endswith((".toml", ".json")) or "@" in name:
+    """Raises EdgeError if *name* would make the registry read a file at a client's path."""
+    if "/" in name or is_path(name) or "@" in name:
         raise EdgeError("expected the name of a model; see: edgesdk models list")
     return name

@@ -1,5 +1,5 @@
-"""Creates a card in the cache for a model at a URL, on the Hugging Face Hub, or in a read-only
-folder.
+"""Creates a card in the cache for a model at a URL, on the Hugging Face Hub, or in a folder that
+must not be written to.
 """
 
 from __future__ import annotations
@@ -11,18 +11,19 @@ import shutil
 import subprocess
 import sys
 import tempfile
+from contextlib import suppress
 from dataclasses import replace
 from importlib.util import find_spec
 from pathlib import Path, PurePosixPath
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 from urllib.parse import unquote, urlsplit
 
 import msgspec
 
 from edgesdk.errors import DigestMismatch, ModelError, ModelInvalid, ModelNotFound, UsageError
 from edgesdk.inference.model_file import fingerprint, model_files
+from edgesdk.models.bare_file import check_not_pytorch
 from edgesdk.models.download import locked, storage_error, weights_location
-from edgesdk.models.drafting.card_draft import Draft, draft_card
 from edgesdk.models.metadata import timm_settings
 from edgesdk.models.remote import (
     HubAddress,
@@ -34,10 +35,14 @@ from edgesdk.models.remote import (
 )
 from edgesdk.support import toml
 from edgesdk.support.files import write_atomically
+from edgesdk.support.model_references import MODEL_SUFFIXES
+from edgesdk.support.model_references import is_address as is_address
 from edgesdk.support.redaction import redact
 
-_MODEL_SUFFIXES = (".onnx", ".tflite", ".xml", ".pb", ".hef", ".rknn")
-_CONFIGS = ("config.json", "preprocessor_config.json")
+if TYPE_CHECKING:
+    from edgesdk.models.drafting.card_draft import Draft
+
+CONFIGS = ("config.json", "preprocessor_config.json")
 _WEIGHTS = "model.safetensors"  # other formats of the Hub run code when they are loaded
 _EXPORT_TASKS = ("object-detection", "image-classification")
 _MAX_LISTING_BYTES = 16 << 20
@@ -53,27 +58,56 @@ class _HubModel(msgspec.Struct):
     pipeline_tag: str | None = None
 
 
-def is_address(text: str) -> bool:
-    """Returns whether *text* has a scheme, such as ``https://`` or ``hf://``."""
-    return re.match(r"[A-Za-z][A-Za-z0-9+.-]*://", text) is not None
+class SavedDraft(msgspec.Struct):
+    """Holds a :class:`~edgesdk.models.drafting.card_draft.Draft` as the cache stores it."""
+
+    text: str
+    missing_keys: tuple[str, ...]
+    doubtful: tuple[str, ...]
 
 
-def import_file(model: Path, cache: Path) -> tuple[Path, Draft]:
+class _Import(msgspec.Struct):
+    """A finished import: its *card* and the *files* beside it, in a *folder* of the cache."""
+
+    folder: str
+    card: str
+    files: list[str]
+    draft: SavedDraft
+
+
+def recall_import(identity: str, cache: Path) -> tuple[Path, SavedDraft] | None:
+    """Returns the last result of importing the address or the file of *identity*; None if there
+    was none, or its files are gone. Reads no model and needs no network."""
+    with suppress(OSError, msgspec.DecodeError):
+        saved = msgspec.json.decode(_import_record(cache, identity).read_bytes(), type=_Import)
+        folder = cache / "models" / "added" / saved.folder
+        if all((folder / name).is_file() for name in (saved.card, *saved.files)):
+            return folder / saved.card, saved.draft
+    return None
+
+
+def import_file(model: Path, cache: Path, identity: str = "") -> tuple[Path, Draft]:
     """Drafts a card in *cache* that refers to *model* by symbolic links.
 
-    Returns the card's path and its draft. Raises as
-    :func:`~edgesdk.models.drafting.card_draft.draft_card`.
+    Each *identity*, by default the model's path and fingerprint, has its own card. Returns the
+    card's path and its draft. Raises as :func:`~edgesdk.models.drafting.card_draft.draft_card`.
     """
+    from edgesdk.models.drafting.card_draft import draft_card  # a recalled import needs none of it
+
     model = model.absolute()
     draft = draft_card(model)
-    folder = _folder(cache, f"{model} {fingerprint(model)}")
+    identity = identity or f"{model} {fingerprint(model)}"
+    folder = _folder(cache, identity)
     try:
         folder.mkdir(parents=True, exist_ok=True)
         for variant in toml.loads(draft.text)["variants"]:
             for file in model_files(model.with_name(variant["file"])):
-                (folder / file.name).unlink(missing_ok=True)
-                (folder / file.name).symlink_to(file)
-        return _keep(folder / model.name, draft)
+                link = folder / file.name
+                if not link.exists():
+                    link.unlink(missing_ok=True)
+                with suppress(FileExistsError):  # another process may be using it
+                    link.symlink_to(file)
+        return _keep(folder / model.name, draft, cache, identity)
     except OSError as error:
         raise storage_error(error, folder) from None
 
@@ -87,6 +121,9 @@ def import_address(address: str, cache: Path, progress: Progress) -> tuple[Path,
     :raises UsageError: the address is malformed or ambiguous, or an export lacks its extra.
     :raises NetworkUnavailable, ModelError, BackendUnavailable: it cannot be fetched or loaded.
     """
+    from edgesdk.models.drafting.card_draft import draft_card
+
+    identity = address
     address, _, fragment = address.partition("#")
     if fragment and not re.fullmatch("sha256=[0-9a-fA-F]{64}", fragment):
         raise UsageError(f"#{fragment}: expected #sha256= and 64 hex digits")
@@ -101,9 +138,8 @@ def import_address(address: str, cache: Path, progress: Progress) -> tuple[Path,
                 raise DigestMismatch(f"{model.name} has sha256 {actual}, not {fragment[7:]}")
             draft = draft_card(model)
             name = re.sub(r"[^A-Za-z0-9._-]+", "-", name).strip("-._")[:100] or "model"
-            return _keep(
-                model, replace(draft, text=_with_name_and_source(draft.text, name, source))
-            )
+            draft = replace(draft, text=_with_name_and_source(draft.text, name, source))
+            return _keep(model, draft, cache, identity)
     except OSError as error:
         raise storage_error(error, root) from None
 
@@ -120,16 +156,26 @@ def _with_name_and_source(card: str, name: str, source: str | None) -> str:
 
 
 def _folder(cache: Path, identity: str) -> Path:
-    return cache / "models" / "added" / hashlib.sha256(identity.encode()).hexdigest()[:12]
+    return cache / "models" / "added" / hashlib.sha256(os.fsencode(identity)).hexdigest()[:12]
 
 
-def _keep(model: Path, draft: Draft) -> tuple[Path, Draft]:
+def _import_record(cache: Path, identity: str) -> Path:
+    digest = hashlib.sha256(os.fsencode(identity)).hexdigest()
+    return cache / "models" / "imports" / f"{digest}.json"
+
+
+def _keep(model: Path, draft: Draft, cache: Path, identity: str) -> tuple[Path, Draft]:
     """Writes the card beside *model*. One from an earlier import stays: it may have been edited."""
     card = model.with_name(f"{model.stem}.card.toml")
-    if card.exists():
-        return card, replace(draft, missing_keys=())
-    write_atomically(card, draft.text.encode())
-    return card, draft
+    is_new = not card.exists()
+    if is_new:
+        write_atomically(card, draft.text.encode())
+    files = [file.name for file in model_files(model)]
+    saved = SavedDraft(draft.text, draft.missing_keys, draft.doubtful)
+    record = _Import(model.parent.name, card.name, files, saved)
+    write_atomically(_import_record(cache, identity), msgspec.json.encode(record))
+    is_edited = not is_new and card.read_bytes() != draft.text.encode()
+    return card, replace(draft, missing_keys=()) if is_edited else draft
 
 
 def _from_url(url: str, cache: Path, progress: Progress) -> tuple[Path, str, str]:
@@ -150,9 +196,10 @@ def _from_url(url: str, cache: Path, progress: Progress) -> tuple[Path, str, str
 
 
 def _check_kind(file: PurePosixPath, address: str) -> None:
-    if file.suffix not in _MODEL_SUFFIXES or not file.name.isprintable():
+    check_not_pytorch(Path(file.name))
+    if file.suffix not in MODEL_SUFFIXES or not file.name.isprintable():
         raise UsageError(
-            f"{address} does not name a model file ({', '.join(_MODEL_SUFFIXES)}); for a Hugging "
+            f"{address} does not name a model file ({', '.join(MODEL_SUFFIXES)}); for a Hugging "
             "Face repository, write hf://OWNER/REPO"
         )
 
@@ -186,7 +233,7 @@ def _from_hub(address: str, cache: Path, progress: Progress) -> tuple[Path, str,
         _check_kind(PurePosixPath(hub.file), address)
     elif not (folder / "model.onnx").exists():
         _check_exportable(hub, listing, files)
-    for config in (config for config in _CONFIGS if config in files):
+    for config in (config for config in CONFIGS if config in files):
         _download(url_of(str(replace(hub, file=config))), folder / config, progress)
     if not hub.file:
         return _export(hub, listing.pipeline_tag or "", folder, progress), name, ""
@@ -211,9 +258,9 @@ def _model_among(hub: HubAddress, files: list[str]) -> str:
 
 def _check_exportable(hub: HubAddress, listing: _HubModel, files: list[str]) -> None:
     problem = f"{hub.repository} has no ONNX file"
-    if not {_WEIGHTS, _CONFIGS[0]} <= set(files) or listing.pipeline_tag not in _EXPORT_TASKS:
+    if not {_WEIGHTS, CONFIGS[0]} <= set(files) or listing.pipeline_tag not in _EXPORT_TASKS:
         raise ModelNotFound(
-            f"{problem}, and cannot be exported: that needs {_WEIGHTS}, {_CONFIGS[0]} and the task "
+            f"{problem}, and cannot be exported: that needs {_WEIGHTS}, {CONFIGS[0]} and the task "
             f"{' or '.join(_EXPORT_TASKS)} (it has {listing.pipeline_tag!r}). Name another model "
             f"file with hf://{hub.repository}/FILE, or export it with its own tools"
         )

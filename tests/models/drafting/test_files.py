@@ -447,9 +447,9 @@ def test_an_empty_or_missing_file_is_a_named_error(tmp_path: Path) -> None:
 
 
 def test_a_file_of_no_known_kind_gets_no_draft(tmp_path: Path) -> None:
-    (tmp_path / "m.pt").write_bytes(b"x")
+    (tmp_path / "m.weights").write_bytes(b"x")
     with pytest.raises(ModelInvalid, match=r"neither a card .* can export ONNX"):
-        draft_card(tmp_path / "m.pt")
+        draft_card(tmp_path / "m.weights")
     (tmp_path / "m.onnx").write_bytes(b"version https://git-lfs.github.com/spec/v1\n")
     with pytest.raises(ModelInvalid, match="git lfs pull"):
         draft_card(tmp_path / "m.onnx")

@@ -1,0 +1,92 @@
+"""Finds the model that a reference means in one application: its pin, or the path of its file."""
+
+from __future__ import annotations
+
+import functools
+import hashlib
+import logging
+import os
+from collections.abc import Mapping
+
+from edgesdk.errors import CardError, ModelNotFound
+from edgesdk.graph.place import deployed_version
+from edgesdk.support.model_references import (
+    CARD_SUFFIXES,
+    PYTORCH_SUFFIXES,
+    is_path,
+    split_size,
+    states_requirements,
+)
+from edgesdk.support.redaction import redact
+
+log = logging.getLogger(__name__)
+
+
+def locate_model(reference: str, file: str, pins: Mapping[str, str] | None) -> str:
+    """Returns the registry's reference for *reference* in the application defined in *file*.
+
+    *pins* holds a deployment's references by :func:`pin_keys`, and is None unless the application
+    is deployed. Raises ModelError if a relative path leads to no file that it may use.
+    """
+    model, size = split_size(reference)
+    if pins is not None:
+        if pinned := next((pins[key] for key in pin_keys(model, file) if key in pins), ""):
+            return pinned + size
+        if not states_requirements(model) and (os.path.isabs(model) or not is_path(model)):
+            _warn_unpinned(model, file)
+    return locate_file(
+        reference, file, is_deployed=bool(pins is not None or deployed_version(file))
+    )
+
+
+def locate_file(reference: str, file: str, *, is_deployed: bool) -> str:
+    """Looks a relative path up in the working directory, unless the application *is_deployed*, and
+    then beside its *file*. Returns other references unchanged. Raises as :func:`locate_model`."""
+    path, size = split_size(reference)
+    if not is_path(path) or path.lower().endswith(PYTORCH_SUFFIXES):
+        return reference  # the registry explains how to export a PyTorch file, even a missing one
+    if os.path.isabs(expanded := os.path.expanduser(path)):
+        return expanded + size
+    error_type = CardError if path.endswith(CARD_SUFFIXES) else ModelNotFound
+    if is_deployed and os.path.normpath(path).partition(os.sep)[0] == os.pardir:
+        raise error_type(
+            f"{path} is outside the application's folder, where a deployed application finds its "
+            "models; copy or link it into that folder, or register it with edgesdk models add"
+        )
+    if not is_deployed and os.path.exists(path):
+        return reference
+    folder = _folder_of(file)
+    if folder and os.path.exists(beside := os.path.normpath(os.path.join(folder, path))):
+        return beside + size
+    if is_deployed:
+        raise error_type(
+            f"{path}: no such file beside {os.path.basename(file)}; a deployed application does "
+            "not search the working directory"
+        )
+    if folder in ("", os.getcwd()) or "/" not in path:
+        return reference  # it may be a name; the registry reports it otherwise
+    raise error_type(f"{path}: no such file in {os.getcwd()} or in {folder}")
+
+
+def pin_keys(model: str, file: str) -> list[str]:
+    """Returns the keys under which a deployment pins the reference *model*, which has no size.
+
+    They are hashes, because an address may hold credentials. An absolute path also gets the key of
+    its relative form, because one that is built from ``__file__`` differs on every machine.
+    """
+    forms = [model]
+    if os.path.isabs(model) and (folder := _folder_of(file)):
+        parent, name = os.path.split(model)
+        forms.append(f"./{os.path.relpath(os.path.join(os.path.realpath(parent), name), folder)}")
+    return [hashlib.sha256(os.fsencode(form)).hexdigest()[:32] for form in forms]
+
+
+def _folder_of(file: str) -> str:
+    """Returns an empty text for code without a file, as in a notebook."""
+    return os.path.dirname(os.path.realpath(file)) if os.path.isfile(file) else ""
+
+
+@functools.lru_cache(maxsize=1024)  # warns once, although each camera and reload compiles again
+def _warn_unpinned(model: str, file: str) -> None:
+    text = "%s: its deployment does not pin the model %r, so this node uses its own"
+    log.warning(text, os.path.basename(file), redact(model))
