@@ -9,7 +9,7 @@ from typing import Annotated, TextIO
 from typer import Argument, Exit, Option
 
 from edgesdk import deployment
-from edgesdk.cli.display import print_table
+from edgesdk.cli.display import print_table, progress_display
 from edgesdk.cli.options import Bundle, Json, Peers, duration_option
 from edgesdk.deployment.health import WATCH_S
 from edgesdk.errors import UsageError
@@ -53,11 +53,12 @@ def deploy(
     peer: Peers = None,
     as_json: Json = False,
     dry_run: Annotated[
-        bool, Option("--dry-run", help="List the files to upload, and contact no node.")
+        bool, Option("--dry-run", help="List the files and models to upload, and contact no node.")
     ] = False,
 ) -> None:
     """Deploy an application to the cameras that the cluster's nodes have.
 
+    Its models are pinned by digest, and sent to the nodes that lack them.
     Nodes are updated one by one. At the first failure the rollout stops, with exit code 1.
     Private keys, hidden files, virtual environments and node state are never uploaded.
     The application can read the keys and camera passwords of the nodes that run it.
@@ -71,31 +72,42 @@ def deploy(
         raise UsageError("--rollback restores the cameras and limits too; give only the name")
     if rollback and dry_run:
         raise UsageError("--dry-run lists the files to upload, and --rollback uploads none")
-    if dry_run:
-        report = deployment.preview(
-            app, cameras=cameras or (), where=where, name=name, memory=memory, timeout=timeout
-        )
-        if not as_json:
-            _list_files(report, sys.stdout)
-        _finish(report, as_json)
-        return
-    cluster = deployment.connect(bundle, peer)
     if rollback:
-        report = deployment.rollback(cluster, app, watch=watch, on_node=_show)
-    else:
-        report = deployment.deploy(
-            cluster,
-            app,
-            cameras=cameras or (),
-            where=where,
-            name=name,
-            memory=memory,
-            timeout=timeout,
-            watch=watch,
-            allow_empty=allow_empty,
-            on_node=_show,
-            on_packed=lambda listing: _list_files(listing, sys.stderr),
-        )
+        cluster = deployment.connect(bundle, peer)
+        _finish(deployment.rollback(cluster, app, watch=watch, on_node=_show), as_json)
+        return
+    with progress_display(as_json) as show_progress:
+
+        def progress(step: str, done: int, total: int | None) -> None:
+            show_progress(step, done / total if total else None)
+
+        if dry_run:
+            report = deployment.preview(
+                app,
+                cameras=cameras or (),
+                where=where,
+                name=name,
+                memory=memory,
+                timeout=timeout,
+                progress=progress,
+            )
+        else:
+            report = deployment.deploy(
+                deployment.connect(bundle, peer),
+                app,
+                cameras=cameras or (),
+                where=where,
+                name=name,
+                memory=memory,
+                timeout=timeout,
+                watch=watch,
+                allow_empty=allow_empty,
+                on_node=_show,
+                on_packed=lambda listing: _list_files(listing, sys.stderr),
+                progress=progress,
+            )
+    if dry_run and not as_json:
+        _list_files(report, sys.stdout)
     _finish(report, as_json)
 
 
@@ -170,6 +182,10 @@ def _list_files(report: deployment.DeploymentReport, out: TextIO) -> None:
         print(f"upload     {path} ({format_size(size)})", file=out)
     for path, reason in report.left_out.items():
         print(f"leave out  {path}: {reason}", file=out)
+    for model, digest in report.models.items():
+        print(f"pin model  {model} (digest {digest[:12]})", file=out)
+    for reference, warning in report.model_warnings.items():
+        print(f"warning    the model {reference!r} is {warning}", file=out)
 
 
 def _show(outcome: deployment.NodeOutcome) -> None:

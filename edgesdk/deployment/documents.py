@@ -109,6 +109,8 @@ class DeploymentReport(msgspec.Struct, frozen=True, kw_only=True):
         summary: The result and the next step, as a sentence.
         files: The size in bytes of each uploaded file, by its path in the program.
         left_out: Why a file or folder was not uploaded, by its path.
+        models: The digest of each pinned model's card, by its name.
+        model_warnings: Why a model is not pinned or not uploaded, by its reference.
         dry_run: Nothing was uploaded, and no node was contacted.
     """
 
@@ -123,17 +125,21 @@ class DeploymentReport(msgspec.Struct, frozen=True, kw_only=True):
     summary: str
     files: dict[str, int] = {}
     left_out: dict[str, str] = {}
+    models: dict[str, str] = {}
+    model_warnings: dict[str, str] = {}
     dry_run: bool = False
 
 
 class NodeInventory(msgspec.Struct, frozen=True, kw_only=True):
     """The response to ``deploy.status``. *programs* tells whether the node has opted in.
-    *exposed* has a warning for each stored program that contains secrets."""
+    *exposed* has a warning for each stored program that contains secrets. *pins_models* is false
+    on releases that ignore a release's models."""
 
     programs: bool
     applications: list[ApplicationStatus]
     records: list[SignedRecord]
     exposed: list[str] = []
+    pins_models: bool = False
 
 
 class TrialRequest(msgspec.Struct, frozen=True):

@@ -16,7 +16,7 @@ from edgesdk.deployment.documents import ApplicationStatus, NodeOutcome, Outcome
 from edgesdk.deployment.health import WATCH_S, cameras_of, state_of, totals_of, watch_first_frames
 from edgesdk.deployment.records import Release, SignedRecord
 from edgesdk.deployment.store import DeploymentStore
-from edgesdk.errors import Cancelled, EdgeError, ModelNotFound, ProgramError
+from edgesdk.errors import Cancelled, EdgeError, ProgramError, UnknownModel
 from edgesdk.runtime.agent import DeployedApplication
 from edgesdk.runtime.programs import ProgramStore, version_of_address
 
@@ -27,10 +27,7 @@ log = logging.getLogger(__name__)
 
 _RETRY_S = 30.0
 _SOUND = ("running", "slow", "idle", "waiting")
-_MODEL_ADVICE = (
-    "models are not uploaded with a program: run edgesdk models add or edgesdk models pull on "
-    "this node, or name a model of the catalogue"
-)
+_MODEL_ADVICE = "to upload a model, deploy again from a machine that has it"
 
 
 class _Failure(NamedTuple):
@@ -45,7 +42,8 @@ class _Failure(NamedTuple):
 class ReleaseInstaller:
     """Changes what *agent* runs on the node *name*, one application at a time. Thread-safe.
 
-    *fetch* obtains a release's program or raises EdgeError. *stopping* aborts any change.
+    *fetch* obtains a release's program and models, or raises EdgeError. *stopping* aborts any
+    change.
     """
 
     def __init__(
@@ -242,16 +240,19 @@ class ReleaseInstaller:
                 del self._active[app]
             return
         patterns = selected if release.where else release.patterns
-        address = self._programs.address(release.address)
+        address = self._programs.address(release.program_address())
         timeout = None if release.timeout_ns is None else Duration(release.timeout_ns)
-        self._agent.deploy(app, DeployedApplication(address, patterns, release.memory, timeout))
+        pins = tuple(release.model_pins().items())
+        self._agent.deploy(
+            app, DeployedApplication(address, patterns, release.memory, timeout, pins)
+        )
         self._active[app] = release, selected
 
     def _note_failure(
         self, signed: SignedRecord, release: Release, error: EdgeError, *, retry: bool
     ) -> None:
         record, message = signed.record(), self._programs.shortened(str(error))
-        if isinstance(error, ModelNotFound):
+        if isinstance(error, UnknownModel):
             message += f"; {_MODEL_ADVICE}"
         previous = self._failures.get(record.name)
         if not isinstance(error, Cancelled) and (previous is None or previous.message != message):

@@ -8,32 +8,43 @@ from __future__ import annotations
 
 import hashlib
 import os
+from collections.abc import Sequence
+from contextlib import suppress
 from typing import Any
 
 import msgspec
 
+from edgesdk.deployment.pinning import ModelUse, weight_files
 from edgesdk.errors import EdgeError, ProgramError
 from edgesdk.graph import Application, load_application
+from edgesdk.graph.application import BuiltApplication
+from edgesdk.graph.node import GraphNode
 from edgesdk.runtime.programs import PackedProgram, pack_program
 from edgesdk.support.child import Child, ChildFailure, ChildTimeout
+from edgesdk.support.model_references import split_size
 
 _TIMEOUT_S = 300.0
+# Two names reveal which models depend on the camera's name, also in a dry run.
+_PROBE_CAMERAS = "camera", "another-camera"
 
 
 class PackedApplication(msgspec.Struct, frozen=True):
     """An application's *name*, the camera *patterns* in its code, and its *program*, which has no
-    data if it is an installed module."""
+    data if it is an installed module. It is defined in *file*, and uses *models*."""
 
     name: str
     patterns: tuple[str, ...]
     program: PackedProgram
+    file: str
+    models: list[ModelUse]
 
 
-def pack_application(address: str) -> PackedApplication:
-    """Loads the application at *address*, builds its graph and packs it. Raises ProgramError."""
+def pack_application(address: str, cameras: Sequence[str] = ()) -> PackedApplication:
+    """Loads the application at *address*, builds its graph for the *cameras* of these names, and
+    packs it. Raises ProgramError."""
     try:
         child = Child(f"{__name__}:_reply", {"PYTHONDONTWRITEBYTECODE": "1"})
-        reply = child.call(os.fsencode(address), _TIMEOUT_S)
+        reply = child.call(msgspec.msgpack.encode((os.fsencode(address), cameras)), _TIMEOUT_S)
     except ChildTimeout:
         raise ProgramError(f"{address}: importing it took over {_TIMEOUT_S:g} s") from None
     except ChildFailure as failure:
@@ -45,13 +56,47 @@ def pack_application(address: str) -> PackedApplication:
     return packed
 
 
-def _pack(address: str) -> PackedApplication:
+def _pack(address: str, cameras: Sequence[str]) -> PackedApplication:
     app = load_application(address)
-    app.build()
+    models = _models_of(app, cameras)
     if ":" not in address:
         address = f"{address}:{_attribute(app)}"
     installed = PackedProgram(hashlib.sha256(address.encode()).hexdigest(), b"", address)
-    return PackedApplication(app.name, app.cameras or ("*",), pack_program(address) or installed)
+    program = pack_program(address, weight_files(models, app.place.file)) or installed
+    return PackedApplication(app.name, app.cameras or ("*",), program, app.place.file, models)
+
+
+def _models_of(app: Application[Any], cameras: Sequence[str]) -> list[ModelUse]:
+    """Returns the models that *app* uses on *cameras*, or on any. Raises GraphError."""
+    graphs = [app.build(_PROBE_CAMERAS[0])]
+    for camera in (_PROBE_CAMERAS[1], *cameras):
+        with suppress(EdgeError):  # it may not be meant for this camera; a node reports it if so
+            graphs.append(app.build(camera))
+    places: dict[str, str] = {}
+    users: dict[str, set[str]] = {}
+    for graph in graphs:
+        for node in _nodes_of(graph):
+            if node.model is not None:
+                model = split_size(node.model)[0]
+                places.setdefault(model, str(node.place))
+                users.setdefault(model, set()).add(graph.camera)
+    built = {graph.camera for graph in graphs}
+    return [
+        ModelUse(model, places[model], users[model] == built)
+        for model in sorted(places)
+        if not cameras or users[model] == built or not users[model].isdisjoint(cameras)
+    ]
+
+
+def _nodes_of(graph: BuiltApplication) -> set[GraphNode]:
+    waiting = [node for end in graph.outputs.values() for node in (end.node, *end.selectors)]
+    waiting += [node for end in graph.sinks for node in (end.node, *end.selectors)]
+    nodes = set()
+    while waiting:
+        if (node := waiting.pop()) not in nodes:
+            nodes.add(node)
+            waiting += [*node.inputs, *node.selectors]
+    return nodes
 
 
 def _attribute(app: Application[Any]) -> str:
@@ -60,9 +105,10 @@ def _attribute(app: Application[Any]) -> str:
     return next((name for name, value in names if value is app), app.function.__name__)
 
 
-def _reply(address: bytes) -> bytes:
+def _reply(request: bytes) -> bytes:
     """Returns the packed application, or the whole message of its error."""
+    address, cameras = msgspec.msgpack.decode(request, type=tuple[bytes, list[str]])
     try:
-        return msgspec.msgpack.encode(_pack(os.fsdecode(address)))
+        return msgspec.msgpack.encode(_pack(os.fsdecode(address), cameras))
     except EdgeError as error:
         return msgspec.msgpack.encode(str(error))

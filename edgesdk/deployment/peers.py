@@ -1,18 +1,22 @@
-"""What nodes fetch from each other: deployment records, programs and camera lists.
+"""What nodes fetch from each other: deployment records, programs, models and camera lists.
 
-Nothing from a peer is trusted. Records are verified by the store, and programs by the SHA-256 in
-such a record.
+Nothing from a peer is trusted. Records are verified by the store, and programs and models by their
+SHA-256 in such a record.
 """
 
 from __future__ import annotations
 
 import hashlib
 import logging
+import threading
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Annotated, Any, NamedTuple
 
 import msgspec
 
+from edgesdk.cluster.models.pinned import PinnedModels
+from edgesdk.cluster.models.sync import ModelSync
 from edgesdk.cluster.pki.credentials import Credentials
 from edgesdk.cluster.transport.client import Addressee
 from edgesdk.cluster.transport.endpoint import request
@@ -21,6 +25,7 @@ from edgesdk.deployment.records import Digest, RecordOrder, Release, SignedRecor
 from edgesdk.deployment.store import DeploymentStore
 from edgesdk.errors import EdgeError, ProgramError
 from edgesdk.history.sql.query import CameraRow
+from edgesdk.models.registry import ModelRegistry
 from edgesdk.runtime.programs import ProgramStore
 from edgesdk.support.node_requests import Body, NodeRequest, Reply
 from edgesdk.support.verbs import Verb
@@ -64,7 +69,7 @@ _CAMERAS = NodeRequest[CameraQuestion, list[CameraRow]]("cameras.list", list[Cam
 class PeerExchange:
     """Serves and fetches deployments for the node with *credentials*. Thread-safe.
 
-    *peers* returns the nodes that it is connected to.
+    *peers* returns the nodes that it is connected to. *stopping* cancels a model's transfer.
     """
 
     def __init__(
@@ -73,10 +78,14 @@ class PeerExchange:
         peers: Callable[[], Sequence[Addressee]],
         store: DeploymentStore,
         programs: ProgramStore,
+        registry: ModelRegistry,
+        stopping: threading.Event,
     ) -> None:
         self._credentials, self.peers = credentials, peers
         self._store, self._programs = store, programs
         self._ignored = ""
+        download = partial(ModelSync(registry, self._send).download, cancel=stopping)
+        self.models = PinnedModels(registry, download)
 
     def verbs(self) -> dict[str, Verb]:
         return {
@@ -97,8 +106,15 @@ class PeerExchange:
             for signed in reply.records:
                 self._take(node, self._store.offer, signed)
 
-    def fetch_program(self, release: Release) -> None:
-        """Fetches the program of *release* from a peer, unless it is here. Raises ProgramError."""
+    def fetch(self, release: Release) -> None:
+        """Fetches from peers what this node lacks of the program and the models of *release*.
+        Raises EdgeError."""
+        self._fetch_program(release)
+        for model in release.models:
+            for pin in model.cards:
+                self.models.fetch(pin, model.name, self.peers())
+
+    def _fetch_program(self, release: Release) -> None:
         if not release.size or self._programs.has_program(release.version):
             return
         for peer in self.peers():

@@ -21,11 +21,16 @@ from msgspec.structs import replace
 
 from edgesdk.cluster.pki.credentials import Credentials, subject_of
 from edgesdk.config import Name
-from edgesdk.errors import BundleError, MalformedMessage, PeerError
+from edgesdk.errors import BundleError, MalformedMessage, PeerError, ProgramError
 from edgesdk.runtime.programs import MAX_ZIP_BYTES
+from edgesdk.support.model_references import PINNED
 
 # Separates these signatures from everything else that the key signs, such as TLS handshakes.
 _CONTEXT = b"edgesdk deployment record\0"
+
+NEEDS_PINS = "upgrade-edgesdk-to-use-pinned-models/"
+"""Precedes the address of a release with custom models. Releases up to 7956fbe8 ignore pins and
+would use any card of the same name; at this address they find no program, but relay the record."""
 
 Digest = Annotated[str, Meta(pattern=r"^[0-9a-f]{64}\Z")]
 Patterns = Annotated[tuple[Annotated[str, Meta(max_length=256)], ...], Meta(max_length=1024)]
@@ -34,18 +39,36 @@ RecordOrder = tuple[int, int, str]
 T = TypeVar("T")
 
 
+class ModelPin(msgspec.Struct, frozen=True):
+    """The model that one reference in an application means.
+
+    Attributes:
+        name: The card's name, for messages.
+        keys: The reference's :func:`~edgesdk.graph.model_lookup.pin_keys`.
+        cards: The :func:`~edgesdk.models.registry.pin_of` its card, then of its backbones.
+        custom: It is not a model of the catalogue.
+    """
+
+    name: Annotated[str, Meta(max_length=256)]
+    keys: Annotated[tuple[Annotated[str, Meta(max_length=64)], ...], Meta(max_length=2)]
+    cards: Annotated[tuple[Digest, ...], Meta(min_length=1, max_length=8)]
+    custom: bool
+
+
 class Release(msgspec.Struct, frozen=True, kw_only=True):
     """A version of an application, and the cameras that it is for.
 
     Attributes:
         version: The SHA-256 of the program's zip file; for an installed module, of its address.
         size: The zip file's size in bytes; 0 for an installed module.
-        address: ``program/SHA256/FILE.py:NAME`` or ``package.module:NAME``.
+        address: ``program/SHA256/FILE.py:NAME`` or ``package.module:NAME``, perhaps after
+            :data:`NEEDS_PINS`.
         cameras: Patterns of camera names. If empty, *declared* applies.
         where: A query that the cameras must satisfy too.
         declared: The patterns in the application's code.
         memory: The limit of its worker, such as ``"4GB"``; None for the default.
         timeout_ns: The limit of one operator call; None for the default.
+        models: The models that it runs on every node.
     """
 
     version: Digest
@@ -56,10 +79,28 @@ class Release(msgspec.Struct, frozen=True, kw_only=True):
     declared: Patterns = ("*",)
     memory: Annotated[str, Meta(max_length=100)] | None = None
     timeout_ns: Annotated[int, Meta(gt=0)] | None = None
+    models: Annotated[tuple[ModelPin, ...], Meta(max_length=256)] = ()
 
     @property
     def patterns(self) -> tuple[str, ...]:
         return self.cameras or self.declared
+
+    @property
+    def needs_pins(self) -> bool:
+        return self.address.startswith(NEEDS_PINS)
+
+    def program_address(self) -> str:
+        """Returns the address to load. Raises ProgramError if the release has lost its pins."""
+        if self.needs_pins and not self.models:
+            raise ProgramError(
+                "a command of an earlier edgesdk dropped the models of this version from its "
+                "record; upgrade edgesdk there, and deploy the application from its source"
+            )
+        return self.address.removeprefix(NEEDS_PINS)
+
+    def model_pins(self) -> dict[str, str]:
+        """Returns the registry's reference of each pinned model, by key."""
+        return {key: PINNED + "+".join(pin.cards) for pin in self.models for key in pin.keys}
 
 
 class ReleasePin(msgspec.Struct, frozen=True):

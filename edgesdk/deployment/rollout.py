@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Sequence
-from typing import Any, Literal
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from typing import Any, Literal, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
 
 from edgesdk.cluster.broadcast import ClusterNodes
+from edgesdk.cluster.models.pinned import upload_model
+from edgesdk.cluster.models.stream import ModelStream
 from edgesdk.config import Name
 from edgesdk.deployment.documents import (
     MAX_WATCH_S,
@@ -20,9 +23,18 @@ from edgesdk.deployment.documents import (
 )
 from edgesdk.deployment.health import WATCH_S
 from edgesdk.deployment.packing import PackedApplication, pack_application
-from edgesdk.deployment.records import DeploymentRecord, Release, SignedRecord, converted, sign
+from edgesdk.deployment.pinning import DeployedModels, pin_models
+from edgesdk.deployment.records import (
+    NEEDS_PINS,
+    DeploymentRecord,
+    Release,
+    SignedRecord,
+    converted,
+    sign,
+)
 from edgesdk.deployment.survey import TOO_OLD, ClusterSurvey, find_cameras, patterns_of
 from edgesdk.errors import ClusterError, EdgeError, PeerError, UsageError
+from edgesdk.models.remote import Progress
 from edgesdk.runtime.programs import PackedProgram, upload_program
 from edgesdk.support.durations import SIZE_FORM, format_size, parse_size
 from edgesdk.support.node_requests import LONG_REQUEST_S, NodeRequest
@@ -33,9 +45,12 @@ OnNode = Callable[[NodeOutcome], object]
 _REQUEST_S = 20.0
 _PUBLISH = NodeRequest[SignedRecord, Any]("deploy.publish", Any, LONG_REQUEST_S)
 _PUBLISH_STEP = NodeRequest[SignedRecord, Any](_PUBLISH.verb, Any, timeout_s=_REQUEST_S)
+_MODEL_CHUNK_S = 300.0  # the node verifies the whole model at the first and the last chunk
 _MAX_TIMEOUT_S = 86400.0
 _TRIAL_S = 1800.0  # beyond the watch: a small board may download and compile models
 _NOT_OPTED_IN = "it does not accept programs; set programs = true under [node]"
+_NO_PINS = "its edgesdk cannot receive the models; it catches up once it is upgraded"
+_IGNORES_PINS = "its edgesdk ignores pins, so it uses its own models of these names: "
 _ORIGINS = {"configuration": "its configuration", "manage": "an assignment of edgesdk manage"}
 
 
@@ -52,6 +67,7 @@ def deploy(
     allow_empty: bool = False,
     on_node: OnNode = lambda outcome: None,
     on_packed: Callable[[DeploymentReport], object] = lambda report: None,
+    progress: Progress = lambda step, done, total: None,
 ) -> DeploymentReport:
     """Deploys or updates an application, one node at a time, and stops at the first failure.
 
@@ -69,6 +85,8 @@ def deploy(
         allow_empty: Deploy even if no camera matches yet.
         on_node: Called with each node's outcome as soon as it is known.
         on_packed: Called with the result of :func:`preview` before anything is uploaded.
+        progress: Called while a model is downloaded or uploaded, with a description, the bytes so
+            far, and the bytes in all or None.
 
     Returns:
         The outcome on each node. ``complete`` is false if a node failed.
@@ -78,8 +96,10 @@ def deploy(
             was changed.
     """
     patterns, limits = patterns_of(cameras), _limits(memory, timeout)
-    packed = pack_application(app)
-    listing = _listing(packed, name, patterns, where)
+    rows, _ = find_cameras(cluster, patterns or ("*",), "")
+    packed = pack_application(app, sorted({row.name for row in rows}))
+    models = pin_models(packed.models, packed.file, progress, pull=True)
+    listing = _listing(packed, models, name, patterns, where)
     on_packed(listing)
     name = listing.app
     rollout = _Rollout(cluster, "deploy", name, on_node)
@@ -91,7 +111,12 @@ def deploy(
     if earlier is not None:
         limits = {"memory": earlier.memory, "timeout_ns": earlier.timeout_ns} | limits
     program = packed.program
-    fields = {"version": program.sha256, "size": len(program.data), "address": program.address}
+    fields = {
+        "version": program.sha256,
+        "size": len(program.data),
+        "address": NEEDS_PINS * any(pin.custom for pin in models.pins) + program.address,
+        "models": msgspec.to_builtins(models.pins),
+    }
     try:
         release = msgspec.convert(
             {**fields, **limits, "cameras": patterns, "where": where, "declared": packed.patterns},
@@ -104,8 +129,15 @@ def deploy(
         allow_empty |= any(reason != TOO_OLD for reason in rollout.survey.missing.values())
     else:
         allow_empty |= (earlier.patterns, earlier.where) == (release.patterns, release.where)
-    report = rollout.run(release, watch, program, allow_empty=allow_empty)
-    return replace(report, files=program.files, left_out=program.left_out)
+    uploads = _Uploads(program, models.streams, progress)
+    report = rollout.run(release, watch, uploads, allow_empty=allow_empty)
+    return replace(
+        report,
+        files=program.files,
+        left_out=program.left_out,
+        models=models.digests,
+        model_warnings=models.warnings,
+    )
 
 
 def preview(
@@ -116,16 +148,24 @@ def preview(
     name: str | None = None,
     memory: str | None = None,
     timeout: float | None = None,
+    progress: Progress = lambda step, done, total: None,
 ) -> DeploymentReport:
-    """Returns the version and the files that :func:`deploy` would upload with these arguments, and
-    those that it would leave out. Contacts no node. Raises EdgeError as :func:`deploy` does."""
+    """Returns the version, the files and the models that :func:`deploy` would upload with these
+    arguments, and what it would leave out. Contacts no node, and downloads only a model that is
+    named by its address. Raises EdgeError as :func:`deploy` does."""
     patterns = patterns_of(cameras)
     _limits(memory, timeout)
-    return _listing(pack_application(app), name, patterns, where)
+    packed = pack_application(app)
+    models = pin_models(packed.models, packed.file, progress, pull=False)
+    return _listing(packed, models, name, patterns, where)
 
 
 def _listing(
-    packed: PackedApplication, name: str | None, patterns: Sequence[str], where: str
+    packed: PackedApplication,
+    models: DeployedModels,
+    name: str | None,
+    patterns: Sequence[str],
+    where: str,
 ) -> DeploymentReport:
     name, program = _checked_name(packed.name if name is None else name), packed.program
     content = (
@@ -143,6 +183,8 @@ def _listing(
         f"({content if program.data else 'an installed module'}); nothing was uploaded",
         files=program.files,
         left_out=program.left_out,
+        models=models.digests,
+        model_warnings=models.warnings,
         dry_run=True,
     )
 
@@ -214,6 +256,14 @@ def _checked_name(name: str) -> str:
     return name
 
 
+class _Uploads(NamedTuple):
+    """What a node may lack of a release: its *program*, and its *models* by pin."""
+
+    program: PackedProgram
+    models: Mapping[str, ModelStream]
+    progress: Progress
+
+
 class _Rollout:
     """Carries out one command for the application *name*."""
 
@@ -247,7 +297,7 @@ class _Rollout:
         self,
         release: Release,
         watch: float,
-        program: PackedProgram | None = None,
+        uploads: _Uploads | None = None,
         *,
         allow_empty: bool = True,
     ) -> DeploymentReport:
@@ -259,7 +309,7 @@ class _Rollout:
         while waiting:
             node = waiting.pop(0)
             step = record.pinned(node, release)
-            if self._note(self._try(node, step, watch, program)).state == "failed":
+            if self._note(self._try(node, step, release, watch, uploads)).state == "failed":
                 return self._stop(record, release, node, waiting)
             record = step
         self._publish(record.finished(release))
@@ -284,6 +334,9 @@ class _Rollout:
         inventories, missing = self.survey.inventories, self.survey.missing
         targets = sorted(node for node, inventory in inventories.items() if inventory.programs)
         refusing = dict.fromkeys(sorted(inventories.keys() - set(targets)), _NOT_OPTED_IN)
+        if release.needs_pins:
+            refusing |= {node: _NO_PINS for node in targets if not inventories[node].pins_models}
+            targets = [node for node in targets if node not in refusing]
         if not targets:
             reasons = (f"{node}: {reason}" for node, reason in (refusing | missing).items())
             raise ClusterError(f"no node can take {self._name}: {'; '.join(reasons)}")
@@ -299,23 +352,26 @@ class _Rollout:
                 f"no camera on {', '.join(targets)} matches {selection}; list them with edgesdk "
                 f"cameras, or add --allow-empty to deploy for cameras that come later{left_out}"
             )
-        for node in refusing:
-            self._note(NodeOutcome(node=node, state="refused", detail=_NOT_OPTED_IN))
+        for node, reason in refusing.items():
+            state: OutcomeState = "too old" if reason == _NO_PINS else "refused"
+            self._note(NodeOutcome(node=node, state=state, detail=reason))
         owners = {row.node for row in rows}
         return sorted(targets, key=lambda node: node not in owners)
 
     def _try(
-        self, node: str, record: DeploymentRecord, watch: float, program: PackedProgram | None
+        self,
+        node: str,
+        record: DeploymentRecord,
+        release: Release,
+        watch: float,
+        uploads: _Uploads | None,
     ) -> NodeOutcome:
-        def ask(verb: str, body: object) -> object:
-            return self._cluster.request(node, verb, body, _REQUEST_S)
-
         trial = TrialRequest(sign(record, self._cluster.credentials), watch)
-        end = time.monotonic() + watch + _TRIAL_S
         try:
-            if program is not None and program.data:
-                upload_program(program, lambda piece: converted(ask("deploy.put", piece), int))
-            while (answer := ask("deploy.try", trial)) is None:
+            if uploads is not None:
+                self._upload(node, uploads)
+            end = time.monotonic() + watch + _TRIAL_S
+            while (answer := self._cluster.request(node, "deploy.try", trial, _REQUEST_S)) is None:
                 if time.monotonic() > end:
                     raise ClusterError("it has not finished starting the new version")
             outcome = replace(converted(answer, NodeOutcome), node=node)
@@ -325,11 +381,23 @@ class _Rollout:
                 return NodeOutcome(node=node, state="failed", version=version, detail=str(error))
             detail = f"{error}; its state is unknown: check it with edgesdk apps"
             return NodeOutcome(node=node, state="failed", detail=detail)
+        details = [outcome.detail]
         if outcome.state == "updated" and outcome.cameras and not outcome.verified:
-            return replace(
-                outcome, detail=f"not verified: it processed no frame within {watch:g} s"
-            )
-        return outcome
+            details = [f"not verified: it processed no frame within {watch:g} s"]
+        if release.models and not self.survey.inventories[node].pins_models:
+            details.append(_IGNORES_PINS + ", ".join(pin.name for pin in release.models))
+        return replace(outcome, detail="; ".join(filter(None, details)))
+
+    def _upload(self, node: str, uploads: _Uploads) -> None:
+        def put(verb: str, seconds: float, chunk: object) -> int:
+            return converted(self._cluster.request(node, verb, chunk, seconds), int)
+
+        if uploads.program.data:
+            upload_program(uploads.program, partial(put, "deploy.put", _REQUEST_S))
+        if self.survey.inventories[node].pins_models:
+            for pin, stream in uploads.models.items():
+                report = partial(uploads.progress, f"uploading {stream.name} to {node}")
+                upload_model(pin, stream, partial(put, "deploy.model", _MODEL_CHUNK_S), report)
 
     def _stop(
         self, record: DeploymentRecord, release: Release, failed: str, waiting: list[str]

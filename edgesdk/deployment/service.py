@@ -12,6 +12,7 @@ from concurrent.futures import Future, wait
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from edgesdk.cluster.models.pinned import MAX_UPLOAD_BYTES
 from edgesdk.cluster.pki.credentials import Credentials
 from edgesdk.cluster.transport.client import Addressee
 from edgesdk.deployment.cameras import NodeCameras
@@ -22,7 +23,9 @@ from edgesdk.deployment.records import SignedRecord, converted
 from edgesdk.deployment.store import DeploymentStore
 from edgesdk.errors import EdgeError, ProgramError, SinkError
 from edgesdk.graph.place import DEPLOYED_FOLDER
+from edgesdk.models.registry import ModelRegistry
 from edgesdk.models.remote import in_daemon_thread
+from edgesdk.runtime.node_spec import cache_directory
 from edgesdk.runtime.programs import UPLOADED_FOLDER, ProgramStore
 from edgesdk.runtime.video_probe import VideoProbe
 from edgesdk.support.verbs import Verb
@@ -34,6 +37,7 @@ log = logging.getLogger(__name__)
 
 _PULL_S = 15.0
 _RESELECT_S = 30.0
+_PRUNE_S = 3600.0
 # Peers to ask in each round, and at most how many of those that have just connected.
 _FANOUT, _NEW_PEERS = 2, 8
 # Peers connect in bursts; a pause lets one round cover them.
@@ -61,21 +65,25 @@ class DeploymentService:
         self._store = store = DeploymentStore(state, credentials)
         self._programs = programs = ProgramStore(state / DEPLOYED_FOLDER, store.versions)
         self._uploaded = ProgramStore(state / UPLOADED_FOLDER)
-        self._exchange = exchange = PeerExchange(credentials, peers, store, programs)
+        registry = ModelRegistry(cache_directory(agent.own_config.node))
+        self._exchange = exchange = PeerExchange(
+            credentials, peers, store, programs, registry, self._stopping
+        )
         name = credentials.node_id
         self._cameras = NodeCameras(name, agent, probe, exchange)
         self._installer = ReleaseInstaller(
-            name, agent, store, programs, self._cameras, exchange.fetch_program, self._stopping
+            name, agent, store, programs, self._cameras, exchange.fetch, self._stopping
         )
         self._lock = threading.Lock()
         self._joined: dict[str, Addressee] = {}
         self._trials: dict[SignedRecord, Future[NodeOutcome]] = {}
-        self._reselect_at = -math.inf
+        self._reselect_at = self._prune_at = -math.inf
 
     def verbs(self) -> dict[str, Verb]:
         return {
             "deploy.status": Verb(self._status),
             "deploy.put": Verb(self._put),
+            "deploy.model": Verb(self._put_model, max_bytes=MAX_UPLOAD_BYTES),
             "deploy.try": Verb(self._try),
             "deploy.publish": Verb(self._publish),
             **self._exchange.verbs(),
@@ -138,6 +146,10 @@ class DeploymentService:
             except EdgeError as error:  # noqa: PERF203
                 if not self._stopping.is_set():
                     log.error("the deployed application %s was not removed: %s", app, error)
+        if not self._store.problem and time.monotonic() >= self._prune_at:
+            self._prune_at = time.monotonic() + _PRUNE_S
+            models = (model for release in self._store.releases() for model in release.models)
+            self._exchange.models.prune({pin for model in models for pin in model.cards})
 
     def _status(self, body: Any) -> NodeInventory:
         self._wait_for_start()
@@ -146,6 +158,7 @@ class DeploymentService:
             applications=self._installer.statuses(),
             records=[entry.signed for entry in self._store.entries.values()],
             exposed=self._secret_warnings(),
+            pins_models=True,
         )
 
     def _secret_warnings(self) -> list[str]:
@@ -160,6 +173,10 @@ class DeploymentService:
     def _put(self, body: Any) -> int:
         self._agent.check_accepts_programs()
         return self._programs.put(body)
+
+    def _put_model(self, body: Any) -> int:
+        self._agent.check_accepts_programs()
+        return self._exchange.models.put(body)
 
     def _try(self, body: Any) -> NodeOutcome | None:
         """Starts a trial or waits for it. Returns None while it runs, so that the caller repeats

@@ -112,12 +112,16 @@ class DeploymentStore:
                 self._save(name, entry)
 
     def versions(self) -> set[str]:
-        """Returns the versions that run, should run, or that a rollback would need."""
+        """Returns the versions of the :meth:`releases`."""
+        return {release.version for release in self.releases()}
+
+    def releases(self) -> list[Release]:
+        """Returns the releases that run, should run, or that a rollback would need."""
         entries = self.entries.values()
         releases = [
             r for entry in entries for r in (entry.running, *entry.signed.record().releases())
         ]
-        return {release.version for release in releases if release is not None}
+        return [release for release in releases if release is not None]
 
     def _save(self, name: str, entry: StoredDeployment) -> None:
         if self.problem:

@@ -197,7 +197,7 @@ class ModelRegistry:
         """Returns the card of the first of *pins*, with the others as its backbones."""
         card = next(self.pinned(pins[0]), None) if re.fullmatch("[0-9a-f]{64}", pins[0]) else None
         if card is None:
-            raise ModelNotFound("a model that the deployment pins is not here; deploy it again")
+            raise ModelNotFound("a model that the deployment pins is not on this machine")
         return replace(card, backbone=self._find_pinned(pins[1:])) if pins[1:] else card
 
     def _with_backbone(self, card: ModelCard, above: int) -> ModelCard:

@@ -28,7 +28,7 @@ from edgesdk.runtime.inference_service import ClusterMember
 from edgesdk.runtime.lease import ManagerLease
 from edgesdk.runtime.models.manager import Progress, no_progress
 from edgesdk.runtime.node import Node
-from edgesdk.runtime.node_spec import Changes, state_directory, with_sources
+from edgesdk.runtime.node_spec import Changes, DeployedConfig, state_directory, with_sources
 from edgesdk.runtime.pipeline.camera_pipeline import FrameHistory
 from edgesdk.runtime.pipeline.operator_state import (
     WAIT_NS,
@@ -146,13 +146,14 @@ def assigned(config: Config, assignment: NodeAssignment) -> Config:
 class DeployedApplication(NamedTuple):
     """An application's address on this node, and the patterns of its cameras' names.
 
-    *memory* and *timeout* are as in ``[apps.NAME]``.
+    *memory* and *timeout* are as in ``[apps.NAME]``, and *model_pins* as in ``DeployedConfig``.
     """
 
     address: str
     cameras: tuple[str, ...]
     memory: str | None = None
     timeout: Duration | None = None
+    model_pins: tuple[tuple[str, str], ...] = ()
 
 
 def _effective_config(
@@ -172,12 +173,13 @@ def _effective_config(
         cameras = (
             c for c in own.cameras if any(fnmatchcase(c, pattern) for pattern in app.cameras)
         )
-        apps[name] = ApplicationConfig(
+        apps[name] = DeployedConfig(
             app=app.address,
             cameras=tuple(cameras),
             isolation="process",
             memory=app.memory,
             timeout=app.timeout,
+            model_pins=app.model_pins,
         )
     return msgspec.structs.replace(config, apps=apps)
 

@@ -44,6 +44,12 @@ def cache_directory(config: NodeConfig) -> Path:
     return Path(config.cache) if config.cache else default_cache()
 
 
+class DeployedConfig(ApplicationConfig, frozen=True, kw_only=True):
+    """Configures a deployed application. *model_pins* holds model references by their keys."""
+
+    model_pins: tuple[tuple[str, str], ...]
+
+
 class Changes(msgspec.Struct, frozen=True, kw_only=True):
     """Lists what a reload changed, as sorted names of cameras, applications and model cards.
 
@@ -146,6 +152,8 @@ def _load_configured(
     else:
         application = load_application(entry.app).renamed(name)
         application.rate, application.keyframes = None, False
+    if isinstance(entry, DeployedConfig):
+        application = application._deployed(dict(entry.model_pins))
     application.deadline_ns = (
         application.deadline_ns if entry.deadline is None else int(entry.deadline)
     )

@@ -5,7 +5,7 @@ from __future__ import annotations
 import ast
 import re
 import sys
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
@@ -19,6 +19,7 @@ MAX_PROGRAM_FILES = 2000
 _PRIVATE_KEY = "contains a private key"
 _OUTSIDE = "a link that leads outside the folder"
 _NODE_STATE = "node state"
+_MODEL = "uploaded separately, as a model"
 # A folder is recognised by any of these paths in it, whatever its name.
 _FOLDER_MARKS = {
     "a virtual environment": ("pyvenv.cfg", "conda-meta"),
@@ -52,9 +53,9 @@ def is_secret(name: str, data: bytes) -> bool:
     return bool(_CREDENTIAL_FILES.fullmatch(name.rpartition("/")[2])) or holds_private_key(data)
 
 
-def select_files(file: Path, *, is_script: bool) -> ProgramFiles:
+def select_files(file: Path, *, is_script: bool, models: Collection[Path] = ()) -> ProgramFiles:
     """Reads the application's *file*, a resolved path, and the neighbouring modules that it
-    imports; or its whole folder if that is a program.
+    imports; or its whole folder if that is a program. The resolved paths *models* are left out.
 
     Raises ProgramError if the program is too large, or if code that it needs may not be uploaded,
     and OSError.
@@ -65,7 +66,7 @@ def select_files(file: Path, *, is_script: bool) -> ProgramFiles:
     selected, size = ProgramFiles({}, {}), 0
     for path in sorted(code) if program_folder(file) is None else rules.walk(root):
         name = path.relative_to(root).as_posix()
-        reason = rules.reason(path)
+        reason = _MODEL if path.is_file() and path.resolve() in models else rules.reason(path)
         if not reason:
             size += path.stat().st_size
             _check_size(file, size, len(selected.contents) + 1)

@@ -54,18 +54,24 @@ class PackedProgram:
     left_out: dict[str, str] = field(default_factory=dict, compare=False)
 
 
-def pack_program(address: str) -> PackedProgram | None:
+def pack_program(address: str, models: Collection[Path] = ()) -> PackedProgram | None:
     """Packs the program behind ``FILE.py:NAME``. Returns None for an installed module.
 
     The archive holds what :func:`~edgesdk.runtime.program_files.select_files` selects, so never a
-    private key. Equal files produce identical bytes. Raises ProgramError.
+    private key. Equal files produce identical bytes. *models* are the resolved paths of files that
+    the nodes receive anyway; they are left out if they are large. Raises ProgramError.
     """
     where, _, name = address.rpartition(":")
     if not where.endswith(".py"):
         return None
     file = Path(where).resolve()
     try:
-        contents, left_out = select_files(file, is_script=name == "script")
+        # Small ones stay, so that a program keeps its version and its code can open them.
+        inside = {path for path in models if path.is_relative_to(file.parent)}
+        are_large = sum(path.stat().st_size for path in inside) > MAX_ZIP_BYTES // 2
+        contents, left_out = select_files(
+            file, is_script=name == "script", models=models if are_large else ()
+        )
     except OSError as error:
         raise ProgramError(f"{error.filename or where}: {error.strerror}") from None
     packed = io.BytesIO()

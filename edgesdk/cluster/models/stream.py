@@ -7,6 +7,7 @@ followed by the file contents. The ``model`` call returns a chunk of it from a g
 from __future__ import annotations
 
 import hashlib
+import shutil
 import struct
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -19,6 +20,7 @@ from edgesdk.errors import DigestMismatch, EdgeError, ModelError, WireError
 from edgesdk.inference.model_file import model_files
 from edgesdk.models.card import ModelCard, load_card, path_problem
 from edgesdk.models.card_schema import SsdAnchors
+from edgesdk.models.registry import pin_of
 from edgesdk.support import toml
 
 CHUNK_BYTES = 1 << 20
@@ -26,6 +28,7 @@ MAX_MODEL_BYTES = 2 << 30
 _MAX_CARD_BYTES = 256 << 10
 _MAX_HEADER_BYTES = 320 << 10
 _MAX_FILES = 64
+_SPARE_BYTES = 64 << 20  # disk space that a transfer leaves free
 
 # File types without code for the host. Opening .pt, .pkl and similar files runs code, and .npy may.
 _MODEL_SUFFIXES = {".tflite", ".onnx", ".xml", ".bin", ".pb", ".hef", ".rknn"}
@@ -61,7 +64,8 @@ class _Header(msgspec.Struct, frozen=True, array_like=True):
 
 
 class ChunkRequest(msgspec.Struct, frozen=True, array_like=True):
-    """Asks for the model whose card's digest begins with *reference*, from *offset* of *stream*."""
+    """Asks for the model whose card's digest begins with *reference*, or whose pin that is, from
+    *offset* of *stream*."""
 
     reference: _Reference
     offset: _Size = 0
@@ -120,6 +124,23 @@ class ModelStream:
             begins += size
         return data
 
+    def save(self, path: Path) -> None:
+        """Writes the whole stream to *path*. Raises OSError, and ModelError if it would not fit."""
+        require_room(path.parent, self.size)
+        with path.open("wb") as file:
+            for offset in range(0, self.size, CHUNK_BYTES):
+                file.write(self.read(offset, CHUNK_BYTES))
+
+
+def require_room(folder: Path, size: int) -> None:
+    """Raises ModelError unless a stream of *size* bytes can be stored and unpacked in *folder*."""
+    free = shutil.disk_usage(folder).free
+    if free < 2 * size + _SPARE_BYTES:
+        raise ModelError(
+            f"not enough disk space for a model in {folder}: {2 * size >> 20} MiB are needed, "
+            f"{free >> 20} MiB are free"
+        )
+
 
 def _portable_card(card: ModelCard) -> tuple[Literal["toml", "json"], bytes]:
     """Returns the form and text of *card* without the keys that release 9540f5f refuses. None of
@@ -151,7 +172,7 @@ def unpacked(stream: Path, folder: Path, reference: str) -> ModelCard:
             raise DigestMismatch(
                 f"{card.name}: the files do not match those listed in its model card"
             )
-        if not card.digest.startswith(reference):
+        if not card.digest.startswith(reference) and pin_of(card) != reference:
             raise DigestMismatch(f"{card.name} has the digest {card.digest}, not {reference}")
         for variant in card.variants:
             if card.is_present(variant):

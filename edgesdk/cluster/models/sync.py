@@ -29,6 +29,7 @@ from edgesdk.cluster.models.stream import (
     decoded,
     encoded,
     files_of,
+    require_room,
     unpacked,
 )
 from edgesdk.cluster.offload.codec import model_key
@@ -39,22 +40,20 @@ from edgesdk.errors import (
     ClusterError,
     DigestMismatch,
     EdgeError,
-    ModelError,
     ModelNotFound,
     WireError,
 )
 from edgesdk.models.card import ModelCard, load_card
 from edgesdk.models.download import storage_error
+from edgesdk.models.registry import ModelRegistry, pin_of
 
 if TYPE_CHECKING:
     from edgesdk.balance.membership_peers import PeerRecord
-    from edgesdk.models.registry import ModelRegistry
 
 
 log = logging.getLogger(__name__)
 
 _MAX_MODELS = 1024
-_SPARE_BYTES = 64 << 20  # disk space that a transfer leaves free
 _PIECES_A_SECOND = 8.0
 
 _ASK_S = 5.0
@@ -92,7 +91,7 @@ class ModelServer:
         self._registry, self._busy = registry, busy
         self._lock = threading.Lock()
         self._rate = TokenBucket(pieces_a_second, pieces_a_second, time.monotonic_ns())
-        self._streams: dict[str, ModelStream] = {}
+        self._streams: dict[tuple[str, str], ModelStream] = {}
         self._refreshed_ns = -_REFRESH_NS
 
     def calls(self) -> Mapping[str, Callable[[Any], bytes]]:
@@ -100,8 +99,9 @@ class ModelServer:
         return {"models": lambda body: self._list(), "model": self._read}
 
     def _list(self) -> bytes:
-        streams = list(self._current(_REFRESH_NS).items())[:_MAX_MODELS]
-        return encoded([OfferedModel(bytes.fromhex(d[:16]), s.name[:128]) for d, s in streams])
+        names = {digest: s.name for (digest, _), s in self._current(_REFRESH_NS).items()}
+        offered = [OfferedModel(bytes.fromhex(d[:16]), name[:128]) for d, name in names.items()]
+        return encoded(offered[:_MAX_MODELS])
 
     def _read(self, body: Any) -> bytes:
         request = decoded(body, ChunkRequest)
@@ -110,8 +110,8 @@ class ModelServer:
             (
                 stream
                 for age_ns in (_REFRESH_NS, _NEWS_NS)
-                for digest, stream in self._current(age_ns).items()
-                if digest.startswith(request.reference)
+                for (digest, pin), stream in self._current(age_ns).items()
+                if digest.startswith(request.reference) or pin == request.reference
             ),
             None,
         )
@@ -128,8 +128,8 @@ class ModelServer:
             raise ModelNotFound(f"this node cannot read the model: {error.strerror}") from None
         return encoded(ModelChunk(stream.id, stream.size, offset, data))
 
-    def _current(self, age_ns: int) -> Mapping[str, ModelStream]:
-        """Returns the streams by digest, as they were *age_ns* ago at most."""
+    def _current(self, age_ns: int) -> Mapping[tuple[str, str], ModelStream]:
+        """Returns the streams by digest and pin, as they were *age_ns* ago at most."""
         with self._lock:
             now = time.monotonic_ns()
             if now - self._refreshed_ns >= age_ns:
@@ -139,7 +139,7 @@ class ModelServer:
                     if not any(map(card.is_present, card.variants)):
                         continue
                     try:
-                        streams[card.digest] = ModelStream.from_card(card)
+                        streams[card.digest, pin_of(card)] = ModelStream.from_card(card)
                     except (EdgeError, OSError) as error:
                         log.info("model %s is not shared with peers: %s", card.name, error)
                 self._streams = streams
@@ -259,14 +259,16 @@ class ModelSync:
             place.mkdir(parents=True, exist_ok=True)
             with tempfile.TemporaryDirectory(dir=place) as folder:
                 file = Path(folder, "stream")
-                self._download(holder, reference, file, cancel)
+                self.download(holder, reference, file, cancel)
                 return _install(self._registry, reference, file)
         except OSError as error:
             raise storage_error(error, place) from None
 
-    def _download(
+    def download(
         self, holder: Addressee, reference: str, path: Path, cancel: threading.Event
     ) -> None:
+        """Writes the stream of *holder* for a digest or a pin to *path*, without verifying it.
+        Raises EdgeError and OSError."""
         stream, size = "", 0
         deadline = time.monotonic() + _BUSY_HOLDER_WAIT_S
         with path.open("wb") as file:
@@ -285,7 +287,7 @@ class ModelSync:
                     raise WireError("the peer sent a different part of the model than requested")
                 if not stream:
                     stream = piece.stream
-                    _require_room(path.parent, piece.size)
+                    require_room(path.parent, piece.size)
                 file.write(piece.data)
                 size += len(piece.data)
                 if size >= piece.size:
@@ -378,15 +380,6 @@ def _known_card(registry: ModelRegistry, reference: str) -> ModelCard | None:
             if card.digest.startswith(reference):
                 return card
     return None
-
-
-def _require_room(folder: Path, size: int) -> None:
-    free = shutil.disk_usage(folder).free
-    if free < 2 * size + _SPARE_BYTES:
-        raise ModelError(
-            f"not enough disk space for a model in {folder}: {2 * size >> 20} MiB are needed, "
-            f"{free >> 20} MiB are free"
-        )
 
 
 def _pause(cancel: threading.Event, seconds: float) -> None:

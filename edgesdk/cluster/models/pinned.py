@@ -1,0 +1,180 @@
+"""Stores a node's copies of the models that deployments pin.
+
+A copy comes from an administrator, a peer or the node's own registry, always as a model stream, and
+is kept only if it has the :func:`~edgesdk.models.registry.pin_of` that was asked for. It has no
+name on the node, so it neither hides another model nor is hidden by one.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import shutil
+import tempfile
+import time
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from functools import partial
+from pathlib import Path
+from typing import Annotated, Any
+
+import msgspec
+
+from edgesdk.cluster.models.stream import (
+    CHUNK_BYTES,
+    ModelChunk,
+    ModelStream,
+    decoded,
+    encoded,
+    require_room,
+    unpacked,
+)
+from edgesdk.cluster.transport.client import Addressee
+from edgesdk.errors import ClusterError, DigestMismatch, EdgeError, ModelNotFound, WireError
+from edgesdk.models.card import ModelCard
+from edgesdk.models.download import storage_error
+from edgesdk.models.registry import CATALOGUE, ModelRegistry
+
+log = logging.getLogger(__name__)
+
+MAX_UPLOAD_BYTES = CHUNK_BYTES + 1024
+_UNUSED_S = 7 * 86400  # another node may share the cache, and be offline
+
+Download = Callable[[Addressee, str, Path], object]
+"""Writes a peer's stream for a pin to a file. Raises EdgeError and OSError."""
+
+
+class _Upload(msgspec.Struct, frozen=True, array_like=True):
+    pin: Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{64}\Z")]
+    chunk: ModelChunk
+
+
+def upload_model(
+    pin: str,
+    stream: ModelStream,
+    put: Callable[[bytes], int],
+    progress: Callable[[int, int], object],
+) -> None:
+    """Sends what a node lacks of *stream* to *put*, which calls its :meth:`PinnedModels.put`.
+    *progress* receives the bytes so far and in all. Raises EdgeError."""
+    offset = put(encoded(_Upload(pin, ModelChunk(stream.id, stream.size))))
+    while offset < stream.size:
+        try:
+            data = stream.read(offset, CHUNK_BYTES)
+        except OSError as error:
+            raise ModelNotFound(f"{error.filename}: {error.strerror}") from None
+        received = put(encoded(_Upload(pin, ModelChunk(stream.id, stream.size, offset, data))))
+        if received == offset:
+            raise DigestMismatch(f"the files of {stream.name} changed while they were uploaded")
+        offset = received
+        progress(offset, stream.size)
+
+
+class PinnedModels:
+    """Holds the pinned models in the cache of *registry*. Thread-safe."""
+
+    def __init__(self, registry: ModelRegistry, download: Download) -> None:
+        self._registry, self._download = registry, download
+        self._root = registry.pinned_folder("")
+
+    def put(self, body: Any) -> int:
+        """Accepts a chunk from :func:`upload_model`, and returns the offset to resume at: the
+        stream's size once the model is here. Raises EdgeError."""
+        upload = decoded(body, _Upload)
+        pin, chunk = upload.pin, upload.chunk
+        if not chunk.data and self._secure(pin):
+            return chunk.size
+        part = self._root / f".{pin}.{chunk.stream.encode().hex()}.part"
+        with self._writing():
+            with part.open("ab") as file:
+                if not file.tell():
+                    require_room(self._root, chunk.size)
+                if file.tell() == chunk.offset:
+                    file.write(chunk.data)
+                received = file.tell()
+            if received < chunk.size:
+                return received
+            try:
+                self._install(pin, part.replace)
+            except DigestMismatch as error:
+                raise DigestMismatch(f"a model arrived damaged ({error}); deploy again") from None
+        return chunk.size
+
+    def fetch(self, pin: str, name: str, peers: Sequence[Addressee]) -> None:
+        """Fetches the model *name* from the first of *peers* that has it, unless it is here.
+
+        Raises ModelNotFound, unless the model can be pulled when it is loaded. Also raises
+        ModelError if the disk is full, and Cancelled.
+        """
+        if self._secure(pin):
+            return
+        for peer in peers:
+            try:
+                with self._writing():
+                    self._install(pin, partial(self._download, peer, pin))
+                log.info("fetched model %s from %s", name, peer.node_id)
+                return
+            except (DigestMismatch, WireError) as error:  # noqa: PERF203
+                log.warning("%s sent a damaged copy of the model %s: %s", peer.node_id, name, error)
+            except (ClusterError, ModelNotFound) as error:
+                log.debug("no model from %s: %s", peer.node_id, error)
+        if not any(map(in_catalogue, self._registry.pinned(pin))):
+            raise ModelNotFound(
+                f"neither this node nor a reachable peer has the pinned version of the model "
+                f"{name}; deploy the application again from its source"
+            )
+
+    def prune(self, needed: Collection[str]) -> None:
+        """Marks the *needed* pins as used, and deletes the copies and the unfinished transfers that
+        no node has used for a week."""
+        for path in self._root.glob("*"):
+            with suppress(OSError):
+                if path.name in needed:
+                    os.utime(path)
+                elif time.time() - path.stat().st_mtime > _UNUSED_S:
+                    shutil.rmtree(path) if path.is_dir() else path.unlink()
+
+    def _secure(self, pin: str) -> bool:
+        """Returns whether the model is here and intact. One that a user added is copied, because
+        they may change its files, and a restart or a rollback needs this version."""
+        folder = self._registry.pinned_folder(pin)
+        for card in self._registry.pinned(pin):
+            is_copy = card.path.parent == folder
+            if not _is_intact(card):
+                if is_copy:
+                    shutil.rmtree(folder, ignore_errors=True)
+                continue
+            if not is_copy and not in_catalogue(card):
+                # A type of file that cannot be transferred is used in place.
+                with suppress(WireError), self._writing():
+                    self._install(pin, ModelStream.from_card(card).save)
+            return True
+        return False
+
+    def _install(self, pin: str, write_stream: Callable[[Path], object]) -> None:
+        with tempfile.TemporaryDirectory(dir=self._root) as temporary:
+            stream, files = Path(temporary, "stream"), Path(temporary, "model")
+            write_stream(stream)
+            unpacked(stream, files, pin)
+            target = self._registry.pinned_folder(pin)
+            shutil.rmtree(target, ignore_errors=True)
+            files.replace(target)
+
+    @contextmanager
+    def _writing(self) -> Iterator[None]:
+        try:
+            self._root.mkdir(parents=True, exist_ok=True)
+            yield
+        except OSError as error:
+            raise storage_error(error, self._root) from None
+
+
+def in_catalogue(card: ModelCard) -> bool:
+    return card.path.parent == CATALOGUE
+
+
+def _is_intact(card: ModelCard) -> bool:
+    try:
+        return bool([card.check_file(v) for v in card.variants if card.is_present(v)])
+    except EdgeError:
+        return False

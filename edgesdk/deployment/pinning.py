@@ -1,0 +1,147 @@
+"""Decides which models a deployment pins, on the administrator's machine."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+
+import msgspec
+
+from edgesdk.cluster.models.pinned import in_catalogue
+from edgesdk.cluster.models.stream import ModelStream
+from edgesdk.deployment.records import ModelPin
+from edgesdk.errors import EdgeError, ModelError, ModelNotFound, NetworkUnavailable, WireError
+from edgesdk.graph.model_lookup import locate_file, pin_keys
+from edgesdk.inference.model_file import model_files
+from edgesdk.models.card import ModelCard
+from edgesdk.models.registry import ModelRegistry, pin_of
+from edgesdk.models.remote import Progress
+from edgesdk.models.requirements import parse_requirements
+from edgesdk.support.model_references import CARD_SUFFIXES, is_address, is_path
+from edgesdk.support.redaction import redact
+
+
+class ModelUse(msgspec.Struct, frozen=True):
+    """A model *reference*, without its size, as written at *place*. *on_all_cameras* is false if it
+    depends on the camera's name."""
+
+    reference: str
+    place: str
+    on_all_cameras: bool
+
+
+@dataclass
+class DeployedModels:
+    """Holds the *pins* for a release, and the *streams* to upload by pin. *digests* has the cards'
+    digests by name, and *warnings* the reason for each reference that is not pinned or uploaded."""
+
+    pins: list[ModelPin] = field(default_factory=list)
+    streams: dict[str, ModelStream] = field(default_factory=dict)
+    digests: dict[str, str] = field(default_factory=dict)
+    warnings: dict[str, str] = field(default_factory=dict)
+
+
+class _LeftToNodes(Exception):
+    """Says why each node resolves a reference by itself."""
+
+
+def pin_models(
+    uses: Sequence[ModelUse], file: str, progress: Progress, *, pull: bool
+) -> DeployedModels:
+    """Resolves the models of the application defined in *file*. With *pull*, it also downloads the
+    files that their cards name. Raises EdgeError."""
+    registry, models = ModelRegistry(announces=False), DeployedModels()
+
+    def fetching(title: str, done: int, total: int | None) -> None:
+        progress(f"fetching {title}", done, total)
+
+    for use in uses:
+        shown = redact(use.reference.partition("?")[0])
+        try:
+            cards = list(_with_backbones(_resolve(registry, use.reference, file, fetching)))
+            for card in cards:
+                if problem := _add_stream(models, registry, card, fetching, pull=pull):
+                    models.warnings[shown] = f"pinned, but not uploaded: {problem}"
+        except _LeftToNodes as reason:
+            models.warnings[shown] = f"not pinned, so each node uses its own: {reason}"
+        except EdgeError as error:
+            if use.on_all_cameras:
+                error.args = (f"{use.place}: {error}", *error.args[1:])
+                raise
+            models.warnings[shown] = f"not pinned, and only some cameras use it: {error}"
+        else:
+            keys, pins = pin_keys(use.reference, file), map(pin_of, cards)
+            is_custom = not all(map(in_catalogue, cards))
+            models.pins.append(ModelPin(cards[0].name, tuple(keys), tuple(pins), is_custom))
+            for card in cards:
+                is_taken = models.digests.get(card.name, card.digest) != card.digest
+                models.digests[f"{card.name} ({shown})" if is_taken else card.name] = card.digest
+    return models
+
+
+def weight_files(uses: Iterable[ModelUse], file: str) -> set[Path]:
+    """Returns the resolved paths of the model files of *uses*. Loads and downloads nothing."""
+    registry, paths = ModelRegistry(announces=False), []
+    for use in uses:
+        with suppress(EdgeError, _LeftToNodes):  # pin_models reports it
+            if is_path(use.reference) and not use.reference.endswith(CARD_SUFFIXES):
+                paths.append(Path(locate_file(use.reference, file, is_deployed=True)))
+            elif not is_address(use.reference):
+                cards = _with_backbones(_resolve(registry, use.reference, file, None))
+                paths += [card.file_of(variant) for card in cards for variant in card.variants]
+    return {part.resolve() for path in paths for part in model_files(path) if part.is_file()}
+
+
+def _resolve(
+    registry: ModelRegistry, reference: str, file: str, progress: Progress | None
+) -> ModelCard:
+    if os.path.isabs(reference) and not os.path.exists(reference):
+        raise _LeftToNodes("this machine has no such file")
+    if is_path(reference) or is_address(reference):
+        return registry.resolve(locate_file(reference, file, is_deployed=True), progress)
+    # A node's stored values are keyed by the model that it chose, perhaps for its accelerator.
+    if requirements := parse_requirements(reference):
+        catalogue = (entry.card for entry in registry.list() if entry.origin == "catalogue")
+        if any(card and requirements.met_by(card) for card in catalogue):
+            raise _LeftToNodes("a node keeps its choice for a requirement; name a model to pin it")
+    try:
+        return registry.resolve(reference)
+    except ModelNotFound as error:
+        raise _LeftToNodes(f"on this machine, {error}") from None
+
+
+def _with_backbones(card: ModelCard | None) -> Iterator[ModelCard]:
+    while card is not None:
+        yield card
+        card = card.backbone
+
+
+def _add_stream(
+    models: DeployedModels,
+    registry: ModelRegistry,
+    card: ModelCard,
+    progress: Progress,
+    *,
+    pull: bool,
+) -> str:
+    """Returns why *card* cannot be uploaded, if so. Raises ModelError if a file is damaged."""
+    missing = [variant for variant in card.variants if not card.is_present(variant)]
+    if pull and any(variant.source for variant in missing):
+        try:
+            registry.pull([card], progress)
+        except (ModelError, NetworkUnavailable) as error:
+            if len(missing) == len(card.variants):
+                return str(error)
+    present = [variant for variant in card.variants if card.is_present(variant)]
+    if not present and any(variant.source for variant in missing):
+        return ""  # a dry run downloads nothing
+    for variant in present or missing:
+        card.check_file(variant)
+    try:
+        models.streams[pin_of(card)] = ModelStream.from_card(card)
+    except (ModelError, WireError) as error:
+        return f"{error}; add the model on each node with edgesdk models add"
+    return ""
