@@ -179,6 +179,9 @@ class Publisher:
             write, size = decoded.write_i420, size * 3 // 2
         writer = self._writer or self._open(size + SPARE_BYTES, decoded.width * decoded.height)
         if size > self._largest:  # then the ring moves to another segment
+            if self._source.lossless and self._published:
+                # The reader could no longer open the present one, and would lose its frame.
+                self._control.wait_acknowledged(self._published)
             self._largest, self._first = size, self._published + 1
         slot = self._begin(writer, size + SPARE_BYTES)
         if slot is None:
