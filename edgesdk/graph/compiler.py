@@ -19,7 +19,7 @@ from edgesdk.errors import ModelError, ModelNotFound, UnknownModel, UsageError
 from edgesdk.graph.application import Application
 from edgesdk.graph.node import GraphNode
 from edgesdk.graph.operators import version_of
-from edgesdk.graph.place import did_you_mean, graph_error
+from edgesdk.graph.place import graph_error
 from edgesdk.graph.plan import Card, ExecutionPlan, OperatorProxy, PlannedOperator, PlannedSink
 
 
@@ -89,6 +89,12 @@ def compile_applications(
         GraphError: An application is invalid. The message names the operator, the parameter and
             ``file:line``.
         UnknownModel: A model does not exist. This is both a GraphError and a ModelNotFound.
+
+    Example:
+        >>> from edgesdk.models import ModelRegistry
+        >>> plan = edge.compile_applications([(people, "door")], ModelRegistry().resolve)
+        >>> plan.applications_on("door")
+        ('people',)
     """
     compiler = _Compiler(resolve, since)
     for application, camera in applications:
@@ -150,18 +156,18 @@ class _Compiler:
             tuple(self.sinks),
         )
 
-    def card_of(self, node: GraphNode) -> Card:
+    def card_of(self, node: GraphNode, application: str) -> Card:
         assert node.model is not None
-        card = self.cards.get(node.model)
-        if card is None:
-            try:
-                card = self.resolve(node.model)
-            except ModelNotFound as error:
-                raise UnknownModel(f"{node.place}: {node.kind}: {error}") from error
-            except (ModelError, UsageError) as error:
-                error.args = (f"{node.place}: {node.kind}: {error}", *error.args[1:])
-                raise
-            self.cards[node.model] = card
+        try:
+            # One path may mean different files in two applications.
+            reference = self.applications[application]._locate_model(node.model)
+            card = self.cards.get(reference) or self.resolve(reference)
+        except ModelNotFound as error:
+            raise UnknownModel(f"{node.place}: {node.kind}: {error}") from error
+        except (ModelError, UsageError) as error:
+            error.args = (f"{node.place}: {node.kind}: {error}", *error.args[1:])
+            raise
+        self.cards[reference] = card
         task = _TASKS.get(node.kind, node.kind)
         if card.task != task:
             raise graph_error(
@@ -228,7 +234,7 @@ class _Adding:
 
     def _merge(self, node: GraphNode) -> int:
         """Returns the operator equal to *node*, creating it if the plan has none yet."""
-        card = self.compiler.card_of(node) if node.model is not None else None
+        card = self.compiler.card_of(node, self.application) if node.model is not None else None
         if node.kind == "filter":
             self._check_classes(node)
         if card is not None and node.role == "stateful":  # a part of identify
@@ -322,15 +328,18 @@ class _Adding:
             source = source.inputs[0]
         if requested is None or source.kind != "detect":
             return
-        card = self.compiler.card_of(source)
+        card = self.compiler.card_of(source, self.application)
         labels = list(dict.fromkeys(card.labels.values()))
         for name in requested:
             if labels and name.casefold() not in map(str.casefold, labels):
                 label_list = ", ".join(labels[:20])
                 label_list += f" and {len(labels) - 20} more" if labels[20:] else ""
+                from edgesdk.models.labels import similar_class  # slow to import
+
+                similar = similar_class(name, labels)
+                hint = "" if similar is None else f" did you mean {similar!r}?"
                 raise graph_error(
                     f"{node.written or node.kind}(classes={list(requested)!r})",
-                    f"model {card.name!r} has no class {name!r}"
-                    f"{did_you_mean(name, labels) or ';'} it has {label_list}",
+                    f"model {card.name!r} has no class {name!r};{hint} it has {label_list}",
                     node.place,
                 )

@@ -1,4 +1,4 @@
-"""Parses label files as training tools and people write them.
+"""Parses label files as training tools and people write them, and suggests similar classes.
 
 The format is recognised by content. A card's digest covers its labels, so a plain list of names and
 a list of ``id name`` pairs must always parse to the same table.
@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import ast
 import csv
+import difflib
 import json
 import logging
 import re
@@ -48,6 +49,35 @@ _SETTING = re.compile(r"(?:nc|path|train|val|valid|classes|names)\s*[:=]|<\?xml|
 _PBTXT_ITEM = re.compile(r"item\s*:?\s*\{")
 _PBTXT_TOKEN = re.compile(r""""(?:[^"\\\n]|\\.)*"|'(?:[^'\\\n]|\\.)*'|#.*|[{}]|[^\s:,;{}"'#]+""")
 _FORMATS = "one name per line, `id name` pairs, CSV, data.yaml, pbtxt or JSON"
+# Everyday words that are not spelt like the classes of COCO and Pascal VOC.
+_SYNONYMS = (
+    (
+        "person",
+        "people",
+        "human",
+        "pedestrian",
+        "man",
+        "men",
+        "woman",
+        "women",
+        "child",
+        "children",
+    ),
+    ("bicycle", "bike", "cyclist"),
+    ("motorcycle", "motorbike"),
+    ("airplane", "aeroplane", "plane", "aircraft"),
+    ("car", "vehicle", "auto", "automobile"),
+    ("truck", "lorry", "van"),
+    ("boat", "ship"),
+    ("couch", "sofa"),
+    ("cell phone", "phone", "mobile phone", "smartphone"),
+    ("tv", "tvmonitor", "television", "monitor"),
+    ("dining table", "diningtable", "table"),
+    ("mouse", "mice"),
+    ("knife", "knives"),
+)
+# Lower, and unrelated words match: "people" and "apple" have 0.73.
+_MIN_SIMILARITY = 0.75
 
 
 def parse_labels(text: str, file: str = "") -> dict[int, str]:
@@ -339,3 +369,16 @@ def _pbtxt(text: str) -> _Pairs:
         if not _is_id(item.get("id")):
             raise CardError(f"item {index + 1} of the label map has no integer id: add one")
     return [_entry(int(item["id"]), item) for item in items]
+
+
+def similar_class(name: str, classes: Iterable[str]) -> str | None:
+    """Returns the one of *classes* that is a synonym or a misspelling of *name*, or None."""
+    by_folded = {label.casefold(): label for label in classes}
+    folded = name.casefold()
+    for synonyms in _SYNONYMS:
+        if folded in synonyms or folded.removesuffix("s") in synonyms:
+            for synonym in synonyms:
+                if synonym in by_folded:
+                    return by_folded[synonym]
+    matches = difflib.get_close_matches(folded, by_folded, n=1, cutoff=_MIN_SIMILARITY)
+    return by_folded[matches[0]] if matches else None
