@@ -50,7 +50,7 @@ if TYPE_CHECKING:
         operator,
     )
     from edgesdk.node import RunningNode, check_node, start_node
-    from edgesdk.node.loop.result import Result
+    from edgesdk.node.loop.result import RunResult
     from edgesdk.node.loop.run import Run, run
     from edgesdk.values import (
         Classification,
@@ -86,8 +86,8 @@ __all__ = [
     "Plan",
     "RawOutputs",
     "RawStream",
-    "Result",
     "Run",
+    "RunResult",
     "RunningNode",
     "Stream",
     "TrackStream",
@@ -104,7 +104,7 @@ __all__ = [
 
 _HOMES = {
     "edgesdk.node": ("RunningNode", "check_node", "start_node"),
-    "edgesdk.node.loop.result": ("Result",),
+    "edgesdk.node.loop.result": ("RunResult",),
     "edgesdk.node.loop.run": ("Run", "run"),
     "edgesdk.errors": ("EdgeError", "GraphError"),
     "edgesdk.values": (

@@ -96,7 +96,12 @@ class Detections:
         return len(self.scores)
 
     def select(self, rows: NDArray[Any] | Sequence[bool] | Sequence[int]) -> Detections:
-        """Returns the rows selected by a boolean mask or an index array, in that order."""
+        """Returns the rows selected by a boolean mask or an index array, in that order.
+
+        Example:
+            >>> tracks = next(edge.run(people, "clip.mp4"))["tracks"]
+            >>> confident = tracks.select(tracks.scores > 0.8)
+        """
         selection = np.asarray(rows) if len(rows) else np.zeros(0, np.intp)
         index = np.flatnonzero(selection) if selection.dtype == np.bool_ else selection
         positions = index.tolist()
@@ -359,7 +364,12 @@ class Picture:
     @classmethod
     def encode(cls, image: NDArray[Any], *, quality: int = 85) -> Picture:
         """Compresses *image*: uint8 ``[height, width, 3]`` BGR, or ``[height, width]`` grey or
-        bool (true is white). Raises ValueError for anything else."""
+        bool (true is white). Raises ValueError for anything else.
+
+        Example:
+            >>> edge.JpegImage.encode(np.zeros((120, 160, 3), np.uint8)).width
+            160
+        """
         import cv2
 
         pixels = image.astype(np.uint8) * 255 if image.dtype == np.bool_ else image

@@ -32,7 +32,7 @@ ALLOWED = {
     "inference": BASE,
     "models": BASE | {"inference"},
     "backends": BASE | {"inference", "models"},
-    "testing": BASE | {"inference"},
+    "testing": BASE | {"graph", "inference"},
     "graph.identity": {"support"},
     "graph": BASE | {"graph.identity", "models"},
     "programs": BASE | {"graph"},

@@ -362,28 +362,8 @@ def operator(
     A stateless operator must depend on its arguments only: applications share it, and in a cluster
     it may run on any node that has the same operator.
 
-    ```python
-    @edge.operator(version=1)
-    def left_half(detections: edge.Detections, info: edge.FrameInfo) -> edge.Detections:
-        return detections.select(detections.boxes[:, 2] < info.width / 2)
-    ```
-
     A stateful operator is either a class, which is instantiated once per stream with the
     parameters, or a function whose first parameter is the state that *state* creates.
-
-    ```python
-    @edge.operator(version=1, stateful=True)
-    class Busiest:
-        def __init__(self) -> None:
-            self.most = 0
-
-        def step(self, detections: edge.Detections) -> edge.Measurement:
-            self.most = max(self.most, len(detections))
-            return edge.Measurement("busiest", {"most": self.most})
-
-    @edge.operator(version=1, state=dict)
-    def seen(state: dict, tracks: edge.Detections) -> edge.Measurement: ...
-    ```
 
     If the class (or the state object) has a ``close()`` method, it is called once, after the last
     ``step``: when the stream ends, a reload removes or replaces the operator, or the node stops.
@@ -397,6 +377,20 @@ def operator(
             after a library upgrade.
         stateful: Whether the operator keeps state between frames.
         state: Creates the initial state of a stateful function.
+
+    Example:
+        >>> @edge.operator(version=1)
+        ... def left_half(detections: edge.Detections, info: edge.FrameInfo) -> edge.Detections:
+        ...     return detections.select(detections.boxes[:, 2] < info.width / 2)
+        >>> @edge.operator(version=1, stateful=True)
+        ... class Busiest:
+        ...     def __init__(self) -> None:
+        ...         self.most = 0
+        ...
+        ...     def step(self, detections: edge.Detections) -> edge.Measurement:
+        ...         self.most = max(self.most, len(detections))
+        ...         return edge.Measurement("busiest", {"most": self.most})
+        >>> busiest = detections.apply(left_half).apply(Busiest)
     """
     if function is not None:
         name = getattr(function, "__name__", repr(function))

@@ -38,6 +38,9 @@ class Build:
     pace: float = 1.0  # the factor applied to each sample's rate
     keyframes: bool = False  # whether each sample prefers keyframes
     rates: list[float] = field(default_factory=list)  # the sample rates as written
+    detectors: list[str] = field(default_factory=list)  # the model references of detect
+    # Nodes that replace the inference of detect in tests, by model reference; None is any model.
+    mock_detectors: dict[str | None, GraphNode] = field(default_factory=dict)
 
     def __str__(self) -> str:
         return f"application {self.application!r} on camera {self.camera!r}"

@@ -11,8 +11,11 @@ import functools
 import inspect
 import math
 import numbers
+import os
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, ParamSpec, TypeGuard, TypeVar
+
+from numpy.typing import NDArray
 
 from edgesdk.errors import GraphError
 from edgesdk.graph.place import Place, did_you_mean
@@ -20,6 +23,10 @@ from edgesdk.support.durations import DURATION_FORM, parse_duration
 
 P = ParamSpec("P")
 R = TypeVar("R")
+Points = Sequence[Sequence[float] | NDArray[Any]] | NDArray[Any]
+"""A line or polygon: (x, y) pairs as lists, tuples or an array."""
+Model = str | os.PathLike[str]
+"""A model reference: a name, a path, an address, ``sha256:...``, or requirements."""
 
 
 def _short_repr(value: object) -> str:
@@ -93,6 +100,14 @@ def text(operator: str, parameter: str, value: object, expected: str = "a non-em
     if not isinstance(value, str) or not value.strip():
         raise wrong(operator, parameter, value, expected)
     return value.strip()
+
+
+def model(operator: str, parameter: str, value: object, expected: str = "") -> str:
+    """Returns a model reference as text. A path object stays a path, whatever its name."""
+    if isinstance(value, os.PathLike):
+        return os.path.join(os.curdir, os.fsdecode(value))
+    forms = "a model's name, path or address, sha256:..., or requirements"
+    return text(operator, parameter, value, expected or forms)
 
 
 def choice(operator: str, parameter: str, value: object, choices: Sequence[str]) -> str:

@@ -58,12 +58,6 @@ def start_node(
 ) -> RunningNode:
     """Starts a node with everything that its configuration describes, and returns once it runs.
 
-    ```python
-    with edgesdk.start_node("node.toml") as node:
-        for record in node.results():
-            print(record["camera"], record["outputs"])
-    ```
-
     It installs no signal handlers, prints nothing and leaves logging unconfigured. Call it from any
     thread. Nodes that run at the same time each need their own ``[node] state`` folder and ports.
 
@@ -86,6 +80,13 @@ def start_node(
 
     Raises:
         EdgeError: The configuration is invalid or cannot be applied. Nothing is left running.
+
+    Example:
+        >>> with edge.start_node("node.toml", frames=2) as node:
+        ...     for record in node.results():
+        ...         print(record["camera"], record["sequence"])
+        door 1
+        door 2
     """
     running = RunningNode(Config() if config is None else config)
     if isinstance(apps, str) or not isinstance(apps, Sequence):

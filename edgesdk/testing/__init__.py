@@ -1,6 +1,11 @@
-"""Test utilities for code built on edgesdk: small models, an emulated LAN, a conformance suite."""
+"""Test utilities for code built on edgesdk: a scripted detector, small models, an emulated LAN and
+a conformance suite."""
 
 import contextlib
+
+from edgesdk.testing.scripted import ScriptedDetector
+
+__all__ = ["ScriptedDetector"]
 
 with contextlib.suppress(ImportError):
     import pytest

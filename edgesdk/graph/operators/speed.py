@@ -165,14 +165,19 @@ def _rows(matrix: Any) -> Homography:
     return tuple((float(a), float(b), float(c)) for a, b, c in matrix)
 
 
-def ground_plane(
-    *, image: Sequence[tuple[float, float]], metres: Sequence[tuple[float, float]]
-) -> Homography:
+def ground_plane(*, image: checks.Points, metres: checks.Points) -> Homography:
     """Computes the homography for ``tracks.speed(scale=)`` from four point correspondences.
 
     Args:
         image: Four points (x, y) in [0, 1] of the frame, no three of them on a line.
         metres: The same points on the ground, as (x, y) in metres.
+
+    Example:
+        >>> plane = edge.ground_plane(
+        ...     image=[(0.4, 0.3), (0.6, 0.3), (0.9, 0.9), (0.1, 0.9)],
+        ...     metres=[(0, 0), (7, 0), (7, 30), (0, 30)],
+        ... )
+        >>> with_speed = tracks.speed(scale=plane)
     """
     image_points = checks.points("ground_plane", "image", image, minimum=4, exactly=True)
     try:

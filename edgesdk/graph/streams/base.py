@@ -143,6 +143,12 @@ class Stream(Generic[V]):
             function: A function or class decorated with ``@edge.operator(version=1)``.
             *others: Further streams. The operator receives their values after this stream's value.
             **params: The operator's parameters, as plain data.
+
+        Example:
+            >>> @edge.operator(version=1)
+            ... def best(detections: edge.Detections, limit: int) -> edge.Detections:
+            ...     return detections.select(np.argsort(-detections.scores)[:limit])
+            >>> best_three = detections.apply(best, limit=3)
         """
         name = getattr(function, "__name__", type(function).__name__)
         if not isinstance(function, Operator):
@@ -192,6 +198,9 @@ class Stream(Generic[V]):
             aggregate: ``mean``, ``max``, ``min``, ``sum`` or ``last``.
             field: The number to aggregate. For a measurement, a field name, which is required if it
                 has several. For detections, ``count`` (the default), ``score`` or an attribute.
+
+        Example:
+            >>> peak = tracks.count().window(seconds=60, aggregate="max", field="now")
         """
         if self._node.output_kind == "frames":
             raise _no_such_operator(self, "window")
@@ -208,7 +217,11 @@ class Stream(Generic[V]):
 
     @check.call_checked
     def to_jsonl(self, path: str, *, name: str | None = None) -> Self:
-        """Appends result records with this stream's values to *path*, one JSON line per record."""
+        """Appends result records with this stream's values to *path*, one JSON line per record.
+
+        Example:
+            >>> counts = tracks.count().to_jsonl("counts.jsonl")
+        """
         path = os.fspath(path) if isinstance(path, os.PathLike) else path
         return self._sink("jsonl", {"path": check.text("to_jsonl", "path", path, "a path")}, name)
 
@@ -216,7 +229,11 @@ class Stream(Generic[V]):
     def to_callback(
         self, function: Callable[[dict[str, Any]], object], *, name: str | None = None
     ) -> Self:
-        """Calls *function* with each result record (a dict), on a dedicated thread."""
+        """Calls *function* with each result record (a dict), on a dedicated thread.
+
+        Example:
+            >>> counts = tracks.count().to_callback(print)
+        """
         if not callable(function):
             raise check.wrong(
                 "to_callback", "function", function, "a function that takes one record"
@@ -235,6 +252,9 @@ class Stream(Generic[V]):
         """Publishes result records as JSON to the broker at *url* (``mqtt://`` or ``mqtts://``).
 
         *authorities* is the PEM file of a private CA that signed the broker's certificate.
+
+        Example:
+            >>> counts = tracks.count().to_mqtt("mqtt://localhost", topic="door/people")
         """
         _check_url("to_mqtt", url, "mqtt://HOST:PORT or mqtts://HOST:PORT")
         topic = check.text("to_mqtt", "topic", topic, "a topic")
@@ -248,7 +268,11 @@ class Stream(Generic[V]):
 
     @check.call_checked
     def to_webhook(self, url: str, *, name: str | None = None) -> Self:
-        """Posts result records as JSON to *url* (``http://`` or ``https://``)."""
+        """Posts result records as JSON to *url* (``http://`` or ``https://``).
+
+        Example:
+            >>> counts = tracks.count().to_webhook("http://localhost:8000/people")
+        """
         _check_url("to_webhook", url, "http://HOST/PATH or https://HOST/PATH")
         return self._sink("webhook", {"url": url}, name)
 
@@ -262,6 +286,15 @@ class Stream(Generic[V]):
         Args:
             writer: An instance of a subclass of :class:`edgesdk.sinks.RecordWriter`.
             name: The output's name in the records.
+
+        Example:
+            >>> from edgesdk.sinks import RecordWriter
+            >>> class Console(RecordWriter):
+            ...     kind, target = "console", "stdout"
+            ...
+            ...     def deliver(self, entries):
+            ...         print([entry.record for entry in entries])
+            >>> counts = tracks.count().to_sink(Console())
         """
         methods = ("deliver", "open", "route", "abort", "close")
         if isinstance(writer, type) or not all(callable(getattr(writer, m, 0)) for m in methods):

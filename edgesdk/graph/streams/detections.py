@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Literal, TypeVar, get_args, overload
 
 from edgesdk.graph import parameters as check
 from edgesdk.graph.custom import Operator
 from edgesdk.graph.node import GraphNode, camera_of
 from edgesdk.graph.operators.frame_rate import is_too_slow, needed_fps, warn_too_slow
 from edgesdk.graph.operators.speed import plane_of
+from edgesdk.graph.parameters import Model, Points
 from edgesdk.graph.streams.base import MeasurementStream, Stream
 from edgesdk.values import OWN_COLUMNS, Detections, Measurement
 
@@ -21,7 +22,8 @@ if TYPE_CHECKING:
 
 W = TypeVar("W")
 Point = tuple[float, float]
-_ANCHORS = ("bottom", "centre")
+Anchor = Literal["bottom", "centre"]
+_ANCHORS = get_args(Anchor)
 
 
 class DetectionStream(Stream[Detections], output_kind="detections", noun="detections"):
@@ -60,10 +62,10 @@ class DetectionStream(Stream[Detections], output_kind="detections", noun="detect
         *,
         classes: Sequence[str] | str | None = None,
         score: float = 0.0,
-        zone: Sequence[Point] | None = None,
+        zone: Points | None = None,
         min_size: float | Point | None = None,
         max_size: float | Point | None = None,
-        anchor: str = "bottom",
+        anchor: Anchor = "bottom",
     ) -> Self:
         """Keeps the detections that meet every condition.
 
@@ -74,6 +76,9 @@ class DetectionStream(Stream[Detections], output_kind="detections", noun="detect
             min_size: The minimum (width, height), or height, in [0, 1] of the frame.
             max_size: The maximum size, in the same form.
             anchor: ``bottom`` (the middle of the box's lower edge) or ``centre``.
+
+        Example:
+            >>> large_cars = detections.filter(classes="car", min_size=0.2)
         """
         params = {
             "classes": check.names("filter", "classes", classes),
@@ -87,7 +92,9 @@ class DetectionStream(Stream[Detections], output_kind="detections", noun="detect
         return type(self)(node, self._selectors)
 
     @check.call_checked
-    def classify(self, model: str, *, top: int = 1, name: str = "class", pad: float = 0.0) -> Self:
+    def classify(
+        self, model: Model, *, top: int = 1, name: str = "class", pad: float = 0.0
+    ) -> Self:
         """Classifies the crop of each detection and adds the result as a column.
 
         The column holds ``{"label", "label_id", "score"}``, or a list of these if *top* is above 1.
@@ -95,28 +102,34 @@ class DetectionStream(Stream[Detections], output_kind="detections", noun="detect
         the head.
 
         Args:
-            model: A model name, ``sha256:...``, or requirements.
+            model: A model's name, path or address, ``sha256:...``, or requirements.
             top: The number of highest-scoring classes to keep.
             name: The column name.
             pad: The margin added to each side of the crop, as a fraction of its width and height.
+
+        Example:
+            >>> with_colour = detections.classify("./colour.onnx", name="colour")
         """
         best = int(check.number("classify", "top", top, low=1, high=1000, integer=True))
         return self._on_crops("classify", model, {"top": best}, name, pad)
 
     @check.call_checked
-    def embed(self, model: str, *, name: str = "embedding", pad: float = 0.0) -> Self:
+    def embed(self, model: Model, *, name: str = "embedding", pad: float = 0.0) -> Self:
         """Computes an embedding of each detection's crop and adds it as the column *name*.
 
         *pad* is the margin added to each side of the crop, as a fraction of its width and height.
+
+        Example:
+            >>> with_vectors = detections.embed("person-reid-large")
         """
         return self._on_crops("embed", model, {"top": None}, name, pad)
 
     def _on_crops(
-        self, kind: str, model: str, params: dict[str, Any], name: str, pad: float
+        self, kind: str, model: Model, params: dict[str, Any], name: str, pad: float
     ) -> Self:
         column = _column_name(kind, name)
         wider = check.number(kind, "pad", pad, low=0, high=2)
-        reference = check.text(kind, "model", model, "a model's name, sha256:..., or requirements")
+        reference = check.model(kind, "model", model)
         camera_node = camera_of(self._node)
         boxes = self._node
         # Added columns change no box, so skipping them lets equal crops share one inference.
@@ -166,6 +179,9 @@ class DetectionStream(Stream[Detections], output_kind="detections", noun="detect
                 s. Only analysed frames count, not those that were held, skipped or dropped.
             confirm: The number of consecutive frames that confirm a new track. Tracks in the
                 stream's first frame are confirmed immediately.
+
+        Example:
+            >>> tracks = detections.track(lost="3s")
         """
         params = {
             "high": check.number("track", "high", high, low=0, high=1),
@@ -191,16 +207,20 @@ class TrackStream(DetectionStream, output_kind="tracks", noun="tracks"):
 
     @check.call_checked
     def count(self) -> MeasurementStream:
-        """Counts tracks: ``now`` in the current frame, and ``total`` since the start."""
+        """Counts tracks: ``now`` in the current frame, and ``total`` since the start.
+
+        Example:
+            >>> visitors = tracks.count()
+        """
         return self._measure("count", {})
 
     @check.call_checked
     def line_count(
         self,
         *,
-        line: Sequence[Point],
+        line: Points,
         margin: float = 0.01,
-        anchor: str = "bottom",
+        anchor: Anchor = "bottom",
         confirm: int = 2,
     ) -> MeasurementStream:
         """Counts the tracks that cross a line, as ``in`` and ``out``.
@@ -216,6 +236,9 @@ class TrackStream(DetectionStream, output_kind="tracks", noun="tracks"):
                 twentieth of the box's height is the minimum.
             anchor: The point of the box that must cross: ``bottom`` or ``centre``.
             confirm: The number of consecutive frames in which the track must be beyond the line.
+
+        Example:
+            >>> crossings = tracks.line_count(line=[(0.5, 0), (0.5, 1)])
         """
         ends = check.points("line_count", "line", line, minimum=2, exactly=True)
         frames = check.count("line_count", "confirm", confirm)
@@ -237,7 +260,7 @@ class TrackStream(DetectionStream, output_kind="tracks", noun="tracks"):
 
     @check.call_checked
     def zone_count(
-        self, *, polygon: Sequence[Point], anchor: str = "bottom", confirm: int = 2
+        self, *, polygon: Points, anchor: Anchor = "bottom", confirm: int = 2
     ) -> MeasurementStream:
         """Counts tracks inside a zone: ``now`` in the current frame, and ``total`` since the start.
 
@@ -247,6 +270,9 @@ class TrackStream(DetectionStream, output_kind="tracks", noun="tracks"):
             polygon: The zone, as points (x, y) in [0, 1] of the frame.
             anchor: The point of the box that must be inside: ``bottom`` or ``centre``.
             confirm: The number of consecutive frames that confirm an entry or an exit.
+
+        Example:
+            >>> queue = tracks.zone_count(polygon=[(0, 0.5), (0.5, 0.5), (0.5, 1), (0, 1)])
         """
         params = {
             "polygon": check.points("zone_count", "polygon", polygon, minimum=3),
@@ -259,8 +285,8 @@ class TrackStream(DetectionStream, output_kind="tracks", noun="tracks"):
     def dwell(
         self,
         *,
-        polygon: Sequence[Point] | None = None,
-        anchor: str = "bottom",
+        polygon: Points | None = None,
+        anchor: Anchor = "bottom",
         confirm: int = 2,
     ) -> MeasurementStream:
         """Measures how long each track has been in view or in a zone, in seconds of capture time.
@@ -272,6 +298,9 @@ class TrackStream(DetectionStream, output_kind="tracks", noun="tracks"):
             polygon: The zone, as points (x, y) in [0, 1] of the frame. None is the whole frame.
             anchor: The point of the box that must be inside: ``bottom`` or ``centre``.
             confirm: As for :meth:`zone_count`. The time counts from the first of these frames.
+
+        Example:
+            >>> waiting = tracks.dwell(polygon=np.array([[0, 0.5], [0.5, 0.5], [0.5, 1], [0, 1]]))
         """
         corners = None
         if polygon is not None:
@@ -286,7 +315,7 @@ class TrackStream(DetectionStream, output_kind="tracks", noun="tracks"):
     @check.call_checked
     def identify(
         self,
-        embedder: str | Applicable[Any, Any],
+        embedder: Model | Applicable[Any, Any],
         *,
         memory: float | str = "5m",
         similarity: float | None = None,
@@ -310,6 +339,9 @@ class TrackStream(DetectionStream, output_kind="tracks", noun="tracks"):
             everywhere: Embed every frame and compare with every identity, as a baseline.
             name: The column name.
             pad: The margin added to each side of the crop, as a fraction of its width and height.
+
+        Example:
+            >>> identified = tracks.identify("person-reid-large", memory="2m")
         """
         params = {
             "memory_ns": check.seconds("identify", "memory", memory, high=86400),
@@ -324,7 +356,9 @@ class TrackStream(DetectionStream, output_kind="tracks", noun="tracks"):
         custom = embedder if isinstance(embedder, Operator) else None
         if custom is None:
             expected = "a model's name, or a function decorated with @edge.operator"
-            model = reference = check.text("identify", "embedder", embedder, expected)
+            model = check.model("identify", "embedder", embedder, expected)
+            # The id must not depend on the folder of a path, which differs between machines.
+            reference = model if isinstance(embedder, str) else model.rpartition("/")[2]
             crop_params: dict[str, Any] = {"pad": wider}
         else:
             if custom.stateful:
@@ -357,7 +391,7 @@ class TrackStream(DetectionStream, output_kind="tracks", noun="tracks"):
     def speed(
         self,
         *,
-        scale: float | Sequence[Sequence[float]],
+        scale: float | Points,
         over: float | str = "1s",
         name: str = "speed",
     ) -> TrackStream:
@@ -370,6 +404,9 @@ class TrackStream(DetectionStream, output_kind="tracks", noun="tracks"):
                 to metres on the ground. :func:`edgesdk.ground_plane` computes one.
             over: The capture time over which the speed is measured.
             name: The column name.
+
+        Example:
+            >>> with_speed = tracks.speed(scale=0.02)
         """
         params = {
             "scale": plane_of(scale),

@@ -4,16 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import Any
+from typing import Any, Literal
 
 import numpy as np
 from numpy.typing import NDArray
 
 from edgesdk.graph import parameters as check
 from edgesdk.graph.node import GraphNode, box_of
+from edgesdk.graph.parameters import Model, Points
 from edgesdk.graph.regions import MODES, keeps_state
 from edgesdk.graph.streams.base import ClassificationStream, EmbeddingStream, RawStream, Stream
-from edgesdk.graph.streams.detections import DetectionStream, Point
+from edgesdk.graph.streams.detections import DetectionStream
 
 # The lowest score that an inference keeps. The steps are fixed so that a detector's output depends
 # on its own application only, and so that all thresholds from 0.05 up share one inference.
@@ -36,6 +37,9 @@ class Frames(Stream[NDArray[np.uint8]], output_kind="frames", noun="frames"):
         With *keyframes*, it keeps the first keyframe of each period instead, as long as the
         camera's keyframes are at most one period apart. If all applications on the camera allow
         this, other frames are not decoded.
+
+        Example:
+            >>> frames = camera.sample(fps=5)
         """
         rate = check.number("sample", "fps", fps, low=0, high=1000, above=True)
         if not isinstance(keyframes, bool):
@@ -57,7 +61,7 @@ class Frames(Stream[NDArray[np.uint8]], output_kind="frames", noun="frames"):
         sensitivity: float = 10,
         adapt: float | str = "5s",
         every: float | str | None = None,
-        zone: Sequence[Point] | None = None,
+        zone: Points | None = None,
     ) -> Frames:
         """Passes frames that contain motion and holds the rest (a motion gate).
 
@@ -74,6 +78,9 @@ class Frames(Stream[NDArray[np.uint8]], output_kind="frames", noun="frames"):
             adapt: How long an object must be stationary before it becomes background.
             every: Pass a frame at least this often, with or without motion.
             zone: A polygon outside which motion is ignored.
+
+        Example:
+            >>> moving = camera.sample(fps=10).gate(every="10s")
         """
         params = {
             "threshold": check.number("gate", "threshold", threshold, low=0, high=1),
@@ -90,13 +97,21 @@ class Frames(Stream[NDArray[np.uint8]], output_kind="frames", noun="frames"):
         return Frames(self._node, (node,))
 
     @check.call_checked
-    def crop(self, *, box: Sequence[float]) -> Frames:
-        """Crops each frame to *box*: ``(x1, y1, x2, y2)`` in [0, 1] of the whole frame."""
+    def crop(self, *, box: Sequence[float] | NDArray[Any]) -> Frames:
+        """Crops each frame to *box*: ``(x1, y1, x2, y2)`` in [0, 1] of the whole frame.
+
+        Example:
+            >>> left_half = camera.crop(box=(0, 0, 0.5, 1))
+        """
         return self._region_stream("crop", "box", box, check.box("crop", "box", box))
 
     @check.call_checked
-    def zone(self, *, polygon: Sequence[Point]) -> Frames:
-        """Masks everything outside *polygon* with grey. Points are (x, y) in [0, 1]."""
+    def zone(self, *, polygon: Points) -> Frames:
+        """Masks everything outside *polygon* with grey. Points are (x, y) in [0, 1].
+
+        Example:
+            >>> driveway = camera.zone(polygon=[(0.2, 0.4), (0.8, 0.4), (1, 1), (0, 1)])
+        """
         corners = check.points("zone", "polygon", polygon, minimum=3)
         return self._region_stream("zone", "polygon", polygon, corners)
 
@@ -113,12 +128,12 @@ class Frames(Stream[NDArray[np.uint8]], output_kind="frames", noun="frames"):
     @check.call_checked
     def detect(
         self,
-        model: str,
+        model: Model,
         *,
         classes: Sequence[str] | str | None = None,
         score: float = 0.25,
         iou: float | None = None,
-        regions: str | None = None,
+        regions: Literal["frame", "tiles", "motion", "auto"] | None = None,
     ) -> DetectionStream:
         """Detects objects in each frame.
 
@@ -126,7 +141,8 @@ class Frames(Stream[NDArray[np.uint8]], output_kind="frames", noun="frames"):
         share one inference.
 
         Args:
-            model: A model name, ``sha256:...``, or requirements such as ``"detect, has class
+            model: A model's name, the path of its file or card (``"./hardhat.onnx"``), an ``hf://``
+                or HTTPS address, ``sha256:...``, or requirements such as ``"detect, has class
                 person"``.
             classes: The classes to keep (case-insensitive). None keeps all.
             score: The minimum score.
@@ -136,6 +152,9 @@ class Frames(Stream[NDArray[np.uint8]], output_kind="frames", noun="frames"):
                 overlapping tiles. ``"motion"`` crops around motion. ``"auto"`` crops around motion
                 and recent detections and slowly sweeps the whole frame, so it also finds stationary
                 objects.
+
+        Example:
+            >>> persons = camera.detect("yolox-nano", classes=["person"], score=0.5)
         """
         threshold = check.number("detect", "score", score, low=0, high=1)
         class_names = check.names("detect", "classes", classes)
@@ -149,6 +168,10 @@ class Frames(Stream[NDArray[np.uint8]], output_kind="frames", noun="frames"):
         inference = self._infer("detect", "detections", model, params)
         if keeps_state(params):
             inference = replace(inference, selectors=self._selectors)
+        build = self._node.build
+        build.detectors.append(str(inference.model))
+        mocks = build.mock_detectors
+        inference = mocks.get(inference.model) or mocks.get(None) or inference
         filter_params = {
             "classes": class_names,
             "score": threshold,
@@ -162,26 +185,40 @@ class Frames(Stream[NDArray[np.uint8]], output_kind="frames", noun="frames"):
         )
         return DetectionStream(node, self._selectors)
 
-    def _infer(self, kind: str, output_kind: str, model: str, params: dict[str, Any]) -> GraphNode:
-        reference = check.text(kind, "model", model, "a model's name, sha256:..., or requirements")
+    def _infer(
+        self, kind: str, output_kind: str, model: Model, params: dict[str, Any]
+    ) -> GraphNode:
+        reference = check.model(kind, "model", model)
         return self._add(kind, "inference", output_kind, params, model=reference)
 
     @check.call_checked
-    def classify(self, model: str, *, top: int = 1) -> ClassificationStream:
-        """Classifies each frame with *model* and keeps the *top* highest-scoring classes."""
+    def classify(self, model: Model, *, top: int = 1) -> ClassificationStream:
+        """Classifies each frame with *model* and keeps the *top* highest-scoring classes.
+
+        Example:
+            >>> scenes = camera.classify("hf://microsoft/resnet-50", top=3)
+        """
         best = int(check.number("classify", "top", top, low=1, high=1000, integer=True))
         inference = self._infer("classify", "classification", model, {})
         node = self._add("top", "value", "classification", {"top": best}, inputs=(inference,))
         return ClassificationStream(node, self._selectors)
 
     @check.call_checked
-    def embed(self, model: str) -> EmbeddingStream:
-        """Computes an embedding of each frame with *model*."""
+    def embed(self, model: Model) -> EmbeddingStream:
+        """Computes an embedding of each frame with *model*.
+
+        Example:
+            >>> vectors = camera.embed("./scenes.toml")
+        """
         return EmbeddingStream(self._infer("embed", "embedding", model, {}), self._selectors)
 
     @check.call_checked
-    def infer(self, model: str) -> RawStream:
-        """Returns the undecoded outputs of a model whose task is ``raw``."""
+    def infer(self, model: Model) -> RawStream:
+        """Returns the undecoded outputs of a model whose task is ``raw``.
+
+        Example:
+            >>> depth_maps = camera.infer("./depth.toml")
+        """
         return RawStream(self._infer("infer", "raw", model, {}), self._selectors)
 
 

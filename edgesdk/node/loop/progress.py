@@ -22,7 +22,9 @@ class ProgressLines:
     def __call__(self, step: str, fraction: float | None) -> None:
         now = time.monotonic()
         elapsed_s = now - self._started.setdefault(step, now)
-        if fraction and now >= self._next_line.setdefault(step, now + _FIRST_LINE_S):
+        if not fraction or fraction >= 1:
+            return
+        if now >= self._next_line.setdefault(step, now + _FIRST_LINE_S):
             self._next_line[step] = now + _INTERVAL_S
             print(f"{step}: {describe_progress(fraction, elapsed_s)}", file=sys.stderr, flush=True)
 

@@ -29,7 +29,7 @@ class MissingOutput(KeyError):
 
 
 @dataclass(eq=False, repr=False)
-class Result:
+class RunResult:
     """Holds one frame and the application's outputs for it. It owns its data, so it can be kept.
 
     ``result["tracks"]`` returns an output as a value of :mod:`edgesdk.values`. An application that
@@ -121,7 +121,7 @@ class Result:
     def __repr__(self) -> str:
         source = f"frame {self.index}" if self.path is None else str(self.path)
         details = self.reason or ", ".join(map(_describe, self._outputs.items()))
-        return f"<Result of {source}, {self.state}{': ' if details else ''}{details}>"
+        return f"<RunResult of {source}, {self.state}{': ' if details else ''}{details}>"
 
 
 def _describe(output: tuple[str, Any]) -> str:

@@ -22,7 +22,7 @@ from edgesdk.graph import Application, load_application
 from edgesdk.graph import parameters as check
 from edgesdk.node.loop.images import ImageFeeder
 from edgesdk.node.loop.progress import ProgressLines
-from edgesdk.node.loop.result import Result
+from edgesdk.node.loop.result import RunResult
 from edgesdk.node.loop.sources import LoopSource, download_if_finite, resolve_source
 from edgesdk.node.loop.tap import FrameTap
 from edgesdk.node.loop.video import AnnotatedVideo, check_video_path
@@ -49,7 +49,7 @@ def run(
     fps: float | None = None,
     progress: bool = True,
 ) -> Run:
-    """Runs *app* on *source*. Iterating yields a :class:`Result` per analysed frame, in order.
+    """Runs *app* on *source*. Iterating yields a :class:`RunResult` per analysed frame, in order.
 
     Files and arrays are read as fast as the loop consumes them, and no frame is lost. A live source
     drops the frames that the loop has no time for. Leaving the loop stops everything.
@@ -112,13 +112,13 @@ class Run:
         # The generator refers to the loop but not to this object. Without a reference cycle, it is
         # closed as soon as the caller drops it.
         self._loop = loop
-        self._begun: Generator[Result, None, None] | None = None
+        self._begun: Generator[RunResult, None, None] | None = None
 
-    def __iter__(self) -> Iterator[Result]:
+    def __iter__(self) -> Iterator[RunResult]:
         results, self._begun = self._begun or self._loop.results(), None
         return results
 
-    def __next__(self) -> Result:
+    def __next__(self) -> RunResult:
         self._begun = self._begun or self._loop.results()
         return next(self._begun)
 
@@ -175,7 +175,7 @@ class _Loop:
             parts, self._parts = self._parts, ExitStack()
             parts.close()
 
-    def results(self) -> Generator[Result, None, None]:
+    def results(self) -> Generator[RunResult, None, None]:
         self.close()
         progress = ProgressLines() if self.shows_progress else no_progress
         with self._parts as parts:
@@ -220,7 +220,7 @@ class _Loop:
 
     def _take_all(
         self, parts: ExitStack, node: RunningNode, tap: FrameTap, progress: Progress
-    ) -> Iterator[Result]:
+    ) -> Iterator[RunResult]:
         feed, has_ended = node.node.feeds["camera"], False
         name = Path(node.node.spec.sources["camera"].redacted.rpartition("?")[0]).name or "images"
         images = self.source if self.feeder is not None else ()

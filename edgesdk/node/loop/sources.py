@@ -47,7 +47,7 @@ def resolve_source(source: LoopSource) -> str | Iterable[Any]:
         return source if source.ndim == 4 else [source]
     if isinstance(source, str | os.PathLike):
         return _resolve_text(os.path.expanduser(source))
-    if not isinstance(source, Iterable) or isinstance(source, bytes):
+    if not hasattr(source, "__iter__"):
         raise UsageError(
             f"the source is a {type(source).__name__}; expected a video, a URL, a folder or glob "
             "of images, or BGR arrays"
@@ -61,7 +61,7 @@ def _resolve_text(text: str) -> str | list[Path]:
     if os.path.isfile(text):
         if Path(text).suffix.lower() in _IMAGE_SUFFIXES:
             return [Path(text)]
-        return f"file:{quote(os.fsencode(text))}?pace=fast"
+        return f"file:{quote(os.fsencode(os.path.abspath(text)))}?pace=fast"
     source = parse_source(text)
     is_pattern = source.kind is Kind.FILE and re.search(r"[*?[]", source.location)
     if is_pattern and not os.path.exists(source.location):

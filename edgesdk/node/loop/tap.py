@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 
 from edgesdk.core.yuv import YuvImage
 from edgesdk.graph.frames import FrameInfo, FrameView
-from edgesdk.node.loop.result import Result, State
+from edgesdk.node.loop.result import RunResult, State
 from edgesdk.runtime.pipeline.preview import shapes_on
 from edgesdk.support.snapshot import PreviewShape
 
@@ -34,7 +34,7 @@ class _CameraState:
     """*completed* holds frames that wait for older ones. *latest* has each output's last value."""
 
     shapes: Sequence[PreviewShape]
-    completed: dict[Position, tuple[Result, Sequence[FrameResult]]] = field(default_factory=dict)
+    completed: dict[Position, tuple[RunResult, Sequence[FrameResult]]] = field(default_factory=dict)
     latest: dict[str, Any] = field(default_factory=dict)
     first_ns: int | None = None
 
@@ -52,7 +52,7 @@ class FrameTap:
         self._every_frame, self._newest_only = every_frame, newest_only
         self._node: Node | None = None
         self._cameras: dict[str, _CameraState] = {}
-        self._unread: deque[tuple[str, Result]] = deque()
+        self._unread: deque[tuple[str, RunResult]] = deque()
         self._changed = threading.Condition()
         self._held = 0  # frames that are unread, or wait for older ones
         self._limit = _MAX_FRAMES
@@ -64,7 +64,7 @@ class FrameTap:
         node.observe(self._observe, every_frame=self._every_frame)
         node.result_store.is_backed_up = self._is_backed_up
 
-    def take(self, timeout: float) -> tuple[str, Result] | None:
+    def take(self, timeout: float) -> tuple[str, RunResult] | None:
         """Returns the next frame with its camera's name, or None after *timeout* seconds."""
         with self._changed:
             if not self._changed.wait_for(lambda: self._unread, timeout):
@@ -135,13 +135,13 @@ class FrameTap:
             self.dropped += 1
 
 
-def _result_of(info: FrameInfo, view: FrameView, results: Sequence[FrameResult]) -> Result:
+def _result_of(info: FrameInfo, view: FrameView, results: Sequence[FrameResult]) -> RunResult:
     outputs: dict[str, Any] = {}
     for result in results:
         outputs.update(result.values or {})
     reasons = {str(result.record.state): result.record.reason for result in results}
     state: State = next((state for state in _STATES if state in reasons), "skipped")
-    return Result(info, state, reasons.get(state), 0.0, _copy_pixels(view), outputs)
+    return RunResult(info, state, reasons.get(state), 0.0, _copy_pixels(view), outputs)
 
 
 def _note_latest(latest: dict[str, Any], results: Sequence[FrameResult]) -> None:
@@ -161,4 +161,4 @@ def _copy_pixels(view: FrameView) -> NDArray[np.uint8] | YuvImage:
         return copy.deepcopy(source)
     if view.colour == "GRAY":
         return np.repeat(source[..., None], 3, axis=2)
-    return (source[..., ::-1] if view.colour == "RGB" else source).copy()
+    return np.array(source[..., ::-1] if view.colour == "RGB" else source, order="C")

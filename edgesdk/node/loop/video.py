@@ -13,7 +13,7 @@ from edgesdk.errors import SinkError, UsageError
 
 if TYPE_CHECKING:
     from edgesdk.history.video.clip_encoder import ClipEncoder
-    from edgesdk.node.loop.result import Result
+    from edgesdk.node.loop.result import RunResult
 
 _FORMATS = {".mp4": "mp4", ".m4v": "mp4", ".mov": "mov", ".mkv": "matroska"}
 _DEFAULT_FPS = 25.0
@@ -34,7 +34,7 @@ def check_video_path(path: Path, uris: list[str]) -> None:
 
 
 class AnnotatedVideo:
-    """Encodes each result's :meth:`~edgesdk.Result.plot` as H.264, at its capture time.
+    """Encodes each result's :meth:`~edgesdk.RunResult.plot` as H.264, at its capture time.
 
     The file is created with the first frame, whose size it keeps, and is complete after
     :meth:`close`. Both methods raise SinkError.
@@ -47,7 +47,7 @@ class AnnotatedVideo:
         self._encoder: ClipEncoder | None = None
         self._tick = -1
 
-    def add(self, result: Result) -> None:
+    def add(self, result: RunResult) -> None:
         import av
 
         from edgesdk.history.video.clip_encoder import CLOCK, ClipEncoder

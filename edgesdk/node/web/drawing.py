@@ -1,4 +1,4 @@
-"""Draws a frame with its results, for the web UI and for :meth:`edgesdk.Result.plot`."""
+"""Draws a frame with its results, for the web UI and for :meth:`edgesdk.RunResult.plot`."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def annotate(frame: PreviewFrame, note: str = "") -> Canvas:
 
     *note*, and the outputs that belong to no line or zone, are listed in the upper left corner.
     """
-    canvas = frame.pixels.copy()
+    canvas: Canvas = frame.pixels.copy()
     _draw_results(canvas, frame, 1.0)
     on_shapes = {name for shape in frame.shapes for name in shape.outputs}
     captions = [note] if note else []

@@ -1,0 +1,112 @@
+"""A mock detector, for testing an application without a model."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Iterable, Sequence
+from typing import Any, TypeVar
+
+import numpy as np
+from numpy.typing import NDArray
+
+from edgesdk.errors import UsageError
+from edgesdk.graph import Application, Camera, FrameInfo, FrameView, Stream, operator
+from edgesdk.graph import parameters as check
+from edgesdk.values import Detections
+
+Returned = TypeVar("Returned")
+_Object = tuple[str, tuple[float, ...], float]  # label, box and score
+
+_DEFAULT_SCORE = 0.9
+
+
+class ScriptedDetector:
+    """Returns given objects instead of running a model.
+
+    *script* has one list per frame of the source. Each object is ``(label, box)`` or ``(label, box,
+    score)``, with the box as ``x1, y1, x2, y2`` in pixels and a default score of 0.9. Raises
+    UsageError for anything else.
+
+    Example:
+        >>> from edgesdk.testing import ScriptedDetector
+        >>> detector = ScriptedDetector([[("person", (x, 50, x + 40, 150))] for x in (10, 20)])
+        >>> results = edge.run(detector.replace_in(people), detector.frames(320, 240))
+        >>> [result["tracks"].track_ids.tolist() for result in results]
+        [[1], [1]]
+    """
+
+    def __init__(self, script: Iterable[Iterable[Sequence[Any]]]) -> None:
+        self._script = tuple(_read_frame(index, objects) for index, objects in enumerate(script))
+
+    def replace_in(
+        self, app: Application[Returned], model: check.Model | None = None
+    ) -> Application[Returned]:
+        """Returns a copy of *app* in which this script replaces the *model* of ``detect``, or else
+        every detector's model.
+
+        ``classes`` and ``score`` still apply; crops, masks and ``regions`` do not. A frame beyond
+        the script's end fails.
+        """
+        labels = sorted({label for objects in self._script for label, _, _ in objects})
+        reference = None if model is None else check.model("replace_in", "model", model)
+
+        def build_graph(camera: Camera) -> Returned:
+            frames: Stream[Any] = camera
+            node = frames.apply(scripted_detections, script=self._script, labels=labels)._node
+            build = node.build
+            build.mock_detectors[reference] = node
+            outputs = app.function(camera)
+            if reference is not None and reference not in build.detectors:
+                raise UsageError(
+                    f"application {app.name!r} does not detect with {reference!r}; it "
+                    f"uses {', '.join(build.detectors) or 'no detector'}"
+                )
+            return outputs
+
+        scripted = copy.copy(app)
+        scripted.function = build_graph
+        return scripted
+
+    def frames(self, width: int = 640, height: int = 480) -> list[NDArray[np.uint8]]:
+        """Returns a BGR frame for each entry of the script, with its objects as white boxes on
+        grey, so that a motion gate passes the frames in which they move."""
+        frames = []
+        for objects in self._script:
+            frame = np.full((height, width, 3), 64, np.uint8)
+            for _, box, _ in objects:
+                x1, y1, x2, y2 = (max(0, round(coordinate)) for coordinate in box)
+                frame[y1:y2, x1:x2] = 255
+            frames.append(frame)
+        return frames
+
+
+@operator(version=1)
+def scripted_detections(
+    frame: FrameView, info: FrameInfo, script: Sequence[Sequence[_Object]], labels: Sequence[str]
+) -> Detections:
+    if info.sequence > len(script):
+        raise ValueError(f"the script ends after {len(script)} frames; add [] for an empty frame")
+    objects = script[info.sequence - 1]
+    return Detections(
+        boxes=np.array([box for _, box, _ in objects], np.float32).reshape(-1, 4),
+        scores=np.array([score for _, _, score in objects], np.float32),
+        label_ids=np.array([labels.index(label) for label, _, _ in objects], np.int32),
+        labels=tuple(label for label, _, _ in objects),
+    )
+
+
+def _read_frame(index: int, objects: Iterable[Sequence[Any]]) -> tuple[_Object, ...]:
+    try:
+        return tuple(_read_object(*fields) for fields in objects)
+    except (TypeError, ValueError):
+        raise UsageError(
+            f"ScriptedDetector: frame {index} is {objects!r:.80}; expected a list of objects, such "
+            'as [("person", (x1, y1, x2, y2), 0.9)]'
+        ) from None
+
+
+def _read_object(label: str, box: Sequence[float], score: float = _DEFAULT_SCORE) -> _Object:
+    x1, y1, x2, y2 = map(float, box)
+    if not (isinstance(label, str) and x1 <= x2 and y1 <= y2 and 0 <= score <= 1):
+        raise ValueError
+    return label, (x1, y1, x2, y2), float(score)
