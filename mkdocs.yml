@@ -55,6 +55,8 @@ nav:
   - Applications:
       - tutorial.md
       - python.md
+      - testing.md
+      - supervision.md
       - count-cars.md
       - sources.md
       - operators.md

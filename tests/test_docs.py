@@ -89,8 +89,13 @@ def test_the_readme_and_the_tutorials_run_as_printed(tmp_path, records):
     for name in ("person-ssdlite", "objects-ssd"):
         shutil.copytree(registry.resolve(name).directory, cache / "models" / name)
     pages = ["README.md", "docs/quick-start.md", "docs/tutorial.md", "docs/count-cars.md"]
-    assert follow(pages, tmp_path) == 8
+    assert follow(pages, tmp_path) == 9
     assert any(r["outputs"]["cars"]["total"] for r in records(tmp_path / "cars.jsonl"))
+
+
+@pytest.mark.slow
+def test_the_example_of_a_unit_test_passes(tmp_path):
+    assert follow(["docs/testing.md"], tmp_path) == 1
 
 
 @pytest.mark.slow
