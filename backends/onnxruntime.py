@@ -9,12 +9,10 @@ NVIDIA's providers in a worker process.
 from __future__ import annotations
 
 import base64
-import ctypes
 import gc
 import importlib
 import logging
 import math
-import mmap
 import os
 import re
 import sys
@@ -52,7 +50,7 @@ from edgesdk.inference.backend import (
     TensorSpec,
 )
 from edgesdk.inference.cuda import cuda
-from edgesdk.inference.host import cores, processor
+from edgesdk.inference.host import cores, processor, release_memory
 from edgesdk.inference.model_file import ModelFile, card_shapes, check_outputs, check_size
 from edgesdk.inference.session import CheckedSession, rows_agree
 from edgesdk.inference.worker import DeviceWorkers
@@ -179,6 +177,7 @@ class OnnxRuntime(PackageBackend):
         verified_batches = [
             b for b in requested_batches if rows_agree(graph.inputs, graph.run, graph.run, b)
         ]
+        release_memory()  # parsing the file has left a freed copy of the weights
         return OnnxSession(graph, (1, *verified_batches), artifact, device, options)
 
     def _session(self, path: Path, device: str, threads: int, exact: bool = False) -> Any:
@@ -443,17 +442,17 @@ class OnnxSession(CheckedSession):
     def _release(self) -> None:
         self._graph = None
         gc.collect()
-        # malloc retains the freed arena, so 50 loads would look like a leak.
-        trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
-        if trim is not None:
-            trim(0)
+        release_memory()
 
 
 def _precision(graph: Graph, path: Path) -> str:
     """Returns the file's precision, which is what the runtime computes in."""
-    with path.open("rb") as f, mmap.mmap(f.fileno(), 0, access=mmap.ACCESS_READ) as data:
-        if any(data.find(name) >= 0 for name in _QUANTISED):
-            return "int8"
+    with path.open("rb") as f:  # in chunks: a mapping would make all weights resident again
+        chunk = b""
+        while part := f.read(1 << 20):
+            chunk = chunk[-32:] + part  # a name may span two chunks
+            if any(name in chunk for name in _QUANTISED):
+                return "int8"
     return "fp16" if any(s.dtype == "float16" for s in graph.inputs) else "fp32"
 
 

@@ -14,6 +14,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from functools import cache
 from pathlib import Path
@@ -50,8 +51,8 @@ from edgesdk.inference.backend import (
     Ticket,
 )
 from edgesdk.inference.discovery import declared_devices
-from edgesdk.inference.host import cores
-from edgesdk.inference.model_file import ModelFile, check_outputs, check_size
+from edgesdk.inference.host import cores, release_memory
+from edgesdk.inference.model_file import ModelFile, check_outputs, check_size, model_files
 from edgesdk.inference.session import CheckedSession
 
 if TYPE_CHECKING:
@@ -63,6 +64,9 @@ Specs = tuple[TensorSpec, ...]
 _HEAVY = ("Convolution", "FullyConnected", "MatMul", "Deconvolution")
 # the version of the graph rewrites before compilation; changing it invalidates the cache
 _CHANGES = 2
+# For the CPU, verifying and importing a larger compiled model takes as long as compiling it, and
+# needs another copy of the weights in memory.
+_CACHED_CPU_BYTES = 64 << 20
 VIRTUAL = ("AUTO", "HETERO", "MULTI", "BATCH")
 _KINDS: dict[str, Any] = {"CPU": "cpu", "GPU": "gpu", "NPU": "npu"}
 _DTYPES = {"f16": "float16", "f32": "float32", "f64": "float64", "boolean": "bool"}
@@ -153,6 +157,20 @@ class OpenVino(CompilerBackend["Compiled"]):
                     device=device,
                 )
 
+    def prepare(
+        self,
+        model: ModelFile,
+        device: str,
+        options: LoadOptions,
+        progress: Progress | None = None,
+        cancel: threading.Event | None = None,
+    ) -> Artifact:
+        with suppress(OSError):  # the base class reports a missing file
+            size = sum(path.stat().st_size for path in model_files(model.path))
+            if device == "CPU" and size > _CACHED_CPU_BYTES:
+                options = replace(options, store=None)
+        return super().prepare(model, device, options, progress, cancel)
+
     def load(self, artifact: Artifact, device: str, options: LoadOptions) -> OpenVinoSession:
         self.require(device)
         compiled, from_cache = self.open(artifact, device, options)
@@ -175,6 +193,7 @@ class OpenVino(CompilerBackend["Compiled"]):
                     read.append(self.core().read_model(model.path))
                 except Exception as error:
                     raise self._read_error(model.path, device, error) from error
+                release_memory()  # parsing the file has left a freed copy of the weights
             return self._compile(read[0].clone(), model, device, options, batch)
 
         return compile_one
@@ -473,6 +492,7 @@ class OpenVinoSession(CheckedSession):
 
     def _release(self) -> None:
         self._compiled = {}
+        release_memory()
 
 
 def _property(model: ov.CompiledModel, name: str) -> Any:
