@@ -193,7 +193,7 @@ class CheckedSession(ABC):
 
 
 class RenewableSession:
-    """Wraps a session that can be reloaded after its device recovers. Thread-safe.
+    """Wraps a session that can be replaced while in use, as after its device recovers. Thread-safe.
 
     *load* returns a new session of the same model.
     """
@@ -205,8 +205,15 @@ class RenewableSession:
 
     def renew(self) -> None:
         """Replaces the session. If loading raises an exception, the old session remains."""
-        old, new = self._session, self._load()
-        self._session = new
+        self._switch(self._load())
+
+    def adopt(self, other: RenewableSession) -> None:
+        """Continues with the session of *other*, which must accept all that this one does."""
+        self._load = other._load
+        self._switch(other._session)
+
+    def _switch(self, new: Session) -> None:
+        old, self._session = self._session, new
         self.describe, self.stats = new.describe, new.stats
         # Unloading may hang, as the device did.
         threading.Thread(target=old.unload, name="unload", daemon=True).start()

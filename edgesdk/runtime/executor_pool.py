@@ -52,6 +52,8 @@ class ExecutorPool:
     ) -> None:
         self.executors: Mapping[str, Executor] = {}
         """By device name. One executor serves all devices; it is created with the first model."""
+        self.on_backlog: Callable[[Runnable, int], None] | None = None
+        """Passed to the executor; see :class:`Executor`."""
         self._operator_registry = operator_registry
         self._report, self._privacy = report, privacy
         self._lock = threading.Lock()
@@ -78,6 +80,7 @@ class ExecutorPool:
                 executor = Executor(
                     model.runs_on, self._report, lanes=lanes, devices=MAX_LANES, overlap=lanes == 1
                 )
+                executor.on_backlog = self.on_backlog
                 self.executors = {model.runs_on: executor}
                 if self._started:
                     executor.start()
@@ -165,7 +168,8 @@ class ExecutorPool:
                     except AdmissionRefused as error:
                         message = f"{stage.planned.location}: {stage.planned.name}: {error}"
                         raise AdmissionRefused(message, needed_ns=error.needed_ns) from None
-                    group = min(MAX_GROUP, model.max_batch)
+                    # The executor splits a group until the model's larger batches are loaded.
+                    group = MAX_GROUP if model.load_batched else min(MAX_GROUP, model.max_batch)
                     port = Port(stream, group, model, stage.options, exact=terms.exact)
                 else:
                     raise UsageError(

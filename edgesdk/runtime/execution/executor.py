@@ -30,6 +30,7 @@ from edgesdk.runtime.execution.request import (
 )
 from edgesdk.runtime.execution.reservations import GroupReservation, Reservations
 from edgesdk.runtime.execution.scheduled_models import ScheduledModels
+from edgesdk.runtime.execution.stream_table import StreamTable
 
 log = logging.getLogger(__name__)
 
@@ -51,6 +52,9 @@ class Executor:
     held, and must not block. *lanes* is the number of threads, and so of batches in flight, per
     device. Reservations hold only with one lane. *devices* is the maximum number of devices.
     *overlap* enables the :class:`~edgesdk.runtime.execution.host_stage.HostStage`.
+
+    ``on_backlog`` receives the model and expected duration of each batch that leaves jobs of that
+    model waiting. It is called with the lock held.
     """
 
     def __init__(
@@ -63,6 +67,7 @@ class Executor:
         overlap: bool = False,
     ) -> None:
         self.device = device
+        self.on_backlog: Callable[[Runnable, int], None] | None = None
         self._report = report
         self._lanes = lanes
         self._max_lanes = min(MAX_LANES, lanes * devices)
@@ -76,6 +81,8 @@ class Executor:
         self._failover = Failover(self._on_device_changed)
         self._models = ScheduledModels(self._scheduler, self._failover)
         self._reservations = Reservations(self._scheduler, self._models.numbers)
+        self._streams = StreamTable(self._scheduler)
+        self._successors: dict[Runnable, Runnable] = {}
         self._active: dict[int, ActiveBatch] = {}
         self._serving: set[int] = set()  # lanes with a thread that is not hung
         self._threads: list[threading.Thread] = []
@@ -110,7 +117,25 @@ class Executor:
                         "together; configure fewer devices"
                     )
                 self._models.add(model, instances)
-            return self._models.numbers[model]
+            return self._models.numbers[self._successors.get(model, model)]
+
+    def supersede(self, model: Runnable, successor: Runnable) -> None:
+        """Runs the queued and future requests of *model* on *successor*, the same model with other
+        batch sizes. Callers go on naming *model*. Raises SchedulerFull, and then changes nothing.
+        """
+        with self._lock:
+            if model not in self._models or self._stopping:
+                return
+            number = self.add_model(successor)
+            self._successors[model] = successor
+            outcomes = self._take_drops()
+            for request in self._jobs.take(self._streams.move(self._models.numbers[model], number)):
+                request.model = successor
+                outcomes += self._queue(request, time.monotonic_ns())
+            outcomes += self._take_drops()
+            self._wake.notify_all()
+        if outcomes:
+            self._report(outcomes)
 
     def spread(self, model: Runnable) -> None:
         """Lets *model* run on instances that it did not have when it was added."""
@@ -119,13 +144,15 @@ class Executor:
                 return
             instances = [instance for instance in model.instances if self._has_device(instance)]
             self._failover.register(model, instances)
+            if (successor := self._successors.get(model)) is not None:
+                self._failover.register(successor, [successor, *instances[1:]])
         for instance in instances[1:]:
             self._on_device_changed(self._failover.devices[instance.runs_on])
 
     def models(self) -> list[Runnable]:
         """Returns its models, in the order in which they were added."""
         with self._lock:
-            return list(self._models.numbers)
+            return [m for m in self._models.numbers if m not in self._successors.values()]
 
     def add_stream(
         self, app: int, model: int, *, period_ns: int, deadline_ns: int, depth: int
@@ -133,14 +160,14 @@ class Executor:
         """Adds a stream of requests; returns its number. Raises AdmissionRefused where the deadline
         is shorter than one inference."""
         with self._lock:
-            return self._scheduler.add_stream(
+            return self._streams.add(
                 app, model, period_ns=period_ns, deadline_ns=deadline_ns, depth=depth
             )
 
     def remove_stream(self, stream: int) -> None:
         """Removes *stream*. Queued requests are dropped (``shutdown``); running ones complete."""
         with self._lock:
-            self._scheduler.remove_stream(stream)
+            self._streams.remove(stream)
             outcomes = self._take_drops()
             self._wake.notify_all()
         if outcomes:
@@ -152,6 +179,9 @@ class Executor:
         end = time.monotonic() + timeout
         while True:
             with self._lock, suppress(UsageError):
+                if model in self._successors:
+                    self._models.remove(self._successors[model])
+                    del self._successors[model]
                 if model in self._models:
                     self._models.remove(model)
                 return True
@@ -200,24 +230,10 @@ class Executor:
             return
         now = time.monotonic_ns()
         request.submitted_ns = now
-        outcomes: list[Outcome] = []
         with self._lock:
-            for parts in split_requests((request,), runnable_of(request).max_batch):
-                job = self._new_job(parts)
-                try:
-                    self._scheduler.submit(
-                        request.stream,
-                        job,
-                        items=len(parts[0].images),
-                        deadline_ns=max(0, request.deadline_ns - self._host.hidden_ns),
-                        now_ns=now,
-                    )
-                except SchedulerFull:
-                    outcomes += self._jobs.drop([(job, "queue")])
-                except UsageError:
-                    self._jobs.take((job,))
-                    raise
-            outcomes += self._take_drops()
+            if self._successors:
+                request.model = self._successors.get(runnable_of(request), request.model)
+            outcomes = self._queue(request, now) + self._take_drops()
             self._prepare_upcoming()
             self._wake.notify_all()  # all lanes: one may defer to another that finishes sooner
         if outcomes:
@@ -311,6 +327,7 @@ class Executor:
         with self._lock:
             if model not in self._models:
                 return 0.0
+            model = self._successors.get(model, model)
             sizes = range(1, model.max_batch + 1)
             return max(1e9 * n / max(1, self._models.cost_mean(model, n)) for n in sizes)
 
@@ -427,6 +444,9 @@ class Executor:
                     self._advance(now)
                     active = ActiveBatch(answer, requests, device, now)
                     self._active[lane] = active
+                    model = runnable_of(requests[0])
+                    if self.on_backlog is not None and self._jobs.has_model(model):
+                        self.on_backlog(model, answer.ends_ns - now)
                     self._prepare_upcoming()
                 elif not outcomes:
                     # An int is the time to poll again. None means that a submit will wake this
@@ -540,6 +560,28 @@ class Executor:
         self._threads.append(thread)
         thread.start()
 
+    def _queue(self, request: Request, now_ns: int) -> list[Outcome]:
+        """Adds the jobs of *request* to its stream, and returns the outcomes of those that did not
+        fit. Call it with the lock held."""
+        outcomes: list[Outcome] = []
+        stream = self._streams.number(request.stream)
+        for parts in split_requests((request,), runnable_of(request).max_batch):
+            job = self._new_job(parts)
+            try:
+                self._scheduler.submit(
+                    stream,
+                    job,
+                    items=len(parts[0].images),
+                    deadline_ns=max(0, request.deadline_ns - self._host.hidden_ns),
+                    now_ns=now_ns,
+                )
+            except SchedulerFull:
+                outcomes += self._jobs.drop([(job, "queue")])
+            except UsageError:
+                self._jobs.take((job,))
+                raise
+        return outcomes
+
     def _new_job(self, requests: tuple[Request, ...]) -> int:
         if any(request.exact for request in requests):
             # Exact requests need the bytes that the first instance produces.
@@ -551,7 +593,7 @@ class Executor:
         if model is None:
             self._report([Outcome(request, dropped="deadline")])
             return
-        count = len(request.images)
+        model, count = self._successors.get(model, model), len(request.images)
         reserved = self.reserve(
             model, count, release_ns=now, deadline_ns=request.deadline_ns, now_ns=now
         )

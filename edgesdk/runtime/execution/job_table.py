@@ -40,6 +40,10 @@ class JobTable:
             [Outcome(r, dropped=reason) for job, reason in drops for r in self._requests.pop(job)]
         )
 
+    def has_model(self, model: Runnable) -> bool:
+        """Returns whether a job of *model* is waiting."""
+        return any(job[0].model is model for job in self._requests.values())
+
     def earliest_due(self, count: int) -> list[Request]:
         """Returns the requests of the *count* jobs with the earliest deadlines."""
         jobs = heapq.nsmallest(count, self._requests.values(), key=lambda job: job[0].deadline_ns)

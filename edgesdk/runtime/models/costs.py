@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping, Sequence
+import statistics
+import time
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from itertools import accumulate
 from pathlib import Path
@@ -20,6 +22,10 @@ _MAX_ENTRIES = 2000
 _MAX_BYTES = 4 << 20
 # A larger batch is used only if its cost per item is below this fraction of the next smaller one's.
 _MIN_BATCH_SAVING = 0.95
+# Beyond this, one timing after the first inference is precise enough.
+_SLOW_NS = 40_000_000
+_COMPARE_S = 0.5
+_FEWEST_ROUNDS, _MOST_ROUNDS = 3, 25
 
 
 class BenchmarkCache:
@@ -45,6 +51,36 @@ class BenchmarkCache:
         if self._path != Path(os.devnull):
             with suppress(OSError):
                 write_atomically(self._path, msgspec.json.encode(self._costs_ns))
+
+
+def warm_up(session: Session) -> dict[int, int]:
+    """Warms up a session on the CPU, and returns the duration of each batch size."""
+    costs = session.warm(rounds=2)
+    if quick_sizes := [size for size, cost in costs.items() if cost < _SLOW_NS]:
+        for size, cost in session.warm(quick_sizes, rounds=1).items():
+            costs[size] = min(costs[size], cost)
+    return costs
+
+
+def costs_under_load(session: Session, single_ns: int, check: Callable[[], None]) -> dict[int, int]:
+    """Returns the duration that each batch size has on an idle device, where one image takes
+    *single_ns*. *check* is called between inferences, and may raise.
+
+    Each batch is timed against as many single inferences, so that other work disturbs both alike.
+    """
+
+    def duration_ns(size: int) -> int:
+        check()
+        return session.warm((size,), rounds=1)[size]
+
+    costs = {1: single_ns}
+    for size in session.describe().batches[1:]:
+        ratios: list[float] = []
+        until_s = time.monotonic() + _COMPARE_S
+        while len(ratios) < (_MOST_ROUNDS if time.monotonic() < until_s else _FEWEST_ROUNDS):
+            ratios.append(duration_ns(size) / max(1, sum(duration_ns(1) for _ in range(size))))
+        costs[size] = int(statistics.median(ratios) * size * single_ns)
+    return costs
 
 
 def worthwhile_sizes(costs: Mapping[int, int]) -> tuple[int, ...]:

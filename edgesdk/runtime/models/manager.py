@@ -8,15 +8,20 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
+from contextlib import suppress
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from edgesdk.config import NodeConfig
+from edgesdk.core.sched import SchedulerFull
 from edgesdk.errors import BackendError, Cancelled, EdgeError, UsageError
 from edgesdk.graph.plan import ExecutionPlan
 from edgesdk.inference.artifacts import ArtifactCache
 from edgesdk.inference.discovery import declare_devices
+from edgesdk.inference.session import RenewableSession
 from edgesdk.models import ModelCard, ModelRegistry
 from edgesdk.runtime.execution.request import MAX_GROUP, Execution
+from edgesdk.runtime.models.deferred_batches import DeferredBatches
 from edgesdk.runtime.models.emulator import EmulatedDevice, StandInModel
 from edgesdk.runtime.models.session import BATCHES, KnownModel, LoadedModel, ModelLoader
 
@@ -83,8 +88,9 @@ def prepare_models(
     """Downloads the missing models of *plan*, and loads all with *load* (see
     :meth:`ModelManager.own`). Returns them by card digest.
 
-    A *standing* node loads every batch size, because future streams are unknown. Raises ModelError,
-    BackendError, Cancelled or NetworkUnavailable; models that were already loaded stay loaded.
+    A *standing* node asks for every batch size, because future streams are unknown. Raises
+    ModelError, BackendError, Cancelled or NetworkUnavailable; models that were already loaded stay
+    loaded.
     """
     cards = {o.card_digest or "": o.model for o in plan.operators if isinstance(o.model, ModelCard)}
     missing = [card for card in cards.values() if not any(map(card.is_present, card.variants))]
@@ -145,10 +151,13 @@ class ModelManager:
         self._own: AbstractSet[str] = frozenset()
         self._lock = threading.Lock()  # of the loaded models
         self._one_at_a_time = threading.Lock()
+        self._closing = threading.Lock()
         self._loading: dict[str, tuple[str, int]] = {}  # name, and when it will be ready
         self._load_times_ns: dict[str, int] = {}
         self._costs_ns: dict[str, tuple[int, ...]] = {}
         self._stop = threading.Event()
+        self._deferred = DeferredBatches(self._install_batches, self._stop, EXIT_S)
+        executor_pool.on_backlog = self._deferred.note_backlog
 
     def load(
         self,
@@ -157,9 +166,10 @@ class ModelManager:
         batches: Sequence[int] = BATCHES,
         progress: Callable[[float, str], None] | None = None,
         cancel: threading.Event | None = None,
+        defer_batches: bool = False,
     ) -> LoadedModel:
         """Returns the session of *card*, loaded now if necessary. Raises ModelError, BackendError,
-        Cancelled.
+        Cancelled. With *defer_batches*, sizes above 1 are loaded when requests keep queueing.
         """
         with self._one_at_a_time:
             loaded = self.models.get(card.digest)
@@ -175,7 +185,11 @@ class ModelManager:
                     # the emulator forms the batches; results are computed one by one
                     batches = (1,)
                 loaded = self._sessions.load(
-                    card, batches=batches, progress=progress, cancel=cancel
+                    card,
+                    batches=batches,
+                    progress=progress,
+                    cancel=cancel,
+                    defer_batches=defer_batches,
                 )
                 if device is not None:
                     loaded = StandInModel.for_model(loaded, device)
@@ -196,6 +210,7 @@ class ModelManager:
                 self._costs_ns[card.digest] = loaded.costs_ns
                 self.models = {**self.models, card.digest: loaded}
                 self.executions = {**self.executions, card.digest: loaded.execution()}
+            self._deferred.add(loaded)
             return loaded
 
     def own(
@@ -208,10 +223,33 @@ class ModelManager:
     ) -> KnownModel:
         """Returns a model that the node's own applications need. It is loaded as by :meth:`load`,
         unless there is no capacity and peers can run it.
+
+        Only a standalone node defers larger batches. A member's peers rely on its costs for
+        reservations and for placing models, so these must be complete from the start.
         """
         if self._may_offload and self.full and card.digest not in self.models:
             return KnownModel.of(card)
-        return self.load(card, batches=batches, progress=progress, cancel=cancel)
+        defer = not self._may_offload
+        return self.load(
+            card, batches=batches, progress=progress, cancel=cancel, defer_batches=defer
+        )
+
+    def _install_batches(self, model: LoadedModel, batched: LoadedModel) -> bool:
+        """Runs the requests of *model* on *batched*; returns False if *model* is gone."""
+        session = model.session
+        assert isinstance(session, RenewableSession)
+        assert isinstance(batched.session, RenewableSession)
+        with self._one_at_a_time, self._closing:
+            if self._stop.is_set() or self.models.get(model.digest) is not model:
+                return False
+            # They share the session, so that unloading either frees it.
+            session.adopt(batched.session)
+            with suppress(SchedulerFull):
+                successor = replace(batched, session=session, others=model.others)
+                self._executor_pool.executor.supersede(model, successor)
+                self._costs_ns[model.digest] = batched.costs_ns
+                log.info("%s now runs in batches of up to %d", model.name, batched.batches[-1])
+        return True
 
     @property
     def full(self) -> bool:
@@ -351,6 +389,7 @@ class ModelManager:
                 with self._lock:
                     self.models = {**self.models, digest: model}
                 return False
+            self._deferred.remove(model)
             self._sessions.unload(digest)
             return True
 
@@ -390,5 +429,6 @@ class ModelManager:
 
     def close(self) -> None:
         """Unloads everything; waits for inferences that run."""
-        self._sessions.close()
-        self.models = {}
+        with self._closing:
+            self._sessions.close()
+            self.models = {}

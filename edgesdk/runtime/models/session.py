@@ -12,7 +12,7 @@ from functools import cached_property, partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from edgesdk.errors import BackendError, BackendUnavailable, EdgeError, ModelError
+from edgesdk.errors import BackendError, BackendUnavailable, Cancelled, EdgeError, ModelError
 from edgesdk.inference import (
     ArtifactStore,
     Backend,
@@ -38,7 +38,9 @@ from edgesdk.runtime.execution.request import Execution, ImageRegion, SerialBatc
 from edgesdk.runtime.models.costs import (
     BenchmarkCache,
     cost_by_items,
+    costs_under_load,
     equal_sizes,
+    warm_up,
     worthwhile_sizes,
 )
 from edgesdk.runtime.models.cpu_comparison import CpuComparison
@@ -102,7 +104,9 @@ class LoadedModel(KnownModel):
 
     *equal_batches* lists those *batches* whose rows are bit-identical to single inferences.
     *parallel* is the number of concurrent inferences. *runs_on* names the physical device, and
-    *others* holds the same model on the node's other devices.
+    *others* holds the same model on the node's other devices. If larger batches were deferred,
+    *load_batched* loads a second, independent instance with them, on any thread; its argument
+    cancels that.
     """
 
     session: Session
@@ -114,6 +118,7 @@ class LoadedModel(KnownModel):
     parallel: int = 1
     runs_on: str = PROCESSOR
     others: list[LoadedModel] = field(default_factory=list)
+    load_batched: Callable[[threading.Event], LoadedModel] | None = None
     settled = True  # it is warmed up during loading
 
     @property
@@ -198,11 +203,21 @@ class LoadedModel(KnownModel):
 
 
 class _LoadRequest(NamedTuple):
-    """Holds the batch sizes, progress callback and cancellation event of a load."""
+    """Holds the batch sizes, progress callback and cancellation event of a load.
+
+    *deferred* are the sizes to load later. *single_ns* is set for that later load, which runs
+    beside inferences: the cost of one image on the idle device.
+    """
 
     batches: Sequence[int]
     progress: LoadProgress | None = None
     cancel: threading.Event | None = None
+    deferred: Sequence[int] = ()
+    single_ns: int = 0
+
+    def check(self) -> None:
+        if self.cancel is not None and self.cancel.is_set():
+            raise Cancelled("the node was stopped while a model was being loaded")
 
 
 @dataclass(frozen=True, eq=False)  # a variant with a table of outputs is not hashable
@@ -212,6 +227,7 @@ class _RunOption:
     variant: Variant
     backend: Backend
     device: Device
+    version: str  # the runtime's
 
     @property
     def runs_on(self) -> str:
@@ -257,6 +273,7 @@ class ModelLoader:
         batches: Sequence[int] = (1,),
         progress: LoadProgress | None = None,
         cancel: threading.Event | None = None,
+        defer_batches: bool = False,
     ) -> LoadedModel:
         """Loads *card*, or returns the model that is already loaded for it.
 
@@ -264,6 +281,9 @@ class ModelLoader:
         the rest as its *others*. If a device has several variants or backends, each is timed and
         the fastest is kept; cached timings are reused. Raises ModelError or BackendError, listing
         each attempt and why it failed.
+
+        With *defer_batches*, a model that runs only on the CPU is loaded for single images; see
+        :class:`LoadedModel`. An accelerator may have no room for a second session.
         """
         if card.digest in self._loaded:
             return self._loaded[card.digest]
@@ -271,11 +291,13 @@ class ModelLoader:
         instances: list[LoadedModel] = []
         left_out: dict[str, str] = {}
         try:
-            for name, run_options in self._run_options(card, refusals).items():
+            by_device = self._run_options(card, refusals)
+            request = _LoadRequest(batches, progress, cancel)
+            if defer_batches and max(batches) > 1 and by_device.keys() == {PROCESSOR}:
+                request = request._replace(batches=(1,), deferred=batches)
+            for name, run_options in by_device.items():
                 before = len(refusals)
-                best = self._fastest(
-                    card, run_options, _LoadRequest(batches, progress, cancel), refusals
-                )
+                best = self._fastest(card, run_options, request, refusals)
                 if best is None:
                     left_out[name] = refusals[before][0]
                 else:
@@ -347,33 +369,31 @@ class ModelLoader:
         request: _LoadRequest,
         refusals: _Refusals,
     ) -> LoadedModel | None:
-        """Loads the fastest of the *run_options* for one device. Returns None if none works."""
+        """Loads the fastest of the *run_options* for one device. Returns None if none works.
+
+        Only one is in memory at a time, so the winner is loaded again unless it was timed last.
+        """
         keys = {option: self._speed_key(card, option) for option in run_options}
-        cached_speeds = {option: self._speeds.get(key) or 0 for option, key in keys.items()}
-        needs_no_comparison = bool(self._preferred) or all(cached_speeds.values())
-        best: LoadedModel | None = None
-        for option in (
-            run_options
-            if self._preferred or not needs_no_comparison
-            else sorted(run_options, key=cached_speeds.__getitem__)
-        ):
+        speeds = {option: self._speeds.get(key) or 0 for option, key in keys.items()}
+        candidates = list(run_options)
+        while candidates:
+            if not self._preferred:
+                candidates.sort(key=speeds.__getitem__)  # those without a timing come first
+            option = candidates[0]
             try:
                 loaded = self._open(card, option, request)
             except (ModelError, BackendError) as error:
                 refusals.append((f"{option.backend.name}: {error}", error))
+                candidates.remove(option)
                 continue
             # Keep the best time, so that a load spike cannot switch the next run to a runtime with
             # different results.
-            self._speeds.put(
-                keys[option], min(loaded.pace_ns, cached_speeds[option] or loaded.pace_ns)
-            )
-            if best is not None:
-                slower, loaded = sorted((best, loaded), key=lambda model: -model.pace_ns)
-                slower.session.unload()
-            best = loaded
-            if needs_no_comparison:
-                break
-        return best
+            speeds[option] = max(1, min(loaded.pace_ns, speeds[option] or loaded.pace_ns))
+            self._speeds.put(keys[option], speeds[option])
+            if self._preferred or speeds[option] == min(map(speeds.__getitem__, candidates)):
+                return loaded
+            loaded.unload()
+        return None
 
     def _speed_key(self, card: ModelCard, option: _RunOption) -> str:
         backend, device = option.backend, option.device
@@ -382,8 +402,7 @@ class ModelLoader:
         _, separator, size = card.name.partition("@")
         return (
             f"{card.sha256_of(option.variant)}{separator}{size} {backend.name} "
-            f"{backend.probe().version} "
-            f"{self._threads}/{self._parallel}{where}"
+            f"{option.version} {self._threads}/{self._parallel}{where}"
         )
 
     def _run_options(
@@ -419,7 +438,7 @@ class ModelLoader:
                     refusals.append((f"{entry.name}: {why_not}", None))
                 for device in devices:
                     assert entry.backend is not None
-                    option = _RunOption(variant, entry.backend, device)
+                    option = _RunOption(variant, entry.backend, device, entry.probe().version)
                     by_device.setdefault(option.runs_on, []).append(option)
         if not by_device and not refusals:
             backend_names = sorted({str(v.backend) for v in card.variants})
@@ -461,6 +480,11 @@ class ModelLoader:
             self._comparison.require_correct(card, variant, backend, device, session)
             valid = validate_batches(codec, session.infer, worthwhile_sizes(costs))
             sizes = tuple(valid)
+            later = _LoadRequest(request.deferred, single_ns=costs[1])
+
+            def load_batched(cancel: threading.Event) -> LoadedModel:
+                return self._open(card, option, later._replace(cancel=cancel))
+
             return LoadedModel(
                 card,
                 variant,
@@ -474,6 +498,7 @@ class ModelLoader:
                 equal_sizes(session, spec, [size for size in sizes if valid[size]]),
                 parallel,
                 option.runs_on,
+                load_batched=load_batched if request.deferred else None,
             )
         except BaseException:
             session.unload()
@@ -511,10 +536,13 @@ def _open_and_warm_up(
     backend, device = option.backend, option.device.name
     artifact = backend.prepare(file, device, options, request.progress, request.cancel)
     session = backend.load(artifact, device, options)
-    if option.device.kind != "cpu":
+    on_cpu = option.device.kind == "cpu"
+    if not on_cpu or request.deferred or request.single_ns:
         session = RenewableSession(session, partial(backend.load, artifact, device, options))
     try:
-        return session, session.warm()
+        if request.single_ns:
+            return session, costs_under_load(session, request.single_ns, request.check)
+        return session, warm_up(session) if on_cpu else session.warm()
     except BaseException:
         session.unload()
         raise

@@ -1,0 +1,75 @@
+"""Prepares a model's larger batch sizes in the background, once its requests keep queueing."""
+
+from __future__ import annotations
+
+import atexit
+import logging
+import threading
+from collections.abc import Callable
+
+from edgesdk.errors import EdgeError
+from edgesdk.runtime.execution.request import Runnable
+from edgesdk.runtime.models.session import LoadedModel
+
+log = logging.getLogger(__name__)
+
+# Compiling, checking and timing the sizes takes seconds and about a hundred inferences. It starts
+# when the model has worked off a backlog for as long, so a short job never pays for it.
+BACKLOG_NS = 2_000_000_000
+BACKLOG_INFERENCES = 100
+
+
+class DeferredBatches:
+    """Loads the batch sizes that a model's start left out, once per model. Thread-safe.
+
+    *install* receives the model and its batched instance, and returns whether it has taken that.
+    *stop* cancels the work, for which an exiting program waits up to *exit_s* seconds.
+    """
+
+    def __init__(
+        self,
+        install: Callable[[LoadedModel, LoadedModel], bool],
+        stop: threading.Event,
+        exit_s: float,
+    ) -> None:
+        self._install, self._stop, self._exit_s = install, stop, exit_s
+        self._remaining_ns: dict[Runnable, int] = {}
+        self._one_at_a_time = threading.Lock()
+
+    def add(self, model: LoadedModel) -> None:
+        """Starts counting the backlog of *model*, if it has deferred batch sizes."""
+        if model.load_batched is not None:
+            self._remaining_ns[model] = max(BACKLOG_NS, BACKLOG_INFERENCES * model.costs_ns[0])
+
+    def remove(self, model: LoadedModel) -> None:
+        self._remaining_ns.pop(model, None)
+
+    def note_backlog(self, model: Runnable, duration_ns: int) -> None:
+        """Counts a batch of *model* that left others of it waiting. Called under the executor's
+        lock, so it does not block."""
+        remaining_ns = self._remaining_ns.pop(model, None)
+        if remaining_ns is None or not isinstance(model, LoadedModel):
+            return
+        if remaining_ns > duration_ns:
+            self._remaining_ns[model] = remaining_ns - duration_ns
+            return
+
+        def work() -> None:
+            with self._one_at_a_time:
+                self._prepare(model)
+            atexit.unregister(thread.join)
+
+        thread = threading.Thread(target=work, name=f"batches-{model.name}", daemon=True)
+        atexit.register(thread.join, self._exit_s)
+        thread.start()
+
+    def _prepare(self, model: LoadedModel) -> None:
+        assert model.load_batched is not None
+        try:
+            batched = model.load_batched(self._stop)
+        except EdgeError as error:
+            if not self._stop.is_set():
+                log.warning("%s runs without batching: %s", model.name, error)
+            return
+        if batched.batches == (1,) or not self._install(model, batched):
+            batched.unload()
