@@ -127,6 +127,7 @@ def test_a_reload_closes_only_what_it_drops(tmp_path: Path, isolation: str) -> N
         assert events(tmp_path, "a") == ["open", "step"]
         node.apply(config_of(tmp_path, isolation, "stays", camera="yard"))
         assert events(tmp_path, "a").count("close") == 1
+        wait_for_steps(tmp_path, "a", 2)
     assert events(tmp_path, "a").count("open") == events(tmp_path, "a").count("close") == 2
     assert node.close_errors == ()
 

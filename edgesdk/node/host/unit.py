@@ -31,7 +31,8 @@ Restart=always
 RestartSec=1s
 # The first start downloads and compiles models.
 TimeoutStartSec=15min
-TimeoutStopSec=5s
+# Operators have 10 s to close their files.
+TimeoutStopSec=15s
 WatchdogSec=30s
 KillMode=mixed
 OOMPolicy=continue
