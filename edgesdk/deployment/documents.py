@@ -21,6 +21,7 @@ class ApplicationStatus(msgspec.Struct, frozen=True, kw_only=True):
         state: See docs/applications.md.
         ok: Frames with a result since the node started; *failed* counts those that failed.
         error: The latest error, or why the node does not run the version that it should.
+        models: The digest of each model's card that it runs on this node's cameras, by name.
     """
 
     app: str
@@ -32,6 +33,7 @@ class ApplicationStatus(msgspec.Struct, frozen=True, kw_only=True):
     ok: int = 0
     failed: int = 0
     error: str = ""
+    models: dict[str, str] = {}
 
 
 class ApplicationsReport(msgspec.Struct, frozen=True, kw_only=True):

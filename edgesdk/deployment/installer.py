@@ -148,6 +148,11 @@ class ReleaseInstaller:
                 ok=sum(counts.ok for counts in totals),
                 failed=sum(counts.failed for counts in totals),
                 error="; ".join(filter(None, (self._problem(app) * (origin == "deploy"), error))),
+                models={
+                    operator.model.name: operator.model.digest
+                    for operator in (node.plan.operators if node.plan else ())
+                    if operator.model is not None and app in operator.applications
+                },
             )
         for app in entries.keys() | self._failures.copy().keys():
             desired = app in entries and entries[app].signed.record().release_for(self._name)

@@ -115,6 +115,7 @@ def test_a_named_model_survives_catch_up_retraining_restart_and_rollback(site: M
     assert (second.version, states(second)[0]) == (first.version, "updated")
     site.wait_for_label("a", 1)
     assert states(site.deploy_with("'net'"))[0] == "unchanged"
+    assert deployment.list_applications(site.connect()).applications[0].models == second.models
 
     shutil.rmtree(site.source)
     site.start("b")

@@ -5,6 +5,7 @@ from __future__ import annotations
 from datetime import datetime, timedelta, timezone
 from pathlib import Path
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 
@@ -45,6 +46,20 @@ def test_an_unfinished_rollout_names_only_the_nodes_that_passed(site: Site) -> N
     assert (done.release_for("b"), done.previous) == (THREE, ONE)
     assert done.finished(THREE).previous == ONE
     assert done.finished(None).release_for("a", running=THREE) is None
+
+
+def test_a_stored_record_without_models_still_opens_and_verifies(site: Site) -> None:
+    """Release 7956fbe8 wrote no such key, in the signed payload or in the running release."""
+    document = msgspec.to_builtins(site.first)
+    del document["current"]["models"]
+    entry = {"signed": sign(document, site.operator), "running": document["current"]}
+    file = site.folder / "state" / f"deployments-{site.node.fingerprint[:16]}.json"
+    file.parent.mkdir()
+    file.write_bytes(msgspec.json.encode({"schema": 1, "applications": {"people": entry}}))
+    store = site.store()
+    stored = store.entries["people"]
+    assert (store.problem, store.distrust(stored.signed)) == ("", "")
+    assert stored.running == stored.signed.record().current == ONE
 
 
 def test_only_an_administrators_unaltered_record_is_accepted(site: Site, tmp_path: Path) -> None:

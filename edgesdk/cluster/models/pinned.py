@@ -103,8 +103,8 @@ class PinnedModels:
     def fetch(self, pin: str, name: str, peers: Sequence[Addressee]) -> None:
         """Fetches the model *name* from the first of *peers* that has it, unless it is here.
 
-        Raises ModelNotFound, unless the model can be pulled when it is loaded. Also raises
-        ModelError if the disk is full, and Cancelled.
+        A model of the catalogue may also come from its publisher. Raises ModelError,
+        NetworkUnavailable and Cancelled.
         """
         if self._secure(pin):
             return
@@ -118,7 +118,8 @@ class PinnedModels:
                 log.warning("%s sent a damaged copy of the model %s: %s", peer.node_id, name, error)
             except (ClusterError, ModelNotFound) as error:
                 log.debug("no model from %s: %s", peer.node_id, error)
-        if not any(map(in_catalogue, self._registry.pinned(pin))):
+        self._registry.pull(list(filter(in_catalogue, self._registry.pinned(pin)))[:1])
+        if not self._secure(pin):
             raise ModelNotFound(
                 f"neither this node nor a reachable peer has the pinned version of the model "
                 f"{name}; deploy the application again from its source"
@@ -135,8 +136,8 @@ class PinnedModels:
                     shutil.rmtree(path) if path.is_dir() else path.unlink()
 
     def _secure(self, pin: str) -> bool:
-        """Returns whether the model is here and intact. One that a user added is copied, because
-        they may change its files, and a restart or a rollback needs this version."""
+        """Returns whether the model is here and intact. One of the registry is copied: a user or an
+        upgrade may change it, and a restart or a rollback needs this version."""
         folder = self._registry.pinned_folder(pin)
         for card in self._registry.pinned(pin):
             is_copy = card.path.parent == folder
@@ -144,7 +145,7 @@ class PinnedModels:
                 if is_copy:
                     shutil.rmtree(folder, ignore_errors=True)
                 continue
-            if not is_copy and not in_catalogue(card):
+            if not is_copy:
                 # A type of file that cannot be transferred is used in place.
                 with suppress(WireError), self._writing():
                     self._install(pin, ModelStream.from_card(card).save)
