@@ -7,6 +7,7 @@ import math
 import stat
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
@@ -24,6 +25,8 @@ __all__ = [
 ]
 
 MAX_TENSOR_BYTES = 1 << 30
+# A smaller file is quick to hash, and could change twice within one tick of its timestamps.
+_REHASH_BYTES = 32 << 20
 
 
 def model_files(path: Path) -> tuple[Path, ...]:
@@ -62,7 +65,20 @@ def fingerprint(path: Path) -> str:
 
     Raises ModelNotFound or ModelInvalid, as :func:`sha256_of` does.
     """
-    return sha256_of(*model_files(path))
+    files = model_files(path)
+    try:
+        stats = [file.stat() for file in files]
+    except OSError:
+        stats = []  # sha256_of explains it
+    if sum(status.st_size for status in stats) < _REHASH_BYTES:
+        return sha256_of(*files)
+    return _cached_sha256(files, *((s.st_dev, s.st_ino, s.st_size, s.st_ctime_ns) for s in stats))
+
+
+@lru_cache(maxsize=256)
+def _cached_sha256(files: tuple[Path, ...], *versions: object) -> str:
+    """Reads a large model once while it is unchanged, although each load checks it."""
+    return sha256_of(*files)
 
 
 @dataclass(frozen=True, slots=True)

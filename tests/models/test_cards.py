@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 from collections.abc import Callable
+from hashlib import sha256
 from pathlib import Path
 
 import pytest
@@ -241,3 +242,12 @@ def test_a_model_that_is_a_pipe_is_refused_and_not_waited_for(
 def test_a_directory_is_no_model(tmp_path: Path) -> None:
     with pytest.raises(ModelInvalid):
         fingerprint(tmp_path)
+
+
+def test_the_fingerprint_of_a_large_file_follows_an_edit_in_place(tmp_path: Path) -> None:
+    model = tmp_path / "large.onnx"
+    model.write_bytes(bytes(33 << 20))
+    before = fingerprint(model)
+    with model.open("r+b") as file:
+        file.write(b"edited")
+    assert before != fingerprint(model) == sha256(model.read_bytes()).hexdigest()

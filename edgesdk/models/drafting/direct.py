@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from edgesdk.errors import CardError, ModelNotFound
-from edgesdk.inference.model_file import fingerprint, model_files
+from edgesdk.inference.model_file import fingerprint
 from edgesdk.models.bare_file import EDGE_TPU_SUFFIX, check_not_pytorch
 from edgesdk.models.card import ModelCard, load_card
 from edgesdk.models.drafting.importing import CONFIGS, import_address, import_file, recall_import
@@ -57,7 +57,7 @@ def card_of_file(path: Path, cache: Path) -> ModelCard:
     if (beside := model.with_name(f"{model.stem}.card.toml")).exists():
         own_card = load_card(beside)
         digests = [variant.sha256 for variant in own_card.variants if variant.file == model.name]
-        if any(not digest or digest.lower() == _fingerprint(model) for digest in digests):
+        if any(not digest or digest.lower() == fingerprint(model) for digest in digests):
             return own_card
         remedy = f"update file and sha256 in {beside.name}"
         _warn_once(f"{beside} is not used, because it describes another file than {model.name}")
@@ -87,18 +87,7 @@ def _identity(model: Path) -> str:
     folder = model.parent.parent if model.parent.name == "onnx" else model.parent
     compiled = model.with_name(f"{model.stem}{EDGE_TPU_SUFFIX}")
     others = filter(os.path.isfile, (compiled, *(folder / name for name in CONFIGS)))
-    return " ".join(f"{file} {_fingerprint(file)}" for file in (model, *others))
-
-
-def _fingerprint(model: Path) -> str:
-    """Reads the model only once while it is unchanged: a node resolves it at each reload."""
-    stats = map(os.stat, model_files(model))
-    return _fingerprint_at(model, *((s.st_ino, s.st_size, s.st_ctime_ns) for s in stats))
-
-
-@functools.lru_cache(maxsize=256)
-def _fingerprint_at(model: Path, *stamps: object) -> str:
-    return fingerprint(model)
+    return " ".join(f"{file} {fingerprint(file)}" for file in (model, *others))
 
 
 @functools.lru_cache(maxsize=256)

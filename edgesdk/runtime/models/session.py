@@ -55,6 +55,8 @@ _UNLIKE = "its variant has a different input format; export all variants with th
 _Refusals = list[tuple[str, EdgeError | None]]
 """The rejected ways to run a card: a message for the user, and the exception if there was one."""
 BATCHES = (1, 2, 4, 8)
+# Two timings of one runtime differ by this much, so it is not worth loading another one again.
+_TIE = 1.1
 
 
 @dataclass(frozen=True, eq=False)
@@ -371,7 +373,8 @@ class ModelLoader:
     ) -> LoadedModel | None:
         """Loads the fastest of the *run_options* for one device. Returns None if none works.
 
-        Only one is in memory at a time, so the winner is loaded again unless it was timed last.
+        Only one is in memory at a time, so the winner is loaded again unless it was timed last. The
+        last one also wins a tie.
         """
         keys = {option: self._speed_key(card, option) for option in run_options}
         speeds = {option: self._speeds.get(key) or 0 for option, key in keys.items()}
@@ -389,8 +392,11 @@ class ModelLoader:
             # Keep the best time, so that a load spike cannot switch the next run to a runtime with
             # different results.
             speeds[option] = max(1, min(loaded.pace_ns, speeds[option] or loaded.pace_ns))
+            best_ns = min(map(speeds.__getitem__, candidates))
+            if best_ns < speeds[option] <= _TIE * best_ns:
+                speeds[option] = best_ns = best_ns - 1  # so that later starts choose it too
             self._speeds.put(keys[option], speeds[option])
-            if self._preferred or speeds[option] == min(map(speeds.__getitem__, candidates)):
+            if self._preferred or speeds[option] == best_ns:
                 return loaded
             loaded.unload()
         return None
