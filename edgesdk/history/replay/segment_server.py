@@ -34,6 +34,7 @@ from edgesdk.runtime.accounting.ledger import Ledger
 from edgesdk.runtime.execution.executor import Executor
 from edgesdk.runtime.execution.request import MAX_GROUP, Outcome, Request
 from edgesdk.runtime.isolation.applications import ApplicationWorkers, is_isolated
+from edgesdk.runtime.node_spec import DeployedConfig
 from edgesdk.runtime.pipeline.camera import CameraFeed, slots_needed
 from edgesdk.runtime.pipeline.camera_pipeline import (
     LOSSLESS_OPEN,
@@ -154,6 +155,8 @@ class FillServer:
         )
         with ApplicationWorkers() as workers:
             app = workers.load(name, entry) if is_isolated(entry) else load_application(entry.app)
+            if isinstance(entry, DeployedConfig):
+                app = app._deployed(dict(entry.model_pins))
             return self._fill(node, request, app)
 
     def _fill(self, node: Node, request: FillRequest, app: Application[Any]) -> FillAnswer:
