@@ -59,6 +59,7 @@ MODULES = (
     "edgesdk.sinks.jsonl",
     "edgesdk.sinks.mqtt",
     "edgesdk.sinks.webhook",
+    "edgesdk.testing",
     "edgesdk.testing.conformance",
     "edgesdk.testing.devices",
     "edgesdk.values",
