@@ -41,8 +41,8 @@ def resolve_source(source: LoopSource) -> str | Iterable[Any]:
 
     Raises UsageError, and CaptureError for a source that does not exist.
     """
-    if isinstance(source, int) and not isinstance(source, bool):
-        source = f"v4l2:/dev/video{source}"
+    if isinstance(source, int):
+        source = f"v4l2:/dev/video{source:d}"
     if isinstance(source, np.ndarray) and source.dtype != object:
         return source if source.ndim == 4 else [source]
     if isinstance(source, str | os.PathLike):
