@@ -69,6 +69,12 @@ class _Link:
     calls: dict[bytes, GroupCall] = field(default_factory=dict)  # by token
     received: bytearray = field(default_factory=bytearray)
     last_received_ns: int = 0
+    is_aborted: bool = False
+
+    def abort(self) -> None:
+        """Breaks the connection. It takes no more calls, and the loop removes it later."""
+        self.is_aborted = True
+        self.stream.connection.abort()
 
 
 @dataclass(eq=False, slots=True)
@@ -179,14 +185,14 @@ class CallClient:
                 return
             peer.is_forgotten = True
             for link in peer.links:
-                link.stream.connection.abort()
+                link.abort()
         self._fail_waiting(peer, "unreachable", f"{node_id} {reason}")
 
     def disconnect(self, condition: Callable[[SecureConnection], bool]) -> None:
         with self._lock:
             for link in self._links:
                 if condition(link.stream.connection):
-                    link.stream.connection.abort()
+                    link.abort()
 
     def expire(self, now_ns: int) -> None:
         """Ends the calls whose deadline has passed, and closes silent and unused connections."""
@@ -203,7 +209,7 @@ class CallClient:
                 is_stuck = any(link.last_received_ns < call.deadline_ns for call in late)
                 unused_seconds = now_ns / 1e9 - link.stream.connection.used
                 if is_stuck or (not link.calls and unused_seconds > _IDLE_SECONDS):
-                    link.stream.connection.abort()
+                    link.abort()
         for call in expired:
             call.expire()
 
@@ -237,7 +243,7 @@ class CallClient:
             with self._lock:
                 for link in self._links:
                     if call.token in link.calls and all(c.has_ended for c in link.calls.values()):
-                        link.stream.connection.abort()
+                        link.abort()
 
     def _enqueue(self, addressee: Addressee, call: GroupCall) -> tuple[Reason, str] | None:
         """Queues *call* for its peer, or returns the reason for refusing it. Requires the lock."""
@@ -273,6 +279,8 @@ class CallClient:
     def _write_waiting(self, peer: _PeerCalls) -> None:
         """Writes queued calls while a connection takes them, or dials. Requires the lock."""
         for link in peer.links:
+            if link.is_aborted:
+                continue
             while peer.waiting and len(link.calls) < link.capacity and not link.stream.unsent_bytes:
                 call, now_ns = peer.waiting.popleft(), time.monotonic_ns()
                 if call.deadline_ns <= now_ns:

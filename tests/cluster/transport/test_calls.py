@@ -156,6 +156,14 @@ def test_a_cancelled_call_ends_here_and_there(origin, peer):
     assert len(call.outcomes) == 1
 
 
+@pytest.mark.slow
+def test_a_call_right_after_a_cancel_avoids_the_aborted_connection(origin, peer):
+    for _ in range(10):
+        call, _ = kept(origin, peer)
+        call.call.cancel()
+        assert Call(origin, peer.there).reply()
+
+
 def test_a_cancel_between_peers_keeps_the_connection(origin, peer):
     origin.reach(peer.host, peer.port)
     wait_for(lambda: any(known.node_id == peer.node_id for known in origin.peers()))
