@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import logging
+import math
 import threading
+import time
 import weakref
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
@@ -17,12 +19,14 @@ from edgesdk.sinks.outbox import Outbox, OutboxEntry, OutboxLimits
 log = logging.getLogger(__name__)
 
 _POLL_S = 0.05
+# How long after the first record files wait for a program that has not asked for its results yet.
+_FIRST_READ_S = 10.0
 
 
 class ResultBuffer(Sink):
     """A sink that is never started: records wait in its outbox, in memory, until :meth:`read` takes
-    them. Beyond *limits*, the oldest are discarded. Lossless sources wait only while an iterator
-    exists, because a program may never read its results. Thread-safe.
+    them. Beyond *limits*, the oldest are discarded. Because a program may never read its
+    results, lossless sources wait only while an iterator exists, or may be about to. Thread-safe.
     """
 
     def __init__(self, limits: OutboxConfig) -> None:
@@ -31,19 +35,27 @@ class ResultBuffer(Sink):
         self._reading = threading.Lock()
         self._warned = False
         self._readers: dict[int, weakref.ref[Iterator[dict[str, Any]]]] = {}  # by thread
+        self._expects_reader_until = math.inf
 
     @property
     def paces_files(self) -> bool:
+        now = time.monotonic()
+        if self.outbox.added:
+            self._expects_reader_until = min(self._expects_reader_until, now + _FIRST_READ_S)
+        if now < self._expects_reader_until:
+            return True
         return any(reader() is not None for reader in list(self._readers.values()))
 
     def release_thread(self) -> None:
         """Stops lossless sources from waiting for the iterator that this thread has opened."""
+        self._expects_reader_until = 0.0
         self._readers.pop(threading.get_ident(), None)
 
     def read(self, ended: Callable[[], bool]) -> Iterator[dict[str, Any]]:
         """Yields each record once, oldest first, until none is left and *ended* returns true."""
         records = self._records(ended)
         self._readers[threading.get_ident()] = weakref.ref(records)
+        self._expects_reader_until = 0.0
         return records
 
     def _records(self, ended: Callable[[], bool]) -> Iterator[dict[str, Any]]:

@@ -239,7 +239,7 @@ class PipelineManager:
             on_incarnation=self._store.note_incarnation,
             on_replaced=self.operators.close,
             waits_until_ns=waits_until_ns,
-            frames_allowed=lambda: self._store.frames_allowed(len(self.result_streams)),
+            frames_allowed=lambda: self._store.frames_allowed(camera, self.result_streams),
             watched=watched,
         )
         if source.kind is Kind.RING:

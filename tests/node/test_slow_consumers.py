@@ -30,6 +30,7 @@ def start(tmp_path, size=1, callback=None, **limits):
 @pytest.mark.parametrize(("size", "limits"), [(1, {"records": 5}), (200_000, {"megabytes": 1})])
 def test_a_slow_loop_over_results_receives_every_frame(tmp_path, size, limits):
     with start(tmp_path, size, **limits) as node:
+        assert not node.wait(0.2)
         records = node.results()
         next(records)
         assert not node.wait(0.5)

@@ -45,10 +45,10 @@ class CameraFeed:
     *incarnations_before* is added to the ring's epochs, so that incarnations keep increasing across
     restarts. *frames* limits the number of frames, and *max_held* the number whose pixels are held.
     Until *waits_until_ns*, frames are skipped and not counted, because operator state is being
-    transferred from another node (see :meth:`claim`). *frames_allowed* returns how many frames of
-    a lossless source the consumers of results have room for. All methods except the properties and
-    :meth:`watch` run on the dispatcher. *on_replaced* receives the old and the new stages before
-    the first frame of a new pipeline.
+    transferred from another node (see :meth:`claim`). *frames_allowed* returns how many more frames
+    of a lossless source the consumers of results have room for. *on_replaced* receives the old and
+    the new stages before the first frame of a new pipeline. All methods except the properties and
+    :meth:`watch` run on the dispatcher.
     """
 
     def __init__(
@@ -170,8 +170,8 @@ class CameraFeed:
             self._held_frames.is_shared_with_code = True
         room = min(_TAKE, self._held_frames.room())
         if self.pipeline.lossless:
-            allowed = min(LOSSLESS_OPEN, self._frames_allowed())
-            room = 0 if waiting else min(room, allowed - self.pipeline.open_tasks)
+            allowed = min(LOSSLESS_OPEN - self.pipeline.open_tasks, self._frames_allowed())
+            room = 0 if waiting else min(room, allowed)
         if self._limit is not None:
             room = min(room, self._limit - self.frames)
         frames: list[Frame] = []

@@ -153,6 +153,10 @@ class Sequencer(Generic[T]):
         self._settled: dict[int, T] = {}
         self._last = -1
 
+    def __len__(self) -> int:
+        """Returns the number of keys that were announced and not yet released."""
+        return len(self._deadlines)
+
     def expect(self, key: int, deadline_ns: int) -> None:
         """Announces *key*, which must be greater than all earlier keys, with its deadline."""
         if key <= self._last:
@@ -218,6 +222,11 @@ class ResultStream:
         """Whether no frame has produced a result since then."""
         self._deliver = deliver
         self._order: Sequencer[tuple[FrameInfo, FrameResult]] = Sequencer()
+
+    @property
+    def undelivered(self) -> int:
+        """Returns the number of frames that are in flight, or wait for an older one."""
+        return len(self._order)
 
     def open(self, task: FrameTask, deadline_ns: int) -> None:
         """Opens a frame's ledger entry."""
@@ -545,15 +554,20 @@ class ResultStore:
         if len(self._awaited) > _AWAITED:
             self._awaited.popleft()[1]()
 
-    def frames_allowed(self, streams: int) -> int:
-        """Returns how many frames a lossless camera may have in flight without a consumer losing a
-        result. *streams* is the number of result streams that share the sinks."""
+    def frames_allowed(self, camera: str, streams: Mapping[tuple[str, str], ResultStream]) -> int:
+        """Returns how many more frames the lossless *camera* may start without a consumer losing a
+        result. *streams* are the node's, by application and camera."""
         if self.is_backed_up():
             return 0
         allowed = sys.maxsize
         for sink in self._pacing_sinks():
-            at_least = 0 if sink.outbox.counts().pending else 1
-            allowed = min(allowed, max(at_least, sink.outbox.room() // streams))
+            own = [stream.undelivered for (_, name), stream in streams.items() if name == camera]
+            undelivered = sum(stream.undelivered for stream in streams.values())
+            room = sink.outbox.room()
+            # Within the room that is left, and within its share, so that no camera starves.
+            fitting = min((room - undelivered) // len(own), max(1, room // len(streams)) - max(own))
+            is_idle = not undelivered and not sink.outbox.counts().pending
+            allowed = min(allowed, 1 if is_idle and fitting < 1 else fitting)
         return allowed
 
     @property
