@@ -98,7 +98,7 @@ class Detections:
     def select(self, rows: NDArray[Any] | Sequence[bool] | Sequence[int]) -> Detections:
         """Returns the rows selected by a boolean mask or an index array, in that order.
 
-        Example:
+        Examples:
             >>> tracks = next(edge.run(people, "clip.mp4"))["tracks"]
             >>> confident = tracks.select(tracks.scores > 0.8)
         """
@@ -366,7 +366,7 @@ class Picture:
         """Compresses *image*: uint8 ``[height, width, 3]`` BGR, or ``[height, width]`` grey or
         bool (true is white). Raises ValueError for anything else.
 
-        Example:
+        Examples:
             >>> edge.JpegImage.encode(np.zeros((120, 160, 3), np.uint8)).width
             160
         """

@@ -241,7 +241,7 @@ def app(*args: Any, **kwargs: Any) -> Any:
     - ``accuracy``: allow graceful degradation under load, as long as the application finds this
       fraction of the best configuration's detections. Default: 1, no degradation.
 
-    Example:
+    Examples:
         >>> @edge.app(deadline="500ms")
         ... def cars(camera: edge.Camera):
         ...     return {"cars": camera.detect("yolox-nano", classes="car").track().count()}
@@ -328,7 +328,7 @@ def load_application(address: str) -> Application[Any]:
         GraphError: The file or name does not exist, or running the file failed. The message is one
             line and includes the location.
 
-    Example:
+    Examples:
         >>> edge.load_application("people.py:people").name
         'people'
     """

@@ -90,7 +90,7 @@ def compile_applications(
             ``file:line``.
         UnknownModel: A model does not exist. This is both a GraphError and a ModelNotFound.
 
-    Example:
+    Examples:
         >>> from edgesdk.models import ModelRegistry
         >>> plan = edge.compile_applications([(people, "door")], ModelRegistry().resolve)
         >>> plan.applications_on("door")

@@ -378,7 +378,7 @@ def operator(
         stateful: Whether the operator keeps state between frames.
         state: Creates the initial state of a stateful function.
 
-    Example:
+    Examples:
         >>> @edge.operator(version=1)
         ... def left_half(detections: edge.Detections, info: edge.FrameInfo) -> edge.Detections:
         ...     return detections.select(detections.boxes[:, 2] < info.width / 2)

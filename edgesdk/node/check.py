@@ -45,7 +45,7 @@ def check_node(config: str | Path | Config) -> ConfigReport:
     It imports the applications, but opens no camera or port, loads no model and writes no state.
     Raises ConfigError with every error found, one per line.
 
-    Example:
+    Examples:
         >>> report = edge.check_node("node.toml")
     """
     config = config if isinstance(config, Config) else load_config(config)

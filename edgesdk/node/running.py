@@ -81,7 +81,7 @@ def start_node(
     Raises:
         EdgeError: The configuration is invalid or cannot be applied. Nothing is left running.
 
-    Example:
+    Examples:
         >>> with edge.start_node("node.toml", frames=2) as node:
         ...     for record in node.results():
         ...         print(record["camera"], record["sequence"])

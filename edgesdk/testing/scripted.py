@@ -27,7 +27,7 @@ class ScriptedDetector:
     score)``, with the box as ``x1, y1, x2, y2`` in pixels and a default score of 0.9. Raises
     UsageError for anything else.
 
-    Example:
+    Examples:
         >>> from edgesdk.testing import ScriptedDetector
         >>> detector = ScriptedDetector([[("person", (x, 50, x + 40, 150))] for x in (10, 20)])
         >>> results = edge.run(detector.replace_in(people), detector.frames(320, 240))

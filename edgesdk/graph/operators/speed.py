@@ -172,7 +172,7 @@ def ground_plane(*, image: checks.Points, metres: checks.Points) -> Homography:
         image: Four points (x, y) in [0, 1] of the frame, no three of them on a line.
         metres: The same points on the ground, as (x, y) in metres.
 
-    Example:
+    Examples:
         >>> plane = edge.ground_plane(
         ...     image=[(0.4, 0.3), (0.6, 0.3), (0.9, 0.9), (0.1, 0.9)],
         ...     metres=[(0, 0), (7, 0), (7, 30), (0, 30)],

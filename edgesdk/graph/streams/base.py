@@ -144,7 +144,7 @@ class Stream(Generic[V]):
             *others: Further streams. The operator receives their values after this stream's value.
             **params: The operator's parameters, as plain data.
 
-        Example:
+        Examples:
             >>> @edge.operator(version=1)
             ... def best(detections: edge.Detections, limit: int) -> edge.Detections:
             ...     return detections.select(np.argsort(-detections.scores)[:limit])
@@ -199,7 +199,7 @@ class Stream(Generic[V]):
             field: The number to aggregate. For a measurement, a field name, which is required if it
                 has several. For detections, ``count`` (the default), ``score`` or an attribute.
 
-        Example:
+        Examples:
             >>> peak = tracks.count().window(seconds=60, aggregate="max", field="now")
         """
         if self._node.output_kind == "frames":
@@ -219,7 +219,7 @@ class Stream(Generic[V]):
     def to_jsonl(self, path: str, *, name: str | None = None) -> Self:
         """Appends result records with this stream's values to *path*, one JSON line per record.
 
-        Example:
+        Examples:
             >>> counts = tracks.count().to_jsonl("counts.jsonl")
         """
         path = os.fspath(path) if isinstance(path, os.PathLike) else path
@@ -231,7 +231,7 @@ class Stream(Generic[V]):
     ) -> Self:
         """Calls *function* with each result record (a dict), on a dedicated thread.
 
-        Example:
+        Examples:
             >>> counts = tracks.count().to_callback(print)
         """
         if not callable(function):
@@ -253,7 +253,7 @@ class Stream(Generic[V]):
 
         *authorities* is the PEM file of a private CA that signed the broker's certificate.
 
-        Example:
+        Examples:
             >>> counts = tracks.count().to_mqtt("mqtt://localhost", topic="door/people")
         """
         _check_url("to_mqtt", url, "mqtt://HOST:PORT or mqtts://HOST:PORT")
@@ -270,7 +270,7 @@ class Stream(Generic[V]):
     def to_webhook(self, url: str, *, name: str | None = None) -> Self:
         """Posts result records as JSON to *url* (``http://`` or ``https://``).
 
-        Example:
+        Examples:
             >>> counts = tracks.count().to_webhook("http://localhost:8000/people")
         """
         _check_url("to_webhook", url, "http://HOST/PATH or https://HOST/PATH")
@@ -287,7 +287,7 @@ class Stream(Generic[V]):
             writer: An instance of a subclass of :class:`edgesdk.sinks.RecordWriter`.
             name: The output's name in the records.
 
-        Example:
+        Examples:
             >>> from edgesdk.sinks import RecordWriter
             >>> class Console(RecordWriter):
             ...     kind, target = "console", "stdout"

@@ -77,7 +77,7 @@ class DetectionStream(Stream[Detections], output_kind="detections", noun="detect
             max_size: The maximum size, in the same form.
             anchor: ``bottom`` (the middle of the box's lower edge) or ``centre``.
 
-        Example:
+        Examples:
             >>> large_cars = detections.filter(classes="car", min_size=0.2)
         """
         params = {
@@ -107,7 +107,7 @@ class DetectionStream(Stream[Detections], output_kind="detections", noun="detect
             name: The column name.
             pad: The margin added to each side of the crop, as a fraction of its width and height.
 
-        Example:
+        Examples:
             >>> with_colour = detections.classify("./colour.onnx", name="colour")
         """
         best = int(check.number("classify", "top", top, low=1, high=1000, integer=True))
@@ -119,7 +119,7 @@ class DetectionStream(Stream[Detections], output_kind="detections", noun="detect
 
         *pad* is the margin added to each side of the crop, as a fraction of its width and height.
 
-        Example:
+        Examples:
             >>> with_vectors = detections.embed("person-reid-large")
         """
         return self._on_crops("embed", model, {"top": None}, name, pad)
@@ -180,7 +180,7 @@ class DetectionStream(Stream[Detections], output_kind="detections", noun="detect
             confirm: The number of consecutive frames that confirm a new track. Tracks in the
                 stream's first frame are confirmed immediately.
 
-        Example:
+        Examples:
             >>> tracks = detections.track(lost="3s")
         """
         params = {
@@ -209,7 +209,7 @@ class TrackStream(DetectionStream, output_kind="tracks", noun="tracks"):
     def count(self) -> MeasurementStream:
         """Counts tracks: ``now`` in the current frame, and ``total`` since the start.
 
-        Example:
+        Examples:
             >>> visitors = tracks.count()
         """
         return self._measure("count", {})
@@ -237,7 +237,7 @@ class TrackStream(DetectionStream, output_kind="tracks", noun="tracks"):
             anchor: The point of the box that must cross: ``bottom`` or ``centre``.
             confirm: The number of consecutive frames in which the track must be beyond the line.
 
-        Example:
+        Examples:
             >>> crossings = tracks.line_count(line=[(0.5, 0), (0.5, 1)])
         """
         ends = check.points("line_count", "line", line, minimum=2, exactly=True)
@@ -271,7 +271,7 @@ class TrackStream(DetectionStream, output_kind="tracks", noun="tracks"):
             anchor: The point of the box that must be inside: ``bottom`` or ``centre``.
             confirm: The number of consecutive frames that confirm an entry or an exit.
 
-        Example:
+        Examples:
             >>> queue = tracks.zone_count(polygon=[(0, 0.5), (0.5, 0.5), (0.5, 1), (0, 1)])
         """
         params = {
@@ -299,7 +299,7 @@ class TrackStream(DetectionStream, output_kind="tracks", noun="tracks"):
             anchor: The point of the box that must be inside: ``bottom`` or ``centre``.
             confirm: As for :meth:`zone_count`. The time counts from the first of these frames.
 
-        Example:
+        Examples:
             >>> waiting = tracks.dwell(polygon=np.array([[0, 0.5], [0.5, 0.5], [0.5, 1], [0, 1]]))
         """
         corners = None
@@ -340,7 +340,7 @@ class TrackStream(DetectionStream, output_kind="tracks", noun="tracks"):
             name: The column name.
             pad: The margin added to each side of the crop, as a fraction of its width and height.
 
-        Example:
+        Examples:
             >>> identified = tracks.identify("person-reid-large", memory="2m")
         """
         params = {
@@ -405,7 +405,7 @@ class TrackStream(DetectionStream, output_kind="tracks", noun="tracks"):
             over: The capture time over which the speed is measured.
             name: The column name.
 
-        Example:
+        Examples:
             >>> with_speed = tracks.speed(scale=0.02)
         """
         params = {

@@ -38,7 +38,7 @@ class Frames(Stream[NDArray[np.uint8]], output_kind="frames", noun="frames"):
         camera's keyframes are at most one period apart. If all applications on the camera allow
         this, other frames are not decoded.
 
-        Example:
+        Examples:
             >>> frames = camera.sample(fps=5)
         """
         rate = check.number("sample", "fps", fps, low=0, high=1000, above=True)
@@ -79,7 +79,7 @@ class Frames(Stream[NDArray[np.uint8]], output_kind="frames", noun="frames"):
             every: Pass a frame at least this often, with or without motion.
             zone: A polygon outside which motion is ignored.
 
-        Example:
+        Examples:
             >>> moving = camera.sample(fps=10).gate(every="10s")
         """
         params = {
@@ -100,7 +100,7 @@ class Frames(Stream[NDArray[np.uint8]], output_kind="frames", noun="frames"):
     def crop(self, *, box: Sequence[float] | NDArray[Any]) -> Frames:
         """Crops each frame to *box*: ``(x1, y1, x2, y2)`` in [0, 1] of the whole frame.
 
-        Example:
+        Examples:
             >>> left_half = camera.crop(box=(0, 0, 0.5, 1))
         """
         return self._region_stream("crop", "box", box, check.box("crop", "box", box))
@@ -109,7 +109,7 @@ class Frames(Stream[NDArray[np.uint8]], output_kind="frames", noun="frames"):
     def zone(self, *, polygon: Points) -> Frames:
         """Masks everything outside *polygon* with grey. Points are (x, y) in [0, 1].
 
-        Example:
+        Examples:
             >>> driveway = camera.zone(polygon=[(0.2, 0.4), (0.8, 0.4), (1, 1), (0, 1)])
         """
         corners = check.points("zone", "polygon", polygon, minimum=3)
@@ -153,7 +153,7 @@ class Frames(Stream[NDArray[np.uint8]], output_kind="frames", noun="frames"):
                 and recent detections and slowly sweeps the whole frame, so it also finds stationary
                 objects.
 
-        Example:
+        Examples:
             >>> persons = camera.detect("yolox-nano", classes=["person"], score=0.5)
         """
         threshold = check.number("detect", "score", score, low=0, high=1)
@@ -195,7 +195,7 @@ class Frames(Stream[NDArray[np.uint8]], output_kind="frames", noun="frames"):
     def classify(self, model: Model, *, top: int = 1) -> ClassificationStream:
         """Classifies each frame with *model* and keeps the *top* highest-scoring classes.
 
-        Example:
+        Examples:
             >>> scenes = camera.classify("hf://microsoft/resnet-50", top=3)
         """
         best = int(check.number("classify", "top", top, low=1, high=1000, integer=True))
@@ -207,7 +207,7 @@ class Frames(Stream[NDArray[np.uint8]], output_kind="frames", noun="frames"):
     def embed(self, model: Model) -> EmbeddingStream:
         """Computes an embedding of each frame with *model*.
 
-        Example:
+        Examples:
             >>> vectors = camera.embed("./scenes.toml")
         """
         return EmbeddingStream(self._infer("embed", "embedding", model, {}), self._selectors)
@@ -216,7 +216,7 @@ class Frames(Stream[NDArray[np.uint8]], output_kind="frames", noun="frames"):
     def infer(self, model: Model) -> RawStream:
         """Returns the undecoded outputs of a model whose task is ``raw``.
 
-        Example:
+        Examples:
             >>> depth_maps = camera.infer("./depth.toml")
         """
         return RawStream(self._infer("infer", "raw", model, {}), self._selectors)

@@ -97,7 +97,7 @@ class RunResult:
 
         An output that was not computed for this frame is drawn with its last value.
 
-        Example:
+        Examples:
             >>> result = next(edge.run(people, "clip.mp4"))
             >>> cv2.imwrite("first.jpg", result.plot())
             True

@@ -69,7 +69,7 @@ def run(
         EdgeError: An argument is invalid. Errors of models and of the source's content are raised
             by the loop.
 
-    Example:
+    Examples:
         >>> for result in edge.run(people, "clip.mp4", video="annotated.mp4"):
         ...     boxes = result["tracks"].boxes
     """
