@@ -17,8 +17,6 @@ import msgspec
 from edgesdk.deployment.pinning import ModelUse, weight_files
 from edgesdk.errors import EdgeError, ProgramError
 from edgesdk.graph import Application, load_application
-from edgesdk.graph.application import BuiltApplication
-from edgesdk.graph.node import GraphNode
 from edgesdk.runtime.programs import PackedProgram, pack_program
 from edgesdk.support.child import Child, ChildFailure, ChildTimeout
 from edgesdk.support.model_references import split_size
@@ -75,7 +73,7 @@ def _models_of(app: Application[Any], cameras: Sequence[str]) -> list[ModelUse]:
     places: dict[str, str] = {}
     users: dict[str, set[str]] = {}
     for graph in graphs:
-        for node in _nodes_of(graph):
+        for node in graph.nodes():
             if node.model is not None:
                 model = split_size(node.model)[0]
                 places.setdefault(model, str(node.place))
@@ -86,17 +84,6 @@ def _models_of(app: Application[Any], cameras: Sequence[str]) -> list[ModelUse]:
         for model in sorted(places)
         if not cameras or users[model] == built or not users[model].isdisjoint(cameras)
     ]
-
-
-def _nodes_of(graph: BuiltApplication) -> set[GraphNode]:
-    waiting = [node for end in graph.outputs.values() for node in (end.node, *end.selectors)]
-    waiting += [node for end in graph.sinks for node in (end.node, *end.selectors)]
-    nodes = set()
-    while waiting:
-        if (node := waiting.pop()) not in nodes:
-            nodes.add(node)
-            waiting += [*node.inputs, *node.selectors]
-    return nodes
 
 
 def _attribute(app: Application[Any]) -> str:

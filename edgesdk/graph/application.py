@@ -50,6 +50,19 @@ class BuiltApplication:
     outputs: Mapping[str, DeclaredOutput]
     sinks: tuple[DeclaredSink, ...]
 
+    def nodes(self) -> list[GraphNode]:
+        """Returns its nodes, each after those that it refers to."""
+        ends: list[DeclaredOutput | DeclaredSink] = [*self.outputs.values(), *self.sinks]
+        waiting = [node for end in ends for node in (end.node, *end.selectors)][::-1]
+        ordered: dict[GraphNode, None] = {}
+        while waiting:
+            needed = [n for n in (*waiting[-1].inputs, *waiting[-1].selectors) if n not in ordered]
+            if needed:
+                waiting += needed
+            else:
+                ordered.setdefault(waiting.pop())
+        return list(ordered)
+
 
 class Application(Generic[Returned]):
     """Combines a graph-building function with a deadline, a weight and a camera selection.

@@ -56,8 +56,9 @@ def locate_file(reference: str, file: str, *, is_deployed: bool) -> str:
     if not is_deployed and os.path.exists(path):
         return reference
     folder = _folder_of(file)
-    if folder and os.path.exists(beside := os.path.normpath(os.path.join(folder, path))):
-        return beside + size
+    path_in_folder = os.path.normpath(os.path.join(folder, path))
+    if folder and os.path.exists(path_in_folder):
+        return path_in_folder + size
     if is_deployed:
         raise error_type(
             f"{path}: no such file beside {os.path.basename(file)}; a deployed application does "

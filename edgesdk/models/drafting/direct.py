@@ -54,13 +54,13 @@ def card_of_file(path: Path, cache: Path) -> ModelCard:
     counterpart = model.with_name(model.name.replace(EDGE_TPU_SUFFIX, ".tflite"))
     model = counterpart if counterpart.exists() else model
     remedy = f"run edgesdk models add {shlex.quote(str(path))} and edit the card that it writes"
-    if (beside := model.with_name(f"{model.stem}.card.toml")).exists():
-        own_card = load_card(beside)
+    if (card_path := model.with_name(f"{model.stem}.card.toml")).exists():
+        own_card = load_card(card_path)
         digests = [variant.sha256 for variant in own_card.variants if variant.file == model.name]
         if any(not digest or digest.lower() == fingerprint(model) for digest in digests):
             return own_card
-        remedy = f"update file and sha256 in {beside.name}"
-        _warn_once(f"{beside} is not used, because it describes another file than {model.name}")
+        remedy = f"update file and sha256 in {card_path.name}"
+        _warn_once(f"{card_path} is not used, because it describes another file than {model.name}")
     identity = _identity(model)
     card, draft = recall_import(identity, cache) or import_file(model, cache, identity)
     return _load_draft(card, draft, str(path), remedy)

@@ -133,23 +133,9 @@ def describe_application(application: Application[Any]) -> DescribedApplication:
     )
 
 
-def nodes_of(built: BuiltApplication) -> list[GraphNode]:
-    """Returns the nodes of *built*, each after those that it refers to."""
-    ends: list[DeclaredOutput | DeclaredSink] = [*built.outputs.values(), *built.sinks]
-    waiting = [node for end in ends for node in (end.node, *end.selectors)][::-1]
-    ordered: dict[GraphNode, None] = {}
-    while waiting:
-        needed = [n for n in (*waiting[-1].inputs, *waiting[-1].selectors) if n not in ordered]
-        if needed:
-            waiting += needed
-        else:
-            ordered.setdefault(waiting.pop())
-    return list(ordered)
-
-
 def describe_graph(built: BuiltApplication, addresses: list[CodeAddress]) -> DescribedGraph:
     """Describes *built*, whose sinks have these *addresses*."""
-    index = {node: number for number, node in enumerate(nodes_of(built))}
+    index = {node: number for number, node in enumerate(built.nodes())}
 
     def indices(nodes: tuple[GraphNode, ...]) -> list[int]:
         return [index[node] for node in nodes]

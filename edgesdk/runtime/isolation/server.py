@@ -125,7 +125,7 @@ class _Code:
         self, step: int, address: CodeAddress, source: str, file_digest: str, params: dict[str, Any]
     ) -> bool:
         """Constructs an operator, and returns whether it has ``close()``."""
-        nodes = graphs.nodes_of(self._graph(address.build))[address.position :]
+        nodes = self._graph(address.build).nodes()[address.position :]
         custom = nodes[0].custom if nodes else None
         # An unchanged file may compute other data in a restarted worker, such as random colours.
         if not custom or (custom.source != source and graphs.file_digest(custom) != file_digest):

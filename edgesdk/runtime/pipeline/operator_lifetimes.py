@@ -88,14 +88,14 @@ class OperatorLifetimes:
 
     def _request(self, stages: Iterable[Stage], graphs: Iterable[StageGraph]) -> None:
         running = {stage for graph in graphs for stage in graph.stages.values()}
-        kept = {id(stage.step) for stage in running}
+        running_step_ids = {id(stage.step) for stage in running}
         with self._lock:
             for stage in stages:
                 if stage not in self._open or stage in running:
                     continue
                 self._open.remove(stage)
                 step = stage.step
-                if id(step) in kept or not isinstance(step, CustomStep | WorkerStep):
+                if id(step) in running_step_ids or not isinstance(step, CustomStep | WorkerStep):
                     continue
                 if step.retire():
                     self._closing.append(_Closing(stage, step))
