@@ -16,6 +16,7 @@ from edgesdk.core.ring import Bell, Frame, RingMissing, RingReader
 from edgesdk.errors import CaptureError, RingError, RingStale, UsageError
 from edgesdk.graph.frames import FrameInfo
 from edgesdk.runtime.pipeline.camera_pipeline import LOSSLESS_HELD, LOSSLESS_OPEN, CameraPipeline
+from edgesdk.runtime.pipeline.capture_times import CaptureTimeEstimator
 from edgesdk.runtime.pipeline.frame_views import HeldFrames, view_of
 from edgesdk.runtime.pipeline.stages import StageGraph
 
@@ -104,6 +105,7 @@ class CameraFeed:
         self._full = 0
         self._successor: CameraPipeline | None = None
         self._until_ns = 0
+        self._time_estimator = CaptureTimeEstimator() if source.kind is Kind.RING else None
         self._recorded: RecordedFrames | None = None
         if source.kind is Kind.RECORDING:
             from edgesdk.capture.readers.recordings import RecordedFrames
@@ -323,8 +325,7 @@ class CameraFeed:
             info = FrameInfo(
                 tag.sequence,
                 self.incarnation,
-                properties.capture_mono_ns,
-                properties.capture_utc_ns,
+                *self._capture_times(frame),
                 properties.width,
                 properties.height,
                 properties.frame_rate,
@@ -338,6 +339,13 @@ class CameraFeed:
             self.pipeline.reject(info, f"{self._source.redacted}: {error}")
         else:
             self.pipeline.frame(info, view, now)
+
+    def _capture_times(self, frame: Frame) -> tuple[int, int]:
+        properties = frame.properties
+        if self._time_estimator is None or self.reader is None:
+            return properties.capture_mono_ns, properties.capture_utc_ns
+        newer = 0 if properties.capture_mono_ns else self.reader.sequence - frame.sequence
+        return self._time_estimator.complete(properties, newer, time.monotonic_ns(), time.time_ns())
 
     def _note_gap(self, frame: Frame, tag: FrameTag) -> None:
         """Counts the frames before *frame*: those that the ring carried were lost, and the others

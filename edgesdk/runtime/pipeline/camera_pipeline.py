@@ -115,8 +115,7 @@ class CameraPipeline:
         for counter, rates in self._count_rates(choice.held_counters):
             rates.hold(counter, info)
         choice = self.ladders.thinned(choice, info.capture_mono_ns)
-        # Firmware may omit the capture time or use another clock; the deadline then counts from
-        # now.
+        # Firmware may use another clock; the deadline then counts from now.
         has_capture_time = not self.lossless and 0 < info.capture_mono_ns <= now_ns
         base = info.capture_mono_ns if has_capture_time else now_ns
         pending_results: list[PendingResult] = []

@@ -62,7 +62,8 @@ enum edge_colour_range { EDGE_RANGE_UNKNOWN = 0, EDGE_RANGE_LIMITED = 1, EDGE_RA
 
 /* A frame descriptor, filled in by begin() and take(). `data` points into the segment. It is
  * writable from begin() until commit() or abort(), and read-only from take() until release(). The
- * writer sets the fields from `bytes` to `qp` before commit(); 0 (for qp, -1) means unknown. */
+ * writer sets the fields from `bytes` to `qp` before commit(); 0 (for qp, -1) means unknown.
+ * Readers receive the fields unchanged. A node estimates a capture time that is unknown. */
 typedef struct edge_frame {
     void *data;
     uint64_t bytes;           /* size of data; at most the size passed to begin() */
