@@ -1,4 +1,4 @@
-"""Sends the agent's results to a camera's firmware, through the ring ``NAME.results``.
+"""Sends results to a camera's firmware, through ``NAME.results`` and ``NAME.measure``.
 
 The C interface is ``native/include/edgesdk/results.h``. Records have a fixed size and are copied.
 The agent writes them, and the firmware application (or :class:`ResultReader`) reads them.
@@ -6,6 +6,10 @@ The agent writes them, and the firmware application (or :class:`ResultReader`) r
 
 from __future__ import annotations
 
+import math
+import sys
+from collections import deque
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
 
@@ -24,6 +28,7 @@ _STATES = {
     "failed": lib.EDGE_RESULT_FAILED,
 }
 _STATE_NAMES = {number: name for name, number in _STATES.items()}
+_FRAME_FIELDS = "frame_sequence", "capture_mono_ns", "frame_epoch", "state", "application", "camera"
 
 
 @dataclass(frozen=True, eq=False)
@@ -53,6 +58,8 @@ class ResultWriter:
         check(lib.edge_results_create(out, name.encode(), records, mode), f"results of {name!r}")
         self._writer: Any = out[0]
         self._record = ffi.new("edge_result *")
+        self._records, self._mode = records, mode
+        self._measurements_writer: Any = None
 
     def publish(
         self,
@@ -65,11 +72,15 @@ class ResultWriter:
         measure: tuple[int, int] = (0, 0),
         application: str = "",
         camera: str = "",
+        measurements: Mapping[str, Any] | None = None,
     ) -> None:
         """Publishes one record without blocking. *sequence*, *epoch* and the time are the frame's.
 
         All detections are counted, but only the first 64 are included. *measure* holds two
         application-defined numbers, such as the current and total people count.
+
+        *measurements* are JSON values by name. They go to ``NAME.measure``, which the first of them
+        creates. If that raises RingError, the result is still published.
         """
         if self._writer is None:
             raise ValueError(f"results of {self.name!r} are closed")
@@ -81,7 +92,7 @@ class ResultWriter:
         record.state = _STATES[state]
         record.count = len(detected)
         record.items_count = min(len(detected), lib.EDGE_RESULT_ITEMS)
-        record.measure[0], record.measure[1] = measure
+        record.measure[0], record.measure[1] = map(_clamp, measure)
         record.application = _text(application)
         record.camera = _text(camera)
         for i in range(record.items_count):
@@ -91,13 +102,36 @@ class ResultWriter:
             item.label_id = int(detected.label_ids[i])
             item.label = _text(detected.labels[i])
             item.track_id = 0 if detected.track_ids is None else max(0, int(detected.track_ids[i]))
-        check(lib.edge_results_publish(self._writer, record), f"results of {self.name!r}")
+        try:
+            if measurements:
+                self._publish_measurements(measurements)
+        finally:
+            check(lib.edge_results_publish(self._writer, record), f"results of {self.name!r}")
+
+    def _publish_measurements(self, measurements: Mapping[str, Any]) -> None:
+        subject = f"measurements of {self.name!r}"
+        if self._measurements_writer is None:
+            out, name = ffi.new("edge_results_writer **"), self.name.encode()
+            check(lib.edge_measurements_create(out, name, self._records, self._mode), subject)
+            self._measurements_writer = out[0]
+        record = ffi.new("edge_measurements *")
+        for field in _FRAME_FIELDS:
+            setattr(record, field, getattr(self._record, field))
+        for path, value in _flatten(measurements):
+            record.count += 1
+            name = path.encode(errors="replace")
+            fits = len(name) < lib.EDGE_MEASUREMENT_TEXT and b"\0" not in name
+            if fits and record.items_count < lib.EDGE_MEASUREMENT_ITEMS:
+                record.items[record.items_count] = {"name": name, **_value_fields(value)}
+                record.items_count += 1
+        check(lib.edge_measurements_publish(self._measurements_writer, record), subject)
 
     def close(self, unlink: bool = True) -> None:
-        """Closes the writer, and removes the ring if *unlink* is true. Idempotent."""
+        """Closes the writer, and removes its rings if *unlink* is true. Idempotent."""
         if self._writer is not None:
             lib.edge_results_writer_close(self._writer, unlink)
-            self._writer = None
+            lib.edge_results_writer_close(self._measurements_writer or ffi.NULL, unlink)
+            self._writer = self._measurements_writer = None
 
     def __enter__(self) -> ResultWriter:
         return self
@@ -156,9 +190,46 @@ class ResultReader:
         return self._reader
 
 
-def _text(text: str) -> bytes:
-    """Encodes up to 31 bytes of UTF-8, truncated at a character boundary."""
-    return text.encode()[: lib.EDGE_RESULT_TEXT - 1].decode(errors="ignore").encode()
+def _text(text: str, size: int = lib.EDGE_RESULT_TEXT) -> bytes:
+    """Encodes a C string of *size* bytes as UTF-8, truncated at a character boundary."""
+    data = text.encode(errors="replace").partition(b"\0")[0]
+    return data[: size - 1].decode(errors="ignore").encode()
+
+
+def _clamp(number: float) -> int:
+    return int(max(-(2**63), min(2**63 - 1, number)))
+
+
+def _flatten(values: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
+    """Yields all nested values except mappings with their dotted names, breadth first."""
+    pending = deque(values.items())
+    while pending:
+        name, value = pending.popleft()
+        if isinstance(value, Mapping):
+            pending.extend((f"{name}.{key}", item) for key, item in value.items())
+            continue
+        if isinstance(value, list):
+            pending.extend((f"{name}.{index}", item) for index, item in enumerate(value))
+        yield name, value
+
+
+def _value_fields(value: Any) -> dict[str, Any]:
+    """Returns the fields of the ``edge_value`` that holds *value*."""
+    if isinstance(value, str):
+        text = _text(value, lib.EDGE_MEASUREMENT_TEXT)
+        return {"type": lib.EDGE_VALUE_TEXT, "text": text, "truncated": text.decode() != value}
+    if isinstance(value, list):
+        return {"type": lib.EDGE_VALUE_LIST, "integer": len(value), "number": len(value)}
+    if isinstance(value, float):
+        kind, number = lib.EDGE_VALUE_NUMBER, value
+    elif isinstance(value, int):
+        kind = lib.EDGE_VALUE_BOOLEAN if isinstance(value, bool) else lib.EDGE_VALUE_INTEGER
+        number = max(-sys.float_info.max, min(sys.float_info.max, value))
+    else:
+        return {"type": lib.EDGE_VALUE_NULL}
+    whole = 0 if math.isnan(number) else value
+    is_clamped = not -(2**63) <= whole < 2**63
+    return {"type": kind, "integer": _clamp(whole), "number": number, "truncated": is_clamped}
 
 
 def _result(record: Any) -> Result:

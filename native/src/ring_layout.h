@@ -24,6 +24,7 @@
 #define RING_MINOR 1 /* 1: `released` and `blocked` */
 #define RING_KIND_FRAMES 1
 #define RING_KIND_RESULTS 2
+#define RING_KIND_MEASUREMENTS 3
 #define RING_PAGE UINT64_C(4096)
 #define RING_CONTROL_OFFSET UINT64_C(4096)
 #define RING_CONTROL_BYTES UINT64_C(8192)
@@ -179,8 +180,12 @@ int ring_reader_open(edge_ring_reader **out, const char *name, uint32_t kind, ui
 int ring_reader_attach(edge_ring_reader **out, const struct ring_mapping *mapping, edge_bell *bell,
                        uint32_t tag);
 
+/* Returns the RING_KIND_* of the reader's ring. */
+uint32_t ring_reader_kind(const edge_ring_reader *reader);
+
 /* Copies a record of `bytes` out of a slot and validates the copy. Absent parts are zeroed. Returns
  * 0 or -EBADMSG. */
 int result_unpack(edge_result *result, const void *data, uint64_t bytes);
+int measurements_unpack(edge_measurements *measurements, const void *data, uint64_t bytes);
 
 #endif

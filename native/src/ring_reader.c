@@ -33,6 +33,11 @@ int edge_ring_open(edge_ring_reader **out, const char *name, uint32_t flags, edg
     return ring_reader_open(out, name, RING_KIND_FRAMES, flags, bell, tag);
 }
 
+uint32_t ring_reader_kind(const edge_ring_reader *reader)
+{
+    return reader->at.header.kind;
+}
+
 /* Retries, because a place whose lock a reaper holds becomes free a moment later. */
 static int take_place(edge_ring_reader *reader)
 {

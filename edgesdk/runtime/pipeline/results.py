@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import logging
 import math
+import numbers
 import sys
 import time
 from collections import deque
@@ -19,6 +20,7 @@ import msgspec
 from edgesdk.capture import Kind, Source
 from edgesdk.config import Config, ResultsConfig
 from edgesdk.core.results import ResultWriter
+from edgesdk.core.ring import RingFull
 from edgesdk.errors import RingError
 from edgesdk.graph import execution_id
 from edgesdk.graph.frames import FrameInfo
@@ -351,8 +353,9 @@ class ResultsRing:
 
     The firmware may restart at any time. *epoch_of* maps an incarnation to the ring's epoch. A
     result carries the application's first detections (tracks are preferred) and the first two
-    integers of its first measurement. If another agent owns the results ring, that is logged once
-    and opening is retried. Owned by the dispatcher.
+    integers of its first measurement. All measurements, and outputs that are a number or a text, go
+    to ``NAME.measure``. If another agent owns the results ring, that is logged once and opening is
+    retried. Owned by the dispatcher.
     """
 
     def __init__(self, ring: str, camera: str, epoch_of: Callable[[int], int]) -> None:
@@ -370,6 +373,11 @@ class ResultsRing:
         if self._writer is None:
             return
         record, values = result.record, result.values or {}
+        measurements = {
+            name: plain(_json(value))
+            for name, value in values.items()
+            if isinstance(value, (Measurement, numbers.Real, str))
+        }
         try:
             self._writer.publish(
                 record.sequence,
@@ -380,9 +388,14 @@ class ResultsRing:
                 measure=_measure(values),
                 application=record.app,
                 camera=self._camera,
+                measurements=measurements,
             )
-        except RingError as error:
+        except RingFull as error:
             log.debug("camera %s: a result was not sent to its firmware: %s", self._camera, error)
+        except RingError as error:
+            if not self._failure_logged:
+                log.warning("camera %s: %s; its firmware misses them", self._camera, error)
+            self._failure_logged = True
 
     def close(self) -> None:
         """Closes the results ring."""

@@ -1,4 +1,5 @@
-/* results.h - analysis results for firmware: the ring NAME.results of fixed-size records.
+/* results.h - analysis results for firmware: rings of fixed-size records. NAME.results carries
+ * detections, and NAME.measure carries measurements, such as counts.
  *
  * The agent is the writer. Any local process can be a reader, typically the camera application in
  * the loop that publishes its frames. Records are copied in and out, so readers hold nothing.
@@ -46,7 +47,7 @@ typedef struct edge_result {
     uint32_t state;           /* enum edge_result_state */
     uint32_t count;           /* number of objects detected */
     uint32_t items_count;     /* valid entries in items, at most EDGE_RESULT_ITEMS */
-    int64_t measure[2];       /* application-defined, e.g. current and total people count */
+    int64_t measure[2];       /* two integers of the first measurement; see edge_measurements */
     char application[32];     /* UTF-8, NUL-terminated, truncated to fit */
     char camera[32];
     edge_detection items[64];
@@ -87,6 +88,69 @@ EDGE_API uint64_t edge_results_lost(edge_results_reader *reader);
 
 /* Closes the reader. NULL is allowed. */
 EDGE_API void edge_results_reader_close(edge_results_reader *reader);
+
+#define EDGE_MEASUREMENT_ITEMS 128
+#define EDGE_MEASUREMENT_TEXT 64
+
+/* Later versions may add types. */
+enum edge_value_type {
+    EDGE_VALUE_NULL = 0,    /* no value, such as the mean of nothing */
+    EDGE_VALUE_BOOLEAN = 1, /* `integer` and `number` are 0 or 1 */
+    EDGE_VALUE_INTEGER = 2, /* `integer`; `number` is the nearest double */
+    EDGE_VALUE_NUMBER = 3,  /* `number`; `integer` is rounded towards 0, and 0 for a NaN */
+    EDGE_VALUE_TEXT = 4,    /* `text` */
+    EDGE_VALUE_LIST = 5     /* `integer` and `number` are the length; see `name` for the elements */
+};
+
+/* One value of a measurement. Fields that its type does not use are 0. */
+typedef struct edge_value {
+    int64_t integer;
+    double number;
+    uint32_t type;      /* enum edge_value_type */
+    uint32_t truncated; /* 1: `text` was cut, or `integer` was clamped to its range */
+    char name[64]; /* the application's output, then each field or index after a dot: "line.in",
+                      "line.crossed.0". UTF-8, NUL-terminated, never truncated */
+    char text[64]; /* UTF-8, NUL-terminated */
+} edge_value;
+
+/* All measurements of one application for one frame. The layout is the same on every platform. It
+ * takes 19,552 bytes, so keep it off small stacks. The fields other than count, items_count and
+ * items are those of the frame's edge_result, which the agent publishes after this record.
+ *
+ * Values that do not fit are left out, and count then exceeds items_count: those with a name of
+ * more than 63 bytes, and those beyond EDGE_MEASUREMENT_ITEMS. Items are ordered by nesting depth,
+ * so the elements of a long list never displace the fields of another measurement. */
+typedef struct edge_measurements {
+    uint64_t frame_sequence;
+    uint64_t capture_mono_ns;
+    uint32_t frame_epoch;
+    uint32_t state;
+    uint32_t count;       /* number of values that the application produced */
+    uint32_t items_count; /* valid entries in items, at most EDGE_MEASUREMENT_ITEMS */
+    char application[32];
+    char camera[32];
+    edge_value items[128];
+} edge_measurements;
+
+/* The next four functions do for NAME.measure what their edge_results_ namesakes do for
+ * NAME.results, with the same errors. Use edge_results_wait(), _lost(), _reader_close() and
+ * _writer_close() on their handles. Publishing or taking the other ring's records returns -EINVAL.
+ *
+ * The agent creates the ring with its first measurement, and publishes nothing for a frame that has
+ * none, such as a dropped one. Until then, and with an agent of a release without this ring,
+ * edge_measurements_open() returns -ENOENT. */
+EDGE_API int edge_measurements_create(edge_results_writer **out, const char *name, uint32_t records,
+                                      uint32_t mode);
+EDGE_API int edge_measurements_publish(edge_results_writer *writer,
+                                       const edge_measurements *measurements);
+EDGE_API int edge_measurements_open(edge_results_reader **out, const char *name, uint32_t flags);
+EDGE_API int edge_measurements_take(edge_results_reader *reader, edge_measurements *measurements,
+                                    uint32_t n);
+
+/* Returns the first value called `name`, which points into *measurements. Returns NULL if there is
+ * none or an argument is NULL. Thread-safe. */
+EDGE_API const edge_value *edge_measurements_find(const edge_measurements *measurements,
+                                                  const char *name);
 /* cffi: end */
 
 #ifdef __cplusplus
