@@ -20,11 +20,12 @@ from typing import Any, Literal
 import msgspec
 
 from edgesdk.cluster.discovery import Address, browse, local_networks
+from edgesdk.cluster.models.remote import NOT_READY
 from edgesdk.cluster.pki.authority import Authority
 from edgesdk.cluster.pki.credentials import WARN_BEFORE, Credentials, renewal_advice
 from edgesdk.cluster.transport.endpoint import NodeClient, Reply, Transport
 from edgesdk.cluster.transport.group_format import TOKEN_BYTES, EncodedImage, GroupHeader
-from edgesdk.errors import BundleError, Cause, ClusterError, PeerError
+from edgesdk.errors import BundleError, Cause, ClusterError, EdgeError, PeerError
 from edgesdk.support.records import Check
 
 _DISCOVERY_SECONDS = 2.0
@@ -221,10 +222,15 @@ def _peer(
             sent_at = time.time()
             identity = client.request("who")
             middle = (sent_at + time.time()) / 2
+            reasons: list[str] = []
+            with contextlib.suppress(EdgeError):  # earlier releases lack this request
+                reasons = NOT_READY.read_reply(client.request(NOT_READY.verb))
         checks.append(Check("TLS", "ok", "both certificates are accepted"))
         if isinstance(identity, dict) and isinstance(identity.get("utc"), float):
             clock_offset = round(identity["utc"] - middle, 3)
             checks.append(_clock(clock_offset))
+        step = "start a node that has the model and can run it, or install a runtime on this one"
+        checks += [Check("model", "broken", f"not ready: {reason}", step) for reason in reasons]
     except PeerError as error:
         step = _STEPS.get(error.cause, "")
         checks.append(Check("TLS", "broken", str(error), step, cause=error.cause))

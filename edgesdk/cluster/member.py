@@ -46,7 +46,9 @@ from edgesdk.cluster.discovery import (
 from edgesdk.cluster.enrolment.certificate_keeper import CertificateKeeper
 from edgesdk.cluster.identities import IdentityExchange
 from edgesdk.cluster.interfaces import LinkRate
+from edgesdk.cluster.models.loaded import LOADED, LoadedModels
 from edgesdk.cluster.models.placer import ModelPlacer
+from edgesdk.cluster.models.remote import NOT_READY, RemoteModels
 from edgesdk.cluster.models.sync import ModelSync
 from edgesdk.cluster.offload.client import OffloadClient
 from edgesdk.cluster.offload.codec import model_key
@@ -72,6 +74,7 @@ from edgesdk.runtime.execution.request import Outcome
 from edgesdk.support.snapshot import MembershipView, PeerView
 
 if TYPE_CHECKING:
+    from edgesdk.balance.interface import Reach
     from edgesdk.balance.membership_peers import PeerRecord
     from edgesdk.cluster.pki.credentials import Credentials
     from edgesdk.cluster.transport.client import Addressee
@@ -148,21 +151,28 @@ class Member:
 
     def join(self, node: Node) -> None:
         """Joins the cluster with no models loaded, and announces those that are loading."""
+        if self._has_joined:  # to choose models, before the node had its plan
+            self.model_placer.expect()
+            return
         self.node = node
         self.scheduler = NodeScheduler(
             lambda: node.executor_pool.executors.values(),
             lambda: node.inference.operator_registry.executors.values(),
             slots=self._slots,
         )
-        self.model_placer = ModelPlacer(node, self.scheduler, self._refresh_models)
+        self.model_placer: ModelPlacer = ModelPlacer(node, self.scheduler, self._refresh_models)
         self.model_sync = ModelSync(
             node.registry,
             self._request,
             peers=self.peers,
             # On a real accelerator, only loading the model shows whether it runs.
             runs=lambda name: node.config.emulated is None or name in node.config.emulated.models,
+            has_runtime=node.model_manager.has_runtime,
+            own_cards=node.model_cards,
             arrived=self.model_placer.rescan,
         )
+        self._loaded_models = LoadedModels(node, self.model_sync, self._request, self.peers)
+        self._remote_models = RemoteModels(node, is_held=self._is_held, demand=self._demand)
         self.detection_pool = DetectionPool(
             node,
             peers=self._peers,
@@ -208,7 +218,11 @@ class Member:
         )
         self.scheduler.received_bytes = self.transport.held_bytes
         self.offload_client = OffloadClient(
-            self.scheduler, self.transport, self, report=node.report, peer=self._peers.get
+            self.scheduler,
+            self.transport,
+            self,
+            report=self._remote_models.report,
+            peer=self._peers.get,
         )
         self._local_route = LocalRoute(
             self.balancer,
@@ -250,9 +264,25 @@ class Member:
         self.identity_exchange.start()
         self._refresh_models()
 
+    def adopt_model(self, requirement: str, cancel: threading.Event, *, must_run_here: bool) -> str:
+        return self._loaded_models.adopt(requirement, cancel, must_run_here=must_run_here)
+
+    def not_ready(self) -> list[str]:
+        return list(self._remote_models.unserved())
+
+    def _is_held(self, key: int, reach: Reach) -> bool:
+        with self._lock:
+            return self.scheduler.loaded(key) is not None or self.balancer.has_holder(key, 0, reach)
+
+    def _demand(self, key: int, items: int) -> None:
+        self._step(lambda balancer, now: balancer.ended_alone(key, items, False, now))
+
     def place(self, request: Request) -> None:
         if self._closed:
             self._report_shutdown(request)
+            return
+        if (failure := self._remote_models.failure(request)) is not None:
+            self._remote_models.report([failure])
             return
         now = time.monotonic_ns()
         if self._local_route.take(request, now):
@@ -334,7 +364,11 @@ class Member:
             operators=self.scheduler.names(self.scheduler.installed()),
             programs=node.config.node.programs,
             health=node.health(),
-            warnings=[*self.certificates.view().warnings, *node.fallback_warnings()],
+            warnings=[
+                *(f"not ready: {reason}" for reason in self.not_ready()),
+                *self.certificates.view().warnings,
+                *node.fallback_warnings(),
+            ],
             loading=self.model_placer.loading(),
             groups=GroupCounts(
                 kept=own.local,
@@ -456,6 +490,8 @@ class Member:
     def _handlers(self) -> dict[str, Handler]:
         for_all: dict[str, Callable[[Any], Any]] = {
             "pool": lambda body: to_builtins(self.detection_pool.own_view()),
+            LOADED.verb: self._loaded_models.answer,
+            NOT_READY.verb: lambda body: self.not_ready(),
             **self.model_sync.server.calls(),
         }
         return {
@@ -572,6 +608,7 @@ class Member:
             local_keys = (*self.scheduler.catalogue, *self.scheduler.residents())
             self.model_sync.poll(members, local_keys, now_ns)
             self.model_placer.poll(now_ns)
+            self._remote_models.poll(now_ns)
             self._prepare(view)
             bps = self._link_rate.update([c.sock for c in self.transport.connections()], now_ns)
             with self._lock:

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from edgesdk.capture import CameraState
 from edgesdk.errors import Cancelled, ProgramError
+from edgesdk.runtime.models.session import NO_PEER
 from edgesdk.support.snapshot import ApplicationHealth
 
 if TYPE_CHECKING:
@@ -59,7 +60,7 @@ def state_of(node: Node, app: str) -> tuple[str, str]:
         return "idle", ""
     if health.state == "running":
         if failure := _last_failure(node, app, current=True):
-            return "failing", failure
+            return "waiting" if NO_PEER in failure else "failing", failure
         statuses = {camera: node.pipeline_manager.status(camera) for camera in cameras}
         if all(status.state is not CameraState.STREAMING for status in statuses.values()):
             reasons = (f"{name}: {s.reason or s.state.value}" for name, s in statuses.items())
@@ -82,7 +83,7 @@ def _last_failure(node: Node, app: str, *, current: bool = False) -> str:
 
 def watch_first_frames(node: Node, app: str, seconds: float, cancel: threading.Event) -> bool:
     """Watches *app*, which has just started, for up to *seconds*. Returns whether it produced a
-    result; it cannot if no frame reaches it.
+    result; it cannot if no frame reaches it, or no peer runs a model that this node cannot.
 
     Raises ProgramError if a frame fails or none of its frames completes, and Cancelled.
     """
@@ -101,7 +102,10 @@ def watch_first_frames(node: Node, app: str, seconds: float, cancel: threading.E
             if camera in before
         ]
         health = health_of(node, app)
-        if any(counts.failed for counts in since):
+        has_failed = any(counts.failed for counts in since)
+        # A peer loads a model only once this node needs it, or later in the same rollout.
+        lacked_peer = has_failed and NO_PEER in _last_failure(node, app)
+        if has_failed and not lacked_peer:
             raise ProgramError(f"it failed on its first frames: {_last_failure(node, app)}")
         if health.restarts > restarts or health.state in ("restarting", "quarantined"):
             raise ProgramError(f"its worker failed on the first frames: {_error(health)}")
@@ -112,7 +116,7 @@ def watch_first_frames(node: Node, app: str, seconds: float, cancel: threading.E
         if any(counts.ok for counts in since) and not health.is_faulty:
             return True
         passed = sum(counts.passed for counts in since)
-        if not passed:
+        if not passed or lacked_peer:
             return False
         if elapsed >= timeout_s:
             raise ProgramError(

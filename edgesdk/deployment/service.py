@@ -69,6 +69,7 @@ class DeploymentService:
         self._exchange = exchange = PeerExchange(
             credentials, peers, store, programs, registry, self._stopping
         )
+        exchange.models.has_runtime = lambda card: agent.node.model_manager.has_runtime(card)
         name = credentials.node_id
         self._cameras = NodeCameras(name, agent, probe, exchange)
         self._installer = ReleaseInstaller(

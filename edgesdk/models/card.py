@@ -169,7 +169,11 @@ class ModelCard:
         """Returns the variant's fingerprint, lower case: the card's, else of the file's bytes."""
         if variant.sha256:
             return variant.sha256.lower()
-        return fingerprint(self.file_of(variant))
+        try:
+            return fingerprint(self.file_of(variant))
+        except ModelNotFound as error:
+            remedy = f"if peers are to run it, give its variant a sha256 in {self.path}"
+            raise ModelNotFound(f"{error}; {remedy}") from None
 
     def check_file(self, variant: Variant) -> str:
         """Reads the variant's file and returns its fingerprint.

@@ -10,10 +10,12 @@ import hashlib
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from typing import NamedTuple
 
 import msgspec
 
 from edgesdk.errors import ModelError
+from edgesdk.models.card import ModelCard
 from edgesdk.models.download import locked, storage_error
 from edgesdk.support.files import write_atomically
 from edgesdk.support.stores import DamagedDocument, read_document
@@ -24,6 +26,19 @@ exist without such a record, as earlier releases left them."""
 
 _FORMAT = 1
 _MAX_BYTES = 16 << 20
+
+
+class ClusterChoice(NamedTuple):
+    """Holds what a cluster node adds to the choice of a model.
+
+    adopt: registers a model that meets a requirement and is loaded on a peer, and returns its name;
+    empty if there is none. has_runtime, must_download: whether the node could run a model, and
+    whether it needs files for that.
+    """
+
+    adopt: Callable[[str], str]
+    has_runtime: Callable[[ModelCard], bool]
+    must_download: Callable[[ModelCard], bool]
 
 
 class ModelChoices(msgspec.Struct, kw_only=True):

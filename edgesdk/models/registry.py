@@ -25,7 +25,7 @@ from edgesdk.errors import (
 )
 from edgesdk.models.card import ModelCard, at_size, load_card
 from edgesdk.models.card_schema import PackageSource, Sha256
-from edgesdk.models.choices import ChoiceStore, StoredChoices
+from edgesdk.models.choices import ChoiceStore, ClusterChoice, StoredChoices
 from edgesdk.models.download import Download, fetch, locked, publish
 from edgesdk.models.remote import TIMEOUT_S, Progress
 from edgesdk.models.requirements import PACKAGED, RankedModel, missing_classes, rank_models
@@ -358,6 +358,7 @@ class ModelRegistry:
         *,
         stored: StoredChoices = dict,
         pinned: Mapping[str, str] | None = None,
+        cluster: ClusterChoice | None = None,
     ) -> Iterator[Callable[[str], ModelCard]]:
         """Yields a :meth:`resolve` for applications that are about to run.
 
@@ -367,6 +368,8 @@ class ModelRegistry:
         stored: consulted only for a requirement that the cache has no choice for.
         pinned: model names by requirement, in place of the recorded choices. A failed download
         is then an error. A name that does not meet its requirement here is ignored.
+        cluster: lets a model that a peer has loaded win over one that must be downloaded or cannot
+        run here, and prevents downloads that the node has no use for.
         """
         is_new = not self._choices.exists()
         chosen: dict[str, str] = {}
@@ -388,8 +391,10 @@ class ModelRegistry:
             if sized:
                 return at_size(resolve(sized[1]), int(sized[2]), int(sized[3]))
             if reference not in chosen and self.is_requirement(reference):
-                name = self._pull_pinned(reference, (pinned or {}).get(reference, ""), progress)
-                chosen[reference] = name or self._choose_for_run(reference, used_before, progress)
+                name = (pinned or {}).get(reference, "")
+                name = self._pull_pinned(reference, name, progress, cluster)
+                name = name or self._choose_for_run(reference, used_before, progress, cluster)
+                chosen[reference] = name
             return self.resolve(chosen.get(reference, reference), progress)
 
         yield resolve
@@ -400,22 +405,41 @@ class ModelRegistry:
         except ModelError as error:
             log.warning("the choice of models was not recorded: %s", error)
 
-    def _pull_pinned(self, requirement: str, name: str, progress: Progress | None) -> str:
+    def _pull_pinned(
+        self, requirement: str, name: str, progress: Progress | None, cluster: ClusterChoice | None
+    ) -> str:
         """Pulls the model *name* and returns that name; empty if it does not meet *requirement*."""
         for model in self._rank_models(requirement) if name else ():
             if model.card.name == name:
-                self._provide(model.card, progress)
+                if cluster is None or cluster.must_download(model.card):
+                    self._provide(model.card, progress)
                 return name
         return ""
 
     def _choose_for_run(
-        self, reference: str, used_before: Callable[[str], str], progress: Progress | None
+        self,
+        reference: str,
+        used_before: Callable[[str], str],
+        progress: Progress | None,
+        cluster: ClusterChoice | None,
     ) -> str:
         """Returns the name of the model for the requirement *reference*."""
-        ranked = self._rank_models(reference)
+        try:
+            ranked = self._rank_models(reference)
+        except ModelNotFound:
+            if cluster is not None and (name := cluster.adopt(reference)):
+                return name
+            raise
         chosen = self._recorded_choice(reference, ranked)
         if chosen is None and (name := used_before(reference)):
             chosen = next((candidate for candidate in ranked if candidate.card.name == name), None)
+        if chosen is None and cluster is not None:
+            best = ranked[0]
+            is_usable = best.present and cluster.has_runtime(best.card)
+            if not is_usable and (name := cluster.adopt(reference)):
+                return name
+            if not cluster.must_download(best.card):
+                chosen = best
         if chosen is not None:
             self._announce(reference, chosen, ranked)
             return chosen.card.name
@@ -468,16 +492,17 @@ class ModelRegistry:
         """Returns the recorded model names by requirement."""
         return self._choices.read().chosen
 
-    def add(self, path: Path | str) -> ModelCard:
+    def add(self, path: Path | str, *, with_files: bool = True) -> ModelCard:
         """Registers a card by its path, after validating it and the digests of its files.
 
         Whether it matches its models is checked when they are loaded: see
         :func:`edgesdk.models.validation.verify.check`. Raises CardError if the card is invalid, and
-        DigestMismatch or ModelNotFound if a file differs or is missing.
+        DigestMismatch or ModelNotFound if a file differs or, unless *with_files* is false, is
+        missing.
         """
         card = load_card(Path(path))
         for variant in card.variants:
-            if variant.source is None or card.is_present(variant):
+            if (with_files and variant.source is None) or card.is_present(variant):
                 card.check_file(variant)
         self._choices.create()
         with locked(self._models, "added"):

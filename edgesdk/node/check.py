@@ -17,6 +17,7 @@ from edgesdk.models import ModelCard, ModelRegistry
 from edgesdk.node.history import with_cameras
 from edgesdk.node.member import node_credentials
 from edgesdk.runtime.isolation.applications import ApplicationWorkers
+from edgesdk.runtime.models.session import ModelLoader
 from edgesdk.runtime.node_spec import cache_directory, node_name, resolve, state_directory
 
 
@@ -75,14 +76,17 @@ def check_node(config: str | Path | Config) -> ConfigReport:
         with checking("serve.model"):
             card = registry.resolve(config.serve.model)
             cards[card.name] = card
-    downloads = [
-        name for name, card in cards.items() if not any(map(card.is_present, card.variants))
-    ]
+    downloads = []
+    loader = ModelLoader(backends=config.node.backends)
     for name, card in cards.items():
         with checking(f"model {name}"):
             present = [variant for variant in card.variants if card.is_present(variant)]
-            if present or not any(variant.source for variant in card.variants):
+            has_source = any(variant.source for variant in card.variants)
+            # A cluster node leaves a model without a file or a runtime to its peers.
+            if present or not (has_source or config.cluster):
                 card.check_file((present or card.variants)[0])
+            elif has_source and not (config.cluster and loader.obstacle(card, assume_files=True)):
+                downloads.append(name)
     if config.cluster is not None:
         with checking("cluster.bundle"):
             node_credentials(config.cluster)

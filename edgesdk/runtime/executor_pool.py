@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from edgesdk.balance.interface import Reach
 from edgesdk.core.sched import SchedulerFull
-from edgesdk.errors import AdmissionRefused, UsageError
+from edgesdk.errors import AdmissionRefused, BackendUnavailable, UsageError
 from edgesdk.graph.plan import ExecutionPlan
 from edgesdk.runtime.execution.executor import MAX_LANES, Executor
 from edgesdk.runtime.execution.request import (
@@ -21,7 +21,7 @@ from edgesdk.runtime.execution.request import (
     Runnable,
     Terms,
 )
-from edgesdk.runtime.models.session import KnownModel, LoadedModel
+from edgesdk.runtime.models.session import KnownModel, LoadedModel, RemoteModel
 from edgesdk.runtime.node_spec import NodeSpec
 from edgesdk.runtime.pipeline.camera_pipeline import LOSSLESS_OPEN, NO_DEADLINE_NS, Port
 from edgesdk.runtime.pipeline.stages import Stage, StageGraph
@@ -145,8 +145,8 @@ class ExecutorPool:
         """Returns the ports of *graph* by stage index, with a scheduler stream for each.
 
         *models* is keyed by card digest. Raises AdmissionRefused, naming the operator and the
-        required time, if this node cannot meet a deadline, and UsageError if a model must be local
-        but is not loaded. After an error, no streams remain.
+        required time, if this node cannot meet a deadline, and UsageError or BackendUnavailable if
+        a model must be local but is not loaded. After an error, no streams remain.
         """
         lossless = spec.sources[graph.camera].lossless
         camera = spec.cameras[graph.camera]
@@ -158,6 +158,8 @@ class ExecutorPool:
                 terms = _terms(plan, stage, camera.frames, self._privacy)
                 if isinstance(model, LoadedModel):
                     self.add_model(model)
+                elif isinstance(model, RemoteModel):
+                    _require_offloading(model, terms, camera.frames, lossless)
                 queue = _queue(plan, stage, terms.app, camera.queue, lossless)
                 if registry is not None:
                     terms = replace(terms, queue=queue, queued_frames=camera.queue)
@@ -219,6 +221,23 @@ class ExecutorPool:
             deadline_ns=queue.deadline_ns,
             depth=queue.depth,
         )
+
+
+def _require_offloading(model: RemoteModel, terms: Terms, frames: Reach, lossless: bool) -> None:
+    """Raises BackendUnavailable if no peer could ever run *model* on these terms."""
+    if lossless:
+        cause = f"camera {terms.camera} waits for each result (pace=fast)"
+    elif frames == "node":
+        cause = f'camera {terms.camera} has frames = "node"'
+    elif terms.exact:
+        cause = "exact=True requires results that equal this node's"
+    elif terms.reach == "node" or not model.travels:
+        cause = "its input is private or a backbone's output, and stays on this node"
+    else:
+        return
+    raise BackendUnavailable(
+        f"{model.obstacle}. Peers cannot run it instead: {cause}", reason="package"
+    )
 
 
 def _queue(plan: ExecutionPlan, stage: Stage, app: str, depth: int, waits: bool) -> LocalQueue:

@@ -7,7 +7,7 @@ import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
 
 import msgspec
 
@@ -80,6 +80,21 @@ class ClusterMember(Protocol):
 
     def close(self) -> None:
         """Stops within 0.3 s. No more requests follow; those in flight may go unreported."""
+        ...
+
+
+@runtime_checkable
+class ModelSharingMember(ClusterMember, Protocol):
+    """A member that knows which models its peers have loaded. Its :meth:`join` may be called a
+    second time, once the node has its plan."""
+
+    def adopt_model(self, requirement: str, cancel: threading.Event, *, must_run_here: bool) -> str:
+        """Registers a model that meets *requirement* and is loaded on a peer, and returns its name;
+        empty if there is none. May wait a few seconds for peers. Raises EdgeError."""
+        ...
+
+    def not_ready(self) -> Sequence[str]:
+        """Returns the reason for each model that a camera needs and no node runs. Any thread."""
         ...
 
 

@@ -26,11 +26,17 @@ from edgesdk.errors import Cancelled, EdgeError, UsageError
 from edgesdk.graph import Application
 from edgesdk.graph.plan import ExecutionPlan
 from edgesdk.inference.host import cores
-from edgesdk.models import ModelRegistry
+from edgesdk.models import ModelCard, ModelRegistry
+from edgesdk.models.choices import ClusterChoice
 from edgesdk.runtime.accounting.ledger import Ledger
 from edgesdk.runtime.execution.request import Outcome
 from edgesdk.runtime.health import HealthMonitor
-from edgesdk.runtime.inference_service import ClusterMember, InferenceService, Observer
+from edgesdk.runtime.inference_service import (
+    ClusterMember,
+    InferenceService,
+    ModelSharingMember,
+    Observer,
+)
 from edgesdk.runtime.isolation.applications import ApplicationWorkers
 from edgesdk.runtime.models.choice import compile_with_choices
 from edgesdk.runtime.models.emulator import EmulatedDevice
@@ -162,6 +168,7 @@ class Node(DeprecatedNodeMembers):
         self._finished = threading.Event()
         self._reloader = Reloader(self, self.spec, self._stopping, self._finished)
         self.plan: ExecutionPlan | None = None
+        self._idle_plan: ExecutionPlan | None = None
         self.fallbacks: dict[str, Sequence[str]] = {}  # warnings, of applications and of the pool
         self.pool: Callable[[], PoolView | None] | None = None
         """Set by a detector pool that runs beside this node; used by :meth:`snapshot`."""
@@ -481,6 +488,18 @@ class Node(DeprecatedNodeMembers):
         """Returns whether the node has started."""
         return self._started_ns > 0
 
+    def not_ready(self) -> tuple[str, ...]:
+        """Returns the reason for each model that neither this node nor a peer runs."""
+        member = self.inference.member
+        if self.model_manager.remote and isinstance(member, ModelSharingMember):
+            return tuple(member.not_ready())
+        return ()
+
+    def model_cards(self) -> list[ModelCard]:
+        """Returns the cards of the applications' models, also of those without a camera here."""
+        operators = (o for plan in (self.plan, self._idle_plan) if plan for o in plan.operators)
+        return [operator.model for operator in operators if isinstance(operator.model, ModelCard)]
+
     def fallback_warnings(self) -> tuple[str, ...]:
         """Returns a warning, with its remedy, for each fallback model in use."""
         return tuple(text for warnings in list(self.fallbacks.values()) for text in warnings)
@@ -491,8 +510,30 @@ class Node(DeprecatedNodeMembers):
         """Returns the plan, and a warning for each fallback model in it."""
         warnings: list[str] = []
         registry = self.registry
-        plan = compile_with_choices(spec, since, registry, progress, cancel, warn=warnings.append)
+        cluster = self._cluster_choice(spec, cancel)
+        plan = compile_with_choices(
+            spec, since, registry, progress, cancel, warn=warnings.append, cluster=cluster
+        )
         return with_ladders(plan, spec, registry.resolve), warnings
+
+    def _cluster_choice(self, spec: NodeSpec, cancel: threading.Event) -> ClusterChoice | None:
+        member = self.inference.member
+        if not isinstance(member, ModelSharingMember):
+            return None
+
+        def adopt(requirement: str) -> str:
+            if not self._joined:  # only if needed, so that an invalid application never joins
+                member.join(self)
+                self._joined = True
+            stays = any(application.exact for application in spec.applications) or any(
+                spec.cameras[camera].frames == "node" or spec.sources[camera].lossless
+                for _, camera in spec.pairs
+            )
+            return member.adopt_model(requirement, cancel, must_run_here=stays)
+
+        return ClusterChoice(
+            adopt, self.model_manager.has_runtime, self.model_manager.must_download
+        )
 
     def _load_models(
         self, plan: ExecutionPlan, progress: Progress, cancel: threading.Event
@@ -500,8 +541,8 @@ class Node(DeprecatedNodeMembers):
         standing = self._standing or self.placed
         holds_frames = plan.shares_pixels or self.inference.observers or self.config.web.has_ui
         self._loader.serial_ns = _SERIAL_HELD_NS if holds_frames else _SERIAL_NS
-        load = self.model_manager.own
-        return prepare_models(plan, load, self.registry, progress, cancel, standing=standing)
+        manager = self.model_manager
+        return prepare_models(plan, manager, self.registry, progress, cancel, standing=standing)
 
     def _exchange_pressure(self, pressure: Pressure) -> Sequence[Pressure]:
         exchange = getattr(self.inference.member, "exchange_pressure", None)  # a placer has none
@@ -530,7 +571,10 @@ class Node(DeprecatedNodeMembers):
         """Returns the plans whose custom operators can run for any camera in the cluster, given
         *spec* compiled as *plan*.
         """
-        return [spec.idle(self.registry.resolve), plan] if self.placed else []
+        if not self.placed:
+            return []
+        self._idle_plan = spec.idle(self.registry.resolve)
+        return [self._idle_plan, plan]
 
     def _keep_pixels(self, camera: str, keep: bool) -> None:
         feed = self.feeds.get(camera)

@@ -39,12 +39,12 @@ def take_snapshot(node: Node) -> NodeSnapshot:
         queues[f"open/{camera}"] = feed.pipeline.open_tasks
     for (app, camera), stream in node.result_streams.items():
         latency[app, camera] = stream.latency.view()
-    waiting = () if node.ready else tuple(sorted(node.spec.cameras))
+    waiting = node.not_ready() if node.ready else tuple(sorted(node.spec.cameras))
     return NodeSnapshot(
         name=node.name,
         version=__version__,
         seconds=node.seconds,
-        ready=node.ready,
+        ready=node.ready and not waiting,
         not_ready=waiting,
         cameras={name: _camera_view(node, name) for name in node.spec.cameras},
         applications=_applications(node),

@@ -76,6 +76,8 @@ class PinnedModels:
     def __init__(self, registry: ModelRegistry, download: Download) -> None:
         self._registry, self._download = registry, download
         self._root = registry.pinned_folder("")
+        self.has_runtime: Callable[[ModelCard], bool] = lambda card: True
+        """Returns whether this node could run a model."""
 
     def put(self, body: Any) -> int:
         """Accepts a chunk from :func:`upload_model`, and returns the offset to resume at: the
@@ -103,10 +105,13 @@ class PinnedModels:
     def fetch(self, pin: str, name: str, peers: Sequence[Addressee]) -> None:
         """Fetches the model *name* from the first of *peers* that has it, unless it is here.
 
-        A model of the catalogue may also come from its publisher. Raises ModelError,
-        NetworkUnavailable and Cancelled.
+        A model of the catalogue may also come from its publisher, and is not fetched if it cannot
+        run here. Raises ModelError, NetworkUnavailable and Cancelled.
         """
         if self._secure(pin):
+            return
+        published = list(filter(in_catalogue, self._registry.pinned(pin)))[:1]
+        if published and not self.has_runtime(published[0]):
             return
         for peer in peers:
             try:
@@ -118,7 +123,7 @@ class PinnedModels:
                 log.warning("%s sent a damaged copy of the model %s: %s", peer.node_id, name, error)
             except (ClusterError, ModelNotFound) as error:
                 log.debug("no model from %s: %s", peer.node_id, error)
-        self._registry.pull(list(filter(in_catalogue, self._registry.pinned(pin)))[:1])
+        self._registry.pull(published)
         if not self._secure(pin):
             raise ModelNotFound(
                 f"neither this node nor a reachable peer has the pinned version of the model "

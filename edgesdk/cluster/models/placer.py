@@ -40,6 +40,8 @@ class ModelPlacer:
     def __init__(self, node: Node, scheduler: NodeScheduler, changed: Callable[[], object]) -> None:
         self._node, self._scheduler, self._changed = node, scheduler, changed
         self._cards: dict[int, ModelCard] = {}
+        # Learnt at the first attempt to load, because checking every card would import runtimes.
+        self._without_runtime: set[int] = set()
         self._worker = PriorityWorker("model-loader")
         self._next_scan_ns = sys.maxsize  # not before :meth:`start`
 
@@ -97,7 +99,7 @@ class ModelPlacer:
 
     def _refresh_catalogue(self) -> None:
         cards, costs = {}, {}
-        for card in (*self._node.registry.cards(), *self._local_cards()):
+        for card in (*self._node.registry.cards(), *self._node.model_cards()):
             if not any(map(card.is_present, card.variants)):
                 continue
             with suppress(EdgeError):  # the emulated accelerator has no cost for it
@@ -105,7 +107,10 @@ class ModelPlacer:
                 guess = tuple(_GUESS_NS * n for n in range(1, _LARGEST_BATCH + 1))
                 cards[key], costs[key] = card, expected or guess
         self._cards = cards
-        self._scheduler.catalogue = dict(costs)
+        manager, doubtful = self._node.model_manager, self._without_runtime & cards.keys()
+        self._without_runtime = {key for key in doubtful if not manager.has_runtime(cards[key])}
+        left_out = self._without_runtime | set(map(model_key, manager.remote))
+        self._scheduler.catalogue = {key: costs[key] for key in costs.keys() - left_out}
 
     def _local_cards(self) -> list[ModelCard]:
         plan = self._node.plan
@@ -114,8 +119,10 @@ class ModelPlacer:
 
     def _load(self, key: int) -> None:
         card, manager = self._cards.get(key), self._node.model_manager
-        if card is None:
+        if card is None or not manager.has_runtime(card):
             self._scheduler.loading.pop(key, None)
+            self._without_runtime.add(key)
+            self._refresh_catalogue()
             return
         done = threading.Event()
         try:

@@ -39,6 +39,8 @@ _Reference = Annotated[str, msgspec.Meta(pattern="^[0-9a-f]{16,64}$")]
 _Size = Annotated[int, msgspec.Meta(ge=0, le=MAX_MODEL_BYTES + _MAX_HEADER_BYTES)]
 _StreamId = Annotated[str, msgspec.Meta(max_length=32)]
 _Message = TypeVar("_Message")
+_Form = Literal["toml", "json"]
+_EDITED = (ValueError, LookupError, TypeError, AttributeError, msgspec.DecodeError)
 
 encoded = msgspec.msgpack.Encoder().encode
 
@@ -58,7 +60,7 @@ class _FileEntry(msgspec.Struct, frozen=True, array_like=True):
 class _Header(msgspec.Struct, frozen=True, array_like=True):
     """The header of a stream, preceded by its four-byte length."""
 
-    form: Literal["toml", "json"]
+    form: _Form
     card: Annotated[bytes, msgspec.Meta(max_length=_MAX_CARD_BYTES)]
     files: Annotated[tuple[_FileEntry, ...], msgspec.Meta(max_length=_MAX_FILES)]
 
@@ -97,11 +99,27 @@ class ModelStream:
     @staticmethod
     def from_card(card: ModelCard) -> ModelStream:
         """Lists the files of *card*. Raises EdgeError if peers would not take one of them."""
-        paths = files_of(card)
+        return ModelStream._of(card, files_of(card), *_portable_card(card))
+
+    @staticmethod
+    def without_weights(card: ModelCard) -> ModelStream:
+        """Returns the stream of *card* without its model files. Each variant gets its ``sha256``,
+        so that the card has the same digest without them. Raises EdgeError and OSError."""
+        form, text = _portable_card(card)
+        try:
+            written = _parse_card(form, text)
+            for table, variant in zip(written["variants"], card.variants, strict=True):
+                table["sha256"] = card.sha256_of(variant)
+                table.pop("source", None)  # a peer must not decide what a node downloads
+        except _EDITED:
+            raise ModelError(f"{card.path} has changed since it was loaded") from None
+        return ModelStream._of(card, _text_files(card), "json", msgspec.json.encode(written))
+
+    @staticmethod
+    def _of(card: ModelCard, paths: list[str], form: _Form, text: bytes) -> ModelStream:
         files = [(place, place.stat().st_size) for place in map(card.directory.joinpath, paths)]
         for path in paths:
             _check_path(path)
-        form, text = _portable_card(card)
         if len(text) > _MAX_CARD_BYTES or len(files) > _MAX_FILES:
             raise ModelError(f"a card of {len(text)} bytes with {len(files)} files is too large")
         entries = tuple(_FileEntry(p, size) for p, (_, size) in zip(paths, files, strict=True))
@@ -142,22 +160,24 @@ def require_room(folder: Path, size: int) -> None:
         )
 
 
-def _portable_card(card: ModelCard) -> tuple[Literal["toml", "json"], bytes]:
+def _parse_card(form: _Form, text: bytes) -> Any:
+    return msgspec.json.decode(text) if form == "json" else toml.loads(text.decode("utf-8-sig"))
+
+
+def _portable_card(card: ModelCard) -> tuple[_Form, bytes]:
     """Returns the form and text of *card* without the keys that release 9540f5f refuses. None of
     them enters the digest, and a peer needs none: it receives the files themselves."""
     text = card.path.read_bytes()
-    form: Literal["toml", "json"] = "json" if card.path.suffix == ".json" else "toml"
+    form: _Form = "json" if card.path.suffix == ".json" else "toml"
     try:
-        written = (
-            msgspec.json.decode(text) if form == "json" else toml.loads(text.decode("utf-8-sig"))
-        )
+        written = _parse_card(form, text)
         removed = [
             written.pop(key) for key in ("class_quality", "quality_source") if key in written
         ]
         removed += [
             v.pop("source") for v in written["variants"] if isinstance(v.get("source"), str)
         ]
-    except (ValueError, LookupError, TypeError, AttributeError, msgspec.DecodeError):
+    except _EDITED:
         return form, text  # edited since it was loaded: the receiver's check reports that
     return ("json", msgspec.json.encode(written)) if removed else (form, text)
 
@@ -208,10 +228,14 @@ def files_of(card: ModelCard) -> list[str]:
         if card.is_present(variant)
         for path in model_files(card.file_of(variant))
     }
+    return sorted({*paths, *_text_files(card)})
+
+
+def _text_files(card: ModelCard) -> list[str]:
     texts = [card.document.labels_file]
     if isinstance(card.decode, SsdAnchors):
         texts.append(card.decode.anchors_file)
-    return sorted(paths | {text for text in texts if text})
+    return sorted({text for text in texts if text})
 
 
 def _check_path(path: str) -> None:

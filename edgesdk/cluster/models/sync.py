@@ -79,6 +79,7 @@ class ModelServer:
     """Gives the registry's models to peers, in the calls ``models`` and ``model``. Thread-safe.
 
     busy: asked before each piece whether it would hurt live work; while it would, peers wait.
+    cards: returns the cards to give, by default the registry's.
     """
 
     def __init__(
@@ -87,8 +88,9 @@ class ModelServer:
         *,
         busy: Callable[[], bool] = lambda: False,
         pieces_a_second: float = _PIECES_A_SECOND,
+        cards: Callable[[], Sequence[ModelCard]] | None = None,
     ) -> None:
-        self._registry, self._busy = registry, busy
+        self._cards, self._busy = cards or registry.cards, busy
         self._lock = threading.Lock()
         self._rate = TokenBucket(pieces_a_second, pieces_a_second, time.monotonic_ns())
         self._streams: dict[tuple[str, str], ModelStream] = {}
@@ -135,7 +137,7 @@ class ModelServer:
             if now - self._refreshed_ns >= age_ns:
                 self._refreshed_ns = now
                 streams = {}
-                for card in self._registry.cards():
+                for card in self._cards():
                     if not any(map(card.is_present, card.variants)):
                         continue
                     try:
@@ -152,6 +154,8 @@ class ModelSync:
     ask: calls a peer.
     peers: returns the reachable peers.
     runs: returns whether the named model could run here.
+    has_runtime: returns whether this node could run a card; for None, any model at all.
+    own_cards: returns the cards of the node's applications, which the registry may lack.
     arrived: called on this object's thread after each fetched model.
     """
 
@@ -162,9 +166,12 @@ class ModelSync:
         *,
         peers: Callable[[], Sequence[Addressee]] = tuple,
         runs: Callable[[str], bool] = lambda name: True,
+        has_runtime: Callable[[ModelCard | None], bool] = lambda card: True,
+        own_cards: Callable[[], Sequence[ModelCard]] = tuple,
         arrived: Callable[[], object] = lambda: None,
     ) -> None:
-        self.server = ModelServer(registry, busy=self._is_busy)
+        self.server = ModelServer(registry, busy=self._is_busy, cards=self._cards)
+        self._has_runtime, self._own_cards = has_runtime, own_cards
         self._registry, self._ask = registry, ask
         self._peers, self._runs, self._arrived = peers, runs, arrived
         self._cancel = threading.Event()
@@ -240,7 +247,7 @@ class ModelSync:
         reference = reference.removeprefix("sha256:").lower()
         failures: list[str] = []
         with self._fetching:
-            local_card = _known_card(self._registry, reference)
+            local_card = _known_card(self._registry.cards(), reference)
             if local_card is not None and all(map(local_card.is_present, local_card.variants)):
                 return local_card
             for holder in holders:
@@ -318,18 +325,38 @@ class ModelSync:
             )
             if offered is None:
                 self._tried[key] -= _AGAIN_S - _SOON_S  # a peer that has it may connect shortly
-            elif self._runs(offered[1]):
-                card = self.fetch(f"{offered[0]:016x}", self._peers())
-                log.info("fetched model %s from a peer", card.name)
+            elif self._runs(offered[1]) and self._obtain(f"{offered[0]:016x}"):
+                log.info("fetched model %s for a peer", offered[1])
                 self._arrived()
         except Cancelled:
             pass
         except EdgeError as error:
             log.info("could not fetch a model that peers need: %s", error)
 
+    def _obtain(self, reference: str) -> bool:
+        """Fetches a model from a peer, or else from the source that this node's own card names.
+        Returns False if it could not run here."""
+        card = _known_card(self._cards(), reference)
+        if not self._has_runtime(card):
+            return False
+        try:
+            self.fetch(reference, self._peers())
+        except ModelNotFound:
+            if card is None or not any(variant.source for variant in card.variants):
+                raise
+            # The peer that needs it has not downloaded it, because it cannot run it.
+            self._registry.pull([card], lambda *step: _pause(self._cancel, 0))
+        return True
+
+    def _cards(self) -> list[ModelCard]:
+        # A resized model has no card file, and a head's names its backbone by a local path.
+        own = (c for c in self._own_cards() if "@" not in c.name and c.backbone is None)
+        return [*self._registry.cards(), *{card.path: card for card in own}.values()]
+
     def _models(self) -> Iterator[tuple[int, str]]:
-        for card in self._registry.cards():
-            yield model_key(card.digest), card.name
+        for card in self._cards():
+            with suppress(EdgeError):  # a digest may need files that are not here
+                yield model_key(card.digest), card.name
         for peer in self._peers():
             _pause(self._cancel, 0)
             try:
@@ -357,7 +384,7 @@ def _install(registry: ModelRegistry, reference: str, stream: Path) -> ModelCard
     """
     folder = stream.with_name("model")
     card = unpacked(stream, folder, reference)
-    local_card = _known_card(registry, card.digest)
+    local_card = _known_card(registry.cards(), card.digest)
     if local_card is not None:  # its files were missing
         for path in files_of(card):
             (local_card.directory / path).parent.mkdir(parents=True, exist_ok=True)
@@ -373,9 +400,9 @@ def _install(registry: ModelRegistry, reference: str, stream: Path) -> ModelCard
     return (load_card if is_taken else registry.add)(target / card.path.name)
 
 
-def _known_card(registry: ModelRegistry, reference: str) -> ModelCard | None:
-    """Returns the registry's card whose digest begins with *reference*; files may be missing."""
-    for card in registry.cards():
+def _known_card(cards: Sequence[ModelCard], reference: str) -> ModelCard | None:
+    """Returns the card whose digest begins with *reference*; files may be missing."""
+    for card in cards:
         with suppress(EdgeError):  # a digest may need files that are not here
             if card.digest.startswith(reference):
                 return card

@@ -63,6 +63,7 @@ def node_routes(
                 "version": now.version,
                 "seconds": round(now.seconds, 3),
                 "ready": now.ready,
+                "not_ready": now.not_ready,
                 "cameras": cameras,
                 "health": now.health,
                 "devices": now.devices,

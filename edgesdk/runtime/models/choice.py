@@ -16,7 +16,7 @@ from typing import TypeVar
 from edgesdk.errors import ConfigError, ModelError, NetworkUnavailable
 from edgesdk.graph.plan import ExecutionPlan
 from edgesdk.models import ModelCard, ModelRegistry
-from edgesdk.models.choices import ModelChoices, read_choices, write_choices
+from edgesdk.models.choices import ClusterChoice, ModelChoices, read_choices, write_choices
 from edgesdk.models.remote import in_daemon_thread
 from edgesdk.runtime.models.manager import Progress, download_progress, no_progress
 from edgesdk.runtime.node_spec import NodeSpec, Pairs
@@ -38,6 +38,7 @@ def compile_with_choices(
     *,
     archive: Path | None = None,
     warn: Callable[[str], object] = lambda warning: None,
+    cluster: ClusterChoice | None = None,
 ) -> ExecutionPlan:
     """Compiles *spec*, and records the models of its requirements: see
     :meth:`ModelRegistry.choosing`, which may download them.
@@ -56,7 +57,7 @@ def compile_with_choices(
         return {} if history is None else _unless_hung(partial(_read_copy, history))
 
     downloading = download_progress(progress, cancel or threading.Event())
-    with registry.choosing(downloading, stored=stored, pinned=pinned) as choose:
+    with registry.choosing(downloading, stored=stored, pinned=pinned, cluster=cluster) as choose:
 
         def resolve(reference: str) -> ModelCard:
             card = choose(reference)

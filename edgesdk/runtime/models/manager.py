@@ -23,7 +23,13 @@ from edgesdk.models import ModelCard, ModelRegistry
 from edgesdk.runtime.execution.request import MAX_GROUP, Execution
 from edgesdk.runtime.models.deferred_batches import DeferredBatches
 from edgesdk.runtime.models.emulator import EmulatedDevice, StandInModel
-from edgesdk.runtime.models.session import BATCHES, KnownModel, LoadedModel, ModelLoader
+from edgesdk.runtime.models.session import (
+    BATCHES,
+    KnownModel,
+    LoadedModel,
+    ModelLoader,
+    RemoteModel,
+)
 
 if TYPE_CHECKING:
     from edgesdk.runtime.executor_pool import ExecutorPool
@@ -78,29 +84,29 @@ def _check(cancel: threading.Event) -> None:
 
 def prepare_models(
     plan: ExecutionPlan,
-    load: Callable[..., KnownModel],
+    manager: ModelManager,
     registry: ModelRegistry,
     progress: Progress,
     cancel: threading.Event,
     *,
     standing: bool = False,
 ) -> dict[str, KnownModel]:
-    """Downloads the missing models of *plan*, and loads all with *load* (see
-    :meth:`ModelManager.own`). Returns them by card digest.
+    """Downloads the missing models of *plan*, and passes all to :meth:`ModelManager.own`.
+    Returns them by card digest.
 
     A *standing* node asks for every batch size, because future streams are unknown. Raises
     ModelError, BackendError, Cancelled or NetworkUnavailable; models that were already loaded stay
     loaded.
     """
     cards = {o.card_digest or "": o.model for o in plan.operators if isinstance(o.model, ModelCard)}
-    missing = [card for card in cards.values() if not any(map(card.is_present, card.variants))]
+    missing = [card for card in cards.values() if manager.must_download(card)]
     if missing:
         registry.pull(missing, download_progress(progress, cancel))
     loaded = {}
     for digest, card in cards.items():
         _check(cancel)
         progress(f"loading {card.name}", None)
-        loaded[digest] = load(
+        loaded[digest] = manager.own(
             card,
             batches=BATCHES if standing else _batches_wanted(plan, digest),
             progress=lambda part, step: progress(step, part),
@@ -140,6 +146,8 @@ class ModelManager:
     ) -> None:
         self.models: Mapping[str, LoadedModel] = {}
         self.executions: Mapping[str, Execution] = {}
+        self.remote: Mapping[str, RemoteModel] = {}
+        """The node's own models that it cannot run, by card digest. Replaced, never mutated."""
         self.on_loaded: Callable[[], object] = lambda: None
         """Called when :meth:`load_soon` has added a model to the scheduler."""
         self._may_offload = may_offload
@@ -209,6 +217,7 @@ class ModelManager:
                 self._load_times_ns[card.digest] = time.monotonic_ns() - start_ns
                 self._costs_ns[card.digest] = loaded.costs_ns
                 self.models = {**self.models, card.digest: loaded}
+                self.remote = {d: m for d, m in self.remote.items() if d != card.digest}
                 self.executions = {**self.executions, card.digest: loaded.execution()}
             self._deferred.add(loaded)
             return loaded
@@ -222,17 +231,43 @@ class ModelManager:
         cancel: threading.Event | None = None,
     ) -> KnownModel:
         """Returns a model that the node's own applications need. It is loaded as by :meth:`load`,
-        unless there is no capacity and peers can run it.
+        unless peers can run it and this node has no capacity, runtime or file for it.
 
         Only a standalone node defers larger batches. A member's peers rely on its costs for
         reservations and for placing models, so these must be complete from the start.
         """
-        if self._may_offload and self.full and card.digest not in self.models:
-            return KnownModel.of(card)
+        if self._may_offload and card.digest not in self.models:
+            if obstacle := self._sessions.obstacle(card):
+                return self._leave_to_peers(card, obstacle)
+            if self.full:
+                return KnownModel.of(card)
         defer = not self._may_offload
         return self.load(
             card, batches=batches, progress=progress, cancel=cancel, defer_batches=defer
         )
+
+    def _leave_to_peers(self, card: ModelCard, obstacle: str) -> RemoteModel:
+        for variant in filter(card.is_present, card.variants):
+            card.check_file(variant)  # peers may fetch it from this node
+        known = KnownModel.of(card)
+        model = RemoteModel(card, known.variant, known.fingerprint, known.codec, obstacle)
+        with self._lock:
+            self.remote = {**self.remote, card.digest: model}
+        return model
+
+    def has_runtime(self, card: ModelCard | None = None) -> bool:
+        """Returns whether a backend and device here suit a variant of *card*, given its file.
+        Without a card, returns whether there is any device."""
+        if card is None:
+            return self._sessions.has_device()
+        return not self._sessions.obstacle(card, assume_files=True)
+
+    def must_download(self, card: ModelCard) -> bool:
+        """Returns whether the node lacks the files of its own model *card*, and needs them."""
+        if any(map(card.is_present, card.variants)):
+            return False
+        has_source = any(variant.source for variant in card.variants)
+        return not self._may_offload or (has_source and self.has_runtime(card))
 
     def _install_batches(self, model: LoadedModel, batched: LoadedModel) -> bool:
         """Runs the requests of *model* on *batched*; returns False if *model* is gone."""
@@ -347,6 +382,7 @@ class ModelManager:
         """Pins exactly the models *own*, which the node's applications need, against unloading."""
         with self._lock:
             self._own = own
+            self.remote = {d: m for d, m in self.remote.items() if d in own}
             if not self._started and self._device is None:
                 threading.Thread(target=self._seek, name="seek-devices", daemon=True).start()
             self._started = True
@@ -354,6 +390,10 @@ class ModelManager:
     def _seek(self) -> None:
         """Loads models on devices that appear while the node runs."""
         while not self._stop.wait(SEEK_S):
+            for remote in self.remote.values():
+                with suppress(EdgeError):  # it stays with the peers
+                    if not self._sessions.obstacle(remote.card):
+                        self.load_soon(remote.card)
             for model in list(self.models.values()):
                 with self._one_at_a_time:
                     if self.models.get(model.digest) is not model:
@@ -414,7 +454,7 @@ class ModelManager:
         unloaded: list[str] = []
         spare = [digest for digest in before if digest in unused]
         for digest, model in needed.items():
-            if digest in self.models:
+            if digest in self.models or digest in self.remote:
                 continue
             if self.full and spare:
                 unloaded += self.unload_all([spare.pop()])

@@ -57,6 +57,8 @@ _Refusals = list[tuple[str, EdgeError | None]]
 BATCHES = (1, 2, 4, 8)
 # Two timings of one runtime differ by this much, so it is not worth loading another one again.
 _TIE = 1.1
+NO_PEER = "no peer runs model"
+"""Begins the reason why a :class:`RemoteModel` has no results."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -98,6 +100,13 @@ class KnownModel:
         return cls(
             card, variant, card.sha256_of(variant) if has_fingerprint else "", Codec(card, variant)
         )
+
+
+@dataclass(frozen=True, eq=False)
+class RemoteModel(KnownModel):
+    """Describes a model that only peers can run; *obstacle* is why this node cannot."""
+
+    obstacle: str
 
 
 @dataclass(frozen=True, eq=False)
@@ -323,6 +332,17 @@ class ModelLoader:
             log.warning("%s does not run on %s: %s", card.name, name, refusal)
         return loaded
 
+    def obstacle(self, card: ModelCard, *, assume_files: bool = False) -> str:
+        """Returns why no backend can even try to load *card*; empty if one can. Thread-safe."""
+        refusals: _Refusals = []
+        if self._run_options(card, refusals, assume_files=assume_files):
+            return ""
+        return str(_nothing_runs(card, refusals))
+
+    def has_device(self) -> bool:
+        """Returns whether any backend has a device to run models on. Thread-safe."""
+        return any(_usable_devices(entry)[0] for entry in discover())
+
     def _report(self, card: ModelCard, failures: Mapping[str, str]) -> None:
         others = [item for item in self.failures.items() if item[0] != card.name][-_REPORTED:]
         self.failures = {**dict(others), card.name: failures}
@@ -412,7 +432,12 @@ class ModelLoader:
         )
 
     def _run_options(
-        self, card: ModelCard, refusals: _Refusals, *, late: bool = False
+        self,
+        card: ModelCard,
+        refusals: _Refusals,
+        *,
+        late: bool = False,
+        assume_files: bool = False,
     ) -> dict[str, list[_RunOption]]:
         """Returns the ways to run *card*, by physical device; several backends may offer one
         device.
@@ -437,7 +462,7 @@ class ModelLoader:
                 if not runnable_backends & set(variant.backends):
                     continue
                 devices, why_not = _usable_devices(entry)
-                if devices and not card.is_present(variant):
+                if devices and not assume_files and not card.is_present(variant):
                     devices, why_not = [], f"{card.file_of(variant)} is missing"
                 # A backend that only borrows variants, such as TensorRT, is not missed.
                 if why_not and (entry.name in variant.backends or self._preferred):

@@ -146,7 +146,7 @@ function show(now, pool) {
   document.getElementById("node").textContent = now.node;
   document.getElementById("uptime").textContent = `up ${duration(now.seconds)} · edgesdk ${now.version}`;
   const status = document.getElementById("status");
-  const [state, tone] = !now.ready ? ["starting", "warn"] : pool?.blind ? ["not detecting", "bad"] : ["ready", "good"];
+  const [state, tone] = !now.ready ? ["not ready", "warn"] : pool?.blind ? ["not detecting", "bad"] : ["ready", "good"];
   status.textContent = state;
   status.className = `pill ${tone}`;
   for (const [name, camera] of Object.entries(now.cameras)) showCamera(name, camera);
@@ -167,7 +167,7 @@ async function poll() {
   try {
     const [now, detection] = await Promise.all(["/cameras", "/pool"].map((path) => readJson(path)));
     show(now, detection.pool);
-    showWarnings([...(detection.membership?.warnings ?? []), ...(detection.fallbacks ?? [])]);
+    showWarnings([...(now.not_ready ?? []), ...(detection.membership?.warnings ?? []), ...(detection.fallbacks ?? [])]);
   } catch {
     const status = document.getElementById("status");
     status.textContent = "node not responding";
