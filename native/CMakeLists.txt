@@ -8,12 +8,27 @@ include(CMakePackageConfigHelpers)
 option(EDGE_BUILD_TESTS "Build the C tests" ON)
 option(EDGE_BUILD_BENCH "Build the C benchmarks" OFF)
 option(EDGE_BUILD_FUZZ "Build the libFuzzer targets (clang)" OFF)
+set(EDGE_CLIENT "" CACHE STRING "Also build libedgesdk_client, with this TLS library: openssl or mbedtls")
+option(EDGE_CLIENT_STATIC_TLS "Link the client with the static version of its TLS library" OFF)
 set(EDGE_SANITIZE "" CACHE STRING "Sanitizers, as -fsanitize takes them: address,undefined or thread")
 set(EDGE_WEAKEN "0" CACHE STRING "Number of the ordering site to weaken (mutation tests); 0 for none")
 
 if(NOT CMAKE_BUILD_TYPE)
   set(CMAKE_BUILD_TYPE RelWithDebInfo)
 endif()
+
+# Written when installed, since `cmake --install --prefix` may choose another prefix than now.
+function(edge_install_pkg_config name)
+  install(CODE "
+    set(PROJECT_VERSION \"${PROJECT_VERSION}\")
+    set(CMAKE_INSTALL_LIBDIR \"${CMAKE_INSTALL_LIBDIR}\")
+    set(CMAKE_INSTALL_INCLUDEDIR \"${CMAKE_INSTALL_INCLUDEDIR}\")
+    set(private_libraries \"${ARGN}\")
+    string(REPLACE \";\" \" \" private_libraries \"\${private_libraries}\")
+    configure_file(\"${PROJECT_SOURCE_DIR}/cmake/${name}.pc.in\"
+      \"${PROJECT_BINARY_DIR}/${name}.pc\" @ONLY)")
+  install(FILES ${PROJECT_BINARY_DIR}/${name}.pc DESTINATION ${CMAKE_INSTALL_LIBDIR}/pkgconfig)
+endfunction()
 
 find_package(Threads REQUIRED)
 file(GLOB edge_sources CONFIGURE_DEPENDS ${CMAKE_CURRENT_SOURCE_DIR}/src/*.c)
@@ -61,6 +76,9 @@ if(EDGE_BUILD_TESTS)
   enable_testing()
   add_subdirectory(tests)
 endif()
+if(EDGE_CLIENT)
+  add_subdirectory(client)
+endif()
 if(EDGE_BUILD_BENCH)
   add_subdirectory(bench)
 endif()
@@ -83,13 +101,5 @@ if(NOT DEFINED SKBUILD)
   install(FILES ${CMAKE_CURRENT_BINARY_DIR}/edgesdk-config.cmake
     ${CMAKE_CURRENT_BINARY_DIR}/edgesdk-config-version.cmake
     DESTINATION ${CMAKE_INSTALL_LIBDIR}/cmake/edgesdk)
-  # Written when installed, since `cmake --install --prefix` may choose another prefix than now.
-  install(CODE "
-    set(PROJECT_VERSION \"${PROJECT_VERSION}\")
-    set(CMAKE_INSTALL_LIBDIR \"${CMAKE_INSTALL_LIBDIR}\")
-    set(CMAKE_INSTALL_INCLUDEDIR \"${CMAKE_INSTALL_INCLUDEDIR}\")
-    configure_file(\"${CMAKE_CURRENT_SOURCE_DIR}/cmake/edgesdk.pc.in\"
-      \"${CMAKE_CURRENT_BINARY_DIR}/edgesdk.pc\" @ONLY)")
-  install(FILES ${CMAKE_CURRENT_BINARY_DIR}/edgesdk.pc
-    DESTINATION ${CMAKE_INSTALL_LIBDIR}/pkgconfig)
+  edge_install_pkg_config(edgesdk)
 endif()

@@ -1,13 +1,17 @@
 /* A camera's firmware app: publishes NV12 frames in a ring, and reads the agent's results.
  *
  *   camera NAME [-d /dev/video0] [-s 640x480] [-r FPS] [-n FRAMES]
+ *   camera -b BUNDLE [-m MODEL] [-a HOST:PORT] [-d ...]
  *
  * Without a device it draws a bright square moving over grey. The frame is drawn, or read
  * from the driver's buffer, directly into the ring's slot, and reaches the agent without a
  * copy. Results come back in the same loop, in ring NAME.results. Either side may be stopped,
  * killed or upgraded while the other runs.
+ *
+ * With -b, the camera runs no agent: offload.c sends the frames to a cluster and counts people.
  */
 #include "capture.h"
+#include "offload.h"
 
 #include <edgesdk/results.h>
 #include <edgesdk/ring.h>
@@ -73,8 +77,9 @@ int main(int argc, char **argv)
     const char *device = NULL;
     unsigned width = 640, height = 480, rate = 25;
     uint64_t frames = UINT64_MAX;
+    struct offload offload = {.model = "detect, has class person", .stopped = &stopped};
     int option;
-    while ((option = getopt(argc, argv, "d:s:r:n:")) != -1) {
+    while ((option = getopt(argc, argv, "d:s:r:n:b:m:a:")) != -1) {
         if (option == 'd')
             device = optarg;
         else if (option == 's' && sscanf(optarg, "%ux%u", &width, &height) == 2)
@@ -83,11 +88,19 @@ int main(int argc, char **argv)
             rate = (unsigned)strtoul(optarg, NULL, 10);
         else if (option == 'n')
             frames = strtoull(optarg, NULL, 10);
+        else if (option == 'b')
+            offload.bundle = optarg;
+        else if (option == 'm')
+            offload.model = optarg;
+        else if (option == 'a')
+            offload.seed = optarg;
         else
-            optind = argc;
+            break;
     }
-    if (optind + 1 != argc || rate == 0 || width % 2 || height % 2 || width < 64 || height < 64) {
-        fprintf(stderr, "usage: camera NAME [-d DEVICE] [-s WxH, even] [-r FPS] [-n FRAMES]\n");
+    if (option != -1 || optind + !offload.bundle != argc || rate == 0 || width % 2 || height % 2 ||
+        width < 64 || height < 64) {
+        fprintf(stderr, "usage: camera NAME [-d DEVICE] [-s WxH, even] [-r FPS] [-n FRAMES]\n"
+                        "       camera -b BUNDLE [-m MODEL] [-a HOST:PORT] [-d, -s, -r, -n]\n");
         return 2;
     }
     const char *name = argv[optind];
@@ -99,6 +112,16 @@ int main(int argc, char **argv)
     int error = capture_open(&capture, device, width, height);
     if (error < 0)
         return fail(device, error);
+    if (offload.bundle) {
+#ifdef WITH_CLIENT
+        int code = offload_run(&offload, &capture, rate, frames);
+#else
+        int code = 2;
+        fprintf(stderr, "camera: -b needs the client library: build with `make CLIENT=1`\n");
+#endif
+        capture_close(&capture);
+        return code;
+    }
     uint64_t bytes = (uint64_t)capture.stride * capture.height * 3 / 2;
     edge_ring_config config = {.slot_bytes = bytes, .slots = 6};
     edge_ring_writer *ring;

@@ -1,0 +1,158 @@
+#include "offload.h"
+
+#include <edgesdk/client.h>
+#include <edgesdk/tracker.h>
+
+#include <errno.h>
+#include <inttypes.h>
+#include <stdbool.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+#include <time.h>
+
+#define SECOND UINT64_C(1000000000)
+#define BUDGET (SECOND / 2)
+enum { WINDOW = 8, PEOPLE_MAX = 64, TRACKS_MAX = 256 };
+
+/* Answers arrive in any order, but the tracker needs frames in capture order. They wait here. */
+struct frame {
+    uint64_t number;
+    edge_ns captured;
+    bool has_ended;
+    edge_answer answer; /* its items are invalid after the next take, so the people are copied */
+    uint32_t count;
+    double boxes[PEOPLE_MAX][4], scores[PEOPLE_MAX];
+};
+
+static struct frame window[WINDOW];
+static uint64_t submitted, reported, analysed;
+static edge_track tracks[TRACKS_MAX];
+static edge_tracker tracker = {.high = 0.5,
+                               .low = 0.1,
+                               .start = 0.6,
+                               .overlap = 0.2,
+                               .lost = 2e9,
+                               .confirm = 2,
+                               .tracks = tracks,
+                               .capacity = TRACKS_MAX};
+
+static edge_ns now_ns(void)
+{
+    struct timespec t;
+    clock_gettime(CLOCK_MONOTONIC, &t);
+    return (edge_ns)t.tv_sec * SECOND + (edge_ns)t.tv_nsec;
+}
+
+/* Returns the number of people in view. */
+static int track(const struct frame *frame)
+{
+    static double scratch[(TRACKS_MAX + EDGE_TRACKER_SPARE) * EDGE_TRACKER_SCRATCH / 8];
+    static const int32_t labels[PEOPLE_MAX];
+    static edge_ns previous;
+    int64_t ids[PEOPLE_MAX];
+    uint32_t room = TRACKS_MAX - tracker.count;
+    edge_tracker_frame step = {.now = (int64_t)frame->captured,
+                               .elapsed = analysed ? (double)(frame->captured - previous) : 0,
+                               .retention = tracker.lost,
+                               .first = analysed == 0,
+                               .count = frame->count < room ? frame->count : room,
+                               .boxes = frame->boxes[0],
+                               .scores = frame->scores,
+                               .labels = labels};
+    previous = frame->captured;
+    analysed++;
+    return edge_tracker_step(&tracker, &step, ids, scratch, sizeof scratch);
+}
+
+static void collect(edge_client *client)
+{
+    edge_answer answer;
+    while (edge_client_take(client, &answer, 1) == 1) {
+        struct frame *frame = &window[answer.tag % WINDOW];
+        frame->answer = answer;
+        frame->has_ended = true;
+        for (uint32_t i = 0; i < answer.count && frame->count < PEOPLE_MAX; i++) {
+            const edge_item *item = &answer.items[i];
+            if (strcmp(item->label, "person") == 0) {
+                double box[4] = {item->x1, item->y1, item->x2, item->y2};
+                memcpy(frame->boxes[frame->count], box, sizeof box);
+                frame->scores[frame->count++] = item->score;
+            }
+        }
+    }
+    for (; reported < submitted && window[reported % WINDOW].has_ended; reported++) {
+        const struct frame *frame = &window[reported % WINDOW];
+        if (frame->answer.status == EDGE_STATUS_OK) {
+            int people = track(frame);
+            printf("frame=%" PRIu64 " people=%d total=%" PRId64 " node=%s\n", frame->number, people,
+                   tracker.last_id, frame->answer.node);
+        } else { /* not an empty frame: the tracker must not see it */
+            printf("frame=%" PRIu64 " %s: %s\n", frame->number,
+                   edge_status_name(frame->answer.status), frame->answer.message);
+        }
+    }
+    fflush(stdout);
+}
+
+static int submit(edge_client *client, const char *model, const struct capture *capture,
+                  const void *pixels, uint64_t number)
+{
+    struct frame *frame = &window[submitted % WINDOW];
+    *frame = (struct frame){.number = number, .captured = now_ns()};
+    edge_request request = {.model = model,
+                            .nv12 = pixels,
+                            .width = capture->width,
+                            .height = capture->height,
+                            .stride = capture->stride,
+                            .colour_space = EDGE_COLOUR_BT601,
+                            .colour_range = EDGE_RANGE_LIMITED,
+                            .threshold = (float)tracker.low,
+                            .deadline_ns = frame->captured + BUDGET,
+                            .tag = submitted};
+    int error = edge_client_submit(client, &request);
+    submitted += error == 0;
+    return error;
+}
+
+int offload_run(const struct offload *offload, struct capture *capture, unsigned rate,
+                uint64_t frames)
+{
+    char message[EDGE_CLIENT_MESSAGE_BYTES];
+    edge_client *client;
+    edge_client_config config = {.bundle = offload->bundle,
+                                 .seeds = &offload->seed,
+                                 .seeds_count = offload->seed != NULL,
+                                 .slots = WINDOW,
+                                 .image_bytes = capture->width * capture->height * 3 / 2,
+                                 .error = message};
+    if (edge_client_open(&client, &config) < 0) {
+        fprintf(stderr, "camera: %s\n", message);
+        return 1;
+    }
+    void *pixels = malloc((size_t)capture->stride * capture->height * 3 / 2);
+    int error = pixels ? 0 : -ENOMEM;
+    uint64_t number = 0;
+    edge_ns due = now_ns();
+    while (error == 0 && !*offload->stopped && number < frames) {
+        if (capture_frame(capture, pixels) == 0) {
+            number++;
+            if (submitted - reported < WINDOW) /* otherwise the cluster is behind: skip a frame */
+                error = submit(client, offload->model, capture, pixels, number);
+        }
+        due += SECOND / rate;
+        for (edge_ns now; (now = now_ns()) < due && !*offload->stopped; collect(client))
+            edge_client_wait(client, due - now);
+        collect(client);
+    }
+    for (; reported < submitted; collect(client))
+        edge_client_wait(client, UINT64_MAX);
+    if (error < 0)
+        fprintf(stderr, "camera: cannot submit a frame for \"%s\": %s\n", offload->model,
+                edge_strerror(error));
+    printf("frames=%" PRIu64 " analysed=%" PRIu64 " skipped=%" PRIu64 " total=%" PRId64 "\n",
+           number, analysed, number - submitted, tracker.last_id);
+    free(pixels);
+    edge_client_close(client);
+    return error < 0 || analysed == 0;
+}

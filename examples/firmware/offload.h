@@ -1,0 +1,20 @@
+/* The camera without an agent: a cluster detects people, and the camera tracks and counts them. */
+#ifndef OFFLOAD_H
+#define OFFLOAD_H
+
+#include "capture.h"
+
+#include <signal.h>
+
+struct offload {
+    const char *bundle, *model;
+    const char *seed; /* or NULL */
+    volatile sig_atomic_t *stopped;
+};
+
+/* Captures `frames` frames at `rate` FPS, or until *stopped. Prints one line per frame, in capture
+ * order. Returns the exit code: 1 if no frame was analysed. */
+int offload_run(const struct offload *offload, struct capture *capture, unsigned rate,
+                uint64_t frames);
+
+#endif

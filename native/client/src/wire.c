@@ -1,0 +1,120 @@
+#include "wire.h"
+
+#include <errno.h>
+#include <math.h>
+
+/* Callers print these strings, so a node must not be able to inject lines or escape sequences. */
+static void read_text(struct reader *from, char *to, size_t capacity)
+{
+    struct reader text = read_bytes(from, read_number(from, 1));
+    size_t size = MIN(text.left, capacity - 1);
+    for (size_t i = 0; i < size; i++) {
+        to[i] = text.at[i] < ' ' || text.at[i] == 0x7f ? ' ' : (char)text.at[i];
+    }
+    to[size] = 0;
+}
+
+static float read_float(struct reader *from)
+{
+    uint32_t bits = (uint32_t)read_number(from, 4);
+    float value;
+    memcpy(&value, &bits, sizeof value);
+    from->failed |= !isfinite(value);
+    return value;
+}
+
+void edge_wire_item(struct reader *from, edge_item *item)
+{
+    item->score = read_float(from);
+    item->x1 = read_float(from);
+    item->y1 = read_float(from);
+    item->x2 = read_float(from);
+    item->y2 = read_float(from);
+    item->class_index = (uint32_t)read_number(from, 2);
+    read_text(from, item->label, sizeof item->label);
+}
+
+static void read_answer(struct reader *from, struct wire_message *message)
+{
+    edge_answer *answer = &message->answer;
+    message->id = read_number(from, 8);
+    uint32_t status = (uint32_t)read_number(from, 1);
+    answer->status = MIN(status, EDGE_STATUS_FAILED);
+    answer->node_ns = read_number(from, 4) * 1000;
+    read_text(from, answer->message, sizeof answer->message);
+    answer->total = (uint32_t)read_number(from, 2);
+    uint32_t count = (uint32_t)read_number(from, 2);
+    answer->count = status == EDGE_STATUS_OK ? MIN(count, EDGE_CLIENT_ITEMS_MAX) : 0;
+    message->rest = *from;
+    for (uint32_t i = 0; i < answer->count; i++) {
+        edge_item item;
+        edge_wire_item(from, &item);
+    }
+}
+
+int edge_wire_parse(const uint8_t *data, size_t size, struct wire_message *message)
+{
+    struct reader stream = {data, size, false};
+    size_t length = read_number(&stream, 4);
+    if (length > WIRE_MESSAGE_MAX) {
+        return -EBADMSG;
+    }
+    struct reader body = read_bytes(&stream, length);
+    if (stream.failed) {
+        return 0;
+    }
+    *message = (struct wire_message){.kind = (uint8_t)read_number(&body, 1)};
+    message->rest = body;
+    if (message->kind == WIRE_WELCOME) {
+        read_number(&body, 2); /* later versions only append fields */
+        message->welcome.in_flight = (uint32_t)read_number(&body, 2);
+        message->welcome.image_bytes = (uint32_t)read_number(&body, 4);
+        read_text(&body, message->welcome.node, sizeof message->welcome.node);
+        body.failed |= message->welcome.in_flight == 0 || message->welcome.node[0] == 0;
+    } else if (message->kind == WIRE_NODES) {
+        uint32_t count = (uint32_t)read_number(&body, 1);
+        message->peers_count = MIN(count, WIRE_PEERS_MAX);
+        for (uint32_t i = 0; i < message->peers_count; i++) {
+            message->peers[i].ip = (uint32_t)read_number(&body, 4);
+            message->peers[i].port = (uint16_t)read_number(&body, 2);
+        }
+    } else if (message->kind == WIRE_ANSWER) {
+        read_answer(&body, message);
+    }
+    return body.failed ? -EBADMSG : (int)length + 4;
+}
+
+static uint8_t *put(uint8_t *to, uint64_t number, size_t size)
+{
+    for (size_t i = 0; i < size; i++) {
+        to[i] = (uint8_t)(number >> 8 * (size - 1 - i));
+    }
+    return to + size;
+}
+
+size_t edge_wire_ping(uint8_t *to)
+{
+    return (size_t)(put(put(to, 1, 4), WIRE_PING, 1) - to);
+}
+
+size_t edge_wire_request(uint8_t *to, const struct wire_request *request, edge_ns budget)
+{
+    uint32_t threshold;
+    memcpy(&threshold, &request->threshold, sizeof threshold);
+    size_t model_bytes = strlen(request->model);
+    uint8_t *at = put(to + 4, WIRE_REQUEST, 1);
+    at = put(at, request->id, 8);
+    at = put(at, MAX(budget / 1000, 1), 4);
+    at = put(at, request->format, 1);
+    at = put(at, request->colour_space, 1);
+    at = put(at, request->colour_range, 1);
+    at = put(at, request->width, 2);
+    at = put(at, request->height, 2);
+    at = put(at, request->limit, 2);
+    at = put(at, threshold, 4);
+    at = put(at, model_bytes, 1);
+    memcpy(at, request->model, model_bytes);
+    size_t size = (size_t)(at - to) + model_bytes;
+    put(to, size - 4 + request->image_bytes, 4);
+    return size;
+}
