@@ -21,6 +21,7 @@ from edgesdk.cluster.administration import (
     remove_member,
     status_collector,
 )
+from edgesdk.errors import UsageError
 from edgesdk.support import aliases, deprecated
 from edgesdk.support.records import print_line
 
@@ -51,11 +52,12 @@ Folder = Annotated[
     ),
 ]
 Days = Annotated[
-    int,
+    int | None,
     duration_option(
         unit="d",
         integer=True,
-        help="Validity of the certificate, in days or as a duration such as 2y.",
+        help="Validity of the certificate, in days or as a duration such as 2y. Default: 365, "
+        "and no expiry for a client.",
     ),
 ]
 Out = Annotated[
@@ -125,28 +127,37 @@ def add(
         bool,
         typer.Option("--operator", help="Issue a bundle for an administrator instead of a node."),
     ] = False,
-    days: Days = 365,
+    days: Days = None,
     out: Out = None,
     directory: Folder = None,
     as_json: Json = False,
+    client: Annotated[
+        bool,
+        typer.Option(
+            "--client", help="Issue a bundle for camera firmware, which can only request inference."
+        ),
+    ] = False,
 ) -> None:
-    """Add a node and write its bundle.
+    """Add a node or a client and write its bundle.
 
     The bundle is one file with the node's key and certificate. Copy it to the node.
 
     \b
     Example:
       edgesdk cluster add gate --dir site
+      edgesdk cluster add door --client --dir site
     """
-    role: Role = "operator" if operator else "node"
+    if operator and client:
+        raise UsageError("--operator and --client exclude each other; choose one")
+    role: Role = "operator" if operator else "client" if client else "node"
     issued = _open(directory).add(name, role=role, days=days, out=out)
-    answer(issued_document("cluster add", issued), as_json, *_issued_lines(issued))
+    answer(issued_document("cluster add", issued), as_json, *issued_lines(issued))
 
 
 @app.command()
 def rotate(
     name: Name,
-    days: Days = 365,
+    days: Days = None,
     out: Out = None,
     revoke: Annotated[
         bool,
@@ -173,7 +184,7 @@ def rotate(
     issued = authority.rotate(name, days=days, out=out, revoke=revoke)
     push_results = push_revocations(authority, addresses, offline=offline) if revoke else []
     lines = [
-        *_issued_lines(issued),
+        *issued_lines(issued),
         *(_describe_push(push_results, offline=offline) if revoke else ()),
     ]
     answer(issued_document("cluster rotate", issued, push_results, revoked=revoke), as_json, *lines)
@@ -187,7 +198,7 @@ def remove(
     directory: Folder = None,
     as_json: Json = False,
 ) -> None:
-    """Remove a node and revoke its certificate.
+    """Remove a node or a client and revoke its certificate.
 
     Reachable nodes receive the revocation list at once and forward it to the others.
 
@@ -225,12 +236,14 @@ def _addresses(nodes: list[str] | None) -> list[tuple[str, int]]:
     return [parse_address(text) for text in nodes or ()]
 
 
-def _issued_lines(issued: IssuedBundle) -> list[str]:
-    subject = issued.subject
-    until = f"{issued.expires:%Y-%m-%d}"
-    lines = [
-        f"{subject.role} {subject.node_id}, number {subject.number}, until {until}: {issued.bundle}"
-    ]
+def issued_lines(issued: IssuedBundle) -> list[str]:
+    """Describes a new bundle and what to do with it."""
+    from edgesdk.cluster.pki.certificates import validity_text
+
+    subject, until = issued.subject, validity_text(issued.expires)
+    lines = [f"{subject.role} {subject.node_id}, number {subject.number}, {until}: {issued.bundle}"]
+    if subject.role == "client":
+        lines.append("copy it to the camera with mode 0600, and pass it to edge_client_open")
     if subject.role == "node":
         lines.append('copy it to the node with mode 0600, and set [cluster] bundle = "FILE" there')
     return lines

@@ -9,6 +9,7 @@ from typing import Annotated
 import typer
 
 from edgesdk.cli.agent import run_agent
+from edgesdk.cli.cluster import issued_lines
 from edgesdk.cli.options import duration_option
 from edgesdk.config import FRIGATE_USER, MAX_USER_ID, load_config
 from edgesdk.errors import UsageError
@@ -299,6 +300,15 @@ def invite_command(
             "Default: its address on the LAN.",
         ),
     ] = None,
+    client: Annotated[
+        str | None,
+        typer.Option(
+            "--client",
+            metavar="NAME",
+            help="Write NAME.bundle for camera firmware, which can only request inference, "
+            "instead of printing a token.",
+        ),
+    ] = None,
 ) -> None:
     """Print a token that lets another machine join the pool.
 
@@ -308,8 +318,20 @@ def invite_command(
     \b
     Example:
       edgesdk invite
+      edgesdk invite --client door
     """
-    print(f"edgesdk join {ask_for_token(pool_folder() / 'authority', address)}")
+    from edgesdk.cluster.pki.authority import Authority
+
+    authority = pool_folder() / "authority"
+    if client is None:
+        print(f"edgesdk join {ask_for_token(authority, address)}")
+        return
+    if address is not None:
+        raise UsageError("--address applies to tokens only; give the client a seed instead")
+    if not authority.exists():
+        raise UsageError("this machine has no pool; run edgesdk invite where edgesdk serve runs")
+    issued = Authority(authority).add(client, role="client", out=Path(f"{client}.bundle"))
+    print(*issued_lines(issued), sep="\n")
 
 
 aliases.forward_moved_names(__name__)

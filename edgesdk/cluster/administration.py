@@ -49,7 +49,7 @@ class IssuedDocument(msgspec.Struct, frozen=True, kw_only=True):
     command: Literal["cluster add", "cluster rotate"]
     node: str
     number: int
-    role: Literal["node", "operator"]
+    role: Literal["node", "operator", "client"]
     bundle: str
     expires: datetime
     revoked: bool

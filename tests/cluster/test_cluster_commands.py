@@ -104,3 +104,15 @@ def test_a_removal_is_pushed_to_a_node_that_is_named_and_gossip_does_the_rest(ru
         # The operator's own commands do not trust it either.
         operator = Credentials.load(cluster.authority.operator_bundle)
         assert operator.revocations.number == document["revocations"]
+
+
+def test_a_client_is_added_without_an_expiry(run, tmp_path):
+    run("init", tmp_path)
+    code, _, message = run("add", "door", "--client", folder=tmp_path)
+    assert code == 0
+    assert "client door, number 2, until revoked" in message
+    code, _, message = run("add", "yard", "--client", "--operator", folder=tmp_path)
+    assert (code, "exclude each other" in message) == (2, True)
+    code, _, message = run("status", "--bundle", tmp_path / "door.bundle")
+    assert code != 0
+    assert "can only request inference" in message

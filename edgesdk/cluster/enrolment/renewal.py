@@ -154,6 +154,8 @@ def _exchange(credentials: Credentials, connection: ssl.SSLSocket) -> datetime:
         raise PeerError("its certificate belongs to another cluster", cause="another cluster")
     if credentials.revocations.revoked(server.serial_number):
         raise PeerError("its certificate was revoked", cause="protocol")
+    if subject_of(server).role == "client":
+        raise PeerError("its certificate is a client's", cause="role")
     greeting = msgspec.msgpack.decode(read_message(connection, _MAX_MESSAGE), type=_Greeting)
     if greeting.revoked:
         credentials.revocations.offer(greeting.revoked)

@@ -29,6 +29,7 @@ from cryptography.hazmat.primitives.asymmetric.types import PublicKeyTypes
 from edgesdk.cluster.pki.certificates import (
     make_authority,
     make_bundle,
+    make_client_certificate,
     make_key,
     make_node_certificate,
     make_revocation_list,
@@ -158,11 +159,14 @@ class Authority:
         name: str,
         *,
         role: Role = "node",
-        days: int = DAYS,
+        days: int | None = None,
         out: Path | None = None,
         now: datetime | None = None,
     ) -> IssuedBundle:
-        """Makes a member and its bundle at *out* (default ``DIR/NAME.bundle``)."""
+        """Makes a member and its bundle at *out* (default ``DIR/NAME.bundle``).
+
+        days: the certificate's lifetime. By default it is a year, and unlimited for a client.
+        """
         # TLS compares the name, and takes no empty label.
         if NODE_ID.fullmatch(name) is None or ".." in name or name.endswith("."):
             raise UsageError(
@@ -203,7 +207,7 @@ class Authority:
         self,
         name: str,
         *,
-        days: int = DAYS,
+        days: int | None = None,
         out: Path | None = None,
         revoke: bool = False,
         now: datetime | None = None,
@@ -252,14 +256,14 @@ class Authority:
         self,
         name: str,
         entry: MemberEntry,
-        days: int,
+        days: int | None,
         target: Path,
         now: datetime,
         *,
         revoking: Sequence[CertificateEntry] = (),
     ) -> IssuedBundle:
         """Writes a bundle, and then revokes the certificates in *revoking*."""
-        if not 1 <= days <= _MAX_DAYS:
+        if days is not None and not 1 <= days <= _MAX_DAYS:
             raise UsageError(f"--days {days}: expected 1 to {_MAX_DAYS}")
         key = make_key()
         certificate = self._certify(name, entry, key.public_key(), days, now)
@@ -280,7 +284,7 @@ class Authority:
         name: str,
         entry: MemberEntry,
         public_key: ec.EllipticCurvePublicKey,
-        days: int,
+        days: int | None,
         now: datetime,
         *,
         backdated: bool = False,
@@ -289,9 +293,13 @@ class Authority:
         if self._authority.not_valid_after_utc - now < _CA_MARGIN:
             self._reissue_authority(now)
         subject = CertificateSubject(name, entry.number, entry.role)
-        certificate = make_node_certificate(
-            subject, public_key, self._authority, self._key(), now, days, backdated=backdated
-        )
+        issuer = self._authority, self._key()
+        if entry.role == "client":
+            certificate = make_client_certificate(subject, public_key, *issuer, now, days)
+        else:
+            certificate = make_node_certificate(
+                subject, public_key, *issuer, now, days or DAYS, backdated=backdated
+            )
         entry.renewed = pem(certificate).decode() if renewal else ""
         serial, expires = f"{certificate.serial_number:x}", certificate.not_valid_after_utc
         # Known before it exists: a certificate that the folder forgot could never be revoked.

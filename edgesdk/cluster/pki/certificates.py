@@ -6,7 +6,7 @@ import contextlib
 import ipaddress
 import secrets
 from collections.abc import Mapping
-from datetime import datetime, timedelta
+from datetime import datetime, timedelta, timezone
 
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes
@@ -25,6 +25,8 @@ from edgesdk.cluster.pki.credentials import (
 _CA_LIFETIME = timedelta(days=20 * 365)
 _EARLY = timedelta(days=1)
 """Certificates are backdated by a day, because clocks without a battery lag behind."""
+NO_EXPIRY = datetime(9999, 12, 31, 23, 59, 59, tzinfo=timezone.utc)
+"""The end of a certificate that does not expire (RFC 5280, section 4.1.2.5)."""
 
 
 def make_key() -> ec.EllipticCurvePrivateKey:
@@ -77,11 +79,7 @@ def make_node_certificate(
 
     backdated: start with the CA instead, so that it stays valid if *now* turns out to be too late.
     """
-    name = _name(
-        (NameOID.COMMON_NAME, subject.node_id),
-        (NameOID.SERIAL_NUMBER, str(subject.number)),
-        (NameOID.ORGANIZATIONAL_UNIT_NAME, subject.role),
-    )
+    name = _subject_name(subject)
     # The names that TLS may match. A node id can look like an IP address.
     names: list[x509.GeneralName] = [x509.DNSName(subject.node_id)]
     with contextlib.suppress(ValueError):
@@ -96,6 +94,46 @@ def make_node_certificate(
         .add_extension(_issued_by(authority_key), critical=False)
         .sign(authority_key, hashes.SHA256())
     )
+
+
+def make_client_certificate(
+    subject: CertificateSubject,
+    public_key: ec.EllipticCurvePublicKey,
+    authority: x509.Certificate,
+    authority_key: ec.EllipticCurvePrivateKey,
+    now: datetime,
+    days: int | None,
+) -> x509.Certificate:
+    """Makes a certificate that TLS accepts only from the connecting side, so that a stolen camera
+    cannot pose as a node.
+
+    It starts with the CA. With *days* None it is valid until revoked: firmware cannot renew it.
+    """
+    name = _subject_name(subject, (NameOID.ORGANIZATION_NAME, fingerprint_of(authority)[:16]))
+    starts = min(now - _EARLY, authority.not_valid_before_utc)
+    ends = NO_EXPIRY if days is None else now + timedelta(days=days)
+    return (
+        _certificate(name, authority.subject, public_key, starts, ends, ca=False)
+        .add_extension(x509.ExtendedKeyUsage([ExtendedKeyUsageOID.CLIENT_AUTH]), critical=False)
+        .add_extension(_issued_by(authority_key), critical=False)
+        .sign(authority_key, hashes.SHA256())
+    )
+
+
+def _subject_name(
+    subject: CertificateSubject, *more: tuple[x509.ObjectIdentifier, str]
+) -> x509.Name:
+    return _name(
+        (NameOID.COMMON_NAME, subject.node_id),
+        (NameOID.SERIAL_NUMBER, str(subject.number)),
+        (NameOID.ORGANIZATIONAL_UNIT_NAME, subject.role),
+        *more,
+    )
+
+
+def validity_text(expires: datetime) -> str:
+    """Returns ``until 2031-01-31``, or ``until revoked``."""
+    return "until revoked" if expires == NO_EXPIRY else f"until {expires:%Y-%m-%d}"
 
 
 def _name(*parts: tuple[x509.ObjectIdentifier, str]) -> x509.Name:
@@ -175,6 +213,6 @@ def make_bundle(
     subject = subject_of(certificate)
     title = (
         f"edgesdk cluster bundle: {subject.role} {subject.node_id}, number {subject.number}, "
-        f"until {certificate.not_valid_after_utc:%Y-%m-%d}. Keep it secret: it holds a key.\n"
+        f"{validity_text(certificate.not_valid_after_utc)}. Keep it secret: it holds a key.\n"
     )
     return b"".join([title.encode(), pem(certificate), key_pem(key), pem(authority), pem(revoked)])

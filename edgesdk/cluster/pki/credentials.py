@@ -30,8 +30,8 @@ from cryptography.x509.oid import NameOID
 from edgesdk.errors import BundleError, Cause, DamagedBundle, MalformedMessage, PeerError
 from edgesdk.support.files import write_atomically
 
-Role = Literal["node", "operator"]
-_ROLES: dict[str, Role] = {"node": "node", "operator": "operator"}
+Role = Literal["node", "operator", "client"]
+_ROLES: dict[str, Role] = {"node": "node", "operator": "operator", "client": "client"}
 
 # 63 characters is the limit of a DNS label, which discovery uses for the id.
 NODE_ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
@@ -122,11 +122,18 @@ class Credentials:
 
     @staticmethod
     def read(path: str | Path) -> Credentials:
-        """Reads the bundle *path*, even if it is expired or revoked. Raises BundleError."""
+        """Reads the bundle *path*, even if it is expired or revoked. Raises BundleError, also for
+        a client's bundle."""
         file = Path(path)
         if not file.exists():
             raise BundleError(f"{file}: No such file; {_REMEDY}")
-        return Credentials.parse(read_bounded(file, MAX_BUNDLE_BYTES, private=True), file)
+        credentials = Credentials.parse(read_bounded(file, MAX_BUNDLE_BYTES, private=True), file)
+        if credentials.role == "client":
+            raise BundleError(
+                f"{file}: this is the bundle of the client {credentials.node_id}, which can only "
+                f"request inference through the C client library; {_REMEDY}"
+            )
+        return credentials
 
     @staticmethod
     def parse(data: bytes, file: Path) -> Credentials:
@@ -293,7 +300,9 @@ def subject_of(certificate: x509.Certificate) -> CertificateSubject:
     if re.fullmatch(r"[1-9][0-9]{0,9}", number) is None or int(number) > 0xFFFFFFFF:
         raise BundleError(f"the certificate's node number is {number[:80]!r}; expected 1 to 2^32-1")
     if role not in _ROLES:
-        raise BundleError(f"the certificate's role is {role[:80]!r}; expected node or operator")
+        raise BundleError(
+            f"the certificate's role is {role[:80]!r}; expected node, operator or client"
+        )
     return CertificateSubject(node_id, int(number), _ROLES[role])
 
 

@@ -184,7 +184,8 @@ class SecureConnection:
     ) -> SecureConnection:
         """Performs the server handshake within 3 seconds, and closes *sock* on failure.
 
-        *address* is where the client connects from. Raises PeerError, which names the cause.
+        *address* is where the client connects from. A certificate with the role ``client`` gets no
+        hello, because it uses another protocol. Raises PeerError, which names the cause.
         """
         deadline = time.monotonic() + HANDSHAKE_SECONDS
         with explained(address):
@@ -193,8 +194,9 @@ class SecureConnection:
                 sock.settimeout(HANDSHAKE_SECONDS)
                 sock.do_handshake()
                 connection = cls(sock, address, contexts.credentials, hello)
-                connection._write_hello(hello, deadline)
-                connection.hello = connection._read_hello(deadline)
+                if connection.subject.role != "client":
+                    connection._write_hello(hello, deadline)
+                    connection.hello = connection._read_hello(deadline)
                 return connection
             except BaseException:
                 _close_gently(sock)

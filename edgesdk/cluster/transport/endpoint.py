@@ -118,6 +118,8 @@ class Transport:
         self._site, self._version = site, version
         self._incarnation = secrets.randbits(62)
         self._on_left = on_left
+        self.serve_client: Callable[[SecureConnection], object] = SecureConnection.close
+        """Takes over each connection with the role ``client``, on that connection's thread."""
         self._closed = self._fetching = False
         contexts = self._contexts = TlsContexts(credentials)
         self._listener = Listener(
@@ -261,7 +263,9 @@ class Transport:
         )
 
     def _on_accepted(self, connection: SecureConnection) -> None:
-        if connection.hello.kind == CALLS:
+        if connection.subject.role == "client":
+            self.serve_client(connection)
+        elif connection.hello.kind == CALLS:
             self._server.serve(connection)
         else:
             self._links.add(connection)
