@@ -319,6 +319,8 @@ class ClusterConfig(msgspec.Struct, frozen=True, kw_only=True):
         seeds: ``HOST:PORT`` of peers to connect to first, where multicast does not reach.
         site: The site's name, for cameras with ``frames = "site"``.
         discovery: Find peers by multicast DNS.
+        client_rate: The requests per second that this node accepts from each client of the C
+            library.
     """
 
     bundle: Annotated[str, _text("a node bundle's path")]
@@ -329,6 +331,7 @@ class ClusterConfig(msgspec.Struct, frozen=True, kw_only=True):
         str, Meta(max_length=64, description="a site's name, 64 characters at most")
     ] = ""
     discovery: Flag = True
+    client_rate: Annotated[int, _integer_range(1, 100_000, "1 to 100000 requests per second")] = 100
 
 
 FRIGATE_USER = 1000

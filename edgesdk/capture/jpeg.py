@@ -40,6 +40,8 @@ class JpegHeader:
     height: int
     qp: int
     """Mean of the luminance quantisation table, 1 (best) to 255; -1 if there is none."""
+    end: int = 0
+    """The offset after the start-of-frame segment, and so after any embedded thumbnail."""
 
 
 def read_header(data: bytes | memoryview) -> JpegHeader:
@@ -76,7 +78,7 @@ def read_header(data: bytes | memoryview) -> JpegHeader:
             height, width = int.from_bytes(body[1:3], "big"), int.from_bytes(body[3:5], "big")
             if width == 0 or height == 0:
                 break
-            return JpegHeader(width, height, qp)
+            return JpegHeader(width, height, qp, offset + length)
         offset += length
     raise DamagedJpeg("the JPEG header has no size: the image is damaged or truncated")
 

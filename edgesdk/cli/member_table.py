@@ -10,8 +10,9 @@ from rich.table import Table
 from rich.text import Text
 
 from edgesdk.cluster.status import ClusterStatus, LinkStatus, MemberStatus, SilentMember
+from edgesdk.support.snapshot import ClientView
 
-__all__ = ["links_table", "load_bar", "members_table", "share"]
+__all__ = ["clients_table", "links_table", "load_bar", "members_table", "share"]
 
 _BAR, _SHORT_BAR = 8, 4
 # Minimum terminal widths at which the last columns fit.
@@ -24,7 +25,7 @@ def members_table(
     *,
     notes: Mapping[str, str] | None = None,
 ) -> RenderableType:
-    """Renders one row per node. *notes* is additional text by node name.
+    """Renders one row per node and per client. *notes* is additional text by node name.
 
     In a narrow terminal, models and notes are listed below the table.
     """
@@ -59,6 +60,7 @@ class _Members:
             yield Text.assemble(
                 (lost.node, "bold red"), (f" does not answer: {lost.reason}", "red")
             )
+        yield from clients_table({member.node: member.clients for member in self._members})
 
     def _table(self, narrow: bool) -> Table:
         table = Table(box=None, header_style="bold", pad_edge=False)
@@ -93,6 +95,32 @@ class _Members:
         return Text.assemble(
             ", ".join(residents) or "no models", (f"   {note}" if note else "", "dim")
         )
+
+
+def clients_table(clients_by_node: Mapping[str, Sequence[ClientView]]) -> list[RenderableType]:
+    """Renders an empty line and one row per client of the C library; nothing without clients."""
+    by_name: dict[str, dict[str, ClientView]] = {}
+    for node, clients in clients_by_node.items():
+        for client in clients:
+            by_name.setdefault(client.name, {})[node] = client
+    table = Table(box=None, header_style="bold", pad_edge=False)
+    table.add_column("client", no_wrap=True)
+    for name in ("per second", "answered"):
+        table.add_column(name, justify="right", no_wrap=True)
+    for name in ("without results", "model", "connected to"):
+        table.add_column(name)
+    for name, views in sorted(by_name.items()):
+        reasons = sum((Counter(view.nothing) for view in views.values()), Counter[str]())
+        nodes = [node for node, view in views.items() if view.connections]
+        table.add_row(
+            Text(name, style="bold"),
+            f"{sum(view.per_second for view in views.values()):.1f}",
+            str(sum(view.answered for view in views.values())),
+            Text(", ".join(f"{reason} {count}" for reason, count in reasons.most_common()) or "0"),
+            Text(", ".join(sorted({view.model for view in views.values()} - {""}))),
+            Text(", ".join(nodes)) if nodes else Text("disconnected", style="red"),
+        )
+    return ["", table] if by_name else []
 
 
 def links_table(members: Sequence[MemberStatus]) -> RenderableType:

@@ -13,7 +13,7 @@ from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
-from edgesdk.cli.member_table import cluster_headline, load_bar, members_table, share
+from edgesdk.cli.member_table import clients_table, cluster_headline, load_bar, members_table, share
 from edgesdk.cli.options import Bundle, Peers, duration_option
 from edgesdk.cluster.administration import status_collector
 from edgesdk.integrations.pool.devices import device_state
@@ -108,6 +108,7 @@ def read_pool() -> tuple[PoolDocument, RenderableType]:
         if status.pool is None and not own.valid:
             parts = [Text(f"{status.node} is not connected to the pool")]
         parts[:0] = [Text(f"Warning: {warning}", style="bold yellow") for warning in own.warnings]
+        parts += clients_table({status.node: own.clients})
         if own.valid:
             until = time.strftime("%Y-%m-%d", time.gmtime(own.expires))
             parts += ["", Text(f"Certificate valid until {until}", style="dim")]

@@ -71,7 +71,7 @@ from edgesdk.cluster.transport.limits import PeerBanList
 from edgesdk.errors import MessageError
 from edgesdk.inference.host import helpers
 from edgesdk.runtime.execution.request import Outcome
-from edgesdk.support.snapshot import MembershipView, PeerView
+from edgesdk.support.snapshot import ClientView, MembershipView, PeerView
 
 if TYPE_CHECKING:
     from edgesdk.balance.interface import Reach
@@ -141,6 +141,8 @@ class Member:
         """Returns whether the node of that name was removed from the cluster."""
         self.known_nodes: Callable[[], list[str]] = list
         """Returns the names of all peers that were ever met and not removed."""
+        self.clients: Callable[[], tuple[ClientView, ...]] = tuple
+        """Returns the clients of the C library that this node serves."""
         self.peer_requests = PeerRequests(self.peers, self._request, lambda: self.known_nodes())
         self.bans = PeerBanList(self.started_ns, peer_name=self._name, banned=self._on_peer_banned)
         self._timer_due_ns: int | None = None
@@ -387,13 +389,19 @@ class Member:
             link_mbps=round(self._link_rate.bps / 1e6, 1),
             control_bytes=counters["bytes_sent"] + counters["bytes_received"],
             refused_messages=self.refused_messages + sum(counters.get(n, 0) for n in _REFUSED),
+            clients=list(self.clients()),
         )
 
     def view(self) -> MembershipView:
         """Returns the state of this node's certificate and of its offloading."""
         links = self.links() if self._has_joined else []
         peers = tuple(convert(link, PeerView, from_attributes=True) for link in links)
-        return structs.replace(self.certificates.view(), peers=peers, link_bps=self._link_rate.bps)
+        return structs.replace(
+            self.certificates.view(),
+            peers=peers,
+            link_bps=self._link_rate.bps,
+            clients=self.clients(),
+        )
 
     def links(self) -> list[LinkStatus]:
         """Returns the state of the link to each peer. Thread-safe after :meth:`join`."""

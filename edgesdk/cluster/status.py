@@ -18,7 +18,7 @@ from edgesdk.cluster.pki.credentials import WARN_BEFORE
 from edgesdk.errors import EdgeError, MalformedMessage, UsageError
 from edgesdk.inference.host import cores, cpu_seconds, memory_bytes, proportional_bytes
 from edgesdk.support.node_requests import NodeRequest, Send, fan_out
-from edgesdk.support.snapshot import ApplicationHealth
+from edgesdk.support.snapshot import ApplicationHealth, ClientView
 
 if TYPE_CHECKING:
     from edgesdk.support.snapshot import NodeSnapshot
@@ -143,6 +143,7 @@ class MemberStatus(msgspec.Struct, frozen=True, kw_only=True):
     including protocol overhead. *goodput* is ok / (passed - open), or None if no frame has ended.
     *health* is the state of each application's own code. *warnings* concern certificates, clocks
     and duplicate identities. *link_mbps* is the rate of its network link, in Mbit/s.
+    *clients* are the cameras that request inference from it through the C library.
     """
 
     schema: Literal[1] = 1
@@ -172,6 +173,7 @@ class MemberStatus(msgspec.Struct, frozen=True, kw_only=True):
     health: dict[str, ApplicationHealth] = {}
     warnings: list[str] = []
     link_mbps: float | None = None
+    clients: list[ClientView] = []
 
 
 class SilentMember(msgspec.Struct, frozen=True, kw_only=True):

@@ -275,10 +275,13 @@ class DetectionService:
         for part in requests:
             self._node.inference.submit(part)
 
+    def shrink(self, card: ModelCard, image: ImageRegion) -> ImageRegion | ResizedImage:
+        """Returns *image* at the input size of *card*, so that it waits in less memory."""
+        model = self._models.get(card.digest)
+        return image if model is None else model.shrink([image])[0]
+
     def refuse(self, client: str, reason: str) -> None:
-        """Counts a request that was rejected before :meth:`detect`. *reason* is ``malformed``,
-        ``loading``, ``failed`` or ``no model``.
-        """
+        """Counts a request that was rejected before :meth:`detect`, such as ``malformed``."""
         with self._lock:
             self._counts(client).empty_by_reason[reason] += 1
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import threading
+import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from functools import partial
@@ -39,7 +40,8 @@ log = logging.getLogger(__name__)
 
 # Interval between checks for a changed camera query result or a new ladder.
 _REFRESH_S = 30.0
-_POLL_S = 0.05
+# Waiters are woken. This covers a program that stops the lower layer instead of calling close().
+_RECHECK_S = 5.0
 
 
 def start_node(
@@ -136,6 +138,7 @@ class RunningNode:
         self._lock = threading.RLock()  # guards the web server and the parts
         self._reloading = threading.Lock()
         self._stopping, self._stopped = threading.Event(), threading.Event()
+        self._may_have_ended = threading.Condition()
 
     @property
     def node(self) -> Node:
@@ -173,7 +176,7 @@ class RunningNode:
         """
         if self._buffer is None:
             raise UsageError("this node was started with buffer_results=False")
-        return self._buffer.read(lambda: self.wait(0))
+        return self._buffer.read(lambda: self.wait(0), _RECHECK_S)
 
     def wait(self, timeout: float | None = None) -> bool:
         """Waits until all cameras have ended or the node is closed; False after *timeout* seconds.
@@ -182,16 +185,12 @@ class RunningNode:
         """
         if timeout is None and self._buffer is not None:
             self._buffer.release_thread()  # or this thread and the files would wait for each other
-        remaining_s = float("inf") if timeout is None else timeout
-        while not self._has_ended():
-            if remaining_s <= 0:
-                return False
-            pause = min(remaining_s, _POLL_S)
-            if self._has_cameras() and not self._stopping.is_set():
-                self.node.wait(pause)
-            else:
-                self._stopped.wait(pause)
-            remaining_s -= pause
+        until = time.monotonic() + (float("inf") if timeout is None else timeout)
+        with self._may_have_ended:
+            while not self._has_ended():
+                if (remaining_s := until - time.monotonic()) <= 0:
+                    return False
+                self._may_have_ended.wait(min(remaining_s, _RECHECK_S))
         return True
 
     def reload(self, config: str | Path | Config | None = None) -> Changes:
@@ -225,6 +224,7 @@ class RunningNode:
                 self._parts.close()
             finally:
                 self._stopped.set()
+                self._wake_waiters()
 
     def stop(self) -> None:
         """Does the same as :meth:`close`."""
@@ -300,10 +300,12 @@ class RunningNode:
         if buffered:
             self._buffer = ResultBuffer(node.config.outbox)
             node.result_store.shared_sinks.append(self._buffer)
+        node.dispatcher.listeners.append(self._on_dispatcher_event)
         self.agent.start(progress, cancel)
         self._started = True
         node.restoring = True
         self._serve_pool()  # Before the web UI, because an NVR is waiting.
+        self._serve_clients()
         if self._deployments is not None:
             self._deployments.start()
         node.restoring = False
@@ -333,6 +335,16 @@ class RunningNode:
             return self._stopped.is_set()
         return self._has_cameras() and self.node.wait(0)
 
+    def _on_dispatcher_event(self) -> None:
+        if self.node.dispatcher.failure is not None or self._has_ended():
+            self._wake_waiters()
+
+    def _wake_waiters(self) -> None:
+        with self._may_have_ended:
+            self._may_have_ended.notify_all()
+        if self._buffer is not None:
+            self._buffer.outbox.wake()
+
     def _refresh(self) -> None:
         while not self._stopping.wait(_REFRESH_S):
             try:
@@ -351,6 +363,15 @@ class RunningNode:
             or measured_ns(state_directory(config.node)) != self._ladders_ns
             or chosen_cameras(self._own, self._chosen, self._probe) != self._chosen
         )
+
+    def _serve_clients(self) -> None:
+        member = cast("Member | None", self.node.inference.member)
+        if member is not None:
+            from edgesdk.integrations.clients.server import ClientServer
+
+            server = ClientServer(self.node, member)
+            self._parts.callback(server.close)
+            server.start()
 
     def _serve_pool(self) -> None:
         node, boxes = self.node, None

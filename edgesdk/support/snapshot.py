@@ -134,11 +134,11 @@ class BoxView(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ClientView(msgspec.Struct, frozen=True, kw_only=True):
-    """Holds the status of a client of the detector pool, such as one Frigate detector.
+    """Holds the status of a client, such as one Frigate detector or a camera with the C library.
 
     Each request is counted in either *answered* or *nothing* (empty responses by reason, see
     :class:`PoolView`). *elsewhere* counts the responses that a peer computed. *per_second* is the
-    response rate over the last ten seconds.
+    response rate over the last ten seconds. *connections* is counted for the C library only.
     """
 
     name: str
@@ -147,6 +147,7 @@ class ClientView(msgspec.Struct, frozen=True, kw_only=True):
     elsewhere: int = 0
     nothing: Mapping[str, int] = {}
     per_second: float = 0.0
+    connections: int = 0
 
 
 class PoolView(msgspec.Struct, frozen=True, kw_only=True):
@@ -213,6 +214,7 @@ class MembershipView(msgspec.Struct, frozen=True, kw_only=True):
         warnings: What needs an administrator, each with its remedy.
         peers: The connected peers.
         link_bps: The rate of the node's link to them in bits per second; 0 outside a cluster.
+        clients: The clients of the C library that are connected, or were in the last hour.
     """
 
     expires: float = 0.0
@@ -221,6 +223,7 @@ class MembershipView(msgspec.Struct, frozen=True, kw_only=True):
     warnings: tuple[str, ...] = ()
     peers: tuple[PeerView, ...] = ()
     link_bps: float = 0.0
+    clients: tuple[ClientView, ...] = ()
 
 
 class PoolDocument(msgspec.Struct, frozen=True, kw_only=True):

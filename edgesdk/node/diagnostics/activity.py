@@ -8,7 +8,7 @@ from typing import Annotated, NamedTuple
 
 import msgspec
 
-from edgesdk.support.snapshot import HistogramView, NodeSnapshot, PeerView
+from edgesdk.support.snapshot import ClientView, HistogramView, NodeSnapshot, PeerView
 
 STEP_S = 5
 SAMPLES = 3600 // STEP_S
@@ -33,7 +33,7 @@ class NodeActivity(msgspec.Struct, frozen=True, kw_only=True):
     """The last hour of a node.
 
     Each series has one value per :data:`STEP_S` seconds and ends now, so the nodes' clocks need not
-    agree. None means not measured. A request of an NVR counts as a frame.
+    agree. None means not measured. A request of an NVR or a client counts as a frame.
 
     Attributes:
         throughput: Frames analysed per second, summed over applications.
@@ -42,6 +42,7 @@ class NodeActivity(msgspec.Struct, frozen=True, kw_only=True):
         executed: Inference requests per second that ran on this node, its peers' included.
         offloaded: Frame groups per second sent to each peer in the last minute.
         peers: What became of the offers to each peer since the node started.
+        clients: The cameras that request inference through the C library.
     """
 
     node: str = ""
@@ -52,6 +53,7 @@ class NodeActivity(msgspec.Struct, frozen=True, kw_only=True):
     offloaded: dict[str, float] = {}
     cameras: list[CameraActivity] = []
     peers: list[PeerView] = []
+    clients: list[ClientView] = []
 
 
 class _Sample(NamedTuple):
@@ -77,6 +79,9 @@ def counters_of(
             counters["dropped", (app, camera)] = (
                 camera_frames.frames.dropped + camera_frames.frames.failed
             )
+    for client in () if now.membership is None else now.membership.clients:
+        counters["done", f"client/{client.name}"] = client.answered
+        counters["dropped", f"client/{client.name}"] = sum(client.nothing.values())
     latency: dict[Hashable, HistogramView] = dict(now.latency.items())
     if pool_latency is not None and now.pool is not None:
         latency["pool"] = pool_latency
@@ -139,4 +144,5 @@ class ActivityLog:
                 for name, c in now.cameras.items()
             ],
             peers=[] if now.membership is None else list(now.membership.peers),
+            clients=[] if now.membership is None else list(now.membership.clients),
         )

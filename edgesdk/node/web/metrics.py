@@ -265,6 +265,16 @@ def _membership(now: MembershipView) -> Iterator[Metric]:
     failed = (((p.node, reason), n) for p in now.peers for reason, n in p.failures.items())
     help_text = "Frame groups that the peer accepted, but that came back without results."
     yield _counter("offloads_failed", help_text, labels, failed)
+    connections = (((client.name,), client.connections) for client in now.clients)
+    help_text = "Open connections of a client of the C library."
+    yield _gauge("client_connections", help_text, ["client"], connections)
+    requests = (
+        ((client.name, outcome), count)
+        for client in now.clients
+        for outcome, count in {"ok": client.answered, **client.nothing}.items()
+    )
+    help_text = "Requests of a client of the C library, by outcome."
+    yield _counter("client_requests", help_text, ["client", "outcome"], requests)
 
 
 def _pool(now: PoolView) -> Iterator[Metric]:

@@ -61,19 +61,37 @@ function byReason(counts) {
   return commonestFirst.map(([reason, count]) => `${reason} ${number.format(count)}`).join(", ");
 }
 
+function showTable(id, rows) {
+  const tableRows = rows.map((texts) => {
+    const row = element("tr");
+    row.append(...texts.map((text) => element("td", "", text || "–")));
+    return row;
+  });
+  document.querySelector(`#${id} tbody`).replaceChildren(...tableRows);
+  document.getElementById(id).hidden = rows.length === 0;
+}
+
+function showClients() {
+  const rows = [];
+  for (const { node, clients } of nodes) {
+    for (const client of clients) {
+      const state = client.connections ? "connected" : "disconnected";
+      const figures = [number.format(client.per_second), number.format(client.answered)];
+      rows.push([client.name, node, state, client.model, ...figures, byReason(client.nothing)]);
+    }
+  }
+  showTable("clients", rows.sort((a, b) => a[0].localeCompare(b[0])));
+}
+
 function showOffers() {
   const rows = [];
   for (const { node, peers } of nodes) {
     for (const peer of peers) {
       const reasons = [byReason(peer.refusals), byReason(peer.failures), peer.passed_over];
-      if (!reasons.some(Boolean)) continue;
-      const row = element("tr");
-      row.append(...[node, peer.node, number.format(peer.sent), ...reasons].map((text) => element("td", "", text || "–")));
-      rows.push(row);
+      if (reasons.some(Boolean)) rows.push([node, peer.node, number.format(peer.sent), ...reasons]);
     }
   }
-  document.querySelector("#offers tbody").replaceChildren(...rows);
-  document.getElementById("offers").hidden = rows.length === 0;
+  showTable("offers", rows);
 }
 
 function showStatus(text, tone) {
@@ -91,6 +109,7 @@ function show(activity) {
   for (const chart of charts) chart.show(nodes, activity.step_seconds);
   showOffloading();
   showOffers();
+  showClients();
   showCameras();
 }
 

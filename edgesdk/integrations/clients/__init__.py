@@ -1,0 +1,1 @@
+"""Serves cameras that request inference through the C client library."""

@@ -1,0 +1,187 @@
+"""Serves the connections of clients, which can request inference and nothing else."""
+
+from __future__ import annotations
+
+import logging
+import os
+import threading
+import time
+from collections import Counter, deque
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from edgesdk.core.yuv import YuvImage
+from edgesdk.errors import EdgeError
+from edgesdk.integrations.clients.images import decode_image
+from edgesdk.integrations.clients.models import ClientModels
+from edgesdk.integrations.clients.protocol import Refusal, Result, Status
+from edgesdk.integrations.clients.quota import ClientQuota, connection_to_evict
+from edgesdk.integrations.clients.session import ClientRequest, ClientSession
+from edgesdk.integrations.detection import Answer, DetectionService
+from edgesdk.runtime.execution.request import ImageRegion
+from edgesdk.support.snapshot import ClientView
+from edgesdk.values import Classification, Detections
+
+if TYPE_CHECKING:
+    from edgesdk.cluster.member import Member
+    from edgesdk.cluster.transport.connection import SecureConnection
+    from edgesdk.runtime import Node
+
+log = logging.getLogger(__name__)
+
+# Separates a client's share from that of an application with the same name.
+_PREFIX = "client/"
+_RATE_WINDOW_S = 10.0
+_STATUS_OF_REASON = {"busy": Status.BUSY, "loading": Status.LOADING}
+
+
+class ClientServer:
+    """Runs the requests of clients through the balancer of *member*. Thread-safe.
+
+    Each connection has a thread that reads, and each client one that decodes its images. So pings
+    are answered at once, and a client with large images delays only its own.
+    """
+
+    def __init__(self, node: Node, member: Member) -> None:
+        self._member = member
+        self._detection = DetectionService(node)
+        self._models = ClientModels(node, member, self._detection)
+        self._quota = ClientQuota(member.config.client_rate, time.monotonic_ns())
+        self._lock = threading.Lock()
+        self._sessions: list[ClientSession] = []
+        self._decoders: dict[str, ThreadPoolExecutor] = {}
+        self._answer_times: dict[str, deque[float]] = {}
+        # Bounds the memory of decoded images. With two, no client can occupy all.
+        self._decoding = threading.Semaphore(max(2, os.cpu_count() or 1))
+        self._closed = False
+
+    def start(self) -> None:
+        self._member.credentials.revocations.subscribe(self._on_revocations)
+        self._member.transport.serve_client = self._serve
+        self._member.clients = self.view
+
+    def close(self) -> None:
+        """Ends all connections, so that the clients repeat their requests elsewhere."""
+        self._member.credentials.revocations.unsubscribe(self._on_revocations)
+        self._models.close()
+        with self._lock:
+            self._closed, sessions = True, list(self._sessions)
+        for session in sessions:
+            session.abort()
+
+    def view(self) -> tuple[ClientView, ...]:
+        """Returns the clients that are connected, or have sent a request in the last hour."""
+        views = {view.name.removeprefix(_PREFIX): view for view in self._detection.clients()}
+        with self._lock:
+            connections = Counter(session.client for session in self._sessions)
+            rates = {name: len(self._recent_answers(name)) / _RATE_WINDOW_S for name in views}
+        return tuple(
+            replace(
+                views.get(name) or ClientView(name=name),
+                name=name,
+                per_second=rates.get(name, 0.0),
+                connections=connections[name],
+            )
+            for name in sorted({*views, *connections})
+        )
+
+    def _serve(self, connection: SecureConnection) -> None:
+        session = ClientSession(connection, self._member, self)
+        with self._lock:
+            self._sessions.append(session)
+            if session.client not in self._decoders:
+                self._decoders[session.client] = ThreadPoolExecutor(1, "client-decode")
+            excess = connection_to_evict([session.client for session in self._sessions])
+            evicted = None if excess is None else self._sessions[excess]
+            if evicted is not None or self._closed:
+                (evicted or session).abort()
+        try:
+            session.run()
+        finally:
+            with self._lock:
+                self._sessions.remove(session)
+                if all(other.client != session.client for other in self._sessions):
+                    self._decoders.pop(session.client).shutdown(wait=False)
+
+    def _on_revocations(self) -> None:
+        with self._lock:
+            sessions = list(self._sessions)
+        for session in sessions:
+            session.send_revocations()
+
+    def admit(self, request: ClientRequest) -> None:
+        """See :class:`~edgesdk.integrations.clients.session.RequestHandler`."""
+        with self._lock:
+            self._quota.admit(request.client, request.image_bytes, time.monotonic_ns())
+
+    def release(self, request: ClientRequest) -> None:
+        with self._lock:
+            self._quota.release(request.client, request.image_bytes)
+
+    def count_refusal(self, request: ClientRequest, refusal: Refusal) -> None:
+        reason = refusal.status.name.lower().replace("_", " ")
+        self._detection.refuse(_PREFIX + request.client, reason)
+
+    def submit(self, request: ClientRequest, image: bytearray) -> None:
+        with self._lock:
+            self._decoders[request.client].submit(self._run, request, image)
+
+    def _run(self, request: ClientRequest, image: bytearray) -> None:
+        try:
+            self._infer(request, image)
+        except Refusal as refusal:
+            request.session.refuse(request, refusal)
+        except Exception as error:
+            if not isinstance(error, EdgeError):
+                log.exception("a request of the client %s failed", request.client)
+            request.session.refuse(request, Refusal(Status.FAILED, f"the request failed: {error}"))
+
+    def _infer(self, request: ClientRequest, data: bytearray) -> None:
+        threshold = request.header.threshold
+        if not 0 <= threshold <= 1:
+            raise Refusal(Status.INVALID, f"the threshold is {threshold:g}; expected 0 to 1")
+        card = self._models.card(request.model, request.client)
+        with self._decoding:
+            if not request.session.is_open or time.monotonic_ns() >= request.deadline_ns:
+                raise Refusal(Status.LATE, "the deadline passed before the image was decoded")
+            pixels = decode_image(request.header, data)
+            region = ImageRegion(pixels, "BGR")
+            image = region if isinstance(pixels, YuvImage) else self._detection.shrink(card, region)
+        self._detection.detect(
+            card,
+            image,
+            client=_PREFIX + request.client,
+            deadline_ns=request.deadline_ns,
+            done=partial(self._on_answer, request, (0, 0, pixels.shape[1], pixels.shape[0])),
+            score=threshold or None,
+        )
+
+    def _on_answer(self, request: ClientRequest, area: tuple[int, ...], answer: Answer) -> None:
+        if answer.detections is None:
+            status = _STATUS_OF_REASON.get(answer.reason, Status.FAILED)
+            request.session.answer(request, status, answer.message)
+            return
+        with self._lock:
+            self._recent_answers(request.client).append(time.monotonic())
+        results = _results(answer.detections, area)
+        above = [result for result in results if result.score >= request.header.threshold]
+        request.session.answer(request, Status.OK, results=above)
+
+    def _recent_answers(self, client: str) -> deque[float]:
+        """Returns the times of the answers within the window. The caller holds the lock."""
+        times = self._answer_times.setdefault(client, deque())
+        while times and times[0] < time.monotonic() - _RATE_WINDOW_S:
+            times.popleft()
+        return times
+
+
+def _results(value: Detections | Classification, area: tuple[int, ...]) -> list[Result]:
+    """Lists the detections, or the classes with the image's *area* as their box."""
+    if isinstance(value, Classification):
+        boxes = [area] * len(value.labels)
+        return list(map(Result, value.scores, boxes, value.label_ids, value.labels))
+    columns = value.scores.tolist(), value.boxes.tolist(), value.label_ids.tolist(), value.labels
+    return list(map(Result, *columns))

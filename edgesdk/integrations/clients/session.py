@@ -1,0 +1,206 @@
+"""One client's connection: reads its messages, and answers each request exactly once."""
+
+from __future__ import annotations
+
+import logging
+import math
+import threading
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from ipaddress import IPv4Address
+from typing import TYPE_CHECKING, Protocol
+
+from edgesdk.cluster.transport.limits import TokenBucket
+from edgesdk.cluster.transport.stream import ServedStream
+from edgesdk.errors import MalformedMessage
+from edgesdk.integrations.clients import protocol
+from edgesdk.integrations.clients.protocol import Kind, Refusal, RequestHeader, Result, Status
+
+if TYPE_CHECKING:
+    from edgesdk.cluster.member import Member
+    from edgesdk.cluster.transport.connection import SecureConnection
+
+log = logging.getLogger(__name__)
+
+_SILENCE_S = 30.0
+_UPKEEP_S = 1.0
+_MAX_UNSENT_BYTES = 1 << 20
+_MAX_UNKNOWN_BYTES = 1 << 16
+_OVERHEAD_A_SECOND = 1000
+
+
+class RequestHandler(Protocol):
+    def admit(self, request: ClientRequest) -> None:
+        """Reserves the memory of *request* before its image is read. Raises Refusal."""
+
+    def submit(self, request: ClientRequest, image: bytearray) -> None:
+        """Runs *request* on another thread, and ends it."""
+
+    def release(self, request: ClientRequest) -> None:
+        """Frees the memory of an admitted request that has ended."""
+
+    def count_refusal(self, request: ClientRequest, refusal: Refusal) -> None: ...
+
+
+@dataclass(eq=False, slots=True)
+class ClientRequest:
+    """A request that has not been answered. Times are ``time.monotonic_ns()`` values."""
+
+    session: ClientSession
+    client: str
+    header: RequestHeader
+    model: str
+    image_bytes: int
+    deadline_ns: int
+    arrived_ns: int
+
+
+class ClientSession:
+    """Serves *connection* for *member*, and passes its requests to *handler*. Thread-safe."""
+
+    def __init__(
+        self, connection: SecureConnection, member: Member, handler: RequestHandler
+    ) -> None:
+        self.client = connection.subject.node_id
+        self.is_open = True
+        self._connection, self._member, self._handler = connection, member, handler
+        self._stream = ServedStream(connection, lambda: math.inf)
+        self._lock = threading.Lock()
+        self._admitted: set[ClientRequest] = set()
+        self._is_welcomed = False
+        self._announced_nodes = b""
+        self._next_upkeep_s = 0.0
+        self._overhead = TokenBucket(_OVERHEAD_A_SECOND, _OVERHEAD_A_SECOND, time.monotonic_ns())
+
+    def run(self) -> None:
+        """Serves the connection on the calling thread until it ends, and closes it."""
+        try:
+            self._send(protocol.pack_welcome(self._member.credentials.node_id))
+            self._is_welcomed = True
+            self.send_revocations()
+            while self.is_open:
+                self._upkeep()
+                self._read_message()
+        except (OSError, MalformedMessage) as error:
+            log.debug("the connection of the client %s ended: %s", self.client, error)
+        finally:
+            self.is_open = False
+            self._stream.close()
+
+    def abort(self) -> None:
+        self.is_open = False
+        self._connection.abort()
+
+    def send_revocations(self) -> None:
+        """Sends the current list, or ends the connection if the client is on it."""
+        revocations = self._member.credentials.revocations
+        if revocations.revoked(self._connection.certificate.serial_number):
+            self.abort()
+        elif self._is_welcomed and len(revocations.der) <= protocol.MAX_REVOCATIONS_BYTES:
+            self._send(protocol.pack_message(Kind.REVOCATIONS, revocations.der))
+
+    def answer(
+        self,
+        request: ClientRequest,
+        status: Status,
+        message: str = "",
+        results: Sequence[Result] = (),
+    ) -> None:
+        self._release(request)
+        elapsed_ns = time.monotonic_ns() - request.arrived_ns
+        self._send(protocol.pack_answer(request.header, status, elapsed_ns, message, results))
+
+    def refuse(self, request: ClientRequest, refusal: Refusal) -> None:
+        self._handler.count_refusal(request, refusal)
+        self.answer(request, refusal.status, str(refusal))
+
+    def _release(self, request: ClientRequest) -> None:
+        with self._lock:
+            if request not in self._admitted:
+                return
+            self._admitted.remove(request)
+        self._handler.release(request)
+
+    def _send(self, message: bytes) -> None:
+        self._stream.write([message])
+        if self._stream.unsent_bytes > _MAX_UNSENT_BYTES:  # the client does not read
+            self.abort()
+
+    def _upkeep(self) -> None:
+        """Enforces the certificate's expiry, and announces changes among the node's peers."""
+        if time.monotonic() < self._next_upkeep_s:
+            return
+        self._next_upkeep_s = time.monotonic() + _UPKEEP_S
+        if time.time() > self._connection.certificate.not_valid_after_utc.timestamp():
+            raise ConnectionAbortedError("its certificate has expired")
+        addresses = []
+        for peer in self._member.peers():
+            with suppress(ValueError):  # an IPv6 address
+                host = IPv4Address(peer.address[0])
+                own_host = IPv4Address(self._connection.sock.getsockname()[0])
+                is_unreachable = host.is_loopback and not own_host.is_loopback
+                addresses.append((own_host if is_unreachable else host, peer.address[1]))
+        nodes = protocol.pack_nodes(addresses)
+        if nodes != self._announced_nodes:
+            self._announced_nodes = nodes
+            self._send(nodes)
+
+    def _read_message(self) -> None:
+        prefix = self._stream.read(protocol.PREFIX.size, time.monotonic() + _SILENCE_S)
+        length, kind = protocol.PREFIX.unpack(prefix)
+        deadline_s = time.monotonic() + _SILENCE_S
+        if length < 1 or (kind != Kind.REQUEST and length > _MAX_UNKNOWN_BYTES):
+            raise MalformedMessage(f"a message of kind {kind} has {length} bytes")
+        if kind == Kind.REQUEST:
+            self._read_request(length - 1, deadline_s)
+            return
+        self._stream.discard(length - 1, deadline_s)
+        if kind == Kind.PING:
+            self._send(protocol.pack_message(Kind.PONG))
+        self._throttle()
+
+    def _read_request(self, size: int, deadline_s: float) -> None:
+        fields = self._stream.read(min(size, protocol.REQUEST.size), deadline_s)
+        header, now_ns = RequestHeader.unpack(fields, size), time.monotonic_ns()
+        request = ClientRequest(
+            self,
+            self.client,
+            header,
+            model=self._stream.read(header.model_bytes, deadline_s).decode(errors="replace"),
+            image_bytes=size - len(fields) - header.model_bytes,
+            deadline_ns=now_ns + 1000 * min(header.budget_us, protocol.MAX_BUDGET_US),
+            arrived_ns=now_ns,
+        )
+        try:
+            self._admit(request)
+        except Refusal as refusal:
+            self._stream.discard(request.image_bytes, deadline_s)
+            request.arrived_ns = time.monotonic_ns()
+            self.refuse(request, refusal)
+            self._throttle()
+            return
+        image = bytearray(request.image_bytes)
+        try:
+            self._stream.read_into(memoryview(image), deadline_s)
+        except OSError:
+            self._release(request)
+            raise
+        request.arrived_ns = time.monotonic_ns()
+        self._handler.submit(request, image)
+
+    def _admit(self, request: ClientRequest) -> None:
+        if request.image_bytes > protocol.MAX_IMAGE_BYTES:
+            message = f"the image has {request.image_bytes} bytes; the limit is 16 MiB"
+            raise Refusal(Status.INVALID, message)
+        if len(self._admitted) >= protocol.MAX_IN_FLIGHT:
+            raise Refusal(Status.BUSY, f"more than {protocol.MAX_IN_FLIGHT} requests are in flight")
+        self._handler.admit(request)
+        with self._lock:
+            self._admitted.add(request)
+
+    def _throttle(self) -> None:
+        """Delays a client that floods the node with pings or refused requests."""
+        while not self._overhead.take(time.monotonic_ns()):
+            time.sleep(1 / _OVERHEAD_A_SECOND)

@@ -1,0 +1,103 @@
+"""A client written from docs/protocol.md alone. It shares no code with the node."""
+
+import io
+import socket
+import ssl
+import struct
+from dataclasses import dataclass
+
+import cv2
+import numpy as np
+
+from tests.waiting import PATIENCE
+
+WELCOME, REVOCATIONS, NODES, PING, PONG, REQUEST, ANSWER = range(1, 8)
+NV12, JPEG = 4, 6
+STATUSES = ("ok", "busy", "late", "limited", "no model", "loading", "invalid", "failed")
+
+
+@dataclass
+class Answer:
+    id: int
+    status: str
+    message: str
+    total: int
+    results: list  # label, score, box
+
+
+def one_bright_cell(row, column, width=640, height=480):
+    """Returns a BGR image in which the model `cells` detects that cell of a 4 x 4 grid."""
+    image = np.zeros((height, width, 3), np.uint8)
+    x, y = width // 4, height // 4
+    image[row * y : (row + 1) * y, column * x : (column + 1) * x] = 255
+    return image
+
+
+def jpeg_of(image):
+    return cv2.imencode(".jpg", image)[1].tobytes()
+
+
+def nv12_of(image):
+    planar = cv2.cvtColor(image, cv2.COLOR_BGR2YUV_I420).ravel()
+    luma, chroma = np.split(planar, [image.shape[0] * image.shape[1]])
+    return luma.tobytes() + chroma.reshape(2, -1).T.tobytes()
+
+
+class ReferenceClient:
+    def __init__(self, bundle, address):
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        context.check_hostname = False
+        context.load_cert_chain(bundle)
+        context.load_verify_locations(bundle)
+        self.socket = context.wrap_socket(socket.create_connection(address, PATIENCE))
+        self._reader = self.socket.makefile("rb")
+        self._next_id = 1
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *_):
+        self._reader.close()
+        self.socket.close()
+
+    def send(self, kind, fields=b""):
+        self.socket.sendall(struct.pack("!IB", 1 + len(fields), kind) + fields)
+
+    def receive(self, kind):
+        """Returns the fields of the next message of *kind*. Raises OSError once the node closes."""
+        while prefix := self._reader.read(5):
+            length, received_kind = struct.unpack("!IB", prefix)
+            fields = self._reader.read(length - 1)
+            if received_kind == kind:
+                return fields
+        raise ConnectionResetError("the node closed the connection")
+
+    def submit(
+        self, model, image, *, form=JPEG, size=(0, 0), budget_s=60, limit=100, threshold=0.5
+    ):
+        self._next_id += 1
+        name = model if isinstance(model, bytes) else model.encode()
+        fields = self._next_id, round(budget_s * 1e6), form, 0, 0, *size, limit, threshold
+        self.send(REQUEST, struct.pack("!QIBBBHHHfB", *fields, len(name)) + name + image)
+        return self._next_id
+
+    def answer(self):
+        fields = io.BytesIO(self.receive(ANSWER))
+
+        def take(layout):
+            return struct.unpack(layout, fields.read(struct.calcsize(layout)))
+
+        def text():
+            return fields.read(take("B")[0]).decode()
+
+        request_id, status, _ = take("!QBI")
+        message, (total, count) = text(), take("!HH")
+        results = []
+        for _ in range(count):
+            score, *box, _ = take("!5fH")
+            results.append((text(), score, box))
+        return Answer(request_id, STATUSES[status], message, total, results)
+
+    def ask(self, model, image, **options):
+        self.submit(model, image, **options)
+        return self.answer()

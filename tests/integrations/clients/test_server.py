@@ -1,0 +1,243 @@
+"""A real node serves a client that follows the protocol page."""
+
+import contextlib
+import io
+import json
+import socket
+import ssl
+import struct
+from collections import Counter
+from pathlib import Path
+
+import httpx
+import numpy as np
+import pytest
+from rich.console import Console
+
+import edgesdk as edge
+from edgesdk.cli.member_table import members_table
+from edgesdk.cluster.pki.authority import Authority
+from edgesdk.cluster.pki.credentials import Credentials
+from edgesdk.cluster.transport.endpoint import request
+from edgesdk.models import ModelRegistry
+from edgesdk.support.listen import free_port
+from tests.integrations.clients.reference_client import (
+    NODES,
+    NV12,
+    PING,
+    PONG,
+    REQUEST,
+    REVOCATIONS,
+    WELCOME,
+    ReferenceClient,
+    jpeg_of,
+    nv12_of,
+    one_bright_cell,
+)
+from tests.waiting import wait_for
+
+pytestmark = pytest.mark.slow
+
+IMAGE = one_bright_cell(1, 2)
+BOX = [320, 120, 480, 240]
+JPEG_IMAGE = jpeg_of(IMAGE)
+
+
+class Site:
+    """A cluster of nodes in this process."""
+
+    def __init__(self, folder):
+        self.folder, self.authority = folder, Authority.create(folder / "ca")
+        self.closing = contextlib.ExitStack()
+        self.nodes, self.addresses = {}, {}
+
+    def start(self, name, cards=(), more=""):
+        folder = self.folder / name
+        folder.mkdir()
+        for card in cards:
+            ModelRegistry(folder / "cache").add(Path(card))
+        seeds = [f"{host}:{port}" for host, port in self.addresses.values()]
+        self.addresses[name] = "127.0.0.1", free_port()
+        (folder / "node.toml").write_text(
+            f'[node]\nname = "{name}"\nstate = "state"\ncache = "cache"\n'
+            '[web]\nlisten = "127.0.0.1:0"\n'
+            f'[cluster]\nbundle = "{self.authority.add(name).bundle}"\ndiscovery = false\n'
+            f'listen = "127.0.0.1:{self.addresses[name][1]}"\nseeds = {json.dumps(seeds)}\n{more}'
+        )
+        self.nodes[name] = self.closing.enter_context(edge.start_node(folder / "node.toml"))
+
+    def client(self, name, node="hall"):
+        bundle = self.authority.folder / f"{name}.bundle"
+        if not bundle.exists():
+            self.authority.add(name, role="client")
+        return ReferenceClient(bundle, self.addresses[node])
+
+
+@pytest.fixture(scope="module")
+def site(tmp_path_factory, cards):
+    site = Site(tmp_path_factory.mktemp("site"))
+    with site.closing:
+        site.start("hall", [cards.cells, cards.colours], "client_rate = 10000")
+        site.start("attic", more="client_rate = 3")
+        with site.client("warm-up") as client:
+            served(client, "cells", JPEG_IMAGE)
+        yield site
+
+
+@pytest.fixture
+def client(site):
+    with site.client("door") as client:
+        yield client
+
+
+def served(client, model, image, **options):
+    """Asks until the model is no longer loading, as the protocol page tells a client to."""
+
+    def final_answer():
+        answer = client.ask(model, image, **options)
+        return None if answer.status in ("loading", "busy", "limited") else answer
+
+    return wait_for(final_answer, "an answer", every=0.05)
+
+
+@pytest.mark.parametrize("model", ["cells", "detect, has class bright", "detect"])
+def test_boxes_are_in_the_pixels_of_the_image(client, model):
+    [(label, score, box)] = served(client, model, JPEG_IMAGE).results
+    assert (label, score > 0.9) == ("bright", True)
+    assert box == pytest.approx(BOX, abs=1)
+
+
+def test_nv12_gives_the_same_box(client):
+    [(_, _, box)] = served(client, "cells", nv12_of(IMAGE), form=NV12, size=(640, 480)).results
+    assert box == pytest.approx(BOX, abs=1)
+
+
+def test_a_classifier_answers_with_the_whole_image(client):
+    red = jpeg_of(np.full((40, 60, 3), (0, 0, 255), np.uint8))
+    [(label, _, box)] = served(client, "colours", red).results
+    assert (label, box) == ("red", [0, 0, 60, 40])
+
+
+def test_the_limit_keeps_the_best_results_and_reports_the_total(client):
+    image = one_bright_cell(0, 0) // 4 * 3 | one_bright_cell(1, 2)
+    answer = served(client, "cells", jpeg_of(image), limit=1)
+    assert answer.total == 2
+    assert [box for _, _, box in answer.results] == [pytest.approx(BOX, abs=1)]
+
+
+HUGE = JPEG_IMAGE.replace(struct.pack("!BHH", 8, 480, 640), struct.pack("!BHH", 8, 60000, 60000))
+THUMBNAIL = jpeg_of(IMAGE[:8, :8])
+WITH_THUMBNAIL = b"\xff\xd8\xff\xe2" + struct.pack("!H", 2 + len(THUMBNAIL)) + THUMBNAIL
+
+
+@pytest.mark.parametrize(
+    ("image", "options", "reason"),
+    [
+        (b"", {}, "not a JPEG"),
+        (b"GIF89a", {}, "not a JPEG"),
+        (JPEG_IMAGE[:-400], {}, "truncated"),
+        (WITH_THUMBNAIL + JPEG_IMAGE[2:-400], {}, "truncated"),
+        (HUGE, {}, "60000x60000"),
+        (JPEG_IMAGE[:-2] + b"\xff\xda" * 200 + b"\xff\xd9", {}, "scans"),
+        (bytes(100), {"form": NV12, "size": (640, 480)}, "not an NV12 image"),
+        (b"", {"form": NV12}, "not an NV12 image"),
+        (JPEG_IMAGE, {"form": 1}, "the format is 1"),
+        (JPEG_IMAGE, {"threshold": float("nan")}, "threshold"),
+        (bytes((16 << 20) + 1), {}, "the limit is 16 MiB"),
+    ],
+    ids=range(11),
+)
+def test_an_invalid_request_gets_a_reason_and_the_connection_goes_on(
+    client, image, options, reason
+):
+    answer = client.ask("cells", image, **options)
+    assert (answer.status, answer.results) == ("invalid", [])
+    assert reason in answer.message
+    assert served(client, "cells", JPEG_IMAGE).status == "ok"
+
+
+def test_a_client_cannot_name_files_addresses_or_sizes(client, cards):
+    references = [cards.large_cells, "http://127.0.0.1:1/a.onnx", "cells@64x64", "", b"\xff\x00"]
+    for reference in [*references, "detect, has class unicorn", "detect, fast"]:
+        assert served(client, reference, JPEG_IMAGE).status == "no model", reference
+
+
+def test_every_request_is_answered_once(client):
+    ids = [client.submit("cells", JPEG_IMAGE, budget_s=number % 2 * 60) for number in range(100)]
+    answers = [client.answer() for _ in ids]
+    assert sorted(answer.id for answer in answers) == ids
+    assert {"ok", "late"} <= {answer.status for answer in answers} <= {"ok", "late", "busy"}
+
+
+@pytest.mark.parametrize("model", ["detect, has class bright", "cells"])
+def test_a_node_without_the_model_uses_that_of_its_peer(site, model):
+    with site.client("yard", "attic") as client:
+        [(_, _, box)] = served(client, model, JPEG_IMAGE).results
+    assert box == pytest.approx(BOX, abs=1)
+
+
+def test_the_rate_limit_covers_all_connections_of_one_client_only(site):
+    with site.client("greedy", "attic") as first, site.client("greedy", "attic") as second:
+
+        def is_limited():
+            return first.ask("cells", b"").status == second.ask("cells", b"").status == "limited"
+
+        wait_for(is_limited, every=0)
+        with site.client("polite", "attic") as other:
+            assert other.ask("cells", b"").status != "limited"
+
+
+def test_a_node_introduces_itself_and_its_peers(site, client):
+    assert client.receive(WELCOME).endswith(b"\x04hall")
+    attic = b"\x01" + socket.inet_aton("127.0.0.1") + struct.pack("!H", site.addresses["attic"][1])
+    assert client.receive(NODES) == attic
+    client.send(200, b"of a later version")
+    client.send(PING)
+    assert client.receive(PONG) == b""
+
+
+@pytest.mark.parametrize(
+    "data",
+    [
+        struct.pack("!IB", 3, REQUEST) + b"ab",
+        struct.pack("!IB", 0, PING),
+        # The hello of a peer that wants to make calls.
+        b"\x00\x06\x95\x01\x02\x01\x01\x00",
+    ],
+)
+def test_anything_but_the_client_protocol_ends_the_connection(client, data):
+    client.socket.sendall(data)
+    with pytest.raises(ConnectionError):
+        client.receive(kind=None)
+
+
+def test_removal_disconnects_a_client_on_every_node_and_reaches_the_others(site, client):
+    with site.client("stolen", "attic") as stolen:
+        stolen.receive(WELCOME)
+        client.receive(REVOCATIONS)
+        site.authority.remove("stolen")
+        operator = Credentials.load(site.authority.operator_bundle)
+        request(operator, site.addresses["hall"], "revoke", site.authority.revoked_der)
+        assert client.receive(REVOCATIONS) == site.authority.revoked_der
+        with pytest.raises((ConnectionError, ssl.SSLEOFError)):
+            stolen.receive(kind=None)
+    with pytest.raises(ssl.SSLError, match="REVOKED"), site.client("stolen") as again:
+        again.receive(WELCOME)
+
+
+def test_clients_appear_in_status_metrics_and_web_ui(site):
+    node = site.nodes["hall"]
+    with site.client("porch") as client:
+        outcomes = Counter(client.ask("cells", image).status for image in (JPEG_IMAGE, b""))
+        metrics = httpx.get(f"{node.url}/metrics").text
+        [own, *_] = httpx.get(f"{node.url}/cluster/activity").json()["nodes"]
+        status = node.node.inference.member.status()
+    assert outcomes == {"ok": 1, "invalid": 1}
+    assert 'edgesdk_client_connections{client="porch"} 1.0' in metrics
+    assert 'edgesdk_client_requests_total{client="porch",outcome="invalid"} 1.0' in metrics
+    [view] = [view for view in own["clients"] if view["name"] == "porch"]
+    assert (view["answered"], view["model"]) == (1, "cells")
+    console = Console(width=120, record=True, file=io.StringIO())
+    console.print(members_table([status]))
+    [row] = [line for line in console.export_text().splitlines() if line.startswith("porch")]
+    assert row.split()[2:] == ["1", "invalid", "1", "cells", "hall"]
