@@ -10,9 +10,9 @@ from edgesdk.errors import RingError
 
 __all__ = ["RingMonitor"]
 
-# To open a ring of 25 MB takes milliseconds: seldom, once all is well.
-POLL_SECONDS = 0.2
-POLL_SECONDS_STREAMING = 1.0
+# Nothing signals that a writer has died or stalled. Opening a ring of 25 MB takes milliseconds.
+POLL_SECONDS = 1.0
+MIN_PAUSE_SECONDS = 0.2
 RATE_SECONDS = 2.0
 
 
@@ -29,15 +29,19 @@ class RingMonitor:
         self._frames = 0
         self._changed_at: float | None = None
         self._rate_at, self._rate_from = 0.0, 0
-        self._next_poll = 0.0
+        self._polled_at = self.next_poll = 0.0
+
+    def hurry(self) -> None:
+        """Brings the next poll forward, because the ring's state has probably changed."""
+        self.next_poll = min(self.next_poll, self._polled_at + MIN_PAUSE_SECONDS)
 
     def poll(self, now: float, status: CameraStatus) -> CameraStatus:
         """Returns the status at *now* (monotonic seconds), given the one before."""
-        if now < self._next_poll:
+        if now < self.next_poll:
             return status
-        well = status.state is CameraState.STREAMING
-        pause = min(POLL_SECONDS_STREAMING, self._timeout / 2) if well else POLL_SECONDS
-        self._next_poll = now + pause
+        pause = min(POLL_SECONDS, self._timeout / 2)
+        # At multiples of the pause, so that all rings share one wake-up.
+        self._polled_at, self.next_poll = now, (now // pause + 1) * pause
         try:
             with RingReader(self._ring) as reader:
                 return self._read_status(reader, now, status)

@@ -18,6 +18,7 @@ import msgspec
 from edgesdk.capture.demand import FrameDemand, Rate, private_ring
 from edgesdk.capture.fork_server import ForkServer
 from edgesdk.capture.ring_monitor import RingMonitor
+from edgesdk.capture.ring_watch import RingWatch
 from edgesdk.capture.source import Kind, Source
 from edgesdk.capture.status import NEXT_TRY, CameraState, CameraStatus
 from edgesdk.capture.worker_process import WorkerProcess
@@ -30,7 +31,7 @@ __all__ = ["CaptureSupervisor"]
 log = logging.getLogger("edgesdk.capture")
 
 TICK = 0.1
-# The tick while all cameras have a worker, whose reports wake the supervisor anyway.
+# The tick while nothing is due sooner. Workers' reports wake the supervisor anyway.
 IDLE_TICK = 1.0
 PUBLIC_RING_SECONDS = 2.0
 # A worker that sends no heartbeat for this long is stuck in a library with the GIL, and is killed.
@@ -84,6 +85,14 @@ class _Camera:
     def ended(self) -> bool:
         return self.status.state is CameraState.ENDED
 
+    def seconds_until_due(self, now: float) -> float:
+        """Returns how soon it needs the supervisor even without an event."""
+        if self.watch is not None:
+            return self.watch.next_poll - now
+        if self.worker is not None:
+            return TICK if self.source.lossless else IDLE_TICK
+        return self.start_at - now if self.start_at and not self.ended else IDLE_TICK
+
     def changed(self, **changes: Any) -> CameraStatus:
         """Returns a copy of the status with *changes* applied."""
         return msgspec.structs.replace(self.status, **changes)
@@ -117,6 +126,7 @@ class CaptureSupervisor:
         self._tended_at = time.monotonic()
         self._tick = TICK
         self._closing = False
+        self._ring_watch: RingWatch | None = None
         # Used only by the supervisor's thread: the kernel kills a child when the *thread* that
         # started it exits.
         self._fork_server = ForkServer()
@@ -204,8 +214,19 @@ class CaptureSupervisor:
         self._change_demand(self._get(name), rates=rates)
 
     def listen(self, name: str, listener: Callable[[], object]) -> None:
-        """Calls *listener* whenever ``on_state`` is due for this camera, on the same terms."""
+        """Calls *listener* whenever ``on_state`` is due for this camera, on the same terms, and
+        when the ring of a ``ring:`` source appears, if :attr:`announces_rings`."""
         self._get(name).listener = listener
+
+    @property
+    def announces_rings(self) -> bool:
+        """Returns whether listeners are called when another process creates their camera's ring."""
+        return self._ring_watch is not None
+
+    def recheck(self, name: str) -> None:
+        """Updates the status of a ``ring:`` source within 0.2 s. Never blocks."""
+        if (monitor := self._get(name).watch) is not None:
+            self._call(monitor.hurry)
 
     def _change_demand(self, camera: _Camera, **changes: Any) -> bool:
         """Applies *changes* to the demand of *camera*, and returns whether it differs now."""
@@ -291,6 +312,8 @@ class CaptureSupervisor:
         self._stop(cameras)
         self._fork_server.close()
         self._selector.close()
+        if self._ring_watch is not None:
+            self._ring_watch.close()
         with self._lock:
             os.close(self._wake_read)
             os.close(self._wake_write)
@@ -302,6 +325,8 @@ class CaptureSupervisor:
                 if key.data is None:
                     with contextlib.suppress(BlockingIOError):
                         os.read(self._wake_read, 4096)
+                elif isinstance(key.data, RingWatch):
+                    self._announce_rings(key.data.read())
                 else:
                     self._read_worker(*key.data)
             with self._lock:
@@ -318,6 +343,21 @@ class CaptureSupervisor:
         if camera.watch is None:
             _remove_orphans(camera)
             self._start(camera)
+        elif self._ring_watch is None:
+            with contextlib.suppress(OSError):  # readers then poll
+                watch = RingWatch()
+                self._selector.register(watch.descriptor, selectors.EVENT_READ, watch)
+                self._ring_watch = watch
+                self._announce_rings({camera.ring})  # it may have appeared just before
+
+    def _announce_rings(self, rings: set[str]) -> None:
+        with self._lock:
+            cameras = [camera for camera in self._cameras.values() if camera.ring in rings]
+        for camera in cameras:
+            if camera.watch is not None:
+                camera.watch.hurry()
+                if camera.listener is not None:
+                    camera.listener()
 
     def _start(self, camera: _Camera) -> None:
         source = camera.source
@@ -450,8 +490,7 @@ class CaptureSupervisor:
             if worker is not None and demand is not camera.sent:
                 sent = worker.order(b"demand %b\n" % msgspec.json.encode(demand))
                 camera.sent = demand if sent else camera.sent
-        idle = all(entry.worker is not None and not entry.source.lossless for entry in cameras)
-        self._tick = IDLE_TICK if idle else TICK
+        self._tick = max(0.0, min([IDLE_TICK, *(c.seconds_until_due(now) for c in cameras)]))
 
     def _set(self, camera: _Camera, status: CameraStatus) -> None:
         before, camera.status = camera.status, status

@@ -29,8 +29,8 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-_POLL_S = 0.1
-# The dispatcher polls its feeds 50 times per second, so this much silence means it is stuck.
+_MAX_WAIT_S = 3600.0
+# The dispatcher's heartbeat comes at least every 2 s, so this much silence means it is stuck.
 _STUCK_S = 5.0
 
 
@@ -196,21 +196,32 @@ def _supervise(running: RunningNode, manager: ServiceManager, lease_s: float | N
                 log_failed_reload(error)
         if not interrupts.requested.is_set():
             manager.ready()
+        reloading.clear()
+        interrupts.wake()  # another SIGHUP may be waiting
+
+    def wake_if_failed() -> None:
+        if running.node.dispatcher.failure is not None:
+            interrupts.wake()
 
     manager.set_status(_status(running))
-    reloading = threading.Thread()
-    while not interrupts.requested.wait(_POLL_S):
+    reloading, lease, wait_s = threading.Event(), running.agent.lease, 0.0
+    running.node.dispatcher.listeners.append(wake_if_failed)
+    lease.on_released = interrupts.wake
+    while not interrupts.wait(wait_s):
         running.node.check()
-        if lease_s is not None and running.agent.lease.has_ended(lease_s):
-            return
+        wait_s = min(_MAX_WAIT_S, manager.watchdog_s / 6 or _MAX_WAIT_S)
+        if lease_s is not None:
+            if lease.has_ended(lease_s):
+                return
+            wait_s = min(wait_s, lease.remaining_s(lease_s))
         if running.node.seconds_silent < _STUCK_S:
             manager.alive()
-        if interrupts.hung_up.is_set() and not reloading.is_alive():
+        if interrupts.hung_up.is_set() and not reloading.is_set():
             interrupts.hung_up.clear()
             manager.reloading()
             # A reload may load models, which must not delay signals or the watchdog.
-            reloading = threading.Thread(target=reload, name="reload", daemon=True)
-            reloading.start()
+            reloading.set()
+            threading.Thread(target=reload, name="reload", daemon=True).start()
 
 
 def _status(running: RunningNode) -> str:

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import os
+import select
 import signal
 import sys
 import threading
 from collections.abc import Callable
+from contextlib import suppress
 from types import FrameType, TracebackType
 from typing import Any
 
@@ -28,6 +30,30 @@ class Interrupts:
         self.hung_up = threading.Event()
         self.left_behind = False
         self._before: dict[int, Any] = {}
+        self._pipe: tuple[int, int] | None = None
+
+    def wait(self, timeout: float | None) -> bool:
+        """Waits for any signal or :meth:`wake`, for up to *timeout* seconds, and returns whether
+        stopping is requested. Call it on the main thread."""
+        if self._pipe is None:
+            self._pipe = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
+            return self.requested.is_set()  # the caller may have missed a wake()
+        # The kernel may deliver a signal to another thread, which would not interrupt this one.
+        before = signal.set_wakeup_fd(self._pipe[1], warn_on_full_buffer=False)
+        try:
+            events = select.poll()
+            events.register(self._pipe[0], select.POLLIN)
+            if events.poll(None if timeout is None else max(0.0, timeout) * 1000):
+                os.read(self._pipe[0], 4096)
+        finally:
+            signal.set_wakeup_fd(before)
+        return self.requested.is_set()
+
+    def wake(self) -> None:
+        """Ends the current or the next :meth:`wait`. Any thread, or a signal handler."""
+        if self._pipe is not None:
+            with suppress(BlockingIOError):
+                os.write(self._pipe[1], b"\0")
 
     def __enter__(self) -> Interrupts:
         for number in (signal.SIGINT, signal.SIGTERM):
@@ -36,9 +62,11 @@ class Interrupts:
 
     def heed_hangups(self) -> None:
         """Makes SIGHUP request a reload. Call it on the main thread, while entered."""
-        self._before[signal.SIGHUP] = signal.signal(
-            signal.SIGHUP, lambda number, frame: self.hung_up.set()
-        )
+        self._before[signal.SIGHUP] = signal.signal(signal.SIGHUP, self._handle_hangup)
+
+    def _handle_hangup(self, number: int, frame: FrameType | None) -> None:
+        self.hung_up.set()
+        self.wake()
 
     def __exit__(
         self,
@@ -57,6 +85,7 @@ class Interrupts:
                 os.write(sys.stderr.fileno(), _SHOW_CURSOR)
             os._exit(128 + number)
         self.requested.set()
+        self.wake()
 
 
 def clear_shared_memory() -> None:

@@ -14,14 +14,15 @@ import asyncio
 import ipaddress
 import logging
 import re
+import select
 import socket
 import struct
 import threading
+import time
 import zlib
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass, replace
-from itertools import count
 from typing import TYPE_CHECKING, Any
 
 from edgesdk.cluster.interfaces import lan_rank, local_interfaces
@@ -38,6 +39,7 @@ _MAX_STRANGERS = 64
 _MAX_PENDING = 256
 _POLL_SECONDS = 1.0
 _REMIND_POLLS = 15
+_LINK_AND_ADDRESS_EVENTS = 0x1 | 0x10  # rtnetlink(7): RTMGRP_LINK and RTMGRP_IPV4_IFADDR
 
 
 Address = tuple[str, int]
@@ -99,12 +101,15 @@ class Discovery:
         self._thread = threading.Thread(target=self._run, name="edgesdk-discovery", daemon=True)
         self._session: _Session | None = None
         self._failed = ""
+        self._closer: socket.socket | None = None
 
     def start(self) -> None:
         self._thread.start()
 
     def close(self) -> None:
         self._end.set()
+        if self._closer is not None:
+            self._closer.close()
         if self._thread.is_alive():
             self._thread.join(5)
 
@@ -119,13 +124,19 @@ class Discovery:
 
     def _run(self) -> None:
         used: _Used = ()
-        for polls in count(1):
-            used = self._follow(used)
-            if polls % _REMIND_POLLS == 0:
-                for node in self.members():
-                    self._notify(node)
-            if self._end.wait(self._poll_seconds):
-                break
+        remind_s = _REMIND_POLLS * self._poll_seconds
+        remind_at = time.monotonic() + remind_s
+        self._closer, closed = socket.socketpair()
+        with self._closer, closed, _address_changes() or nullcontext() as changes:
+            while not self._end.is_set():
+                used = self._follow(used)
+                if time.monotonic() >= remind_at:
+                    remind_at = time.monotonic() + remind_s
+                    for node in self.members():
+                        self._notify(node)
+                # The pause also lets a burst of changes cause one restart.
+                if not self._end.wait(self._poll_seconds) and changes is not None and used:
+                    _wait_and_drain(changes, closed, remind_at - time.monotonic())
         self._stop()
 
     def _follow(self, used: _Used) -> _Used:
@@ -411,3 +422,26 @@ def unpack_address(data: bytes) -> tuple[str, int] | None:
         return None
     host, port = _IPV4.unpack(data)
     return str(ipaddress.IPv4Address(host)), port
+
+
+def _address_changes() -> socket.socket | None:
+    """Returns a socket that is readable after an interface has changed; None if it is denied."""
+    changes = None
+    try:
+        changes = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, socket.NETLINK_ROUTE)
+        changes.bind((0, _LINK_AND_ADDRESS_EVENTS))
+        return changes
+    except OSError:
+        if changes is not None:
+            changes.close()
+        return None
+
+
+def _wait_and_drain(changes: socket.socket, closed: socket.socket, seconds: float) -> None:
+    events = select.poll()
+    for source in (changes, closed):
+        events.register(source, select.POLLIN)
+    events.poll(max(0.0, seconds) * 1000)
+    with suppress(OSError):  # it is empty, or has overflowed
+        while changes.recv(65536, socket.MSG_DONTWAIT):
+            pass

@@ -73,6 +73,8 @@ class IdentityExchange:
     def close(self) -> None:
         """Stops the exchange. Idempotent."""
         self._closed.set()
+        if self._thread.is_alive():
+            self._identities().in_use.set()  # which the thread may be waiting for
 
     def answer(self, caller: Caller, body: Any) -> Any:
         """Stores *caller*'s departures, and returns which of its people arrived here, and how.
@@ -162,6 +164,7 @@ class IdentityExchange:
         return arrived is not None
 
     def _run(self) -> None:
+        self._identities().in_use.wait()
         while not self._closed.wait(_PERIOD_S):
             self.send_departures()
 

@@ -131,6 +131,8 @@ def _serve_http(app: ASGIApp, listen: str) -> Any:
     """Serves *app* in a thread and returns a function that stops it."""
     import uvicorn
 
+    from edgesdk.support.web.server import QuietServer
+
     host, _, port = listen.rpartition(":")
     try:
         listener = socket.create_server((host, int(port)), backlog=64)
@@ -141,7 +143,7 @@ def _serve_http(app: ASGIApp, listen: str) -> Any:
         ) from None
     # Inherited by connections. Without it, the body waits 40 ms for the ACK of the headers.
     listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    server = uvicorn.Server(
+    server = QuietServer(
         uvicorn.Config(
             app,
             ws="none",
@@ -159,7 +161,7 @@ def _serve_http(app: ASGIApp, listen: str) -> Any:
     thread.start()
 
     def close() -> None:
-        server.should_exit = True
+        server.stop()
         thread.join(2)
         listener.close()
 

@@ -18,7 +18,6 @@ from edgesdk.sinks.outbox import Outbox, OutboxEntry, OutboxLimits
 
 log = logging.getLogger(__name__)
 
-_POLL_S = 0.05
 # How long after the first record files wait for a program that has not asked for its results yet.
 _FIRST_READ_S = 10.0
 
@@ -51,21 +50,25 @@ class ResultBuffer(Sink):
         self._expects_reader_until = 0.0
         self._readers.pop(threading.get_ident(), None)
 
-    def read(self, ended: Callable[[], bool]) -> Iterator[dict[str, Any]]:
-        """Yields each record once, oldest first, until none is left and *ended* returns true."""
-        records = self._records(ended)
+    def read(self, ended: Callable[[], bool], recheck_s: float = 0.05) -> Iterator[dict[str, Any]]:
+        """Yields each record once, oldest first, until none is left and *ended* returns true.
+
+        While it waits, it calls *ended* after ``outbox.wake()`` and every *recheck_s* seconds.
+        """
+        records = self._records(ended, recheck_s)
         self._readers[threading.get_ident()] = weakref.ref(records)
         self._expects_reader_until = 0.0
         return records
 
-    def _records(self, ended: Callable[[], bool]) -> Iterator[dict[str, Any]]:
+    def _records(self, ended: Callable[[], bool], recheck_s: float) -> Iterator[dict[str, Any]]:
         while True:
             entry = self._take()
             # Take again: the last records may have arrived between the two calls.
             if entry is None and ended() and (entry := self._take()) is None:
+                self.outbox.wake()  # one wake() ends the wait of only one thread's iterator
                 return
             if entry is None:
-                self.outbox.wait(_POLL_S)
+                self.outbox.wait(recheck_s)
             else:
                 yield msgspec.json.decode(entry.payload)
 

@@ -22,6 +22,7 @@ class ManagerLease:
         self._renewed_s = clock()
         self._leaves_s: float | None = None
         self._released = threading.Event()
+        self.on_released: Callable[[], object] = lambda: None
 
     def renew(self, *, release: bool = False) -> float | None:
         """Renews the lease. Returns the seconds until the agent exits; None unless it is leaving.
@@ -31,7 +32,12 @@ class ManagerLease:
         self._renewed_s = now_s = self._clock()
         if release:
             self._released.set()
+            self.on_released()
         return None if self._leaves_s is None else max(0.0, self._leaves_s - now_s)
+
+    def remaining_s(self, lease_s: float) -> float:
+        """Returns the seconds until a lease of *lease_s* expires unless it is renewed."""
+        return 0.0 if self._released.is_set() else self._renewed_s + lease_s - self._clock()
 
     def has_ended(self, lease_s: float) -> bool:
         """Returns whether the agent was released, or not renewed for *lease_s*, and logs which."""

@@ -7,13 +7,15 @@ import os
 import signal
 import subprocess
 import sys
+import threading
 import time
 from collections.abc import Iterator
 
 import pytest
 
 from edgesdk.capture.readers.synthetic import read_index
-from edgesdk.core.ring import RingMissing, unlink
+from edgesdk.core.ring import RingMissing, RingWriter, unlink
+from tests.waiting import PATIENCE, wait_for
 
 from .conftest import Cameras
 
@@ -117,3 +119,17 @@ def test_a_ring_that_its_writer_ended_is_ended_and_left_where_it_is(
     assert status.frames == 10
     cameras.supervisor.remove(name)
     assert [ring for ring in os.listdir("/dev/shm") if firmware.ring in ring]
+
+
+def test_a_new_ring_is_announced_without_a_poll(
+    cameras: Cameras, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("edgesdk.capture.ring_monitor.RingMonitor.hurry", lambda self: None)
+    monkeypatch.setattr("edgesdk.capture.ring_monitor.POLL_SECONDS", 1e6)
+    ring, announced = f"test-{os.getpid()}-announced", threading.Event()
+    name = cameras.add(f"ring:{ring}?timeout=3600s")
+    cameras.wait(name, lambda status: status.reason is not None)
+    wait_for(lambda: cameras.supervisor.announces_rings)
+    cameras.supervisor.listen(name, announced.set)
+    with RingWriter(ring, slot_bytes=16):
+        assert announced.wait(PATIENCE)

@@ -28,6 +28,7 @@ from edgesdk.errors import ClusterError, PeerError
 log = logging.getLogger(__name__)
 
 # With a backlog of 128, a connection flood delays a legitimate node by a second.
+_IDLE_MS = 30_000  # close() ends the wait sooner
 _BACKLOG = 1024
 _MAX_HANDSHAKES, _STRANGERS_A_HOST = 64, 16
 _KNOWN_HOSTS = 1024
@@ -116,7 +117,7 @@ class Listener:
             return silent.pop(descriptor)
 
         while not self._closed:
-            for descriptor, _ in poll.poll(1000):
+            for descriptor, _ in poll.poll(1000 if silent else _IDLE_MS):
                 if descriptor in silent:
                     speaking = let_go(descriptor)
                     self._begin(speaking.sock, speaking.address)

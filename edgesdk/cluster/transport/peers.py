@@ -49,6 +49,8 @@ _NUMBER = struct.Struct("!Q")
 
 _LATE_NS = 20 * MILLISECOND
 _TICK_NS, _BUSY_TICK_NS = 250 * MILLISECOND, 20 * MILLISECOND
+# Without traffic only keepalives are due, so the thread does not wake for each tick.
+_IDLE_TICK_NS = SECOND
 # A peer whose connection broke is considered gone unless it reconnects within _BROKEN_NS. If its
 # port still accepts connections, it is busy or connections are being reset, so it gets the
 # handshake timeout.
@@ -70,7 +72,7 @@ class PeerLinks:
 
     cancelled(number, token): the peer no longer waits for the group sent with that token.
     outdated(peer): the peer has a newer revocation list. Returns whether a fetch was started.
-    tick(now_ns): called at least four times per second.
+    tick(now_ns): called four times per second while there is traffic, and otherwise once.
     loop: run by this object's thread, and closed with it.
     hello: builds the hello for outgoing connections.
     source: the local address to dial from, or None for any.
@@ -122,7 +124,7 @@ class PeerLinks:
         )
         self.duplicates = DuplicateWatch()
         self._totals: Counter[str] = Counter()
-        self._next_ns = self._expiry_ns = time.monotonic_ns()
+        self._next_ns = self._ticked_ns = self._expiry_ns = time.monotonic_ns()
 
     def start(self) -> None:
         self._thread.start()
@@ -234,7 +236,7 @@ class PeerLinks:
                 late = 0
             else:
                 self._extend_timeouts(late)
-            if now >= self._next_ns:
+            if now >= min(self._next_ns, self._ticked_ns + _TICK_NS):
                 # Reuse the same clock reading. If this thread stalls from here on, the next
                 # iteration sees the delay and extends the peers' timeouts before checking them.
                 self._call_guarded(self._tick, now)
@@ -502,7 +504,9 @@ class PeerLinks:
             utc_now = datetime.now(timezone.utc)
             for state in [s for s in self._peers.values() if s.peer.expires < utc_now]:
                 self._leave(state, "expired")
-        following = now + (_BUSY_TICK_NS if busy else _TICK_NS)
+        self._ticked_ns = now
+        idle_ns = max(_TICK_NS, min(_IDLE_TICK_NS, self._limits.keepalive_ns // 4))
+        following = now + (_BUSY_TICK_NS if busy else idle_ns)
         dial_ns = self._dialer.schedule.next_ns()
         self._next_ns = (
             following if dial_ns is None else min(following, max(dial_ns, now + MILLISECOND))

@@ -498,6 +498,10 @@ class Executor:
         now = time.monotonic_ns()
         while not self._stopping:
             with self._lock:
+                if not (self._active or self._jobs or self._stopping):
+                    self._wake.wait()
+                    now = time.monotonic_ns()
+                    continue
                 self._wake.wait(_POLL_S)
                 due, now = now + int(_POLL_S * 1e9), time.monotonic_ns()
                 for active in self._active.values():  # a stall of this thread stalled the lanes too

@@ -30,8 +30,10 @@ _TAKE = 4
 # intervals cover what has no signal: deadlines while frames are in flight, and else its counters.
 BUSY_POLL_NS = 20_000_000
 IDLE_POLL_NS = 500_000_000
-# An unread ring retains only its newest frame or two, so a missing ring is polled frequently at
-# first. Polling slows down once the camera has been absent for this long.
+# While no frames arrive, only the dispatcher's heartbeat is left.
+HEARTBEAT_NS = 2_000_000_000
+# An unread ring retains only its newest frame or two, so a missing ring whose creation is not
+# announced is polled frequently at first. Polling slows down once it has been absent for this long.
 _HURRIED_POLL_NS = 4_000_000
 _MISSING_TOO_LONG_NS = 10_000_000_000
 _AT_LEISURE_NS = 50_000_000
@@ -124,13 +126,18 @@ class CameraFeed:
             return BUSY_POLL_NS
         if self.done:
             return IDLE_POLL_NS
+        is_external = self._source.kind is Kind.RING
         if self.reader is None or self._missing_since_ns:
+            if is_external and self._supervisor.announces_rings:
+                return _AFTER_ERROR_NS if self._recheck_until_ns else HEARTBEAT_NS
             if not self._missing_too_long:
                 return _HURRIED_POLL_NS
             # A worker reports its first frame, but other processes do not.
-            return _AT_LEISURE_NS if self._source.kind is Kind.RING else IDLE_POLL_NS
-        waits = self._source.lossless or self._limit is not None or self._held_frames.is_full
-        return BUSY_POLL_NS if waits else IDLE_POLL_NS
+            return _AT_LEISURE_NS if is_external else IDLE_POLL_NS
+        if self._source.lossless or self._limit is not None or self._held_frames.is_full:
+            return BUSY_POLL_NS
+        is_silent = is_external and self.status.state is not CameraState.STREAMING
+        return HEARTBEAT_NS if is_silent else IDLE_POLL_NS
 
     @property
     def ended(self) -> bool:
@@ -186,6 +193,9 @@ class CameraFeed:
         if frames and not self._source.live:
             with contextlib.suppress(UsageError):  # the supervisor is closing
                 self._supervisor.acknowledge(self.name, frames[-1].sequence)
+        if frames and self.status.state is not CameraState.STREAMING:
+            with contextlib.suppress(UsageError):
+                self._supervisor.recheck(self.name)
         for frame in frames:
             if waiting:
                 tag = self._tag(frame)
@@ -270,7 +280,7 @@ class CameraFeed:
         return True
 
     def _on_attached(self, reader: RingReader) -> None:
-        self._missing_since_ns = 0
+        self._missing_since_ns = self._recheck_until_ns = 0
         self._held_frames.fit(reader.max_holds, private=self._tagged)
 
     @property
@@ -280,8 +290,6 @@ class CameraFeed:
 
     def _ring_is_missing(self, now_ns: int) -> None:
         self._missing_since_ns = self._missing_since_ns or now_ns
-        if self._missing_too_long and self._source.kind is Kind.RING:
-            self._recheck_until_ns = now_ns + _AT_LEISURE_NS
         self._check_status(now_ns, empty=True)
 
     def _reopen(self, now_ns: int) -> None:

@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 
 from edgesdk.core.ring import Bell
-from edgesdk.runtime.pipeline.camera import BUSY_POLL_NS, IDLE_POLL_NS, CameraFeed
+from edgesdk.runtime.pipeline.camera import BUSY_POLL_NS, HEARTBEAT_NS, IDLE_POLL_NS, CameraFeed
 from edgesdk.runtime.shm_cleanup import shm_name
 
 log = logging.getLogger(__name__)
@@ -26,8 +26,9 @@ _SWEEP_NS = 100_000_000
 class FrameDispatcher:
     """Polls the cameras that *feeds* returns, on a dedicated thread, until :meth:`stop`.
 
-    *sweep* is called with the current time within 0.1 s of any event, and otherwise twice per
-    second. ``swept_ns`` is the last sweep's time.
+    *sweep* is called with the current time within 0.1 s of any event, and otherwise with the
+    cameras' polls, at least every 2 s. ``swept_ns`` is the last sweep's time. ``listeners`` are
+    called after each sweep and after a failure of the thread; they must not block or raise.
     """
 
     def __init__(
@@ -35,6 +36,7 @@ class FrameDispatcher:
     ) -> None:
         self.failure: BaseException | None = None
         self.swept_ns = 0
+        self.listeners: list[Callable[[], object]] = []
         self._bell: Bell | None = None
         self._feeds = feeds
         self._sweep = sweep
@@ -99,6 +101,7 @@ class FrameDispatcher:
             if not self._stopping:  # during shutdown, its resources may already be closed
                 self.failure = error
                 log.critical("the dispatcher thread failed", exc_info=True)
+                self._notify()
         finally:
             with self._lock:  # closed by this thread, the only one that waits on it
                 self._bell = None
@@ -107,7 +110,7 @@ class FrameDispatcher:
     def _poll_due(self, rung: Sequence[object], bell: Bell) -> int:
         """Polls the cameras that have news or are due. Returns when to do so again."""
         now = time.monotonic_ns()
-        wake_at_ns = now + IDLE_POLL_NS
+        wake_at_ns = now + HEARTBEAT_NS
         for feed in self._feeds():
             # From half the interval on, so that cameras share their wake-ups.
             due = 2 * (now - feed.polled_ns) >= feed.interval_ns
@@ -122,15 +125,21 @@ class FrameDispatcher:
             elif feed.interval_ns == BUSY_POLL_NS:  # its frames may have completed since
                 feed.interval_ns = feed.poll_interval_ns
             wake_at_ns = min(wake_at_ns, feed.polled_ns + feed.interval_ns)
-        if now >= self._sweep_at_ns:
-            self._sweep_at_ns = now + IDLE_POLL_NS
+        # Early if the thread is awake anyway, so that a poll needs no second wake-up for its sweep.
+        if now >= self._sweep_at_ns or 2 * (now - self.swept_ns) >= IDLE_POLL_NS:
+            self._sweep_at_ns = now + HEARTBEAT_NS
             self.swept_ns = now
             try:
                 self._sweep(now)
             except Exception:
                 if not self._stopping:
                     log.exception("completing frames failed")
+            self._notify()
         return min(wake_at_ns, self._sweep_at_ns)
+
+    def _notify(self) -> None:
+        for listener in self.listeners:
+            listener()
 
     def _wake(self) -> None:
         self.post(())

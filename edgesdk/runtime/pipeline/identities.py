@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import logging
+import threading
 import time
 from collections.abc import Mapping
 from pathlib import Path
@@ -33,6 +34,8 @@ class NodeIdentities:
 
     def __init__(self, privacy: CameraPrivacy | None = None) -> None:
         self.directories: dict[str, IdentityDirectory] = {}
+        self.in_use = threading.Event()
+        """Set with the first directory."""
         self._files: dict[str, Path] = {}
         self._privacy = privacy or CameraPrivacy()
         self._next_ns = 0
@@ -59,6 +62,7 @@ class NodeIdentities:
                     similarity=params["similarity"],
                     everywhere=params["everywhere"],
                 )
+                self.in_use.set()
             assert isinstance(sample.step, TrackSample)
             sample.step.identities = stage.step.identities = CameraIdentities(
                 graph.camera, directory

@@ -5,7 +5,6 @@ from __future__ import annotations
 import hashlib
 import logging
 import math
-import numbers
 import sys
 import time
 from collections import deque
@@ -374,9 +373,9 @@ class ResultsRing:
             return
         record, values = result.record, result.values or {}
         measurements = {
-            name: plain(_json(value))
+            name: _json(value)
             for name, value in values.items()
-            if isinstance(value, (Measurement, numbers.Real, str))
+            if isinstance(value, (Measurement, int, float, str))
         }
         try:
             self._writer.publish(

@@ -8,11 +8,14 @@ import socket
 import ssl
 import threading
 import weakref
+from concurrent.futures import Future, InvalidStateError
+from email.utils import formatdate
 from typing import Any
 
 import uvicorn
 from starlette.types import ASGIApp
 from uvicorn.protocols.http.h11_impl import H11Protocol, RequestResponseCycle
+from uvicorn.server import ServerState
 
 from edgesdk.errors import UsageError
 from edgesdk.support.listen import parse_listen, parse_open_listen
@@ -55,7 +58,7 @@ class HttpServer:
         self._tls = tls
         self._connections = _EXPOSED_CONNECTIONS if exposed else _CONNECTIONS
         self._per_client = _CONNECTIONS_PER_CLIENT if exposed and not proxied else None
-        self._server: uvicorn.Server | None = None
+        self._server: QuietServer | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread: threading.Thread | None = None
 
@@ -87,7 +90,7 @@ class HttpServer:
         )
         config.load()
         config.ssl = self._tls
-        self._server = uvicorn.Server(config)
+        self._server = QuietServer(config)
         self._thread = threading.Thread(
             target=self._serve, args=(self._server, listener), name="web", daemon=True
         )
@@ -97,7 +100,7 @@ class HttpServer:
         """Stops the server and disconnects viewers, within about a second; idempotent."""
         if self._server is None or self._thread is None:
             return
-        self._server.should_exit = True
+        self._server.stop()
         if self._loop is not None:
             with contextlib.suppress(RuntimeError):  # the loop has ended by itself
                 self._loop.call_soon_threadsafe(self._hang_up)
@@ -141,6 +144,36 @@ class HttpServer:
 
     def _hang_up(self) -> None:
         """Ends streaming responses. Called in the event loop's thread."""
+
+
+class QuietServer(uvicorn.Server):
+    """A uvicorn server that sleeps while idle. The original wakes ten times per second to check
+    ``should_exit`` and to update the Date header."""
+
+    def __init__(self, config: uvicorn.Config) -> None:
+        super().__init__(config)
+        self.server_state = _DatedState()
+        self._stopped: Future[None] = Future()
+
+    async def main_loop(self) -> None:
+        """Waits for :meth:`stop`."""
+        await asyncio.wrap_future(self._stopped)
+
+    def stop(self) -> None:
+        """Begins the shutdown. Any thread; idempotent."""
+        self.should_exit = True
+        with contextlib.suppress(InvalidStateError):
+            self._stopped.set_result(None)
+
+
+class _DatedState(ServerState):
+    @property
+    def default_headers(self) -> list[tuple[bytes, bytes]]:
+        return [(b"date", formatdate(usegmt=True).encode())]
+
+    @default_headers.setter
+    def default_headers(self, headers: list[tuple[bytes, bytes]]) -> None:
+        pass  # the constructor assigns an empty list
 
 
 class _BoundedListener(socket.socket):
