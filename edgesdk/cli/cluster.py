@@ -52,12 +52,12 @@ Folder = Annotated[
     ),
 ]
 Days = Annotated[
-    int | None,
+    int,
     duration_option(
         unit="d",
         integer=True,
-        help="Validity of the certificate, in days or as a duration such as 2y. Default: 365, "
-        "and no expiry for a client.",
+        help="Validity of the certificate, in days or as a duration such as 2y. Without it, a "
+        "client's is valid until revoked.",
     ),
 ]
 Out = Annotated[
@@ -122,12 +122,13 @@ def init(
 
 @app.command()
 def add(
+    context: typer.Context,
     name: Name,
     operator: Annotated[
         bool,
         typer.Option("--operator", help="Issue a bundle for an administrator instead of a node."),
     ] = False,
-    days: Days = None,
+    days: Days = 365,
     out: Out = None,
     directory: Folder = None,
     as_json: Json = False,
@@ -150,14 +151,15 @@ def add(
     if operator and client:
         raise UsageError("--operator and --client exclude each other; choose one")
     role: Role = "operator" if operator else "client" if client else "node"
-    issued = _open(directory).add(name, role=role, days=days, out=out)
+    issued = _open(directory).add(name, role=role, days=_if_given(context, days), out=out)
     answer(issued_document("cluster add", issued), as_json, *issued_lines(issued))
 
 
 @app.command()
 def rotate(
+    context: typer.Context,
     name: Name,
-    days: Days = None,
+    days: Days = 365,
     out: Out = None,
     revoke: Annotated[
         bool,
@@ -181,7 +183,7 @@ def rotate(
     """
     authority = _open(directory)
     addresses = _addresses(node)
-    issued = authority.rotate(name, days=days, out=out, revoke=revoke)
+    issued = authority.rotate(name, days=_if_given(context, days), out=out, revoke=revoke)
     push_results = push_revocations(authority, addresses, offline=offline) if revoke else []
     lines = [
         *issued_lines(issued),
@@ -222,6 +224,12 @@ def remove(
     )
     message = f"{name} (number {entry.number}) is removed (revocation list {revocations})"
     answer(document, as_json, message, *_describe_push(push_results, offline=offline))
+
+
+def _if_given(context: typer.Context, days: int) -> int | None:
+    """Returns *days* if the user has set it: the default depends on the role."""
+    source = context.get_parameter_source("days")
+    return None if source is None or source.name == "DEFAULT" else days
 
 
 def _open(directory: Path | None) -> Authority:

@@ -275,7 +275,7 @@ class NodeSnapshot(msgspec.Struct, frozen=True, kw_only=True):
     """Holds a node's status at one moment.
 
     Attributes:
-        ready: True once every session is warmed up.
+        ready: True once every session is warmed up, while peers run the models that it cannot.
         not_ready: What the node is still waiting for.
         latency: Seconds from capture to result, by ``(application, camera)``.
         queues: The number of waiting entries, by queue name.

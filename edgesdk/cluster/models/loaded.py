@@ -46,16 +46,17 @@ class LoadedModels:
         self._met_s = time.monotonic() + _MEET_S
 
     def answer(self, body: Any) -> list[tuple[str, bytes]]:
-        """Returns the digest, and the stream without model files, of each loaded model that meets
-        the requirement *body*. Raises EdgeError."""
-        requirements = parse_requirements(body) if isinstance(body, str) else None
-        if requirements is None:
-            raise WireError('expected a model requirement, such as "detect, has class person"')
+        """Returns the digest, and the stream without model files, of each loaded model that has
+        the name or meets the requirement *body*. Raises EdgeError."""
+        if not isinstance(body, str):
+            raise WireError('expected a model name or a requirement such as "detect"')
+        requirements = parse_requirements(body)
         streams = []
         for model in self._node.model_manager.models.values():
             # A resized model has no card file, and Frigate's uploads are deleted once unused.
             is_lasting = "@" not in model.name and not model.name.startswith("frigate-")
-            if is_lasting and requirements.met_by(model.card):
+            matches = requirements.met_by(model.card) if requirements else model.name == body
+            if is_lasting and matches:
                 with suppress(EdgeError, OSError):
                     stream = ModelStream.without_weights(model.card)
                     if stream.size <= CHUNK_BYTES:
@@ -63,8 +64,9 @@ class LoadedModels:
         return streams[:_MAX_CARDS]
 
     def adopt(self, requirement: str, cancel: threading.Event, *, must_run_here: bool) -> str:
-        """Registers the best model for *requirement* that a peer has loaded, and returns its name;
-        empty if there is none. Its files are fetched only if this node can run it.
+        """Registers the best model for *requirement*, or the one of that name, that a peer has
+        loaded, and returns its name; empty if there is none. Its files are fetched only if this
+        node can run it.
 
         Waits for peers if the node has only just joined. Raises Cancelled and ModelError.
         """

@@ -9,7 +9,7 @@ from numpy.typing import NDArray
 from edgesdk.capture.jpeg import DamagedJpeg, read_header
 from edgesdk.core.ring import PixelFormat
 from edgesdk.core.yuv import YuvImage
-from edgesdk.integrations.clients.protocol import Refusal, RequestHeader, Status
+from edgesdk.integrations.clients.protocol import Refusal, RequestFields, Status
 
 _MAX_PIXELS = 36_000_000  # 8K fits
 # Each scan of a progressive JPEG is a pass over the whole image. Encoders write about ten.
@@ -17,7 +17,7 @@ _MAX_SCANS = 100
 _START_OF_SCAN, _END_OF_IMAGE = b"\xff\xda", b"\xff\xd9"
 
 
-def decode_image(request: RequestHeader, data: bytearray) -> NDArray[np.uint8] | YuvImage:
+def decode_image(request: RequestFields, data: bytearray) -> NDArray[np.uint8] | YuvImage:
     """Returns BGR ``[height, width, 3]`` for a JPEG, or a view of NV12 *data*. Raises Refusal."""
     if request.format == PixelFormat.JPEG:
         return _decode_jpeg(data)

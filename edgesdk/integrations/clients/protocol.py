@@ -33,7 +33,7 @@ _LABEL_BYTES = 63
 _U16, _U32 = 0xFFFF, 0xFFFFFFFF
 
 
-class Kind(IntEnum):
+class MessageKind(IntEnum):
     WELCOME = 1
     REVOCATIONS = 2
     NODES = 3
@@ -63,7 +63,7 @@ class Refusal(Exception):
 
 
 @dataclass(frozen=True, slots=True)
-class RequestHeader:
+class RequestFields:
     """The fields of a request before its model, whose length is *model_bytes*. Not validated."""
 
     id: int
@@ -78,14 +78,14 @@ class RequestHeader:
     model_bytes: int
 
     @classmethod
-    def unpack(cls, data: bytes, size: int) -> RequestHeader:
+    def unpack(cls, data: bytes, size: int) -> RequestFields:
         """Reads the start of a request of *size* bytes. Raises MalformedMessage."""
         if len(data) != REQUEST.size or size < REQUEST.size + data[-1]:
             raise MalformedMessage(f"a request of {size} bytes is shorter than its fields")
         return cls(*REQUEST.unpack(data))
 
 
-class Result(NamedTuple):
+class AnswerItem(NamedTuple):
     """A detection or a class. *box* is x1, y1, x2, y2 in pixels."""
 
     score: float
@@ -94,26 +94,26 @@ class Result(NamedTuple):
     label: str
 
 
-def pack_message(kind: Kind, fields: bytes = b"") -> bytes:
+def pack_message(kind: MessageKind, fields: bytes = b"") -> bytes:
     return PREFIX.pack(1 + len(fields), kind) + fields
 
 
 def pack_welcome(node_id: str) -> bytes:
     limits = _WELCOME.pack(VERSION, MAX_IN_FLIGHT, MAX_IMAGE_BYTES)
-    return pack_message(Kind.WELCOME, limits + _text(node_id))
+    return pack_message(MessageKind.WELCOME, limits + _text(node_id))
 
 
 def pack_nodes(addresses: Sequence[tuple[ipaddress.IPv4Address, int]]) -> bytes:
     packed = [_ADDRESS.pack(host.packed, port) for host, port in addresses[:MAX_NODES]]
-    return pack_message(Kind.NODES, bytes([len(packed)]) + b"".join(packed))
+    return pack_message(MessageKind.NODES, bytes([len(packed)]) + b"".join(packed))
 
 
 def pack_answer(
-    request: RequestHeader,
+    request: RequestFields,
     status: Status,
     elapsed_ns: int,
     message: str = "",
-    results: Sequence[Result] = (),
+    results: Sequence[AnswerItem] = (),
 ) -> bytes:
     """Packs the best of *results*, as many as *request* asks for."""
     best = sorted(results, key=lambda result: -result.score)[: min(request.limit, MAX_RESULTS)]
@@ -125,7 +125,7 @@ def pack_answer(
     for result in best:
         parts.append(_RESULT.pack(result.score, *result.box, min(max(result.label_id, 0), _U16)))
         parts.append(_text(result.label, _LABEL_BYTES))
-    return pack_message(Kind.ANSWER, b"".join(parts))
+    return pack_message(MessageKind.ANSWER, b"".join(parts))
 
 
 def _text(text: str, limit: int = 255) -> bytes:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 import os
 import threading
 import time
@@ -17,7 +18,7 @@ from edgesdk.core.yuv import YuvImage
 from edgesdk.errors import EdgeError
 from edgesdk.integrations.clients.images import decode_image
 from edgesdk.integrations.clients.models import ClientModels
-from edgesdk.integrations.clients.protocol import Refusal, Result, Status
+from edgesdk.integrations.clients.protocol import AnswerItem, Refusal, Status
 from edgesdk.integrations.clients.quota import ClientQuota, connection_to_evict
 from edgesdk.integrations.clients.session import ClientRequest, ClientSession
 from edgesdk.integrations.detection import Answer, DetectionService
@@ -168,7 +169,10 @@ class ClientServer:
             self._recent_answers(request.client).append(time.monotonic())
         results = _results(answer.detections, area)
         above = [result for result in results if result.score >= request.header.threshold]
-        request.session.answer(request, Status.OK, results=above)
+        if all(math.isfinite(number) for item in above for number in (item.score, *item.box)):
+            request.session.answer(request, Status.OK, results=above)
+        else:
+            request.session.answer(request, Status.FAILED, "the model's output is not finite")
 
     def _recent_answers(self, client: str) -> deque[float]:
         """Returns the times of the answers within the window. The caller holds the lock."""
@@ -178,10 +182,10 @@ class ClientServer:
         return times
 
 
-def _results(value: Detections | Classification, area: tuple[int, ...]) -> list[Result]:
+def _results(value: Detections | Classification, area: tuple[int, ...]) -> list[AnswerItem]:
     """Lists the detections, or the classes with the image's *area* as their box."""
     if isinstance(value, Classification):
         boxes = [area] * len(value.labels)
-        return list(map(Result, value.scores, boxes, value.label_ids, value.labels))
+        return list(map(AnswerItem, value.scores, boxes, value.label_ids, value.labels))
     columns = value.scores.tolist(), value.boxes.tolist(), value.label_ids.tolist(), value.labels
-    return list(map(Result, *columns))
+    return list(map(AnswerItem, *columns))

@@ -16,7 +16,13 @@ from edgesdk.cluster.transport.limits import TokenBucket
 from edgesdk.cluster.transport.stream import ServedStream
 from edgesdk.errors import MalformedMessage
 from edgesdk.integrations.clients import protocol
-from edgesdk.integrations.clients.protocol import Kind, Refusal, RequestHeader, Result, Status
+from edgesdk.integrations.clients.protocol import (
+    AnswerItem,
+    MessageKind,
+    Refusal,
+    RequestFields,
+    Status,
+)
 
 if TYPE_CHECKING:
     from edgesdk.cluster.member import Member
@@ -50,7 +56,7 @@ class ClientRequest:
 
     session: ClientSession
     client: str
-    header: RequestHeader
+    header: RequestFields
     model: str
     image_bytes: int
     deadline_ns: int
@@ -99,14 +105,14 @@ class ClientSession:
         if revocations.revoked(self._connection.certificate.serial_number):
             self.abort()
         elif self._is_welcomed and len(revocations.der) <= protocol.MAX_REVOCATIONS_BYTES:
-            self._send(protocol.pack_message(Kind.REVOCATIONS, revocations.der))
+            self._send(protocol.pack_message(MessageKind.REVOCATIONS, revocations.der))
 
     def answer(
         self,
         request: ClientRequest,
         status: Status,
         message: str = "",
-        results: Sequence[Result] = (),
+        results: Sequence[AnswerItem] = (),
     ) -> None:
         self._release(request)
         elapsed_ns = time.monotonic_ns() - request.arrived_ns
@@ -151,19 +157,19 @@ class ClientSession:
         prefix = self._stream.read(protocol.PREFIX.size, time.monotonic() + _SILENCE_S)
         length, kind = protocol.PREFIX.unpack(prefix)
         deadline_s = time.monotonic() + _SILENCE_S
-        if length < 1 or (kind != Kind.REQUEST and length > _MAX_UNKNOWN_BYTES):
+        if length < 1 or (kind != MessageKind.REQUEST and length > _MAX_UNKNOWN_BYTES):
             raise MalformedMessage(f"a message of kind {kind} has {length} bytes")
-        if kind == Kind.REQUEST:
+        if kind == MessageKind.REQUEST:
             self._read_request(length - 1, deadline_s)
             return
         self._stream.discard(length - 1, deadline_s)
-        if kind == Kind.PING:
-            self._send(protocol.pack_message(Kind.PONG))
+        if kind == MessageKind.PING:
+            self._send(protocol.pack_message(MessageKind.PONG))
         self._throttle()
 
     def _read_request(self, size: int, deadline_s: float) -> None:
         fields = self._stream.read(min(size, protocol.REQUEST.size), deadline_s)
-        header, now_ns = RequestHeader.unpack(fields, size), time.monotonic_ns()
+        header, now_ns = RequestFields.unpack(fields, size), time.monotonic_ns()
         request = ClientRequest(
             self,
             self.client,

@@ -170,8 +170,13 @@ def test_every_request_is_answered_once(client):
 
 
 @pytest.mark.parametrize("model", ["detect, has class bright", "cells"])
-def test_a_node_without_the_model_uses_that_of_its_peer(site, model):
-    with site.client("yard", "attic") as client:
+def test_a_node_without_the_model_uses_that_of_its_peer(tmp_path, cards, model):
+    site = Site(tmp_path)
+    with site.closing:
+        site.start("hall", [cards.cells])
+        served(site.closing.enter_context(site.client("door")), "cells", JPEG_IMAGE)
+        site.start("shed")
+        client = site.closing.enter_context(site.client("yard", "shed"))
         [(_, _, box)] = served(client, model, JPEG_IMAGE).results
     assert box == pytest.approx(BOX, abs=1)
 
