@@ -473,7 +473,7 @@ class Node(DeprecatedNodeMembers):
 
     @property
     def seconds_silent(self) -> float:
-        """Returns the seconds since the dispatcher's last heartbeat, at least two per second."""
+        """Returns the seconds since the dispatcher's last heartbeat, which comes every 2 s."""
         if not self._started_ns:
             return 0.0
         return (time.monotonic_ns() - max(self.dispatcher.swept_ns, self._started_ns)) / 1e9
