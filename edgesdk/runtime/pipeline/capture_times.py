@@ -23,14 +23,7 @@ class CaptureTimeEstimator:
     def complete(
         self, properties: FrameProperties, newer_frames: int, now_ns: int, now_utc_ns: int
     ) -> tuple[int, int]:
-        """Returns the frame's monotonic and UTC times. *newer_frames* wait behind it in the ring.
-
-        Examples:
-            >>> from edgesdk.core.ring import FrameProperties, PixelFormat
-            >>> properties = FrameProperties(4, 4, PixelFormat.GRAY, 4, 70, 0)
-            >>> CaptureTimeEstimator().complete(properties, 0, 100, 5000)
-            (70, 4970)
-        """
+        """Returns the monotonic and UTC times of a frame with *newer_frames* behind it."""
         mono_ns, utc_ns = properties.capture_mono_ns, properties.capture_utc_ns
         # A UTC time may be coarse, from a replayed video, or from before the clock was set.
         if not mono_ns and utc_ns > self._last_utc_ns and 0 <= now_utc_ns - utc_ns <= SECOND:
