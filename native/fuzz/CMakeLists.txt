@@ -16,3 +16,8 @@ foreach(source ${fuzz_sources})
   target_link_libraries(${name} PRIVATE edge_options edgesdk_static)
 endforeach()
 target_link_libraries(kernels_fuzz PRIVATE edge_kernels)
+# The client's parsers need no TLS library.
+foreach(parser bundle mdns wire)
+  target_sources(client_${parser}_fuzz PRIVATE ../client/src/${parser}.c)
+  target_include_directories(client_${parser}_fuzz PRIVATE ../client/include)
+endforeach()

@@ -71,8 +71,8 @@ static void fail_tls(edge_client *client, struct link *link, int error)
         fail(client, link, INCOMPATIBLE, "TLS 1.3 failed: check that this is a cluster port");
     } else if (link->state == LINK_GREETING) {
         fail(client, link, INCOMPATIBLE,
-             "the node closed the connection without a welcome: it runs an earlier release, which "
-             "must be upgraded, or has no room for clients");
+             "the node closed the connection without a welcome: it is starting, or runs an earlier "
+             "release that must be upgraded");
     } else {
         fail_socket(client, link, link->stream.error);
     }
@@ -140,8 +140,9 @@ static void on_answer(edge_client *client, struct link *link, struct wire_messag
         return;
     }
     bool has_ended = edge_route_answered(&slot->route, (int)(link - client->links), status, now);
-    /* That one node lacks the model says less than why a node that has it gave no results. */
-    if (status != EDGE_STATUS_NO_MODEL || slot->answer.status == EDGE_STATUS_OK) {
+    /* That one node lacks the model says less than why another, which has it, gave no results. */
+    if (status != EDGE_STATUS_NO_MODEL || slot->answer.status == EDGE_STATUS_OK ||
+        strcmp(slot->answer.node, link->address->node) == 0) {
         message->answer.tag = slot->answer.tag;
         slot->answer = message->answer;
         memcpy(slot->answer.node, link->address->node, sizeof slot->answer.node);

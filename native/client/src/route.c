@@ -74,7 +74,7 @@ bool edge_route_answered(struct route_request *request, int node, uint32_t statu
     request->refused |= 1u << node;
     if (status == EDGE_STATUS_LOADING) {
         if (!request->loading) {
-            request->pause = MIN(MAX(2 * request->pause, 50 * MS), 500 * MS);
+            request->pause = MIN(MAX(2 * request->pause, 100 * MS), 400 * MS);
             request->retry_at = now + request->pause;
         }
         request->loading |= 1u << node;

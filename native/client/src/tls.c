@@ -51,6 +51,9 @@ static int socket_result(struct tls_stream *stream, ssize_t result)
 int edge_tls_socket_send(struct tls_stream *stream, const void *data, size_t size)
 {
     int result = socket_result(stream, send(stream->fd, data, size, MSG_NOSIGNAL));
+    if (stream->error == EPIPE || stream->error == ECONNRESET) {
+        result = (int)size; /* reading reports this, after any alert that explains it */
+    }
     stream->is_blocked = result == 0;
     stream->sent += (uint64_t)MAX(result, 0);
     return result;

@@ -1,0 +1,25 @@
+/* For any stream from a node: counts are bounded, and an accepted answer's items can be read. */
+#include "../client/src/wire.h"
+
+#include <stdlib.h>
+
+int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
+{
+    struct wire_message message;
+    for (int used; (used = edge_wire_parse(data, size, &message)) > 0; size -= (size_t)used) {
+        if ((size_t)used > size || message.answer.count > EDGE_CLIENT_ITEMS_MAX ||
+            message.peers_count > WIRE_PEERS_MAX || strchr(message.answer.message, '\n') ||
+            strlen(message.welcome.node) > 63) {
+            abort();
+        }
+        for (uint32_t i = 0; i < message.answer.count; i++) {
+            edge_item item;
+            edge_wire_item(&message.rest, &item);
+            if (message.rest.failed || strlen(item.label) > 63) {
+                abort();
+            }
+        }
+        data += used;
+    }
+    return 0;
+}
