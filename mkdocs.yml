@@ -98,6 +98,7 @@ nav:
       - results.md
       - model-cards.md
       - firmware.md
+      - client.md
       - protocol.md
       - contract.md
   - Project:
