@@ -158,6 +158,28 @@ void edge_discovery_close(struct discovery *discovery)
     }
 }
 
+/* The source address selects the interface. IP_MULTICAST_IF would too, but qemu-user lacks it. */
+static void send_query(int fd, uint32_t source, uint16_t id)
+{
+    uint8_t query[MDNS_QUERY_BYTES];
+    edge_mdns_query(query, id);
+    struct in_pktinfo from = {.ipi_spec_dst = {htonl(source)}};
+    struct sockaddr_in group = {
+        .sin_family = AF_INET, .sin_port = htons(MDNS_PORT), .sin_addr = {htonl(MDNS_GROUP)}};
+    _Alignas(struct cmsghdr) uint8_t control[CMSG_SPACE(sizeof from)] = {0};
+    struct cmsghdr header = {
+        .cmsg_len = CMSG_LEN(sizeof from), .cmsg_level = IPPROTO_IP, .cmsg_type = IP_PKTINFO};
+    memcpy(control, &header, sizeof header);
+    memcpy(control + CMSG_LEN(0), &from, sizeof from);
+    struct msghdr message = {.msg_name = &group,
+                             .msg_namelen = sizeof group,
+                             .msg_iov = &(struct iovec){query, sizeof query},
+                             .msg_iovlen = 1,
+                             .msg_control = control,
+                             .msg_controllen = sizeof control};
+    sendmsg(fd, &message, 0);
+}
+
 void edge_discovery_query(struct discovery *discovery, bool is_connected, uint64_t *random,
                           edge_ns now, edge_ns *wake)
 {
@@ -181,16 +203,9 @@ void edge_discovery_query(struct discovery *discovery, bool is_connected, uint64
             !(entry->ifa_flags & IFF_UP) || !(entry->ifa_flags & (IFF_MULTICAST | IFF_LOOPBACK))) {
             continue;
         }
-        struct in_addr source = {htonl(ip_of(entry->ifa_addr))};
-        struct sockaddr_in group = {
-            .sin_family = AF_INET, .sin_port = htons(MDNS_PORT), .sin_addr = {htonl(MDNS_GROUP)}};
-        uint8_t query[MDNS_QUERY_BYTES];
         /* Responders ignore a packet that equals the previous one, even from another client. */
-        edge_mdns_query(query, (uint16_t)random_below(random, UINT16_MAX));
-        int fd = discovery->mdns_fd;
-        if (setsockopt(fd, IPPROTO_IP, IP_MULTICAST_IF, &source, sizeof source) == 0) {
-            sendto(fd, query, sizeof query, 0, (struct sockaddr *)&group, sizeof group);
-        }
+        send_query(discovery->mdns_fd, ip_of(entry->ifa_addr),
+                   (uint16_t)random_below(random, UINT16_MAX));
     }
     freeifaddrs(interfaces);
 }

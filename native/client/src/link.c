@@ -94,7 +94,7 @@ void edge_link_open(edge_client *client, struct link *link, struct address *addr
     }
     setsockopt(fd, IPPROTO_TCP, TCP_NODELAY, &(int){1}, sizeof(int));
     /* What the kernel has queued cannot be withdrawn at its deadline, and delays pings. */
-    setsockopt(fd, IPPROTO_TCP, TCP_NOTSENT_LOWAT, &(int){64 << 10}, sizeof(int));
+    setsockopt(fd, IPPROTO_TCP, TCP_NOTSENT_LOWAT, &(int){16 << 10}, sizeof(int));
 }
 
 static void leave_if_revoked(edge_client *client, struct link *link)
@@ -283,6 +283,22 @@ void edge_link_watch(edge_client *client, struct link *link, edge_ns now, edge_n
     }
 }
 
+/* The oldest request, unless it has waited for a quarter of its budget: then a newer one. If the
+ * uplink is too slow for all requests, strict order would make every one of them late. */
+static struct attempt *next_to_write(edge_client *client, struct link *link, edge_ns now)
+{
+    struct attempt *next = NULL;
+    for (uint32_t i = 0; i < node_of(client, link)->in_flight; i++) {
+        if (!link->attempts[i].is_started) {
+            next = &link->attempts[i];
+            if (now - next->assigned_at < (next->slot->deadline - next->slot->submitted_at) / 4) {
+                break;
+            }
+        }
+    }
+    return next;
+}
+
 /* Puts the next record into link->output. Returns false if there is nothing to write. */
 static bool fill_output(edge_client *client, struct link *link)
 {
@@ -294,15 +310,13 @@ static bool fill_output(edge_client *client, struct link *link)
             link->output_end = edge_wire_ping(link->output);
             return true;
         }
-        struct attempt *next = link->attempts, *end = next + node_of(client, link)->in_flight;
-        while (next < end && next->is_started) {
-            next++;
-        }
-        if (next == end) {
+        edge_ns now = monotonic_ns();
+        struct attempt *next = next_to_write(client, link, now);
+        if (!next) {
             return false;
         }
         const struct slot *slot = next->slot;
-        edge_ns now = monotonic_ns(), budget = slot->deadline - MIN(now, slot->deadline);
+        edge_ns budget = slot->deadline - MIN(now, slot->deadline);
         next->is_started = true;
         link->output_end = edge_wire_request(link->output, &slot->request, budget);
         link->buffer = slot->buffer;

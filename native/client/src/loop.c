@@ -105,8 +105,10 @@ static void expire(edge_client *client, struct slot *slot, edge_ns now)
             answer->status = EDGE_STATUS_NO_NODE;
             explain_no_node(client, answer->message);
         } else if (slot->route.pending) {
-            snprintf(answer->message, sizeof answer->message, "%s did not answer by the deadline",
-                     client->links[__builtin_ctz(slot->route.pending)].address->node);
+            snprintf(
+                answer->message, sizeof answer->message,
+                "%s did not answer by the deadline: it is overloaded, or the network is too slow",
+                client->links[__builtin_ctz(slot->route.pending)].address->node);
         } else {
             strcpy(answer->message, "every connected node was silent or full until the deadline");
         }

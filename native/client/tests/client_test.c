@@ -158,6 +158,7 @@ static void check_failover(int status)
     CHECK_EQ(submit(1, "j", 1, LONG), 0);
     CHECK(mock_read(&a));
     introduce_b('b');
+    wait_for_nodes(2);
     if (status == REVOKE) {
         mock_send(&b, WIRE_REVOCATIONS, &a.port, 2);
         CHECK(!mock_read(&a));
