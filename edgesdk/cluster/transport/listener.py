@@ -27,8 +27,8 @@ from edgesdk.errors import ClusterError, PeerError
 
 log = logging.getLogger(__name__)
 
-# With a backlog of 128, a connection flood delays a legitimate node by a second.
 _IDLE_MS = 30_000  # close() ends the wait sooner
+# With a backlog of 128, a connection flood delays a legitimate node by a second.
 _BACKLOG = 1024
 _MAX_HANDSHAKES, _STRANGERS_A_HOST = 64, 16
 _KNOWN_HOSTS = 1024
