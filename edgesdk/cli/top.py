@@ -141,7 +141,7 @@ def _headline(pool: PoolView) -> Text:
     if pool.model:
         line.append(f" · {pool.per_second:.0f} detections per second, capacity {pool.possible:.0f}")
     else:
-        line.append(" · waiting for the first request", style="not bold")
+        line.append(" · waiting for the first request of an NVR", style="not bold")
     if pool.in_time is not None:
         line.append(" · ").append_text(share(pool.in_time)).append(" in time, last minute")
     return line

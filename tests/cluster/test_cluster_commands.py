@@ -9,6 +9,7 @@ import sys
 import pytest
 
 from edgesdk.cli.main import main
+from edgesdk.cluster.pki.authority import Authority, pool_authority
 from edgesdk.cluster.pki.credentials import Credentials
 from tests.cluster.transport_processes import NodeProcess
 
@@ -116,3 +117,15 @@ def test_a_client_is_added_without_an_expiry(run, tmp_path):
     code, _, message = run("status", "--bundle", tmp_path / "door.bundle")
     assert code != 0
     assert "can only request inference" in message
+
+
+def test_a_pool_writes_a_client_bundle_to_the_working_directory(tmp_path, monkeypatch, own_logging):
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "argv", ["edgesdk", "invite", "--client", "door"])
+    with pytest.raises(SystemExit, match="2"):
+        main()
+    Authority.create(pool_authority())
+    with pytest.raises(SystemExit, match="0"):
+        main()
+    assert "client door" in (tmp_path / "door.bundle").read_text()

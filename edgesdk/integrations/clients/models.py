@@ -45,7 +45,8 @@ class ClientModels:
         self._registry = ModelRegistry(node.registry.cache, announces=False)
         self._lock = threading.Lock()
         self._resolved: dict[str, tuple[ModelCard, float]] = {}  # with the time, by reference
-        self._in_use: dict[str, tuple[ModelCard, float]] = {}  # with the last use, by digest
+        # Only those that were loaded for clients, with their last use, by digest.
+        self._in_use: dict[str, tuple[ModelCard, float]] = {}
         self._searches: dict[str, _Search] = {}  # by reference
         self._closed = threading.Event()
 
@@ -57,7 +58,9 @@ class ClientModels:
         now = time.monotonic()
         previous, resolved_s = self._resolved.get(reference, (None, now))
         if previous is not None and now - resolved_s < _REUSE_S:
-            self._in_use[previous.digest] = previous, now
+            with self._lock:
+                if previous.digest in self._in_use:
+                    self._in_use[previous.digest] = previous, now
             return previous
         try:
             card = self._local(reference, previous) or previous
@@ -67,9 +70,10 @@ class ClientModels:
                     Status.NO_MODEL, f"the model {card.name} does not detect or classify images"
                 )
             with self._lock:
-                self._make_room(card, now)
+                if card.digest in self._in_use or not self._detection.is_loaded(card):
+                    self._make_room(card, now)
+                    self._in_use[card.digest] = card, now
                 self._detection.load(card, retry=not self._detection.has_worked(card))
-                self._in_use[card.digest] = card, now
                 if len(self._resolved) >= _MAX_REFERENCES:
                     del self._resolved[next(iter(self._resolved))]
                 self._resolved[reference] = card, now
@@ -85,7 +89,9 @@ class ClientModels:
         plan = self._node.plan
         operators = () if plan is None else plan.operators
         used = [operator.model for operator in operators if isinstance(operator.model, ModelCard)]
-        loaded = [model.card for model in self._node.model_manager.models.values()]
+        models = self._node.model_manager.models.values()
+        # Frigate's uploads have no class names, and are deleted once Frigate stops using them.
+        loaded = [model.card for model in models if not model.name.startswith("frigate-")]
         card = _first_match(reference, [*used, *loaded] if is_requirement else used)
         if card is None and self._is_registered(reference):
             registered = self._registry.resolve(reference)
@@ -132,7 +138,7 @@ class ClientModels:
         """Unloads an idle model if clients use too many. The caller holds the lock."""
         if card.digest in self._in_use or len(self._in_use) < _MAX_MODELS:
             return
-        oldest, used_s = min(list(self._in_use.values()), key=lambda entry: entry[1])
+        oldest, used_s = min(self._in_use.values(), key=lambda entry: entry[1])
         if now - used_s < _IDLE_S:
             raise Refusal(Status.NO_MODEL, f"clients already use {_MAX_MODELS} other models here")
         self._detection.unload(oldest)

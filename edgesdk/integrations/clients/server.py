@@ -8,7 +8,6 @@ import os
 import threading
 import time
 from collections import Counter, deque
-from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -16,6 +15,7 @@ from msgspec.structs import replace
 
 from edgesdk.core.yuv import YuvImage
 from edgesdk.errors import EdgeError
+from edgesdk.integrations.clients.client_queue import ClientQueue
 from edgesdk.integrations.clients.images import decode_image
 from edgesdk.integrations.clients.models import ClientModels
 from edgesdk.integrations.clients.protocol import AnswerItem, Refusal, Status
@@ -29,6 +29,7 @@ from edgesdk.values import Classification, Detections
 if TYPE_CHECKING:
     from edgesdk.cluster.member import Member
     from edgesdk.cluster.transport.connection import SecureConnection
+    from edgesdk.models import ModelCard
     from edgesdk.runtime import Node
 
 log = logging.getLogger(__name__)
@@ -47,13 +48,13 @@ class ClientServer:
     """
 
     def __init__(self, node: Node, member: Member) -> None:
-        self._member = member
+        self._node, self._member = node, member
         self._detection = DetectionService(node)
         self._models = ClientModels(node, member, self._detection)
         self._quota = ClientQuota(member.config.client_rate, time.monotonic_ns())
         self._lock = threading.Lock()
         self._sessions: list[ClientSession] = []
-        self._decoders: dict[str, ThreadPoolExecutor] = {}
+        self._queues: dict[str, ClientQueue] = {}
         self._answer_times: dict[str, deque[float]] = {}
         # Bounds the memory of decoded images. With two, no client can occupy all.
         self._decoding = threading.Semaphore(max(2, os.cpu_count() or 1))
@@ -93,8 +94,8 @@ class ClientServer:
         session = ClientSession(connection, self._member, self)
         with self._lock:
             self._sessions.append(session)
-            if session.client not in self._decoders:
-                self._decoders[session.client] = ThreadPoolExecutor(1, "client-decode")
+            if session.client not in self._queues:
+                self._queues[session.client] = ClientQueue()
             excess = connection_to_evict([session.client for session in self._sessions])
             evicted = None if excess is None else self._sessions[excess]
             if evicted is not None or self._closed:
@@ -105,7 +106,7 @@ class ClientServer:
             with self._lock:
                 self._sessions.remove(session)
                 if all(other.client != session.client for other in self._sessions):
-                    self._decoders.pop(session.client).shutdown(wait=False)
+                    self._queues.pop(session.client).close()
 
     def _on_revocations(self) -> None:
         with self._lock:
@@ -128,11 +129,17 @@ class ClientServer:
 
     def submit(self, request: ClientRequest, image: bytearray) -> None:
         with self._lock:
-            self._decoders[request.client].submit(self._run, request, image)
+            queue = self._queues[request.client]
+        queue.submit(partial(self._run, queue, request, image))
 
-    def _run(self, request: ClientRequest, image: bytearray) -> None:
+    def _run(self, queue: ClientQueue, request: ClientRequest, image: bytearray) -> None:
         try:
-            self._infer(request, image)
+            card = self._await_turn(queue, request)
+            try:
+                self._infer(queue, request, card, image)
+            except Exception:
+                queue.end_turn()
+                raise
         except Refusal as refusal:
             request.session.refuse(request, refusal)
         except Exception as error:
@@ -140,24 +147,41 @@ class ClientServer:
                 log.exception("a request of the client %s failed", request.client)
             request.session.refuse(request, Refusal(Status.FAILED, f"the request failed: {error}"))
 
-    def _infer(self, request: ClientRequest, data: bytearray) -> None:
+    def _await_turn(self, queue: ClientQueue, request: ClientRequest) -> ModelCard:
+        """Returns the model of *request* once it may run. Raises Refusal."""
         threshold = request.header.threshold
         if not 0 <= threshold <= 1:
             raise Refusal(Status.INVALID, f"the threshold is {threshold:g}; expected 0 to 1")
         card = self._models.card(request.model, request.client)
+        # The other half of its time remains for running it, here or on another node.
+        if queue.take_turn((request.arrived_ns + request.deadline_ns) // 2):
+            return card
+        if self._node.model_manager.ready_ns(card.digest) is not None:
+            raise Refusal(Status.LOADING, "the model is loading")
+        raise Refusal(Status.BUSY, "the client's earlier requests are still running")
+
+    def _infer(
+        self, queue: ClientQueue, request: ClientRequest, card: ModelCard, data: bytearray
+    ) -> None:
         with self._decoding:
             if not request.session.is_open or time.monotonic_ns() >= request.deadline_ns:
                 raise Refusal(Status.LATE, "the deadline passed before the image was decoded")
             pixels = decode_image(request.header, data)
             region = ImageRegion(pixels, "BGR")
             image = region if isinstance(pixels, YuvImage) else self._detection.shrink(card, region)
+        area = 0, 0, pixels.shape[1], pixels.shape[0]
+
+        def done(answer: Answer) -> None:
+            queue.end_turn()
+            self._on_answer(request, area, answer)
+
         self._detection.detect(
             card,
             image,
             client=_PREFIX + request.client,
             deadline_ns=request.deadline_ns,
-            done=partial(self._on_answer, request, (0, 0, pixels.shape[1], pixels.shape[0])),
-            score=threshold or None,
+            done=done,
+            score=request.header.threshold or None,
         )
 
     def _on_answer(self, request: ClientRequest, area: tuple[int, ...], answer: Answer) -> None:

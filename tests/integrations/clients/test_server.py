@@ -181,6 +181,36 @@ def test_a_node_without_the_model_uses_that_of_its_peer(tmp_path, cards, model):
     assert box == pytest.approx(BOX, abs=1)
 
 
+def test_a_backlog_of_one_client_does_not_delay_another(tmp_path, cards):
+    site = Site(tmp_path)
+    with site.closing:
+        slow = '[emulated]\nname = "slow"\n[emulated.models.cells]\nbase = "200ms"\n'
+        site.start("hall", [cards.cells], slow + 'load = "1ms"')
+        greedy, modest = (site.closing.enter_context(site.client(n)) for n in ("greedy", "modest"))
+        served(greedy, "cells", JPEG_IMAGE)
+        for _ in range(30):
+            greedy.submit("cells", JPEG_IMAGE)
+        greedy.send(PING)
+        greedy.receive(PONG)  # so the node has read all of them
+        assert modest.ask("cells", JPEG_IMAGE).status == "ok"
+        clients = site.nodes["hall"].node.snapshot().membership.clients
+        assert [view.answered < 20 for view in clients] == [True, True]
+
+
+def test_clients_load_a_limited_number_of_models(tmp_path, cards, monkeypatch):
+    monkeypatch.setattr("edgesdk.integrations.clients.models._MAX_MODELS", 1)
+    site = Site(tmp_path)
+    with site.closing:
+        site.start("hall", [cards.cells, cards.colours])
+        client = site.closing.enter_context(site.client("door"))
+        served(client, "cells", JPEG_IMAGE)
+        assert "already use 1 other models" in served(client, "colours", JPEG_IMAGE).message
+        monkeypatch.setattr("edgesdk.integrations.clients.models._IDLE_S", 0)
+        assert served(client, "colours", JPEG_IMAGE).status == "ok"
+        loaded = site.nodes["hall"].node.model_manager.models.values()
+        assert [model.name for model in loaded] == ["colours"]
+
+
 def test_the_rate_limit_covers_all_connections_of_one_client_only(site):
     with site.client("greedy", "attic") as first, site.client("greedy", "attic") as second:
 
