@@ -188,6 +188,7 @@ def crowd(given: argparse.Namespace) -> None:
     with site_of(given, 2) as site:
         clients = site.run_clients([0.5] * 64, 30, 1000)
     print("64 clients, a request every 2 s each:", summary([r for rs in clients for r in rs]))
+    print("  without each one's first two:", summary([r for rs in clients for r in rs[2:]]))
 
 
 def faults(given: argparse.Namespace) -> None:
