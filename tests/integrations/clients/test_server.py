@@ -19,6 +19,7 @@ from edgesdk.cli.member_table import members_table
 from edgesdk.cluster.pki.authority import Authority
 from edgesdk.cluster.pki.credentials import Credentials
 from edgesdk.cluster.transport.endpoint import request
+from edgesdk.integrations.detection import DetectionService
 from edgesdk.models import ModelRegistry
 from edgesdk.support.listen import free_port
 from tests.integrations.clients.reference_client import (
@@ -181,7 +182,19 @@ def test_a_node_without_the_model_uses_that_of_its_peer(tmp_path, cards, model):
     assert box == pytest.approx(BOX, abs=1)
 
 
-def test_a_backlog_of_one_client_does_not_delay_another(tmp_path, cards):
+def test_a_backlog_of_one_client_does_not_delay_another(tmp_path, cards, monkeypatch):
+    detect, running, peaks = DetectionService.detect, [], Counter()
+
+    def count_running(service, *arguments, client, done, **options):
+        def finish(answer):
+            running.remove(client)
+            done(answer)
+
+        running.append(client)
+        peaks[client] = max(peaks[client], running.count(client))
+        detect(service, *arguments, client=client, done=finish, **options)
+
+    monkeypatch.setattr(DetectionService, "detect", count_running)
     site = Site(tmp_path)
     with site.closing:
         slow = '[emulated]\nname = "slow"\n[emulated.models.cells]\nbase = "200ms"\n'
@@ -193,8 +206,7 @@ def test_a_backlog_of_one_client_does_not_delay_another(tmp_path, cards):
         greedy.send(PING)
         greedy.receive(PONG)  # so the node has read all of them
         assert modest.ask("cells", JPEG_IMAGE).status == "ok"
-        clients = site.nodes["hall"].node.snapshot().membership.clients
-        assert [view.answered < 20 for view in clients] == [True, True]
+        assert sorted(peaks.values()) == [1, 2]
 
 
 def test_clients_load_a_limited_number_of_models(tmp_path, cards, monkeypatch):
