@@ -195,16 +195,13 @@ static void test_one_connection_per_node(void)
 
 static void test_a_request_that_ends_half_written(void)
 {
-    static uint8_t image[8 << 20];
+    static uint8_t image[1 << 20]; /* more than the sockets buffer */
     connect_a(1);
     for (uint8_t value = 1; value <= 2; value++) {
         memset(image, value, sizeof image);
         CHECK_EQ(submit(value, image, sizeof image, LONG), 0);
         if (value == 1) { /* a stops reading within the image, and b answers instead */
-            char start[64];
-            while (recv(a.fd, start, sizeof start, MSG_PEEK) < (ssize_t)sizeof start) {
-                usleep(1000);
-            }
+            CHECK(mock_await_request(&a));
             introduce_b('b');
             serve(&b, EDGE_STATUS_OK);
             expect(1, EDGE_STATUS_OK);

@@ -96,23 +96,35 @@ static void mock_welcome(struct mock *mock, char name)
     mock_send(mock, WIRE_WELCOME, (uint8_t[]){0, 1, 0, 32, 0, 0x80, 0, 0, 1, (uint8_t)name}, 10);
 }
 
+/* Answers pings until a request begins, and leaves it unread. False if the connection ends. */
+static bool mock_await_request(struct mock *mock)
+{
+    uint8_t header[5];
+    while (recv(mock->fd, header, sizeof header, MSG_PEEK | MSG_WAITALL) == sizeof header) {
+        if (header[4] == WIRE_REQUEST) {
+            return true;
+        }
+        CHECK(memcmp(header, (uint8_t[]){0, 0, 0, 1, WIRE_PING}, sizeof header) == 0);
+        CHECK(recv(mock->fd, header, sizeof header, 0) == sizeof header);
+        mock_send(mock, WIRE_PONG, "", 0);
+    }
+    return false;
+}
+
 /* Answers pings until a request has arrived. Returns false if the connection ends first. */
 static bool mock_read(struct mock *mock)
 {
     static uint8_t body[9 << 20];
-    for (uint32_t size; recv(mock->fd, &size, 4, MSG_WAITALL) == 4;) {
-        size = ntohl(size);
-        CHECK(size <= sizeof body && recv(mock->fd, body, size, MSG_WAITALL) == (ssize_t)size);
-        if (body[0] == WIRE_REQUEST) {
-            memcpy(mock->id, body + 1, 8);
-            mock->image = body + 27 + body[26];
-            mock->image_bytes = size - 27 - body[26];
-            return true;
-        }
-        CHECK(body[0] == WIRE_PING && size == 1);
-        mock_send(mock, WIRE_PONG, "", 0);
+    uint32_t size;
+    if (!mock_await_request(mock) || recv(mock->fd, &size, 4, MSG_WAITALL) != 4) {
+        return false;
     }
-    return false;
+    size = ntohl(size);
+    CHECK(size <= sizeof body && recv(mock->fd, body, size, MSG_WAITALL) == (ssize_t)size);
+    memcpy(mock->id, body + 1, 8);
+    mock->image = body + 27 + body[26];
+    mock->image_bytes = size - 27 - body[26];
+    return true;
 }
 
 /* Answers the last request: with the message "m", and one item labelled "x". */
