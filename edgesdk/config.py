@@ -251,6 +251,8 @@ class ApplicationConfig(msgspec.Struct, frozen=True, kw_only=True):
         cameras: Names of the cameras that it runs on. Default: all.
         where: Instead of ``cameras``: an SQL condition on the cameras, or a SELECT that names
             them. An agent runs it every 30 s.
+        params: Values for the keyword parameters of the application's function, such as
+            ``{ classes = ["person"] }``.
         deadline: Time from capture to result, such as ``"500ms"``.
         weight: Its share of the accelerators under overload, relative to other applications.
         exact: Offload raw frames only, and only to peers with the same variant and runtime.
@@ -306,6 +308,9 @@ class ApplicationConfig(msgspec.Struct, frozen=True, kw_only=True):
     start_timeout: Duration | None = None
     models: Annotated[
         dict[str, str] | None, Meta(description='a table, such as { "detect" = "yolox-s" }')
+    ] = None
+    params: Annotated[
+        dict[str, Any] | None, Meta(description='a table, such as { classes = ["person"] }')
     ] = None
 
 
