@@ -91,6 +91,7 @@ FrigateAddress = Annotated[
 ]
 OpenAddress = Annotated[str, _text(OPEN_LISTEN_FORM, 64)]
 PemFile = Annotated[str, _text("a PEM file's path")]
+BrokerUrl = Annotated[str, _text('"mqtt://HOST[:PORT]"', 1024)]
 HostName = Annotated[
     str,
     _text('a host name without a scheme or port, such as "nvr.example.com"', 253, r"^[\w.-]+\Z"),
@@ -366,7 +367,7 @@ class ServeConfig(msgspec.Struct, frozen=True, kw_only=True):
     frigate: tuple[FrigateAddress, ...] = ()
     http: MemberAddress | None = None
     model: Annotated[str, _text("a model's name", 256)] = "detect, has class person"
-    mqtt: Annotated[str, _text('"mqtt://HOST[:PORT]"', 1024)] | None = None
+    mqtt: BrokerUrl | None = None
     mqtt_ca: PemFile | None = None
     authority: Folder | None = None
     tiles: Flag = False
@@ -375,6 +376,23 @@ class ServeConfig(msgspec.Struct, frozen=True, kw_only=True):
         tuple[Annotated[int, Meta(ge=0, le=MAX_USER_ID, description="a numeric user id")], ...],
         Meta(max_length=16, description="a list of user ids, such as [1000]"),
     ] = (FRIGATE_USER,)
+
+
+class HomeAssistantConfig(msgspec.Struct, frozen=True, kw_only=True):
+    """Publishes the node's status, counts and events to Home Assistant by MQTT discovery.
+
+    Attributes:
+        mqtt: The MQTT broker of Home Assistant, ``"mqtt://[USER:PASSWORD@]HOST[:PORT]"`` or
+            ``"mqtts://..."``.
+        mqtt_ca: PEM file of the CA that signed the certificate of an ``mqtts://`` broker. Default:
+            the system's CAs.
+        images: Publish the frame of each camera's latest event, unless its ``frames`` setting
+            restricts it.
+    """
+
+    mqtt: BrokerUrl
+    mqtt_ca: PemFile | None = None
+    images: Flag = False
 
 
 class EmulatedModel(msgspec.Struct, frozen=True, kw_only=True):
@@ -422,6 +440,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     serve: ServeConfig | None = None
     history: HistoryConfig | None = None
     emulated: EmulatedConfig | None = None
+    home_assistant: HomeAssistantConfig | None = None
 
 
 def state_directory(config: NodeConfig) -> Path:
@@ -532,6 +551,7 @@ def join_paths(config: Config, directory: Path) -> Config:
         cluster=joined(config.cluster, "bundle"),
         serve=joined(config.serve, "authority", "mqtt_ca"),
         history=joined(config.history, "path"),
+        home_assistant=joined(config.home_assistant, "mqtt_ca"),
     )
 
 
