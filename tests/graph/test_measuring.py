@@ -48,7 +48,7 @@ def test_a_zone_counts_those_whose_feet_are_in_it(tracks: Tracks, at: At) -> Non
         count.step(tracks(t1=(0.6, 0.5), t2=(0.4, 0.5)), at(t))
     for t in (2, 3):
         found = count.step(tracks(t1=(0.4, 0.5), t2=(0.6, 0.5)), at(t))
-    assert found.fields == {"now": 1, "total": 2}
+    assert found.fields == {"now": 1, "total": 2, "inside": [1]}
 
 
 def test_one_frame_inside_a_zone_is_no_entry_and_one_outside_no_exit(
@@ -56,11 +56,11 @@ def test_one_frame_inside_a_zone_is_no_entry_and_one_outside_no_exit(
 ) -> None:
     within, without = (0.4, 0.5), (0.6, 0.5)
     flickers = [within, without, without, within, without, without]
-    assert counted(zone().step, tracks, at, flickers)[-1] == (0, 0)
-    assert counted(zone(confirm=1).step, tracks, at, flickers)[0] == (1, 1)
+    assert counted(zone().step, tracks, at, flickers)[-1] == (0, 0, [])
+    assert counted(zone(confirm=1).step, tracks, at, flickers)[0] == (1, 1, [1])
     stays = [within, within, without, within, within]
-    assert [now for now, _ in counted(zone().step, tracks, at, stays)] == [0, 1, 1, 1, 1]
-    assert [now for now, _ in counted(zone().step, tracks, at, [*stays, without, without])][-1] == 0
+    assert counted(zone().step, tracks, at, stays) == [(0, 0, []), *[(1, 1, [1])] * 4]
+    assert counted(zone().step, tracks, at, [*stays, without, without])[-1] == (0, 1, [])
 
 
 def test_two_stray_boxes_far_apart_in_time_are_not_in_a_row(tracks: Tracks, at: At) -> None:
@@ -92,7 +92,7 @@ LAST_PIXELS = ((0.0, 0.0), (0.999, 0.0), (0.999, 0.998), (0.0, 0.998))  # of 100
 def test_the_frames_border_and_boxes_beyond_it_are_inside(
     place: tuple[float, float], polygon: tuple, tracks: Tracks, at: At
 ) -> None:
-    assert counted(zone(polygon).step, tracks, at, [place] * 2)[-1] == (1, 1)
+    assert counted(zone(polygon).step, tracks, at, [place] * 2)[-1] == (1, 1, [1])
     assert counted(dwell(polygon).step, tracks, at, [place] * 2)[-1][1] == 1
     assert filtered(tracks(t1=place), at(0), zone=polygon) == [1]
     inner = ((0.1, 0.1), (0.9, 0.1), (0.9, 0.9), (0.1, 0.9))

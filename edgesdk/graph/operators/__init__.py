@@ -74,7 +74,9 @@ OPERATORS: Mapping[str, OperatorSpec] = {
         },
     ),
     "zone": OperatorSpec("views:Zone"),
-    "zone_count": OperatorSpec("count:ZoneCount", version=3, fields={"now": "int", "total": "int"}),
+    "zone_count": OperatorSpec(
+        "count:ZoneCount", version=3, fields={"now": "int", "total": "int", "inside": "ids"}
+    ),
 }
 
 

@@ -84,7 +84,9 @@ class _ZoneState(StateV2, frozen=True):
 
 
 class ZoneCount:
-    """Counts the tracks that are inside a polygon (``now``) or have been (``total``)."""
+    """Counts the tracks that are inside a polygon (``now``) or have been (``total``). ``inside``
+    lists the ids of the former.
+    """
 
     def __init__(self, *, polygon: Points, anchor: str, confirm: int) -> None:
         self._polygon = polygon
@@ -103,7 +105,7 @@ class ZoneCount:
 
     def step(self, tracks: Detections, info: FrameInfo) -> Measurement:
         inside_flags = anchors_in(self._polygon, tracks, self._anchor, info).tolist()
-        now = 0
+        inside = []
         for sighting, is_here in zip(
             self._memory.observe(_ids(tracks), info.capture_mono_ns), inside_flags, strict=True
         ):
@@ -113,10 +115,12 @@ class ZoneCount:
             visit.against = 0 if is_here is visit.inside else visit.against + 1
             if visit.against >= self._confirm:
                 visit.inside, visit.against = is_here, 0
-            now += visit.inside
+            if visit.inside:
+                inside.append(sighting.track)
             self._total += visit.inside and not visit.counted
             visit.counted |= visit.inside
-        return Measurement("zone_count", {"now": now, "total": self._total})
+        counts = {"now": len(inside), "total": self._total, "inside": inside}
+        return Measurement("zone_count", counts)
 
 
 class _Stay(msgspec.Struct, array_like=True, forbid_unknown_fields=True):

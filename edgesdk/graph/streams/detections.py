@@ -264,7 +264,8 @@ class TrackStream(DetectionStream, output_kind="tracks", noun="tracks"):
     ) -> MeasurementStream:
         """Counts tracks inside a zone: ``now`` in the current frame, and ``total`` since the start.
 
-        A box that ends at the frame's border is inside a polygon that also ends there.
+        ``inside`` lists the ids of the tracks that ``now`` counts. A box that ends at the frame's
+        border is inside a polygon that also ends there.
 
         Args:
             polygon: The zone, as points (x, y) in [0, 1] of the frame.

@@ -63,7 +63,7 @@ _BUILT_IN_FIELDS: dict[str, dict[str, ColumnType]] = {
     "classification": {"items": ListType(StructType(_CLASS))},
     "embedding": {"vector": ListType("DOUBLE")},
     "count": {"now": "BIGINT", "total": "BIGINT", "new": _IDS},
-    "zone_count": {"now": "BIGINT", "total": "BIGINT"},
+    "zone_count": {"now": "BIGINT", "total": "BIGINT", "inside": _IDS},
     "line_count": {"in": "BIGINT", "out": "BIGINT", "crossed": _IDS},
     "dwell": {
         "tracks": ListType(StructType({"track_id": "BIGINT", "seconds": "DOUBLE"})),
