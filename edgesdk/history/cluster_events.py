@@ -32,6 +32,7 @@ def merge_events(
         "events": events,
         "next": after and f"{after[0]}:{after[1]}",
         "labels": sorted({label for page in pages.values() for label in page.labels}),
+        "zones": sorted({zone for page in pages.values() for zone in page.zones or ()}),
         "cameras": [
             {"node": node, "name": name, "title": title}
             for node, page in pages.items()

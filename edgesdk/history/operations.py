@@ -14,7 +14,14 @@ import msgspec
 import numpy as np
 
 from edgesdk.errors import CaptureError, HistoryError, UsageError
-from edgesdk.history.events.index import MAX_EVENTS, EventIndex, EventQuery, EventRow, Position
+from edgesdk.history.events.index import (
+    MAX_EVENTS,
+    EventIndex,
+    EventQuery,
+    EventRow,
+    Position,
+    bounded_names,
+)
 from edgesdk.history.events.summary import PEAK_US, Box, highest
 from edgesdk.history.frame_details import FrameDetails
 from edgesdk.history.store.archive import Archive
@@ -61,7 +68,7 @@ class NodeEvents(msgspec.Struct):
     """Holds one node's page of events; see :class:`~edgesdk.history.events.index.FoundEvents`.
 
     *cameras* maps the names of those with stored data to their titles. It is None if the node has
-    no history.
+    no history. *zones* is None in the replies of releases that ignore the filter by zone.
     """
 
     events: Annotated[list[EventRow], msgspec.Meta(max_length=MAX_EVENTS)] = []
@@ -69,6 +76,7 @@ class NodeEvents(msgspec.Struct):
     labels: list[_Name] = []
     notes: list[str] = []
     cameras: dict[_Name, _Name] | None = None
+    zones: list[_Name] | None = None
 
 
 class HistoryOperations:
@@ -145,9 +153,9 @@ class HistoryOperations:
                 )
                 for index in np.flatnonzero(first < end):
                     events[index].video = "private" if is_private else "recorded"
-        labels = sorted(label[:1000] for label in page.labels if label)[:1000]
+        labels, zones = bounded_names(page.labels), bounded_names(page.zones)
         notes = list(dict.fromkeys(page.notes))[:5]
-        return NodeEvents(page.events, page.next, labels, notes, titles)
+        return NodeEvents(page.events, page.next, labels, notes, titles, zones)
 
     def _timeline(self, start_ns: int, end_ns: int, caller: str | None) -> Mapping[str, Any]:
         """Returns each camera's recorded periods, and its object counts per time step."""

@@ -6,24 +6,35 @@ from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
 from importlib.util import find_spec
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import msgspec
 
 from edgesdk.capture.recording.files import hour_folder
 from edgesdk.errors import HistoryError, SinkError
+from edgesdk.history.events.zones import trackers_of
 from edgesdk.sinks.base import DeliveryReport, Record, RecordWriter, Sink, WriterUnavailable
 from edgesdk.sinks.jsonl import LineFile, last_lines, lines_by_id
 from edgesdk.sinks.outbox import Outbox, OutboxEntry, OutboxLimits
 from edgesdk.support.locks import locked_folder
 from edgesdk.support.records import ResultRecord, encode, map_images
 
+if TYPE_CHECKING:
+    from edgesdk.graph.plan import ExecutionPlan
+
 
 class HistorySink(Sink):
     """Appends each record to ``CAMERA/2026-12-17/15/APPLICATION.jsonl`` under *root*, by the hour
-    in which its frame was captured. *folder_of* returns a camera's folder, and may wait."""
+    in which its frame was captured. *folder_of* returns a camera's folder, and may wait. *plan*
+    returns what the node runs now."""
 
-    def __init__(self, root: Path, folder_of: Callable[[str], Path]) -> None:
-        self._files, self._folder_of = _HourFiles(root, folder_of), folder_of
+    def __init__(
+        self,
+        root: Path,
+        folder_of: Callable[[str], Path],
+        plan: Callable[[], ExecutionPlan | None] = lambda: None,
+    ) -> None:
+        self._files, self._folder_of = _HourFiles(root, folder_of, plan), folder_of
         super().__init__("history", self._files, Outbox(OutboxLimits()))
         self.is_durable = True
 
@@ -41,21 +52,37 @@ class _HourFiles(RecordWriter):
     batch_records = LineFile.batch_records
     longest_pause_s = LineFile.longest_pause_s
 
-    def __init__(self, root: Path, folder_of: Callable[[str], Path]) -> None:
+    def __init__(
+        self, root: Path, folder_of: Callable[[str], Path], plan: Callable[[], ExecutionPlan | None]
+    ) -> None:
         self.target = str(root)
-        self._folder_of = folder_of
+        self._folder_of, self._current_plan = folder_of, plan
+        self._plan: ExecutionPlan | None = None
+        self._trackers: dict[tuple[str, str], bytes] = {}  # of _plan, by application and camera
 
     def route(self, record: Record) -> str:
         assert isinstance(record, ResultRecord)
         return str(hour_folder(Path(record.camera), record.captured.utc_ns) / f"{record.app}.jsonl")
 
     def encode(self, record: Record) -> bytes:
-        """Omits images, which can be recreated from the smaller video."""
+        """Omits images, which can be recreated from the smaller video. Adds the ``trackers`` of an
+        application with zones, which events need."""
         assert isinstance(record, ResultRecord)
         if record.outputs:
             outputs = map_images(record.outputs, lambda name, image: None)
             record = msgspec.structs.replace(record, outputs=outputs)
+            if trackers := self._trackers_of(record):
+                return b'%s,"trackers":%s}' % (encode(record).removesuffix(b"}"), trackers)
         return encode(record)
+
+    def _trackers_of(self, record: ResultRecord) -> bytes:
+        plan, stream = self._current_plan(), (record.app, record.camera)
+        if plan is not self._plan:
+            self._plan, self._trackers = plan, {}
+        if plan is not None and stream not in self._trackers:
+            trackers = trackers_of(plan, *stream)
+            self._trackers[stream] = encode(trackers) if trackers else b""
+        return self._trackers.get(stream, b"")
 
     def deliver(self, entries: Sequence[OutboxEntry]) -> DeliveryReport:
         by_file: dict[str, list[OutboxEntry]] = {}

@@ -28,6 +28,7 @@ _VERB = "history.view"
 _TIMEOUTS = {"events": 6.0, "export": 300.0}
 _TIMEOUT_SECONDS = 30.0
 _NO_HISTORY = "this node stores no results; set path in a [history] table"
+_NO_ZONES = "its release cannot filter by zone; upgrade it"
 
 
 class _PeerRequest(msgspec.Struct):
@@ -197,7 +198,12 @@ class HistoryPage:
         for node in (own, *answers):
             try:
                 answer = local.result() if node == own else answers[node]
-                pages[node] = converted(answer, NodeEvents)
-            except EdgeError as error:  # noqa: PERF203
+                page = converted(answer, NodeEvents)
+            except EdgeError as error:
                 absent[node] = str(error)
+                continue
+            if query.zone and page.zones is None and page.cameras is not None:
+                absent[node] = _NO_ZONES
+            else:
+                pages[node] = page
         return merge_events(pages, absent, query.limit, own)

@@ -18,7 +18,7 @@ from edgesdk.history.retention.deletion import forget_span
 from edgesdk.history.store.archive import Archive
 from edgesdk.support.time_units import SECOND
 from tests.history.scenes import record
-from tests.history.web_nodes import START, TITLE, WebNodes, store_visit
+from tests.history.web_nodes import START, TITLE, ZONE, WebNodes, store_visit
 
 pytestmark = pytest.mark.slow
 
@@ -29,8 +29,8 @@ AT = START // 10**6
 def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[WebNodes]:
     folder = tmp_path_factory.mktemp("cluster")
     for camera in ("door", "hall", "safe", "removed"):
-        store_visit(folder / "north" / camera, 0, "person")
-    store_visit(folder / "far" / "yard", 5, "car")
+        store_visit(folder / "north" / camera, 0, "person", zones=[ZONE] * (camera == "hall"))
+    store_visit(folder / "far" / "yard", 5, "car", zones=[ZONE, "drive"])
     with WebNodes(folder) as made:
         made.start()
         yield made
@@ -129,6 +129,19 @@ def test_huge_numbers_are_refused(nodes: WebNodes) -> None:
 @pytest.mark.parametrize("query", ["limit=0", "limit=x", "from=-1", "before=x", "kind=other"])
 def test_an_invalid_filter_is_refused(nodes: WebNodes, query: str) -> None:
     assert nodes.client("south").get(f"/past/events?{query}").status_code == 400
+
+
+def test_the_cluster_is_filtered_by_zone(nodes: WebNodes) -> None:
+    client = nodes.client("south")
+    page = client.get("/past/events", params={"zone": ZONE}).json()
+    assert [(event["camera"], event["zones"]) for event in page["events"]] == [
+        ("yard", [ZONE, "drive"]),
+        ("hall", [ZONE]),
+    ]
+    assert (page["zones"], page["absent"]) == ([ZONE, "drive"], {})
+    text = client.get("/past/events.csv?zone=drive").content.decode("utf-8-sig")
+    assert [row["zones"] for row in csv.DictReader(io.StringIO(text))] == [f"'{ZONE}; drive"]
+    assert client.get("/past/events", params={"zone": "x" * 1001}).status_code == 400
 
 
 def test_pages_merge_the_nodes_and_name_one_that_is_off(nodes: WebNodes) -> None:

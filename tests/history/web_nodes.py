@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import socket
 import time
+from collections.abc import Sequence
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -18,6 +19,7 @@ from tests.waiting import PATIENCE, wait_for
 
 START = (time.time_ns() - DAY) // HOUR * HOUR + HOUR // 2
 TITLE = "=Front <b>door</b>"
+ZONE = '=Café "<i>A</i>" & 1'
 _NORTH = f"""history.path = "north"
     cameras.door = {{ uri = "synthetic:", title = "{TITLE}" }}
     cameras.hall = {{ uri = "synthetic:", frames = "site" }}
@@ -25,11 +27,15 @@ _NORTH = f"""history.path = "north"
 _FAR = 'history.path = "far"\ncameras.yard.uri = "synthetic:"'
 
 
-def store_visit(camera: Path, second: int, label: str, codec: str = "libx264") -> None:
-    """Stores a track of two seconds with its video."""
+def store_visit(
+    camera: Path, second: int, label: str, codec: str = "libx264", zones: Sequence[str] = ()
+) -> None:
+    """Stores a track of two seconds with its video. It is inside all *zones*."""
     start_ns = START + second * SECOND
     record(camera, start_ns, 2, codec)
-    store_tracks(camera, [(start_ns + n * 2 * 10**8, {second + 1: label}) for n in range(10)])
+    frames = [(start_ns + n * 2 * 10**8, {second + 1: label}) for n in range(10)]
+    inside = {"type": "zone_count", "now": 1, "total": 1, "inside": [second + 1]}
+    store_tracks(camera, frames, extra={at: dict.fromkeys(zones, inside) for at, _ in frames})
 
 
 def _free_address() -> str:

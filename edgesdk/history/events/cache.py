@@ -26,7 +26,7 @@ from edgesdk.support.locks import locked_folder
 OUTLINE_PEAK_US = 300_000_000
 """The resolution of the object counts in a header."""
 
-_TAG = EVENTS_TAG + b"1\n"
+_TAG = EVENTS_TAG + b"2\n"
 _CHUNK_BYTES = 2 << 20  # a chunk holds the GIL for milliseconds only
 _PART_BYTES = 64 << 20
 _UNREADABLE = OSError, ValueError, msgspec.DecodeError
@@ -61,6 +61,7 @@ class CacheHeader(msgspec.Struct, frozen=True):
     last_line: int = 0
     check: int = 0
     labels: frozenset[str] = frozenset()
+    zones: frozenset[str] = frozenset()
     crossings: int = 0
     tracks: int = 0
     outline: EventSummary = EventSummary()
@@ -151,6 +152,7 @@ def updated(files: ResultFiles, cached: CachedEvents | None) -> CachedEvents:
     header = replace(
         header,
         labels=frozenset(event.label for event in summary.events),
+        zones=frozenset(zone for event in summary.events for zone in event.zones),
         crossings=crossings,
         tracks=len(summary.events) - crossings,
         outline=replace(summary, events=summary.open_tracks(), peaks=peaks),

@@ -13,6 +13,7 @@ from itertools import islice
 from typing import Annotated, Literal, NamedTuple
 
 import msgspec
+from msgspec.structs import replace
 
 from edgesdk.errors import HistoryError
 from edgesdk.history.events.cache import (
@@ -43,6 +44,8 @@ HOUR_US = 3_600_000_000
 LATEST_US = 1 << 52
 MAX_EVENTS = 5000
 """The largest page."""
+MAX_NAMES = 1000
+"""The longest list of classes or zones."""
 
 # A search that takes longer returns what it has, and where to continue.
 _SEARCH_SECONDS = 2.0
@@ -66,6 +69,7 @@ class EventQuery(msgspec.Struct, frozen=True, kw_only=True):
 
     camera: _Text = ""
     label: _Text = ""
+    zone: _Text = ""
     kind: Literal["", "track", "crossing"] = ""
     start_us: _Time = 0
     end_us: _Time = LATEST_US
@@ -73,7 +77,8 @@ class EventQuery(msgspec.Struct, frozen=True, kw_only=True):
     limit: Annotated[int, msgspec.Meta(ge=1, le=MAX_EVENTS)] = 50
 
     def selects(self, event: StoredEvent) -> bool:
-        """Returns whether *event* has the class, kind and start time that are sought."""
+        """Returns whether *event* has the class, kind and start time that are sought. Its zones
+        are complete only once it is joined with other hours and applications."""
         return (
             self.start_us <= event.start_us < min(self.end_us, self.before[0] + 1)
             and self.kind in ("", "crossing" if event.crossing else "track")
@@ -85,8 +90,9 @@ class EventRow(msgspec.Struct, kw_only=True):
     """Describes a track or a line crossing. Times are UTC microseconds.
 
     *best_us*, *score* and *box* (fractions of the frame) are of its best frame. *output* names the
-    line of a crossing. *video* is ``recorded``, ``none``, or ``private`` if the camera's ``frames``
-    setting keeps it from the requesting node.
+    line of a crossing, and *zones* the outputs whose polygons a track entered. *video* is
+    ``recorded``, ``none``, or ``private`` if the camera's ``frames`` setting keeps it from the
+    requesting node.
     """
 
     id: _Text
@@ -104,6 +110,7 @@ class EventRow(msgspec.Struct, kw_only=True):
     best_us: _Time
     score: float
     box: Box | None
+    zones: Annotated[list[_Text], msgspec.Meta(max_length=MAX_NAMES)] = []
     video: Literal["recorded", "none", "private"] = "none"
 
     @property
@@ -114,12 +121,13 @@ class EventRow(msgspec.Struct, kw_only=True):
 class FoundEvents(NamedTuple):
     """Holds a page. The search continues after *next*, which is None at the end.
 
-    *labels* are the classes in the hours that were searched, and *notes* name unreadable files.
+    *labels* and *zones* are those in the hours that were searched; *notes* name unreadable files.
     """
 
     events: list[EventRow]
     next: Position | None
     labels: set[str]
+    zones: set[str]
     notes: list[str]
 
 
@@ -146,31 +154,34 @@ class EventIndex:
         oldest_us = min(hours, default=0)
         page: list[EventRow] = []
         labels: set[str] = set()
+        zones: set[str] = set()
         notes: list[str] = []
         for begins_us, folders in hours.items():
-            matches: list[tuple[ResultFiles, StoredEvent]] = []
+            headers: dict[ResultFiles, CacheHeader] = {}
             for files in _files_in(folders):
                 if lacks_label(files):
                     continue
                 # Reading ahead pays only once the newest hour has not filled the page.
                 is_first = begins_us == next(iter(hours))
                 older = (f for hour_us, f in hours.items() if hour_us <= begins_us)
-                header = self._header(files, islice(older, 2 if is_first else _BATCH_HOURS))
+                headers[files] = self._header(files, islice(older, 2 if is_first else _BATCH_HOURS))
+            # A track has the zones of all applications on its camera.
+            with_zone = {files.folder for files in headers if query.zone in headers[files].zones}
+            matches: list[tuple[ResultFiles, StoredEvent]] = []
+            for files, header in headers.items():
                 labels |= header.labels
+                zones |= header.zones
                 notes += [header.error] if header.error else []
-                matches += (
-                    (files, match)
-                    for match in self._matching_events(files, header, query, begins_us)
-                )
-            for row, files, event in _newest(node, matches, query)[: query.limit + 1 - len(page)]:
-                row.end_us = self._end_of(event, files, begins_us)
-                page.append(row)
+                lacks_zone = bool(query.zone) and files.folder not in with_zone
+                events = self._matching_events(files, header, query, begins_us, lacks_zone)
+                matches += ((files, event) for event in events)
+            page += _newest(node, matches, query)[: query.limit + 1 - len(page)]
             if len(page) > query.limit:
-                return FoundEvents(page[:-1], page[-2].position, labels, notes)
+                return FoundEvents(page[:-1], page[-2].position, labels, zones, notes)
             has_more = begins_us != oldest_us and (begins_us, "") < query.before
             if has_more and time.monotonic() > until:
-                return FoundEvents(page, (begins_us, ""), labels, notes)
-        return FoundEvents(page, None, labels, notes)
+                return FoundEvents(page, (begins_us, ""), labels, zones, notes)
+        return FoundEvents(page, None, labels, zones, notes)
 
     def peaks(
         self, cameras: Sequence[str], start_us: int, end_us: int, step_us: int
@@ -230,13 +241,16 @@ class EventIndex:
                     return None
                 recent += ((pipeline_hours[0], event) for event in events)
             matches = [match for match in recent if query.selects(match[1])]
-            rows = [row for row, *_ in _newest(node, matches, query)]
+            rows = _newest(node, matches, query)
             labels = {event.label for _, event in recent}
             labels = labels.union(*(header.labels for header in headers.values() if header))
+            zones = {zone for _, event in recent for zone in event.zones}
+            zones = zones.union(*(header.zones for header in headers.values() if header))
             if len(rows) > query.limit:
-                return FoundEvents(rows[: query.limit], rows[query.limit - 1].position, labels, [])
+                del rows[query.limit :]
+                return FoundEvents(rows, rows[-1].position, labels, zones, [])
             if rows and is_slow:
-                return FoundEvents(rows, (since_us, ""), labels, [])
+                return FoundEvents(rows, (since_us, ""), labels, zones, [])
         return None
 
     def _lacks_label(self, label: str, files: ResultFiles) -> bool:
@@ -269,9 +283,15 @@ class EventIndex:
         return dict(sorted(folders_by_hour.items(), reverse=True))
 
     def _matching_events(
-        self, files: ResultFiles, header: CacheHeader, query: EventQuery, begins_us: int
+        self,
+        files: ResultFiles,
+        header: CacheHeader,
+        query: EventQuery,
+        begins_us: int,
+        only_open: bool,
     ) -> Iterator[StoredEvent]:
-        """Yields the events of *query* that begin in *files*."""
+        """Yields the events of *query* that begin in *files*; with *only_open*, just the tracks
+        that may continue in another hour."""
         label = query.label.casefold()
         counts = {"track": header.tracks, "crossing": header.crossings}
         if not counts.get(query.kind, sum(counts.values())):
@@ -282,23 +302,15 @@ class EventIndex:
         if header.outline.events:
             before = self._outline(files, begins_us - HOUR_US)
             earlier_events = before.events if before.is_continued_by(header.outline) else []
-        for event in self._cached_events(files).summary.events:
+        summary = header.outline
+        if not only_open:
+            header, summary = self._cached_events(files)
+        outline_at = cache(partial(self._outline, files))
+        for event in summary.events:
             if query.selects(event) and not any(
                 other.is_continued_by(event) for other in earlier_events
             ):
-                yield event
-
-    def _end_of(self, event: StoredEvent, files: ResultFiles, begins_us: int) -> int:
-        """Follows a track through the next hours, and returns when it was last seen."""
-        outline = self._header(files).outline
-        while event in outline.events:
-            begins_us += HOUR_US
-            before, outline = outline, self._outline(files, begins_us)
-            later = next(filter(event.is_continued_by, outline.events), None)
-            if later is None or not before.is_continued_by(outline):
-                break
-            event = later
-        return event.end_us
+                yield _followed(event, header.outline, begins_us, outline_at)
 
     def _outline(self, current: ResultFiles, begins_us: int) -> EventSummary:
         """Returns the outline of the same camera and application in another hour."""
@@ -397,19 +409,45 @@ def _other_hour(folder: str, begins_us: int) -> str:
     return f"{folder.rsplit('/', 2)[0]}/{_hour_name(begins_us)}"
 
 
+def _followed(
+    event: StoredEvent,
+    outline: EventSummary,
+    begins_us: int,
+    outline_at: Callable[[int], EventSummary],
+) -> StoredEvent:
+    """Returns *event* with the end and the zones that its track has in the following hours."""
+    part = event
+    while part in outline.events:
+        begins_us += HOUR_US
+        before, outline = outline, outline_at(begins_us)
+        later = next(filter(part.is_continued_by, outline.events), None)
+        if later is None or not before.is_continued_by(outline):
+            break
+        part = later
+        event = replace(event, end_us=part.end_us, zones=tuple(sorted({*event.zones, *part.zones})))
+    return event
+
+
 def _newest(
     node: str, matches: Iterable[tuple[ResultFiles, StoredEvent]], query: EventQuery
-) -> list[tuple[EventRow, ResultFiles, StoredEvent]]:
-    """Returns the *matches* that follow the previous page, in order and each once."""
-    rows: dict[tuple[object, ...], tuple[EventRow, ResultFiles, StoredEvent]] = {}
+) -> list[EventRow]:
+    """Returns the *matches* in the query's zone after the previous page, in order and each once."""
+    rows: dict[tuple[object, ...], EventRow] = {}
     for files, event in matches:
-        row = _row(node, files, event)
-        # Applications that share a tracker report the same track.
+        # Applications that share a tracker report the same track. Without a box, an equal id in
+        # another zone may be that of another tracker.
         line = event.crossing and event.outputs
-        key = row.camera, line, event.track, event.start_us, event.box
-        rows.setdefault(key, (row, files, event))
-    later = (entry for entry in rows.values() if entry[0].position < query.before)
-    return sorted(later, key=lambda entry: entry[0].position, reverse=True)
+        key = _camera(files), line, event.track, event.start_us, event.box or event.zones
+        row = rows.setdefault(key, _row(node, files, event))
+        row.zones = bounded_names([*row.zones, *event.zones])
+    later = (row for row in rows.values() if row.position < query.before)
+    selected = (row for row in later if not query.zone or query.zone in row.zones)
+    return sorted(selected, key=lambda row: row.position, reverse=True)
+
+
+def bounded_names(names: Iterable[str]) -> list[str]:
+    """Returns *names* in order and each once, within the limits of a reply."""
+    return sorted({name[:1000] for name in names if name})[:MAX_NAMES]
 
 
 def _camera(files: ResultFiles) -> str:

@@ -5,20 +5,28 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from functools import cache
 from pathlib import Path
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any, Literal, TypeVar
 
 import msgspec
 import numpy as np
 
 from edgesdk.errors import HistoryError
 from edgesdk.history.events.summary import Box, Column, Mention, ResultColumns, Sightings
-from edgesdk.history.sql.result_sql import column_names, connect, parquet_source, read_metadata
+from edgesdk.history.events.zones import ZONE_KINDS, TrackerOutputs, ZoneReport, zone_visits
+from edgesdk.history.sql.result_sql import (
+    OTHER_FIELDS,
+    column_names,
+    connect,
+    parquet_source,
+    read_metadata,
+)
 from edgesdk.history.store.column_types import (
     BUILT_IN,
     JSON,
     ColumnType,
     ListType,
     StructType,
+    converted,
     sql_name,
 )
 from edgesdk.support.child import Child, ChildFailure, ChildTimeout
@@ -28,6 +36,11 @@ T = TypeVar("T")
 _Number = Annotated[int, msgspec.Meta(ge=-(1 << 62), le=1 << 62)]
 _TIMEOUT_S = 60.0
 _HEAD = ("incarnation", "sequence", "width", "height")
+# Files of releases up to 7956fbe8 do not record the kind of a column.
+_KIND_OF_FIELDS = {
+    frozenset({"now", "total"}): "zone_count",
+    frozenset({"tracks", "now", "mean", "max"}): "dwell",
+}
 
 
 class StoredItem(msgspec.Struct, gc=False):
@@ -50,6 +63,19 @@ class StoredOutput(msgspec.Struct, gc=False):
     went_out: _Number = msgspec.field(default=0, name="out")
 
 
+class _DwellTime(msgspec.Struct, gc=False):
+    track_id: _Number
+    seconds: float
+
+
+class _ZoneOutput(msgspec.Struct, gc=False):
+    type: Literal["zone_count", "dwell"]
+    now: Annotated[int, msgspec.Meta(gt=0)]  # an empty zone identifies no track
+    total: int | None = None
+    inside: list[_Number] | None = None
+    tracks: list[_DwellTime] | None = None
+
+
 class _Captured(msgspec.Struct, gc=False):
     utc_ns: _Number
 
@@ -65,6 +91,7 @@ class ResultLine(msgspec.Struct, gc=False):
     state: str = "ok"
     reason: str | None = None
     outputs: dict[str, msgspec.Raw] | None = None
+    trackers: Sequence[TrackerOutputs] = ()
 
     def decoded_outputs(self) -> Iterator[tuple[str, StoredOutput]]:
         """Yields the outputs by name, without those that custom operators gave another shape."""
@@ -76,6 +103,7 @@ class ResultLine(msgspec.Struct, gc=False):
 
 
 _LINE, _OUTPUT = msgspec.json.Decoder(ResultLine), msgspec.json.Decoder(StoredOutput)
+_ZONE, _TRACKERS = msgspec.json.Decoder(_ZoneOutput), msgspec.json.Decoder(list[TrackerOutputs])
 
 
 def decode_lines(lines: Iterable[bytes]) -> Iterator[ResultLine]:
@@ -93,6 +121,7 @@ def columns_of(results: Iterable[ResultLine]) -> ResultColumns:
         (result for result in results if result.outputs), key=lambda result: result.captured.utc_ns
     )
     frames, mentions = [], []
+    reports: list[ZoneReport] = []
     tracks: dict[str, list[tuple[int, StoredItem]]] = {}
     lines: dict[str, Column] = {}
     for frame, result in enumerate(ordered):
@@ -111,11 +140,29 @@ def columns_of(results: Iterable[ResultLine]) -> ResultColumns:
                     lines[name] = np.zeros((len(ordered), 2), np.int64)
                 lines[name][frame] = output.came_in, output.went_out
                 mentions += [Mention(frame, name, track, True) for track in output.crossed]
+            elif output.items is None and result.outputs:
+                reports += _zone_reports(frame, name, result.outputs[name], result.trackers)
         head = result.incarnation, result.sequence, result.width, result.height
         frames.append((result.captured.utc_ns // 1000, *head, objects, counted % (1 << 62)))
     table = np.array(frames, np.int64).reshape(-1, 7).T
     sightings = {name: _sightings(rows) for name, rows in tracks.items() if rows}
-    return ResultColumns._make((*table, sightings, lines, mentions))
+    columns = ResultColumns._make((*table, sightings, lines, mentions, ()))
+    return columns._replace(visits=zone_visits(columns, reports))
+
+
+def _zone_reports(
+    frame: int, name: str, data: msgspec.Raw | str, trackers: Sequence[TrackerOutputs]
+) -> Iterator[ZoneReport]:
+    """Yields the report of the output *name*, if it is a ``zone_count`` or ``dwell``."""
+    try:
+        zone = _ZONE.decode(data)
+    except msgspec.DecodeError:
+        return
+    tracker = next((tracker for tracker in trackers if name in tracker.outputs), None)
+    times = zone.tracks or []
+    tracks = [time.track_id for time in times] if times else zone.inside
+    seconds = [time.seconds for time in times]
+    yield ZoneReport(frame, name, tracker, zone.now, zone.total or 0, tracks, seconds)
 
 
 def _sightings(rows: Sequence[tuple[int, StoredItem]]) -> Sightings:
@@ -151,7 +198,16 @@ class PackedResults:
             outputs = read_metadata(database, str(file)).outputs
         except (duckdb.Error, msgspec.DecodeError, ValueError) as error:
             raise HistoryError(f"{file} cannot be read: {error}") from None
-        self._types = {column: outputs[name] for name, column in column_names(outputs).items()}
+        self._names = {column: name for name, column in column_names(outputs).items()}
+        self._types = {column: outputs[name] for column, name in self._names.items()}
+        self._zones = {}  # the SQL for each column's values as JSON, with their kind
+        for name, column_type in self._types.items():
+            if zone_type := _zone_type(column_type):
+                self._zones[name] = converted(sql_name(name), zone_type, JSON)
+        self._trackers = "NULL"
+        for name, stored_type, *_ in self._select("*", "LIMIT 0").description:
+            if name == OTHER_FIELDS and "trackers" in dict(stored_type.children):
+                self._trackers = f"{sql_name(OTHER_FIELDS)}.trackers"
         self._detections = self._columns_of_kind("detections")
         self._counts = self._columns_of_kind("count")
         self._lines = self._columns_of_kind("line_count")
@@ -166,15 +222,19 @@ class PackedResults:
     def results(self, start_ns: int = 0, end_ns: int = 1 << 62) -> Iterator[ResultLine]:
         """Yields the results from *start_ns* up to *end_ns*. Slower than :meth:`columns`."""
         names = [*self._detections, *self._counts, *self._lines, *self._irregular]
-        selected = ["epoch_us(time)", *_HEAD, "state", "reason"]
-        selected += [f"to_json({sql_name(name)})" for name in names]
+        values = {name: f"to_json({sql_name(name)})" for name in names} | self._zones
+        selected = ["epoch_us(time)", *_HEAD, "state", "reason", self._trackers, *values.values()]
         span = f"WHERE epoch_us(time) >= {start_ns // 1000} AND epoch_us(time) * 1000 < {end_ns}"
         for row in self._select(", ".join(selected), span).fetchall():
-            outputs = {n: msgspec.Raw(v) for n, v in zip(names, row[7:], strict=True) if v}
+            outputs = {
+                self._names[name]: msgspec.Raw(value)
+                for name, value in zip(values, row[8:], strict=True)
+                if value
+            }
             incarnation, sequence, width, height = (number or 0 for number in row[1:5])
-            captured = _Captured(row[0] * 1000)
+            captured, trackers = _Captured(row[0] * 1000), _decode_trackers(row[7])
             yield ResultLine(
-                captured, incarnation, sequence, width, height, row[5], row[6], outputs
+                captured, incarnation, sequence, width, height, row[5], row[6], outputs, trackers
             )
 
     def columns(self) -> ResultColumns:
@@ -203,19 +263,30 @@ class PackedResults:
         frame_of[order] = np.arange(len(order))
         table = [column[order].astype(np.int64) for column in head]
         counts = {
-            name: np.stack(table[7 + 2 * index : 9 + 2 * index], axis=1)
+            self._names[name]: np.stack(table[7 + 2 * index : 9 + 2 * index], axis=1)
             for index, name in enumerate(self._lines)
         }
-        tracks = {name: self._sightings(name, frame_of) for name in self._detections}
+        tracks = {self._names[name]: self._sightings(name, frame_of) for name in self._detections}
         mentions = [
-            Mention(int(frame_of[row]), name, int(track), field == "crossed")
+            Mention(int(frame_of[row]), self._names[name], int(track), field == "crossed")
             for field, names in (("new", self._counts), ("crossed", self._lines))
             for name in names
             for row, track in zip(
                 *self._arrays("file_row_number", f'unnest({sql_name(name)}."{field}")'), strict=True
             )
         ]
-        return ResultColumns._make((*table[:7], tracks, counts, mentions))
+        columns = ResultColumns._make((*table[:7], tracks, counts, mentions, ()))
+        return columns._replace(visits=zone_visits(columns, self._reports(frame_of)))
+
+    def _reports(self, frame_of: Column) -> list[ZoneReport]:
+        reports: list[ZoneReport] = []
+        for column, value in self._zones.items():
+            occupied = f"WHERE TRY_CAST({sql_name(column)}.now AS DOUBLE) > 0"
+            rows = self._select(f"file_row_number, {value}, {self._trackers}", occupied).fetchall()
+            for row, data, trackers in rows:
+                frame, name = int(frame_of[row]), self._names[column]
+                reports += _zone_reports(frame, name, data, _decode_trackers(trackers))
+        return sorted(reports, key=lambda report: report.frame)
 
     def _sightings(self, output: str, frame_of: Column) -> Sightings:
         items = f"SELECT file_row_number AS row, unnest({sql_name(output)}.items) AS item"
@@ -259,6 +330,22 @@ class PackedResults:
             return database.execute(sql)
         except duckdb.Error as error:
             raise HistoryError(f"{self._file} cannot be read: {error}") from None
+
+
+def _zone_type(column: ColumnType) -> StructType | None:
+    """Returns *column* with its kind, if it may hold ``zone_count`` or ``dwell`` results."""
+    if not isinstance(column, StructType):
+        return None
+    kind = _KIND_OF_FIELDS.get(frozenset(column.fields)) if column.kind is None else column.kind
+    has_several_kinds = column.fields.keys() >= {"type", "now"}
+    return StructType(column.fields, kind) if kind in ZONE_KINDS or has_several_kinds else None
+
+
+def _decode_trackers(data: str | None) -> Sequence[TrackerOutputs]:
+    try:
+        return _TRACKERS.decode(data) if data else ()
+    except msgspec.DecodeError:
+        return ()
 
 
 def _includes(column: ColumnType, declared: ColumnType) -> bool:

@@ -7,7 +7,7 @@ joined by the same rules that apply within one. Times are UTC microseconds, as i
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import msgspec
@@ -51,6 +51,19 @@ class Mention(NamedTuple):
     crossed: bool
 
 
+class ZoneVisits(NamedTuple):
+    """Holds the tracks that a ``zone_count`` or ``dwell`` output lists, one per row.
+
+    *outputs* are those in which these ids mean the same tracks. *zones* has the output's own name,
+    unless it measures the whole frame.
+    """
+
+    frame: Column
+    track: Column
+    outputs: tuple[str, ...]
+    zones: tuple[str, ...]
+
+
 class ResultColumns(NamedTuple):
     """Holds results that have outputs, in the order of their capture times.
 
@@ -68,6 +81,7 @@ class ResultColumns(NamedTuple):
     tracks: Mapping[str, Sightings]
     lines: Mapping[str, Column]
     mentions: list[Mention]
+    visits: Sequence[ZoneVisits] = ()
 
 
 class FrameMark(msgspec.Struct, frozen=True, array_like=True):
@@ -91,7 +105,8 @@ class StoredEvent(msgspec.Struct, frozen=True, array_like=True):
 
     *outputs* are those that reported it. *best_us* is the frame with its highest *score*, and *box*
     its place there, in fractions of the frame. *votes* counts its frames by class. *before* and
-    *after* count the summary's frames on either side, and are -1 beyond a restart.
+    *after* count the summary's frames on either side, and are -1 beyond a restart. *zones* are
+    those that the track entered, sorted by name.
     """
 
     crossing: bool
@@ -106,6 +121,7 @@ class StoredEvent(msgspec.Struct, frozen=True, array_like=True):
     direction: str = ""
     before: int = _BEYOND_RESTART
     after: int = _BEYOND_RESTART
+    zones: tuple[str, ...] = ()
 
     @property
     def label(self) -> str:
@@ -161,7 +177,9 @@ def summarise(results: ResultColumns) -> EventSummary:
     if not frame_count:
         return EventSummary()
     runs = _tracker_runs(results)
-    events = _track_events(results, runs) + _counter_events(results)
+    events = _track_events(results, runs) + _counter_events(results, runs)
+    for visits in results.visits:
+        events = _with_visits(results, runs, events, visits)
     occupied = np.flatnonzero(results.objects)
     peaks = zip(results.utc_us[occupied].tolist(), results.objects[occupied].tolist(), strict=True)
     return EventSummary(
@@ -203,14 +221,48 @@ def _track_events(results: ResultColumns, runs: Column) -> list[StoredEvent]:
     return events
 
 
-def _counter_events(results: ResultColumns) -> list[StoredEvent]:
+def _counter_events(results: ResultColumns, runs: Column) -> list[StoredEvent]:
     """Returns the events that counters reported, each once."""
     events = {}
     for mention in results.mentions:
-        event = _counter_event(results, mention)
+        event = _counter_event(results, runs, mention)
         if event is not None:
             events[_identity(event)] = event
     return list(events.values())
+
+
+def _with_visits(
+    results: ResultColumns, runs: Column, events: list[StoredEvent], visits: ZoneVisits
+) -> list[StoredEvent]:
+    """Merges each of *visits* with the *events* of its track, or adds it if there are none."""
+    by_track: dict[int, list[StoredEvent]] = {}
+    for event in events:
+        by_track.setdefault(event.track, []).append(event)
+    for rows in _split_tracks(results, runs, visits):
+        track, (first, last) = int(visits.track[rows[0]]), visits.frame[rows[[0, -1]]].tolist()
+        visit = _event_between(results, runs, track, visits.outputs, first, last)
+        visit = replace(visit, zones=visits.zones)
+        others = []
+        for event in by_track.get(track, ()):
+            early, late = (event, visit) if event.start_us <= visit.start_us else (visit, event)
+            if _is_same_track(results, runs, early, late):
+                visit = _merge_events(early, late)
+                visit = replace(visit, after=(early if early.end_us > late.end_us else late).after)
+            else:
+                others.append(event)
+        by_track[track] = [*others, visit]
+    return [event for of_track in by_track.values() for event in of_track]
+
+
+def _is_same_track(
+    results: ResultColumns, runs: Column, early: StoredEvent, late: StoredEvent
+) -> bool:
+    """Returns whether two events of *results* with the same id are parts of one track."""
+    if early.crossing or late.crossing or set(early.outputs).isdisjoint(late.outputs):
+        return False
+    end, start = np.searchsorted(results.utc_us, (early.end_us, late.start_us))
+    is_near = late.start_us - early.end_us <= HIDDEN_US or start - end <= HIDDEN_FRAMES + 1
+    return bool(is_near and runs[end] == runs[start])
 
 
 def joined(early: EventSummary, late: EventSummary) -> EventSummary:
@@ -293,7 +345,9 @@ def _tracker_runs(results: ResultColumns) -> Column:
     return runs
 
 
-def _split_tracks(results: ResultColumns, runs: Column, sightings: Sightings) -> list[Column]:
+def _split_tracks(
+    results: ResultColumns, runs: Column, sightings: Sightings | ZoneVisits
+) -> list[Column]:
     """Returns the rows of each track in *sightings*, in the order of their frames."""
     if not len(sightings.frame):
         return []
@@ -327,42 +381,52 @@ def _relative_box(results: ResultColumns, sightings: Sightings, row: int) -> Box
     return x1, y1, x2, y2
 
 
+def _event_between(
+    results: ResultColumns,
+    runs: Column,
+    track: int,
+    outputs: tuple[str, ...],
+    first: int,
+    last: int,
+) -> StoredEvent:
+    """Returns a track from frame *first* to frame *last*, without class or box."""
+    return StoredEvent(
+        crossing=False,
+        track=track,
+        outputs=outputs,
+        start_us=int(results.utc_us[first]),
+        end_us=int(results.utc_us[last]),
+        best_us=int(results.utc_us[(first + last) // 2]),
+        before=first if runs[first] == runs[0] else _BEYOND_RESTART,
+        after=len(runs) - 1 - last if runs[last] == runs[-1] else _BEYOND_RESTART,
+    )
+
+
 def _track_event(
     results: ResultColumns, runs: Column, output: str, sightings: Sightings, rows: Column
 ) -> StoredEvent:
     first, last = int(sightings.frame[rows[0]]), int(sightings.frame[rows[-1]])
     best = rows[sightings.score[rows].argmax()]
     votes = np.bincount(sightings.label[rows]).tolist()
-    return StoredEvent(
-        crossing=False,
-        track=int(sightings.track[best]),
-        outputs=(output,),
-        start_us=int(results.utc_us[first]),
-        end_us=int(results.utc_us[last]),
+    return replace(
+        _event_between(results, runs, int(sightings.track[best]), (output,), first, last),
         best_us=int(results.utc_us[sightings.frame[best]]),
         score=round(float(sightings.score[best]), 3),
         box=_relative_box(results, sightings, best),
         votes={sightings.labels[code]: count for code, count in enumerate(votes) if count},
-        before=first if runs[first] == runs[0] else _BEYOND_RESTART,
-        after=len(runs) - 1 - last if runs[last] == runs[-1] else _BEYOND_RESTART,
     )
 
 
-def _counter_event(results: ResultColumns, mention: Mention) -> StoredEvent | None:
+def _counter_event(results: ResultColumns, runs: Column, mention: Mention) -> StoredEvent | None:
     """Returns a crossing; or a new track, unless an output with its boxes lists it anyway."""
-    utc_us = int(results.utc_us[mention.frame])
-    event = StoredEvent(
-        crossing=mention.crossed,
-        track=mention.track,
-        outputs=(mention.output,),
-        start_us=utc_us,
-        end_us=utc_us,
-        best_us=utc_us,
-    )
+    frame = mention.frame
+    event = _event_between(results, runs, mention.track, (mention.output,), frame, frame)
     if mention.crossed:
-        event = replace(event, direction=_direction(results.lines[mention.output], mention.frame))
+        direction = _direction(results.lines[mention.output], frame)
+        event = replace(event, crossing=True, direction=direction)
+        event = replace(event, before=_BEYOND_RESTART, after=_BEYOND_RESTART)  # never continued
     for _, sightings in sorted(results.tracks.items()):
-        row = _row_of(sightings, mention.frame, mention.track)
+        row = _row_of(sightings, frame, mention.track)
         if row is None:
             continue
         if not mention.crossed:
@@ -388,9 +452,12 @@ def _direction(counts: Column, frame: int) -> str:
 
 
 def _merge_events(early: StoredEvent, late: StoredEvent) -> StoredEvent:
+    best = late if late.score > early.score or early.box is None else early
+    outputs = late.outputs if late.box and not early.box else ()  # the first one names the event
     return replace(
-        late if late.score > early.score else early,
-        outputs=tuple(dict.fromkeys(early.outputs + late.outputs)),
+        best,
+        outputs=tuple(dict.fromkeys(outputs + early.outputs + late.outputs)),
+        zones=tuple(sorted({*early.zones, *late.zones})),
         start_us=min(early.start_us, late.start_us),
         end_us=max(early.end_us, late.end_us),
         votes=dict(Counter(early.votes) + Counter(late.votes)),

@@ -20,7 +20,7 @@ from edgesdk.support.spreadsheet import csv_chunks
 
 _CSV_PAGE, _CSV_ROWS = 5000, 100_000
 _COLUMNS = ("start", "time_zone", "duration_s", "node", "camera", "title", "class", "event")
-_DETAILS = ("direction", "track", "score", "application", "output")
+_DETAILS = ("direction", "track", "score", "application", "output", "zones")
 
 
 def event_routes(history: HistoryView) -> list[Route]:
@@ -29,10 +29,11 @@ def event_routes(history: HistoryView) -> list[Route]:
     @reporting
     async def events(request: Request) -> Response:
         """Returns the tracks and line crossings of the whole cluster, newest first, and in
-        ``absent`` the nodes that did not answer. Filters: ``camera=``, ``label=``, ``kind=``
-        (``track`` or ``crossing``), and ``from=`` and ``to=`` in milliseconds since the Unix epoch.
-        ``limit=`` is the page size, 50 by default. Until ``next`` is null, pass it as ``before=``
-        for the following page; a slow search returns short pages.
+        ``absent`` the nodes that did not answer. Filters: ``camera=``, ``label=``, ``zone=`` (one
+        of an event's ``zones``), ``kind=`` (``track`` or ``crossing``), and ``from=`` and ``to=``
+        in milliseconds since the Unix epoch. ``limit=`` is the page size, 50 by default. Until
+        ``next`` is null, pass it as ``before=`` for the following page; a slow search returns short
+        pages.
         """
         return json_response(await run_in_threadpool(history.call, "events", _query(request)))
 
@@ -44,7 +45,7 @@ def event_routes(history: HistoryView) -> list[Route]:
         """
         query = {**_query(request), "limit": _CSV_PAGE}
         first = await run_in_threadpool(history.call, "events", query)
-        rows = _rows(history, query, first, _zone(request.query_params.get("tz", "")))
+        rows = _rows(history, query, first, _time_zone(request.query_params.get("tz", "")))
         return csv_download("events.csv", csv_chunks((*_COLUMNS, *_DETAILS), rows))
 
     @reporting
@@ -73,7 +74,7 @@ def event_routes(history: HistoryView) -> list[Route]:
 def _query(request: Request) -> dict[str, Any]:
     parameters = request.query_params
     query: dict[str, Any] = {
-        n: parameters[n] for n in ("camera", "label", "kind", "limit") if n in parameters
+        n: parameters[n] for n in ("camera", "label", "zone", "kind", "limit") if n in parameters
     }
     for name, field in (("from", "start_us"), ("to", "end_us")):
         if (value_ms := time_ms(request, name)) is not None:
@@ -83,7 +84,7 @@ def _query(request: Request) -> dict[str, Any]:
     return query
 
 
-def _zone(name: str) -> tzinfo:
+def _time_zone(name: str) -> tzinfo:
     try:
         return ZoneInfo(name)
     except (LookupError, ValueError, OSError):  # the file names the zone that it uses
@@ -91,7 +92,7 @@ def _zone(name: str) -> tzinfo:
 
 
 def _rows(
-    history: HistoryView, query: Mapping[str, Any], page: Any, zone: tzinfo
+    history: HistoryView, query: Mapping[str, Any], page: Any, time_zone: tzinfo
 ) -> Iterator[tuple[object, ...]]:
     count = 0
     notes: dict[str, None] = {}
@@ -101,8 +102,9 @@ def _rows(
         }
         notes |= dict.fromkeys(page["notes"])
         for event in page["events"][: _CSV_ROWS - count]:
-            start = datetime.fromtimestamp(event.start_us // 1_000_000, zone)
-            seconds = round((event.end_us - event.start_us) / 1e6, 1) if event.box else None
+            start = datetime.fromtimestamp(event.start_us // 1_000_000, time_zone)
+            duration_us = event.end_us - event.start_us
+            seconds = round(duration_us / 1e6, 1) if event.box or duration_us else None
             # Excel recognises a time only without a zone.
             time_cells = f"{start:%Y-%m-%d %H:%M:%S}", f"UTC{start:%z}", seconds
             event_cells = (
@@ -120,6 +122,7 @@ def _rows(
                 event.score if event.box else None,
                 event.app,
                 event.output,
+                "; ".join(event.zones),
             )
         count += len(page["events"])
         if count > _CSV_ROWS:
