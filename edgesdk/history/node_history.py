@@ -18,6 +18,7 @@ import msgspec
 from edgesdk.config import ApplicationConfig, CameraConfig, Config
 from edgesdk.errors import ConfigError, HistoryError
 from edgesdk.graph.frames import FrameInfo
+from edgesdk.graph.plan import ExecutionPlan
 from edgesdk.history.events.result_worker import CacheRefresher
 from edgesdk.history.packer import BackgroundPacker
 from edgesdk.history.results import HistorySink
@@ -58,8 +59,8 @@ class LiveHistory(BlankHistory):
     It is given to :class:`~edgesdk.runtime.Node`, which calls it on its dispatcher: only
     :meth:`prepare` waits for the disk. *keep_ns* has the cameras that are recorded, with their
     retention periods; *results_ns* is None for the default. *free* is a share of the disk, or an
-    amount. *config* is the node's. *clock*: as ``time.monotonic``. Raises OSError where the state
-    directory cannot be written.
+    amount. *config* is the node's. *clock*: as ``time.monotonic``. *plan* returns what the node
+    runs now. Raises OSError where the state directory cannot be written.
     """
 
     def __init__(
@@ -70,6 +71,8 @@ class LiveHistory(BlankHistory):
         free: float | DiskSpace,
         config: Config | None = None,
         clock: Callable[[], float] = time.monotonic,
+        *,
+        plan: Callable[[], ExecutionPlan | None] = lambda: None,
     ) -> None:
         self.root = root
         self._config, self._clock = config or Config(), clock
@@ -82,7 +85,7 @@ class LiveHistory(BlankHistory):
         self._has_note, self._is_absent = True, False
         self._tending = threading.Lock()  # the housekeeper serves one thread at a time
         self._housekeeper = Housekeeper(self._folders, state)
-        self.sink = HistorySink(root, self._folders.folder)
+        self.sink = HistorySink(root, self._folders.folder, plan)
         self._writer = ValueWriter(self._folders.folder)
         self._incarnations: dict[str, int] = {}
         self._recorded: Mapping[str, str] = {}
@@ -351,7 +354,9 @@ def _note_of(config: Config, owner: str) -> HistoryNote:
     )
 
 
-def open_history(config: Config) -> LiveHistory | None:
+def open_history(
+    config: Config, plan: Callable[[], ExecutionPlan | None] = lambda: None
+) -> LiveHistory | None:
     """Returns the history of a node with *config*; None without a ``[history]`` table.
 
     Raises ConfigError where it cannot be written, or has a newer format."""
@@ -359,7 +364,8 @@ def open_history(config: Config) -> LiveHistory | None:
         return None
     try:
         with ExitStack() as undo:
-            history = LiveHistory(Path(config.history.path), *retention_settings(config), config)
+            root = Path(config.history.path)
+            history = LiveHistory(root, *retention_settings(config), config, plan=plan)
             undo.callback(history.close)
             history.open()
             undo.pop_all()

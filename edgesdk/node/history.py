@@ -5,25 +5,28 @@ The history package is imported only when it is used.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from edgesdk.config import Config
+    from edgesdk.graph.plan import ExecutionPlan
     from edgesdk.runtime import Node
     from edgesdk.runtime.pipeline.camera_pipeline import FrameHistory
     from edgesdk.runtime.video_probe import VideoProbe
     from edgesdk.support.snapshot import HistoryView
 
 
-def history_of(config: Config) -> FrameHistory | None:
+def history_of(
+    config: Config, plan: Callable[[], ExecutionPlan | None] = lambda: None
+) -> FrameHistory | None:
     """Opens the node's history. Returns None, without importing it, if history is disabled."""
     if config.history is None:
         return None
     from edgesdk.history.node_history import open_history
 
-    return open_history(config)
+    return open_history(config, plan)
 
 
 def chosen_cameras(

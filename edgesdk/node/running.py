@@ -244,7 +244,7 @@ class RunningNode:
         self.agent = Agent(
             self._read,
             member=self._member,
-            history=history_of,
+            history=partial(history_of, plan=lambda: self.node.plan),
             folder=folder,
             assembled=True,
             **options,
