@@ -18,7 +18,7 @@ from tests.browser.conftest import assert_fits
 from tests.history.conftest import NEVER, film, walkers  # noqa: F401
 from tests.history.scenes import SIZE, record, seen, store_tracks
 from tests.history.stored import HOUR, SECOND
-from tests.history.web_nodes import START, TITLE, WebNodes, store_visit
+from tests.history.web_nodes import START, TITLE, ZONE, WebNodes, store_visit
 from tests.waiting import PATIENCE, wait_for
 
 # Notes, for each presented frame, the video's bright square and the overlay's box, in pixels.
@@ -46,7 +46,8 @@ def nodes(tmp_path_factory):
         (4, "cat", "libx265"),
         (7, "dog", "mjpeg"),
     ):
-        store_visit(folder / "north" / "door", second, label, codec)
+        zones = [ZONE, "porch"] if label == "cat" else []
+        store_visit(folder / "north" / "door", second, label, codec, zones)
     store_visit(folder / "north" / "safe", 2, "person")
     for number in range(50):
         store_tracks(
@@ -111,11 +112,52 @@ def test_events_of_the_cluster_are_paged_filtered_and_downloaded(page, nodes):
     expect(events.nth(2)).to_be_focused()
 
 
+def test_events_show_their_zones_and_are_filtered_by_them(page, nodes):
+    page.goto(f"{nodes.urls['south']}/events?camera=door")
+    events = page.locator(".event")
+    expect(events).to_have_count(3)
+    expect(page.locator(".zones span")).to_have_text([ZONE, "porch"])
+    expect(page.locator("#zones option")).to_have_text([ZONE, "porch"])
+    page.get_by_label("Zone", exact=True).fill(ZONE)
+    expect(events).to_have_count(1)
+    page.reload()
+    expect(events).to_contain_text(["cat"])
+    with downloaded(page, "Download CSV").open(encoding="utf-8-sig") as file:
+        assert [row["zones"] for row in csv.DictReader(file)] == [f"'{ZONE}; porch"]
+    assert_fits(page)
+
+
+def test_the_player_pauses_at_the_end_of_the_event_and_seeks(page, nodes):
+    def expect_paused_at(second):
+        expect(page.locator("#taken")).to_contain_text(re.compile(rf":0{second}\.\d{{3}}"))
+
+    page.goto(f"{nodes.urls['north']}/events?camera=door&label=person")
+    page.locator(".event").click()
+    end, bar = page.get_by_text("End of the event."), page.get_by_role("slider", name="Position")
+    expect(end).to_be_visible()
+    expect_paused_at(1)
+    expect(bar).to_have_attribute("aria-valuetext", re.compile(r":01\b"))
+
+    bar.press("End")  # the bar has three seconds on either side of the event
+    expect_paused_at(4)
+    expect(end).to_be_hidden()
+    area = bar.bounding_box()
+    position = {"x": area["width"] * 3.5 / 7.8, "y": area["height"] / 2}
+    (bar.tap if page.evaluate("navigator.maxTouchPoints") else bar.click)(position=position)
+    expect_paused_at(0)
+    page.get_by_role("button", name="Play").click()
+    expect(end).to_be_visible()
+    expect_paused_at(1)
+    assert_fits(page)
+
+
 def test_a_peers_event_plays_across_gaps_and_codecs_with_its_boxes(page, nodes):
     page.goto(f"{nodes.urls['south']}/events?camera=door&label=person")
     page.locator(".event").wait_for()
     page.evaluate(WATCH, SIZE)
     page.locator(".event").press("Enter")
+    expect(page.get_by_text("End of the event.")).to_be_visible()
+    page.get_by_role("button", name="Play").click()
     expect(page.get_by_text("End of the recording.")).to_be_visible()
     watched = page.evaluate("window.watched")
     assert {square // 20 for square, _ in watched} >= {0, 2, 3}, "H.264, H.265 and MJPEG"
@@ -140,7 +182,7 @@ def test_an_events_object_is_highlighted_and_keeps_its_id_when_paused(tabs, node
     page.route(re.compile(r"/past/door/\d+\.json"), renumbered)
     page.goto(f"{nodes.urls['north']}/events?camera=door&label=dog")
     page.locator(".event").click()
-    expect(page.get_by_text("End of the recording.")).to_be_visible()
+    expect(page.get_by_text(re.compile("End of the (event|recording)"))).to_be_visible()
     expect(page.locator(".board .subject")).to_have_attribute("aria-label", "dog #8")
 
 

@@ -1,15 +1,14 @@
 // The events page: the cluster's tracks and line crossings, with filters that are kept in the URL.
 
 import { element, showNavigation } from "/common.js";
-import { Look } from "/look.js";
-import { MINUTE, SECOND, address, cameraAddress, checkBeforeDownload, duration, getJson, inputTime, localTime, nameOf } from "/recordings.js";
+import { EventPlayer } from "/event_player.js";
+import { MINUTE, address, cameraAddress, checkBeforeDownload, duration, getJson, inputTime, localTime, nameOf } from "/recordings.js";
 import { loadThumbnail, pauseThumbnails } from "/thumbnails.js";
 
 const PAGE_SIZE = 48;
-const MARGIN_MS = 3 * SECOND; // around an event in its clip
 const EMPTY = {
   history: ["No results are stored", 'Events come from stored results. Add a [history] table with a path to the configuration, and keep = "7d" to each camera that is to be recorded.'],
-  events: ["No events yet", "An event is a tracked object or a line crossing. An application produces them if it returns the output of track(), count() or line_count()."],
+  events: ["No events yet", "An event is a tracked object or a line crossing. An application produces them if it returns the output of track(), count(), zone_count(), dwell() or line_count()."],
   match: ["No matching events", "Change or clear the filters. A camera has events only if an application tracks or counts its objects."],
   answer: ["No events to show", "No node with stored results answered."],
 };
@@ -17,19 +16,19 @@ const EMPTY = {
 const byId = (id) => document.getElementById(id);
 const form = byId("filters");
 const fields = form.elements;
-const look = new Look(byId("look"));
+const player = new EventPlayer(byId("look"));
 
 let request = 0;
 let applied = {}; // the filters of the displayed list
 let next = null;
 let day = null; // { name, list } of the last event
-const labels = new Set();
+const suggestions = { label: new Set(), zone: new Set() };
 const notes = new Set();
 
 function filters() {
   const timeOf = (input, extra) => input.value && String(Math.max(0, new Date(input.value).getTime() + extra));
   return {
-    camera: fields.camera.value, label: fields.label.value.trim(), kind: fields.kind.value,
+    camera: fields.camera.value, label: fields.label.value.trim(), zone: fields.zone.value, kind: fields.kind.value,
     from: timeOf(fields.from, 0), to: timeOf(fields.to, MINUTE), // the last minute is included
   };
 }
@@ -37,7 +36,7 @@ function filters() {
 function restoreFilters() {
   const given = new URLSearchParams(location.search);
   if (given.get("camera")) fields.camera.add(new Option(given.get("camera")));
-  for (const name of ["camera", "label", "kind"]) fields[name].value = given.get(name) ?? "";
+  for (const name of ["camera", "label", "zone", "kind"]) fields[name].value = given.get(name) ?? "";
   for (const [name, extra] of [["from", 0], ["to", MINUTE]]) {
     const ms = Number(given.get(name));
     if (ms > 0 && ms < 2 ** 42) fields[name].value = inputTime(ms - extra).slice(0, 16);
@@ -51,8 +50,10 @@ function offerChoices(page) {
   const sorted = [...titles].sort(([, a], [, b]) => a.localeCompare(b, [], { numeric: true }));
   fields.camera.replaceChildren(fields.camera.options[0], ...sorted.map(([name, title]) => new Option(title, name)));
   fields.camera.value = chosen;
-  for (const label of page.labels) labels.add(label);
-  byId("labels").replaceChildren(...[...labels].sort().map((label) => new Option(label)));
+  for (const [name, values] of [["label", page.labels], ["zone", page.zones]]) {
+    for (const value of values) suggestions[name].add(value);
+    fields[name].list.replaceChildren(...[...suggestions[name]].sort().map((value) => new Option(value, value)));
+  }
 }
 
 function showNotes(added) {
@@ -63,14 +64,15 @@ function showNotes(added) {
 const crossingOf = (event) => `crossed ${event.output}${event.direction && ` (${event.direction})`}`;
 
 function durationOf(event) {
-  if (!event.box) return "counted"; // a counter reports only the beginning of a track
   const ms = (event.end_us - event.start_us) / 1000;
+  if (!event.box && !ms) return "counted"; // count() reports only the beginning of a track
   return (ms ? duration(ms) : "1 frame").replaceAll(" ", "\u00a0");
 }
 
 function summaryOf(event) {
   const name = `${event.label || "object"} #${event.track}`;
-  return event.kind === "crossing" ? `${name} ${crossingOf(event)}` : `${name}, ${durationOf(event)}`;
+  if (event.kind === "crossing") return `${name} ${crossingOf(event)}`;
+  return `${name}, ${durationOf(event)}${event.zones.length ? `, entered ${event.zones.join(", ")}` : ""}`;
 }
 
 function thumbnail(event, source) {
@@ -100,6 +102,11 @@ function card(event, page) {
   second.append(element("span", "quiet", namesNode ? `${nameOf(source)} · ${event.node}` : nameOf(source)));
   const button = Object.assign(element("button", "event"), { type: "button", title: `${summaryOf(event)}; application ${event.app}` });
   button.append(thumbnail(event, source), first, second);
+  if (event.zones.length) {
+    const zones = element("span", "zones");
+    zones.append(...event.zones.map((zone) => element("span", "", zone)));
+    button.append(zones);
+  }
   button.addEventListener("click", () => open(event, source));
   const item = element("li");
   item.append(button);
@@ -113,12 +120,12 @@ function open(event, source) {
   byId("event").showModal();
   pauseThumbnails(true);
   if (event.video === "recorded") {
-    look.open({ ...source, subject: event.box && event }, start, [start - MARGIN_MS, end + MARGIN_MS]);
+    player.open({ ...source, subject: event.box && event }, start, end);
     byId("look").focus();
   } else if (event.video === "private") {
-    look.refuse(source, start, `The frames of this camera may not leave its node or site, or the camera is no longer configured. Open the web UI of ${event.node} to see them.`);
+    player.refuse(source, start, `The frames of this camera may not leave its node or site, or the camera is no longer configured. Open the web UI of ${event.node} to see them.`);
   } else {
-    look.refuse(source, start, "There is no video of this event: it has expired, or the camera has no retention period (keep).");
+    player.refuse(source, start, "There is no video of this event: it has expired, or the camera has no retention period (keep).");
   }
 }
 
@@ -186,7 +193,9 @@ function searchIfChanged() {
 }
 
 form.addEventListener("change", searchIfChanged);
-fields.label.addEventListener("input", () => (labels.has(fields.label.value) || !fields.label.value) && searchIfChanged());
+for (const [name, values] of Object.entries(suggestions)) {
+  fields[name].addEventListener("input", ({ target }) => (values.has(target.value) || !target.value) && searchIfChanged());
+}
 form.addEventListener("reset", () => setTimeout(search)); // the fields are cleared after this event
 form.addEventListener("submit", (event) => {
   event.preventDefault();
@@ -201,7 +210,7 @@ byId("more").addEventListener("click", async () => {
 checkBeforeDownload(byId("csv"), (message) => showNotes([message]));
 byId("close").addEventListener("click", () => byId("event").close());
 byId("event").addEventListener("close", () => {
-  look.close();
+  player.close();
   pauseThumbnails(false);
 });
 
