@@ -34,6 +34,7 @@ from edgesdk.support.listen import (
     parse_member_listen,
     parse_open_listen,
 )
+from edgesdk.support.redaction import redact_url, split_url
 from edgesdk.support.time_units import HOUR
 from edgesdk.support.toml import read_text
 from edgesdk.support.toml.places import KeyPath
@@ -354,9 +355,9 @@ class ServeConfig(msgspec.Struct, frozen=True, kw_only=True):
             owner of its folder. From version 0.19, Frigate runs as 1000 or its ``PUID``.
         http: ``HOST:PORT`` for CodeProject.AI clients. This protocol has no authentication.
         model: The model for HTTP clients that name none.
-        mqtt: The MQTT broker of Home Assistant, ``"mqtt://HOST[:PORT]"``.
-        mqtt_ca: PEM file of the CA that signed the certificate of an ``mqtts://`` broker. Default:
-            the system's CAs.
+        mqtt: As in ``[home_assistant]``, which takes precedence. On a node with cameras, ``mqtt``
+            and ``mqtt_ca`` alone start no pool.
+        mqtt_ca: As in ``[home_assistant]``.
         authority: Folder of the cluster's certificate authority, if this node may invite others
             and renew their certificates.
         tiles: Split large images of HTTP clients into tiles.
@@ -376,6 +377,11 @@ class ServeConfig(msgspec.Struct, frozen=True, kw_only=True):
         tuple[Annotated[int, Meta(ge=0, le=MAX_USER_ID, description="a numeric user id")], ...],
         Meta(max_length=16, description="a list of user ids, such as [1000]"),
     ] = (FRIGATE_USER,)
+
+    @property
+    def is_only_mqtt(self) -> bool:
+        """Returns whether it names a broker, and sets nothing for a pool."""
+        return self.mqtt is not None and self == ServeConfig(mqtt=self.mqtt, mqtt_ca=self.mqtt_ca)
 
 
 class HomeAssistantConfig(msgspec.Struct, frozen=True, kw_only=True):
@@ -441,6 +447,13 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     history: HistoryConfig | None = None
     emulated: EmulatedConfig | None = None
     home_assistant: HomeAssistantConfig | None = None
+
+    @property
+    def effective_home_assistant(self) -> HomeAssistantConfig | None:
+        """Returns ``[home_assistant]``, or else its equivalent of the broker in ``[serve]``."""
+        if self.home_assistant is None and self.serve is not None and self.serve.mqtt is not None:
+            return HomeAssistantConfig(mqtt=self.serve.mqtt, mqtt_ca=self.serve.mqtt_ca)
+        return self.home_assistant
 
 
 def state_directory(config: NodeConfig) -> Path:
@@ -580,6 +593,9 @@ def _config_warnings(config: Config) -> Iterator[str]:
         for key in ("memory", "timeout", "start_timeout") if app.isolation != "process" else ():
             if getattr(app, key) is not None:
                 yield f'apps.{name}.{key} has no effect without isolation = "process"'
+    assistant = config.home_assistant
+    if assistant and config.serve and config.serve.mqtt not in (None, assistant.mqtt):
+        yield "serve.mqtt (or --mqtt) is ignored, because [home_assistant] names another broker"
     results = config.results
     if results.backups is None and (results.max_size or results.max_age):
         yield "results.backups is not set, so rotated files are never deleted"
@@ -610,6 +626,8 @@ def _check_config(config: Config, errors: ErrorList) -> None:
                 errors.add_value(path, address, MEMBER_LISTEN_FORM)
     _check_web(config.web, errors)
     _check_results(config.results, errors)
+    if config.home_assistant is not None:
+        _check_home_assistant(config.home_assistant, errors)
     if config.history is not None:
         try:
             parse_space(config.history.free)
@@ -647,6 +665,23 @@ def _check_web(web: WebConfig, errors: ErrorList) -> None:
     if web.behind and web.certificate:
         message = "web.certificate is not used with web.behind: give the certificate to the proxy"
         errors.add(("web", "certificate"), message)
+
+
+def _check_home_assistant(assistant: HomeAssistantConfig, errors: ErrorList) -> None:
+    try:
+        scheme = split_url(assistant.mqtt).scheme
+        if scheme not in ("mqtt", "mqtts"):
+            raise ValueError("unsupported URL scheme")
+    except ValueError as error:
+        message = (
+            f"home_assistant.mqtt is {redact_url(assistant.mqtt)!r}: {error}; expected "
+            "mqtt://[USER:PASSWORD@]HOST[:PORT] or mqtts://"
+        )
+        errors.add(("home_assistant", "mqtt"), message)
+        return
+    if assistant.mqtt_ca is not None and scheme == "mqtt":
+        message = "home_assistant.mqtt_ca needs an mqtts:// URL: change mqtt, or remove mqtt_ca"
+        errors.add(("home_assistant", "mqtt_ca"), message)
 
 
 def _check_results(results: ResultsConfig, errors: ErrorList) -> None:

@@ -285,6 +285,7 @@ class NodeSnapshot(msgspec.Struct, frozen=True, kw_only=True):
         health: The state of each application's own code, by application.
         membership: The state of the node's certificate, if it is in a cluster.
         fallbacks: A warning, with its remedy, for each fallback model in use.
+        unheard: Why publishing to Home Assistant fails; empty if it works or is not configured.
     """
 
     name: str
@@ -306,6 +307,7 @@ class NodeSnapshot(msgspec.Struct, frozen=True, kw_only=True):
     health: Mapping[str, ApplicationHealth] = {}
     membership: MembershipView | None = None
     fallbacks: tuple[str, ...] = ()
+    unheard: str = ""
 
 
 @dataclass(frozen=True)
