@@ -83,13 +83,6 @@ class IntegrationServers:
             )
             self._closing.callback(_serve_http(app, config.http))
             threading.Thread(target=self._fetch_default, name="fetch", daemon=True).start()
-        if config.mqtt is not None:
-            from edgesdk.integrations.home_assistant.publisher import HomeAssistant
-
-            publisher = HomeAssistant.of_node(node, config)
-            publisher.start()
-            self._closing.callback(publisher.close)
-            self.pool.outage_warning = publisher.problem
 
     def _default_model(self) -> ModelCard:
         if self._default is None:

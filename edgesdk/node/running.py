@@ -24,6 +24,7 @@ from edgesdk.runtime.node_spec import Changes, state_directory
 from edgesdk.runtime.pipeline.ladders import measured_ns
 from edgesdk.runtime.pipeline_manager import ReloadableHistory
 from edgesdk.runtime.video_probe import VideoProbe
+from edgesdk.sinks.mqtt_broker import MqttBroker
 from edgesdk.support.snapshot import MembershipView
 
 if TYPE_CHECKING:
@@ -33,6 +34,7 @@ if TYPE_CHECKING:
     from edgesdk.cluster.transport.endpoint import Peer
     from edgesdk.deployment.service import DeploymentService
     from edgesdk.graph import Application
+    from edgesdk.integrations.home_assistant.link import HomeAssistantLink
     from edgesdk.runtime import Node
     from edgesdk.support.records import RunSummary
 
@@ -132,6 +134,8 @@ class RunningNode:
         self._membership: Callable[[], MembershipView] | None = None
         self._ladders_ns: object = None
         self._buffer: ResultBuffer | None = None
+        self._serves_pool = False
+        self._home_assistant: HomeAssistantLink | None = None
         self._overview = ClusterOverview(lambda: self.node)
         self._web = WebListeners(lambda: self.node, self._overview)
         self._parts = ExitStack()
@@ -291,6 +295,10 @@ class RunningNode:
         with self._lock:
             if not self._stopping.is_set():
                 self._web.reload()
+                try:
+                    self._connect_home_assistant()
+                except EdgeError as error:  # the reload itself has taken effect
+                    log.error("cannot publish to Home Assistant: %s", error)
         if self._deployments is not None:
             self._deployments.reloaded()
 
@@ -301,11 +309,14 @@ class RunningNode:
             self._buffer = ResultBuffer(node.config.outbox)
             node.result_store.shared_sinks.append(self._buffer)
         node.dispatcher.listeners.append(self._on_dispatcher_event)
+        self._follow_results()
         self.agent.start(progress, cancel)
         self._started = True
         node.restoring = True
         self._serve_pool()  # Before the web UI, because an NVR is waiting.
         self._serve_clients()
+        with self._lock:
+            self._connect_home_assistant()
         if self._deployments is not None:
             self._deployments.start()
         node.restoring = False
@@ -319,6 +330,9 @@ class RunningNode:
         config = self._source
         if not isinstance(config, Config):
             config = load_config(config, again=self._started)
+        if (assistant := config.effective_home_assistant) is not None:
+            # Raises for an unusable URL or CA file, while a reload can still be refused.
+            MqttBroker(assistant.mqtt, assistant.mqtt_ca, user_of="MQTT broker", option="mqtt_ca")
         self._own = config
         self._chosen = chosen_cameras(config, self._chosen, self._probe)
         self._ladders_ns = measured_ns(state_directory(config.node))
@@ -364,6 +378,22 @@ class RunningNode:
             or chosen_cameras(self._own, self._chosen, self._probe) != self._chosen
         )
 
+    def _follow_results(self) -> None:
+        """Starts collecting events for Home Assistant, once a broker is configured."""
+        if self._home_assistant is not None or self.node.config.effective_home_assistant is None:
+            return
+        if not self.agent.standing:  # a trial run would take over the agent's device
+            return
+        from edgesdk.integrations.home_assistant.link import HomeAssistantLink
+
+        self._home_assistant = HomeAssistantLink(self.node, lambda: self._serves_pool)
+        self._parts.callback(self._home_assistant.close)
+
+    def _connect_home_assistant(self) -> None:
+        self._follow_results()
+        if self._home_assistant is not None:
+            self._home_assistant.update()
+
     def _serve_clients(self) -> None:
         member = cast("Member | None", self.node.inference.member)
         if member is not None:
@@ -380,10 +410,12 @@ class RunningNode:
             # A joined node displays the pool status of the node that it detects for.
             pool = member.detection_pool
             boxes, node.pool = pool.boxes, pool.view
-        if node.config.serve is not None:
+        serve = node.config.serve
+        if serve is not None and not (serve.is_only_mqtt and node.spec.cameras):
             from edgesdk.integrations.servers import IntegrationServers
 
-            servers = IntegrationServers(node, node.config.serve, boxes=boxes)
+            servers = IntegrationServers(node, serve, boxes=boxes)
+            self._serves_pool = True
             self._parts.callback(servers.close)
             self._overview.pool_latency = servers.detection.latency.view
             if member is not None:

@@ -19,6 +19,8 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from msgspec.structs import replace
+
 from edgesdk.balance.ladder import Pressure
 from edgesdk.capture import CaptureSupervisor
 from edgesdk.config import Config
@@ -102,7 +104,8 @@ class Node(DeprecatedNodeMembers):
     """Runs applications on cameras until the streams end or :meth:`stop` is called.
 
     This is the lower layer of :func:`edgesdk.start_node`. It does not apply ``[cluster]``,
-    ``[serve]``, ``[web]``, ``[history]``, ``keep`` or ``where``, and warns if they are set.
+    ``[serve]``, ``[web]``, ``[history]``, ``[home_assistant]``, ``keep`` or ``where``, and warns if
+    they are set.
 
     Use it as a context manager, or call :meth:`start` and :meth:`stop`. Methods may be called from
     any thread. The constructor raises UsageError (GraphError, ConfigError). :meth:`start` also
@@ -174,6 +177,8 @@ class Node(DeprecatedNodeMembers):
         """Set by a detector pool that runs beside this node; used by :meth:`snapshot`."""
         self.membership: Callable[[], MembershipView] | None = None
         """Set on a node with ``[cluster]``; used by :meth:`snapshot`."""
+        self.unheard: Callable[[], str] = str
+        """Returns why publishing to Home Assistant fails; used by :meth:`snapshot`."""
         self.restoring = False
         """True while the cluster's deployments are being restored after a start."""
         self.registry = ModelRegistry(cache_directory(config.node))
@@ -422,7 +427,7 @@ class Node(DeprecatedNodeMembers):
 
     def snapshot(self) -> NodeSnapshot:
         """Returns the node's current status. It is cheap enough to call twice per second."""
-        return take_snapshot(self)
+        return replace(take_snapshot(self), unheard=self.unheard())
 
     def health(self) -> dict[str, ApplicationHealth]:
         """Returns the state, restart count and last error of each application, by name."""
@@ -449,6 +454,11 @@ class Node(DeprecatedNodeMembers):
         """
         self.inference.observers.append(observer)
         self.inference.observes_every_frame |= every_frame
+
+    def publishes_images(self, camera: str) -> bool:
+        """Returns whether the frames of *camera*'s events go to Home Assistant."""
+        assistant = self.config.home_assistant
+        return assistant is not None and assistant.images and self.privacy.allows(camera, None)
 
     def report(self, outcomes: Sequence[Outcome]) -> None:
         """Accepts the *outcomes* of requests that the cluster member routed."""
@@ -555,7 +565,7 @@ class Node(DeprecatedNodeMembers):
         self.inference.note_sources(diff.spec.sources, diff.begin)
         self.pipeline_manager.switch(diff, awaiting)
         self.spec, self.plan = diff.spec, diff.plan
-        self.previews.resume(diff.begin)
+        self.previews.resume(self.feeds)
 
     def _sweep(self, now_ns: int) -> None:
         """Acknowledges delivered records and checks whether the run is complete."""
@@ -579,5 +589,6 @@ class Node(DeprecatedNodeMembers):
     def _keep_pixels(self, camera: str, keep: bool) -> None:
         feed = self.feeds.get(camera)
         if feed is not None:
-            feed.pipeline.keep_pixels = keep or bool(self.inference.observers)
+            is_observed = bool(self.inference.observers) or self.publishes_images(camera)
+            feed.pipeline.keep_pixels = keep or is_observed
             feed.watch(keep or self.inference.observes_every_frame)

@@ -1,4 +1,4 @@
-"""Publishes a node's status and counts to Home Assistant."""
+"""Publishes a node's status, counts and events to Home Assistant."""
 
 from edgesdk.support import aliases
 

@@ -7,23 +7,52 @@ import math
 import re
 import zlib
 from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
+
+from edgesdk.integrations.home_assistant.events import EVENT_TYPES
+from edgesdk.integrations.home_assistant.outputs import Quantity, StreamName, output_name
 
 if TYPE_CHECKING:
     from edgesdk.support.snapshot import NodeSnapshot, PoolView
 
-StreamName = tuple[str, str]
-"""An application, and a camera that it runs on."""
+
+@dataclass(frozen=True)
+class NodeDetails:
+    """What the entities need to know beyond a node's snapshot.
+
+    Attributes:
+        numbers: The outputs that are known before their first result, by name.
+        custom: The names of the outputs that may have further numbers; None for all.
+        occupied: The occupied ones of *zones*.
+        failures: Why a stream's frames yield no results.
+        recorded: The cameras that are recorded, with or without an application.
+        with_images: The cameras whose frames may be published.
+        load: The utilisation of the node's devices, from 0 to 1.
+    """
+
+    numbers: Mapping[str, tuple[StreamName, Quantity]] = field(default_factory=dict)
+    custom: Collection[str] | None = None
+    zones: Mapping[str, StreamName] = field(default_factory=dict)
+    occupied: Collection[str] = ()
+    failures: Mapping[StreamName, str] = field(default_factory=dict)
+    recorded: Collection[str] = ()
+    with_images: Collection[str] = ()
+    load: float | None = None
+
+    def is_custom(self, number: str) -> bool:
+        return self.custom is None or any(number.startswith(f"{name} ") for name in self.custom)
+
 
 _MEASURED = {"p": "sensor", "stat_cla": "measurement"}
+_SENSORS: dict[Quantity, dict[str, Any]] = {
+    "number": _MEASURED,
+    "total": {"p": "sensor", "stat_cla": "total"},
+    "duration": {**_MEASURED, "dev_cla": "duration", "unit_of_meas": "s"},
+    "speed": {**_MEASURED, "dev_cla": "speed", "unit_of_meas": "m/s"},
+}
+_ALARMS = {"blind": "Detection unavailable", "problem": "Problem"}
 _ENTITIES: dict[str, dict[str, Any]] = {
-    "blind": {
-        "p": "binary_sensor",
-        "name": "Detection unavailable",
-        "dev_cla": "problem",
-        "val_tpl": "{{ 'ON' if value_json.blind else 'OFF' }}",
-        "json_attr_tpl": "{{ {'reason': value_json.blind} | tojson }}",
-    },
     "boxes": {**_MEASURED, "name": "Nodes online", "ic": "mdi:server-network"},
     "load": {**_MEASURED, "name": "Load", "unit_of_meas": "%", "ic": "mdi:gauge"},
     "detections": {
@@ -57,36 +86,104 @@ def availability_topic(device: str, stream: StreamName | None = None) -> str:
     return f"edgesdk/{device}{level}/available"
 
 
+def event_topic(device: str, camera: str) -> str:
+    return f"edgesdk/{device}/{_key(camera)}/event"
+
+
+def image_topic(device: str, camera: str) -> str:
+    return f"edgesdk/{device}/{_key(camera)}/image"
+
+
+def title_of(now: NodeSnapshot, camera: str) -> str:
+    view = now.cameras.get(camera)
+    return (view is not None and view.title.strip()) or camera
+
+
 def components(
-    device: str, state: Collection[str], outputs: Mapping[str, StreamName]
+    device: str,
+    now: NodeSnapshot,
+    details: NodeDetails,
+    state: Mapping[str, Any],
+    outputs: Mapping[str, StreamName],
+    streams: Collection[StreamName],
 ) -> dict[str, dict[str, Any]]:
-    """Returns the discovery components for the keys of *state* and the named *outputs*.
+    """Returns the discovery components for *state*, the named *outputs* and the cameras.
 
     Each has its own availability: Home Assistant would add a device-wide ``avty_t`` to those with
     an ``avty`` list too, and then reject them for having both.
     """
-    by_key = {
-        key: {
-            "uniq_id": f"{device}_{key}",
-            "val_tpl": f"{{{{ value_json.{key} }}}}",
-            "avty_t": availability_topic(device),
-            **entity,
+    by_key = {}
+    for key, name in _ALARMS.items():
+        if key in state:
+            by_key[key] = _alarm(device, name, f"value_json.{key} | default(none)")
+    for key, entity in _ENTITIES.items():
+        if key in state:
+            by_key[key] = {**entity, "val_tpl": f"{{{{ value_json.{key} }}}}"}
+    for camera in state.get("cameras", ()):
+        name = f"{title_of(now, camera)} problem"
+        by_key[f"{_key(camera)}_problem"] = _alarm(device, name, _lookup("cameras", camera))
+    for camera in sorted({camera for _, camera in streams}):
+        by_key[f"{_key(camera)}_event"] = {
+            "p": "event",
+            "name": f"{title_of(now, camera)} event",
+            "stat_t": event_topic(device, camera),
+            "evt_typ": EVENT_TYPES,
+            "ic": "mdi:cctv",
         }
-        for key, entity in _ENTITIES.items()
-        if key in state
-    }
-    if "blind" in by_key:
-        by_key["blind"]["json_attr_t"] = state_topic(device)
+        if camera in details.with_images:
+            by_key[f"{_key(camera)}_image"] = {
+                "p": "image",
+                "name": f"{title_of(now, camera)} image",
+                "img_t": image_topic(device, camera),
+            }
+    for component in by_key.values():
+        component["avty_t"] = availability_topic(device)
     for name, stream in outputs.items():
-        by_key[_key(name)] = {
-            **_MEASURED,
-            "name": name,
-            "uniq_id": f"{device}_{_key(name)}",
-            "val_tpl": f"{{{{ value_json.outputs[{json.dumps(name)}] }}}}",
-            "avty": [{"t": availability_topic(device, scope)} for scope in (None, stream)],
-            "avty_mode": "all",
+        quantity = details.numbers[name][1] if name in details.numbers else "number"
+        sensor = by_key[_key(name)] = {
+            **_SENSORS[quantity],
+            **_of_stream(device, now, stream, name),
+            "val_tpl": f"{{{{ {_lookup('outputs', name)} }}}}",
         }
-    return by_key
+        if quantity == "total":
+            sensor["lrst_val_tpl"] = f"{{{{ {_lookup('resets', name)} or '' }}}}"
+    for zone, stream in details.zones.items():
+        by_key[f"{_key(zone)}_occupancy"] = {
+            "p": "binary_sensor",
+            "dev_cla": "occupancy",
+            **_of_stream(device, now, stream, f"{zone} occupancy"),
+            "val_tpl": f"{{{{ 'ON' if {_lookup('occupied', zone)} else 'OFF' }}}}",
+        }
+    return {key: {**component, "uniq_id": f"{device}_{key}"} for key, component in by_key.items()}
+
+
+def _alarm(device: str, name: str, reason: str) -> dict[str, Any]:
+    """Returns a sensor that is on while the template expression *reason* is not empty."""
+    return {
+        "p": "binary_sensor",
+        "name": name,
+        "dev_cla": "problem",
+        "val_tpl": f"{{{{ 'ON' if {reason} else 'OFF' }}}}",
+        "json_attr_t": state_topic(device),
+        "json_attr_tpl": f"{{{{ {{'reason': {reason}}} | tojson }}}}",
+    }
+
+
+def _of_stream(device: str, now: NodeSnapshot, stream: StreamName, name: str) -> dict[str, Any]:
+    """Returns the display name and availability of the output *name*."""
+    app, camera = stream
+    rest = name.removeprefix(f"{camera} {app}" if app == camera else camera)
+    return {
+        "name": title_of(now, camera) + rest,
+        "avty": [{"t": availability_topic(device, scope)} for scope in (None, stream)],
+        "avty_mode": "all",
+    }
+
+
+def _lookup(table: str, name: str) -> str:
+    """Returns a template expression that also accepts a retained state without *name*."""
+    # Jinja would read an escaped surrogate pair as two characters.
+    return f"(value_json.{table} | default({{}})).get({json.dumps(name, ensure_ascii=False)})"
 
 
 def _key(name: str) -> str:
@@ -100,11 +197,22 @@ def stream_of(name: str, streams: Collection[StreamName]) -> StreamName | None:
     return max(matching, key=lambda stream: len(stream[0] + stream[1]), default=None)
 
 
-def is_live(now: NodeSnapshot, stream: StreamName) -> bool:
-    """Returns whether the stream's outputs are current: its camera and application work."""
-    health, camera = now.health.get(stream[0]), now.cameras.get(stream[1])
-    is_faulty = health is not None and health.is_faulty
-    return not is_faulty and (camera is None or camera.state == "streaming")
+def stream_problem(now: NodeSnapshot, details: NodeDetails, stream: StreamName) -> str:
+    """Returns why the stream's outputs are not current, or an empty string."""
+    app, camera = stream
+    if problem := _camera_problem(now, camera):
+        return problem
+    health = now.health.get(app)
+    if health is not None and health.is_faulty:
+        return f"application {app} is {health}"
+    return f"application {app}: {details.failures[stream]}" if stream in details.failures else ""
+
+
+def _camera_problem(now: NodeSnapshot, camera: str) -> str:
+    view = now.cameras.get(camera)
+    if view is None or view.state == "streaming":
+        return ""
+    return f"{view.state} ({view.reason})" if view.reason else view.state
 
 
 def stream_outputs(now: NodeSnapshot) -> dict[StreamName, dict[str, float]]:
@@ -114,29 +222,60 @@ def stream_outputs(now: NodeSnapshot) -> dict[StreamName, dict[str, float]]:
         for camera, frames in summary.cameras.items():
             numbers = by_stream[app, camera] = {}
             for output, value in frames.outputs.items():
-                place = f"{camera} {app}" if output == app else f"{camera} {app} {output}"
-                numbers.update({f"{place} {field}": n for field, n in _numbers(value)})
+                place = output_name((app, camera), output)
+                numbers.update({f"{place} {name}": n for name, n in _numbers(value)})
     return by_stream
 
 
 def home_assistant_state(
-    now: NodeSnapshot, streams: Collection[StreamName] | None = None
+    now: NodeSnapshot,
+    streams: Collection[StreamName] | None = None,
+    details: NodeDetails | None = None,
 ) -> dict[str, Any]:
-    """Returns the values of all entities: the pool's, and those of *streams* (default: all) under
-    ``outputs``. The values of a stream that is not live are None."""
-    outputs = {
-        name: number if is_live(now, stream) else None
-        for stream, numbers in stream_outputs(now).items()
-        if streams is None or stream in streams
-        for name, number in numbers.items()
+    """Returns the values of all entities: the node's, and those of *streams* (default: all) under
+    ``outputs``. The values of a stream that has a problem are None."""
+    details, numbers = details or NodeDetails(), stream_outputs(now)
+    problems = {
+        stream: stream_problem(now, details, stream)
+        for stream in sorted(numbers if streams is None else streams)
     }
-    return {**({} if now.pool is None else _pool_state(now.pool)), "outputs": outputs}
+    outputs = {}
+    for stream, problem in problems.items():
+        for name, number in numbers.get(stream, {}).items():
+            outputs[name] = None if problem else number
+    state: dict[str, Any] = {}
+    if now.pool is not None:
+        state |= _pool_state(now.pool)
+    elif details.load is not None:
+        peers = () if now.membership is None else now.membership.peers
+        state |= {"boxes": 1 + len(peers), "load": round(100 * details.load)}
+    state |= _alarms(now, details, problems)
+    if details.zones:
+        state["occupied"] = {zone: zone in details.occupied for zone in details.zones}
+    return state | {"outputs": outputs}
+
+
+def _alarms(
+    now: NodeSnapshot, details: NodeDetails, problems: Mapping[StreamName, str]
+) -> dict[str, Any]:
+    """Returns the reason for each alarm. The pool and the cameras fail independently, so neither
+    may hide the other's outage."""
+    cameras = {camera: _camera_problem(now, camera) for camera in sorted(details.recorded)}
+    for (_, camera), problem in problems.items():
+        cameras[camera] = cameras.get(camera) or problem
+    of_pool = [now.pool.blind] if now.pool is not None and now.pool.blind else []
+    of_cameras = [f"{title_of(now, name)}: {reason}" for name, reason in cameras.items() if reason]
+    all_streams_fail = bool(problems) and all(problems.values())
+    return {
+        "blind": "; ".join(of_pool + of_cameras if all_streams_fail else of_pool),
+        "problem": "; ".join(of_pool + of_cameras),
+        "cameras": cameras,
+    }
 
 
 def _pool_state(pool: PoolView) -> dict[str, Any]:
     present = [box for box in pool.boxes if not box.away]
     return {
-        "blind": pool.blind,
         "boxes": len(present),
         "load": round(100 * sum(box.load for box in present) / max(1, len(present))),
         "detections": pool.per_second,
@@ -152,7 +291,7 @@ def _numbers(output: Any) -> list[tuple[str, float]]:
     if output.get("type") == "detections":
         return [("objects", len(output["items"]))]
     return [
-        (field, value)
-        for field, value in output.items()
+        (name, value)
+        for name, value in output.items()
         if isinstance(value, int | float) and not isinstance(value, bool) and math.isfinite(value)
     ]

@@ -1,4 +1,4 @@
-"""Publishes the pool's status and the applications' counts to Home Assistant by MQTT discovery.
+"""Publishes a node's status, counts and events to Home Assistant by MQTT discovery.
 
 One retained message describes the device and its entities, and one topic carries their values, so
 Home Assistant needs no configuration. If this process dies, the MQTT last will marks every entity
@@ -18,6 +18,7 @@ from collections import deque
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from dataclasses import dataclass, field
+from datetime import datetime, timezone
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -26,25 +27,28 @@ import msgspec
 from edgesdk import __version__
 from edgesdk.errors import SinkError
 from edgesdk.integrations.home_assistant.entities import (
-    StreamName,
+    NodeDetails,
     availability_topic,
     components,
+    event_topic,
     home_assistant_state,
-    is_live,
+    image_topic,
     state_topic,
     stream_of,
     stream_outputs,
+    stream_problem,
+    title_of,
 )
 from edgesdk.integrations.home_assistant.identity import DeviceIdentity, StateSender
-from edgesdk.runtime.node_spec import state_directory
+from edgesdk.integrations.home_assistant.outputs import StreamName
+from edgesdk.integrations.home_assistant.totals import TotalResets
 from edgesdk.sinks.mqtt_broker import MqttBroker
 from edgesdk.support.redaction import redact_url
 
 if TYPE_CHECKING:
     from paho.mqtt.client import Client, MQTTMessage
 
-    from edgesdk.config import ServeConfig
-    from edgesdk.runtime import Node
+    from edgesdk.integrations.home_assistant.activity import ActivityTracker
     from edgesdk.support.snapshot import NodeSnapshot
 
 __all__ = ["HomeAssistant", "home_assistant_state"]
@@ -54,6 +58,9 @@ log = logging.getLogger(__name__)
 _POLL_S, _HEARTBEAT_S = 0.2, 10.0
 _RETAINED_S = 1.0  # for the broker's retained messages to arrive
 _RIVAL_S = _HEARTBEAT_S + 2.0  # for a running node with the same id to publish
+_SUBSCRIBE_S = 3.0  # for Home Assistant to subscribe to announced entities: events are not retained
+# An event entity's state is a time in ms, and an automation runs only if the state changes.
+_EVENT_GAP_S = 0.02
 _STATUS = "homeassistant/status"
 _RATES = (
     "load",
@@ -81,7 +88,10 @@ class _Session:
     has_stale_state: bool = False
     entities: dict[str, _Component] = field(default_factory=dict)
     availability: dict[str, str] = field(default_factory=dict)
+    outputs: Collection[str] = ()  # of an earlier process
+    images: set[str] = field(default_factory=set)  # topics
     announced: dict[str, Any] | None = None
+    announced_s: float = 0.0
     state: dict[str, Any] | None = None
     state_s: float = 0.0
 
@@ -98,6 +108,9 @@ class HomeAssistant:
     state: the folder that stores the device's id.
     streams: returns the configured streams. Default: all in the snapshot, which keeps removed ones.
     is_ready: returns whether *streams* is complete. Until then, its entities would be removed.
+    details: returns what the snapshot lacks.
+    activity: the source of events and images.
+    resets: the restarts of totals, if an earlier publisher has reported the same counters.
     """
 
     def __init__(
@@ -110,13 +123,17 @@ class HomeAssistant:
         state: Path | None = None,
         streams: Callable[[], Collection[StreamName]] | None = None,
         is_ready: Callable[[], bool] = lambda: True,
+        details: Callable[[], NodeDetails] = NodeDetails,
+        activity: ActivityTracker | None = None,
+        resets: TotalResets | None = None,
     ) -> None:
         self._broker = MqttBroker(url, authorities, user_of="MQTT broker", option="mqtt_ca")
         self._target = redact_url(url)
         self._node, self._snapshot, self._is_ready = node, snapshot, is_ready
         self._streams = streams or (lambda: stream_outputs(snapshot()))
+        self._details, self._activity, self._resets = details, activity, resets or TotalResets()
         self._identity = DeviceIdentity(node, state)
-        self._outputs: dict[str, StreamName] = {}  # every output that has had a value, by name
+        self._outputs: dict[str, StreamName] = {}  # those that have had a value, by name
         self._session: _Session | None = None
         self._inbox: deque[MQTTMessage | None] = deque(maxlen=4096)  # None: a new connection
         self._problem = ""
@@ -124,20 +141,6 @@ class HomeAssistant:
         self._closing = threading.Event()
         self._client: Client | None = None
         self._thread = threading.Thread(target=self._run, name="home-assistant", daemon=True)
-
-    @classmethod
-    def of_node(cls, node: Node, config: ServeConfig) -> HomeAssistant:
-        """Creates the publisher that ``[serve]`` describes."""
-        assert config.mqtt is not None
-        return cls(
-            config.mqtt,
-            node.name,
-            node.snapshot,
-            authorities=config.mqtt_ca,
-            state=state_directory(node.config.node),
-            streams=lambda: node.spec.pairs,
-            is_ready=lambda: not node.restoring,
-        )
 
     def start(self) -> None:
         """Connects in the background. Raises SinkError if paho-mqtt is not installed."""
@@ -151,13 +154,19 @@ class HomeAssistant:
             return ""
         return f"the MQTT broker {self._target} {self._problem or 'does not answer'}"
 
-    def close(self) -> None:
-        """Publishes the offline state and disconnects. Idempotent."""
+    def close(self, *, delete_images: bool = False) -> None:
+        """Publishes the offline state and disconnects. Idempotent.
+
+        delete_images: this node will not return to the broker, to delete them later.
+        """
         self._closing.set()
         if self._thread.is_alive():
             self._thread.join(1)
         client, session = self._client, self._session
         if client is not None and session is not None and session.is_publishing:
+            if delete_images:
+                self._announce(client, session, _without_images(session.announced or {}))
+                _delete_images(client, session, keep=())
             with suppress(RuntimeError):  # not connected
                 topic = availability_topic(self._identity.id)
                 client.publish(topic, "offline", qos=1, retain=True).wait_for_publish(0.5)
@@ -261,6 +270,8 @@ class HomeAssistant:
                 session.entities |= {
                     key: component for key, component in announced.items() if component.name
                 }
+        elif topic.endswith("/image") and message.retain:
+            session.images.add(topic)
         elif topic.endswith("/available"):
             # Also corrects the late last will of a previous connection.
             is_device = topic == availability_topic(self._identity.id)
@@ -276,6 +287,7 @@ class HomeAssistant:
         )
         if verdict == "stale":
             session.has_stale_state = True
+            session.outputs = json.loads(message.payload).get("outputs", ())
         elif verdict == "keep":  # the other node has overwritten this one's messages
             session.announced = session.state = None
         elif verdict == "yield":
@@ -301,42 +313,64 @@ class HomeAssistant:
     def _publish(self, client: Client, session: _Session) -> None:
         session.is_publishing = True
         device, now, streams = self._identity.id, self._snapshot(), set(self._streams())
-        state, numbers = home_assistant_state(now, streams), stream_outputs(now)
-        self._update_outputs(session, streams, numbers)
-        state["outputs"] = dict.fromkeys(self._outputs) | state["outputs"]
-        self._announce(client, session, components(device, state, self._outputs))
-        events = {key: value for key, value in state.items() if key not in _RATES}
-        if events != session.state or time.monotonic() - session.state_s >= _HEARTBEAT_S:
-            session.state, session.state_s = events, time.monotonic()
+        details, numbers = self._details(), stream_outputs(now)
+        state = home_assistant_state(now, streams, details)
+        outputs = self._output_entities(session, streams, numbers, details)
+        values = state["outputs"] = {name: state["outputs"].get(name) for name in outputs}
+        totals = {n: values[n] for n, (_, kind) in details.numbers.items() if kind == "total"}
+        state["resets"] = self._resets.update(totals, datetime.now(timezone.utc))
+        self._announce(client, session, components(device, now, details, state, outputs, streams))
+        urgent = {key: value for key, value in state.items() if key not in _RATES}
+        if urgent != session.state or time.monotonic() - session.state_s >= _HEARTBEAT_S:
+            session.state, session.state_s = urgent, time.monotonic()
             publisher = StateSender(self._identity.claim(), self._identity.session, self._cameras())
             payload = json.dumps(state | {"publisher": msgspec.to_builtins(publisher)})
             client.publish(state_topic(device), payload, qos=1, retain=True)
         payloads = dict.fromkeys(session.availability, "")  # an empty message clears a topic
         for stream in streams:
-            is_available = numbers.get(stream) and is_live(now, stream)
+            is_available = numbers.get(stream) and not stream_problem(now, details, stream)
             payloads[availability_topic(device, stream)] = "online" if is_available else "offline"
         payloads[availability_topic(device)] = "online"
         for topic, value in payloads.items():
             if session.availability.get(topic) != value:
                 client.publish(topic, value, qos=1, retain=True)
         session.availability = payloads
+        image_topics = {camera: image_topic(device, camera) for camera in details.with_images}
+        _delete_images(client, session, keep=image_topics.values())
+        if self._activity is None or time.monotonic() - session.announced_s < _SUBSCRIBE_S:
+            return
+        # Images first, so that an automation finds the frame of its event. Both have QoS 0, which
+        # keeps them in order, and is not repeated after a lost connection.
+        images, events = self._activity.take_events()
+        for camera in images.keys() & image_topics.keys():
+            client.publish(image_topics[camera], images[camera], retain=True)
+            session.images.add(image_topics[camera])
+        for camera, attributes in events:
+            payload = json.dumps(attributes | {"camera": title_of(now, camera)})
+            client.publish(event_topic(device, camera), payload)
+            self._closing.wait(_EVENT_GAP_S)
 
-    def _update_outputs(
+    def _output_entities(
         self,
         session: _Session,
         streams: set[StreamName],
         numbers: dict[StreamName, dict[str, float]],
-    ) -> None:
-        """Determines the output entities. Those of a configured stream that has no results yet,
-        such as a camera that was dead at the start, are taken over from the broker."""
-        self._outputs = {n: stream for n, stream in self._outputs.items() if stream in streams}
+        details: NodeDetails,
+    ) -> dict[str, StreamName]:
+        """Returns the stream of each output entity. The numbers of a custom operator are unknown
+        until its first result, so those of a camera that is dead are taken over from the broker."""
         for stream in streams:
-            if numbers.get(stream):
-                self._outputs |= dict.fromkeys(numbers[stream], stream)
-        for entity in session.entities.values():
-            owner = stream_of(entity.name or "", streams)
-            if entity.name and owner is not None and not numbers.get(owner):
-                self._outputs[entity.name] = owner
+            self._outputs |= dict.fromkeys(numbers.get(stream, ()), stream)
+        inherited = {}
+        for name in session.outputs:
+            owner = stream_of(name, streams)
+            if owner is not None and not numbers.get(owner):
+                inherited[name] = owner
+        outputs = {}
+        for name, stream in (inherited | self._outputs).items():
+            if stream in streams and details.is_custom(name):
+                outputs[name] = stream
+        return outputs | {name: stream for name, (stream, _) in details.numbers.items()}
 
     def _announce(self, client: Client, session: _Session, current: dict[str, Any]) -> None:
         if current == session.announced and session.entities.keys() <= current.keys():
@@ -358,7 +392,17 @@ class HomeAssistant:
             }
             topic = f"homeassistant/device/{device}/config"
             client.publish(topic, json.dumps(document), qos=1, retain=True)
-        session.announced = current
+        session.announced, session.announced_s = current, time.monotonic()
         session.entities = {
             key: _Component(component["p"], component["name"]) for key, component in current.items()
         }
+
+
+def _without_images(by_key: dict[str, Any]) -> dict[str, Any]:
+    return {key: component for key, component in by_key.items() if component["p"] != "image"}
+
+
+def _delete_images(client: Client, session: _Session, *, keep: Collection[str]) -> None:
+    for topic in session.images.difference(keep):
+        client.publish(topic, "", qos=1, retain=True)
+        session.images.remove(topic)

@@ -47,8 +47,6 @@ class PoolMonitor:
 
     def __init__(self, node: Node, service: DetectionService, boxes: AskBoxes | None) -> None:
         self._node, self._service, self._boxes = node, service, boxes
-        self.outage_warning: Callable[[], str] = str
-        """Returns why publishing to Home Assistant fails."""
         self.is_removed: Callable[[str], bool] = lambda name: False
         """Returns whether a node was removed from the cluster, so that it is no longer listed."""
         self._moments: deque[_CounterSample] = deque(maxlen=_MINUTE + 1)
@@ -126,7 +124,7 @@ class PoolMonitor:
                 blind=self._unavailable_reason(
                     boxes, model_limits, silent=() if answered else +unanswered
                 ),
-                unheard=self.outage_warning(),
+                unheard=self._node.unheard(),
                 missing=self._service.missing,
             ),
         )

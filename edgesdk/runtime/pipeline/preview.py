@@ -136,10 +136,10 @@ class Previews:
         return preview
 
     def resume(self, cameras: Iterable[str]) -> None:
-        """Asks again for the pixels of those reopened *cameras* that have a preview."""
+        """Tells *keep* again which of *cameras* have a preview, after a reload."""
         with self._lock:
-            for camera in self._previews.keys() & cameras:
-                self._keep(camera, True)
+            for camera in cameras:
+                self._keep(camera, camera in self._previews)
 
     def _forget(self, camera: str, preview: LivePreview) -> None:
         with self._lock:

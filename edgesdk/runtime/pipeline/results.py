@@ -9,10 +9,10 @@ import sys
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import Any, Generic, TypeVar
+from typing import Any, Generic, NamedTuple, TypeVar
 
 import msgspec
 
@@ -22,7 +22,7 @@ from edgesdk.core.results import ResultWriter
 from edgesdk.core.ring import RingFull
 from edgesdk.errors import RingError
 from edgesdk.graph import execution_id
-from edgesdk.graph.frames import FrameInfo
+from edgesdk.graph.frames import FrameInfo, FrameView
 from edgesdk.graph.plan import ExecutionPlan, PlannedOperator, PlannedRung
 from edgesdk.runtime.accounting.count_rates import CountRates
 from edgesdk.runtime.accounting.latency import LatencyHistogram
@@ -30,7 +30,7 @@ from edgesdk.runtime.accounting.ledger import Channel, End, Journal, UnfinishedE
 from edgesdk.runtime.accounting.recovery import CrashRecovery
 from edgesdk.runtime.execution.request import Execution, Times, version_of
 from edgesdk.runtime.node_spec import state_directory
-from edgesdk.runtime.pipeline.stages import FrameTask, Missing, PendingResult, worst
+from edgesdk.runtime.pipeline.stages import FrameTask, Missing, PendingResult, Stage, worst
 from edgesdk.sinks import Sink, SinkSet
 from edgesdk.sinks.jobs import JobResults
 from edgesdk.sinks.jsonl import JsonLinesSink
@@ -186,18 +186,35 @@ class Sequencer(Generic[T]):
         return out
 
 
+class ResultOrigin(NamedTuple):
+    """Holds how a frame's outputs were computed. It may hold a ring slot, so do not keep it.
+
+    Attributes:
+        outputs: The index of the stage behind each output, by name.
+        values: The value of each of *stages*, by index.
+        view: The frame, if the pipeline keeps its pixels.
+    """
+
+    outputs: Mapping[str, int]
+    stages: Sequence[Stage]
+    values: Mapping[int, Any]
+    view: FrameView | None
+
+
 @dataclass(frozen=True, eq=False, slots=True)
 class FrameResult:
     """Holds a record and the values behind it (None if it has no outputs).
 
     *declared* holds the records for the sinks that the application's streams declare. *regions*
-    holds the regions of each detector that runs on regions, labelled by kind.
+    holds the regions of each detector that runs on regions, labelled by kind. *origin* is set only
+    while a result with outputs is delivered.
     """
 
     record: ResultRecord
     values: Mapping[str, Any] | None
     declared: Sequence[tuple[Sink, ResultRecord]]
     regions: Sequence[Detections] = ()
+    origin: ResultOrigin | None = None
 
 
 class ResultStream:
@@ -276,10 +293,13 @@ class ResultStream:
             self.is_failing = False
         if self.channel.close(task.info, end):
             self.last_rung = result_record.rung, result_record.accuracy
+            delivered = result
             if result_record.outputs is not None:
                 self.last_outputs = result_record.outputs
-            if not self._order.settle(task.key, (task.info, result)):
-                self._hand_over(task.info, result)
+                origin = ResultOrigin(requested.outputs, task.stages, task.values, task.view)
+                delivered = replace(result, origin=origin)
+            if not self._order.settle(task.key, (task.info, delivered)):
+                self._hand_over(task.info, delivered)
         return result
 
     def release(self, now_ns: int) -> None:
@@ -437,6 +457,7 @@ class ResultStore:
     Attributes:
         sinks: All open sinks.
         shared_sinks: The sinks that receive the records of all applications.
+        listeners: Called with every result. They must neither block nor raise.
         journal: None if no result outlives the process.
         incarnations: Each camera's last incarnation, including earlier runs.
         jobs: On a standing node, stores results for the cluster's administrators.
@@ -449,6 +470,7 @@ class ResultStore:
         self._limits = OutboxLimits(records=outbox.records, bytes=outbox.megabytes << 20)
         self.sinks = SinkSet(self._state, self._limits)
         self.shared_sinks: list[Sink] = []
+        self.listeners: list[Callable[[FrameResult], None]] = []
         self.jobs: JobResults | None = None
         self.is_backed_up: Callable[[], bool] = lambda: False
         self.journal: Journal | None = None
@@ -548,6 +570,8 @@ class ResultStore:
         ring = self._rings.get(result.record.camera)
         if ring is not None:
             ring.publish(result)
+        for listener in self.listeners:
+            listener(result)
         outboxes: set[Outbox] = set()
         if self.jobs is not None and (job := self.jobs.outbox(result.record.app)) is not None:
             self.jobs.put(result.record)

@@ -21,8 +21,7 @@ from paho.mqtt.enums import CallbackAPIVersion
 from edgesdk.config import Config, NodeConfig, ServeConfig
 from edgesdk.integrations.home_assistant import publisher
 from edgesdk.integrations.home_assistant.publisher import HomeAssistant, home_assistant_state
-from edgesdk.integrations.servers import IntegrationServers
-from edgesdk.runtime import Node
+from edgesdk.node import start_node
 from edgesdk.support.listen import free_port
 from edgesdk.support.records import ApplicationSummary, CameraFrames, FrameCounts
 from edgesdk.support.snapshot import BoxView, CameraView, NodeSnapshot, PoolView
@@ -42,6 +41,8 @@ def test_the_pool_has_a_value_for_each_entity() -> None:
     pool = PoolView(boxes=boxes, per_second=30.0, in_time=0.995, nothing={"busy": 3, "failed": 1})
     assert home_assistant_state(node(pool)) == {
         "blind": "",
+        "problem": "",
+        "cameras": {"door": ""},
         "boxes": 1,
         "load": 50,
         "detections": 30.0,
@@ -55,14 +56,12 @@ def test_each_number_of_an_applications_outputs_has_a_name_of_its_own() -> None:
     people = {"type": "count", "now": 2, "total": 9}
     door = {"type": "crossings", "in": 1, "out": 0}
     cars = {"type": "detections", "items": [{}, {}]}
-    assert home_assistant_state(node(people=people, door=door, cars=cars)) == {
-        "outputs": {
-            "door people now": 2,
-            "door people total": 9,
-            "door people door in": 1,
-            "door people door out": 0,
-            "door people cars objects": 2,
-        }
+    assert home_assistant_state(node(people=people, door=door, cars=cars))["outputs"] == {
+        "door people now": 2,
+        "door people total": 9,
+        "door people door in": 1,
+        "door people door out": 0,
+        "door people cars objects": 2,
     }
 
 
@@ -82,11 +81,9 @@ def test_the_pool_warns_that_outages_notify_no_one(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         broker = f"mqtt://127.0.0.1:{silent.getsockname()[1]}"
         folders = NodeConfig(state=str(tmp_path / "state"), cache=str(tmp_path / "cache"))
-        with Node(config=Config(node=folders), standing=True) as served:
-            servers = IntegrationServers(served, ServeConfig(mqtt=broker))
-            servers.pool.poll()
-            assert servers.pool.view().unheard == f"the MQTT broker {broker} does not answer"
-            servers.close()
+        with start_node(Config(node=folders, serve=ServeConfig(mqtt=broker))) as running:
+            unheard = wait_for(lambda: running.node.snapshot().pool.unheard, "the warning")
+            assert unheard == f"the MQTT broker {broker} does not answer"
 
 
 @pytest.fixture
@@ -147,7 +144,9 @@ class Site:
         subscribed: list[object] = []
         client.on_connect = lambda *_: client.subscribe("#")
         client.on_subscribe = lambda *said: subscribed.append(said)
-        client.on_message = lambda _c, _d, m: self.log.append((m.topic, m.payload.decode()))
+        client.on_message = lambda _c, _d, m: self.log.append(
+            (m.topic, m.payload.decode("latin-1"))
+        )
         client.connect_async("127.0.0.1", port)
         client.reconnect_delay_set(1, 1)
         client.loop_start()
@@ -185,7 +184,7 @@ class Site:
         return made
 
     def entities(self) -> dict[str, Any]:
-        """Returns ``DEVICE: NAME`` and value of each entity, by the rules of MQTT discovery: a
+        """Returns ``DEVICE: NAME`` and value of each sensor, by the rules of MQTT discovery: a
         component stays until it is sent with only its platform."""
         log, known = list(self.log), {}
         held = dict(log)
@@ -196,7 +195,7 @@ class Site:
                     known[topic.split("/")[2], key] = one.keys() - {"p"} and document | one
         found = {}
         for (device, _), one in known.items():
-            if one:
+            if one and one["p"] == "sensor":
                 assert not {"avty", "avty_t"} <= one.keys()
                 topics = [each["t"] for each in one.get("avty", [{"t": one.get("avty_t")}])]
                 online = all(held.get(topic) == "online" for topic in topics)

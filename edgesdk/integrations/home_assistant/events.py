@@ -1,0 +1,111 @@
+"""Turns the results of one camera into events: one for each object, not for each frame. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Hashable
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from edgesdk.integrations.home_assistant.outputs import is_zone
+from edgesdk.values import Detections
+
+if TYPE_CHECKING:
+    from edgesdk.graph.plan import PlannedOperator
+    from edgesdk.runtime.pipeline.results import ResultOrigin
+
+EVENT_TYPES = ("appeared", "entered", "crossed")
+_MAX_REMEMBERED = 10_000
+
+
+class ObjectEvent(NamedTuple):
+    """attributes: what Home Assistant receives. box: the object's, in pixels."""
+
+    attributes: dict[str, Any]
+    box: list[float]
+
+
+class ObjectEvents:
+    """Remembers what has been reported for the tracks of one camera. Not thread-safe."""
+
+    def __init__(self) -> None:
+        self._reported: dict[Hashable, None] = {}  # the one seen longest ago comes first
+        self._line_totals: dict[tuple[str, str], tuple[int, int]] = {}
+
+    def update(self, app: str, origin: ResultOrigin) -> list[ObjectEvent]:
+        """Returns the new events in a result of *app*. Applications that share a tracker, and a
+        zone or line of the same name, report each object once."""
+        events = []
+        operators = {stage.index: stage.planned for stage in origin.stages}
+        for output, index in origin.outputs.items():
+            tracked = _tracked_inputs(index, operators, origin)
+            if not tracked:
+                continue
+            operator, tracker = operators[index], operators[tracked[-1]].key
+            tracks, value = origin.values[tracked[0]], origin.values[index]
+            rows = {track: row for row, track in enumerate(tracks.track_ids.tolist())}
+            candidates: list[tuple[Hashable, int, dict[str, Any]]] = []
+            for track in rows:
+                candidates.append((None, track, {"event_type": "appeared"}))
+            if is_zone(operator):
+                for track in tracks_inside(value.fields):
+                    candidates.append((output, track, {"event_type": "entered", "zone": output}))
+            elif operator.kind == "line_count":
+                direction = self._direction(app, output, value.fields)
+                crossing = (output, operator.key, value.fields["in"], value.fields["out"])
+                for track in value.fields["crossed"]:
+                    details = {"event_type": "crossed", "line": output, "direction": direction}
+                    candidates.append((crossing, track, details))
+            for place, track, details in candidates:
+                if self._is_new((tracker, place, track)):
+                    events.append(_event(app, tracks, track, rows[track], details))
+        return events
+
+    def _is_new(self, key: Hashable) -> bool:
+        is_new = self._reported.pop(key, True) is True
+        self._reported[key] = None
+        if len(self._reported) > _MAX_REMEMBERED:
+            del self._reported[next(iter(self._reported))]
+        return is_new
+
+    def _direction(self, app: str, line: str, fields: Any) -> str | None:
+        """Returns the direction of this frame's crossings; None if there are both."""
+        came_in, went_out = self._line_totals.get((app, line), (0, 0))
+        self._line_totals[app, line] = fields["in"], fields["out"]
+        if fields["in"] == came_in:
+            return "out"
+        return "in" if fields["out"] == went_out else None
+
+
+def tracks_inside(fields: Any) -> list[int]:
+    """Returns the track ids in the fields of a ``zone_count`` or ``dwell``."""
+    if "inside" in fields:
+        return list(fields["inside"])
+    return [stay["track_id"] for stay in fields["tracks"]]
+
+
+def _tracked_inputs(
+    index: int, operators: dict[int, PlannedOperator], origin: ResultOrigin
+) -> list[int]:
+    """Returns the operators that gave tracks, from the output *index* back to the tracker."""
+    tracked = []
+    while index in operators:
+        value = origin.values.get(index)
+        if isinstance(value, Detections) and value.track_ids is not None:
+            tracked.append(index)
+        inputs = [i for i in operators[index].inputs if i in operators]
+        index = next((i for i in inputs if operators[i].gives != "frames"), -1)
+    return tracked
+
+
+def _event(
+    app: str, tracks: Detections, track: int, row: int, details: dict[str, Any]
+) -> ObjectEvent:
+    # Every event has every attribute, so that templates need no guards.
+    attributes = {
+        "class": tracks.labels[row],
+        "zone": None,
+        "line": None,
+        "direction": None,
+        "track_id": track,
+        "application": app,
+    }
+    return ObjectEvent(attributes | details, tracks.boxes[row].tolist())

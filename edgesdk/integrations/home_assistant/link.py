@@ -1,0 +1,90 @@
+"""Connects a running node to Home Assistant, and follows its reloads."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from edgesdk.integrations.home_assistant.activity import ActivityTracker
+from edgesdk.integrations.home_assistant.entities import NodeDetails
+from edgesdk.integrations.home_assistant.outputs import (
+    custom_outputs,
+    planned_numbers,
+    planned_zones,
+)
+from edgesdk.integrations.home_assistant.publisher import HomeAssistant
+from edgesdk.integrations.home_assistant.totals import TotalResets
+from edgesdk.runtime.node_spec import state_directory
+
+if TYPE_CHECKING:
+    from edgesdk.runtime import Node
+    from edgesdk.support.snapshot import NodeSnapshot
+
+
+class HomeAssistantLink:
+    """Publishes *node* to the broker that its configuration names, if any. Not thread-safe.
+
+    Create it before the node starts, so that it sees the first results.
+    """
+
+    def __init__(self, node: Node, serves_pool: Callable[[], bool]) -> None:
+        self._node, self._serves_pool = node, serves_pool
+        self._state = state_directory(node.config.node)
+        self._activity = ActivityTracker(node.publishes_images)
+        self._resets = TotalResets()  # outlives a publisher, as the counters do
+        self._publisher: HomeAssistant | None = None
+        self._broker: tuple[str, str | None] | None = None
+        node.result_store.listeners.append(self._activity.on_result)
+
+    def update(self) -> None:
+        """Connects to the configured broker, unless it is the same. Raises EdgeError."""
+        node, config = self._node, self._node.config.effective_home_assistant
+        broker = None if config is None else (config.mqtt, config.mqtt_ca)
+        if broker == self._broker:
+            return
+        self.close(delete_images=True)
+        if config is not None:
+            publisher = HomeAssistant(
+                config.mqtt,
+                node.name,
+                self._snapshot,
+                authorities=config.mqtt_ca,
+                state=self._state,
+                streams=lambda: node.spec.pairs,
+                is_ready=lambda: not node.restoring,
+                details=self._details,
+                activity=self._activity,
+                resets=self._resets,
+            )
+            publisher.start()
+            self._publisher, self._broker, node.unheard = publisher, broker, publisher.problem
+
+    def close(self, *, delete_images: bool = False) -> None:
+        """Disconnects. Idempotent."""
+        if self._publisher is not None:
+            self._publisher.close(delete_images=delete_images)
+        self._publisher, self._broker, self._node.unheard = None, None, str
+
+    def _snapshot(self) -> NodeSnapshot:
+        # A node that has joined a pool shows that pool's status, which is another device's.
+        now = self._node.snapshot()
+        return now if self._serves_pool() else replace(now, pool=None)
+
+    def _details(self) -> NodeDetails:
+        node = self._node
+        plan, spec = node.plan, node.spec
+        assert plan is not None
+        zones = planned_zones(plan)
+        has_history = spec.config.history is not None
+        return NodeDetails(
+            numbers=planned_numbers(plan),
+            custom=custom_outputs(plan),
+            zones=zones,
+            occupied={zone for zone in zones if self._activity.is_occupied(zone)},
+            failures=self._activity.failures(),
+            recorded={name for name, camera in spec.cameras.items() if has_history and camera.keep},
+            with_images={camera for camera in plan.cameras if node.publishes_images(camera)},
+            load=node.executor_pool.utilisation(),
+        )

@@ -1,0 +1,83 @@
+"""The numbers and zones that applications output, as far as their plan declares them. No I/O."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Literal
+
+from edgesdk.graph.operators import OPERATORS
+
+if TYPE_CHECKING:
+    from edgesdk.graph.plan import ExecutionPlan, PlannedOperator
+
+StreamName = tuple[str, str]
+"""An application, and a camera that it runs on."""
+
+Quantity = Literal["number", "total", "duration", "speed"]
+"""A total only grows until its counter restarts. Durations are in s, and speeds in m/s."""
+
+_QUANTITIES: dict[tuple[str, str], Quantity] = {
+    ("count", "total"): "total",
+    ("zone_count", "total"): "total",
+    ("line_count", "in"): "total",
+    ("line_count", "out"): "total",
+    ("dwell", "mean"): "duration",
+    ("dwell", "max"): "duration",
+    ("window", "seconds"): "duration",
+}
+
+
+def output_name(stream: StreamName, output: str) -> str:
+    """Returns a name such as ``door people porch``. Unique ids are made from it."""
+    app, camera = stream
+    return f"{camera} {app}" if output == app else f"{camera} {app} {output}"
+
+
+def is_zone(operator: PlannedOperator) -> bool:
+    """Returns whether *operator* reports the tracks inside a polygon."""
+    return operator.kind in ("zone_count", "dwell") and operator.params["polygon"] is not None
+
+
+def planned_numbers(plan: ExecutionPlan) -> dict[str, tuple[StreamName, Quantity]]:
+    """Returns the numbers that built-in operators output, by names such as ``door people now``."""
+    numbers = {}
+    for stream, outputs in plan.outputs.items():
+        for output, index in outputs.items():
+            operator = plan.operators[index]
+            fields = OPERATORS[operator.kind].fields if operator.kind in OPERATORS else {}
+            for field, field_type in fields.items():
+                if field_type in ("int", "float", "duration"):
+                    name = f"{output_name(stream, output)} {field}"
+                    numbers[name] = stream, _quantity(plan, operator, field)
+    return numbers
+
+
+def custom_outputs(plan: ExecutionPlan) -> list[str]:
+    """Returns the :func:`output_name` of each output of a custom operator."""
+    names = []
+    for stream, outputs in plan.outputs.items():
+        for output, index in outputs.items():
+            if plan.operators[index].custom is not None:
+                names.append(output_name(stream, output))
+    return names
+
+
+def planned_zones(plan: ExecutionPlan) -> dict[str, StreamName]:
+    """Returns the stream of each output that is a zone, by :func:`output_name`."""
+    zones = {}
+    for stream, outputs in plan.outputs.items():
+        for output, index in outputs.items():
+            if is_zone(plan.operators[index]):
+                zones[output_name(stream, output)] = stream
+    return zones
+
+
+def _quantity(plan: ExecutionPlan, operator: PlannedOperator, field: str) -> Quantity:
+    if operator.kind == "window" and field in ("value", "running"):
+        if operator.params["aggregate"] == "sum":  # over frames, so it has no physical unit
+            return "number"
+        return _quantity(plan, plan.operators[operator.inputs[0]], operator.params["field"])
+    if operator.gives == "tracks" and operator.custom is None and operator.inputs:
+        if operator.params.get("name") == field:
+            return "speed" if operator.kind == "speed" else "number"
+        return _quantity(plan, plan.operators[operator.inputs[0]], field)
+    return _QUANTITIES.get((operator.kind, field), "number")

@@ -1,0 +1,137 @@
+"""Events, occupancy and failures, from the results of a real pipeline with a scripted detector."""
+
+from types import SimpleNamespace
+
+import cv2
+import pytest
+
+import edgesdk as edge
+from edgesdk.config import Config, NodeConfig
+from edgesdk.graph.frames import FrameInfo
+from edgesdk.integrations.home_assistant.activity import ActivityTracker
+from edgesdk.runtime import Node
+from edgesdk.runtime.accounting.ledger import End
+from edgesdk.runtime.pipeline.results import FrameResult, record
+from edgesdk.testing import ScriptedDetector
+from tests.waiting import PATIENCE
+
+LEFT = [(0, 0), (0.5, 0), (0.5, 1), (0, 1)]
+PERSON, CAR = ("person", (20, 40, 60, 140)), ("car", (200, 100, 300, 160))
+
+
+@edge.app
+def porch(camera: edge.Camera):
+    return {"porch": camera.detect("any").track().zone_count(polygon=LEFT)}
+
+
+@edge.app
+def waiting(camera: edge.Camera):
+    return {"porch": camera.detect("any").track().dwell(polygon=LEFT)}
+
+
+@edge.app
+def gate(camera: edge.Camera):
+    return {"gate": camera.detect("any").track().line_count(line=[(0.5, 1), (0.5, 0)])}
+
+
+@edge.app
+def peak(camera: edge.Camera):
+    cars = camera.detect("any").track().filter(classes=["car"])
+    return cars.count().window(seconds=60, field="now")
+
+
+@pytest.fixture
+def watched(tmp_path):
+    """Runs applications on a script, and returns an activity with a mock clock, and whether the
+    zone was occupied after each result."""
+
+    def run(script, *apps, seconds_per_frame=0.1):
+        clock, occupied = SimpleNamespace(now=0.0), []
+        activity = ActivityTracker(lambda camera: False, lambda: clock.now)
+        detector, video = ScriptedDetector(script), tmp_path / "door.avi"
+        writer = cv2.VideoWriter(str(video), cv2.VideoWriter.fourcc(*"MJPG"), 10, (320, 240))
+        for frame in detector.frames(320, 240):
+            writer.write(frame)
+        writer.release()
+
+        def on_result(result):
+            clock.now += seconds_per_frame
+            activity.on_result(result)
+            occupied.append(activity.is_occupied(f"door {apps[0].name}{zone}"))
+
+        zone = "" if apps[0].name == "porch" else " porch"
+        config = Config(node=NodeConfig(state=str(tmp_path), cache=str(tmp_path)))
+        scripted = [detector.replace_in(app) for app in apps]
+        node = Node(scripted, {"door": f"{video}?pace=fast"}, config=config)
+        node.result_store.listeners.append(on_result)
+        with node:
+            assert node.wait(PATIENCE)
+        return SimpleNamespace(activity=activity, clock=clock, occupied=occupied)
+
+    return run
+
+
+def events_of(run, *attributes):
+    return [tuple(event[name] for name in attributes) for _, event in run.activity.take_events()[1]]
+
+
+@pytest.mark.parametrize("apps", [(porch,), (waiting,), (porch, waiting)])
+def test_each_object_has_one_event_of_each_type(watched, apps):
+    run = watched([[PERSON, CAR]] * 8 + [[CAR]] + [[PERSON, CAR]] * 8, *apps)
+    assert sorted(events_of(run, "event_type", "class", "zone")) == [
+        ("appeared", "car", None),
+        ("appeared", "person", None),
+        ("entered", "person", "porch"),
+    ]
+    assert events_of(run) == []
+
+
+def test_each_crossing_has_its_direction(watched):
+    there = [[("person", (x, 40, x + 60, 140))] for x in range(60, 220, 5)]
+    run = watched(there + there[::-1], gate)
+    assert events_of(run, "event_type", "line", "direction") == [
+        ("appeared", None, None),
+        ("crossed", "gate", "in"),
+        ("crossed", "gate", "out"),
+    ]
+
+
+def test_events_are_of_the_tracks_behind_an_output(watched):
+    assert events_of(watched([[PERSON, CAR]] * 5, peak), "class") == [("car",)]
+
+
+def test_events_expire_during_an_outage(watched):
+    run = watched([[PERSON]] * 5, porch)
+    run.clock.now += 31
+    assert events_of(run) == []
+
+
+@pytest.mark.parametrize("app", [porch, waiting])
+@pytest.mark.parametrize("seconds_per_frame", [0.1, 10])
+def test_a_missed_detection_leaves_the_zone_occupied(watched, app, seconds_per_frame):
+    script = [[]] + [[PERSON]] * 8 + [[]] + [[PERSON]] * 3 + [[]] * 35
+    occupied = watched(script, app, seconds_per_frame=seconds_per_frame).occupied
+    assert not occupied[0]
+    assert all(occupied[8:14])
+    assert not occupied[-1]
+
+
+@pytest.mark.parametrize(("empty_frames", "seconds"), [(1, 60), (2, 3)])
+def test_a_zone_empties_while_a_gate_holds_the_frames(watched, empty_frames, seconds):
+    run = watched([[PERSON]] * 8 + [[]] * empty_frames, porch)
+    run.clock.now += seconds - 1
+    assert run.activity.is_occupied("door porch")
+    run.clock.now += 2
+    assert not run.activity.is_occupied("door porch")
+
+
+def test_only_a_lasting_loss_of_all_frames_is_a_failure(watched):
+    run = watched([[PERSON]], porch)
+    info = FrameInfo(1, 1, 0, 0, 320, 240)
+    failed = FrameResult(record("porch", "door", info, End("failed", "no device")), None, ())
+    for _ in range(50):
+        run.activity.on_result(failed)
+    assert run.activity.failures() == {}
+    run.clock.now += 10
+    run.activity.on_result(failed)
+    assert "no device" in run.activity.failures()["porch", "door"]
