@@ -1,12 +1,14 @@
-// The detector pool: its nodes, clients and empty responses.
+// The node's totals, and the detector pool: its nodes, clients and empty responses.
 
 const section = document.getElementById("pool");
 const whole = new Intl.NumberFormat("en", { maximumFractionDigits: 0 });
+const tenths = new Intl.NumberFormat("en", { maximumFractionDigits: 1 });
 const percent = new Intl.NumberFormat("en", { style: "percent", maximumFractionDigits: 1 });
 const causes = {
   busy: "no node had capacity", loading: "the model was loading", failed: "the model failed: see the log",
   "no model": "no model was uploaded", malformed: "invalid request",
 };
+const samples = []; // of the last minute, one for each poll
 
 function say(selector, text) {
   const target = section.querySelector(selector);
@@ -50,16 +52,62 @@ function row(client) {
   return made;
 }
 
-// pool: the status from /pool, or null if this node is not in a detector pool.
-export function show(pool) {
-  section.hidden = pool === null;
-  if (pool === null) return;
-  say(".blind", `Detection unavailable: ${pool.blind}`).hidden = !pool.blind;
-  say(".unheard", `Cannot publish to Home Assistant: ${pool.unheard}`).hidden = !pool.unheard;
-  say(".rate", whole.format(pool.per_second));
-  say(".possible", pool.model ? whole.format(pool.possible) : "–");
-  say(".in-time", pool.in_time === null ? "–" : percent.format(pool.in_time));
-  say(".lost", whole.format(pool.lost_per_second)).parentElement.classList.toggle("warn", pool.lost_per_second > 0);
+// Records the frames that each application has finished on each camera since the last poll.
+function sample(now, pool) {
+  if (now.seconds < samples.at(-1)?.seconds) samples.length = 0; // the node has restarted
+  const before = samples.at(-1);
+  const requests = pool ? pool.per_second + pool.lost_per_second : 0;
+  const added = { seconds: now.seconds, counts: {}, elapsed: before ? now.seconds - before.seconds : 0, ok: 0, late: 0, dropped: 0, failed: 0 };
+  added.requests = requests * added.elapsed;
+  for (const [camera, { applications }] of Object.entries(now.cameras)) {
+    for (const [app, { frames }] of Object.entries(applications)) {
+      const key = `${camera}/${app}`;
+      added.counts[key] = frames;
+      for (const end of ["ok", "late", "dropped", "failed"]) added[end] += Math.max(0, frames[end] - (before?.counts[key] ?? frames)[end]);
+    }
+  }
+  samples.push(added);
+  while (samples[0].seconds < now.seconds - 60) samples.shift();
+}
+
+function sum(seconds, ...fields) {
+  const recent = samples.filter((one) => one.seconds > samples.at(-1).seconds - seconds);
+  return recent.flatMap((one) => fields.map((field) => one[field])).reduce((a, b) => a + b, 0);
+}
+
+// A small rate must not be rounded to zero.
+function perSecond(rate) {
+  return rate > 0 && rate < 10 ? tenths.format(Math.max(0.1, rate)) : whole.format(rate);
+}
+
+// The cameras' frames count like the pool's requests, over the same periods.
+function showTotals(pool, hasStreams) {
+  const elapsed = sum(10, "elapsed");
+  const isKnown = elapsed > 0 || !hasStreams;
+  const rate = (pool?.per_second ?? 0) + sum(10, "ok", "late") / (elapsed || 1);
+  const lost = (pool?.lost_per_second ?? 0) + sum(10, "dropped", "failed") / (elapsed || 1);
+  const [frames, requests] = [sum(60, "ok", "late", "dropped", "failed"), sum(60, "requests")];
+  const ofPool = pool?.in_time ?? null;
+  const inTime = frames ? (sum(60, "ok") + requests * ofPool) / (frames + requests) : ofPool;
+  say(".rate", isKnown ? perSecond(rate) : "–");
+  say(".possible", pool?.model ? whole.format(pool.possible) : "–").parentElement.hidden = pool === null;
+  say(".in-time", inTime === null || !isKnown ? "–" : percent.format(inTime));
+  say(".lost", isKnown ? perSecond(lost) : "–").parentElement.classList.toggle("warn", lost > 0);
+}
+
+// now: the status from /cameras. pool: that from /pool, or null if this node is not in a detector pool.
+export function show(now, pool) {
+  const hasStreams = Object.values(now.cameras).some((camera) => Object.keys(camera.applications).length);
+  const unheard = now.unheard || pool?.unheard;
+  section.hidden = pool === null && !hasStreams && !unheard;
+  sample(now, pool);
+  showTotals(pool, hasStreams);
+  say(".blind", `Detection unavailable: ${pool?.blind}`).hidden = !pool?.blind;
+  say(".unheard", `Cannot publish to Home Assistant: ${unheard}`).hidden = !unheard;
+  showNodes(pool ?? { one_more: {}, boxes: [], clients: [] });
+}
+
+function showNodes(pool) {
   const more = Object.entries(pool.one_more).sort(([, a], [, b]) => b - a);
   const advice = more.map(([devices, rate]) => `+${whole.format(rate)} with ${devices}`).join(", ");
   say(".more", `One more node would add, in detections per second: ${advice}`).hidden = !(pool.lost_per_second && more.length);
