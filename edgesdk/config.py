@@ -37,7 +37,7 @@ from edgesdk.support.listen import (
 from edgesdk.support.redaction import redact_url, split_url
 from edgesdk.support.time_units import HOUR
 from edgesdk.support.toml import read_text
-from edgesdk.support.toml.places import KeyPath
+from edgesdk.support.toml.places import KeyPath, locate, located
 from edgesdk.support.toml.structs import ErrorList, nearest, read_struct
 
 log = logging.getLogger(__name__)
@@ -488,9 +488,14 @@ def parse_config(text: str, *, file: str = "config", directory: Path | None = No
     Relative paths are joined to *directory*, or left as they are where it is None. Raises
     ConfigError.
     """
-    config = read_struct(
-        text.replace("\r\n", "\n"), Config, file=file, dec_hook=read_value, check=_check_config
-    )
+    text = text.replace("\r\n", "\n")
+    config = read_struct(text, Config, file=file, dec_hook=read_value, check=_check_config)
+    # Only the application knows its parameters, so they are checked when it is loaded.
+    lines = locate(text) if any(app.params for app in config.apps.values()) else {}
+    for name, app in config.apps.items():
+        if app.params:
+            params = located(app.params, file, ("apps", name, "params"), lines)
+            config.apps[name] = msgspec.structs.replace(app, params=params)
     for warning in _config_warnings(config):
         log.warning("%s: %s", file, warning)
     return config if directory is None else join_paths(config, directory)

@@ -10,11 +10,13 @@ from typer import Argument, Exit, Option
 
 from edgesdk import deployment
 from edgesdk.cli.display import print_table, progress_display
-from edgesdk.cli.options import Bundle, Json, Peers, duration_option
+from edgesdk.cli.options import Bundle, Json, Params, Peers, duration_option
 from edgesdk.deployment.health import WATCH_S
 from edgesdk.errors import UsageError
+from edgesdk.node.host.settings import parse_params
 from edgesdk.support.durations import format_size
 from edgesdk.support.records import print_line
+from edgesdk.support.toml.structs import format_value
 
 Patterns = Annotated[
     list[str] | None,
@@ -55,6 +57,10 @@ def deploy(
     dry_run: Annotated[
         bool, Option("--dry-run", help="List the files and models to upload, and contact no node.")
     ] = False,
+    param: Params = None,
+    reset_params: Annotated[
+        bool, Option("--reset-params", help="Do not keep the deployed version's parameters.")
+    ] = False,
 ) -> None:
     """Deploy an application to the cameras that the cluster's nodes have.
 
@@ -66,10 +72,14 @@ def deploy(
     \b
     Example:
       edgesdk deploy people.py:people --cameras 'door*' --bundle operator.bundle
+      edgesdk deploy edgesdk.programs:watch --name drive --param classes=car
       edgesdk deploy --rollback people
     """
-    if rollback and (cameras or where or name or memory or timeout):
-        raise UsageError("--rollback restores the cameras and limits too; give only the name")
+    if rollback and (cameras or where or name or memory or timeout or param or reset_params):
+        raise UsageError(
+            "--rollback restores the cameras, parameters and limits too; give only the name"
+        )
+    params = parse_params(param)
     if rollback and dry_run:
         raise UsageError("--dry-run lists the files to upload, and --rollback uploads none")
     if rollback:
@@ -89,6 +99,7 @@ def deploy(
                 name=name,
                 memory=memory,
                 timeout=timeout,
+                params=params,
                 progress=progress,
             )
         else:
@@ -100,6 +111,8 @@ def deploy(
                 name=name,
                 memory=memory,
                 timeout=timeout,
+                params=params,
+                reset_params=reset_params,
                 watch=watch,
                 allow_empty=allow_empty,
                 on_node=_show,
@@ -182,6 +195,8 @@ def _list_files(report: deployment.DeploymentReport, out: TextIO) -> None:
         print(f"upload     {path} ({format_size(size)})", file=out)
     for path, reason in report.left_out.items():
         print(f"leave out  {path}: {reason}", file=out)
+    for key, value in report.params.items():
+        print(f"parameter  {key} = {format_value(value)}", file=out)
     for model, digest in report.models.items():
         print(f"pin model  {model} (digest {digest[:12]})", file=out)
     for reference, warning in report.model_warnings.items():

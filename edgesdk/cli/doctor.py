@@ -144,12 +144,13 @@ def examine_camera(uri: str, *, as_json: bool) -> None:
     if as_json:
         print_line(document)
     else:
-        _show_camera(document)
+        show_camera(document)
     if not document.ready:
         raise typer.Exit(CaptureError.exit_code)
 
 
-def _show_camera(document: CameraDoctorDocument) -> None:
+def show_camera(document: CameraDoctorDocument) -> None:
+    """Prints the steps of a camera's test, and other URLs to try if it failed."""
     from rich.console import Console
     from rich.text import Text
 

@@ -8,7 +8,7 @@ from typing import Annotated
 
 import typer
 
-from edgesdk.cli.options import Json
+from edgesdk.cli.options import Json, Params
 
 
 def graph(
@@ -21,6 +21,7 @@ def graph(
     ] = None,
     mermaid: Annotated[bool, typer.Option("--mermaid", help="Print a Mermaid flowchart.")] = False,
     as_json: Json = False,
+    param: Params = None,
 ) -> None:
     """Show the operator graph of one or more applications.
 
@@ -32,10 +33,11 @@ def graph(
       edgesdk graph people.py:people --mermaid
     """
     from edgesdk.errors import UsageError
-    from edgesdk.graph import compile_applications, load_application
+    from edgesdk.graph import compile_applications
     from edgesdk.graph.application import Application
     from edgesdk.graph.plan_drawing import as_document, as_mermaid, as_text
     from edgesdk.models import ModelRegistry
+    from edgesdk.node.host.settings import load_with_params, parse_params
     from edgesdk.support.records import print_line
 
     if mermaid and as_json:
@@ -60,7 +62,7 @@ def graph(
         return camera_names or ["camera"]
 
     with contextlib.redirect_stdout(sys.stderr):  # keep the user's prints out of the output
-        loaded = [load_application(address) for address in dict.fromkeys(applications)]
+        loaded = load_with_params(list(dict.fromkeys(applications)), parse_params(param))
         pairs = [(application, name) for application in loaded for name in cameras_of(application)]
         plan = compile_applications(pairs, ModelRegistry().resolve)
     if as_json:

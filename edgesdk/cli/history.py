@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from edgesdk.cli.options import Bundle, Cluster, ConfigFile, HistoryFolder, Peers
+from edgesdk.cli.options import Bundle, Cluster, ConfigFile, HistoryFolder, Params, Peers
 from edgesdk.cluster.broadcast import ClusterNodes
 from edgesdk.errors import HistoryError, UsageError
 
@@ -130,6 +130,7 @@ def why(
     ] = None,
     history: HistoryFolder = None,
     config: ConfigFile = None,
+    param: Params = None,
 ) -> None:
     """Find the operator that missed an object in a recorded frame.
 
@@ -142,7 +143,7 @@ def why(
     from edgesdk.history.replay.missed_object import AFTER_NS, BEFORE_NS, trace_object
     from edgesdk.history.store.archive import parse_moment
     from edgesdk.history.store.location import recorded_applications
-    from edgesdk.node.host.settings import run_settings
+    from edgesdk.node.host.settings import parse_params, run_settings
 
     def run(span: Span, app: Application[Any]) -> ExecutionPlan:
         with interrupts:
@@ -157,8 +158,12 @@ def why(
     archive = open_span(
         settings, parsed_moment - BEFORE_NS, parsed_moment + AFTER_NS, history
     ).archive
-    for name in apps or recorded_applications(settings):
-        frame, findings = trace_object(archive, name, camera, parsed_moment, place, label, run)
+    given = parse_params(param)
+    traced = [(app, given) for app in apps] if apps else recorded_applications(settings, camera)
+    for name, params in traced:
+        frame, findings = trace_object(
+            archive, name, camera, parsed_moment, place, label, run, {**params, **given}
+        )
         capture_time = datetime.fromtimestamp(frame.capture_utc_ns / 1e9)
         print(f"{name.rpartition(':')[2]}, frame at {capture_time.isoformat(' ', 'milliseconds')}:")
         for finding in findings:

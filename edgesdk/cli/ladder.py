@@ -8,7 +8,7 @@ from typing import Annotated, Literal
 import msgspec
 import typer
 
-from edgesdk.cli.options import ConfigFile, HistoryFolder, Json, Until
+from edgesdk.cli.options import ConfigFile, HistoryFolder, Json, Params, Until
 from edgesdk.errors import UsageError
 from edgesdk.graph.ladders import Ladder
 
@@ -52,6 +52,7 @@ def ladder(
         ),
     ] = False,
     as_json: Json = False,
+    param: Params = None,
 ) -> None:
     """Measure the accuracy and cost of cheaper detector settings.
 
@@ -65,7 +66,7 @@ def ladder(
     from edgesdk.cli.display import progress_display
     from edgesdk.history.store.spans import parse_span
     from edgesdk.history.tuning.camera_ladders import measure_ladders
-    from edgesdk.node.host.settings import named_cameras, run_settings
+    from edgesdk.node.host.settings import named_cameras, parse_params, run_settings
     from edgesdk.support.records import print_line
 
     if pictures < 1:
@@ -84,6 +85,7 @@ def ladder(
             pictures,
             history=history,
             full=full,
+            params=parse_params(param),
             progress=show_progress,
         )
     if as_json:

@@ -28,6 +28,7 @@ from edgesdk.support.redaction import redact
 
 COMMANDS = {
     "demo": ("demo:demo", "Run a four-node demo cluster on this machine."),
+    "init": ("init:init", "Test cameras and write a configuration that watches them."),
     "doctor": ("doctor:app", "Check this machine, a camera or a cluster."),
     "serve": ("serve:serve", "Run a detector pool for Frigate and other NVRs."),
     "join": ("serve:join", "Add this machine to a detector pool."),
@@ -58,7 +59,7 @@ COMMANDS = {
 """Each command's ``module:attribute`` in this package, and its one-line summary."""
 
 GROUPS = {
-    "Getting started": ("demo", "doctor"),
+    "Getting started": ("demo", "init", "doctor"),
     "Detector pool": ("serve", "join", "invite", "top"),
     "Applications": ("run", "agent", "account", "graph"),
     "Deployment": ("deploy", "undeploy", "apps", "cameras"),

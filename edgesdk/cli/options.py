@@ -19,6 +19,7 @@ __all__ = [
     "HistoryFolder",
     "Image",
     "Json",
+    "Params",
     "Peers",
     "Region",
     "ResultsFile",
@@ -73,6 +74,15 @@ Cameras = Annotated[
     list[str] | None,
     Option(
         "--camera", metavar="NAME=URI", help="Camera name and stream URL or video file. Repeatable."
+    ),
+]
+Params = Annotated[
+    list[str] | None,
+    Option(
+        "--param",
+        metavar="KEY=VALUE",
+        help="Set a keyword parameter of the application, such as score=0.6 or "
+        """'classes=["person", "car"]'. The value is TOML, or plain text. Repeatable.""",
     ),
 ]
 ResultsFile = Annotated[

@@ -14,6 +14,7 @@ from edgesdk.cli.options import (
     ConfigFile,
     HistoryFolder,
     Json,
+    Params,
     ResultsFile,
     Until,
     Verbose,
@@ -21,7 +22,7 @@ from edgesdk.cli.options import (
     duration_option,
 )
 from edgesdk.errors import CaptureError, EdgeError, SinkError, UsageError
-from edgesdk.node.host.settings import at_rate, named_cameras, run_settings
+from edgesdk.node.host.settings import at_rate, named_cameras, parse_params, run_settings
 from edgesdk.node.host.status import prints_to_log, publish_status
 from edgesdk.support import aliases
 
@@ -92,6 +93,7 @@ def run(
     ] = None,
     as_json: Json = False,
     verbose: Verbose = False,
+    param: Params = None,
 ) -> None:
     """Run applications on cameras, video files or recordings.
 
@@ -99,6 +101,7 @@ def run(
     Example:
       edgesdk run people.py:people --camera door=rtsp://192.168.1.20/stream1
       edgesdk run people.py:people --camera street=clip.mp4 --video out.mp4
+      edgesdk run edgesdk.programs:watch --camera street=clip.mp4 --param classes=car
       edgesdk run people.py:people --from 1d --history recordings
     """
     from edgesdk.cli.display import EMPTY_SUMMARY, progress_display, show_node, summary_lines
@@ -109,6 +112,7 @@ def run(
     _check_positive("--duration", duration)
     _check_positive("--frames", frames)
     _check_positive("--fps", fps)
+    params = parse_params(param)
     if verbose:
         log_to_stderr(verbose=True)
     settings = run_settings(config, state, web)
@@ -118,7 +122,7 @@ def run(
         from edgesdk.cli.replay import find_span, run_over
 
         span, chosen = find_span(settings, since, until, history, quiet=as_json), camera or ()
-        applications = at_rate(apps or (), fps)
+        applications = at_rate(apps or (), fps, params)
         if quick and not as_json:
             first = run_over(span, applications, chosen, quick=True)
             if first is None or interrupts.requested.is_set():
@@ -152,7 +156,7 @@ def run(
             started_nodes.append(
                 start_node(
                     settings,
-                    at_rate(apps or (), fps),
+                    at_rate(apps or (), fps, params),
                     camera_uris,
                     out=out,
                     frames=frames,

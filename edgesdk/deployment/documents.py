@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Literal
+from typing import Annotated, Any, Literal
 
 import msgspec
 
@@ -114,6 +114,7 @@ class DeploymentReport(msgspec.Struct, frozen=True, kw_only=True):
         models: The digest of each pinned model's card, by its name.
         model_warnings: Why a model is not pinned or not uploaded, by its reference.
         dry_run: Nothing was uploaded, and no node was contacted.
+        params: The values of the application's parameters.
     """
 
     schema: Literal[1] = 1
@@ -130,18 +131,21 @@ class DeploymentReport(msgspec.Struct, frozen=True, kw_only=True):
     models: dict[str, str] = {}
     model_warnings: dict[str, str] = {}
     dry_run: bool = False
+    params: dict[str, Any] = {}
 
 
 class NodeInventory(msgspec.Struct, frozen=True, kw_only=True):
     """The response to ``deploy.status``. *programs* tells whether the node has opted in.
     *exposed* has a warning for each stored program that contains secrets. *pins_models* is false
-    on releases that ignore a release's models."""
+    on releases that ignore a release's models, and *takes_params* on those that ignore its
+    parameters."""
 
     programs: bool
     applications: list[ApplicationStatus]
     records: list[SignedRecord]
     exposed: list[str] = []
     pins_models: bool = False
+    takes_params: bool = False
 
 
 class TrialRequest(msgspec.Struct, frozen=True):

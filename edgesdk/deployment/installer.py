@@ -14,7 +14,7 @@ from edgesdk.config import Duration
 from edgesdk.deployment.cameras import NodeCameras
 from edgesdk.deployment.documents import ApplicationStatus, NodeOutcome, OutcomeState
 from edgesdk.deployment.health import WATCH_S, cameras_of, state_of, totals_of, watch_first_frames
-from edgesdk.deployment.records import Release, SignedRecord
+from edgesdk.deployment.records import Release, SignedRecord, decode_params
 from edgesdk.deployment.store import DeploymentStore
 from edgesdk.errors import Cancelled, EdgeError, ProgramError, UnknownModel
 from edgesdk.runtime.agent import DeployedApplication
@@ -247,9 +247,9 @@ class ReleaseInstaller:
         patterns = selected if release.where else release.patterns
         address = self._programs.address(release.program_address())
         timeout = None if release.timeout_ns is None else Duration(release.timeout_ns)
-        pins = tuple(release.model_pins().items())
+        pins, params = tuple(release.model_pins().items()), decode_params(release.params)
         self._agent.deploy(
-            app, DeployedApplication(address, patterns, release.memory, timeout, pins)
+            app, DeployedApplication(address, patterns, release.memory, timeout, pins, params)
         )
         self._active[app] = release, selected
 

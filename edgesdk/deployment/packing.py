@@ -15,7 +15,8 @@ from typing import Any
 import msgspec
 
 from edgesdk.deployment.pinning import ModelUse, weight_files
-from edgesdk.errors import EdgeError, ProgramError
+from edgesdk.deployment.records import decode_params, encode_params
+from edgesdk.errors import EdgeError, GraphError, ProgramError
 from edgesdk.graph import Application, load_application
 from edgesdk.runtime.programs import PackedProgram, pack_program
 from edgesdk.support.child import Child, ChildFailure, ChildTimeout
@@ -28,21 +29,36 @@ _PROBE_CAMERAS = "camera", "another-camera"
 
 class PackedApplication(msgspec.Struct, frozen=True):
     """An application's *name*, the camera *patterns* in its code, and its *program*, which has no
-    data if it is an installed module. It is defined in *file*, and uses *models*."""
+    data if it is an installed module. It is defined in *file*, and uses *models* with its encoded
+    *params*."""
 
     name: str
     patterns: tuple[str, ...]
     program: PackedProgram
     file: str
     models: list[ModelUse]
+    params: str = ""
 
 
-def pack_application(address: str, cameras: Sequence[str] = ()) -> PackedApplication:
+class ParamsChoice(msgspec.Struct, frozen=True):
+    """Holds the parameters that were *given*, and those that deployments have *kept*, by name. All
+    are encoded. Without a *name*, only the application's code tells which deployment it updates.
+    """
+
+    given: str = ""
+    kept: dict[str, str] = {}
+    name: str | None = None
+
+
+def pack_application(
+    address: str, cameras: Sequence[str] = (), params: ParamsChoice | None = None
+) -> PackedApplication:
     """Loads the application at *address*, builds its graph for the *cameras* of these names, and
     packs it. Raises ProgramError."""
+    request = msgspec.msgpack.encode((os.fsencode(address), cameras, params or ParamsChoice()))
     try:
         child = Child(f"{__name__}:_reply", {"PYTHONDONTWRITEBYTECODE": "1"})
-        reply = child.call(msgspec.msgpack.encode((os.fsencode(address), cameras)), _TIMEOUT_S)
+        reply = child.call(request, _TIMEOUT_S)
     except ChildTimeout:
         raise ProgramError(f"{address}: importing it took over {_TIMEOUT_S:g} s") from None
     except ChildFailure as failure:
@@ -54,14 +70,24 @@ def pack_application(address: str, cameras: Sequence[str] = ()) -> PackedApplica
     return packed
 
 
-def _pack(address: str, cameras: Sequence[str]) -> PackedApplication:
+def _pack(address: str, cameras: Sequence[str], choice: ParamsChoice) -> PackedApplication:
     app = load_application(address)
-    models = _models_of(app, cameras)
+    given, kept = decode_params(choice.given), choice.kept.get(choice.name or app.name, "")
+    app.with_params(**given)  # so that the error below can only be about a kept one
+    params = decode_params(kept) | given
+    try:
+        configured = app.with_params(**params)
+    except GraphError as error:
+        raise ProgramError(
+            f"{error}; the deployed version has this value: set another, or add --reset-params"
+        ) from None
+    models = _models_of(configured, cameras)
     if ":" not in address:
         address = f"{address}:{_attribute(app)}"
     installed = PackedProgram(hashlib.sha256(address.encode()).hexdigest(), b"", address)
     program = pack_program(address, weight_files(models, app.place.file)) or installed
-    return PackedApplication(app.name, app.cameras or ("*",), program, app.place.file, models)
+    patterns, encoded = app.cameras or ("*",), encode_params(params)
+    return PackedApplication(app.name, patterns, program, app.place.file, models, encoded)
 
 
 def _models_of(app: Application[Any], cameras: Sequence[str]) -> list[ModelUse]:
@@ -94,8 +120,9 @@ def _attribute(app: Application[Any]) -> str:
 
 def _reply(request: bytes) -> bytes:
     """Returns the packed application, or the whole message of its error."""
-    address, cameras = msgspec.msgpack.decode(request, type=tuple[bytes, list[str]])
+    kind = tuple[bytes, list[str], ParamsChoice]
+    address, cameras, params = msgspec.msgpack.decode(request, type=kind)
     try:
-        return msgspec.msgpack.encode(_pack(os.fsdecode(address), cameras))
+        return msgspec.msgpack.encode(_pack(os.fsdecode(address), cameras, params))
     except EdgeError as error:
         return msgspec.msgpack.encode(str(error))

@@ -8,6 +8,8 @@ that have passed it: passing on the record of a stopped rollout therefore change
 from __future__ import annotations
 
 import hashlib
+import json
+from collections.abc import Mapping
 from datetime import datetime
 from typing import Annotated, Any, Literal, TypeVar
 
@@ -21,7 +23,7 @@ from msgspec.structs import replace
 
 from edgesdk.cluster.pki.credentials import Credentials, subject_of
 from edgesdk.config import Name
-from edgesdk.errors import BundleError, MalformedMessage, PeerError, ProgramError
+from edgesdk.errors import BundleError, MalformedMessage, PeerError, ProgramError, UsageError
 from edgesdk.runtime.programs import MAX_ZIP_BYTES
 from edgesdk.support.model_references import PINNED
 
@@ -31,6 +33,9 @@ _CONTEXT = b"edgesdk deployment record\0"
 NEEDS_PINS = "upgrade-edgesdk-to-use-pinned-models/"
 """Precedes the address of a release with custom models. Releases up to 7956fbe8 ignore pins and
 would use any card of the same name; at this address they find no program, but relay the record."""
+
+NEEDS_PARAMS = "upgrade-edgesdk-to-use-parameters/"
+"""Precedes the address of a release with parameters, which those releases would ignore too."""
 
 Digest = Annotated[str, Meta(pattern=r"^[0-9a-f]{64}\Z")]
 Patterns = Annotated[tuple[Annotated[str, Meta(max_length=256)], ...], Meta(max_length=1024)]
@@ -62,13 +67,14 @@ class Release(msgspec.Struct, frozen=True, kw_only=True):
         version: The SHA-256 of the program's zip file; for an installed module, of its address.
         size: The zip file's size in bytes; 0 for an installed module.
         address: ``program/SHA256/FILE.py:NAME`` or ``package.module:NAME``, perhaps after
-            :data:`NEEDS_PINS`.
+            :data:`NEEDS_PINS` and :data:`NEEDS_PARAMS`.
         cameras: Patterns of camera names. If empty, *declared* applies.
         where: A query that the cameras must satisfy too.
         declared: The patterns in the application's code.
         memory: The limit of its worker, such as ``"4GB"``; None for the default.
         timeout_ns: The limit of one operator call; None for the default.
         models: The models that it runs on every node.
+        params: The values of its keyword parameters, as a JSON object; empty for none.
     """
 
     version: Digest
@@ -80,6 +86,7 @@ class Release(msgspec.Struct, frozen=True, kw_only=True):
     memory: Annotated[str, Meta(max_length=100)] | None = None
     timeout_ns: Annotated[int, Meta(gt=0)] | None = None
     models: Annotated[tuple[ModelPin, ...], Meta(max_length=256)] = ()
+    params: Annotated[str, Meta(max_length=32 << 10)] = ""
 
     @property
     def patterns(self) -> tuple[str, ...]:
@@ -90,17 +97,38 @@ class Release(msgspec.Struct, frozen=True, kw_only=True):
         return self.address.startswith(NEEDS_PINS)
 
     def program_address(self) -> str:
-        """Returns the address to load. Raises ProgramError if the release has lost its pins."""
-        if self.needs_pins and not self.models:
+        """Returns the address to load. Raises ProgramError if the release has lost its pins or
+        parameters."""
+        address = self.address.removeprefix(NEEDS_PINS)
+        lost_params = address.startswith(NEEDS_PARAMS) and not self.params
+        if lost_params or (self.needs_pins and not self.models):
             raise ProgramError(
-                "a command of an earlier edgesdk dropped the models of this version from its "
-                "record; upgrade edgesdk there, and deploy the application from its source"
+                f"a command of an earlier edgesdk dropped the "
+                f"{'parameters' if lost_params else 'models'} of this version from its record; "
+                "upgrade edgesdk there, and deploy the application from its source"
             )
-        return self.address.removeprefix(NEEDS_PINS)
+        return address.removeprefix(NEEDS_PARAMS)
 
     def model_pins(self) -> dict[str, str]:
         """Returns the registry's reference of each pinned model, by key."""
         return {key: PINNED + "+".join(pin.cards) for pin in self.models for key in pin.keys}
+
+
+def encode_params(params: Mapping[str, object]) -> str:
+    """Returns *params* for :attr:`Release.params`. Raises UsageError for other than plain data."""
+    try:
+        # Not msgspec's encoder, which would turn an infinity into null.
+        return json.dumps(msgspec.to_builtins(params), ensure_ascii=False) if params else ""
+    except TypeError as error:
+        raise UsageError(f"params must be numbers, strings, lists and dicts: {error}") from None
+
+
+def decode_params(text: str) -> dict[str, Any]:
+    """Reverses :func:`encode_params`. Raises MalformedMessage."""
+    try:
+        return msgspec.convert(json.loads(text or "{}"), dict[str, Any])
+    except (ValueError, msgspec.ValidationError, RecursionError) as error:
+        raise MalformedMessage(f"unreadable parameters in a deployment: {error}") from None
 
 
 class ReleasePin(msgspec.Struct, frozen=True):
@@ -135,6 +163,10 @@ class DeploymentRecord(msgspec.Struct, frozen=True, kw_only=True):
         """Returns what *node* must run, given that it has *running*."""
         pinned = next((pin.release for pin in self.pins if node in pin.nodes), None)
         return pinned or self.current or (None if self.removed else running)
+
+    def latest(self) -> Release | None:
+        """Returns the release whose settings an update keeps."""
+        return self.current or (self.pins[-1].release if self.pins else None)
 
     def releases(self) -> list[Release]:
         candidates = (self.current, self.previous, *(pin.release for pin in self.pins))

@@ -22,14 +22,17 @@ from edgesdk.deployment.documents import (
     TrialRequest,
 )
 from edgesdk.deployment.health import WATCH_S
-from edgesdk.deployment.packing import PackedApplication, pack_application
+from edgesdk.deployment.packing import PackedApplication, ParamsChoice, pack_application
 from edgesdk.deployment.pinning import DeployedModels, pin_models
 from edgesdk.deployment.records import (
+    NEEDS_PARAMS,
     NEEDS_PINS,
     DeploymentRecord,
     Release,
     SignedRecord,
     converted,
+    decode_params,
+    encode_params,
     sign,
 )
 from edgesdk.deployment.survey import TOO_OLD, ClusterSurvey, find_cameras, patterns_of
@@ -50,6 +53,7 @@ _MAX_TIMEOUT_S = 86400.0
 _TRIAL_S = 1800.0  # beyond the watch: a small board may download and compile models
 _NOT_OPTED_IN = "it does not accept programs; set programs = true under [node]"
 _NO_PINS = "its edgesdk cannot receive the models; it catches up once it is upgraded"
+_NO_PARAMS = "its edgesdk cannot receive parameters; it catches up once it is upgraded"
 _IGNORES_PINS = "its edgesdk ignores pins, so it uses its own models of these names: "
 _ORIGINS = {"configuration": "its configuration", "manage": "an assignment of edgesdk manage"}
 
@@ -63,6 +67,8 @@ def deploy(
     name: str | None = None,
     memory: str | None = None,
     timeout: float | None = None,
+    params: Mapping[str, object] | None = None,
+    reset_params: bool = False,
     watch: float = WATCH_S,
     allow_empty: bool = False,
     on_node: OnNode = lambda outcome: None,
@@ -81,6 +87,8 @@ def deploy(
         memory: The memory limit of its worker, such as ``"4GB"``.
         timeout: The time limit of one operator call, in seconds. An update keeps both limits
             unless they are given.
+        params: Values for the application's keyword parameters. An update keeps the others.
+        reset_params: Return the parameters that are not given to their defaults.
         watch: The longest time in seconds to watch the first frames on each node.
         allow_empty: Deploy even if no camera matches yet.
         on_node: Called with each node's outcome as soon as it is known.
@@ -97,7 +105,9 @@ def deploy(
     """
     patterns, limits = patterns_of(cameras), _limits(memory, timeout)
     rows, _ = find_cameras(cluster, patterns or ("*",), "")
-    packed = pack_application(app, sorted({row.name for row in rows}))
+    kept = {} if reset_params else _deployed_params(cluster)
+    choice = ParamsChoice(encode_params(params or {}), kept, name)
+    packed = pack_application(app, sorted({row.name for row in rows}), choice)
     models = pin_models(packed.models, packed.file, progress, pull=True)
     listing = _listing(packed, models, name, patterns, where)
     on_packed(listing)
@@ -105,16 +115,18 @@ def deploy(
     rollout = _Rollout(cluster, "deploy", name, on_node)
     rollout.check_name_is_free()
     record, where = rollout.record, where.strip()
-    earlier = record.current or (record.pins[-1].release if record.pins else None)
+    earlier = record.latest()
     if earlier is not None and not patterns and not where:
         patterns, where = earlier.cameras, earlier.where
     if earlier is not None:
         limits = {"memory": earlier.memory, "timeout_ns": earlier.timeout_ns} | limits
     program = packed.program
+    address = NEEDS_PARAMS * bool(packed.params) + program.address
     fields = {
         "version": program.sha256,
         "size": len(program.data),
-        "address": NEEDS_PINS * any(pin.custom for pin in models.pins) + program.address,
+        "address": NEEDS_PINS * any(pin.custom for pin in models.pins) + address,
+        "params": packed.params,
         "models": msgspec.to_builtins(models.pins),
     }
     try:
@@ -148,6 +160,7 @@ def preview(
     name: str | None = None,
     memory: str | None = None,
     timeout: float | None = None,
+    params: Mapping[str, object] | None = None,
     progress: Progress = lambda step, done, total: None,
 ) -> DeploymentReport:
     """Returns the version, the files and the models that :func:`deploy` would upload with these
@@ -155,9 +168,15 @@ def preview(
     named by its address. Raises EdgeError as :func:`deploy` does."""
     patterns = patterns_of(cameras)
     _limits(memory, timeout)
-    packed = pack_application(app)
+    packed = pack_application(app, params=ParamsChoice(encode_params(params or {})))
     models = pin_models(packed.models, packed.file, progress, pull=False)
     return _listing(packed, models, name, patterns, where)
+
+
+def _deployed_params(cluster: ClusterNodes) -> dict[str, str]:
+    survey = ClusterSurvey(cluster)
+    releases = {name: survey.record(name).latest() for name in survey.deployed()}
+    return {name: release.params for name, release in releases.items() if release is not None}
 
 
 def _listing(
@@ -186,6 +205,7 @@ def _listing(
         models=models.digests,
         model_warnings=models.warnings,
         dry_run=True,
+        params=decode_params(packed.params),
     )
 
 
@@ -336,7 +356,9 @@ class _Rollout:
         refusing = dict.fromkeys(sorted(inventories.keys() - set(targets)), _NOT_OPTED_IN)
         if release.needs_pins:
             refusing |= {node: _NO_PINS for node in targets if not inventories[node].pins_models}
-            targets = [node for node in targets if node not in refusing]
+        if release.params:
+            refusing |= {node: _NO_PARAMS for node in targets if not inventories[node].takes_params}
+        targets = [node for node in targets if node not in refusing]
         if not targets:
             reasons = (f"{node}: {reason}" for node, reason in (refusing | missing).items())
             raise ClusterError(f"no node can take {self._name}: {'; '.join(reasons)}")
@@ -353,7 +375,7 @@ class _Rollout:
                 f"cameras, or add --allow-empty to deploy for cameras that come later{left_out}"
             )
         for node, reason in refusing.items():
-            state: OutcomeState = "too old" if reason == _NO_PINS else "refused"
+            state: OutcomeState = "refused" if reason == _NOT_OPTED_IN else "too old"
             self._note(NodeOutcome(node=node, state=state, detail=reason))
         owners = {row.node for row in rows}
         return sorted(targets, key=lambda node: node not in owners)
@@ -452,6 +474,7 @@ class _Rollout:
             version=release.version if release else "",
             cameras=list(release.patterns) if release else [],
             where=release.where if release else "",
+            params=decode_params(release.params) if release else {},
             complete=complete,
             nodes=[self._outcomes[node] for node in sorted(self._outcomes)],
             summary=summary,

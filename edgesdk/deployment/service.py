@@ -160,6 +160,7 @@ class DeploymentService:
             records=[entry.signed for entry in self._store.entries.values()],
             exposed=self._secret_warnings(),
             pins_models=True,
+            takes_params=True,
         )
 
     def _secret_warnings(self) -> list[str]:

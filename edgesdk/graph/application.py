@@ -18,15 +18,17 @@ from dataclasses import dataclass
 from importlib.machinery import SourceFileLoader
 from pathlib import Path
 from types import CodeType, FunctionType, ModuleType
-from typing import Any, Generic, TypeVar, overload
+from typing import Any, Concatenate, Generic, TypeVar, overload
 
 from edgesdk.errors import EdgeError, GraphError
 from edgesdk.graph import parameters as check
+from edgesdk.graph.application_params import convert_params, missing_params
 from edgesdk.graph.model_lookup import locate_model
 from edgesdk.graph.node import Build, DeclaredSink, GraphNode
 from edgesdk.graph.place import Place, did_you_mean, format_user_error, graph_error, module_location
 from edgesdk.graph.streams import Camera, Frames, Stream
 from edgesdk.graph.streams.base import UnknownOperator
+from edgesdk.support.toml.places import LocatedTable
 
 Returned = TypeVar("Returned", covariant=True)
 
@@ -75,11 +77,12 @@ class Application(Generic[Returned]):
         exact: In a cluster, accept only results that are byte-identical to local ones.
         accuracy: The minimum fraction of the best configuration's detections that must still be
             found when the application degrades under load.
+        params: The values that were set for the function's keyword parameters.
     """
 
     def __init__(
         self,
-        function: Callable[[Camera], Returned],
+        function: Callable[..., Returned],
         *,
         name: str,
         place: Place,
@@ -101,6 +104,8 @@ class Application(Generic[Returned]):
         self.weight = weight
         self.cameras = cameras
         self.place = place
+        self.params: Mapping[str, object] = {}
+        self._arguments: dict[str, Any] = {}  # the params, as their annotated types
         self._model_pins: Mapping[str, str] | None = None
         self.__name__ = name
         self.__doc__ = function.__doc__
@@ -124,6 +129,26 @@ class Application(Generic[Returned]):
         other.rate, other.keyframes = rate, keyframes
         return other
 
+    def with_params(self, /, **params: object) -> Application[Returned]:
+        """Returns a copy of the application with values for its function's keyword parameters.
+
+        Raises:
+            GraphError: A name is unknown, or a value does not fit its parameter's annotation.
+
+        Examples:
+            >>> watch = edge.load_application("edgesdk.programs:watch")
+            >>> cars = watch.with_params(classes=["car"], lines={"gate": [(0.5, 0), (0.5, 1)]})
+        """
+        return self._configured({**self.params, **params})
+
+    def _configured(self, params: Mapping[str, object] | None) -> Application[Returned]:
+        """Returns a copy with *params*, whose errors have a line if they are from a file."""
+        if not params:
+            return self
+        other = copy(self)
+        other.params, other._arguments = params, convert_params(self.name, self.function, params)
+        return other
+
     def renamed(self, name: str) -> Application[Returned]:
         """Returns a copy of the application that is called *name* in results."""
         other = copy(self)
@@ -138,19 +163,29 @@ class Application(Generic[Returned]):
 
     def _locate_model(self, reference: str) -> str:
         """See :func:`~edgesdk.graph.model_lookup.locate_model`."""
-        return locate_model(reference, self.place.file, self._model_pins)
+        file = self.place.file
+        if isinstance(self.params, LocatedTable) and reference in self.params.values():
+            file = self.params.file  # a relative path is relative to the file that has it
+        return locate_model(reference, file, self._model_pins)
 
-    def __call__(self, camera: Camera) -> Returned:
-        """Returns the application's streams for *camera*, for use inside another application."""
+    def __call__(self, camera: Camera, **params: Any) -> Returned:
+        """Returns the application's streams for *camera*, for use inside another application.
+
+        *params* are passed to its function.
+        """
         if not isinstance(camera, Frames):
             raise graph_error(self.name, f"was called with {camera!r:.60}; expected a camera")
         build = camera._node.build
         if self.name in build.entered:
             chain = " -> ".join([*build.entered[build.entered.index(self.name) :], self.name])
             raise graph_error(self.name, f"the graph has a cycle: {chain}")
+        arguments = self._arguments | params
+        if missing := missing_params(self.function, arguments):
+            remedy = f"set it in params of [apps.NAME], or with --param {missing[0]}=VALUE"
+            raise graph_error(self.name, f"needs {', '.join(missing)}; {remedy}", self.place)
         build.entered.append(self.name)
         try:
-            return self.function(camera)
+            return self.function(camera, **arguments)
         finally:
             build.entered.pop()
 
@@ -225,7 +260,7 @@ class Application(Generic[Returned]):
 
 
 @overload
-def app(function: Callable[[Camera], Returned], /) -> Application[Returned]: ...
+def app(function: Callable[Concatenate[Camera, ...], Returned], /) -> Application[Returned]: ...
 @overload
 def app(
     *,
@@ -235,7 +270,7 @@ def app(
     name: str | None = ...,
     exact: bool = ...,
     accuracy: float = ...,
-) -> Callable[[Callable[[Camera], Returned]], Application[Returned]]: ...
+) -> Callable[[Callable[Concatenate[Camera, ...], Returned]], Application[Returned]]: ...
 
 
 def app(*args: Any, **kwargs: Any) -> Any:
@@ -253,6 +288,9 @@ def app(*args: Any, **kwargs: Any) -> Any:
       has the model.
     - ``accuracy``: allow graceful degradation under load, as long as the application finds this
       fraction of the best configuration's detections. Default: 1, no degradation.
+
+    The function's other parameters are set by ``params`` in a configuration file, by ``--param``
+    or by :meth:`Application.with_params`, and checked against their annotations.
 
     Examples:
         >>> @edge.app(deadline="500ms")
@@ -316,12 +354,12 @@ def _make(
     needed = [
         p
         for p in inspect.signature(function).parameters.values()
-        if p.default is p.empty and p.kind not in (p.VAR_POSITIONAL, p.VAR_KEYWORD)
+        if p.default is p.empty and p.kind in (p.POSITIONAL_ONLY, p.POSITIONAL_OR_KEYWORD)
     ]
-    if len(needed) != 1 or needed[0].kind is inspect.Parameter.KEYWORD_ONLY:
-        raise graph_error(
-            function.__name__, f"takes {len(needed)} parameters; expected one, the camera", place
-        )
+    if len(needed) != 1:
+        text = f"takes {len(needed)} parameters; expected one, the camera"
+        remedy = "; give the others defaults, or put them after a *" if needed else ""
+        raise graph_error(function.__name__, text + remedy, place)
     return Application(function, name=called, place=place, **options)
 
 

@@ -15,8 +15,9 @@ from typing import Any
 
 import msgspec
 
-from edgesdk.errors import ModelError, ModelNotFound, UnknownModel, UsageError
+from edgesdk.errors import EdgeError, ModelError, ModelNotFound, UnknownModel, UsageError
 from edgesdk.graph.application import Application
+from edgesdk.graph.application_params import keys_named_in
 from edgesdk.graph.node import GraphNode
 from edgesdk.graph.operators import version_of
 from edgesdk.graph.place import graph_error
@@ -98,7 +99,12 @@ def compile_applications(
     """
     compiler = _Compiler(resolve, since)
     for application, camera in applications:
-        compiler.add(application, camera)
+        try:
+            compiler.add(application, camera)
+        except EdgeError as error:  # noqa: PERF203
+            if keys := keys_named_in(str(error), application.params):
+                error.args = (f"{', '.join(keys)}: {error}", *error.args[1:])
+            raise
     return compiler.finish()
 
 

@@ -191,7 +191,7 @@ def comparison(application: Application[Any], others: Others, one_in: int = 1) -
     """
 
     def compare(camera: Camera) -> dict[str, Stream[Any]]:
-        returned = application.function(camera)
+        returned = application.function(camera, **application._arguments)
         camera._node.build.sinks.clear()
         streams = list(returned.values()) if isinstance(returned, Mapping) else [returned]
         outputs: dict[str, Stream[Any]] = {}

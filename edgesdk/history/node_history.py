@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import json
 import logging
 import os
 import threading
@@ -315,6 +316,7 @@ class LiveHistory(BlankHistory):
                     exact=app.exact,
                     fps=app.fps,
                     accuracy=app.accuracy,
+                    params=app.params,
                 )
                 for name, app in self._config.apps.items()
             },
@@ -351,6 +353,8 @@ def _note_of(config: Config, owner: str) -> HistoryNote:
         "" if cluster is None else str(Path(cluster.bundle).absolute()),
         "" if cluster is None else cluster.listen,
         owner,
+        [json.dumps(app.params or {}, default=str) for app in config.apps.values()],
+        [app.cameras for app in config.apps.values()],
     )
 
 

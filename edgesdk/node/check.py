@@ -57,7 +57,10 @@ def check_node(config: str | Path | Config) -> ConfigReport:
         try:
             yield
         except EdgeError as error:
-            errors.append(f"{key}: {' '.join(str(error).split())}")
+            # A ConfigError has one line per error.
+            text = str(error)
+            for line in text.splitlines() if isinstance(error, ConfigError) else [text]:
+                errors.append(f"{key}: {' '.join(line.split())}")
 
     replace = msgspec.structs.replace
     registry = ModelRegistry(cache_directory(config.node), announces=False)

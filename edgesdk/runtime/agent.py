@@ -146,7 +146,8 @@ def assigned(config: Config, assignment: NodeAssignment) -> Config:
 class DeployedApplication(NamedTuple):
     """An application's address on this node, and the patterns of its cameras' names.
 
-    *memory* and *timeout* are as in ``[apps.NAME]``, and *model_pins* as in ``DeployedConfig``.
+    *memory*, *timeout* and *params* are as in ``[apps.NAME]``, and *model_pins* as in
+    ``DeployedConfig``.
     """
 
     address: str
@@ -154,6 +155,7 @@ class DeployedApplication(NamedTuple):
     memory: str | None = None
     timeout: Duration | None = None
     model_pins: tuple[tuple[str, str], ...] = ()
+    params: dict[str, Any] | None = None
 
 
 def _effective_config(
@@ -180,6 +182,7 @@ def _effective_config(
             memory=app.memory,
             timeout=app.timeout,
             model_pins=app.model_pins,
+            params=app.params or None,
         )
     return msgspec.structs.replace(config, apps=apps)
 

@@ -149,8 +149,9 @@ def _load_configured(
     it."""
     if workers is not None and is_isolated(entry):
         application: Application[Any] = workers.load(name, entry).renamed(name)
+        application.params = entry.params or {}  # their lines may have moved since it was loaded
     else:
-        application = load_application(entry.app).renamed(name)
+        application = load_application(entry.app).renamed(name)._configured(entry.params)
         application.rate, application.keyframes = None, False
     if isinstance(entry, DeployedConfig):
         application = application._deployed(dict(entry.model_pins))
@@ -284,6 +285,7 @@ def warn_unapplied(config: Config, *, member: bool, history: bool) -> None:
     is_ignored = {
         "[cluster]": config.cluster is not None and not member,
         "[serve]": config.serve is not None,
+        "[home_assistant]": config.home_assistant is not None,
         "[web]": config.web.has_ui or config.web.monitoring is not None,
         "[history]": config.history is not None and not history,
         **{f"cameras.{n}.keep": bool(c.keep) and not history for n, c in config.cameras.items()},

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from edgesdk import __version__
 from edgesdk.capture import CameraStatus
+from edgesdk.runtime.node_spec import DeployedConfig
 from edgesdk.runtime.pipeline.camera import CameraFeed
 from edgesdk.runtime.pipeline.results import ResultStream
 from edgesdk.support.records import (
@@ -20,6 +21,7 @@ from edgesdk.support.records import (
     RunSummary,
     map_images,
 )
+from edgesdk.support.redaction import redact
 from edgesdk.support.snapshot import CameraView, DeviceView, NodeSnapshot, OperatorView
 
 if TYPE_CHECKING:
@@ -155,7 +157,23 @@ def _camera_view(node: Node, camera: str) -> CameraView:
         height=status.height,
         codec=status.codec or None,
         dropped_full=status.dropped_full,
+        watch=_watch_of(node, camera),
     )
+
+
+def _watch_of(node: Node, camera: str) -> tuple[str, dict[str, Any]] | None:
+    """Returns what the web UI needs to add a drawn zone to the camera's configuration."""
+    for placement in node.spec.placements:
+        name = placement.application.name
+        entry = node.config.apps.get(name)
+        if entry is None or isinstance(entry, DeployedConfig) or placement.cameras != (camera,):
+            continue
+        if entry.app.endswith("programs:watch"):
+            params = dict(entry.params or {})
+            if params.get("model"):
+                params["model"] = redact(params["model"])
+            return name, params
+    return None
 
 
 def _camera_summary(node: Node, camera: str) -> CameraSummary:

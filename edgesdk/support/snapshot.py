@@ -48,7 +48,8 @@ class HistogramView(msgspec.Struct, frozen=True, kw_only=True):
 
 class CameraView(msgspec.Struct, frozen=True, kw_only=True):
     """Holds a camera's status. *uri* has no credentials; *reason* explains why it is
-    not streaming. *title* is its display name, or empty.
+    not streaming. *title* is its display name, or empty. *watch* has name and ``params`` of the
+    configured ``watch`` application that runs on this camera only, if there is one.
     """
 
     state: CameraState
@@ -65,6 +66,7 @@ class CameraView(msgspec.Struct, frozen=True, kw_only=True):
     damaged: int = 0
     dropped_full: int = 0
     unrecorded: int = 0
+    watch: tuple[str, dict[str, Any]] | None = None
     decode_errors: int = 0
     """Deprecated: equal to *damaged*."""
 

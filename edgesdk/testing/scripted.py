@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import functools
 from collections.abc import Iterable, Sequence
 from typing import Any, TypeVar
 
@@ -50,12 +51,13 @@ class ScriptedDetector:
         labels = sorted({label for objects in self._script for label, _, _ in objects})
         reference = None if model is None else check.model("replace_in", "model", model)
 
-        def build_graph(camera: Camera) -> Returned:
+        @functools.wraps(app.function)  # keeps its parameters
+        def build_graph(camera: Camera, **params: Any) -> Returned:
             frames: Stream[Any] = camera
             node = frames.apply(scripted_detections, script=self._script, labels=labels)._node
             build = node.build
             build.mock_detectors[reference] = node
-            outputs = app.function(camera)
+            outputs = app.function(camera, **params)
             if reference is not None and reference not in build.detectors:
                 raise UsageError(
                     f"application {app.name!r} does not detect with {reference!r}; it "

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any
 
 from edgesdk.history.store.spans import Span
@@ -29,9 +29,11 @@ def trace_object(
     place: tuple[float, float],
     label: str,
     run: Callable[[Span, Application[Any]], ExecutionPlan],
+    params: Mapping[str, object] | None = None,
 ) -> tuple[FrameInfo, list[Finding]]:
-    """Runs the application *name* up to *utc_ns*, including frames that were not processed live,
-    and traces the object at *place*. *run* processes a span, and returns the plan that it used.
+    """Runs the application *name* with *params* up to *utc_ns*, including frames that were not
+    processed live, and traces the object at *place*. *run* processes a span, and returns the plan
+    that it used.
     """
     from edgesdk.capture.recording.recorder import hour_folder
     from edgesdk.graph import load_application
@@ -39,7 +41,7 @@ def trace_object(
     from edgesdk.history.replay.evaluation import evaluate
     from edgesdk.history.results import live_end
 
-    application = load_application(name)
+    application = load_application(name)._configured(params)
 
     def evaluate_span(
         app: Application[Any], start: int, end: int

@@ -151,7 +151,9 @@ class FillServer:
         if configured is None:
             raise UsageError(f"{file} is not among the applications of {node.name}")
         entry = msgspec.structs.replace(
-            configured, app=f"{configured.app.rpartition(':')[0]}:{name}"
+            configured,
+            app=f"{configured.app.rpartition(':')[0]}:{name}",
+            params=None,  # only runs without parameters are shared
         )
         with ApplicationWorkers() as workers:
             app = workers.load(name, entry) if is_isolated(entry) else load_application(entry.app)

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import json
 from contextlib import suppress
+from itertools import zip_longest
 from pathlib import Path
+from typing import Any
 
 import msgspec
 
@@ -20,7 +23,8 @@ class HistoryNote(msgspec.Struct):
     """Records the history's location and applications, for later commands on this machine.
 
     *bundle* and *listen* come from the node's [cluster]. *owner* is the id that marks the node's
-    folders.
+    folders. *params* has those of each application as JSON, and *cameras* its cameras, or None
+    for all.
     """
 
     path: str
@@ -28,6 +32,8 @@ class HistoryNote(msgspec.Struct):
     bundle: str = ""
     listen: str = ""
     owner: str = ""
+    params: list[str] = []
+    cameras: list[tuple[str, ...] | None] = []
 
 
 def read_note(config: Config) -> HistoryNote | None:
@@ -39,15 +45,20 @@ def read_note(config: Config) -> HistoryNote | None:
         return None
 
 
-def recorded_applications(config: Config) -> list[str]:
-    """Returns the applications of *config*, or of the last node with a history on this machine.
+def recorded_applications(config: Config, camera: str) -> list[tuple[str, dict[str, Any]]]:
+    """Returns address and parameters of the applications on *camera*, or else of all. They are
+    those of *config*, or of the last node with a history on this machine.
+
     Raises UsageError if there are none.
     """
-    note = read_note(config)
-    addresses = [app.app for app in config.apps.values()] or (note.apps if note else [])
-    if not addresses:
+    apps = [(app.app, app.params or {}, app.cameras) for app in config.apps.values()]
+    if not apps and (note := read_note(config)) is not None:
+        for address, params, cameras in zip_longest(note.apps, note.params, note.cameras):
+            apps.append((address, json.loads(params or "{}"), cameras))
+    if not apps:
         raise UsageError("specify the application: --app FILE.py:NAME")
-    return addresses
+    on_camera = [app for app in apps if app[2] is None or camera in app[2]]
+    return [(address, params) for address, params, _ in on_camera or apps]
 
 
 def history_root(config: Config, folder: Path | None = None) -> Path:

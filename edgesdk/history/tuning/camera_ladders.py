@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -30,6 +30,7 @@ def measure_ladders(
     *,
     history: Path | None = None,
     full: bool = False,
+    params: Mapping[str, object] | None = None,
     progress: Progress = no_progress,
 ) -> tuple[dict[str, Ladder], Path]:
     """Returns the ladders of *application* on up to *frames* frames, and the file that has them.
@@ -53,7 +54,7 @@ def measure_ladders(
         with replay_node(excerpt, [compared], [camera], *source, config=machine) as node:
             yield node
 
-    loaded = load_application(application)
+    loaded = load_application(application)._configured(params)
     ladders = LadderSearch(loaded, camera, open_node, settings.node, frames, progress).run(
         full=full
     )

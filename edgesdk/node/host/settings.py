@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import json
 import re
 import unicodedata
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -15,13 +16,63 @@ if TYPE_CHECKING:
     from edgesdk.graph import Application
 
 
-def at_rate(apps: Sequence[str], fps: float | None) -> Sequence[Application[Any] | str]:
-    """Returns *apps*, loaded and set to *fps* frames per second if *fps* is given."""
-    if fps is None:
+def at_rate(
+    apps: Sequence[str], fps: float | None, params: Mapping[str, object] | None = None
+) -> Sequence[Application[Any] | str]:
+    """Returns *apps*, loaded and set to *fps* frames per second and *params* if these are given."""
+    if fps is None and not params:
         return apps
-    from edgesdk.graph import load_application
+    loaded = load_with_params(apps, params or {})
+    return loaded if fps is None else [app.at_rate(fps) for app in loaded]
 
-    return [load_application(app).at_rate(fps) for app in apps]
+
+def load_with_params(apps: Sequence[str], params: Mapping[str, object]) -> list[Application[Any]]:
+    """Loads *apps*, and gives each those of *params* that it has. Raises UsageError, also for a
+    parameter that none has."""
+    from edgesdk.graph import load_application
+    from edgesdk.graph.application_params import keyword_parameters
+
+    if params and not apps:
+        raise UsageError(
+            "--param needs an application on the command line; in a configuration file, set "
+            "params under [apps.NAME]"
+        )
+    loaded = [load_application(app) for app in apps]
+    accepted = [keyword_parameters(app.function) for app in loaded]
+    configured = []
+    for app, own in zip(loaded, accepted, strict=True):
+        of_others = {key for other in accepted for key in other if key not in own}
+        values = {k: v for k, v in params.items() if "**" in own or k not in of_others}
+        configured.append(app.with_params(**values))
+    return configured
+
+
+def parse_params(options: Sequence[str] | None) -> dict[str, Any]:
+    """Parses the ``--param`` options. A dotted key sets one entry of a table. Raises UsageError."""
+    from edgesdk.support.toml.structs import format_value, read_document
+
+    lines = []
+    for option in options or ():
+        key, equals, value = (part.strip() for part in option.partition("="))
+        if not key or not equals:
+            raise UsageError(
+                f"--param {format_value(option)}: expected KEY=VALUE, such as score=0.6"
+            )
+        try:
+            is_toml = len(read_document(f"value = {value}", file="--param")) == 1
+        except UsageError:
+            if value.startswith(("[", "{", '"', "'")):
+                raise UsageError(
+                    f"--param {key}: {format_value(value)} is not a TOML value; put strings in "
+                    """quotes, and the option in single quotes: 'classes=["person", "car"]'"""
+                ) from None
+            is_toml = False
+        lines.append(f"{key} = {value if is_toml else json.dumps(value, ensure_ascii=False)}")
+    try:
+        return read_document("\n".join(lines), file="--param")
+    except UsageError as error:
+        problem = str(error).partition(": ")[2]
+        raise UsageError(f"--param: a key is invalid or given twice ({problem})") from None
 
 
 def named_cameras(options: Sequence[str]) -> dict[str, str]:
@@ -39,7 +90,7 @@ def named_cameras(options: Sequence[str]) -> dict[str, str]:
             raise UsageError(
                 f"--camera: the name {name!r} cannot be used; expected up to 64 letters of A to Z, "
                 f"digits, '.', '_' and '-', beginning with a letter or digit, such as "
-                f"{_possible_name(name)!r}"
+                f"{possible_name(name)!r}"
             )
         if name in uris:
             raise UsageError(f"--camera {name}: two cameras have this name; rename one")
@@ -47,7 +98,7 @@ def named_cameras(options: Sequence[str]) -> dict[str, str]:
     return uris
 
 
-def _possible_name(text: str) -> str:
+def possible_name(text: str) -> str:
     """Suggests a valid camera name for *text*, such as ``Haustuer-links``."""
     for letter, written in {"ä": "ae", "ö": "oe", "ü": "ue", "ß": "ss"}.items():
         text = text.replace(letter, written).replace(letter.upper(), written.capitalize())

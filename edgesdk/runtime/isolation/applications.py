@@ -99,12 +99,12 @@ class ApplicationWorkers:
 
     def load(self, name: str, entry: ApplicationConfig) -> IsolatedApplication:
         """Returns the application of *entry* under *name*, with the settings in its code. Copy it
-        before changing it. It keeps its worker while its file and limits are unchanged.
+        before changing it. It keeps its worker while its file, parameters and limits are unchanged.
 
         Raises GraphError if its import fails, crashes or exceeds a limit, and ConfigError.
         """
         limits = entry.memory, entry.timeout, entry.start_timeout, entry.deadline
-        key = name, entry.app, _digest(entry.app), limits
+        key = name, entry.app, _digest(entry.app), repr(entry.params), limits
         application = self._loaded.get(key)
         if application is None:
             supervisor = self._loading = WorkerSupervisor(name, entry, self._forks)

@@ -93,12 +93,18 @@ class _Code:
         self._lock = threading.RLock()
 
     def load(
-        self, name: str, address: str, folder: str, path: list[str], builds: list[BuildRequest]
+        self,
+        name: str,
+        address: str,
+        params: dict[str, Any] | None,
+        folder: str,
+        path: list[str],
+        builds: list[BuildRequest],
     ) -> graphs.DescribedApplication:
         with contextlib.suppress(OSError):
             os.chdir(folder)
         sys.path[:] = path
-        self._application = load_application(address).renamed(name)
+        self._application = load_application(address).renamed(name)._configured(params)
         for request in builds:  # now, while the files are those that the agent knows
             self.build(request)
         return graphs.describe_application(self._application)

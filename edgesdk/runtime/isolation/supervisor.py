@@ -215,7 +215,8 @@ class WorkerSupervisor:
             if self.is_closed:
                 raise ApplicationFailed("the application was stopped")
             try:
-                load = self.name, self._address, os.getcwd(), sys.path, list(self._graphs)
+                code = self.name, self._address, self._entry.params
+                load = *code, os.getcwd(), sys.path, list(self._graphs)
                 memory = self.limits.memory
                 worker = ApplicationProcess(
                     self._forks, self.name, memory, load, self._on_worker_exit

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterator
-from typing import Literal
+from typing import Any, Literal
 
 from edgesdk.support.toml import loads
 
@@ -37,6 +37,25 @@ def line_of(lines: dict[KeyPath, int], path: KeyPath) -> int:
         if path[:end] in lines:
             return lines[path[:end]]
     return 1
+
+
+class LocatedTable(dict[str, Any]):
+    """A table that can only be checked later. It stood at *path* in *file*, whose keys have the
+    *lines*. These do not affect equality."""
+
+    file: str
+    path: KeyPath
+    lines: dict[KeyPath, int]
+
+
+def located(
+    table: dict[str, Any], file: str, path: KeyPath, lines: dict[KeyPath, int]
+) -> LocatedTable:
+    """Returns a copy of *table* that knows its place."""
+    copy = LocatedTable(table)
+    copy.file, copy.path = file, path
+    copy.lines = {key: line for key, line in lines.items() if key[: len(path)] == path}
+    return copy
 
 
 class DuplicateKey(Exception):

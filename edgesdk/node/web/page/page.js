@@ -37,7 +37,7 @@ function newCard(name) {
   image.src = source;
   image.addEventListener("error", () => setTimeout(again, 5000));
   if (!live) image.addEventListener("load", () => setTimeout(again, period));
-  card.querySelector(".picture").addEventListener("click", () => open(name, newest.cameras[name].camera));
+  card.querySelector(".picture").addEventListener("click", () => open(name, newest));
   grid.append(card);
   return card;
 }
@@ -156,7 +156,7 @@ function show(now, pool) {
       cards.delete(name);
     }
   }
-  if (wanted in now.cameras) open(wanted, now.cameras[wanted].camera);
+  if (wanted in now.cameras) open(wanted, now);
   wanted = "";
   document.getElementById("none").hidden = cards.size > 0 || pool !== null;
   showProblems(now.devices, now.health);

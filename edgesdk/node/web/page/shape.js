@@ -47,3 +47,42 @@ export function code(kind, points) {
   const list = points.map(([x, y]) => `(${decimal(x)}, ${decimal(y)})`).join(", ");
   return kind === "line" ? `line_count(line=[${list}])` : `zone_count(polygon=[${list}])`;
 }
+
+// JSON's escapes are TOML's too, but TOML does not allow the character DEL.
+const quoted = (text) => JSON.stringify(text).replaceAll("\x7f", "\\u007f");
+const tomlKey = (key) => (/^[\w-]+$/.test(key) ? key : quoted(key));
+
+function tomlValue(value) {
+  if (Array.isArray(value)) return `[${value.map(tomlValue).join(", ")}]`;
+  if (typeof value === "string") return quoted(value);
+  if (typeof value !== "object") return String(value);
+  const entries = Object.entries(value).map(([key, item]) => `${tomlKey(key)} = ${tomlValue(item)}`);
+  return `{ ${entries.join(", ")} }`;
+}
+
+/** The first of "zone", "zone2", ... that is not among the names. */
+export function freeName(stem, names) {
+  let name = stem;
+  for (let number = 2; names.includes(name); number += 1) name = `${stem}${number}`;
+  return name;
+}
+
+/** Why watch would reject the name for a shape of this kind; empty if it is fine. */
+export function nameProblem(kind, name, params) {
+  const other = kind === "line" ? "zone" : "line";
+  if (name === "") return `Enter a name for the ${kind}.`;
+  if (name === "tracks" || name === "objects") return `The name ${name} is reserved. Enter another.`;
+  return Object.hasOwn(params[`${other}s`] ?? {}, name) ? `A ${other} has this name. Enter another.` : "";
+}
+
+/** The params of watch with the shape added, or in place of one with its name. */
+export function withShape(params, kind, name, points) {
+  const rounded = points.map((point) => point.map((value) => Number(value.toFixed(3))));
+  return { ...params, [`${kind}s`]: { ...params[`${kind}s`], [name]: rounded } };
+}
+
+/** The table of node.toml that runs watch with these params on the camera. */
+export function watchTable(app, camera, params) {
+  const lines = [`[apps.${tomlKey(app)}]`, 'app = "edgesdk.programs:watch"'];
+  return [...lines, `cameras = ${tomlValue([camera])}`, `params = ${tomlValue(params)}`].join("\n");
+}

@@ -1,6 +1,6 @@
 // One camera, large, and lines and zones drawn over it by mouse, finger or keyboard.
 
-import { arrow, code, drawnAt, least, nearest, pointAt, withPoint } from "/shape.js";
+import { arrow, code, drawnAt, freeName, least, nameProblem, nearest, pointAt, watchTable, withPoint, withShape } from "/shape.js";
 
 const viewer = document.getElementById("viewer");
 const image = viewer.querySelector("img");
@@ -9,7 +9,10 @@ const frame = viewer.querySelector(".frame");
 const hint = viewer.querySelector(".hint");
 const output = viewer.querySelector("output");
 const tools = [...viewer.querySelectorAll("[data-kind]")];
-const [turn, undo, copy] = ["turn", "undo", "copy"].map((name) => viewer.querySelector(`.${name}`));
+const [turn, undo, snippets] = ["turn", "undo", "snippets"].map((name) => viewer.querySelector(`.${name}`));
+const nameInput = viewer.querySelector("input");
+const toml = viewer.querySelector("pre");
+const copyButtons = [...viewer.querySelectorAll(".copy")];
 
 const hints = {
   line: "Drag to draw the counting line. The arrow shows the direction that counts as in.",
@@ -18,6 +21,9 @@ const hints = {
 const steps = { ArrowLeft: [-1, 0], ArrowRight: [1, 0], ArrowUp: [0, -1], ArrowDown: [0, 1] };
 
 let aspect = 16 / 9;
+let cameraName = "";
+let watch = null; // the camera's application: its name, its params, and whether the node runs it
+let copiedParams = null;
 let kind = "";
 let points = [];
 let cursor = null; // where the keyboard is
@@ -61,16 +67,29 @@ function show() {
   if (output.value !== text) output.value = text;
   hint.textContent = hints[kind] || "";
   hint.hidden = text !== "" || !kind;
-  output.hidden = copy.hidden = text === "";
+  snippets.hidden = nameInput.parentElement.hidden = text === "";
+  if (text) showToml();
   turn.hidden = kind !== "line" || text === "";
   undo.hidden = points.length === 0;
-  copy.textContent = "Copy";
+  for (const button of copyButtons) button.textContent = "Copy";
+}
+
+function showToml() {
+  const name = nameInput.value.trim();
+  const problem = nameProblem(kind, name, watch.params);
+  const action = watch.exists ? "In node.toml, replace these lines" : "Add these lines to node.toml";
+  viewer.querySelector(".how").textContent = problem || `${action}, then reload or restart the node.`;
+  toml.hidden = toml.nextElementSibling.hidden = problem !== "";
+  toml.textContent = watchTable(watch.app, cameraName, withShape(watch.params, kind, name, points));
 }
 
 function choose(tool) {
   kind = kind === tool.dataset.kind ? "" : tool.dataset.kind;
   points = [];
   cursor = null;
+  // The next shape is offered together with the copied one, so that several need only one reload.
+  if (copiedParams) watch = { ...watch, exists: true, params: copiedParams };
+  nameInput.value = freeName(kind, Object.keys({ ...watch.params.zones, ...watch.params.lines }));
   show();
 }
 
@@ -138,21 +157,26 @@ undo.addEventListener("click", () => {
   points = points.length > least[kind] ? points.slice(0, -1) : [];
   show();
 });
-copy.addEventListener("click", async () => {
-  try {
-    await navigator.clipboard.writeText(output.value);
-    copy.textContent = "Copied";
-  } catch { // not allowed: leave it selected, to be copied by hand
-    getSelection().selectAllChildren(output);
-  }
-});
+nameInput.addEventListener("input", show);
+for (const button of copyButtons) {
+  button.addEventListener("click", async () => {
+    const snippet = button.previousElementSibling;
+    if (snippet === toml) copiedParams = withShape(watch.params, kind, nameInput.value.trim(), points);
+    try {
+      await navigator.clipboard.writeText(snippet.textContent);
+      button.textContent = "Copied";
+    } catch { // not allowed: leave it selected, to be copied by hand
+      getSelection().selectAllChildren(snippet);
+    }
+  });
+}
 const regions = viewer.querySelector(".regions");
 const showsRegions = () => regions.getAttribute("aria-pressed") === "true";
 const streamOf = (name) =>
   `/preview/${encodeURIComponent(name)}.mjpg?size=large${showsRegions() ? "&regions=1" : ""}`;
 regions.addEventListener("click", () => {
   regions.setAttribute("aria-pressed", String(!showsRegions()));
-  image.src = streamOf(viewer.querySelector("h2").textContent);
+  image.src = streamOf(cameraName);
 });
 viewer.querySelector(".close").addEventListener("click", () => viewer.close());
 viewer.addEventListener("click", (event) => { if (event.target === viewer) viewer.close(); });
@@ -161,9 +185,15 @@ viewer.addEventListener("close", () => {
   history.replaceState(null, "", location.pathname);
 });
 
-/** Opens the live view of a camera, given its entry in `/cameras`. */
-export function open(name, camera) {
+/** Opens the live view of a camera, given the response of `/cameras`. */
+export function open(name, status) {
   if (viewer.open) return;
+  const { camera } = status.cameras[name];
+  const apps = Object.values(status.cameras).flatMap((entry) => Object.keys(entry.applications));
+  const [app, params] = camera.watch ?? [freeName(name, apps), { classes: ["person"] }];
+  cameraName = name;
+  copiedParams = null;
+  watch = { app, params, exists: Boolean(camera.watch) };
   aspect = camera.width && camera.height ? camera.width / camera.height : 16 / 9;
   frame.style.setProperty("--aspect", aspect);
   board.setAttribute("viewBox", `0 0 ${1000 * aspect} 1000`);

@@ -1,0 +1,67 @@
+"""Implements ``watch``, the application that a configuration file can set up without code."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from types import MappingProxyType
+from typing import Annotated, Any, Literal
+
+from msgspec import Meta
+
+import edgesdk as edge
+
+Fraction = Annotated[
+    float, Meta(ge=0, le=1, description="a fraction of the frame from 0 to 1, not pixels")
+]
+Point = Annotated[
+    tuple[Fraction, Fraction], Meta(description="a point [x, y], such as [0.25, 0.5]")
+]
+Polygon = Annotated[
+    Sequence[Point],
+    Meta(min_length=3, max_length=1000, description="3 to 1000 points: [[x, y], [x, y], [x, y]]"),
+]
+Line = Annotated[tuple[Point, Point], Meta(description="2 points: [[x, y], [x, y]]")]
+OutputName = Annotated[
+    str,
+    Meta(
+        pattern=r"^(?!(tracks|objects)\Z)(?=.*\S)[^\x00-\x1f]{1,64}\Z",
+        description='a name of 1 to 64 characters other than "tracks" and "objects"',
+    ),
+]
+ClassNames = Annotated[
+    Sequence[Annotated[str, Meta(pattern=r"^[^,]*[^,\s][^,]*\Z", description="one class name")]]
+    | str,
+    Meta(min_length=1, description='a list of class names, such as ["person", "car"]'),
+]
+Score = Annotated[float, Meta(gt=0, le=1, description="a score above 0 and up to 1")]
+Rate = Annotated[float, Meta(gt=0, le=1000, description="frames per second, up to 1000")]
+
+
+@edge.app(deadline="2s")
+def watch(
+    camera: edge.Camera,
+    *,
+    classes: ClassNames = ("person",),
+    zones: Mapping[OutputName, Polygon] = MappingProxyType({}),
+    lines: Mapping[OutputName, Line] = MappingProxyType({}),
+    model: str | None = None,
+    score: Score = 0.5,
+    fps: Rate = 5,
+    regions: Literal["frame", "tiles", "motion", "auto"] = "auto",
+) -> dict[str, Any]:
+    """Watch: tracks people or other objects, and counts them in zones and across lines."""
+    for name in zones.keys() & lines.keys():
+        raise ValueError(f"{name!r} is both a zone and a line; rename one")
+    names = [classes] if isinstance(classes, str) else classes
+    requirements = ", ".join(["detect", *(f"has class {name}" for name in names)])
+    # The hold lets the tracker confirm an object that stops, and see that one has gone. The
+    # periodic frame corrects the counts after a change that was too slow for the gate.
+    frames = camera.sample(fps=fps).gate(hold="2s", every="10s")
+    detections = frames.detect(model or requirements, classes=names, score=score, regions=regions)
+    tracks = detections.track(low=min(score, 0.1), high=score, start=score + (1 - score) / 5)
+    outputs: dict[str, Any] = {"tracks": tracks, "objects": tracks.count()}
+    for name, polygon in zones.items():
+        outputs[name] = tracks.zone_count(polygon=polygon)
+    for name, line in lines.items():
+        outputs[name] = tracks.line_count(line=line)
+    return outputs
