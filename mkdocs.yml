@@ -43,6 +43,7 @@ nav:
       - index.md
       - installation.md
       - quick-start.md
+      - watch.md
       - hardware.md
       - concepts.md
   - NVRs:

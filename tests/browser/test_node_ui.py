@@ -9,6 +9,8 @@ import sys
 import pytest
 from playwright.sync_api import expect
 
+from edgesdk.programs import watch
+from edgesdk.support.toml import loads
 from tests.browser.conftest import assert_fits, chromium_path
 from tests.cluster.agents import Cluster
 from tests.cluster.namespaces import Lan, needs_namespaces
@@ -99,6 +101,9 @@ def test_the_live_page_shows_video_titles_and_a_diagnosis(signed_in):
     for x in (40, 200):
         page.locator("#viewer svg").click(position={"x": x, "y": 60})
     expect(page.locator("#viewer output")).to_contain_text("line_count(line=[(")
+    page.locator("#viewer").get_by_label("Name").fill('the "gate"')
+    (table,) = loads(page.locator("#viewer pre").inner_text())["apps"].values()
+    assert 'the "gate"' in watch.with_params(**table["params"]).build().outputs
     page.keyboard.press("Escape")
     offline = page.locator("article", has_text=TITLE)
     offline.get_by_role("button", name="Diagnose").click()

@@ -160,3 +160,33 @@ def test_cameras_are_selected_across_nodes_that_have_opted_in(site: Site) -> Non
         deployment.rollback(site.connect(), "people")
     with pytest.raises(UsageError, match="peple is not deployed; deployed applications: people"):
         deployment.undeploy(site.connect(), "peple")
+
+
+def test_an_update_keeps_parameters_and_a_rollback_restores_them(site: Site) -> None:
+    file = site.folder / "source" / "people.py"
+    file.write_text(
+        "import edgesdk as edge\n"
+        "@edge.operator(version=1)\n"
+        "def mark(frame, *, n: int) -> edge.Measurement:\n"
+        "    return edge.Measurement('mark', {'n': n})\n"
+        "@edge.app(deadline='30s')\n"
+        "def people(camera, *, tens: int = 0, ones: int = 0):\n"
+        "    return camera.apply(mark, n=10 * tens + ones)\n"
+    )
+    site.start("b")
+
+    def deploy(**options: Any) -> DeploymentReport:
+        return deployment.deploy(site.connect(), f"{file}:people", watch=2, **options)
+
+    deploy(params={"tens": 1})
+    site.wait_for_output("b", 10)
+    assert deploy(params={"ones": 2}).params == {"tens": 1, "ones": 2}
+    site.wait_for_output("b", 12)
+    with pytest.raises(UsageError, match="ones"):
+        deploy(params={"ones": "two"})
+    deploy(params={"ones": 3}, reset_params=True)
+    site.wait_for_output("b", 3)
+    deployment.rollback(site.connect(), "people", watch=2)
+    site.nodes.pop("b").close()
+    site.start("b")
+    site.wait_for_output("b", 12)
