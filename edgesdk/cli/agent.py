@@ -150,8 +150,6 @@ def run_agent(
             gc.freeze()
             gc.enable()
             log.info("%s is up: %s", started_nodes[0].node.name, _status(started_nodes[0]))
-            if started_nodes[0].url is not None:
-                log.info("the web UI is at %s", started_nodes[0].url)
             publish_status(started_nodes[0].url)
             manager.ready()
             started(started_nodes[0].agent)
