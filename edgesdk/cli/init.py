@@ -73,7 +73,7 @@ def init(
     \b
     Example:
       edgesdk init --camera door=rtsp://user:password@192.168.1.20/stream1
-      edgesdk agent --config node.toml
+      edgesdk init
     """
     if os.path.lexists(config):
         raise _exists(config)

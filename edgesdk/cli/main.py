@@ -28,13 +28,13 @@ from edgesdk.support.redaction import redact
 
 COMMANDS = {
     "demo": ("demo:demo", "Run a four-node demo cluster on this machine."),
-    "init": ("init:init", "Test cameras and write a configuration that watches them."),
     "doctor": ("doctor:app", "Check this machine, a camera or a cluster."),
     "serve": ("serve:serve", "Run a detector pool for Frigate and other NVRs."),
     "join": ("serve:join", "Add this machine to a detector pool."),
     "invite": ("serve:invite", "Print a token that lets another machine join the pool."),
     "top": ("top:app", "Show the live status of a pool or cluster."),
     "run": ("run:run", "Run applications on cameras, video files or recordings."),
+    "init": ("init:init", "Test cameras and write a configuration that watches them."),
     "agent": ("agent:agent", "Run a node from a configuration file."),
     "account": ("account:account", "Let someone sign in to a node's web UI."),
     "deploy": ("deploy:deploy", "Deploy an application to a cluster's cameras, or roll it back."),
