@@ -131,14 +131,14 @@ def _from_ids(results: ResultColumns, views: _Views, reports: list[ZoneReport]) 
 def _has_entry(results: ResultColumns, reports: list[ZoneReport]) -> bool:
     """Returns whether a ``dwell`` has confirmed an entry. Without a polygon, each track starts at
     0 s; with one, at the time that its confirmation took."""
-    has_entry, known = False, set()
+    has_entry, seen_tracks = False, set()
     for report in reports:
         elapsed_us = int(results.utc_us[report.frame] - results.utc_us[0])
         for track, seconds in zip(report.tracks or (), report.seconds, strict=True):
             if seconds == 0:
                 return False
-            has_entry |= track not in known and seconds * 1e6 <= elapsed_us + _ROUNDING_US
-            known.add(track)
+            has_entry |= track not in seen_tracks and seconds * 1e6 <= elapsed_us + _ROUNDING_US
+            seen_tracks.add(track)
     return has_entry
 
 
