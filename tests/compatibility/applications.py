@@ -72,3 +72,15 @@ def models(camera: edge.Camera):
 def custom(camera: edge.Camera):
     near = camera.sample(fps=2).detect(DETECTOR).apply(tall, share=0.3)
     return {"near": near, "peak": near.apply(Peak)}
+
+
+@edge.app(deadline="1s")
+def regions(camera: edge.Camera):
+    frames = camera.sample(fps=1, keyframes=True)
+    return {mode: frames.detect(DETECTOR, regions=mode) for mode in ("tiles", "motion", "auto")}
+
+
+with_parameters = edge.load_application("edgesdk.programs:watch").renamed("with_parameters")
+with_parameters = with_parameters.with_params(
+    model=DETECTOR, score=0.6, fps=2, zones={"porch": AREA}, lines={"gate": LINE}
+)

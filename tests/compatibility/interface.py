@@ -16,6 +16,7 @@ import importlib
 import importlib.metadata
 import importlib.util
 import inspect
+import ipaddress
 import json
 import re
 import sys
@@ -28,6 +29,8 @@ from typing import Any
 from unittest import mock
 
 Facts = dict[str, Any]
+
+CLIENT = Path(__file__).resolve().parents[2] / "native" / "client"
 
 MODULES = (
     "edgesdk",
@@ -251,6 +254,23 @@ def mqtt() -> Facts:
     return facts
 
 
+def home_assistant() -> Facts:
+    """Topics and entity ids of a camera ``door`` with a zone ``porch`` and its total."""
+    from edgesdk.integrations.home_assistant.entities import NodeDetails, components
+
+    stream = ("watch", "door")
+    details = NodeDetails(zones={"door watch porch": stream}, with_images=["door"])
+    state = {"problem": "", "cameras": {"door": ""}}
+    outputs = {"door watch porch total": stream}
+    entities = components("cam1", SimpleNamespace(cameras={}), details, state, outputs, [stream])
+    facts: Facts = {}
+    for entity in entities.values():
+        facts[f"entity {entity['uniq_id']}"] = entity["p"]
+        for topic in re.findall(r'"(edgesdk/[^"]+)"', json.dumps(entity)):
+            facts[f"entity {entity['uniq_id']} topic {topic}"] = None
+    return facts
+
+
 def c() -> Facts:
     """Prototypes, constants and struct fields of the public headers, as they were compiled."""
     from edgesdk.core._native import ffi, lib
@@ -271,6 +291,62 @@ def c() -> Facts:
             if not field.lstrip("_").startswith(("reserved", "pad")):
                 facts[f"{kind.cname}.{field}"] = f"{position}: {about.type.cname}"
     return facts
+
+
+def c_client() -> Facts:
+    """Prototypes, symbol versions, constants and structs of the client in this checkout.
+
+    The Python package does not contain it, so pin it while ``native/client`` is the release's.
+    """
+    import cffi
+
+    header = (CLIENT / "include/edgesdk/client.h").read_text("utf-8")
+    declarations = header.partition('extern "C" {\n#endif')[2].partition("#ifdef __cplusplus")[0]
+    # As typedefs, the prototypes have a type without the library being built.
+    declarations = re.sub(r"EDGE_API (.*?)(\w+)\(", r"typedef \1(*\2)(", declarations)
+    ffi = cffi.FFI()
+    ffi.cdef(f"typedef uint64_t edge_ns;\n{declarations}")
+
+    constants = ffi.dlopen(None)
+    facts: Facts = {name: getattr(constants, name) for name in dir(constants)}
+    for name in ffi.list_types()[0]:
+        kind = ffi.typeof(name)
+        # Callers allocate the structs, so even an appended field breaks their programs.
+        fields = getattr(kind, "fields", None) or ()
+        facts[name] = [f"{about.type.cname} {field}" for field, about in fields] or kind.cname
+
+    symbol_map = (CLIENT / "libedgesdk_client.map").read_text("utf-8")
+    for version, symbols in re.findall(r"(\S+) \{([^}]*)", symbol_map):
+        facts |= {f"{symbol}@{version}": None for symbol in re.findall(r"edge_\w+", symbols)}
+    facts["SOVERSION"] = re.search(r"SOVERSION (\d+)", (CLIENT / "CMakeLists.txt").read_text())[1]
+    return facts
+
+
+def client_protocol() -> Facts:
+    """Message kinds, statuses and sample messages of the protocol between nodes and clients."""
+    from edgesdk.integrations.clients import protocol
+
+    facts: Facts = {"version": protocol.VERSION}
+    for numbers in (protocol.MessageKind, protocol.Status):
+        facts |= {f"{numbers.__name__}.{member.name}": member.value for member in numbers}
+
+    fields = bytes(range(1, protocol.REQUEST.size + 1))  # each byte differs
+    request = protocol.RequestFields.unpack(fields, 1000)
+    facts |= {f"request {name}": getattr(request, name) for name in request.__slots__}
+
+    item = protocol.AnswerItem(0.5, (1, 2, 3, 4), 7, "cat")
+    facts["answer"] = protocol.pack_answer(request, protocol.Status.OK, 9000, "note", [item]).hex()
+    facts["nodes"] = protocol.pack_nodes([(ipaddress.IPv4Address("192.0.2.1"), 7440)]).hex()
+    with mock.patch.multiple(protocol, MAX_IN_FLIGHT=3, MAX_IMAGE_BYTES=5):  # a node's own choice
+        facts["welcome"] = protocol.pack_welcome("cam1").hex()
+    return facts
+
+
+def parameters() -> Facts:
+    """Parameters of the built-in applications, which configurations set by name."""
+    from edgesdk import programs
+
+    return {name: _signature(getattr(programs, name).function) for name in programs.__all__}
 
 
 def operators() -> Facts:
@@ -337,7 +413,10 @@ def environment() -> Facts:
 
 PARTS: dict[str, Callable[[], Facts]] = {
     part.__name__: part
-    for part in (python, commands, routes, metrics, mqtt, c, operators, documents, environment)
+    for part in (
+        *(python, commands, routes, metrics, mqtt, home_assistant, c, c_client, client_protocol),
+        *(parameters, operators, documents, environment),
+    )
 }
 
 

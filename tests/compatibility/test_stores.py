@@ -22,9 +22,10 @@ import pytest
 from cryptography import x509
 
 from edgesdk.cluster.pki.authority import Authority
-from edgesdk.cluster.pki.credentials import Credentials
+from edgesdk.cluster.pki.credentials import Credentials, subject_of
 from edgesdk.cluster.roster import Roster
-from edgesdk.config import load_config
+from edgesdk.config import Config, NodeConfig, load_config
+from edgesdk.deployment.records import decode_params
 from edgesdk.deployment.store import DeploymentStore
 from edgesdk.fleet.control.budget import Account
 from edgesdk.fleet.control.handovers import HandoverJournal
@@ -33,10 +34,13 @@ from edgesdk.fleet.providers.kubernetes.pod_authority import PodAuthority
 from edgesdk.graph import compile_applications, load_application
 from edgesdk.history.retention.housekeeping import Housekeeper
 from edgesdk.history.store.frame_annotations import read_verdicts
+from edgesdk.history.store.location import recorded_applications
 from edgesdk.history.store.ownership import CameraFolders, RetentionSettings, owner_id, read_mark
 from edgesdk.integrations.home_assistant.identity import DeviceIdentity
 from edgesdk.integrations.pool.setup import write_config
 from edgesdk.models import ModelRegistry
+from edgesdk.models.choices import read_choices
+from edgesdk.models.registry import pin_of
 from edgesdk.node.web.node_accounts import existing_accounts
 from edgesdk.runtime.accounting.ledger import Journal
 from edgesdk.runtime.agent import recall
@@ -60,10 +64,14 @@ def release_of(archive: Path) -> str:
     return archive.name.partition(".")[0]
 
 
-# For the stores that 9540f5f.tar.gz lacks.
-since_7956fbe8 = pytest.mark.parametrize(
-    "written", [a for a in ARCHIVES if release_of(a) != "9540f5f"], ids=release_of, indirect=True
-)
+def except_releases(*releases: str) -> pytest.MarkDecorator:
+    """Marks the test of a store that the archives of *releases* lack."""
+    archives = [archive for archive in ARCHIVES if release_of(archive) not in releases]
+    return pytest.mark.parametrize("written", archives, ids=release_of, indirect=True)
+
+
+since_7956fbe8 = except_releases("9540f5f")
+since_c324fc69 = except_releases("9540f5f", "7956fbe8")
 
 
 @pytest.fixture(params=ARCHIVES, ids=release_of)
@@ -341,3 +349,53 @@ def test_certificates_of_pods_can_be_renewed(written) -> None:
 def test_handovers_between_pods(written) -> None:
     journal = HandoverJournal(Path("manager/handovers"))
     assert_whole(journal.open, written["kubernetes"]["handovers"])
+
+
+@since_c324fc69
+def test_configured_parameters_give_the_same_operators(written, in_process) -> None:
+    was = written["parameters"]
+    assert in_process("models", "add", "cells.toml")[0] == 0
+    entry = load_config("watch.toml").apps["watch"]
+    assert_whole(entry.params, was["params"])
+    app = load_application(entry.app).with_params(**entry.params)
+    plan = compile_applications([(app, "door")], ModelRegistry().resolve)
+    assert [operator.id for operator in plan.operators] == was["operators"]
+
+
+@since_c324fc69
+def test_a_history_keeps_its_parameters_zones_and_lines(written, in_process) -> None:
+    was = written["parameters"]
+    applications = recorded_applications(Config(node=NodeConfig(state="watch/state")), "door")
+    assert applications == [("edgesdk.programs:watch", was["params"])]
+    code, out, err = in_process("query", was["sql"], "--history", "watch/history", "--json")
+    assert code == 0, err
+    assert any(row["inside"] for row in was["rows"])
+    assert_whole([json.loads(line) for line in out.splitlines()], was["rows"])
+
+
+@since_c324fc69
+def test_model_choices_of_the_cache_and_of_the_history(written) -> None:
+    was = written["parameters"]["choices"]
+    assert_whole(ModelRegistry("watch").choices(), was)
+    assert_whole(read_choices(Path("watch/history/model-choices.json")).chosen, was)
+
+
+@since_c324fc69
+def test_a_deployment_keeps_its_models_and_parameters(written, in_process) -> None:
+    was = written["programs"]
+    node = Credentials.load("state/pool/node.bundle", now=msgspec.convert(was["now"], datetime))
+    release = DeploymentStore(Path("state"), node).entries["pixels"].running
+    assert release.program_address() == was["address"]
+    assert_whole(decode_params(release.params), was["params"])
+    assert_whole(release.model_pins(), was["model_pins"])
+    assert in_process("models", "add", "cells.toml")[0] == 0
+    assert release.models[0].cards == (pin_of(ModelRegistry().resolve("cells")),)
+
+
+@since_c324fc69
+def test_a_clients_certificate_is_still_a_clients(written) -> None:
+    now = msgspec.convert(written["pool"]["now"], datetime)
+    bundle = Path("state/pool/authority/door.bundle").read_bytes()
+    certificate = x509.load_pem_x509_certificate(bundle)
+    assert subject_of(certificate).role == "client"
+    Credentials.load("state/pool/node.bundle", now=now).check(certificate, now)

@@ -1,6 +1,6 @@
 """Has the installed edgesdk write one small store of each kind, and packs them.
 
-Run it with the Python of an installation of the release, ``7956fbe8`` or later, with its
+Run it with the Python of an installation of the release, ``c324fc69`` or later, with its
 ``test`` extra::
 
     VENV/bin/python tests/compatibility/write_stores.py tests/compatibility/stores/RELEASE.tar.gz
@@ -15,6 +15,7 @@ import hashlib
 import io
 import json
 import os
+import shutil
 import signal
 import socket
 import subprocess
@@ -36,7 +37,16 @@ from edgesdk.cluster.pki.authority import Authority
 from edgesdk.cluster.pki.credentials import Credentials
 from edgesdk.cluster.roster import Roster
 from edgesdk.cluster.transport.peer_state import Peer
-from edgesdk.deployment.records import DeploymentRecord, Release, sign
+from edgesdk.config import load_config
+from edgesdk.deployment.records import (
+    NEEDS_PARAMS,
+    NEEDS_PINS,
+    DeploymentRecord,
+    ModelPin,
+    Release,
+    encode_params,
+    sign,
+)
 from edgesdk.deployment.store import DeploymentStore
 from edgesdk.fleet.control.budget import Account
 from edgesdk.fleet.control.handovers import HandoverJournal
@@ -46,10 +56,12 @@ from edgesdk.graph import compile_applications, load_application
 from edgesdk.graph.frames import FrameInfo
 from edgesdk.graph.ladders import Ladder, MeasuredRung, SceneSummary
 from edgesdk.history.retention.housekeeping import Housekeeper
+from edgesdk.history.store.location import HistoryNote, leave_note
 from edgesdk.history.store.ownership import CameraFolders, RetentionSettings, owner_id, read_mark
 from edgesdk.integrations.home_assistant.identity import DeviceIdentity
 from edgesdk.integrations.pool.setup import write_config
 from edgesdk.models import ModelRegistry
+from edgesdk.models.registry import pin_of
 from edgesdk.models.score_head import ScoreHead
 from edgesdk.node.web.node_accounts import NodeAccounts
 from edgesdk.runtime import agent
@@ -108,6 +120,26 @@ keep = "7d"
 [apps.cells]
 app = "applications.py:cells"
 """
+WATCH = """schema = 1
+[node]
+name = "cam1"
+state = "watch/state"
+[history]
+path = "watch/history"
+free = "0%"
+[cameras.door]
+uri = "file:door.mp4?pace=fast"
+[apps.watch]
+app = "edgesdk.programs:watch"
+[apps.watch.params]
+classes = ["bright"]
+score = 0.6
+fps = 10
+regions = "frame"
+zones = { "Süd porch" = [[0, 0], [0.5, 0], [0.5, 1], [0, 1]] }
+lines = { gate = [[0.5, 0], [0.5, 1]] }
+"""
+WATCH_SQL = """SELECT sequence, "Süd porch".now AS inside, gate FROM watch ORDER BY 1"""
 SQL = (
     "SELECT camera, incarnation, sequence, state, epoch_us(time) AS us, "
     "len(tracks.items) AS tracks, count.total AS total FROM cells ORDER BY 1, 2, 3"
@@ -181,6 +213,29 @@ def history() -> dict[str, Any]:
     return found
 
 
+def parameters() -> dict[str, Any]:
+    """A configuration with parameters, its results, and the model that its requirement chose."""
+    Path("watch.toml").write_text(WATCH, "utf-8")
+    edgesdk("run", "--config", "watch.toml")
+    registry = ModelRegistry()
+    shutil.copy(registry.cache / "choices.json", "watch")
+
+    config = load_config("watch.toml")
+    params = config.apps["watch"].params
+    app = load_application(config.apps["watch"].app).with_params(**params)
+    plan = compile_applications([(app, "door")], registry.resolve)
+    # As the node's own note, but without this machine's path.
+    note = HistoryNote("watch/history", [config.apps["watch"].app], params=[json.dumps(params)])
+    leave_note(config, note)
+    return {
+        "params": params,
+        "operators": [operator.id for operator in plan.operators],
+        "choices": registry.choices(),
+        "sql": WATCH_SQL,
+        "rows": lines(edgesdk("query", WATCH_SQL, "--history", "watch/history", "--json")),
+    }
+
+
 def outboxes() -> dict[str, Any]:
     """Records that wait for a webhook, an MQTT broker, and a job's operator."""
     records = lines(Path("live.jsonl").read_text())[:5]
@@ -250,11 +305,12 @@ def node_state() -> dict[str, Any]:
 
 
 def pool() -> dict[str, Any]:
-    """The folder of ``edgesdk serve``, with a removed member and a setting of its owner."""
+    """The folder of ``edgesdk serve``, with a client, a removed member and a user's setting."""
     folder = Path("state/pool")
     authority = Authority.create(folder / "authority", "site")
     authority.add("cam1", out=folder / "node.bundle")
     authority.add("cam2")
+    authority.add("door", role="client")
     authority.add("stolen")
     authority.remove("stolen")
     tables = {
@@ -297,14 +353,22 @@ def travel_times() -> dict[str, Any]:
 
 
 def programs() -> dict[str, Any]:
-    """An uploaded program, and a deployed one in the middle of its rollout."""
+    """An uploaded program, and a deployed one whose rollout adds a model and parameters."""
     state = Path("state")
     program = pack_program("applications.py:pixels")
     upload_program(program, ProgramStore(state / "programs").put)
     ProgramStore(state / "deployed").add(program.sha256, program.data)
     node = Credentials.load(state / "pool/node.bundle")
     first = Release(version=program.sha256, size=len(program.data), address=program.address)
-    second = msgspec.structs.replace(first, cameras=("door*",), memory="1GB", timeout_ns=10**9)
+    second = msgspec.structs.replace(
+        first,
+        address=NEEDS_PINS + NEEDS_PARAMS + program.address,
+        cameras=("door*",),
+        memory="1GB",
+        timeout_ns=10**9,
+        models=(ModelPin("cells", ("cells",), (pin_of(ModelRegistry().resolve("cells")),), True),),
+        params=encode_params({"zones": {"Süd": [[0, 0], [1, 0], [1, 1]]}}),
+    )
     record = DeploymentRecord(cluster=node.fingerprint, name="pixels").first_step(1).finished(first)
     record = record.first_step(2).pinned("cam1", second)
     signed = sign(record, Credentials.load(state / "pool/authority/operator.bundle"))
@@ -316,6 +380,8 @@ def programs() -> dict[str, Any]:
         "sha256": program.sha256,
         "record": record,
         "entries": store.entries,
+        "params": json.loads(second.params),
+        "model_pins": second.model_pins(),
     }
 
 
@@ -433,7 +499,7 @@ def pack(archive: Path, forbidden: list[str]) -> None:
         member.uid, member.gid, member.uname, member.gname = 0, 0, "", ""
         return member
 
-    stores = ("history", "agent/history-owner", "state", "manager", "portal")
+    stores = ("history", "agent/history-owner", "state", "manager", "portal", "watch", "watch.toml")
     with tarfile.open(archive, "w:gz") as out:
         for name in (*stores, "applications.py", "cells.onnx", "cells.toml", "expected.json"):
             out.add(name, filter=anonymous)
@@ -445,8 +511,8 @@ def main(archive: Path) -> None:
         os.environ.update(XDG_STATE_HOME=f"{folder}/home", XDG_CACHE_HOME=f"{folder}/cache")
         Path("name.toml").write_text('schema = 1\n[node]\nname = "cam1"\n')
         parts = (
-            history, ownership, outboxes, node_state, history_clock, travel_times, pool, programs,
-            roster, web_accounts, home_assistant, kubernetes, portal,
+            history, ownership, parameters, outboxes, node_state, history_clock, travel_times, pool,
+            programs, roster, web_accounts, home_assistant, kubernetes, portal,
         )  # fmt: skip
         expected = {part.__name__: part() for part in parts}
         Path("expected.json").write_bytes(msgspec.json.encode(expected))
