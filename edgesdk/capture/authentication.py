@@ -6,7 +6,6 @@ import contextlib
 import re
 import secrets
 import socket
-import ssl
 import threading
 from collections.abc import Generator, Iterator
 from typing import BinaryIO
@@ -14,6 +13,7 @@ from urllib.parse import unquote
 
 import httpx
 
+from edgesdk.capture.tls import camera_tls_context
 from edgesdk.support.redaction import split_url
 
 __all__ = ["CameraLogin", "RtspLogin", "challenges"]
@@ -88,13 +88,14 @@ class RtspLogin(threading.Thread):
     FFmpeg supports only MD5 for Digest, and sends Basic credentials only after a well-formed
     challenge. Newer cameras require SHA-256, and some older ones send no challenge. FFmpeg opens
     :attr:`location`. The thread exits with the connection, or if none arrives in time. With
-    *basic*, Basic credentials are sent preemptively.
+    *basic*, Basic credentials are sent preemptively. With *verify*, the certificate of an
+    ``rtsps`` camera is verified.
 
     Raises:
         OSError: the connection to the camera failed.
     """
 
-    def __init__(self, url: str, *, basic: bool, timeout: float) -> None:
+    def __init__(self, url: str, *, basic: bool, timeout: float, verify: bool = False) -> None:
         super().__init__(name="rtsp-login", daemon=True)
         parts = split_url(url)
         secure = parts.scheme == "rtsps"
@@ -106,9 +107,8 @@ class RtspLogin(threading.Thread):
         self._camera = self._connect(
             (parts.hostname or "", parts.port or (322 if secure else 554)), timeout
         )
-        if secure:  # as FFmpeg does, whose rtsps checks no certificate
-            context = ssl.create_default_context()
-            context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+        if secure:
+            context = camera_tls_context(verify=verify)
             self._camera = context.wrap_socket(self._camera, server_hostname=parts.hostname)
         self._camera.settimeout(None)
         self._listener = socket.create_server(("127.0.0.1", 0))

@@ -70,6 +70,8 @@ class Source(msgspec.Struct, frozen=True, kw_only=True):
     transport: Literal["tcp", "udp"] = "tcp"
     verify: bool = True
     """Whether the certificate of an HTTPS camera is verified."""
+    verify_rtsps: bool = False
+    """Whether that of an RTSPS camera is. Most of them are self-signed."""
     private: bool = True
     """Whether connections to private networks are allowed. False for untrusted sources."""
     max_pixels: int = 64_000_000
@@ -88,7 +90,9 @@ class Source(msgspec.Struct, frozen=True, kw_only=True):
     """The length of a synthetic scene, or 0 for no limit."""
     seed: int = 0
     input_format: str = ""
-    """The format requested from a V4L2 device, such as ``mjpeg``. Empty uses its default."""
+    """The format requested from a V4L2 device, such as ``mjpeg``; empty uses its default. For
+    HTTP, ``hls`` once the server has responded with a playlist.
+    """
 
     @property
     def live(self) -> bool:
@@ -238,9 +242,10 @@ def _network(scheme: str, text: str) -> Source:
     user, _, place = parts.netloc.rpartition("@")
     hidden = f"{HIDDEN}@{place}" if user else place
     redacted_uri = redact(location.replace(parts.netloc, hidden, 1), credentials(location))
-    kind = Kind.RTSP if scheme.startswith("rtsp") else Kind.HTTP
-    readers = _RTSP_OPTIONS if kind is Kind.RTSP else _HTTP_OPTIONS
-    return _build(kind, location, redacted_uri, options, readers, prefix="edge.")
+    if scheme.startswith("http"):
+        return _build(Kind.HTTP, location, redacted_uri, options, _HTTP_OPTIONS, prefix="edge.")
+    source = _build(Kind.RTSP, location, redacted_uri, options, _RTSP_OPTIONS, prefix="edge.")
+    return msgspec.structs.replace(source, verify_rtsps="verify" in options and source.verify)
 
 
 def _split_options(text: str) -> tuple[str, dict[str, str]]:
@@ -337,9 +342,9 @@ _DECODER: dict[str, Reader] = {
 }
 _PACE = _one_of("real", "fast")
 _FILE_OPTIONS = {**_DECODER, "pace": _PACE, "loop": _switch, "fps": _rate}
-_NETWORK_OPTIONS = {**_DECODER, "private": _switch}
+_NETWORK_OPTIONS = {**_DECODER, "private": _switch, "verify": _switch}
 _RTSP_OPTIONS = {**_NETWORK_OPTIONS, "transport": _one_of("tcp", "udp")}
-_HTTP_OPTIONS = {**_NETWORK_OPTIONS, "interval": _seconds(0.01, 86400), "verify": _switch}
+_HTTP_OPTIONS = {**_NETWORK_OPTIONS, "interval": _seconds(0.01, 86400)}
 _V4L2_OPTIONS = {
     **_DECODER,
     "width": _number(16, 16384),

@@ -133,14 +133,17 @@ def open_reader(
         return PipeReader(source, sleep)
     no_images_error: CaptureError | None = None
     if source.kind is Kind.HTTP:
-        from edgesdk.capture.readers.http import HttpReader, NotJpeg
+        from edgesdk.capture.readers.http import HlsPlaylist, HttpReader, NotJpeg
 
         try:
             return HttpReader(source, sleep, recorder)
         except NotJpeg as error:
             if not source.private:
                 raise  # a playlist leads anywhere
-            no_images_error = error
+            if isinstance(error, HlsPlaylist):
+                source = msgspec.structs.replace(source, input_format="hls")
+            else:
+                no_images_error = error
     if source.kind is Kind.RECORDING:
         from edgesdk.capture.readers.recordings import RecordingReader
 

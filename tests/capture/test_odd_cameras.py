@@ -181,6 +181,21 @@ def test_video_is_read_despite_a_wrong_content_type(
         assert len(pictures(f"http://{place}/", 5)) == 5
 
 
+@pytest.mark.parametrize("has_length", [False, True])
+def test_video_of_unknown_length_is_timed_by_its_arrival(
+    has_length: bool, make_video: Callable[..., Path], tmp_path: Path
+) -> None:
+    video = make_video(tmp_path / "video", "libx264", form="mpegts").read_bytes()
+    length = b"Content-Length: %d\r\n" % len(video) if has_length else b""
+
+    def talk(connection: socket.socket, _: bytes, __: int) -> None:
+        connection.sendall(OK + length + b"\r\n" + video)
+
+    with camera(talk) as place:
+        (frame,) = pictures(f"http://{place}/", 1)
+    assert (frame.media_ns is not None, frame.taken_ns > 0) == (has_length, not has_length)
+
+
 def test_video_that_comes_in_segments_is_shown_at_its_own_pace(
     make_video: Callable[..., Path], tmp_path: Path
 ) -> None:

@@ -17,7 +17,7 @@ import pytest
 
 from edgesdk.capture import parse_source, private_network
 from edgesdk.capture.readers.ffmpeg_open import open_container
-from edgesdk.capture.readers.rtsp_relay import open_public_rtsp
+from edgesdk.capture.readers.rtsp_relay import open_relayed_rtsp
 from edgesdk.errors import CaptureError
 
 from .conftest import Server, pictures
@@ -74,7 +74,7 @@ def redirect(to: str, status: int = 302, at: bytes = b"") -> Talk:
 
 
 def open_rtsp(url: str) -> Any:
-    return open_public_rtsp(parse_source(f"{url}?edge.private=0&edge.timeout=2s"), open_container)
+    return open_relayed_rtsp(parse_source(f"{url}?edge.private=0&edge.timeout=2s"), open_container)
 
 
 @pytest.mark.parametrize(

@@ -167,7 +167,8 @@ class FFmpegReader:
         raw = os.path.splitext(self._source.location)[1].lower() in RAW_FORMATS
         self._by_index = self._source.kind is Kind.FILE and (raw or self._source.fps > 0.0)
         container = self._container
-        is_buffered = bool("hls" in container.format.name or container.duration or container.size)
+        has_size = (container.size or 0) > 0  # unknown: None, or negative before PyAV 19
+        is_buffered = bool("hls" in container.format.name or container.duration or has_size)
         self._arrives = self._source.live and not (self._source.kind is Kind.HTTP and is_buffered)
 
     def __iter__(self) -> Iterator[DecodedFrame]:
@@ -527,6 +528,6 @@ def _prepare(
 
 def _nanoseconds(units: int | None, base: Any) -> int | None:
     # Use integers: multiplying Fractions would dominate the per-packet cost.
-    if units is None or base is None:
+    if units is None or not base:  # unset: None, or zero from PyAV 19 on
         return None
     return int(units * base.numerator * SECOND // base.denominator)

@@ -12,8 +12,9 @@ from typing import TYPE_CHECKING, Any
 
 from edgesdk.capture.authentication import RtspLogin
 from edgesdk.capture.frames import CameraRefusal, Silent
-from edgesdk.capture.readers.rtsp_relay import open_public_rtsp
+from edgesdk.capture.readers.rtsp_relay import open_relayed_rtsp
 from edgesdk.capture.source import RAW_FORMATS, Kind, Source
+from edgesdk.capture.tls import system_ca_file
 from edgesdk.errors import CaptureError
 from edgesdk.support.redaction import split_url
 
@@ -50,9 +51,11 @@ def open_container(source: Source) -> InputContainer:
     """Opens *source* for demuxing. Raises CaptureError, including CameraRefusal and Silent."""
     import av
 
-    if source.kind is Kind.RTSP and not source.private:
-        return open_public_rtsp(source, open_container)
+    if source.kind is Kind.RTSP and (source.verify_rtsps or not source.private):
+        return open_relayed_rtsp(source, open_container)
     av.logging.set_level(None)
+    if source.kind is Kind.HTTP and source.input_format == "hls":
+        return _open_hls(source)
     source.check()
     options = {"max_pixels": str(source.max_pixels)}
     form: str | None = None
@@ -68,6 +71,8 @@ def open_container(source: Source) -> InputContainer:
             "rtsp_transport": source.transport,
             "rtsp_flags": "prefer_tcp" if source.transport == "tcp" else "0",
             "protocol_whitelist": "rtsp,rtsps,rtp,srtp,udp,tcp,tls,crypto",
+            # The default from FFmpeg 9 on is 1. Verification is the relay's job.
+            "tls_verify": "0",
             # Lost sound is no damage.
             "allowed_media_types": "video",
         }
@@ -75,9 +80,10 @@ def open_container(source: Source) -> InputContainer:
         options |= _QUICK | {
             "protocol_whitelist": "http,https,tcp,tls,crypto",
             "tls_verify": str(int(source.verify)),
-            # start HLS at the newest segment
-            "live_start_index": "-1",
         }
+        # The FFmpeg in PyAV's wheels looks for CAs only where Red Hat keeps them.
+        if ca_file := system_ca_file():
+            options["ca_file"] = ca_file
     else:
         form = "v4l2"
         if source.width and source.height:
@@ -105,6 +111,31 @@ def open_container(source: Source) -> InputContainer:
             return container
     except (OSError, ValueError) as error:
         raise CaptureError(f"{source.redacted}: {source.conceal(str(error))}") from None
+
+
+def _open_hls(source: Source) -> InputContainer:
+    import av
+
+    from edgesdk.capture.readers.hls import HlsFetcher
+
+    options = _QUICK | {
+        "max_pixels": str(source.max_pixels),
+        # The fetcher opens every URL, so FFmpeg needs no protocol of its own.
+        "protocol_whitelist": "none",
+        "http_persistent": "0",
+        "http_multiple": "0",
+        "live_start_index": "-1",  # the newest segment
+    }
+    fetcher = HlsFetcher(source)
+    start_s = time.monotonic()
+    try:
+        return av.open(
+            source.location, format="hls", options=options, timeout=source.timeout, io_open=fetcher
+        )
+    except av.error.FFmpegError as error:
+        if fetcher.failure is None:
+            raise capture_error(source, error, start_s) from None
+        raise CaptureError(f"{source.redacted}: {source.conceal(str(fetcher.failure))}") from None
 
 
 _REDIRECTED = re.compile(r"Status 3\d\d: Redirecting to (\S+)")

@@ -10,7 +10,8 @@ import socket
 import ssl
 import threading
 import time
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Generator, Iterator, Mapping
+from functools import cached_property
 from typing import TYPE_CHECKING, cast
 from urllib.parse import unquote
 
@@ -22,13 +23,14 @@ from edgesdk.capture.jpeg import DamagedJpeg, JpegCheck, JpegSplitter, read_head
 from edgesdk.capture.private_network import connect_checked, refuse_private
 from edgesdk.capture.recording.recorder import Recorder
 from edgesdk.capture.source import Source
+from edgesdk.capture.tls import camera_tls_context, untrusted_certificate
 from edgesdk.errors import CaptureError
 from edgesdk.support.redaction import split_url
 
 if TYPE_CHECKING:
     from av import VideoCodecContext, VideoFrame
 
-__all__ = ["CameraClient", "HttpReader", "NotJpeg"]
+__all__ = ["CameraClient", "HlsPlaylist", "HttpReader", "NotJpeg", "http_error"]
 
 # A JPEG at maximum quality has about one byte per pixel, so anything larger is invalid.
 BYTES_PER_PIXEL_MAX = 3
@@ -53,14 +55,19 @@ _STILLS = ((b"\x89PNG\r\n", "png"), (b"RIFF....WEBP", "webp"), (b"BM....\0\0\0\0
 
 # If no JPEG starts within this many bytes, the response is another video format.
 _SEARCHED_BYTES = 1 << 14
+PLAYLIST_SIGNATURE = b"#EXTM3U"
 
 
 class NotJpeg(CaptureError):
     """The server responds, but not with JPEGs over HTTP that httpx can parse."""
 
 
+class HlsPlaylist(NotJpeg):
+    """The server responds with an HLS playlist."""
+
+
 class CameraClient:
-    """GETs one URL repeatedly. Credentials are sent only to its host, and never from https to http.
+    """GETs a camera's *url*. Credentials are sent only to its host, and never from https to http.
 
     Credentials are sent after the camera has rejected a request without them. Digest is used if the
     camera asks for it. Otherwise Basic is used, even if the camera names no scheme or returns a
@@ -79,15 +86,10 @@ class CameraClient:
         if parts.username or parts.password:
             self._login = CameraLogin(unquote(parts.username or ""), unquote(parts.password or ""))
         bare = parts._replace(netloc=parts.netloc.rpartition("@")[2], fragment="")
-        self._trusted = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        self._load_authorities = verify
-        if not verify:
-            self._trusted.check_hostname = False
-            self._trusted.verify_mode = ssl.CERT_NONE
         self._client = httpx.Client(
             # Cameras are on the LAN: ignore proxy variables and ~/.netrc.
             trust_env=False,
-            transport=_Transport(self._trusted, private=private),
+            transport=_Transport(verify=verify, private=private),
             timeout=httpx.Timeout(timeout, read=2 * timeout),
             headers={
                 "User-Agent": "edgesdk",
@@ -99,21 +101,24 @@ class CameraClient:
         )
         self._url = httpx.URL(bare.geturl())
 
-    def get(self) -> httpx.Response:
-        """Returns a response with status 200, whose body is not read yet. The caller closes it.
+    def get(self, url: str = "", headers: Mapping[str, str] | None = None) -> httpx.Response:
+        """Returns a successful response, whose body is not read yet. The caller closes it.
+
+        *url* replaces the camera's own for this request.
 
         Raises:
             CaptureError: a timeout or another status. The message contains no URL; the caller
                 adds the redacted one.
         """
-        response = self._follow()
+        target = httpx.URL(url, userinfo=b"") if url else self._url
+        response = self._follow(target, headers)
         login = self._login
         if login is not None and _refuses(response):
             offered = challenges(response).lower()
             if "digest" not in offered or "basic" in offered or login.basic:
                 response.close()
                 login.basic = not login.basic
-                response = self._follow()
+                response = self._follow(target, headers)
                 if _refuses(response):
                     login.basic = not login.basic
         if response.is_success:
@@ -129,16 +134,12 @@ class CameraClient:
             )
         raise CameraRefusal(f"the server responded: {message}", code)
 
-    def _follow(self) -> httpx.Response:
-        request: httpx.Request | None = self._client.build_request("GET", self._url)
+    def _follow(self, url: httpx.URL, headers: Mapping[str, str] | None) -> httpx.Response:
+        request: httpx.Request | None = self._client.build_request("GET", url, headers=headers)
         with _Deadline(self._timeout) as deadline:
             for _ in range(REDIRECTS_MAX + 1):
                 assert request is not None
                 request.extensions = {**request.extensions, "connected": deadline.watch}
-                if self._load_authorities and request.url.scheme == "https":
-                    # Loaded lazily: it takes as long as everything else up to the first frame.
-                    self._trusted.load_default_certs()
-                    self._load_authorities = False
                 login = self._login if self._is_home(request.url) else None
                 try:
                     response = self._client.send(request, stream=True, auth=login or httpx.Auth())
@@ -146,7 +147,7 @@ class CameraClient:
                         response.close()
                         raise TimeoutError
                 except (httpx.HTTPError, httpx.InvalidURL, OSError) as error:
-                    raise _capture_error(error, self._timeout, expired=deadline.expired) from None
+                    raise http_error(error, self._timeout, expired=deadline.expired) from None
                 request = response.next_request
                 if request is None:
                     return response
@@ -170,9 +171,14 @@ class _Transport(httpx.BaseTransport):
     connects here. Unless *private* is true, only public addresses are allowed.
     """
 
-    def __init__(self, trusted: ssl.SSLContext, *, private: bool) -> None:
-        self._trusted = trusted
+    def __init__(self, *, verify: bool, private: bool) -> None:
+        self._verify = verify
         self._private = private
+
+    @cached_property
+    def _tls(self) -> ssl.SSLContext:
+        # Lazy: loading the CAs takes as long as everything else up to the first frame.
+        return camera_tls_context(verify=self._verify)
 
     def handle_request(self, request: httpx.Request) -> httpx.Response:
         """See :class:`httpx.BaseTransport`. Errors of the connection are raised as OSError."""
@@ -190,9 +196,7 @@ class _Transport(httpx.BaseTransport):
         try:
             request.extensions["connected"](connection.sock)
             if secure:
-                connection.sock = self._trusted.wrap_socket(
-                    connection.sock, server_hostname=url.host
-                )
+                connection.sock = self._tls.wrap_socket(connection.sock, server_hostname=url.host)
                 request.extensions["connected"](connection.sock)
             connection.putrequest(
                 request.method, url.raw_path.decode(), skip_host=True, skip_accept_encoding=True
@@ -286,7 +290,7 @@ class _Deadline:
                 self._socket.shutdown(socket.SHUT_RDWR)
 
 
-def _capture_error(error: Exception, timeout: float, *, expired: bool = False) -> CaptureError:
+def http_error(error: Exception, timeout: float, *, expired: bool = False) -> CaptureError:
     """Converts httpx's error to edgesdk's: its own text may hold the URL."""
     if expired or isinstance(error, TimeoutError):
         return Silent(f"silent for {timeout:g} s")
@@ -295,10 +299,7 @@ def _capture_error(error: Exception, timeout: float, *, expired: bool = False) -
         if isinstance(cause, ConnectionRefusedError):
             return CaptureError("the connection was refused; check the host and port")
         if isinstance(cause, ssl.SSLCertVerificationError):
-            return CaptureError(
-                f"the server's certificate is not trusted ({cause.verify_message}); set "
-                "edge.verify=0 to accept it"
-            )
+            return CaptureError(untrusted_certificate(cause))
         if isinstance(cause, socket.gaierror):
             return CaptureError(f"the host name is not known ({cause.strerror})")
         if isinstance(cause, OSError) and cause.strerror:
@@ -404,6 +405,8 @@ class HttpReader:
         still_image = bytearray()
         try:
             for chunk in response.iter_bytes():  # some compress, asked or not
+                if not searched and chunk.startswith(PLAYLIST_SIGNATURE):
+                    raise HlsPlaylist("the response is an HLS playlist; expected JPEGs")
                 if still_image or (not image_count and _still_image_decoder(chunk)):
                     still_image += chunk
                     if len(still_image) > self._bytes_max:
@@ -427,7 +430,7 @@ class HttpReader:
         except CaptureError as error:
             failure = error
         except (httpx.HTTPError, httpx.StreamError, OSError) as error:
-            failure = _capture_error(error, timeout_s)
+            failure = http_error(error, timeout_s)
         finally:
             response.close()
         # A short body or a connection that stays open also ends a snapshot. The decoder determines

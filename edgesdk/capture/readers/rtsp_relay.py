@@ -1,14 +1,15 @@
-"""A relay that controls which addresses FFmpeg reaches for an untrusted RTSP camera.
+"""A relay that checks the address or the certificate of each RTSP server that FFmpeg reaches.
 
 FFmpeg resolves names and follows redirects itself, and over UDP it sends packets to any address
-that the camera names. It is therefore connected only to this loopback relay, over TCP. The relay
-checks each address before connecting and never forwards a redirect.
+that the camera names. Not every supported version can verify a certificate either. It is
+therefore connected only to this loopback relay, over TCP, which never forwards a redirect.
 """
 
 from __future__ import annotations
 
 import re
 import socket
+import ssl
 from collections.abc import Callable
 from typing import TypeVar
 
@@ -18,10 +19,11 @@ from edgesdk.capture.authentication import RtspLogin
 from edgesdk.capture.frames import CameraRefusal
 from edgesdk.capture.private_network import connect_checked, refuse_private
 from edgesdk.capture.source import Source
+from edgesdk.capture.tls import untrusted_certificate
 from edgesdk.errors import CaptureError
 from edgesdk.support.redaction import split_url
 
-__all__ = ["open_public_rtsp"]
+__all__ = ["open_relayed_rtsp"]
 
 _REDIRECTS_MAX = 5
 _STATUS_LINE = re.compile(rb"RTSP/\S+ +(\d{3})(?: .*)?")
@@ -31,17 +33,17 @@ _CONTROL = re.compile(rb"[\x00-\x08\x0a-\x1f]")
 T = TypeVar("T")
 
 
-def open_public_rtsp(source: Source, open_source: Callable[[Source], T]) -> T:
-    """Calls *open_source* with a relay to *source*, following redirects to public addresses only.
+def open_relayed_rtsp(source: Source, open_source: Callable[[Source], T]) -> T:
+    """Calls *open_source* with a relay to *source*, and follows redirects.
 
-    Raises CaptureError, without connecting, if the camera or a redirect is in a private network.
-    Errors from *open_source* propagate.
+    Raises CaptureError if the camera or a redirect is in a private network or has an untrusted
+    certificate, as far as *source* forbids that. Errors from *open_source* propagate.
     """
     url, basic, redirects = source.location, False, 0
     while True:
         relay = _connect(source, url, basic=basic)
         local = msgspec.structs.replace(
-            source, location=relay.location, private=True, transport="tcp"
+            source, location=relay.location, private=True, verify_rtsps=False, transport="tcp"
         )
         try:
             return open_source(local)
@@ -61,7 +63,9 @@ def open_public_rtsp(source: Source, open_source: Callable[[Source], T]) -> T:
 
 def _connect(source: Source, url: str, *, basic: bool) -> _Relay:
     try:
-        return _Relay(url, basic=basic, timeout=source.timeout)
+        return _Relay(source, url, basic=basic)
+    except ssl.SSLCertVerificationError as error:
+        raise _error(source, untrusted_certificate(error)) from None
     except ConnectionRefusedError:
         raise _error(source, "the connection was refused; check the host and port") from None
     except (CaptureError, OSError) as error:
@@ -88,12 +92,18 @@ def _error(source: Source, message: str) -> CaptureError:
 
 
 class _Relay(RtspLogin):
-    """Relays one connection to a public address; a redirect ends it and sets :attr:`redirect`."""
+    """Relays one connection to *url*; a redirect ends it and sets :attr:`redirect`."""
 
     redirect: str | None = None
     digest_challenged = False
 
+    def __init__(self, source: Source, url: str, *, basic: bool) -> None:
+        self._allows_private = source.private
+        super().__init__(url, basic=basic, timeout=source.timeout, verify=source.verify_rtsps)
+
     def _connect(self, place: tuple[str, int], timeout: float) -> socket.socket:
+        if self._allows_private:
+            return super()._connect(place, timeout)
         return connect_checked(place, timeout, refuse_private)
 
     def _screen(self, message: bytes) -> bytes:

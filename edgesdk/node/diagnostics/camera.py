@@ -144,10 +144,13 @@ class _Examination:
         return not parts.scheme.endswith("s") or self._secure(host, port)
 
     def _secure(self, host: str, port: int) -> bool:
-        """Makes the TLS handshake; FFmpeg checks no certificate for rtsps."""
-        context = ssl.create_default_context()
-        if not self._source.verify or self._source.location.startswith("rtsps"):
-            context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+        """Makes the TLS handshake, and verifies the certificate if the camera's reader will."""
+        from edgesdk.capture import Kind
+        from edgesdk.capture.tls import camera_tls_context
+
+        source = self._source
+        verify = source.verify_rtsps if source.kind is Kind.RTSP else source.verify
+        context = camera_tls_context(verify=verify)
         try:
             with (
                 socket.create_connection((host, port), self._source.timeout) as tcp_socket,
@@ -156,7 +159,7 @@ class _Examination:
                 return self._step("tls", "ok", str(secure.version()))
         except ssl.SSLCertVerificationError as error:
             detail = f"its certificate is not trusted ({error.verify_message})"
-            advice = "this is common for cameras: add edge.verify=0 to the URL, after a '?' or '&'"
+            advice = "this is common for cameras: set edge.verify=0 in the URL, after a '?' or '&'"
             return self._step("tls", "broken", detail, advice)
         except OSError as error:
             scheme = self._source.location.partition("s://")[0]

@@ -1,0 +1,111 @@
+"""Fetches the playlists, keys and segments of an HLS stream for FFmpeg's demuxer.
+
+The demuxer does not pass its TLS options on to the connections that it opens. FFmpeg 8 then accepts
+any certificate, and FFmpeg 9 ignores both ``edge.verify=0`` and the system's CAs.
+"""
+
+from __future__ import annotations
+
+import base64
+import re
+from collections.abc import Generator, Iterable, Mapping
+from contextlib import closing
+from urllib.parse import urljoin
+
+import httpx
+
+from edgesdk.capture.readers.http import PLAYLIST_SIGNATURE, CameraClient, http_error
+from edgesdk.capture.source import Source
+from edgesdk.errors import CaptureError
+
+__all__ = ["HlsFetcher"]
+
+_ENCRYPTED = "crypto+"  # the demuxer's prefix for the URL of an AES-128 segment
+_BUFFERED_BYTES_MAX = 64 << 20
+_PLAYLIST_URI = re.compile(r'^[^#\s]\S*|(?<=URI=")[^"]+', re.MULTILINE)
+
+
+class HlsFetcher:
+    """Serves as PyAV's ``io_open`` for the stream at *source*.
+
+    A file that cannot be fetched reads as empty, so that the demuxer skips a missing segment.
+    :attr:`failure` then holds the reason, without a URL.
+    """
+
+    def __init__(self, source: Source) -> None:
+        self.failure: CaptureError | None = None
+        self._timeout_s = source.timeout
+        self._client = CameraClient(
+            source.location, timeout=source.timeout, verify=source.verify, private=source.private
+        )
+
+    def __call__(self, url: str, flags: int, options: Mapping[str, str]) -> _ChunkFile:
+        return _ChunkFile(self._chunks(url, options))
+
+    def _chunks(self, url: str, options: Mapping[str, str]) -> Generator[bytes, None, None]:
+        headers = {}
+        if "end_offset" in options:
+            headers["Range"] = f"bytes={options['offset']}-{int(options['end_offset']) - 1}"
+
+        try:
+            with closing(self._client.get(url.removeprefix(_ENCRYPTED), headers)) as response:
+                chunks = response.iter_bytes()
+                if url.startswith(_ENCRYPTED):
+                    yield _decrypt(_join(chunks), options["key"], options["iv"])
+                    return
+
+                first = next(chunks, b"")
+                if first.startswith(PLAYLIST_SIGNATURE):
+                    yield _with_absolute_uris(first + _join(chunks), str(response.url))
+                else:
+                    yield first
+                    yield from chunks
+        except CaptureError as error:
+            self.failure = error
+        except (httpx.HTTPError, httpx.InvalidURL, OSError, ValueError) as error:
+            self.failure = http_error(error, self._timeout_s)
+
+
+class _ChunkFile:
+    """The part of a file object that PyAV reads from."""
+
+    def __init__(self, chunks: Generator[bytes, None, None]) -> None:
+        self._chunks = chunks
+        self._unread = memoryview(b"")
+
+    def read(self, size: int) -> bytes:
+        if not self._unread:
+            self._unread = memoryview(next(self._chunks, b""))
+        data = bytes(self._unread[:size])
+        self._unread = self._unread[size:]
+        return data
+
+    def close(self) -> None:
+        self._chunks.close()
+
+
+def _join(chunks: Iterable[bytes]) -> bytes:
+    body = bytearray()
+    for chunk in chunks:
+        body += chunk
+        if len(body) > _BUFFERED_BYTES_MAX:
+            raise CaptureError(f"a playlist or segment is larger than {_BUFFERED_BYTES_MAX} bytes")
+    return bytes(body)
+
+
+def _with_absolute_uris(playlist: bytes, url: str) -> bytes:
+    """Resolves URIs against *url*, because the demuxer does not learn of redirects."""
+    text = playlist.decode(errors="replace")
+    return _PLAYLIST_URI.sub(lambda uri: urljoin(url, uri[0]), text).encode()
+
+
+def _decrypt(segment: bytes, key_hex: str, iv_hex: str) -> bytes:
+    """Decrypts with FFmpeg, because ``cryptography`` is an optional dependency."""
+    import av
+
+    url = f"crypto+data:video/mp2t;base64,{base64.b64encode(segment).decode()}"
+    try:
+        with av.open(url, format="data", options={"key": key_hex, "iv": iv_hex}) as container:
+            return b"".join(bytes(packet) for packet in container.demux())
+    except av.error.FFmpegError:
+        raise CaptureError("a segment cannot be decrypted") from None
