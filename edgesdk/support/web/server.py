@@ -31,6 +31,8 @@ _SEND_BYTES = 128 << 10
 _REQUEST_S = 10.0
 _KEEP_ALIVE_S = 5
 _CLOSE_S = 1.0
+# Setting up or aborting a connection takes fewer iterations of the event loop than this.
+_CONNECTION_CALLBACKS = 4
 
 
 class HttpServer:
@@ -159,11 +161,30 @@ class QuietServer(uvicorn.Server):
         """Waits for :meth:`stop`."""
         await asyncio.wrap_future(self._stopped)
 
+    async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
+        """Also closes the connections that uvicorn would leave to the garbage collector."""
+        # When its server closes, asyncio abandons a connection that is accepted but not set up.
+        for listener in sockets or []:
+            asyncio.get_running_loop().remove_reader(listener)
+        await _run_pending_callbacks()
+
+        await super().shutdown(sockets)
+
+        # Those that remain have unsent data, or wait for the end of a TLS session.
+        for connection in list(self.server_state.connections):
+            connection.transport.abort()
+        await _run_pending_callbacks()
+
     def stop(self) -> None:
         """Begins the shutdown. Any thread; idempotent."""
         self.should_exit = True
         with contextlib.suppress(InvalidStateError):
             self._stopped.set_result(None)
+
+
+async def _run_pending_callbacks() -> None:
+    for _ in range(_CONNECTION_CALLBACKS):
+        await asyncio.sleep(0)
 
 
 class _DatedState(ServerState):
