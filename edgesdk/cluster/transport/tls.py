@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import ssl
 import threading
+from collections.abc import Callable
 from datetime import datetime, timezone
+from typing import ParamSpec, TypeVar
 
 from cryptography import x509
 
@@ -178,7 +180,39 @@ _REFUSALS_BY_PEERS: dict[str, tuple[Cause, str]] = {
 """Maps OpenSSL's handshake errors to the reason for a peer's rejection. The first match wins."""
 
 
+_Parameters = ParamSpec("_Parameters")
+_Result = TypeVar("_Result")
+_SPARE_CONTEXT = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+
+
+def _clearing_errors(method: Callable[_Parameters, _Result]) -> Callable[_Parameters, _Result]:
+    def call(*arguments: _Parameters.args, **options: _Parameters.kwargs) -> _Result:
+        try:
+            return method(*arguments, **options)
+        except OSError as error:
+            if not isinstance(error, ssl.SSLError):
+                # Python has no function for ERR_clear_error(), but calls it for each new session.
+                _SPARE_CONTEXT.wrap_bio(ssl.MemoryBIO(), ssl.MemoryBIO(), server_side=True)
+            raise
+
+    return call
+
+
+class _IsolatedSocket(ssl.SSLSocket):
+    """A socket whose failure does not spread to other connections.
+
+    With OpenSSL 3.4 and later, Python leaves a system call's error in the thread's error queue.
+    Each later read or write of that thread that would block raises it again, on any connection.
+    See https://github.com/python/cpython/issues/148594.
+    """
+
+    do_handshake = _clearing_errors(ssl.SSLSocket.do_handshake)
+    read = _clearing_errors(ssl.SSLSocket.read)  # recv() and recv_into() call it
+    send = _clearing_errors(ssl.SSLSocket.send)
+
+
 def _configure_context(context: ssl.SSLContext, credentials: Credentials) -> ssl.SSLContext:
+    context.sslsocket_class = _IsolatedSocket
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.verify_mode = ssl.CERT_REQUIRED
     context.verify_flags |= ssl.VerifyFlags.VERIFY_CRL_CHECK_LEAF
