@@ -465,6 +465,8 @@ def _library_name(value: object) -> str:
     """Returns the full name of a library's function or class; otherwise an empty text."""
     if isinstance(value, np.ufunc):
         return f"numpy.{value.__name__}"
+    if isinstance(value, partial):  # from Python 3.14 on, inspect takes it for a routine
+        return ""
     if not isinstance(value, type) and not inspect.isroutine(value):
         return ""
     owner = getattr(value, "__self__", None)
@@ -494,6 +496,8 @@ def _functions_of(code: _Code) -> dict[str, FunctionType]:
     functions = {}
     for name, member in vars(code).items():
         method = _method_function(member)
+        if method is not None and _is_new_in_python(name, method):
+            continue
         if method is not None and isinstance(inner := inspect.unwrap(method), FunctionType):
             functions[name] = inner
         if isinstance(member, property) and isinstance(member.fset, FunctionType):
@@ -507,6 +511,13 @@ def _is_generated(name: str, method: FunctionType) -> bool:
     module = inner.__globals__.get("__name__", "")
     is_compiled = inner.__code__.co_filename == "<string>" and name.startswith("__")
     return is_compiled or module in ("collections", "dataclasses", "enum", "typing")
+
+
+def _is_new_in_python(name: str, method: FunctionType) -> bool:
+    """Returns whether a method exists only from Python 3.13 or 3.14 on, so no id may include it."""
+    if name == "__replace__":
+        return method.__module__ == "dataclasses"
+    return name in ("__annotate__", "__annotate_func__")
 
 
 def _defaults(function: FunctionType) -> dict[str, object]:

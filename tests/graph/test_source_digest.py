@@ -211,7 +211,7 @@ def test_a_local_id_survives_a_reload_and_is_explained(write, compiled):
     assert "LOCAL: reads 'EVENT', of type Event" in as_text(after)
 
 
-# Each with the start of the id that 7956fbe8 gave it.
+# Each with the start of the id that 7956fbe8 gave it, on any Python.
 UNCHANGED = {
     "constants": ("ZONE = (1, 2.5, ('a', None))" + READ, "7520b26e7319"),
     "libraries": (
@@ -296,7 +296,6 @@ UNCHANGED = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("program", "stored_id"), UNCHANGED.values(), ids=UNCHANGED)
 def test_operators_that_read_nothing_more_keep_their_ids(planned, program, stored_id):
     assert planned(program).id[:12] == stored_id
