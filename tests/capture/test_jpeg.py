@@ -5,7 +5,7 @@ from __future__ import annotations
 import cv2
 import numpy as np
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from edgesdk.capture.jpeg import DamagedJpeg, JpegCheck, JpegSplitter, read_header
@@ -38,6 +38,8 @@ def test_a_jpeg_cut_anywhere_is_an_error_or_whole(at: int) -> None:
 
 
 @given(st.binary(max_size=400))
+@example(jpeg(64, 48)[2:])  # random bytes are hardly ever a header
+@example(jpeg(64, 48)[2:].replace(b"\x00\x30\x00\x40", b"\x00\x00\x00\x40"))  # no height
 def test_garbage_behind_the_mark_of_a_jpeg_raises_nothing_but_our_error(data: bytes) -> None:
     try:
         header = read_header(b"\xff\xd8" + data)

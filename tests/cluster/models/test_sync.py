@@ -105,7 +105,7 @@ def test_a_missing_model_comes_from_a_peer_and_is_listed(node: Any, holder: Node
     here = node("here")
     got = here.sync.fetch(digest_of(holder)[:16], [holder])
     assert got.digest == digest_of(holder)
-    assert got.check_file(got.variants[0])
+    assert got.check_file(got.variants[0]) == got.variants[0].sha256
     assert dict(got.labels) == {0: "person", 1: "Hard Hat"}
     assert listed(here) == ["boxes"]
     pieces = holder.pieces
@@ -155,7 +155,9 @@ def test_damaged_bytes_are_noticed_and_another_node_is_asked(
     assert listed(alone) == []
     other = node("other")
     other.registry.add(a_model(tmp_path / "copy"))
-    assert alone.sync.fetch(digest_of(holder), [holder, other]).check_file
+    card = alone.sync.fetch(digest_of(holder), [holder, other])
+    original = sha256_of(tmp_path / "original" / "files" / "boxes.pb")
+    assert [card.check_file(variant) for variant in card.variants] == [original]
 
 
 def test_another_model_than_was_asked_for_is_refused(

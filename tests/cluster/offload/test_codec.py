@@ -7,7 +7,7 @@ import struct
 import cv2
 import numpy as np
 import pytest
-from hypothesis import HealthCheck, given, settings
+from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
 from edgesdk.cluster.transport import group_format
@@ -147,7 +147,7 @@ def test_arbitrary_bytes_as_an_image_only_raise_an_error(data):
     bad = bytearray(part)
     for _ in range(data.draw(st.integers(1, 8))):
         bad[data.draw(st.integers(0, len(bad) - 1))] = data.draw(st.integers(0, 255))
-    bad = bytes(bad[: data.draw(st.integers(0, len(bad)))])
+    bad = bytes(bad[: data.draw(st.none() | st.integers(0, len(bad)))])
     try:
         (got,) = decode_images([bad], pictures, "jpeg-90")
     except WireError:
@@ -157,14 +157,14 @@ def test_arbitrary_bytes_as_an_image_only_raise_an_error(data):
 
 
 @given(st.binary(max_size=300))
+@example(bytes.fromhex("ffc0 000b 08 0030 0040 01 011100"))  # random bytes are hardly ever a header
 def test_any_bytes_have_a_size_or_are_no_jpeg(data):
     for start in (b"", b"\xff\xd8", b"\xff\xd8\xff\xe0"):
         try:
             height, width, components = jpeg_size(start + data)
         except WireError:
             continue
-        assert height >= 0
-        assert width >= 0
+        assert struct.pack(">HHB", height, width, components) in data
         assert components in (1, 3)
 
 
