@@ -106,7 +106,7 @@ def looped(video: Path, frames: int):  # type: ignore[no-untyped-def]
     while count < frames:
         with av.open(str(video)) as container:
             stream = container.streams.video[0]
-            stream.thread_type = "AUTO"
+            stream.codec_context.thread_type = "AUTO"
             for frame in container.decode(stream):
                 yield frame.to_ndarray(format="rgb24")
                 count += 1

@@ -122,7 +122,9 @@ def write_segment(file: Path, codec: str) -> None:
     with av.open(str(file), "w", options={"movflags": movflags}) as output:
         options = {"preset": "ultrafast", "g": "50", "x265-params": "bframes=0:log-level=none"}
         stream: Any = output.add_stream(codec, rate=VIDEO_FPS, options=options)
-        stream.width, stream.height, stream.bit_rate = 1920, 1080, 4_000_000
+        stream.codec_context.width = 1920
+        stream.codec_context.height = 1080
+        stream.codec_context.bit_rate = 4_000_000
         for number in range(SEGMENT_FRAMES):
             image = np.ascontiguousarray(texture[:, 2 * number : 2 * number + 1920])
             output.mux(stream.encode(av.VideoFrame.from_ndarray(image, "bgr24")))

@@ -100,7 +100,9 @@ def _coded(shots: list[LabelledFrame]) -> Iterator[LabelledFrame]:
     written = io.BytesIO()
     with av.open(written, "w", "mp4") as container:
         stream = container.add_stream("libx264", rate=FPS, options=options)
-        stream.width, stream.height, stream.pix_fmt = WIDTH, HEIGHT, "yuv420p"
+        stream.codec_context.width = WIDTH
+        stream.codec_context.height = HEIGHT
+        stream.codec_context.pix_fmt = "yuv420p"
         for shot in shots:
             container.mux(stream.encode(av.VideoFrame.from_ndarray(shot.image, format="bgr24")))
         container.mux(stream.encode())

@@ -69,8 +69,10 @@ def write_video(path: Path, size: tuple[int, int], seconds: int) -> None:
     noise = np.random.default_rng(1).integers(90, 130, (height, 2 * width, 3), np.uint8)
     with av.open(str(path), "w") as out:
         stream = out.add_stream("libx264", rate=25, options={"g": "50", "preset": "ultrafast"})
-        stream.width, stream.height, stream.pix_fmt = width, height, "yuv420p"
-        stream.bit_rate = 4_000_000
+        stream.codec_context.width = width
+        stream.codec_context.height = height
+        stream.codec_context.pix_fmt = "yuv420p"
+        stream.codec_context.bit_rate = 4_000_000
         for number in range(25 * seconds):
             picture = noise[:, number * 4 % width :][:, :width].copy()
             picture[200:400, number * 8 % (width - 200) :][:, :200] = (30, 200, 240)

@@ -116,7 +116,9 @@ def write_video(folder: Path, height: int, codec: str = "h264", seconds: int = 4
         options["x265-params"] = f"log-level=error:keyint={KEY_INTERVAL}:scenecut=0:open-gop=0"
         options["x264-params"] = f"keyint={KEY_INTERVAL}:scenecut=0"
         stream = container.add_stream(encoder, Fraction(FPS), options=options)
-        stream.width, stream.height, stream.bit_rate = width, height, _BIT_RATES[height]
+        stream.codec_context.width = width
+        stream.codec_context.height = height
+        stream.codec_context.bit_rate = _BIT_RATES[height]
         for index in range(seconds * FPS):
             drawn.draw(index, image)
             noisy = np.minimum(image, 247) + grain[index % KEY_INTERVAL :][:height]

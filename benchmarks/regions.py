@@ -126,7 +126,7 @@ def write(path: Path, frames: Iterable[Any], fps: int) -> Path:
         stream = output.add_stream("libx264", fps, {"crf": "16", "preset": "veryfast"})
         for number, frame in enumerate(frames):
             if not number:
-                stream.height, stream.width = frame.shape[:2]
+                stream.codec_context.height, stream.codec_context.width = frame.shape[:2]
             output.mux(stream.encode(av.VideoFrame.from_ndarray(frame, format="bgr24")))
         output.mux(stream.encode())
     return path

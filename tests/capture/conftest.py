@@ -56,8 +56,9 @@ def write_video(
     image = np.empty((height, width, 3), np.uint8)
     with av.open(str(path), "w", format=form) as container:
         stream = container.add_stream(codec, rate=rate, options=options or {})
-        stream.width, stream.height = width, height
-        stream.pix_fmt = "yuvj420p" if codec == "mjpeg" else "yuv420p"
+        stream.codec_context.width = width
+        stream.codec_context.height = height
+        stream.codec_context.pix_fmt = "yuvj420p" if codec == "mjpeg" else "yuv420p"
         for index in range(frames):
             drawn.draw(index, image)
             container.mux(stream.encode(av.VideoFrame.from_ndarray(image, "bgr24")))

@@ -395,7 +395,9 @@ def test_a_recording_whose_time_jumps_by_an_hour_plays_on(
     path = tmp_path / f"jump.{form}"
     with av.open(str(path), "w", format=form) as container:
         stream = container.add_stream("libx264", rate=25, options={"bf": "0", "g": "5"})
-        stream.width, stream.height, stream.pix_fmt = 320, 240, "yuv420p"
+        stream.codec_context.width = 320
+        stream.codec_context.height = 240
+        stream.codec_context.pix_fmt = "yuv420p"
         stream.codec_context.time_base = stream.time_base = Fraction(1, 1000)
         for index in range(20):
             frame = av.VideoFrame(320, 240, "yuv420p")

@@ -94,6 +94,7 @@ def test_nonsense(write: Write) -> None:
     assert message(":people") == "':people': expected FILE.py:NAME, such as people.py:people"
 
 
+@pytest.mark.filterwarnings("ignore:edgesdk.Plan is deprecated")
 def test_every_public_name_can_be_had_from_edgesdk() -> None:
     assert sorted(edge.__all__) == dir(edge)
     for name in edge.__all__:

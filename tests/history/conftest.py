@@ -21,7 +21,9 @@ def film(tmp_path_factory: pytest.TempPathFactory) -> Path:
     path = tmp_path_factory.mktemp("film") / "walk.mp4"
     with av.open(str(path), "w") as output:
         stream = output.add_stream("libx264", rate=10, options={"g": "10", "bf": "2"})
-        stream.width, stream.height, stream.pix_fmt = 320, 320, "yuv420p"
+        stream.codec_context.width = 320
+        stream.codec_context.height = 320
+        stream.codec_context.pix_fmt = "yuv420p"
         for number in range(FRAMES):
             picture = np.zeros((320, 320, 3), np.uint8)
             picture[80:160, number * 6 : number * 6 + 80] = 255

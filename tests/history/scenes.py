@@ -86,10 +86,13 @@ def record(
     options = {"movflags": "frag_every_frame+empty_moov+delay_moov", "use_editlist": "0"}
     with av.open(str(file), "w", options=options) as output:
         stream = output.add_stream(codec, rate=stamped_fps, options=_OPTIONS[codec])
-        stream.width, stream.height = SIZE[0] * scale, SIZE[1] * scale
-        stream.pix_fmt = "yuvj420p" if codec == "mjpeg" else "yuv420p"
+        stream.codec_context.width = SIZE[0] * scale
+        stream.codec_context.height = SIZE[1] * scale
+        stream.codec_context.pix_fmt = "yuvj420p" if codec == "mjpeg" else "yuv420p"
         for number, utc_ns in enumerate(times.tolist()):
-            image = np.full((stream.height, stream.width, 3), 40, np.uint8)
+            image = np.full(
+                (stream.codec_context.height, stream.codec_context.width, 3), 40, np.uint8
+            )
             x1, y1, x2, y2 = (scale * corner for corner in box_at(utc_ns))
             image[y1:y2, x1:x2] = 230
             frame = av.VideoFrame.from_ndarray(image, "bgr24")

@@ -111,11 +111,16 @@ def write_video(
         images = list(islice(_read_clip(source, scene), 1 if frozen else None))
         with av.open(str(target), "w") as container:
             stream = container.add_stream("libx264", rate=FPS)
-            stream.width, stream.height = scene.size
-            stream.pix_fmt = "yuv420p"
+            stream.codec_context.width, stream.codec_context.height = scene.size
+            stream.codec_context.pix_fmt = "yuv420p"
             # Frequent key frames start decoding quickly, and still frames compress to almost
             # nothing.
-            stream.options = {"preset": "ultrafast", "crf": "20", "g": str(FPS), "bf": "0"}
+            stream.codec_context.options = {
+                "preset": "ultrafast",
+                "crf": "20",
+                "g": str(FPS),
+                "bf": "0",
+            }
             indices = _indices(scene, frame_count, len(images), seconds)
             for number in numbers:
                 frame = av.VideoFrame.from_ndarray(images[indices[number]], format="bgr24")

@@ -126,7 +126,9 @@ def test_annotations_of_recorded_frames_change_scores_until_they_are_undone(
     film, past = tmp_path / "film.mp4", tmp_path / "past"
     with av.open(str(film), "w") as output:
         stream = output.add_stream("libx264", rate=10, options={"g": "10"})
-        stream.width, stream.height, stream.pix_fmt = 320, 320, "yuv420p"
+        stream.codec_context.width = 320
+        stream.codec_context.height = 320
+        stream.codec_context.pix_fmt = "yuv420p"
         for number in range(120):
             output.mux(stream.encode(av.VideoFrame.from_ndarray(picture(number), "bgr24")))
         output.mux(stream.encode())

@@ -141,7 +141,9 @@ def test_a_camera_is_measured_by_command_and_a_node_learns_the_next_one_from_it_
     film = tmp_path / "film.mp4"
     with av.open(str(film), "w") as output:
         stream = output.add_stream("libx264", rate=10, options={"g": "10"})
-        stream.width, stream.height, stream.pix_fmt = 320, 320, "yuv420p"
+        stream.codec_context.width = 320
+        stream.codec_context.height = 320
+        stream.codec_context.pix_fmt = "yuv420p"
         for number in range(60):
             picture = np.zeros((320, 320, 3), np.uint8)
             picture[80:160, number * 4 : number * 4 + 80] = 255

@@ -103,7 +103,7 @@ def test_a_known_model_needs_no_disk_space(tmp_path: Path, monkeypatch: pytest.M
         raise ModelError("no space left on device")
 
     before = upload()
-    for name in ("models.registry.publish", "integrations.frigate_models.write_atomically"):
+    for name in ("models.registry.publish", "integrations.frigate.models.write_atomically"):
         monkeypatch.setattr(f"edgesdk.{name}", full)
     assert upload() == before
 

@@ -55,8 +55,10 @@ def write_video(path: Path, codec: str, pixel_format: str) -> Path:
     noise = np.random.default_rng(5)
     with av.open(str(path), "w") as container:
         stream = container.add_stream(codec, rate=25)
-        stream.width, stream.height, stream.pix_fmt = WIDTH, HEIGHT, pixel_format
-        stream.bit_rate = 4_000_000
+        stream.codec_context.width = WIDTH
+        stream.codec_context.height = HEIGHT
+        stream.codec_context.pix_fmt = pixel_format
+        stream.codec_context.bit_rate = 4_000_000
         for index in range(FRAMES):
             image = noise.integers(30, 60, (HEIGHT, WIDTH, 3), dtype=np.uint8)
             for (x1, y1, x2, y2), colour, strength in reversed(scene(index)):

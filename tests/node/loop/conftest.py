@@ -16,7 +16,8 @@ def make_clip(tmp_path):
     def write(frames, name="clip.mp4", rate=25):
         with av.open(str(tmp_path / name), "w") as output:
             stream = output.add_stream("libx264", rate=rate, options={"qp": "0"})
-            stream.width, stream.height = 160, 120
+            stream.codec_context.width = 160
+            stream.codec_context.height = 120
             for index in range(frames):
                 pixels = np.full((120, 160, 3), 2 * index % 256, np.uint8)
                 output.mux(stream.encode(av.VideoFrame.from_ndarray(pixels, "bgr24")))

@@ -147,7 +147,9 @@ def test_recordings_are_answered_from_the_stored_outputs_of_heads(
     film = tmp_path / "film.mp4"
     with av.open(str(film), "w") as output:
         stream = output.add_stream("libx264", rate=10, options={"g": "10"})
-        stream.width, stream.height, stream.pix_fmt = 128, 96, "yuv420p"
+        stream.codec_context.width = 128
+        stream.codec_context.height = 96
+        stream.codec_context.pix_fmt = "yuv420p"
         for number in range(FRAMES):
             picture = np.full((96, 128, 3), 10 * number, np.uint8)
             output.mux(stream.encode(av.VideoFrame.from_ndarray(picture, "bgr24")))

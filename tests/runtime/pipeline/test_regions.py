@@ -135,7 +135,8 @@ def test_regions_are_stored_reused_and_explained(cards, tmp_path, records):
     video, root = tmp_path / "walk.mp4", tmp_path / "history"
     with av.open(str(video), "w") as output:
         stream = output.add_stream("libx264", rate=10, options={"preset": "ultrafast"})
-        stream.width, stream.height = 1920, 1080
+        stream.codec_context.width = 1920
+        stream.codec_context.height = 1080
         for number in range(6):
             image = np.zeros((1080, 1920, 3), np.uint8)
             image[300:500, 300 + 10 * number : 500 + 10 * number] = 255

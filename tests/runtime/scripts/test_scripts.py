@@ -203,9 +203,10 @@ HOSTILE = {
             camera.save(error=type(error).__name__)
         """,
     "memory in files": """
-        import os
+        import ctypes, os
         try:
-            file = os.memfd_create("x")
+            # conda-forge's Python has no os.memfd_create.
+            file = ctypes.CDLL(None).memfd_create(b"x", 0)
             while True:
                 os.write(file, bytes(1 << 20))
         except OSError as error:
