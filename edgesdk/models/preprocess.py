@@ -9,7 +9,6 @@ Pixels are 8-bit, so mean, scale and quantisation reduce to a function of 256 va
 
 from __future__ import annotations
 
-import sys
 import threading
 import zlib
 from collections.abc import Sequence
@@ -21,6 +20,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from edgesdk.core.boxes import FrameMapping
+from edgesdk.core.buffer_reuse import unused_array
 from edgesdk.core.frames import ColourRange
 from edgesdk.core.images import ImagePlanes, Rectangle, TensorFormat, tensor_to_pixels, to_jfif
 from edgesdk.core.yuv import YuvImage
@@ -326,10 +326,8 @@ class ImageEncoder:
         """Returns an array for the caller, reusing one that is no longer referenced."""
         shape = (batch, *self._tensor.shape)
         with self._pool_lock:
-            for i in range(len(self._pool)):
-                # 2: the pool's reference and the argument of getrefcount itself
-                if self._pool[i].shape == shape and sys.getrefcount(self._pool[i]) == 2:
-                    return self._pool[i]
+            if (unused := unused_array(self._pool, shape)) is not None:
+                return unused
             array = np.empty(shape, self.dtype)
             if len(self._pool) == _POOL_LIMIT:
                 self._pool.pop(0)

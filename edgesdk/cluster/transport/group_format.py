@@ -14,7 +14,6 @@ import importlib
 import math
 import re
 import struct
-import sys
 import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -26,6 +25,7 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
+from edgesdk.core.buffer_reuse import unused_array
 from edgesdk.core.yuv import YuvImage
 from edgesdk.errors import WireError
 from edgesdk.inference.host import cores
@@ -268,10 +268,8 @@ def _shape_of(image: EncodedImage) -> tuple[int, ...]:
 def _buffer(shape: tuple[int, ...]) -> NDArray[np.uint8]:
     """Returns an image buffer, reused if possible: page faults add a fifth to decoding time."""
     with _buffers_lock:
-        for buffer in _buffers:
-            # Three references: the list, the loop variable and getrefcount's argument.
-            if buffer.shape == shape and sys.getrefcount(buffer) == 3:
-                return buffer
+        if (unused := unused_array(_buffers, shape)) is not None:
+            return unused
         allocated = np.empty(shape, np.uint8)
         if allocated.nbytes <= _POOL_BYTES // 4:
             _buffers.append(allocated)

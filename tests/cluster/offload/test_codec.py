@@ -173,3 +173,17 @@ def test_parts_are_views_of_the_payload():
     parts = split(payload, (2, 3))
     assert [bytes(part) for part in parts] == [b"aa", b"bbb"]
     assert all(part.obj is payload for part in parts)
+
+
+@pytest.mark.parametrize("codec", ["raw", "jpeg-90"])
+def test_the_memory_of_a_decoded_image_is_reused_only_after_its_release(codec):
+    def decoded(brightness):
+        headers, parts = encode_images([np.full((24, 40, 3), brightness, np.uint8)], codec)
+        return decode_images(parts, headers, codec)[0]
+
+    images = [decoded(brightness) for brightness in (10, 100, 200)]
+    assert [image.mean() for image in images] == pytest.approx([10, 100, 200], abs=1)
+
+    addresses = {image.ctypes.data for image in images}
+    images.clear()
+    assert decoded(0).ctypes.data in addresses
