@@ -187,7 +187,7 @@ def test_an_exception_in_an_operator_names_its_line(compiled, tracks, at) -> Non
 
     line = broken.function.__code__.co_firstlineno + 2
     plan = plan_of(compiled, lambda camera: camera.detect("people").apply(broken))
-    with pytest.raises(edge.GraphError, match=rf"py:{line}: broken: ZeroDivisionError: integer"):
+    with pytest.raises(edge.GraphError, match=rf"py:{line}: broken: ZeroDivisionError: .*by zero"):
         last(plan).start().step(tracks(), at(0))
 
 
