@@ -13,7 +13,7 @@ from urllib.parse import unquote
 
 import httpx
 
-from edgesdk.capture.tls import camera_tls_context
+from edgesdk.capture.tls import wrap_for_threads
 from edgesdk.support.redaction import split_url
 
 __all__ = ["CameraLogin", "RtspLogin", "challenges"]
@@ -108,9 +108,9 @@ class RtspLogin(threading.Thread):
             (parts.hostname or "", parts.port or (322 if secure else 554)), timeout
         )
         if secure:
-            context = camera_tls_context(verify=verify)
-            self._camera = context.wrap_socket(self._camera, server_hostname=parts.hostname)
-        self._camera.settimeout(None)
+            self._camera = wrap_for_threads(self._camera, parts.hostname, verify=verify)
+        else:
+            self._camera.settimeout(None)
         self._listener = socket.create_server(("127.0.0.1", 0))
         self._listener.settimeout(timeout)
         # The secret path keeps other local users from using the credentials by connecting first.

@@ -1,11 +1,18 @@
-"""Decides which certificates of cameras are trusted."""
+"""TLS connections to cameras: which certificates are trusted, and use by several threads."""
 
 from __future__ import annotations
 
 import os
+import select
+import socket
 import ssl
+import threading
+from collections.abc import Callable
+from typing import Any, cast
 
-__all__ = ["camera_tls_context", "system_ca_file", "untrusted_certificate"]
+__all__ = ["camera_tls_context", "system_ca_file", "untrusted_certificate", "wrap_for_threads"]
+
+_POLL_MS = 1000  # another thread may have read what this one waits for
 
 
 def camera_tls_context(*, verify: bool) -> ssl.SSLContext:
@@ -19,6 +26,48 @@ def camera_tls_context(*, verify: bool) -> ssl.SSLContext:
         context.check_hostname = False
         context.verify_mode = ssl.CERT_NONE
     return context
+
+
+def wrap_for_threads(connection: socket.socket, host: str | None, *, verify: bool) -> ssl.SSLSocket:
+    """Makes the handshake, and returns a socket that one thread may read while another writes.
+
+    Its reads and writes block without a timeout. Raises OSError.
+    """
+    context = camera_tls_context(verify=verify)
+    context.sslsocket_class = _SharedSocket
+    shared = cast("_SharedSocket", context.wrap_socket(connection, server_hostname=host))
+    shared.lock = threading.Lock()
+    shared.setblocking(False)
+    return shared
+
+
+class _SharedSocket(ssl.SSLSocket):
+    """Waits outside OpenSSL, which allows one thread at a time.
+
+    Otherwise a write can hang while the reader processes the session tickets of TLS 1.3.
+    """
+
+    lock: threading.Lock
+
+    def read(self, *arguments: Any, **options: Any) -> Any:
+        return self._when_ready(super().read, *arguments, **options)
+
+    def send(self, *arguments: Any, **options: Any) -> Any:
+        return self._when_ready(super().send, *arguments, **options)
+
+    def _when_ready(self, call: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
+        while True:
+            try:
+                with self.lock:
+                    return call(*arguments, **options)
+            except ssl.SSLWantReadError:
+                event = select.POLLIN
+            except ssl.SSLWantWriteError:
+                event = select.POLLOUT
+
+            poller = select.poll()
+            poller.register(self, event)
+            poller.poll(_POLL_MS)
 
 
 def system_ca_file() -> str | None:

@@ -12,13 +12,16 @@ import ssl
 import subprocess
 import threading
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 from cryptography.hazmat.primitives import ciphers, padding
 
 from edgesdk.capture.readers.synthetic import read_index
+from edgesdk.capture.tls import wrap_for_threads
 from edgesdk.errors import CaptureError
+from tests.waiting import PATIENCE
 
 from .conftest import Server, decode, pictures, write_video
 from .test_doctor_camera import examine, no_onvif, states  # noqa: F401
@@ -143,6 +146,21 @@ def test_doctor_judges_an_rtsps_certificate_as_the_reader_does(
     document = examine(f"{uri}&edge.verify={verify}" if verify else uri, capsys)
     assert states(document)["tls"] == state
     assert ("pictures" in states(document)) == (state == "ok")
+
+
+@pytest.mark.slow
+def test_one_thread_writes_while_another_reads_the_session_tickets(behind_tls):
+    with camera(lambda connection, request, _: connection.sendall(request)) as address:
+        host, _, port = behind_tls(address, "trusted").partition(":")
+        for _ in range(100):
+            connection = socket.create_connection((host, int(port)))
+            with (
+                ThreadPoolExecutor(2) as pool,
+                wrap_for_threads(connection, host, verify=False) as tls,
+            ):
+                echo = pool.submit(tls.recv, 4)
+                pool.submit(tls.sendall, b"ping")
+                assert echo.result(PATIENCE) == b"ping"
 
 
 @pytest.fixture(scope="module")
