@@ -333,6 +333,14 @@ class EventIndex:
     ) -> CachedEvents:
         """Returns the current events of *files*. If that takes a subprocess, it also reads the
         folders that are needed *upcoming*."""
+        cached = self._events_as_listed(files, upcoming)
+        if files.lines and not os.path.exists(files.path(".jsonl")):  # packed meanwhile
+            for current in result_files(files.folder):
+                if current.app == files.app:
+                    return self._events_as_listed(current, ())
+        return cached
+
+    def _events_as_listed(self, files: ResultFiles, upcoming: Iterable[list[str]]) -> CachedEvents:
         cached = self._summary_in_memory(files)
         if _is_expensive(files, cached):
             with self._reading:

@@ -199,3 +199,18 @@ def test_a_first_page_from_the_last_minutes_equals_that_of_whole_hours(
     monkeypatch.setattr(event_index, "_INLINE_BYTES", 1 << 16)
     assert events(tmp_path, label="fox") == [("Fox", 2, -4, -3)]
     assert events(tmp_path, label="dog") == [("dog", 2, -180, 0)]
+
+
+@pytest.mark.slow
+def test_an_hour_that_is_packed_during_a_search_keeps_its_events(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def list_then_pack(folder: str) -> list[event_cache.ResultFiles]:
+        listed = event_cache.result_files(folder)
+        pack_hour(Path(folder))
+        return listed
+
+    store_tracks(tmp_path / "door", seen(TOP + 600 * SECOND, 2, {1: "person"}))
+    monkeypatch.setattr(event_index, "result_files", list_then_pack)
+    monkeypatch.setattr(event_index.EventIndex, "_recent_page", lambda *_: None)
+    assert events(tmp_path) == [("person", 1, 600, 601)]
