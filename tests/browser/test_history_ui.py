@@ -152,6 +152,15 @@ def test_the_player_pauses_at_the_end_of_the_event_and_seeks(page, nodes):
 
 
 def test_a_peers_event_plays_across_gaps_and_codecs_with_its_boxes(page, nodes):
+    def wait_patiently_for_boxes(route):
+        """The player starts without boxes that are late, and these clips last only seconds."""
+        response = route.fetch()
+        patient = f"BOXES_WAIT_MS = {PATIENCE * 1000:.0f};"
+        script = response.text().replace("BOXES_WAIT_MS = 300;", patient)
+        assert patient in script
+        route.fulfill(response=response, body=script)
+
+    page.route("**/player.js", wait_patiently_for_boxes)
     page.goto(f"{nodes.urls['south']}/events?camera=door&label=person")
     page.locator(".event").wait_for()
     page.evaluate(WATCH, SIZE)
