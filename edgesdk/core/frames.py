@@ -62,12 +62,33 @@ class FrameProperties:
     """The codec's mean quantisation parameter, or -1 if unknown."""
 
 
+class Slot:
+    """A reader's hold on the slot of one frame. It keeps the ring mapped."""
+
+    __slots__ = ("_handle", "_held")
+
+    def __init__(self, handle: ReaderHandle, c_frame: Any) -> None:
+        self._handle = handle
+        self._held = [c_frame]
+
+    def release(self) -> None:
+        """Returns the slot to the writer, which may then overwrite the pixels of arrays that still
+        refer to it. Idempotent and thread-safe."""
+        try:
+            c_frame = self._held.pop()  # atomic; a lock could deadlock in a finaliser
+        except IndexError:
+            return
+        lib.edge_ring_release(self._handle.pointer, c_frame, 1)
+
+
 class Frame:
     """A frame in a ring. It holds its slot until it and all arrays that refer to it are freed."""
 
-    __slots__ = ("_c_frame", "_data", "_properties", "epoch", "sequence")
+    __slots__ = ("_c_frame", "_data", "_properties", "epoch", "sequence", "slot")
 
-    def __init__(self, held: Any, data: Pixels) -> None:
+    def __init__(self, held: Any, data: Pixels, slot: Slot | None = None) -> None:
+        self.slot = slot
+        """Its ``release()`` frees the slot at once. Arrays of the frame are then undefined."""
         self.sequence: int = held.sequence
         self.epoch: int = held.epoch
         """The epoch of the frame's writer, which increases each time the writer restarts."""
@@ -153,14 +174,12 @@ class ReaderHandle:
 def hold(handle: ReaderHandle, taken_frame: Any) -> Frame:
     """Wraps the frame that edge_ring_take() stored in *taken_frame*; its last array releases it."""
     c_frame = ffi.new("edge_frame *", taken_frame)
+    slot = Slot(handle, c_frame)
 
-    def release(_: object) -> None:
-        lib.edge_ring_release(handle.pointer, c_frame, 1)
-
-    owner = ffi.gc(c_frame.data, release)
+    owner = ffi.gc(c_frame.data, lambda _: slot.release())
     data = np.frombuffer(ffi.buffer(owner, c_frame.bytes), np.uint8)
     data.flags.writeable = False
-    return Frame(c_frame, data)
+    return Frame(c_frame, data, slot)
 
 
 _FORMATS = {int(value): value for value in PixelFormat}

@@ -316,6 +316,6 @@ class InferenceService:
 
 def _complete(request: Request, outcome: Outcome) -> None:
     try:
-        request.done(outcome)
+        request.complete(outcome)
     except Exception:
         log.exception("a request's completion handler failed")

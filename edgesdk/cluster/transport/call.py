@@ -80,7 +80,8 @@ class GroupCall:
         self.has_ended = self.sent = False
         self._was_held_up = False
         self._parts: Sequence[bytes] = parts
-        self._done, self._cancelled = done, cancelled
+        self._done: Callable[[Reply | CallFailure], None] | None = done
+        self._cancelled = cancelled
         self._lock = threading.Lock()
 
     def cancel(self) -> None:
@@ -124,11 +125,13 @@ class GroupCall:
 
     def _end(self, outcome: Reply | CallFailure) -> None:
         with self._lock:
-            if self.has_ended:
+            # The callback's owner holds this call, so keeping the callback would form a cycle.
+            done, self._done = self._done, None
+            if done is None:
                 return
             self.has_ended = True
             self._parts = ()
         try:
-            self._done(outcome)
+            done(outcome)
         except Exception:
             log.exception("the outcome handler of a frame group failed")

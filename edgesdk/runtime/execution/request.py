@@ -222,6 +222,10 @@ def _never() -> bool:
     return False
 
 
+def _ignore(outcome: Outcome) -> None:
+    pass
+
+
 @dataclass(eq=False, slots=True)
 class Request:
     """Requests the values for the images of one frame, or for one call of a custom operator.
@@ -261,6 +265,14 @@ class Request:
     preparation_tried: bool = False
     prepared: PreparedInputs | None = None
     holds_frame: bool = False
+
+    def complete(self, outcome: Outcome) -> None:
+        """Calls ``done``, unless it has been called. The request then forgets its callbacks, whose
+        owner may keep it: that cycle would hold the images until a garbage collection."""
+        done = self.done
+        self.done = _ignore
+        self.abandoned = _never
+        done(outcome)
 
 
 def runnable_of(request: Request) -> Runnable:
@@ -313,14 +325,16 @@ class SplitRequest:
             self._parts_pending -= 1
             if self._parts_pending:
                 return None
+            # The parts refer to this object, so keeping their outcomes would form a cycle.
+            outcomes, self._ended = self._ended, []
         times = Times(
-            queue=min(o.times.queue for o in self._ended),
-            prepare=sum(o.times.prepare for o in self._ended),
-            infer=sum(o.times.infer for o in self._ended),
-            decode=sum(o.times.decode for o in self._ended),
+            queue=min(o.times.queue for o in outcomes),
+            prepare=sum(o.times.prepare for o in outcomes),
+            infer=sum(o.times.infer for o in outcomes),
+            decode=sum(o.times.decode for o in outcomes),
         )
         self._request.images = ()
-        for ended in self._ended:
+        for ended in outcomes:
             if ended.values is None:
                 return replace(ended, request=self._request, times=times)
         return Outcome(self._request, values=self._values, times=times)

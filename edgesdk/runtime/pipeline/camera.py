@@ -134,7 +134,7 @@ class CameraFeed:
                 return _HURRIED_POLL_NS
             # A worker reports its first frame, but other processes do not.
             return _AT_LEISURE_NS if is_external else IDLE_POLL_NS
-        if self._source.lossless or self._limit is not None or self._held_frames.is_full:
+        if self._source.lossless or self._limit is not None or self._held_frames.room() <= 0:
             return BUSY_POLL_NS
         is_silent = is_external and self.status.state is not CameraState.STREAMING
         return HEARTBEAT_NS if is_silent else IDLE_POLL_NS
@@ -341,12 +341,15 @@ class CameraFeed:
                 tag.keyframe_interval_ns,
             )
         now = time.monotonic_ns()
+        lease = self._held_frames.keep(frame)
         try:
-            view = view_of(self._held_frames.keep(frame), self._source.max_pixels)
+            view = view_of(frame, self._source.max_pixels)
         except (RingError, CaptureError) as error:
             self.pipeline.reject(info, f"{self._source.redacted}: {error}")
         else:
-            self.pipeline.frame(info, view, now)
+            self.pipeline.frame(info, view, now, lease)
+        finally:
+            lease.release()
 
     def _capture_times(self, frame: Frame) -> tuple[int, int]:
         properties = frame.properties

@@ -9,7 +9,7 @@ from __future__ import annotations
 import itertools
 import logging
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -23,6 +23,7 @@ from edgesdk.runtime.accounting.ledger import End
 from edgesdk.runtime.execution.request import MAX_GROUP, ImageRegion, Outcome
 from edgesdk.runtime.isolation.proxies import continued
 from edgesdk.runtime.pipeline.backlog import OperatorBacklog
+from edgesdk.runtime.pipeline.frame_views import FrameLease
 from edgesdk.runtime.pipeline.ladders import RungChoice
 from edgesdk.runtime.pipeline.regions import warn_if_downscaled
 from edgesdk.runtime.pipeline.results import ResultStream, Sequencer
@@ -110,8 +111,13 @@ class CameraPipeline:
                 stage.regions.planner = previous.regions.planner
         self.keep_pixels, self._warned = before.keep_pixels, before._warned
 
-    def frame(self, info: FrameInfo, view: FrameView, now_ns: int) -> None:
-        """Runs the selectors on a frame from the ring, and starts the stages that it needs."""
+    def frame(
+        self, info: FrameInfo, view: FrameView, now_ns: int, lease: FrameLease | None = None
+    ) -> None:
+        """Runs the selectors on a frame from the ring, and starts the stages that it needs.
+
+        The *lease* of *view* is retained for as long as the frame is in flight.
+        """
         choice, values = self.graph.select(info, view, self._services.history)
         for counter, rates in self._count_rates(choice.held_counters):
             rates.hold(counter, info)
@@ -131,7 +137,7 @@ class CameraPipeline:
                 allowance_ns = NO_DEADLINE_NS if self.lossless else deadline
                 pending_results.append(PendingResult(stream, requested, base + allowance_ns))
         if choice.stages:
-            self._start(info, view, base, pending_results, choice.stages, values)
+            self._start(info, view, base, pending_results, choice.stages, values, lease)
         elif self.keep_pixels:
             self._services.observed(self.graph.camera, info, view, ())
 
@@ -191,6 +197,7 @@ class CameraPipeline:
         pending_results: list[PendingResult],
         stages: Sequence[Stage],
         values: dict[int, Any],
+        lease: FrameLease | None = None,
     ) -> None:
         key = next(_keys)
         deadline = (
@@ -198,8 +205,10 @@ class CameraPipeline:
             if pending_results
             else base_ns + self._longest_deadline_ns
         )
-        task = FrameTask(key, info, view, base_ns, stages, values, pending_results, deadline)
+        task = FrameTask(key, info, view, base_ns, stages, values, pending_results, deadline, lease)
         self._tasks[key] = task
+        if lease is not None:
+            lease.retain()
         for w in pending_results:
             w.stream.open(task, w.deadline_ns)
         for stage in stages:
@@ -239,6 +248,8 @@ class CameraPipeline:
             now, keeps = time.monotonic_ns(), self.keep_pixels
             if not self.backlog.admit(task, stage, now, routed=routed, keeps_pixels=keeps):
                 missing = [Missing(End("dropped", "backlog"))]
+        if stage.own and stage.takes_frames and not missing and task.lease is not None:
+            task.lease.lend()
         if stage.stateful:
             # A frame without input ends now: it must not hold its pixels while it waits its turn.
             task.values[stage.index] = missing[0] if missing else Mark.RUNNING
@@ -296,19 +307,27 @@ class CameraPipeline:
         if task.key in self._tasks:
             self._settle(task, stage, self._submit(task, stage, inputs))
 
+    def _value_of(self, stage: Stage, compute: Callable[[], Any]) -> Any:
+        """Returns the result of *compute*, or Missing if it raises. An exception that escaped would
+        leave the frame in flight for ever."""
+        try:
+            return compute()
+        except Exception as error:
+            return self._failure(stage, error)
+
     def _submit(self, task: FrameTask, stage: Stage, inputs: list[Any]) -> Any:
         """Submits the groups of an inference. Returns its value if it is available immediately,
         otherwise ``Mark.RUNNING``.
         """
+        return self._value_of(stage, partial(self._submit_groups, task, stage, inputs))
+
+    def _submit_groups(self, task: FrameTask, stage: Stage, inputs: list[Any]) -> Any:
         runs = self.ladders.runs(task, stage)
         port, control = self.ports[runs.index], stage.regions
         images = stage.asks(inputs, task.info)
         if not images:
             return []
-        try:
-            stored = self._stored.find(task.info, stage, runs, stage.stored_count(len(images)))
-        except EdgeError as error:
-            return self._failure(stage, error)
+        stored = self._stored.find(task.info, stage, runs, stage.stored_count(len(images)))
         if stored is not None:
             task.stored_provenance[stage.index] = stored.provenance
             return self._value(task, stage, stored.values)
@@ -398,7 +417,7 @@ class CameraPipeline:
                 stage.regions.missed(gathered.frame)
             self._settle(task, stage, self._missing_value(stage, outcome))
         if gathered.groups_pending == 0 and task.values[stage.index] is Mark.RUNNING:
-            self._settle(task, stage, self._complete(task, stage))
+            self._settle(task, stage, self._value_of(stage, partial(self._complete, task, stage)))
 
     def _complete(self, task: FrameTask, stage: Stage) -> Any:
         """Returns the value of an inference whose groups have all completed, and stores it."""
@@ -512,9 +531,13 @@ class CameraPipeline:
         del self._tasks[task.key]
         for counter, rates in self._count_rates(task.stages):
             rates.finish(counter, analysed=not isinstance(task.values.get(counter.index), Missing))
-        if task.view is not None:
-            self._services.observed(self.graph.camera, task.info, task.view, task.ended)
+        try:
+            if task.view is not None:
+                self._services.observed(self.graph.camera, task.info, task.view, task.ended)
+        finally:
             task.view = None
+            if task.lease is not None:
+                task.lease.release()
 
     def _provenance_for(self, task: FrameTask, app: str) -> list[Provenance]:
         return [

@@ -20,6 +20,48 @@ _COLOURS: dict[PixelFormat, Colour] = {
 }
 
 
+class FrameLease:
+    """Entitles a pipeline to the pixels of one frame, until each holder has called :meth:`release`.
+
+    The slot then returns to the ring even if stale references to the pixels remain, so that no slot
+    waits for the garbage collector. It returns earlier if all references are gone, as when the
+    frame has been resized for its only model. Owned by the dispatcher.
+    """
+
+    __slots__ = ("_holders", "_is_lent", "_pixels", "_slot")
+
+    def __init__(self, frame: Frame, *, in_ring: bool) -> None:
+        self._slot = frame.slot if in_ring else None
+        self._pixels = weakref.ref(frame.data)
+        self._holders = 1
+        self._is_lent = False
+
+    @property
+    def is_open(self) -> bool:
+        """Returns whether the pipeline still holds the pixels."""
+        return self._holders > 0 and self._pixels() is not None
+
+    @property
+    def occupies_slot(self) -> bool:
+        return self._slot is not None and self._pixels() is not None
+
+    def retain(self) -> None:
+        """Adds a holder."""
+        self._holders += 1
+
+    def lend(self) -> None:
+        """Notes that a custom operator gets the pixels. It may keep them, so they stay intact for
+        as long as it does, and :class:`HeldFrames` copies later frames if the ring runs short."""
+        self._is_lent = True
+
+    def release(self) -> None:
+        """Removes a holder."""
+        self._holders -= 1
+        if not self._holders and not self._is_lent and self._slot is not None:
+            self._slot.release()
+            self._slot = None
+
+
 class HeldFrames:
     """Lets a pipeline hold up to *limit* frames of a ring that has fewer slots.
 
@@ -36,45 +78,36 @@ class HeldFrames:
         self._limit = limit
         self.is_shared_with_code = False
         self._max_holds = limit
-        self._in_ring_max: int | None = None
-        self._in_ring: list[weakref.ref[NDArray[np.uint8]]] = []
-        self._copies: list[weakref.ref[NDArray[np.uint8]]] = []
+        self._is_ring_small = False
+        self._leases: list[FrameLease] = []
 
     def fit(self, max_holds: int, *, private: bool = True) -> None:
         """Adapts to a ring that allows *max_holds*. Unless the ring is *private*, frames are copied
         only because of custom operators."""
         self._max_holds = max_holds
-        # One hold stays free, to take the next frame.
-        self._in_ring_max = max_holds - 1 if private and max_holds < self._limit else None
-
-    @property
-    def is_full(self) -> bool:
-        """Returns whether the limit was reached when :meth:`room` was last called."""
-        held_count = len(self._in_ring) + len(self._copies)
-        return held_count >= self._limit and not self.is_shared_with_code
+        self._is_ring_small = private and max_holds < self._limit
 
     def room(self) -> int:
         """Returns how many more frames may be held."""
-        if self._in_ring or self._copies:
-            self._in_ring = [reference for reference in self._in_ring if reference() is not None]
-            self._copies = [reference for reference in self._copies if reference() is not None]
-        held_count = len(self._in_ring) + len(self._copies)
-        return self._limit if self.is_shared_with_code else self._limit - held_count
-
-    def keep(self, frame: Frame) -> Frame:
-        """Returns *frame*, after moving it out of the ring if the ring has no room for it."""
         if self.is_shared_with_code:
-            if len(self._in_ring) < self._max_holds - 1:
-                self._in_ring.append(weakref.ref(frame.data))
-            else:
-                frame.detach()
-        elif self._in_ring_max is not None:
-            if len(self._in_ring) < self._in_ring_max:
-                self._in_ring.append(weakref.ref(frame.data))
-            else:
-                frame.detach()
-                self._copies.append(weakref.ref(frame.data))
-        return frame
+            return self._limit
+        return self._limit - sum(lease.is_open for lease in self._leases)
+
+    def keep(self, frame: Frame) -> FrameLease:
+        """Returns the lease of *frame*, after moving it out of the ring if that has no room."""
+        if not (self.is_shared_with_code or self._is_ring_small):
+            return FrameLease(frame, in_ring=True)
+
+        self._leases = [lease for lease in self._leases if lease.is_open or lease.occupies_slot]
+        occupied_slots = sum(lease.occupies_slot for lease in self._leases)
+        # One hold stays free, to take the next frame.
+        stays_in_ring = occupied_slots < self._max_holds - 1
+        if not stays_in_ring:
+            frame.detach()
+
+        lease = FrameLease(frame, in_ring=stays_in_ring)
+        self._leases.append(lease)
+        return lease
 
 
 def view_of(frame: Frame, max_pixels: int) -> FrameView:

@@ -30,6 +30,7 @@ from edgesdk.runtime.accounting.ledger import Channel, End, Journal, UnfinishedE
 from edgesdk.runtime.accounting.recovery import CrashRecovery
 from edgesdk.runtime.execution.request import Execution, Times, version_of
 from edgesdk.runtime.node_spec import state_directory
+from edgesdk.runtime.pipeline.frame_views import FrameLease
 from edgesdk.runtime.pipeline.stages import FrameTask, Missing, PendingResult, Stage, worst
 from edgesdk.sinks import Sink, SinkSet
 from edgesdk.sinks.jobs import JobResults
@@ -187,7 +188,7 @@ class Sequencer(Generic[T]):
 
 
 class ResultOrigin(NamedTuple):
-    """Holds how a frame's outputs were computed. It may hold a ring slot, so do not keep it.
+    """Holds how a frame's outputs were computed. Its pixels are valid only during the delivery.
 
     Attributes:
         outputs: The index of the stage behind each output, by name.
@@ -239,7 +240,7 @@ class ResultStream:
         self.is_failing = False
         """Whether no frame has produced a result since then."""
         self._deliver = deliver
-        self._order: Sequencer[tuple[FrameInfo, FrameResult]] = Sequencer()
+        self._order: Sequencer[tuple[FrameInfo, FrameResult, FrameLease | None]] = Sequencer()
 
     @property
     def undelivered(self) -> int:
@@ -298,8 +299,11 @@ class ResultStream:
                 self.last_outputs = result_record.outputs
                 origin = ResultOrigin(requested.outputs, task.stages, task.values, task.view)
                 delivered = replace(result, origin=origin)
-            if not self._order.settle(task.key, (task.info, delivered)):
-                self._hand_over(task.info, delivered)
+            # The result may wait for an older one, and so outlive its task.
+            if task.lease is not None:
+                task.lease.retain()
+            if not self._order.settle(task.key, (task.info, delivered, task.lease)):
+                self._hand_over(task.info, delivered, task.lease)
         return result
 
     def release(self, now_ns: int) -> None:
@@ -308,8 +312,12 @@ class ResultStream:
             if result is not None:
                 self._hand_over(*result)
 
-    def _hand_over(self, info: FrameInfo, result: FrameResult) -> None:
-        self._deliver(result, partial(self.channel.delivered, info))
+    def _hand_over(self, info: FrameInfo, result: FrameResult, lease: FrameLease | None) -> None:
+        try:
+            self._deliver(result, partial(self.channel.delivered, info))
+        finally:
+            if lease is not None:
+                lease.release()
 
 
 def _total_times(stage_times: Iterable[Times], elapsed_ns: int) -> StageTimes:

@@ -21,6 +21,7 @@ from edgesdk.runtime.pipeline.regions import RegionControl, RegionFrame
 from edgesdk.support.records import Provenance
 
 if TYPE_CHECKING:
+    from edgesdk.runtime.pipeline.frame_views import FrameLease
     from edgesdk.runtime.pipeline.results import FrameResult, ResultStream
     from edgesdk.runtime.pipeline.score_heads import Rescoring
     from edgesdk.runtime.pipeline.services import FrameHistory
@@ -425,6 +426,8 @@ class FrameTask:
         key: Increases from frame to frame.
         stages: The stages to run, in topological order.
         values: By stage index; stages that have not started are absent.
+        lease: Covers the pixels of *view*, if they come from a ring. The task holds it until it
+            closes.
         computed: The stages to list in the provenance.
         stored_provenance: The provenance of values that were read from the history.
         rungs: The rung used for each stage that has a ladder.
@@ -441,6 +444,7 @@ class FrameTask:
     values: dict[int, Any]
     pending_results: list[PendingResult]
     deadline_ns: int
+    lease: FrameLease | None = None
     ended: list[FrameResult] = field(default_factory=list)
     times: list[Times] = field(default_factory=list)
     computed: list[int] = field(default_factory=list)

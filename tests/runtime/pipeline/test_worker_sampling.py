@@ -223,7 +223,10 @@ def test_frames_beyond_a_small_ring_are_copied_up_to_the_limit() -> None:
         while held.room():
             pixels = np.full(16, len(frames), np.uint8)
             writer.publish(pixels, FrameProperties(4, 4, PixelFormat.GRAY, 4, 0, 0))
-            frames.append(held.keep(reader.take()[0]).pixels())
+            (frame,) = reader.take()
+            held.keep(frame)
+            frames.append(frame.pixels())
+            frame.release()
         assert [int(frame[0, 0]) for frame in frames] == list(range(8))
         frames.clear()
         assert held.room() == 8
