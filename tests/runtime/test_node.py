@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import threading
 from collections.abc import Callable
 from pathlib import Path
@@ -193,13 +194,14 @@ def test_an_output_that_json_cannot_encode_fails_its_frame_with_the_reason(
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("exception", [SystemExit, asyncio.CancelledError])
 def test_operator_that_exits_fails_its_frame_and_no_thread(
-    cards: Any, tmp_path: Path, records: Records
+    exception: type[BaseException], cards: Any, tmp_path: Path, records: Records
 ) -> None:
     @edge.operator(version=1)
     def leaves(found: edge.Detections, info: edge.FrameInfo) -> edge.Measurement:
         if info.sequence == 2:
-            raise SystemExit("enough")
+            raise exception("enough")
         return edge.Measurement("n", {"n": len(found)})
 
     @edge.app(deadline="2s")
@@ -209,7 +211,7 @@ def test_operator_that_exits_fails_its_frame_and_no_thread(
     out = tmp_path / "out.jsonl"
     run([leaving], {"cam": SCENE.format(frames=4)}, out=out)
     assert [r["state"] for r in records(out)] == ["ok", "failed", "ok", "ok"]
-    assert "SystemExit: enough" in records(out)[1]["reason"]
+    assert f"{exception.__name__}: enough" in records(out)[1]["reason"]
 
 
 @pytest.mark.slow

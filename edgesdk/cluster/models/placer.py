@@ -118,12 +118,18 @@ class ModelPlacer:
         return [p.model for p in operators if isinstance(p.model, ModelCard)]
 
     def _load(self, key: int) -> None:
-        card, manager = self._cards.get(key), self._node.model_manager
-        if card is None or not manager.has_runtime(card):
+        card = self._cards.get(key)
+        try:
+            if card is not None and self._node.model_manager.has_runtime(card):
+                self._load_and_wait(key, card)
+            else:
+                self._without_runtime.add(key)
+                self._refresh_catalogue()
+        finally:
             self._scheduler.loading.pop(key, None)
-            self._without_runtime.add(key)
-            self._refresh_catalogue()
-            return
+
+    def _load_and_wait(self, key: int, card: ModelCard) -> None:
+        manager = self._node.model_manager
         done = threading.Event()
         try:
             self._scheduler.loading[key] = manager.load_soon(card, lambda result: done.set())
@@ -131,11 +137,10 @@ class ModelPlacer:
             done.wait()
         except EdgeError as error:
             log.info("%s could not be loaded: %s", card.name, error)
-        finally:
-            self._changed()
-            self._scheduler.loading.pop(key, None)
-            costs = manager.costs_ns(card) or self._scheduler.catalogue.get(key, ())
-            self._scheduler.catalogue = {**self._scheduler.catalogue, key: costs}
+
+        self._changed()
+        costs = manager.costs_ns(card) or self._scheduler.catalogue.get(key, ())
+        self._scheduler.catalogue = {**self._scheduler.catalogue, key: costs}
 
     def _evict(self, key: int) -> None:
         for digest, model in self._node.model_manager.models.items():

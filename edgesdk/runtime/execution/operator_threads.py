@@ -18,7 +18,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from edgesdk.errors import Cancelled
+from edgesdk.errors import Cancelled, GraphError
 from edgesdk.runtime.execution.request import Outcome, Times
 
 # Calls that may wait on one thread. Pipelines bound their frames sooner, but a thread that hangs
@@ -129,5 +129,11 @@ def run_call(function: Callable[[], Any]) -> Outcome:
     started = time.monotonic_ns()
     try:
         return Outcome(values=[function()], times=Times(infer=time.monotonic_ns() - started))
-    except Exception as error:
-        return Outcome(error=error, times=Times(infer=time.monotonic_ns() - started))
+    except BaseException as error:  # such as asyncio's CancelledError, which would end the thread
+        return Outcome(error=_as_exception(error), times=Times(infer=time.monotonic_ns() - started))
+
+
+def _as_exception(error: BaseException) -> Exception:
+    if isinstance(error, Exception):
+        return error
+    return GraphError(f"{type(error).__name__}: {error}")

@@ -8,13 +8,14 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
+from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from edgesdk.config import NodeConfig
 from edgesdk.core.sched import SchedulerFull
-from edgesdk.errors import BackendError, Cancelled, EdgeError, UsageError
+from edgesdk.errors import BackendError, Cancelled, EdgeError, ModelError, UsageError
 from edgesdk.graph.plan import ExecutionPlan
 from edgesdk.inference.artifacts import ArtifactCache
 from edgesdk.inference.discovery import declare_devices
@@ -47,6 +48,13 @@ SEEK_S = 30.0
 # waits this long. `edgesdk run` does not wait.
 EXIT_S = 30.0  # a small board needs ten seconds to compile a model
 Loaded = Callable[["LoadedModel | EdgeError"], None]
+
+
+class _BackgroundLoad(NamedTuple):
+    """Holds the estimated end of a load, and its outcome for all callers that wait for it."""
+
+    ready_ns: int
+    outcome: Future[LoadedModel | EdgeError]
 
 
 def no_progress(step: str, part: float | None) -> None:
@@ -161,6 +169,7 @@ class ModelManager:
         self._one_at_a_time = threading.Lock()
         self._closing = threading.Lock()
         self._loading: dict[str, tuple[str, int]] = {}  # name, and when it will be ready
+        self._background_loads: dict[str, _BackgroundLoad] = {}
         self._load_times_ns: dict[str, int] = {}
         self._costs_ns: dict[str, tuple[int, ...]] = {}
         self._stop = threading.Event()
@@ -309,45 +318,61 @@ class ModelManager:
     def load_soon(self, card: ModelCard, done: Loaded = lambda result: None) -> int:
         """Loads *card* on a separate thread, and returns the estimated completion time.
 
-        *done* is called on that thread with the model, already registered with the scheduler, or
-        with the error. Raises UsageError at the model limit, and BackendError if an emulated device
-        has no times for the model.
+        Unless this method raises, *done* is called exactly once: with the model, already registered
+        with the scheduler, or with the error. That happens on the loading thread, or at once if the
+        model is loaded. Raises UsageError at the model limit, and BackendError if an emulated
+        device has no times for the model.
         """
         with self._lock:
-            if card.digest in self._loading:
-                return self._loading[card.digest][1]
-            if card.digest in self.models:
-                return time.monotonic_ns()
-            resident_count = len(self.models.keys() | self._loading.keys())
-            if self._limit is not None and resident_count >= self._limit:
-                raise UsageError(
-                    f"model {card.name!r}: this node has reached its limit of {resident_count} "
-                    "loaded "
-                    "models; unload one first"
-                )
-            ready = time.monotonic_ns() + self.expected_ns(card)
-            self._loading[card.digest] = card.name, ready
+            load = self._background_loads.get(card.digest) or self._start_load(card)
+        load.outcome.add_done_callback(lambda outcome: done(outcome.result()))
+        return load.ready_ns
+
+    def _start_load(self, card: ModelCard) -> _BackgroundLoad:
+        """The caller holds the lock."""
+        outcome: Future[LoadedModel | EdgeError] = Future()
+        if card.digest in self.models:
+            outcome.set_result(self.models[card.digest])
+            return _BackgroundLoad(time.monotonic_ns(), outcome)
+
+        resident_count = len((self.models.keys() | self._loading.keys()) - {card.digest})
+        if self._limit is not None and resident_count >= self._limit:
+            raise UsageError(
+                f"model {card.name!r}: this node has reached its limit of {resident_count} "
+                "loaded models; unload one first"
+            )
+        ready_ns = time.monotonic_ns() + self.expected_ns(card)
 
         def work() -> None:
-            result: LoadedModel | EdgeError
-            try:
-                result = self.load(card, cancel=self._stop)
-                self._executor_pool.add_model(result)
-                self.on_loaded()
-            except EdgeError as error:
-                if not self._stop.is_set():
-                    log.warning("model %s was not loaded: %s", card.name, error)
-                result = error
-            finally:
-                with self._lock:
-                    self._loading.pop(card.digest, None)
-            done(result)
+            outcome.set_result(self._load_in_background(card))
             atexit.unregister(thread.join)
 
         thread = threading.Thread(target=work, name=f"load-{card.name}", daemon=True)
         atexit.register(thread.join, EXIT_S)
         thread.start()
-        return ready
+
+        _, ready_ns = self._loading.setdefault(card.digest, (card.name, ready_ns))
+        self._background_loads[card.digest] = _BackgroundLoad(ready_ns, outcome)
+        return self._background_loads[card.digest]
+
+    def _load_in_background(self, card: ModelCard) -> LoadedModel | EdgeError:
+        """Returns the model, or the error that has prevented loading it."""
+        try:
+            model = self.load(card, cancel=self._stop)
+            self._executor_pool.add_model(model)
+            self.on_loaded()
+        except EdgeError as error:
+            if not self._stop.is_set():
+                log.warning("model %s was not loaded: %s", card.name, error)
+            return error
+        except Exception as error:  # such as a MemoryError, or a fault in a runtime
+            log.exception("model %s was not loaded", card.name)
+            return ModelError(f"model {card.name!r}: {type(error).__name__}: {error}")
+        finally:
+            with self._lock:
+                self._loading.pop(card.digest, None)
+                del self._background_loads[card.digest]
+        return model
 
     def expected_ns(self, card: ModelCard) -> int:
         """Returns how long a load of *card* will take. Raises BackendError where it cannot be

@@ -213,8 +213,8 @@ def test_a_load_under_way_takes_its_time_and_is_announced(
     model_manager.load_soon(cells, again.append)
     with pytest.raises(UsageError, match="limit of 2 loaded models"):
         model_manager.load_soon(slow)
-    wait_for(lambda: done, "the load")
-    assert not again, "one load, not two"
+    wait_for(lambda: done and again, "the load")
+    assert again[0] is done[0], "one load, not two"
     assert time.monotonic_ns() - began >= 300 * MS
     assert isinstance(done[0], StandInModel)
     assert model_manager.ready_ns(cells.digest) is None
