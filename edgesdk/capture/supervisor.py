@@ -511,6 +511,7 @@ class CaptureSupervisor:
         level, now = logging.INFO, time.monotonic()
         if status.failed or status.state is CameraState.RECONNECTING:
             problem = (status.reason or "").partition(NEXT_TRY)[0]
+            level = logging.DEBUG  # for the attempts in between, about one per second
             if problem != camera.problem or now >= camera.next_problem_log_at:
                 level, camera.problem_logged = logging.WARNING, True
                 camera.problem, camera.next_problem_log_at = problem, now + LOG_INTERVAL_S

@@ -10,7 +10,6 @@ The worker receives one line of JSON (:class:`WorkerConfig`), followed by ``ack 
 from __future__ import annotations
 
 import ctypes
-import math
 import os
 import random
 import resource
@@ -25,24 +24,17 @@ from edgesdk.capture.clock import MediaTime
 from edgesdk.capture.frames import CameraRefusal, DecodedFrame, Reader, Silent
 from edgesdk.capture.private_network import refuse_private
 from edgesdk.capture.publisher import Publisher
+from edgesdk.capture.reconnection import ReconnectionDelays
 from edgesdk.capture.recording.recorder import Recorder
 from edgesdk.capture.source import Kind, Source
 from edgesdk.capture.status import NEXT_TRY, CameraState, WorkerConfig
 from edgesdk.capture.worker_control import WorkerControl, WorkerStopped
 from edgesdk.errors import CaptureError
-from edgesdk.support.backoff import Backoff
 from edgesdk.support.redaction import split_url
 from edgesdk.support.time_units import SECOND
 
 CONFIG_BYTES_MAX = 1 << 20
 _PR_SET_PDEATHSIG = 1
-# A connection that lasts this long counts as stable.
-STABLE_SECONDS = 5.0
-# The maximum reconnect delay after a shorter connection that still delivered frames, as with a
-# server that plays short files or a camera with a weak signal.
-WORKED_WAIT_MAX = 1.0
-# Many cameras lock an address out that gave a wrong password some times.
-WRONG_LOGIN_FIRST, WRONG_LOGIN_MAX = 10.0, 300.0
 # A decoder's memory excluding frames, and the bytes per pixel for the reference frames of H.264 and
 # H.265 (16 frames of 1.5 bytes per pixel, doubled).
 MEMORY_BASE = 1 << 29
@@ -177,21 +169,18 @@ def _reconnect_for_ever(config: WorkerConfig, control: WorkerControl, publisher:
     source = config.source
     if config.resume and config.demand is not None:
         publisher.resume()
-    backoff = Backoff(random.random)
-    wrong_login = Backoff(random.random, first=WRONG_LOGIN_FIRST, cap=WRONG_LOGIN_MAX)
+    delays = ReconnectionDelays(random.random, is_public=not source.private)
     while True:
         before, start_s = publisher.frames, time.monotonic()
         error = _connect_once(config, control, publisher)
-        worked = publisher.frames > before
-        if worked and time.monotonic() - start_s > STABLE_SECONDS:
-            backoff.reset()
-        wait = min(backoff.next(), WORKED_WAIT_MAX if worked else math.inf)
-        if isinstance(error, CameraRefusal) and error.status == 401 and not publisher.frames:
-            wait = wrong_login.next()
+        if publisher.frames > before:
+            wait = delays.after_frames(time.monotonic() - start_s)
+        else:
+            wait = delays.after_failure(error.status if isinstance(error, CameraRefusal) else 0)
         control.set(
             state=CameraState.RECONNECTING,
             reason=f"{_error_message(source, error)}{NEXT_TRY}{wait:.1f} s (consecutive failures: "
-            f"{backoff.failures})",
+            f"{delays.failures})",
             fps=0.0,
         )
         control.sleep(wait)

@@ -10,6 +10,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
+from edgesdk.capture.status import NEXT_TRY
 from edgesdk.integrations.home_assistant.events import EVENT_TYPES
 from edgesdk.integrations.home_assistant.outputs import Quantity, StreamName, output_name
 
@@ -212,7 +213,9 @@ def _camera_problem(now: NodeSnapshot, camera: str) -> str:
     view = now.cameras.get(camera)
     if view is None or view.state == "streaming":
         return ""
-    return f"{view.state} ({view.reason})" if view.reason else view.state
+    # Without the part that changes with each attempt, which Home Assistant would record.
+    reason = (view.reason or "").partition(NEXT_TRY)[0]
+    return f"{view.state} ({reason})" if reason else view.state
 
 
 def stream_outputs(now: NodeSnapshot) -> dict[StreamName, dict[str, float]]:

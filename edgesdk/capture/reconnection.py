@@ -1,0 +1,58 @@
+"""Decides how long a worker waits before it connects to its camera again. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from http import HTTPStatus
+
+from edgesdk.support.backoff import Backoff
+
+__all__ = ["ReconnectionDelays"]
+
+# A connection that lasts this long counts as stable.
+_STABLE_S = 5.0
+# A battery camera streams for only a few seconds after motion, and refuses connections in between.
+_MAX_DELAY_S = 1.5
+# Many cameras lock an address out after a few wrong passwords.
+_WRONG_LOGIN_FIRST_S = 10.0
+_WRONG_LOGIN_MAX_S = 300.0
+# RTSP has the same status codes.
+_ASKS_FOR_PATIENCE = (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN, HTTPStatus.TOO_MANY_REQUESTS)
+
+
+class ReconnectionDelays:
+    """Returns the seconds to wait after each connection to one camera.
+
+    *random* returns a number from 0 to 1. A camera that *is_public* belongs to someone else, and is
+    tried less often.
+    """
+
+    def __init__(self, random: Callable[[], float], *, is_public: bool = False) -> None:
+        self._is_public = is_public
+        self._prompt = Backoff(random, cap=_MAX_DELAY_S)
+        self._patient = Backoff(random)
+        self._wrong_login = Backoff(random, first=_WRONG_LOGIN_FIRST_S, cap=_WRONG_LOGIN_MAX_S)
+        self._has_worked = False
+
+    @property
+    def failures(self) -> int:
+        """Returns the number of connections that have ended since the last stable one began."""
+        return self._prompt.failures
+
+    def after_frames(self, connected_s: float) -> float:
+        """Returns the delay after a connection of *connected_s* seconds that delivered frames."""
+        self._has_worked = True
+        self._patient.reset()
+        if connected_s > _STABLE_S:
+            self._prompt.reset()
+        return self._prompt.next()
+
+    def after_failure(self, status: int) -> float:
+        """Returns the delay after an attempt without frames. *status* is the camera's HTTP or RTSP
+        status code, or 0."""
+        prompt_delay_s = self._prompt.next()
+        if status == HTTPStatus.UNAUTHORIZED and not self._has_worked:
+            return self._wrong_login.next()
+        if status in _ASKS_FOR_PATIENCE or self._is_public:
+            return self._patient.next()
+        return prompt_delay_s
