@@ -30,14 +30,26 @@ class BackgroundPacker:
         self._child: Child | None = None
         self._closed = False
         self._retry_at: dict[Path, float] = {}
+        self._has_warned = False
 
     def start(self, folders: Sequence[Path]) -> None:
         """Starts on the hours' *folders*, in order, unless it is busy or DuckDB is missing."""
-        if (self._thread is None or not self._thread.is_alive()) and find_spec("duckdb"):
+        if find_spec("duckdb") is None:
+            self._warn_once()
+        elif self._thread is None or not self._thread.is_alive():
             self._thread = threading.Thread(
                 target=self._pack_all, args=(folders,), name="packing", daemon=True
             )
             self._thread.start()
+
+    def _warn_once(self) -> None:
+        if not self._has_warned:
+            self._has_warned = True
+            log.warning(
+                "DuckDB is not installed, so stored results are not packed, take about eight times "
+                "the space, and cannot be queried with SQL; run pip install duckdb, or shorten "
+                "[history] results"
+            )
 
     def close(self) -> None:
         """Stops without waiting. The file in progress stays unpacked."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import threading
+import time
 from collections.abc import Iterator
 from fractions import Fraction
 from pathlib import Path
@@ -20,11 +21,12 @@ from edgesdk.capture.recording.recorder import Recorder
 from edgesdk.capture.recording.writer import RecordingWriter
 from edgesdk.capture.supervisor import _Camera, _log_recording_problem
 from edgesdk.graph.frames import FrameInfo
+from edgesdk.history.store import values
 from edgesdk.history.store.hour_files import hour_files
 from edgesdk.history.store.values import ValueWriter
 from edgesdk.support.locks import locked_folder
 from tests.history.test_faults import jpeg
-from tests.waiting import wait_for
+from tests.waiting import PATIENCE, wait_for
 
 GOP = 5
 SETS = {"h264": lambda b: b & 31 in (7, 8), "hevc": lambda b: b >> 1 in (32, 33, 34)}
@@ -246,3 +248,17 @@ def test_b_frames_keep_their_times_across_files(
     assert np.diff(times_ms).min() > 99
     late_ms = times_ms - 100 * np.arange(150)
     assert 0 <= late_ms.min() <= late_ms.max() <= 201  # at most the encoder's delay
+
+
+def test_a_node_stores_the_values_of_several_seconds_in_one_transaction(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    batches = []
+    monkeypatch.setattr(values, "LIVE_BATCH_SECONDS", 3600.0)
+    monkeypatch.setattr(values, "write_values", lambda _, batch, live: batches.append(batch) or 0)
+    writer = ValueWriter(lambda camera: tmp_path)
+    for number in range(4):
+        writer.keep_gate("door", "gate", FrameInfo(number, 1, 1, 1, 1, 1), False)
+        time.sleep(0.25)
+    writer.close(PATIENCE)
+    assert [len(batch) for batch in batches] == [4]

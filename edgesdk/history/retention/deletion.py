@@ -30,7 +30,7 @@ from edgesdk.history.store.hour_files import (
     stored_result,
 )
 from edgesdk.history.store.ownership import FolderMark, read_mark
-from edgesdk.history.store.values import FrameKey, delete_values, stored_frames
+from edgesdk.history.store.values import LIVE_BATCH_SECONDS, FrameKey, delete_values, stored_frames
 from edgesdk.support.files import write_atomically
 from edgesdk.support.locks import locked_folder
 from edgesdk.support.time_units import HOUR, SECOND
@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from edgesdk.history.store.archive import Archive
 
 # A running node has stored a frame's values within this time of its capture.
-_IN_FLIGHT_NS = 2 * SECOND
+_IN_FLIGHT_NS = round((LIVE_BATCH_SECONDS + 2) * SECOND)
 
 
 class Erasure(msgspec.Struct, kw_only=True):

@@ -58,7 +58,10 @@ CREATE TABLE IF NOT EXISTS replayed(
 """
 # The limit on values waiting to be written. Further ones are dropped and counted.
 _WAITING = 20_000
-_BATCH_SECONDS = 0.5
+LIVE_BATCH_SECONDS = 10.0
+"""How long a node collects values. Each transaction rewrites some 30 kB of pages and their log, so
+shorter batches wear out flash storage."""
+_REPLAY_BATCH_SECONDS = 0.5
 _FRAMES = """
 SELECT incarnation, sequence FROM vals UNION SELECT incarnation, sequence FROM gates
 """
@@ -161,9 +164,9 @@ class ValueWriter:
             self._write_transaction = 0
 
     def _next_batch(self) -> tuple[list[KeptValue], bool]:
-        """Returns the entries queued within half a second, and whether they are the last."""
+        """Returns the entries of the next batch, and whether they are the last."""
         entries: list[KeptValue] = []
-        until = time.monotonic() + _BATCH_SECONDS
+        until = time.monotonic() + (LIVE_BATCH_SECONDS if self._live else _REPLAY_BATCH_SECONDS)
         while (remaining_s := until - time.monotonic()) > 0 and len(entries) < _WAITING:
             try:
                 entry = self._queue.get(timeout=remaining_s)

@@ -244,3 +244,11 @@ def test_a_file_that_cannot_be_packed_does_not_hold_up_the_others(tmp_path, capl
     wait_for(lambda: list(tmp_path.rglob("*.jsonl")) == [odd / "gate.jsonl"], "the other files")
     packer.close()
     assert "gate.jsonl failed, and is tried again each hour" in caplog.text
+
+
+def test_a_node_without_duckdb_warns_once(tmp_path, caplog, monkeypatch):
+    monkeypatch.setattr("edgesdk.history.packer.find_spec", lambda name: None)
+    packer = BackgroundPacker(time.monotonic)
+    packer.start([])
+    packer.start([store(tmp_path, [{"n": 1}])])
+    assert caplog.text.count("pip install duckdb") == 1
