@@ -16,7 +16,8 @@ SPAN_NS = SECOND // 4
 DRIFT_MIN = 0.03
 # A packet that is so much earlier than the least delay allows shows that the clock was set.
 EARLY_NS = SECOND // 20
-# The maximum assumed age of a live frame on arrival, regardless of its timestamp.
+# The maximum assumed age of a live frame on arrival, regardless of its timestamp. Longer delays are
+# already taken out of the arrival times; see :mod:`edgesdk.capture.policies.arrivals`.
 DELAY_MAX_NS = SECOND
 
 # A step in a recording is a jump if it is both longer than this and ten times the one before.
@@ -62,7 +63,8 @@ class ArrivalClock:
             stamp_ns = decoding_ns if self._has_b_frames else presentation_ns
         offset = arrival_ns - stamp_ns
         self._newest = (arrival_ns, offset)
-        if self._min_offset is None or offset < self._offset(arrival_ns) - EARLY_NS:
+        extra_delay_ns = 0 if self._min_offset is None else offset - self._offset(arrival_ns)
+        if self._min_offset is None or not -EARLY_NS <= extra_delay_ns <= DELAY_MAX_NS:
             self._begin(arrival_ns, offset)
         elif arrival_ns >= self._span_end:
             self._spans.append(self._min_offset)

@@ -18,6 +18,7 @@ from edgesdk.core.sampling import RateSampler, keyframes_suffice
 
 __all__ = [
     "TAG_BYTES",
+    "DecodeLimit",
     "FrameDemand",
     "FramePicker",
     "FrameTag",
@@ -26,7 +27,7 @@ __all__ = [
     "ring_slots",
 ]
 
-_TAG = struct.Struct("<QqqQ")
+_TAG = struct.Struct("<QqqQQq")
 TAG_BYTES = _TAG.size
 # Six 1080p frames in I420: three such rings fit into a container's default 64 MB of /dev/shm.
 _RING_BYTES = 19_000_000
@@ -40,26 +41,40 @@ class Rate(msgspec.Struct, frozen=True):
     keyframes: bool = False
 
 
+class DecodeLimit(msgspec.Struct, frozen=True):
+    """The *cores* that a worker may use for decoding more than keyframes. Workers that differ in
+    *phase*, from 0 to 1, use theirs at different times."""
+
+    cores: float
+    phase: float = 0.0
+
+
 class FrameDemand(msgspec.Struct, frozen=True, kw_only=True):
     """The frames that a worker publishes: those that any of *rates* picks, or all if it is None.
 
-    With *bgr*, every frame is also published as BGR in the camera's public ring.
+    With *bgr*, every frame is also published as BGR in the camera's public ring. A *limit* leaves
+    out frames although they are needed.
     """
 
     rates: tuple[Rate, ...] | None = None
     bgr: bool = False
+    limit: DecodeLimit | None = None
 
 
 class FrameTag(NamedTuple):
     """Follows the pixels of a frame in a private ring. The fields are those of FrameInfo.
 
-    *epoch* is the ring's, but keeps increasing if the ring is lost and created again.
+    *epoch* is the ring's, but keeps increasing if the ring is lost and created again. *shed* counts
+    the worker's frames so far that were needed, but not decoded for lack of CPU time.
+    *delay_ns* is as in DecodedFrame.
     """
 
     sequence: int
     keyframe_interval_ns: int
     origin_ns: int
     epoch: int = 0
+    shed: int = 0
+    delay_ns: int = 0
 
     def write(self, slot: NDArray[np.uint8], offset: int) -> None:
         _TAG.pack_into(slot.data, offset, *self)

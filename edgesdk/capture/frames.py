@@ -103,6 +103,10 @@ class DecodedFrame:
     """The media time in a file or in video that arrives faster than real time, or None."""
     taken_ns: int = 0
     """The estimated capture time of a live frame, in nanoseconds of CLOCK_MONOTONIC."""
+    delay_ns: int = 0
+    """For how long after that it was buffered on purpose, as every frame of HLS is."""
+    is_skipped: bool = False
+    """Whether it has no pixels, because the decoder was too far behind."""
     colour_space: ColourSpace = ColourSpace.UNKNOWN
     """Refers to the encoded frame, before conversion to BGR."""
     colour_range: ColourRange = ColourRange.UNKNOWN
@@ -140,8 +144,10 @@ class Reader(Protocol):
         """The source's codec, for display."""
         ...
 
-    damaged: int
-    """Frames and packets that were skipped because they were damaged."""
+    @property
+    def damaged(self) -> int:
+        """Frames and packets that were skipped because they were damaged."""
+        ...
 
     def __iter__(self) -> Iterator[DecodedFrame]:
         """Yields frames until the source ends. Raises CaptureError, including Silent."""

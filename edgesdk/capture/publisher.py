@@ -14,6 +14,7 @@ from numpy.typing import NDArray
 from edgesdk.capture.clock import Pace
 from edgesdk.capture.demand import TAG_BYTES, FramePicker, FrameTag, private_ring, ring_slots
 from edgesdk.capture.frames import SPARE_BYTES, DecodedFrame, luma_row_bytes, row_bytes
+from edgesdk.capture.policies.shedding import DecodeBudget
 from edgesdk.capture.recording.recorder import Recorder
 from edgesdk.capture.source import Kind
 from edgesdk.capture.status import CameraState, WorkerConfig
@@ -61,6 +62,11 @@ class Publisher:
         self._sequence = 0  # of the newest frame
         self._published = 0  # the ring's sequence number
         self._picker, self._keyframes = FramePicker(), KeyframeClock()
+        self._budget = DecodeBudget()
+        self._measured: tuple[int, int] | None = None  # CPU and capture time, at the last frame
+        self._shed = 0  # see FrameTag
+        self._published_shed = 0  # in the newest tag
+        self._capture_ns = 0  # of the newest live frame
         self._incarnation = 0  # of this worker
         self._epoch = config.epoch  # see FrameTag
         self._interval_ns = 0  # between keyframes
@@ -81,13 +87,16 @@ class Publisher:
                 wait=control.sleep if self._source.lossless else None,
             )
 
-    def needs_keyframes_only(self) -> bool:
-        """Returns whether keyframes, at their current interval, satisfy the demand."""
-        return self._picker.needs_keyframes_only(self._interval_ns)
+    def defers_decoding(self) -> bool:
+        """Returns whether keyframes, at their current interval, satisfy the demand or are all that
+        the budget allows."""
+        must_rest = self._budget.must_rest(time.monotonic_ns())
+        return must_rest or self._picker.needs_keyframes_only(self._interval_ns)
 
     def interrupt(self) -> None:
         """Records that the connection ended, so the next frame comes from a new one."""
         self._interrupted = True
+        self._measured = None
         self._report_count()
         self._pace = Pace(is_real_time=self._source.pace == "real")
 
@@ -133,19 +142,35 @@ class Publisher:
         demand = control.demand
         if demand is not None:
             self._picker.follow(demand)
+            self._budget.follow(demand.limit)
         self._incarnation += self._writer is None
         interval_ns = self._keyframes.observe(capture_ns, self._incarnation, key=decoded.key)
         self._interval_ns = interval_ns or self._interval_ns
-        tag = FrameTag(self._sequence + 1, interval_ns, self._origin_ns)
+        tag = FrameTag(
+            self._sequence + 1,
+            interval_ns,
+            self._origin_ns,
+            shed=self._shed,
+            delay_ns=decoded.delay_ns,
+        )
         rate = round((decoded.frame_rate or self._rate()) * 1000) / 1000  # as the ring stores it
         due = self._picker.due(capture_ns - tag.origin_ns, self._incarnation, rate, interval_ns)
         is_needed = bool(due) or demand is None or demand.rates is None or self._writer is None
         public = demand is not None and demand.bgr
+        self._measure_decoding(decoded, capture_ns)
+        if self._must_shed(decoded):
+            self._shed += is_needed
+            is_needed = False
+            public = False
+            due = []
         # The index of a recording holds each frame's size, which may change at a keyframe.
-        if decoded.load is not None and (is_needed or public or (decoded.key and decoded.recorded)):
+        elif decoded.load is not None and (
+            is_needed or public or (decoded.key and decoded.recorded)
+        ):
             loaded = decoded.load()
             if loaded is None:
                 return
+            loaded.recorded = decoded.recorded
             decoded = loaded
         for sampler in due:
             sampler.picked(capture_ns - tag.origin_ns, self._incarnation)
@@ -156,7 +181,9 @@ class Publisher:
                 return
             if public:
                 self._commit_public(decoded, _properties(decoded, capture_ns, rate, planar=False))
-            if self.recorder is not None and self._writer is not None:
+            # A public ring has no sequence number for a frame that it does not carry.
+            is_numbered = is_needed or self._private
+            if self.recorder is not None and self._writer is not None and is_numbered:
                 sequence = tag.sequence if self._private else self._published
                 origin_ns = self._pace.origin_ns
                 self.recorder.note(decoded.recorded, sequence, self._epoch, properties, origin_ns)
@@ -164,6 +191,19 @@ class Publisher:
         self._count(decoded, urgent=is_needed)
         if not self._attended:
             self._wait_for_reader()
+
+    def _measure_decoding(self, decoded: DecodedFrame, capture_ns: int) -> None:
+        """Tells the budget what a frame costs that was decoded as it arrived."""
+        cpu_ns = time.thread_time_ns()
+        if self._measured is not None and decoded.load is None and not decoded.is_skipped:
+            previous_cpu_ns, previous_capture_ns = self._measured
+            self._budget.measure(cpu_ns - previous_cpu_ns, capture_ns - previous_capture_ns)
+        self._measured = cpu_ns, capture_ns
+
+    def _must_shed(self, decoded: DecodedFrame) -> bool:
+        """Returns whether *decoded* stays undecoded for lack of CPU time."""
+        is_admitted = self._budget.admits(time.monotonic_ns(), is_key=decoded.key)
+        return decoded.is_skipped or (decoded.load is not None and not is_admitted)
 
     @property
     def _origin_ns(self) -> int:
@@ -198,6 +238,7 @@ class Publisher:
             tag._replace(epoch=self._epoch).write(slot, size)
             size += TAG_BYTES
         self._published = writer.commit(properties, size)
+        self._published_shed = tag.shed
         return True
 
     def _commit_public(self, decoded: DecodedFrame, properties: FrameProperties) -> None:
@@ -245,7 +286,9 @@ class Publisher:
 
     def _due_time_ns(self, decoded: DecodedFrame) -> int:
         if decoded.media_ns is None:
-            return decoded.taken_ns or time.monotonic_ns()
+            # A new connection may begin with video from before the end of the last one.
+            self._capture_ns = max(decoded.taken_ns or time.monotonic_ns(), self._capture_ns + 1)
+            return self._capture_ns
         capture_ns, wait_ns = self._pace.place(decoded.media_ns, time.monotonic_ns())
         self._report_origin()
         if wait_ns:
@@ -309,6 +352,7 @@ class Publisher:
             frames=self.frames,
             sequence=self._sequence,
             published=self._published,
+            shed=self._shed - self._published_shed,
             incarnation=1 if self._writer is None else self._epoch,
             width=decoded.width,
             height=decoded.height,
@@ -319,7 +363,8 @@ class Publisher:
     def _report_count(self) -> None:
         """Adds the last frames of a connection to the status."""
         if self.frames:
-            self._control.set(frames=self.frames, sequence=self._sequence)
+            shed = self._shed - self._published_shed
+            self._control.set(frames=self.frames, sequence=self._sequence, shed=shed)
 
     def _recording(self) -> dict[str, Any]:
         """Returns the fields of the status that describe the recording."""

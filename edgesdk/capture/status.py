@@ -51,6 +51,8 @@ class CameraStatus(msgspec.Struct, frozen=True, kw_only=True, metaclass=deprecat
     """Frames skipped because they were damaged or truncated, or referenced such a frame."""
     dropped_full: int = 0
     """Frames dropped because readers held every slot of the ring."""
+    shed: int = 0
+    """Needed frames since the newest published one that were not decoded for lack of CPU time."""
     unrecorded: int = 0
     """Frames that could not be recorded. :attr:`disk_error` gives the reason."""
     unwritten: int = 0

@@ -15,7 +15,7 @@ from typing import Any
 
 import msgspec
 
-from edgesdk.capture.demand import FrameDemand, Rate, private_ring
+from edgesdk.capture.demand import DecodeLimit, FrameDemand, Rate, private_ring
 from edgesdk.capture.fork_server import ForkServer
 from edgesdk.capture.ring_monitor import RingMonitor
 from edgesdk.capture.ring_watch import RingWatch
@@ -212,6 +212,10 @@ class CaptureSupervisor:
     def request(self, name: str, rates: tuple[Rate, ...] | None) -> None:
         """Changes the rates of the camera's demand, if it has one. Never blocks."""
         self._change_demand(self._get(name), rates=rates)
+
+    def limit_decoding(self, name: str, limit: DecodeLimit | None) -> None:
+        """Changes the *limit* of the camera's demand, if it has one. Never blocks."""
+        self._change_demand(self._get(name), limit=limit)
 
     def listen(self, name: str, listener: Callable[[], object]) -> None:
         """Calls *listener* whenever ``on_state`` is due for this camera, on the same terms, and

@@ -22,9 +22,9 @@ import msgspec
 
 from edgesdk.capture.clock import MediaTime
 from edgesdk.capture.frames import CameraRefusal, DecodedFrame, Reader, Silent
+from edgesdk.capture.policies.reconnection import ReconnectionDelays
 from edgesdk.capture.private_network import refuse_private
 from edgesdk.capture.publisher import Publisher
-from edgesdk.capture.reconnection import ReconnectionDelays
 from edgesdk.capture.recording.recorder import Recorder
 from edgesdk.capture.source import Kind, Source
 from edgesdk.capture.status import NEXT_TRY, CameraState, WorkerConfig
@@ -106,7 +106,7 @@ def open_reader(
     qp: bool = True,
     defer: Callable[[], bool] = lambda: False,
 ) -> Reader:
-    """Opens a reader for *source*. *sleep* waits between snapshots.
+    """Opens a reader for *source*. *sleep* waits between snapshots, and for the frames of HLS.
 
     *recorder* records the stream, except for unencoded sources (raw V4L2, GStreamer, synthetic).
     With *copy*, video is only recorded and not decoded. For *qp* and *defer*, see
@@ -128,7 +128,7 @@ def open_reader(
         from edgesdk.capture.readers.http import HlsPlaylist, HttpReader, NotJpeg
 
         try:
-            return HttpReader(source, sleep, recorder)
+            return HttpReader(source, sleep, recorder, defer=defer)
         except NotJpeg as error:
             if not source.private:
                 raise  # a playlist leads anywhere
@@ -149,7 +149,7 @@ def open_reader(
     if not source.private:
         refuse_private(split_url(source.location).hostname)
     try:
-        return FFmpegReader(source, recorder, copy=copy, qp=qp, defer=defer)
+        return FFmpegReader(source, recorder, copy=copy, qp=qp, defer=defer, sleep=sleep)
     except CaptureError as error:
         raise no_images_error or error from None
 
@@ -161,7 +161,7 @@ def _connect(config: WorkerConfig, control: WorkerControl, publisher: Publisher)
         publisher.recorder,
         copy=config.copy,
         qp=config.demand is None or config.source.qp,
-        defer=publisher.needs_keyframes_only,
+        defer=publisher.defers_decoding,
     )
 
 

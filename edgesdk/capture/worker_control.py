@@ -23,6 +23,8 @@ HEARTBEAT = 0.5
 STOP_GRACE = 0.3
 # A call that lasts this much longer than twice the source's timeout is considered hung.
 HANG_GRACE = 10.0
+# A thread that wakes this much too late shows that the process was paused.
+PAUSE_SECONDS = 2.0
 HUNG = 70
 REASON_MAX = 1000
 
@@ -133,7 +135,12 @@ class WorkerControl(threading.Thread):
         beat = time.monotonic()
         self._run_commands()
         while True:
-            if poll.poll(1000 * self._seconds_to_next_check(beat + HEARTBEAT)):
+            wait_s = self._seconds_to_next_check(beat + HEARTBEAT)
+            wakes_at = time.monotonic() + wait_s
+            has_commands = poll.poll(1000 * wait_s)
+            if time.monotonic() > wakes_at + PAUSE_SECONDS:
+                self.progress()  # the silence was this process's, not the source's
+            if has_commands:
                 chunk = os.read(self._orders, 65536)
                 self._pending += chunk
                 self._run_commands()

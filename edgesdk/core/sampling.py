@@ -18,6 +18,16 @@ def keyframes_suffice(interval_ns: int, fps: float) -> bool:
     return interval_ns * fps <= 1e9 * (1 + _EARLY)
 
 
+def periods_between(earlier_ns: int, later_ns: int, fps: float) -> int:
+    """Returns the number of sampling periods after that of *earlier_ns*, and before that of
+    *later_ns*."""
+    return max(0, _period(later_ns, fps) - _period(earlier_ns, fps) - 1)
+
+
+def _period(time_ns: int, fps: float) -> int:
+    return math.floor((time_ns * fps) / 1e9 + _EARLY)
+
+
 class KeyframeClock:
     """Measures the keyframe interval of a stream. It must see every keyframe, in display order."""
 
@@ -68,12 +78,9 @@ class RateSampler:
             return True
         # Jitter may move a timestamp back by one period. A larger jump (another machine's frames in
         # the same ring) restarts sampling.
-        served = self._last - 1 <= self._period(time_ns) <= self._last
+        served = self._last - 1 <= _period(time_ns, self._fps) <= self._last
         return not served or 0 < frame_rate <= self._fps * 1.01
 
     def picked(self, time_ns: int, incarnation: int) -> None:
         """Records that the frame at *time_ns* serves its period."""
-        self._last, self._incarnation = self._period(time_ns), incarnation
-
-    def _period(self, time_ns: int) -> int:
-        return math.floor((time_ns * self._fps) / 1e9 + _EARLY)
+        self._last, self._incarnation = _period(time_ns, self._fps), incarnation

@@ -12,7 +12,8 @@ import math
 import os
 import platform
 import re
-from collections.abc import Iterator
+import time
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from functools import cache
 from pathlib import Path, PurePosixPath
@@ -75,6 +76,48 @@ def cpu_seconds(pid: int) -> float:
 
 helpers: set[int] = set()
 """Helper processes, besides the capture workers, whose resource use counts towards this process."""
+
+
+class IdleMeter:
+    """Measures how many of this process's ``cores`` are idle, within its affinity and its quota."""
+
+    def __init__(self) -> None:
+        self._cpus = {f"cpu{number}" for number in os.sched_getaffinity(0)}
+        self.cores = min(len(self._cpus), cpu_limit() or math.inf)
+        self._measured_s = time.monotonic()
+        self._idle_s = self._idle_seconds()
+        self._used_s: dict[int, float] = {}
+
+    def measure(self, workers: Iterable[int]) -> float:
+        """Returns the mean since the last call. This process, its helpers and the processes
+        *workers* count towards the quota."""
+        now_s = time.monotonic()
+        elapsed_s = now_s - self._measured_s
+        total_idle_s = self._idle_seconds()
+        idle_s = total_idle_s - self._idle_s
+        self._measured_s = now_s
+        self._idle_s = total_idle_s
+
+        if self.cores < len(self._cpus):
+            before = self._used_s
+            self._used_s = {pid: cpu_seconds(pid) for pid in {os.getpid(), *helpers, *workers}}
+            used_s = sum(total - before.get(pid, total) for pid, total in self._used_s.items())
+            idle_s = min(idle_s, self.cores * elapsed_s - used_s)
+        return max(0.0, idle_s / elapsed_s)
+
+    def _idle_seconds(self) -> float:
+        """Returns the CPUs' total idle time, or that of idle CPUs if the kernel hides it."""
+        ticks = []
+        with suppress(OSError, ValueError), open("/proc/stat") as lines:
+            for line in lines:
+                if not line.startswith("cpu"):
+                    break
+                name, _user, _nice, _system, idle, iowait, *_ = line.split()
+                if name in self._cpus:
+                    ticks.append(int(idle) + int(iowait))
+        if len(ticks) < len(self._cpus):
+            return time.monotonic() * len(self._cpus)
+        return sum(ticks) / os.sysconf("SC_CLK_TCK")
 
 
 def proportional_bytes(pid: int) -> int:

@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from edgesdk.capture.reconnection import ReconnectionDelays
+from edgesdk.capture.policies.reconnection import ReconnectionDelays
 
 
 def delays_after(status, *, has_worked, is_public=False):

@@ -56,16 +56,23 @@ class Backlog:
     def add(self, held_packet: HeldPacket) -> HeldPacket | None:
         """Adds a packet in decoding order. Returns the one that is displayed next, if known."""
         self.keep(held_packet)
-        if self.depth:
-            self._added += 1
-            heapq.heappush(self._waiting, (held_packet.pts or 0, self._added, held_packet))
-            if len(self._waiting) <= self.depth:
-                return None
-            held_packet = heapq.heappop(self._waiting)[2]
-        if held_packet.key and held_packet in self._packets_held:
-            del self._packets_held[: self._packets_held.index(held_packet)]
+        displayed = self.reorder(held_packet)
+        if displayed is not None and displayed.key and displayed in self._packets_held:
+            del self._packets_held[: self._packets_held.index(displayed)]
             self._bytes = sum(entry.packet.size for entry in self._packets_held)
-        return held_packet
+        return displayed
+
+    def reorder(self, held_packet: HeldPacket) -> HeldPacket | None:
+        """Like :meth:`add`, for a packet that will never be decoded."""
+        if not self.depth:
+            return held_packet
+        self._added += 1
+        heapq.heappush(self._waiting, (held_packet.pts or 0, self._added, held_packet))
+        return heapq.heappop(self._waiting)[2] if len(self._waiting) > self.depth else None
+
+    def waiting(self) -> list[HeldPacket]:
+        """Returns the packets that are still to be displayed, in that order."""
+        return [held_packet for _, _, held_packet in sorted(self._waiting)]
 
     def packets(self) -> list[HeldPacket]:
         """Returns the packets since the last displayed keyframe, in decoding order.

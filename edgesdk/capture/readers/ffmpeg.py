@@ -12,9 +12,11 @@ from typing import TYPE_CHECKING, Any, cast
 from edgesdk.capture.clock import ArrivalClock, PacketClock
 from edgesdk.capture.frames import DecodedFrame, FrameConverter, write_nothing
 from edgesdk.capture.jpeg import DamagedJpeg, JpegCheck, read_header
+from edgesdk.capture.policies.arrivals import ReceivedPacket
 from edgesdk.capture.readers.backlog import Backlog, HeldPacket
 from edgesdk.capture.readers.decoder import SOFTWARE, VideoDecoder, interfaces_here
-from edgesdk.capture.readers.ffmpeg_open import capture_error, listening, open_container
+from edgesdk.capture.readers.demuxer import Demuxer, nanoseconds
+from edgesdk.capture.readers.ffmpeg_open import capture_error, listening
 from edgesdk.capture.recording.recorder import FramePlace, Recorder
 from edgesdk.capture.source import RAW_FORMATS, Kind, Source
 from edgesdk.errors import CaptureError
@@ -35,8 +37,6 @@ _MISSING = "Frame num gap"
 # Its error messages. Frames that reference the damaged one but are displayed earlier are not
 # flagged.
 _ERRORS = ("Missing reference picture", "reference picture missing", "error while decoding MB")
-# FFmpeg's message for packet loss over UDP, which the H.265 decoder does not detect.
-_LOST = "RTP: missed"
 # Decoders that report damage only if told to raise errors. The others flag the frame.
 _RAISE_DAMAGE = ("hevc", "mjpeg")
 # A live source with only damaged frames is reconnected this long after its timeout.
@@ -50,8 +50,8 @@ class FFmpegReader:
     """Reads a file once, or one connection to an RTSP server or a V4L2 device.
 
     A frame's media time is its presentation time. It is index / rate for raw streams, whose
-    timestamps are unreliable, and if the user set ``fps``. HTTP video that arrives faster than real
-    time (HLS segments and files) also uses media time; other live frames use their capture time.
+    timestamps are unreliable, and if the user set ``fps``. A file behind an HTTP URL also uses
+    media time; other live frames use their capture time. *sleep* waits for the frames of HLS.
 
     A frame is damaged if the decoder reports lost or concealed data, and so are the frames that
     depend on it, up to the next keyframe. Damaged frames are counted and skipped.
@@ -62,6 +62,9 @@ class FFmpegReader:
     *defer* is asked at each keyframe whether only keyframes are likely to be needed. From then on
     every frame is still yielded, but is decoded only by its ``load``. Loading any other frame
     decodes the packets since the last keyframe and resumes full decoding.
+
+    A decoder that falls behind a live source skips to the newest keyframe. The frames in between
+    are recorded, and yielded with ``is_skipped``.
 
     Raises:
         CaptureError: the source cannot be opened, has no video, cannot be decoded, exceeds
@@ -77,8 +80,9 @@ class FFmpegReader:
         keys_only: bool = False,
         qp: bool = True,
         defer: Callable[[], bool] = lambda: False,
+        sleep: Callable[[float], None] = time.sleep,
     ) -> None:
-        self.damaged = 0
+        self._damaged_frames = 0
         self.note: str | None = None
         self._source = source
         self._recorder = recorder
@@ -96,6 +100,10 @@ class FFmpegReader:
         # After catching up: frames still to be yielded, and the timestamp before which all were.
         self._caught_up: list[VideoFrame] = []
         self._resume_pts: int | None = None
+        # While packets are skipped: puts them into display order.
+        self._skipped: Backlog | None = None
+        self._newest_pts: int | None = None  # since the last keyframe
+        self._delay_ns = 0  # of the newest packet
         self._converter = FrameConverter()
         self._jpegs = JpegCheck(source.max_pixels)
         # When the damage started (monotonic seconds), or None while frames are intact.
@@ -111,7 +119,8 @@ class FFmpegReader:
         # After this long without a keyframe, either the stream has none or the decoder's errors are
         # harmless.
         self._stall_timeout_s = 2 * source.timeout
-        self._container = open_container(source)
+        self._demuxer = Demuxer(source, sleep)
+        self._container = self._demuxer.container
         try:
             self._stream = self._choose_stream()
             self._note_stream()
@@ -128,7 +137,7 @@ class FFmpegReader:
             if keys_only:
                 context.skip_frame = "NONKEY"
         except BaseException:
-            self._container.close()
+            self._demuxer.close()
             raise
 
     def _choose_stream(self) -> VideoStream:
@@ -150,6 +159,11 @@ class FFmpegReader:
         return f"{self._codec} ({self._decoder.name})" if show_decoder else self._codec
 
     @property
+    def damaged(self) -> int:
+        """The frames and packets that were skipped because they were damaged."""
+        return self._damaged_frames + self._demuxer.damaged
+
+    @property
     def length(self) -> int:
         """The number of frames that the container declares or implies, or 0."""
         seconds = (self._container.duration or 0) / 1e6
@@ -166,10 +180,7 @@ class FFmpegReader:
         self._rate = rate if 0.0 < rate < 1000.0 else 0.0
         raw = os.path.splitext(self._source.location)[1].lower() in RAW_FORMATS
         self._by_index = self._source.kind is Kind.FILE and (raw or self._source.fps > 0.0)
-        container = self._container
-        has_size = (container.size or 0) > 0  # unknown: None, or negative before PyAV 19
-        is_buffered = bool("hls" in container.format.name or container.duration or has_size)
-        self._arrives = self._source.live and not (self._source.kind is Kind.HTTP and is_buffered)
+        self._arrives = self._demuxer.is_real_time
 
     def __iter__(self) -> Iterator[DecodedFrame]:
         return self._copy_packets() if self._copy else self._decode_frames()
@@ -181,14 +192,15 @@ class FFmpegReader:
         assert self._recorder is not None
         last_frame_s, clock = time.monotonic(), PacketClock()
         try:
-            for packet, _ in self._packets():
+            for received in self._demuxer.packets(self._stream):
                 last_frame_s = time.monotonic()
+                packet = received.data
                 if not packet.size:
                     continue
-                self._recorder.place(packet, self._stream)
-                media_ns = _nanoseconds(packet.dts, packet.time_base)
-                shown_ns = _nanoseconds(packet.pts, packet.time_base)
-                taken_ns = clock.capture_time(shown_ns, media_ns, time.monotonic_ns())
+                self._place(received)
+                media_ns = nanoseconds(packet.dts, packet.time_base)
+                shown_ns = nanoseconds(packet.pts, packet.time_base)
+                taken_ns = clock.capture_time(shown_ns, media_ns, received.arrived_ns)
                 where = packet.opaque
                 self._recorder.write(packet)
                 decoded_frame = DecodedFrame(*self._recorder.size, write_nothing)
@@ -203,25 +215,11 @@ class FFmpegReader:
         import av
 
         barren, last_frame_s = 0, time.monotonic()
-        first = self._source.kind is Kind.RTSP
         try:
-            for packet, lost in self._packets():
-                now = time.monotonic_ns()
-                last_frame_s = now / SECOND
-                if packet.pts is None and first and self._stamp is None:
-                    packet.pts = 0  # FFmpeg's time origin, which it leaves unset
-                if self._arrives and packet.pts is not None:
-                    shown_ns = _nanoseconds(packet.pts, self._time_base) or 0
-                    self._clock.arrived(shown_ns, now, _nanoseconds(packet.dts, self._time_base))
-                if self._recorder is not None and packet.size:
-                    self._recorder.place(packet, self._stream)
+            for received in self._demuxer.packets(self._stream):
+                last_frame_s = time.monotonic()
                 before = self._frames
-                if packet.is_keyframe and self._backlog is None:
-                    yield from self._start_gop(now)
-                if self._backlog is not None and _can_hold(self._backlog, packet):
-                    yield from self._hold(self._backlog, packet, lost, now)
-                else:
-                    yield from self._decode_now(packet, lost, now)
+                yield from self._frames_of(received)
                 barren = 0 if self._frames > before else barren + 1
                 if barren > GARBAGE_PACKETS:
                     raise CaptureError(
@@ -236,6 +234,88 @@ class FFmpegReader:
                 f"{self._codec}, is damaged, or exceeds max_pixels={self._source.max_pixels}"
             )
         self.note = self._describe_missing_frames(self._frames)
+
+    def _frames_of(self, received: ReceivedPacket[Packet[Any]]) -> Iterator[DecodedFrame]:
+        """Records a packet, and decodes, holds or skips it."""
+        packet = received.data
+        now = received.arrived_ns
+        self._delay_ns = received.delay_ns
+        if self._arrives and packet.pts is not None:
+            shown_ns = nanoseconds(packet.pts, self._time_base) or 0
+            self._clock.arrived(shown_ns, now, nanoseconds(packet.dts, self._time_base))
+        self._place(received)
+
+        yield from self._switch_skipping(received)
+        if self._skipped is not None:
+            yield from self._skip(self._skipped, packet, now)
+            return
+
+        if packet.is_keyframe and self._backlog is None:
+            yield from self._start_gop(now)
+        if self._backlog is not None and _can_hold(self._backlog, packet):
+            yield from self._hold(self._backlog, packet, received.follows_loss, now)
+        else:
+            yield from self._decode_now(packet, received.follows_loss, now)
+
+    def _place(self, received: ReceivedPacket[Packet[Any]]) -> None:
+        if self._recorder is not None and received.size:
+            age_ns = time.monotonic_ns() - received.arrived_ns
+            self._recorder.place(received.data, self._stream, age_ns)
+
+    def _switch_skipping(self, received: ReceivedPacket[Packet[Any]]) -> Iterator[DecodedFrame]:
+        """Starts or ends skipping as *received* says, and yields the frames that precede it."""
+        pts = received.data.pts
+        is_b_frame = False
+        if pts is not None and self._newest_pts is not None and not received.is_key:
+            is_b_frame = pts < self._newest_pts
+        if not is_b_frame:
+            self._newest_pts = pts
+
+        # A skipped frame has the size of the last decoded one.
+        skips = received.is_skipped and received.size > 0 and self._size != (0, 0)
+        if skips and self._skipped is None and not is_b_frame:
+            yield from self._start_skipping(received.arrived_ns)
+        elif not skips and self._skipped is not None:
+            yield from self._stop_skipping(self._skipped, received)
+
+    def _start_skipping(self, now: int) -> Iterator[DecodedFrame]:
+        if self._backlog is None and self._decoder.name == SOFTWARE:
+            yield from self._intact_frames(self._decoder.drain(), now)
+        depth = getattr(self._stream.codec_context, "reorder_depth", 0)
+        self._skipped = self._backlog or Backlog(depth)
+        self._backlog = None
+
+    def _stop_skipping(
+        self, skipped: Backlog, received: ReceivedPacket[Packet[Any]]
+    ) -> Iterator[DecodedFrame]:
+        for held_packet in skipped.waiting():
+            yield self._skipped_frame(held_packet, received.arrived_ns)
+        self._skipped = None
+        self._lead_in = Backlog(skipped.depth) if skipped.depth else None
+        self._stamp = None  # the step from the last decoded packet is no loss
+        if self._decoder.name != SOFTWARE:  # it still holds frames from before
+            self._resume_pts = received.data.pts
+
+    def _skip(self, skipped: Backlog, packet: Packet[Any], now: int) -> Iterator[DecodedFrame]:
+        held_packet = HeldPacket(packet, packet.pts, packet.is_keyframe, False, packet.opaque)
+        if self._recorder is not None:
+            self._recorder.write(packet)
+        displayed = skipped.reorder(held_packet)
+        if displayed is not None:
+            yield self._skipped_frame(displayed, now)
+
+    def _skipped_frame(self, held_packet: HeldPacket, now: int) -> DecodedFrame:
+        decoded_frame = self._undecoded_frame(held_packet, now)
+        decoded_frame.is_skipped = True
+        return decoded_frame
+
+    def _undecoded_frame(self, held_packet: HeldPacket, now: int) -> DecodedFrame:
+        self._frames += 1
+        self._whole_at = time.monotonic()
+        decoded_frame = DecodedFrame(
+            *self._size, write_nothing, key=held_packet.key, recorded=held_packet.place
+        )
+        return self._with_timestamps(decoded_frame, held_packet.pts, now)
 
     def _decode_now(self, packet: Packet[Any], lost: bool, now: int) -> Iterator[DecodedFrame]:
         if self._backlog is not None:
@@ -299,13 +379,9 @@ class FFmpegReader:
             self._recorder.write(packet)
         if displayed is None:
             return
-        self._frames += 1
-        self._whole_at = now / SECOND
-        decoded_frame = DecodedFrame(
-            *self._size, write_nothing, key=displayed.key, recorded=displayed.place
-        )
+        decoded_frame = self._undecoded_frame(displayed, now)
         decoded_frame.load = partial(self._load, backlog, displayed)
-        yield self._with_timestamps(decoded_frame, displayed.pts, now)
+        yield decoded_frame
         if self._caught_up:
             frames, self._caught_up = self._caught_up, []
             yield from self._intact_frames(frames, now)
@@ -340,26 +416,6 @@ class FFmpegReader:
         self._resume_pts = since
         return frames
 
-    def _packets(self) -> Iterator[tuple[Packet[Any], bool]]:
-        """Yields each packet, and whether data was lost before it."""
-        import av
-
-        packets = self._container.demux(self._stream)
-        try:
-            while True:
-                with listening(self._source.kind is Kind.RTSP) as log:
-                    packet = next(packets, None)
-                if packet is None:
-                    return
-                yield packet, any(line.startswith(_LOST) for *_, line in log)
-        except av.error.InvalidDataError:
-            # The demuxer failed on a damaged file, but the frames buffered in the decoder are
-            # valid.
-            self.damaged += 1
-            if self._source.live:
-                raise
-            yield av.Packet(), False
-
     def _decode(self, packet: Packet[Any], lost: bool) -> list[VideoFrame]:
         import av
 
@@ -375,7 +431,8 @@ class FFmpegReader:
             return []
         try:
             longer = self._by_index or bool(step and self._step and step > 1.5 * self._step)
-            with listening(self._codec == "h264", errors_only=not longer) as log:
+            level = av.logging.DEBUG if longer else av.logging.ERROR
+            with listening(self._codec == "h264", level) as log:
                 frames = self._decoder.decode(packet)
             if any(line.startswith((_MISSING, *_ERRORS)) for *_, line in log):
                 self._note_damage()
@@ -390,7 +447,7 @@ class FFmpegReader:
             return []
 
     def _note_broken(self, packet: Packet[Any]) -> None:
-        self.damaged += 1
+        self._damaged_frames += 1
         self._note_damage()
         self._broken = packet.pts, packet.is_keyframe
 
@@ -416,7 +473,7 @@ class FFmpegReader:
             self._broken = None  # counted with its packet
             return None
         if not self._is_whole(frame):
-            self.damaged += 1
+            self._damaged_frames += 1
             waited = time.monotonic() - self._whole_at
             if self._source.live and waited > self._stall_timeout_s + _DAMAGED_SECONDS:
                 raise CaptureError(
@@ -438,10 +495,11 @@ class FFmpegReader:
         self, decoded_frame: DecodedFrame, pts: int | None, now: int
     ) -> DecodedFrame:
         """Sets the times of the newest frame."""
-        presented = _nanoseconds(pts, self._time_base)
+        presented = nanoseconds(pts, self._time_base)
         decoded_frame.frame_rate = self._rate
         if self._arrives:
             decoded_frame.taken_ns = self._clock.capture_time(presented, now)
+            decoded_frame.delay_ns = self._delay_ns
         elif presented is None or self._by_index:
             decoded_frame.media_ns = round((self._frames - 1) * SECOND / (self._rate or 25.0))
         else:
@@ -475,7 +533,7 @@ class FFmpegReader:
     def close(self) -> None:
         """Closes the file, connection or device. Idempotent."""
         self._converter.close()
-        self._container.close()
+        self._demuxer.close()
 
 
 def _can_hold(backlog: Backlog, packet: Packet[Any]) -> bool:
@@ -524,10 +582,3 @@ def _prepare(
     context.thread_count = source.threads
     # Frame threading adds one frame of latency per thread, too much for a live source.
     context.thread_type = "SLICE" if source.live else "AUTO"
-
-
-def _nanoseconds(units: int | None, base: Any) -> int | None:
-    # Use integers: multiplying Fractions would dominate the per-packet cost.
-    if units is None or not base:  # unset: None, or zero from PyAV 19 on
-        return None
-    return int(units * base.numerator * SECOND // base.denominator)

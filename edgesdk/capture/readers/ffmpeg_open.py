@@ -6,6 +6,7 @@ import contextlib
 import errno
 import os
 import re
+import threading
 import time
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any
@@ -21,24 +22,40 @@ from edgesdk.support.redaction import split_url
 if TYPE_CHECKING:
     from av.container import InputContainer
 
+    from edgesdk.capture.readers.hls import HlsFetcher
+
 __all__ = ["capture_error", "listening", "open_container"]
 
 
+# FFmpeg has one log level per process, and a receiver and a decoder listen at the same time.
+_wanted_levels: list[int] = []
+_levels_lock = threading.Lock()
+
+
 @contextlib.contextmanager
-def listening(enabled: bool, *, errors_only: bool = False) -> Iterator[list[tuple[int, str, str]]]:
-    """Captures FFmpeg's log within the block, if *enabled*."""
+def listening(
+    enabled: bool, level: int, *, this_thread: bool = False
+) -> Iterator[list[tuple[int, str, str]]]:
+    """Captures FFmpeg's log within the block, if *enabled*, down to at least *level*.
+
+    Unless *this_thread* is set, it includes other threads that are not listening themselves.
+    """
     import av
 
     if not enabled:
         yield []
         return
     av.logging.set_skip_repeated(False)
-    av.logging.set_level(av.logging.ERROR if errors_only else av.logging.DEBUG)
+    with _levels_lock:
+        _wanted_levels.append(level)
+        av.logging.set_level(max(_wanted_levels))
     try:
-        with av.logging.Capture(local=False) as log:
+        with av.logging.Capture(local=this_thread) as log:
             yield log
     finally:
-        av.logging.set_level(None)
+        with _levels_lock:
+            _wanted_levels.remove(level)
+            av.logging.set_level(max(_wanted_levels, default=None))
 
 
 # Skip frame rate probing, which would cost a second of frames on every reconnect; the rate is
@@ -47,15 +64,15 @@ def listening(enabled: bool, *, errors_only: bool = False) -> Iterator[list[tupl
 _QUICK = {"fpsprobesize": "0", "analyzeduration": "1000000", "max_ts_probe": "0"}
 
 
-def open_container(source: Source) -> InputContainer:
-    """Opens *source* for demuxing. Raises CaptureError, including CameraRefusal and Silent."""
+def open_container(source: Source, hls_fetcher: HlsFetcher | None = None) -> InputContainer:
+    """Opens *source* for demuxing, as HLS if it has a *hls_fetcher*. Raises CaptureError, including
+    CameraRefusal and Silent."""
     import av
 
     if source.kind is Kind.RTSP and (source.verify_rtsps or not source.private):
         return open_relayed_rtsp(source, open_container)
-    av.logging.set_level(None)
-    if source.kind is Kind.HTTP and source.input_format == "hls":
-        return _open_hls(source)
+    if hls_fetcher is not None:
+        return _open_hls(source, hls_fetcher)
     source.check()
     options = {"max_pixels": str(source.max_pixels)}
     form: str | None = None
@@ -98,7 +115,7 @@ def open_container(source: Source) -> InputContainer:
         while True:
             start_s = time.monotonic()
             # An RTSP camera's responses are available only from FFmpeg's log.
-            with listening(source.kind is Kind.RTSP) as log:
+            with listening(source.kind is Kind.RTSP, av.logging.DEBUG) as log:
                 try:
                     container = av.open(name, format=form, options=options, timeout=limits)
                 except av.error.FFmpegError as error:
@@ -113,10 +130,8 @@ def open_container(source: Source) -> InputContainer:
         raise CaptureError(f"{source.redacted}: {source.conceal(str(error))}") from None
 
 
-def _open_hls(source: Source) -> InputContainer:
+def _open_hls(source: Source, fetcher: HlsFetcher) -> InputContainer:
     import av
-
-    from edgesdk.capture.readers.hls import HlsFetcher
 
     options = _QUICK | {
         "max_pixels": str(source.max_pixels),
@@ -126,11 +141,11 @@ def _open_hls(source: Source) -> InputContainer:
         "http_multiple": "0",
         "live_start_index": "-1",  # the newest segment
     }
-    fetcher = HlsFetcher(source)
+    limits = (source.timeout, None)  # a read lasts until the next segment is published
     start_s = time.monotonic()
     try:
         return av.open(
-            source.location, format="hls", options=options, timeout=source.timeout, io_open=fetcher
+            source.location, format="hls", options=options, timeout=limits, io_open=fetcher
         )
     except av.error.FFmpegError as error:
         if fetcher.failure is None:

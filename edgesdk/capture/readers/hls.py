@@ -8,15 +8,19 @@ from __future__ import annotations
 
 import base64
 import re
+import time
 from collections.abc import Generator, Iterable, Mapping
 from contextlib import closing
+from email.utils import parsedate_to_datetime
 from urllib.parse import urljoin
 
 import httpx
 
+from edgesdk.capture.readers.hls_times import Playout, SegmentTimes, parse_segments
 from edgesdk.capture.readers.http import PLAYLIST_SIGNATURE, CameraClient, http_error
 from edgesdk.capture.source import Source
 from edgesdk.errors import CaptureError
+from edgesdk.support.time_units import SECOND
 
 __all__ = ["HlsFetcher"]
 
@@ -29,11 +33,19 @@ class HlsFetcher:
     """Serves as PyAV's ``io_open`` for the stream at *source*.
 
     A file that cannot be fetched reads as empty, so that the demuxer skips a missing segment.
-    :attr:`failure` then holds the reason, without a URL.
+
+    Attributes:
+        failure: Why the last such file could not be fetched, without a URL.
+        has_ended: Whether the playlist is complete, as that of a recording is.
+        playout: Knows the segment that the demuxer is reading.
     """
 
     def __init__(self, source: Source) -> None:
         self.failure: CaptureError | None = None
+        self.has_ended = False
+        self.playout = Playout()
+        self._times_by_playlist: dict[str, SegmentTimes] = {}
+        self._is_closed = False
         self._timeout_s = source.timeout
         self._client = CameraClient(
             source.location, timeout=source.timeout, verify=source.verify, private=source.private
@@ -42,7 +54,15 @@ class HlsFetcher:
     def __call__(self, url: str, flags: int, options: Mapping[str, str]) -> _ChunkFile:
         return _ChunkFile(self._chunks(url, options))
 
+    def close(self) -> None:
+        """Makes all further files empty, which ends a demuxer that waits for a segment."""
+        self._is_closed = True
+
     def _chunks(self, url: str, options: Mapping[str, str]) -> Generator[bytes, None, None]:
+        if self._is_closed:
+            return
+        self._begin_segment(url.removeprefix(_ENCRYPTED), int(options.get("offset", 0)))
+
         headers = {}
         if "end_offset" in options:
             headers["Range"] = f"bytes={options['offset']}-{int(options['end_offset']) - 1}"
@@ -56,7 +76,9 @@ class HlsFetcher:
 
                 first = next(chunks, b"")
                 if first.startswith(PLAYLIST_SIGNATURE):
-                    yield _with_absolute_uris(first + _join(chunks), str(response.url))
+                    playlist = _with_absolute_uris(first + _join(chunks), str(response.url))
+                    self._note_playlist(url, playlist, response.headers)
+                    yield playlist.encode()
                 else:
                     yield first
                     yield from chunks
@@ -64,6 +86,18 @@ class HlsFetcher:
             self.failure = error
         except (httpx.HTTPError, httpx.InvalidURL, OSError, ValueError) as error:
             self.failure = http_error(error, self._timeout_s)
+
+    def _note_playlist(self, url: str, playlist: str, headers: httpx.Headers) -> None:
+        self.has_ended = "#EXT-X-ENDLIST" in playlist
+        segments = parse_segments(playlist)
+        if segments:
+            times = self._times_by_playlist.setdefault(url, SegmentTimes())
+            times.update(segments, time.monotonic_ns(), time.time_ns(), _min_age_ns(headers))
+
+    def _begin_segment(self, url: str, offset: int) -> None:
+        for times in self._times_by_playlist.values():
+            if (url, offset) in times.spans_ns:
+                self.playout.begin_segment(*times.spans_ns[url, offset])
 
 
 class _ChunkFile:
@@ -93,10 +127,20 @@ def _join(chunks: Iterable[bytes]) -> bytes:
     return bytes(body)
 
 
-def _with_absolute_uris(playlist: bytes, url: str) -> bytes:
+def _min_age_ns(headers: httpx.Headers) -> int:
+    """Returns for how long a file has certainly been unchanged, by the server's own clock."""
+    try:
+        sent = parsedate_to_datetime(headers["date"])
+        age = sent - parsedate_to_datetime(headers["last-modified"])
+    except (KeyError, TypeError, ValueError):
+        return 0
+    return max(0, round(age.total_seconds()) - 1) * SECOND  # both are in whole seconds
+
+
+def _with_absolute_uris(playlist: bytes, url: str) -> str:
     """Resolves URIs against *url*, because the demuxer does not learn of redirects."""
     text = playlist.decode(errors="replace")
-    return _PLAYLIST_URI.sub(lambda uri: urljoin(url, uri[0]), text).encode()
+    return _PLAYLIST_URI.sub(lambda uri: urljoin(url, uri[0]), text)
 
 
 def _decrypt(segment: bytes, key_hex: str, iv_hex: str) -> bytes:

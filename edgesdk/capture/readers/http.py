@@ -11,16 +11,24 @@ import ssl
 import threading
 import time
 from collections.abc import Callable, Generator, Iterator, Mapping
-from functools import cached_property
+from functools import cached_property, partial
 from typing import TYPE_CHECKING, cast
 from urllib.parse import unquote
 
 import httpx
 
 from edgesdk.capture.authentication import CameraLogin, challenges
-from edgesdk.capture.frames import CameraRefusal, DecodedFrame, FrameConverter, Silent
+from edgesdk.capture.frames import (
+    CameraRefusal,
+    DecodedFrame,
+    FrameConverter,
+    Silent,
+    write_nothing,
+)
 from edgesdk.capture.jpeg import DamagedJpeg, JpegCheck, JpegSplitter, read_header
+from edgesdk.capture.policies.arrivals import ReceivedPacket
 from edgesdk.capture.private_network import connect_checked, refuse_private
+from edgesdk.capture.readers.receiver import Receiver
 from edgesdk.capture.recording.recorder import Recorder
 from edgesdk.capture.source import Source
 from edgesdk.capture.tls import camera_tls_context, untrusted_certificate
@@ -319,13 +327,21 @@ class HttpReader:
     with more is a stream. An occasional failed snapshot only loses that frame. *sleep* waits for
     the next snapshot.
 
+    The frames of a stream are decoded only by their ``load`` while *defer* returns true, and not at
+    all while the decoder is too far behind.
+
     Raises:
         CaptureError: the server returned an error or timed out.
         NotJpeg: the server sends another format, which FFmpeg may support.
     """
 
     def __init__(
-        self, source: Source, sleep: Callable[[float], None], recorder: Recorder | None = None
+        self,
+        source: Source,
+        sleep: Callable[[float], None],
+        recorder: Recorder | None = None,
+        *,
+        defer: Callable[[], bool] = lambda: False,
     ) -> None:
         self.codec = "mjpeg"
         self.damaged = 0
@@ -336,7 +352,13 @@ class HttpReader:
         self._converter = FrameConverter()
         self._decoder = _decoder(source, self.codec)
         self._jpegs = JpegCheck(source.max_pixels)
+        self._defer = defer
         self._snapshots = False
+        self._is_stream = False
+        self._receiver: Receiver[bytes] | None = None
+        # The size of the last decoded image, as encoded and as displayed.
+        self._coded_size = (0, 0)
+        self._size = (0, 0)
         self._garbage = 0
         self._client = CameraClient(
             source.location, timeout=source.timeout, verify=source.verify, private=source.private
@@ -350,19 +372,48 @@ class HttpReader:
             raise
 
     def __iter__(self) -> Iterator[DecodedFrame]:
-        for data, arrival_ns in itertools.chain([self._first], self._images):
-            decoded = self._decode(data)
-            if decoded is None:
+        for image in self._received_images():
+            # A stream's frames are recorded without decoding, at the size of the last decoded one.
+            can_wait = self._is_stream and self._size != (0, 0)
+            if can_wait and (image.is_skipped or self._defer()):
+                frame = DecodedFrame(*self._size, write_nothing, is_skipped=image.is_skipped)
+                frame.load = partial(self._load, image.data)
+            elif (loaded := self._load(image.data)) is not None:
+                frame = loaded
+            else:
                 continue
-            decoded_frame = self._converter.wrap(decoded[0], qp=decoded[1])
-            if self._recorder is not None:
-                size = decoded[0].width, decoded[0].height
-                decoded_frame.recorded = self._recorder.write_image(data, self.codec, size)
-            decoded_frame.taken_ns = arrival_ns
-            decoded_frame.frame_rate = 1.0 / self._source.interval if self._snapshots else 0.0
-            yield decoded_frame
 
-    def _read_images(self) -> Generator[tuple[bytes, int], None, None]:
+            if self._recorder is not None:
+                age_ns = time.monotonic_ns() - image.arrived_ns
+                frame.recorded = self._recorder.write_image(
+                    image.data, self.codec, self._coded_size, age_ns
+                )
+            frame.taken_ns = image.arrived_ns
+            frame.delay_ns = image.delay_ns
+            frame.frame_rate = 1.0 / self._source.interval if self._snapshots else 0.0
+            yield frame
+
+    def _received_images(self) -> Iterator[ReceivedPacket[bytes]]:
+        """Yields the images. Only those of a stream can queue up, and so need a receiver."""
+        for image in itertools.chain([self._first], self._images):
+            yield image
+            if self._is_stream:
+                self._receiver = Receiver(self._images, self._disconnect, self._sleep)
+                yield from self._receiver
+                return
+
+    def _load(self, data: bytes) -> DecodedFrame | None:
+        """Decodes an image, or returns None if it is damaged."""
+        decoded = self._decode(data)
+        if decoded is None:
+            return None
+        video_frame, qp = decoded
+        frame = self._converter.wrap(video_frame, qp=qp)
+        self._coded_size = video_frame.width, video_frame.height
+        self._size = frame.width, frame.height
+        return frame
+
+    def _read_images(self) -> Generator[ReceivedPacket[bytes], None, None]:
         """Yields each image with the time at which it was fully received."""
         source, ticks, last_image_s = self._source, 0, time.monotonic()
         while True:
@@ -370,7 +421,8 @@ class HttpReader:
             try:
                 for data in self._body(self._get()):
                     count, last_image_s = count + 1, time.monotonic()
-                    yield data, time.monotonic_ns()
+                    self._is_stream = count > 1
+                    yield ReceivedPacket(data, len(data), True, None, time.monotonic_ns())
             except CaptureError:
                 # Fail if the first request fails or a stream breaks, so that it is reconnected. A
                 # snapshot camera may be temporarily busy.
@@ -478,8 +530,14 @@ class HttpReader:
 
     def close(self) -> None:
         """Closes the connection and frees the decoder. Idempotent."""
-        self._images.close()
         self._converter.close()
+        if self._receiver is None:
+            self._disconnect()
+        else:
+            self._receiver.close()
+
+    def _disconnect(self) -> None:
+        self._images.close()
         self._client.close()
 
 

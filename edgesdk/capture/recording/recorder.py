@@ -138,15 +138,18 @@ class Recorder:
         """Returns why frames are not reaching the disk now; None if they are."""
         return self._writer.error or self._error
 
-    def place(self, packet: Packet[Any], stream: VideoStream | tuple[str, int, int]) -> None:
+    def place(
+        self, packet: Packet[Any], stream: VideoStream | tuple[str, int, int], age_ns: int = 0
+    ) -> None:
         """Stores a :class:`FramePlace` in *packet*, which its decoded frame inherits (``opaque``).
 
         Call it before decoding the packet, and :meth:`write` afterwards. *stream* is the packet's
-        stream, or the codec, width and height of a standalone image.
+        stream, or the codec, width and height of a standalone image. *age_ns* is how long ago it
+        arrived.
         """
         while self._wait is not None and self._writer.full:
             self._wait(0.01)
-        now = time.time_ns()
+        now = time.time_ns() - age_ns
         self._follow(packet, stream)
         if self._writer.full:
             self._error = "not recorded: the disk is too slow"
@@ -188,7 +191,9 @@ class Recorder:
             self._writer.add_video(file, self._chunks.take(), self._muxed - 1)
             self._muxed = 1
 
-    def write_image(self, data: bytes, codec: str, size: tuple[int, int]) -> FramePlace:
+    def write_image(
+        self, data: bytes, codec: str, size: tuple[int, int], age_ns: int = 0
+    ) -> FramePlace:
         """Appends a standalone image, such as a JPEG, of *size* (width, height).
 
         Returns its location, for :meth:`note`.
@@ -197,7 +202,7 @@ class Recorder:
 
         packet = av.Packet(data)
         packet.is_keyframe = True
-        self.place(packet, (codec, *size))
+        self.place(packet, (codec, *size), age_ns)
         place = cast("FramePlace", packet.opaque)
         self.write(packet)
         return place

@@ -78,6 +78,11 @@ class Gate:
         self._moved_ns = 0
         self._passed_ns = 0
 
+    @property
+    def still_ns(self) -> int:
+        """Returns the capture time from the last motion to the last frame."""
+        return self._last_frame[1] - self._moved_ns
+
     def step(self, view: FrameView, info: FrameInfo) -> bool:
         now = info.capture_mono_ns
         x1, y1, x2, y2 = view.area

@@ -35,6 +35,9 @@ from edgesdk.support.locks import open_locked
 from edgesdk.support.records import FrameState, ResultRecord
 from edgesdk.support.stores import check_version
 
+DECODING = "decoding"
+"""The drop reason of a frame that was not decoded for lack of CPU time."""
+
 _MAX_ATTEMPTS = 1000
 _FORMAT = 1  # the version of both journal files
 _MAGIC = b"EDGEJRN%d" % _FORMAT
@@ -118,6 +121,7 @@ class Channel:
         self.dropped_by_reason: Counter[str] = Counter()
         self._left_out = 0.0
         self._unseen = 0
+        self._unseen_drops = 0
         self._index = index
         self._journal = journal
         self._open: set[tuple[int, int]] = set()
@@ -134,6 +138,21 @@ class Channel:
         self._unseen += frames
         self.counts.captured += frames
         self.counts.skipped_sample += frames
+
+    def drop_unseen(self, frames: int, reason: str) -> None:
+        """Counts *frames* that sampling would have picked, but that never reached the ring."""
+        self._unseen_drops += frames
+        self.counts.captured += frames
+        self.counts.passed += frames
+        self.counts.dropped += frames
+        self.dropped_by_reason[reason] += frames
+
+    def outcomes(self) -> Counter[str]:
+        """Returns how many frames were ``held``, ``ok``, ``late``, ``failed``, and dropped for each
+        reason."""
+        counts = self.counts
+        ended = Counter(held=counts.held, ok=counts.ok, late=counts.late, failed=counts.failed)
+        return ended + self.dropped_by_reason
 
     def hold(self, info: FrameInfo) -> None:
         """Counts a frame that the gate held."""
@@ -156,7 +175,7 @@ class Channel:
         and the rest as dropped.
         """
         counts = self.counts
-        observed = counts.captured - self._unseen
+        observed = counts.captured - self._unseen - self._unseen_drops
         self._left_out += frames * (counts.skipped_sample - self._unseen) / (observed or 1)
         skipped = int(self._left_out)
         self._left_out -= skipped

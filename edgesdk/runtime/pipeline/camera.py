@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from edgesdk.capture import CameraState, CameraStatus, CaptureSupervisor, Source
-from edgesdk.capture.demand import FrameTag, Rate
+from edgesdk.capture.demand import DecodeLimit, FrameTag, Rate
 from edgesdk.capture.source import Kind
 from edgesdk.core.ring import Bell, Frame, RingMissing, RingReader
 from edgesdk.errors import CaptureError, RingError, RingStale, UsageError
@@ -93,6 +93,10 @@ class CameraFeed:
         unknown = source.kind == "ring" or waits_until_ns > 0
         self._last: tuple[int, int] | None = None if unknown else (0, 0)
         self._sequence = 0  # of the newest frame that is counted; _last has the ring's numbers
+        # The capture time and the tag's count of shed frames, of the newest frame from the ring.
+        self._capture_ns = 0
+        self._shed = 0
+        self._decode_limit: DecodeLimit | None = None
         self._tagged = False
         self._held_frames = HeldFrames(max_held)
         self._frames_allowed = frames_allowed
@@ -143,6 +147,11 @@ class CameraFeed:
     def ended(self) -> bool:
         """Returns whether it has stopped reading and has no frames in flight."""
         return self.done and not self.pipeline.open_tasks
+
+    @property
+    def decodes_live_video(self) -> bool:
+        """Returns whether a worker is decoding a live source for it now."""
+        return self._tagged and self._source.live and self.status.state is CameraState.STREAMING
 
     @property
     def replaced(self) -> bool:
@@ -198,8 +207,7 @@ class CameraFeed:
                 self._supervisor.recheck(self.name)
         for frame in frames:
             if waiting:
-                tag = self._tag(frame)
-                self._last, self._sequence = (tag.epoch, frame.sequence), tag.sequence
+                self._advance_to(frame, self._tag(frame))
             else:
                 self._take(frame)
         full = self.pipeline.lossless and self.pipeline.open_tasks >= LOSSLESS_OPEN
@@ -219,6 +227,13 @@ class CameraFeed:
         """Sets whether a preview is open, which needs every frame. Any thread."""
         self._watched = watched
         self._request()
+
+    def limit_decoding(self, limit: DecodeLimit | None) -> None:
+        """Passes *limit* to the capture worker; None lifts it."""
+        if limit != self._decode_limit and not self.done:
+            self._decode_limit = limit
+            with contextlib.suppress(UsageError):  # the supervisor is closing
+                self._supervisor.limit_decoding(self.name, limit)
 
     def _request(self) -> None:
         """Tells the capture worker which frames are needed from now on."""
@@ -347,7 +362,7 @@ class CameraFeed:
         except (RingError, CaptureError) as error:
             self.pipeline.reject(info, f"{self._source.redacted}: {error}")
         else:
-            self.pipeline.frame(info, view, now, lease)
+            self.pipeline.frame(info, view, now, lease, tag.delay_ns)
         finally:
             lease.release()
 
@@ -372,27 +387,43 @@ class CameraFeed:
             if lost:
                 self.frames += lost
                 self.pipeline.lost(lost)
-            self._skip(sequence - self._sequence - 1 - lost)
-        self._last, self._sequence = (tag.epoch, frame.sequence), sequence
+            unpublished = sequence - self._sequence - 1 - lost
+            shed = max(0, tag.shed - self._shed)  # a new worker counts from zero
+            self._skip(unpublished, shed, frame.properties.capture_mono_ns)
+        self._advance_to(frame, tag)
         incarnation = self._before + tag.epoch
         if incarnation != self.incarnation:
             self.incarnation = incarnation
             self.incarnations += 1
             self._on_incarnation(self.name, incarnation)
 
-    def _skip(self, frames: int) -> None:
+    def _advance_to(self, frame: Frame, tag: FrameTag) -> None:
+        self._last = tag.epoch, frame.sequence
+        self._sequence = tag.sequence
+        self._capture_ns = frame.properties.capture_mono_ns
+        self._shed = tag.shed
+
+    def _skip(self, frames: int, shed: int, before_ns: int) -> None:
+        """Counts *frames* that the worker has not published before the capture time *before_ns*.
+        Of these, *shed* were needed."""
         if self._limit is not None:
             frames = min(frames, self._limit - self.frames)
         if frames > 0:
             self.frames += frames
-            self.pipeline.skipped(frames)
+            shed = min(shed, frames)
+            self.pipeline.skipped(frames - shed)
+            if shed:
+                self.pipeline.shed(shed, self._capture_ns, before_ns)
 
     def _count_skipped(self, status: CameraStatus) -> None:
         """Counts the frames that the worker has skipped since the newest one in the ring."""
         caught_up = self._tagged and self._last == (status.incarnation, status.published)
-        if caught_up and status.sequence > self._sequence:
-            if time.monotonic_ns() >= self._waits_until_ns:
-                self._skip(status.sequence - self._sequence)
+        # What shed frames have cost is known only once the next frame has come.
+        is_settled = not status.shed or self.done
+        if caught_up and is_settled and status.sequence > self._sequence:
+            now_ns = time.monotonic_ns()
+            if now_ns >= self._waits_until_ns:
+                self._skip(status.sequence - self._sequence, status.shed, now_ns)
             self._sequence = status.sequence
 
     def _check_status(self, now_ns: int, *, empty: bool) -> None:

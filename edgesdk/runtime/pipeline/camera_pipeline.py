@@ -8,18 +8,20 @@ from __future__ import annotations
 
 import itertools
 import logging
+import math
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any
 
+from edgesdk.core.sampling import periods_between
 from edgesdk.errors import BackendError, EdgeError, PeerFailed, ProgramError
 from edgesdk.graph.frames import FrameInfo, FrameView
 from edgesdk.graph.ladders import in_classes_of
 from edgesdk.graph.plan import PlannedOperator
 from edgesdk.runtime.accounting.count_rates import CountRates
-from edgesdk.runtime.accounting.ledger import End
+from edgesdk.runtime.accounting.ledger import DECODING, End
 from edgesdk.runtime.execution.request import MAX_GROUP, ImageRegion, Outcome
 from edgesdk.runtime.isolation.proxies import continued
 from edgesdk.runtime.pipeline.backlog import OperatorBacklog
@@ -112,19 +114,26 @@ class CameraPipeline:
         self.keep_pixels, self._warned = before.keep_pixels, before._warned
 
     def frame(
-        self, info: FrameInfo, view: FrameView, now_ns: int, lease: FrameLease | None = None
+        self,
+        info: FrameInfo,
+        view: FrameView,
+        now_ns: int,
+        lease: FrameLease | None = None,
+        delay_ns: int = 0,
     ) -> None:
         """Runs the selectors on a frame from the ring, and starts the stages that it needs.
 
-        The *lease* of *view* is retained for as long as the frame is in flight.
+        The *lease* of *view* is retained for as long as the frame is in flight. *delay_ns* is
+        the time for which its source has buffered it on purpose; deadlines count from its end.
         """
         choice, values = self.graph.select(info, view, self._services.history)
         for counter, rates in self._count_rates(choice.held_counters):
             rates.hold(counter, info)
         choice = self.ladders.thinned(choice, info.capture_mono_ns)
         # Firmware may use another clock; the deadline then counts from now.
-        has_capture_time = not self.lossless and 0 < info.capture_mono_ns <= now_ns
-        base = info.capture_mono_ns if has_capture_time else now_ns
+        available_ns = info.capture_mono_ns + delay_ns
+        has_capture_time = not self.lossless and 0 < available_ns <= now_ns
+        base = available_ns if has_capture_time else now_ns
         pending_results: list[PendingResult] = []
         for requested in choice.requested:
             stream = self.result_streams[requested.app]
@@ -164,6 +173,18 @@ class CameraPipeline:
         """Counts *frames* that the capture worker left out because no sampler picks them."""
         for stream in self.result_streams.values():
             stream.channel.skip_unseen(frames)
+
+    def shed(self, frames: int, after_ns: int, before_ns: int) -> None:
+        """Counts *frames* that the capture worker could not decode between two capture times. An
+        application has lost one for each of its sampling periods in between."""
+        for app, stream in self.result_streams.items():
+            fps = self.graph.sampled_fps[app]
+            needed = frames
+            if math.isfinite(fps):
+                needed = min(frames, periods_between(after_ns, before_ns, fps))
+            if needed:
+                stream.channel.drop_unseen(needed, DECODING)
+            stream.channel.skip_unseen(frames - needed)
 
     def lost(self, frames: int) -> None:
         """Counts *frames* that were overwritten in the ring before this node read them."""

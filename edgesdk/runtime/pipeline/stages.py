@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping, Sequence
+import math
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
 from typing import TYPE_CHECKING, Any
@@ -12,6 +13,7 @@ from edgesdk.capture.demand import Rate
 from edgesdk.errors import EdgeError
 from edgesdk.graph.frames import FrameInfo, FrameView
 from edgesdk.graph.operators.frame_rate import COUNTERS
+from edgesdk.graph.operators.gate import Gate
 from edgesdk.graph.plan import ExecutionPlan, PlannedOperator, PlannedRung, Step, Verdict
 from edgesdk.runtime.accounting.latency import LatencyHistogram
 from edgesdk.runtime.accounting.ledger import End
@@ -35,6 +37,7 @@ _POLL_INTERVAL_NS = 500_000_000
 # other calls.
 _BRIEF_NS = 2_000_000
 _HANDING_ON_NS = 10_000_000
+_STILL_NS = 3_000_000_000
 
 
 def thread_of(planned: PlannedOperator) -> str:
@@ -233,6 +236,39 @@ class StageGraph:
             if after and all(s.on_backbone for s in after) and stage.index not in output_indices:
                 self.heads[stage.index] = after
         self.ladders = {i: plan.ladders[i] for i in self.stages if i in plan.ladders}
+        self.sampled_fps = {app: self._sampled_fps(app) for app in self.deadlines_ns}
+        """The highest rate at which each application samples; infinite for all frames."""
+        self._is_gated = self._has_only_gated_work()
+
+    @property
+    def is_still(self) -> bool:
+        """Returns whether all work is behind gates, none of which has seen motion lately."""
+        gates = (stage.step for stage in self._selectors if isinstance(stage.step, Gate))
+        return self._is_gated and all(gate.still_ns >= _STILL_NS for gate in gates)
+
+    def _has_only_gated_work(self) -> bool:
+        passed: set[int] = set()
+        for stage in self._selectors:
+            if stage.planned.kind != "gate" and stage.planned.selectors <= passed:
+                passed.add(stage.index)
+        ungated = self._choose(frozenset(passed))
+        return all(requested.verdict != "passed" for requested in ungated.requested)
+
+    def _sampled_fps(self, app: str) -> float:
+        selector_sets = list(self._plan.selectors[app, self.camera].values())
+        for planned, _ in self._sinks:
+            if planned.application == app:
+                selector_sets.append(planned.selectors)
+        return max(map(self._fps_through, selector_sets), default=math.inf)
+
+    def _fps_through(self, selectors: Iterable[int]) -> float:
+        fps = math.inf
+        for index in selectors:
+            planned = self.stages[index].planned
+            fps = min(fps, self._fps_through(planned.selectors))
+            if planned.kind == "sample":
+                fps = min(fps, planned.params["fps"])
+        return fps
 
     def shared(self, other: StageGraph) -> list[tuple[Stage, Stage]]:
         """Returns the pairs of stages, here and in *other*, with the same operator and

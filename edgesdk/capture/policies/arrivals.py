@@ -1,0 +1,202 @@
+"""Recognises video that was held up on its way, and restores its times. Pure.
+
+When the network stalls or this process is paused, packets queue up and then arrive in a burst. The
+first of them looks like that of a camera which has merely paused, so only the following ones show
+whether it is old.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from dataclasses import dataclass
+from typing import Generic, TypeVar
+
+from edgesdk.support.time_units import SECOND
+
+__all__ = ["ArrivalCorrector", "ReceivedPacket"]
+
+T = TypeVar("T")
+
+# A packet that is less overdue than this is left to the jitter filter of the ArrivalClock.
+_GAP_NS = SECOND // 2
+# A burst has ended once no packet has gained on the clock for this long.
+_SETTLE_NS = SECOND // 2
+_CAUGHT_UP_NS = SECOND // 20
+# Some servers begin with the video since their last keyframe. These bound the wait for its end.
+_START_SETTLE_NS = SECOND // 10
+_START_MAX_NS = SECOND
+_START_BURST_SPEED = 4
+_START_STEP_MAX_NS = SECOND
+_RATE_WINDOW_NS = 10 * SECOND
+_DEFAULT_STEP_NS = SECOND // 25
+
+
+@dataclass(slots=True, eq=False)
+class ReceivedPacket(Generic[T]):
+    """Holds one encoded frame. Times are nanoseconds.
+
+    Attributes:
+        size: The bytes of *data*.
+        stamp_ns: Its decoding time by the camera's clock, or None.
+        arrived_ns: When it arrived, or would have if nothing had held it up, on CLOCK_MONOTONIC.
+        delay_ns: How long after that it is due, because it is buffered on purpose.
+        follows_loss: Whether data was lost before it.
+        is_skipped: Whether it must not be decoded, because the decoder is too far behind.
+    """
+
+    data: T
+    size: int
+    is_key: bool
+    stamp_ns: int | None
+    arrived_ns: int
+    delay_ns: int = 0
+    follows_loss: bool = False
+    is_skipped: bool = False
+
+    @property
+    def due_ns(self) -> int:
+        return self.arrived_ns + self.delay_ns
+
+
+class _StampRate:
+    """Measures how much real time a step of a camera's timestamps takes. Without usable
+    timestamps, every frame counts as one equal step."""
+
+    def __init__(self) -> None:
+        self._last_stamp_ns: int | None = None
+        self._step_ns = _DEFAULT_STEP_NS
+        self._samples: deque[tuple[int, int]] = deque()  # steps of the stamps and of the arrivals
+        self._stamped_ns = 0
+        self._elapsed_ns = 0
+
+    def step_to(self, stamp_ns: int | None) -> int:
+        """Returns the positive step from the previous timestamp."""
+        previous_ns = self._last_stamp_ns
+        self._last_stamp_ns = stamp_ns
+        if stamp_ns is not None and previous_ns is not None and stamp_ns > previous_ns:
+            self._step_ns = stamp_ns - previous_ns
+        return self._step_ns
+
+    def duration_of(self, step_ns: int) -> int:
+        return step_ns * self._elapsed_ns // self._stamped_ns if self._samples else step_ns
+
+    def learn(self, step_ns: int, elapsed_ns: int) -> None:
+        if step_ns > _RATE_WINDOW_NS:  # the clock was set
+            return
+        self._samples.append((step_ns, elapsed_ns))
+        self._stamped_ns += step_ns
+        self._elapsed_ns += elapsed_ns
+
+        while self._elapsed_ns - self._samples[0][1] >= _RATE_WINDOW_NS:
+            oldest_step_ns, oldest_elapsed_ns = self._samples.popleft()
+            self._stamped_ns -= oldest_step_ns
+            self._elapsed_ns -= oldest_elapsed_ns
+
+
+class ArrivalCorrector(Generic[T]):
+    """Corrects ``arrived_ns`` of the packets of one connection, and keeps their order.
+
+    It holds packets back at the start and after a gap. :attr:`settles_ns` is then the time at which
+    :meth:`settle` must be called, unless another packet arrives.
+    """
+
+    def __init__(self) -> None:
+        self.settles_ns: int | None = None
+        self._rate = _StampRate()
+        self._is_starting = True
+        self._last_ns = 0  # the previous packet's time, as far as it is known
+        self._held: list[ReceivedPacket[T]] = []
+        # For each held packet after a gap, its time if it belongs to a burst.
+        self._expected_ns: list[int] = []
+        self._lateness_ns = 0  # of the last packet that gained on the clock
+        self._gap: tuple[int, int] | None = None  # its step and length, unless a burst has followed
+
+    def add(self, packet: ReceivedPacket[T]) -> list[ReceivedPacket[T]]:
+        """Takes a packet as it arrives, and returns those whose times are known now."""
+        released = []
+        if self.settles_ns is not None and packet.arrived_ns >= self.settles_ns:
+            released = self.settle(packet.arrived_ns)
+
+        step_ns = self._rate.step_to(packet.stamp_ns)
+        if self._is_starting:
+            self._hold_at_start(packet)
+            return released
+        return released + self._follow(packet, step_ns)
+
+    def settle(self, now_ns: int) -> list[ReceivedPacket[T]]:
+        """Returns the held packets, because no burst continues. Their wait becomes their delay."""
+        held, self._held = self._held, []
+        self._expected_ns = []
+        self.settles_ns = None
+        for packet in held:
+            packet.delay_ns = now_ns - packet.arrived_ns
+        if held:
+            self._last_ns = held[-1].arrived_ns
+
+        if self._is_starting:
+            self._is_starting = False
+            _backdate(held)
+        if self._gap is not None:
+            self._rate.learn(*self._gap)
+            self._gap = None
+        return held
+
+    def _hold_at_start(self, packet: ReceivedPacket[T]) -> None:
+        self._held.append(packet)
+        first = self._held[0]
+        stamped_ns = (packet.stamp_ns or 0) - (first.stamp_ns or 0)
+        elapsed_ns = packet.arrived_ns - first.arrived_ns
+        if packet is first or stamped_ns > _START_BURST_SPEED * elapsed_ns:
+            latest_ns = first.arrived_ns + _START_MAX_NS
+            self.settles_ns = min(packet.arrived_ns + _START_SETTLE_NS, latest_ns)
+
+    def _follow(self, packet: ReceivedPacket[T], step_ns: int) -> list[ReceivedPacket[T]]:
+        elapsed_ns = packet.arrived_ns - self._last_ns
+        duration_ns = self._rate.duration_of(step_ns)
+        lateness_ns = elapsed_ns - duration_ns
+        follows_gap = self.settles_ns is not None
+        if not follows_gap and lateness_ns <= _GAP_NS:
+            self._rate.learn(step_ns, elapsed_ns)
+            self._last_ns = packet.arrived_ns
+            return [packet]
+
+        self._last_ns = min(self._last_ns + duration_ns, packet.arrived_ns)
+        self._held.append(packet)
+        self._expected_ns.append(self._last_ns)
+        if not follows_gap:
+            self._gap = step_ns, elapsed_ns
+            self._extend_wait(packet, lateness_ns)
+        elif lateness_ns <= _CAUGHT_UP_NS:
+            self.settles_ns = None
+            return self._release_burst()
+        elif lateness_ns < self._lateness_ns - duration_ns // 2:
+            self._extend_wait(packet, lateness_ns)
+            return self._release_burst()
+        return []
+
+    def _extend_wait(self, packet: ReceivedPacket[T], lateness_ns: int) -> None:
+        self._lateness_ns = lateness_ns
+        self.settles_ns = packet.arrived_ns + _SETTLE_NS
+
+    def _release_burst(self) -> list[ReceivedPacket[T]]:
+        """Dates the held packets by the stream before the gap. The newer video says nothing about
+        them, because a camera whose buffer is full leaves frames out."""
+        held, self._held = self._held, []
+        for packet, expected_ns in zip(held, self._expected_ns, strict=True):
+            packet.arrived_ns = expected_ns
+        self._expected_ns = []
+        self._gap = None
+        return held
+
+
+def _backdate(packets: list[ReceivedPacket[T]]) -> None:
+    """Dates the first *packets* of a connection by their distance from the newest one."""
+    for index in reversed(range(len(packets) - 1)):
+        packet = packets[index]
+        following = packets[index + 1]
+        step_ns = 0
+        if packet.stamp_ns is not None and following.stamp_ns is not None:
+            step_ns = following.stamp_ns - packet.stamp_ns
+        if not 0 <= step_ns <= _START_STEP_MAX_NS:
+            step_ns = 0
+        packet.arrived_ns = min(packet.arrived_ns, following.arrived_ns - step_ns)

@@ -1,0 +1,129 @@
+"""Reads the video packets of a source through FFmpeg, with the times at which they arrive."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator
+from typing import TYPE_CHECKING, Any
+
+from edgesdk.capture.frames import Silent
+from edgesdk.capture.policies.arrivals import ReceivedPacket
+from edgesdk.capture.readers.ffmpeg_open import listening, open_container
+from edgesdk.capture.readers.receiver import Receiver
+from edgesdk.capture.source import Kind, Source
+from edgesdk.support.time_units import SECOND
+
+if TYPE_CHECKING:
+    from av import Packet
+    from av.video.stream import VideoStream
+
+    from edgesdk.capture.readers.hls import HlsFetcher
+
+__all__ = ["Demuxer", "nanoseconds"]
+
+# FFmpeg's message for packet loss over UDP, which the H.265 decoder does not detect.
+_LOST = "RTP: missed"
+
+
+class Demuxer:
+    """Opens *source*, and raises CaptureError if that fails. *sleep* waits for HLS frames.
+
+    Attributes:
+        is_real_time: Whether the video is produced now. A file behind an HTTP URL is not.
+        damaged: How often the container was found damaged.
+    """
+
+    def __init__(self, source: Source, sleep: Callable[[float], None]) -> None:
+        self.damaged = 0
+        self._source = source
+        self._sleep = sleep
+        self._receiver: Receiver[Packet[Any]] | None = None
+        self._hls: HlsFetcher | None = None
+        if source.kind is Kind.HTTP and source.input_format == "hls":
+            from edgesdk.capture.readers.hls import HlsFetcher
+
+            self._hls = HlsFetcher(source)
+        self.container = open_container(source, self._hls)
+        self.is_real_time = source.live and not self._is_http_file()
+
+    def _is_http_file(self) -> bool:
+        container = self.container
+        if self._hls is not None:
+            return self._hls.has_ended
+        has_size = (container.size or 0) > 0  # unknown: None, or negative before PyAV 19
+        is_buffered = "hls" in container.format.name or container.duration or has_size
+        return self._source.kind is Kind.HTTP and bool(is_buffered)
+
+    def packets(self, stream: VideoStream) -> Iterator[ReceivedPacket[Packet[Any]]]:
+        """Yields the packets of *stream*; call it once. Raises FFmpeg's errors, and Silent."""
+        if not self.is_real_time:
+            yield from self._demux(stream)
+            return
+
+        # FFmpeg enforces the timeout, except while it waits for a segment.
+        timeout_s = None if self._hls is None else 2 * self._source.timeout
+        self._receiver = Receiver(
+            self._demux(stream),
+            self.container.close,
+            self._sleep,
+            is_dated=self._hls is not None,
+            timeout_s=timeout_s,
+        )
+        try:
+            yield from self._receiver
+        except TimeoutError:
+            if self._hls is None:
+                raise
+            raise Silent(f"{self._source.redacted}: no new segment for {timeout_s:g} s") from None
+
+    def close(self) -> None:
+        """Closes the file, connection or device. Idempotent."""
+        if self._hls is not None:
+            self._hls.close()
+        if self._receiver is None:
+            self.container.close()
+        else:
+            self._receiver.close()
+
+    def _demux(self, stream: VideoStream) -> Iterator[ReceivedPacket[Packet[Any]]]:
+        import av
+
+        packets = self.container.demux(stream)
+        is_rtsp = self._source.kind is Kind.RTSP
+        is_first = True
+        try:
+            while True:
+                with listening(is_rtsp, av.logging.WARNING, this_thread=True) as log:
+                    packet = next(packets, None)
+                if packet is None:
+                    return
+                if is_rtsp and is_first and packet.pts is None:
+                    packet.pts = 0  # FFmpeg's time origin, which it leaves unset
+                is_first = False
+
+                received = self._wrap(packet)
+                received.follows_loss = any(line.startswith(_LOST) for *_, line in log)
+                yield received
+        except av.error.InvalidDataError:
+            self.damaged += 1
+            if self._source.live:
+                raise
+            # The file is damaged, but the frames that are buffered in the decoder are valid.
+            yield self._wrap(av.Packet())
+
+    def _wrap(self, packet: Packet[Any]) -> ReceivedPacket[Packet[Any]]:
+        stamp = packet.dts if packet.dts is not None else packet.pts
+        stamp_ns = nanoseconds(stamp, packet.time_base)
+        now_ns = time.monotonic_ns()
+        received = ReceivedPacket(packet, packet.size, packet.is_keyframe, stamp_ns, now_ns)
+        if self._hls is not None and self.is_real_time:
+            received.arrived_ns, received.delay_ns = self._hls.playout.place(stamp_ns, now_ns)
+        return received
+
+
+def nanoseconds(units: int | None, base: Any) -> int | None:
+    """Converts a timestamp in *units* of the time *base*; returns None if either is unset."""
+    # Use integers: multiplying Fractions would dominate the per-packet cost.
+    if units is None or not base:  # unset: None, or zero from PyAV 19 on
+        return None
+    return int(units * base.numerator * SECOND // base.denominator)

@@ -1,0 +1,145 @@
+"""Receives a live stream on a thread of its own, so that video never queues up in a socket.
+
+Arrival times are therefore true however slow the decoder is, and it is known how far behind it is.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+from typing import Generic, TypeVar
+
+from edgesdk.capture.policies.arrivals import ArrivalCorrector, ReceivedPacket
+from edgesdk.capture.policies.shedding import LagPolicy
+from edgesdk.support.time_units import SECOND
+
+__all__ = ["Receiver"]
+
+T = TypeVar("T")
+
+# A minute of a 4 Mbit/s stream. Beyond it, the receiver waits.
+_QUEUE_BYTES = 32 << 20
+_ENTRY_BYTES = 1024  # overhead per packet
+_CLOSE_SECONDS = 0.1
+
+
+class Receiver(Generic[T]):
+    """Reads *packets* in the background, and yields all of them in order, each when it is due.
+
+    Packets that a late decoder should leave out have ``is_skipped`` set. An exception of *packets*
+    is raised after the last packet. For one consumer thread.
+
+    Args:
+        close_source: Closes the connection, once neither thread uses it.
+        sleep: Waits for a packet's due time.
+        is_dated: The packets have their true times, which need no correction.
+        timeout_s: Raise TimeoutError after waiting this long for a packet.
+    """
+
+    def __init__(
+        self,
+        packets: Iterable[ReceivedPacket[T]],
+        close_source: Callable[[], None],
+        sleep: Callable[[float], None],
+        *,
+        is_dated: bool = False,
+        timeout_s: float | None = None,
+    ) -> None:
+        self._packets = packets
+        self._close_source = close_source
+        self._sleep = sleep
+        self._timeout_s = timeout_s
+        self._corrector: ArrivalCorrector[T] | None = None if is_dated else ArrivalCorrector()
+        self._lag_policy = LagPolicy()
+
+        self._changed = threading.Condition()
+        self._queue: deque[ReceivedPacket[T]] = deque()
+        self._keyframes: deque[ReceivedPacket[T]] = deque()  # those in the queue
+        self._queued_bytes = 0
+        self._has_ended = False
+        self._error: BaseException | None = None
+        self._is_closed = False
+
+        self._thread = threading.Thread(target=self._run, name="receiver", daemon=True)
+        self._thread.start()
+
+    def __iter__(self) -> Iterator[ReceivedPacket[T]]:
+        while (packet := self._take()) is not None:
+            early_ns = packet.due_ns - time.monotonic_ns()
+            if early_ns > 0:
+                self._sleep(early_ns / SECOND)
+
+            now_ns = time.monotonic_ns()
+            has_newer_key = bool(self._keyframes) and self._keyframes[0].due_ns <= now_ns
+            packet.is_skipped = self._lag_policy.skips(
+                now_ns - packet.due_ns, is_key=packet.is_key, has_newer_key=has_newer_key
+            )
+            yield packet
+
+        if self._error is not None:
+            raise self._error
+
+    def close(self) -> None:
+        """Closes the source. If it is silent, that happens only when its read ends. Idempotent."""
+        with self._changed:
+            self._is_closed = True
+            self._changed.notify_all()
+        self._thread.join(_CLOSE_SECONDS)
+
+    def _take(self) -> ReceivedPacket[T] | None:
+        """Returns the next packet, or None at the end."""
+        with self._changed:
+            while not self._queue:
+                if self._has_ended:
+                    return None
+                self._wait_for_packets()
+
+            packet = self._queue.popleft()
+            if packet.is_key:
+                self._keyframes.popleft()
+            self._queued_bytes -= packet.size + _ENTRY_BYTES
+            self._changed.notify_all()
+        return packet
+
+    def _wait_for_packets(self) -> None:
+        if self._corrector is None or self._corrector.settles_ns is None:
+            if not self._changed.wait(self._timeout_s):
+                raise TimeoutError
+            return
+
+        remaining_ns = self._corrector.settles_ns - time.monotonic_ns()
+        if remaining_ns > 0:
+            self._changed.wait(remaining_ns / SECOND)
+        else:
+            self._enqueue(self._corrector.settle(time.monotonic_ns()))
+
+    def _run(self) -> None:
+        try:
+            self._receive()
+        except BaseException as error:
+            self._error = error
+
+        with self._changed:
+            if self._corrector is not None:
+                self._enqueue(self._corrector.settle(time.monotonic_ns()))
+            self._has_ended = True
+            self._changed.notify_all()
+            self._changed.wait_for(lambda: self._is_closed)
+        self._close_source()
+
+    def _receive(self) -> None:
+        for packet in self._packets:
+            with self._changed:
+                self._queued_bytes += packet.size + _ENTRY_BYTES
+                self._enqueue([packet] if self._corrector is None else self._corrector.add(packet))
+                self._changed.notify_all()
+
+                self._changed.wait_for(lambda: self._queued_bytes < _QUEUE_BYTES or self._is_closed)
+                if self._is_closed:
+                    return
+
+    def _enqueue(self, packets: list[ReceivedPacket[T]]) -> None:
+        self._queue.extend(packets)
+        self._keyframes.extend(packet for packet in packets if packet.is_key)
