@@ -21,6 +21,7 @@ FAULTS = {
     "CameraDown": ('edgesdk_camera_state{state="streaming"}', "1x90", STEADY),
     "FramesFail": ('edgesdk_frames_ended_total{state="failed"}', STEADY, GROWING),
     "DeadlinesMissed": ('edgesdk_frames_ended_total{state="dropped"}', "0+1x90", GROWING),
+    "AnalysisSlow": ("edgesdk_analysis_slow{}", "0x30 stale", "1x90"),
     "CountsUnreliable": ("edgesdk_counts_unreliable{}", STEADY, "1x90"),
     "AcceleratorLost": ("edgesdk_device_lost{}", STEADY, "1x90"),
     "NotRecording": ("edgesdk_camera_unrecorded_total{}", STEADY, GROWING),

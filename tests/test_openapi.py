@@ -25,7 +25,7 @@ from tests.history.conftest import film, private_state  # noqa: F401
 from tests.history.test_web_view import page  # noqa: F401
 from tests.history.web_nodes import START, WebNodes, store_visit
 from tests.integrations.test_codeproject import jpeg
-from tests.node.web.conftest import SceneNode
+from tests.node.web.conftest import SLOW, SceneNode
 from tests.waiting import PATIENCE, wait_for
 
 DOCS = Path(__file__).parents[1] / "docs"
@@ -181,11 +181,13 @@ def request_previews(contract: Contract) -> None:
         client = contract.client(server.url)
         request_status(client)
         scene.ready = False
+        scene.slow = SLOW
         request_status(client)
         wait_for(lambda: client.get("/preview/door.jpg").is_success, "a preview")
         with client.stream("GET", "/preview/door.mjpg") as stream:
             stream.raise_for_status()
         assert client.get("/preview/unknown.jpg").status_code == 404
+        client.get("/previews", params={"camera": "door", "size": "large"}).raise_for_status()
 
 
 def request_recording(client: httpx.Client, camera: str, at_ms: int) -> None:

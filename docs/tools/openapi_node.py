@@ -203,6 +203,7 @@ RESPONSES: dict[str, dict[int, Any]] = {
     "GET /cameras": {200: NodeStatus},
     "GET /pool": {200: PoolDocument},
     "GET /preview/{name}.{kind}": {200: ["image/jpeg", "multipart/x-mixed-replace"]},
+    "GET /previews": {200: "multipart/form-data"},
     "GET /past/events": {200: EventPage},
     "GET /past/events.csv": {200: "text/csv"},
     "GET /past/{camera}/thumbnails/{at}.jpg": {200: "image/jpeg", 204: []},

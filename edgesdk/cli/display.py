@@ -159,7 +159,7 @@ def _footer(now: NodeSnapshot) -> Text:
     for app, camera, frames in _pairs(now):
         if frames.count_warning:
             footer.append(f"\n{app} on {camera}: {frames.count_warning}", "not dim yellow")
-    for warning in now.fallbacks:
+    for warning in (*now.slow_analyses(), *now.fallbacks):
         footer.append(f"\n{warning}", "not dim yellow")
     return footer
 

@@ -60,7 +60,12 @@ class _Members:
                 for stream in member.streams
                 if stream.counts_unreliable
             ]
-            for warning in (*member.warnings, *unreliable):
+            slow = [
+                stream.slow.describe(stream.app, stream.camera)
+                for stream in member.streams
+                if stream.slow is not None
+            ]
+            for warning in (*member.warnings, *slow, *unreliable):
                 yield Text.assemble((member.node, "bold yellow"), (f": {warning}", "yellow"))
         for lost in self._silent:
             yield Text.assemble(

@@ -6,6 +6,8 @@ import sys
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
+from pathlib import Path
 from typing import Annotated, Any
 
 import typer
@@ -16,6 +18,8 @@ from rich.text import Text
 from edgesdk.cli.member_table import clients_table, cluster_headline, load_bar, members_table, share
 from edgesdk.cli.options import Bundle, Peers, duration_option
 from edgesdk.cluster.administration import status_collector
+from edgesdk.config import load_config
+from edgesdk.errors import UsageError
 from edgesdk.integrations.pool.devices import device_state
 from edgesdk.integrations.pool.setup import pool_status
 from edgesdk.support.snapshot import PoolDocument, PoolView
@@ -48,14 +52,20 @@ def top(
     as_json: Annotated[
         bool, typer.Option("--json", help="Print the last state as one JSON document.")
     ] = False,
+    config: Annotated[
+        Path | None,
+        typer.Option("--config", metavar="FILE", help="Show the agent that runs with this file."),
+    ] = None,
 ) -> None:
     """Show live load, throughput and empty responses of the detector pool.
 
-    With --bundle or --peer, shows the nodes of any cluster instead.
+    With --bundle or --peer, shows the nodes of any cluster instead. It warns of cameras that are
+    analysed at well under their configured rate.
 
     \b
     Example:
       edgesdk top
+      edgesdk top --config node.toml
       edgesdk top --bundle site/operator.bundle
     """
     from rich.console import Console
@@ -64,7 +74,11 @@ def top(
     from edgesdk.cli.interrupts import interrupts
     from edgesdk.support.records import print_line
 
-    read_status = read_pool if bundle is None and not peer else _cluster_reader(bundle, peer)
+    read_status: Callable[[], tuple[Any, RenderableType]]
+    if bundle is not None or peer:
+        read_status = _cluster_reader(bundle, peer)
+    else:
+        read_status = partial(read_pool, None if config is None else _web_address(config))
     if duration is None and not sys.stdout.isatty():
         duration = _EVERY_S  # on a joined node, the first request only triggers a status fetch
     end = None if duration is None else time.monotonic() + duration
@@ -99,20 +113,33 @@ def _cluster_reader(
     return read_status
 
 
-def read_pool() -> tuple[PoolDocument, RenderableType]:
-    """Queries the web UI of this machine's ``edgesdk serve`` or ``join``."""
-    status = pool_status()
-    searching = Text(f"{status.node} has joined and is searching for the edgesdk serve node")
-    parts = [searching if status.pool is None else pool_table(status.pool)]
+def _web_address(config: Path) -> str:
+    address = load_config(config).web.listen
+    if not address:
+        raise UsageError(f'{config} has no local web UI; add listen = "127.0.0.1:8080" under [web]')
+    return address
+
+
+def read_pool(address: str | None = None) -> tuple[PoolDocument, RenderableType]:
+    """Queries the web UI at *address*, or that of this machine's ``edgesdk serve`` or ``join``."""
+    status = pool_status(address)
+    parts: list[RenderableType]
+    if status.pool is not None:
+        parts = [pool_table(status.pool)]
+    elif address is None:
+        parts = [Text(f"{status.node} has joined and is searching for the edgesdk serve node")]
+    else:
+        parts = [Text(f"{status.node} is running; its web UI is at http://{address}")]
     if (own := status.membership) is not None:
-        if status.pool is None and not own.valid:
+        if status.pool is None and not own.valid and address is None:
             parts = [Text(f"{status.node} is not connected to the pool")]
         parts[:0] = [Text(f"Warning: {warning}", style="bold yellow") for warning in own.warnings]
         parts += clients_table({status.node: own.clients})
         if own.valid:
             until = time.strftime("%Y-%m-%d", time.gmtime(own.expires))
             parts += ["", Text(f"Certificate valid until {until}", style="dim")]
-    parts[:0] = [Text(f"Warning: {warning}", style="yellow") for warning in status.fallbacks]
+    warnings = (*status.fallbacks, *status.slow_analyses)
+    parts[:0] = [Text(f"Warning: {warning}", style="yellow") for warning in warnings]
     return status, Group(*parts)
 
 

@@ -18,6 +18,7 @@ from edgesdk.cluster.pki.credentials import WARN_BEFORE
 from edgesdk.errors import EdgeError, MalformedMessage, UsageError
 from edgesdk.inference.host import cores, cpu_seconds, memory_bytes, proportional_bytes
 from edgesdk.support.node_requests import NodeRequest, Send, fan_out
+from edgesdk.support.records import SlowAnalysis
 from edgesdk.support.snapshot import ApplicationHealth, ClientView
 
 if TYPE_CHECKING:
@@ -89,8 +90,8 @@ class StreamStatus(msgspec.Struct, frozen=True, kw_only=True):
 
     *incarnation* counts the connections to the camera; *held* frames did not pass the gate.
     ``passed = ok + late + dropped + failed + open`` at every moment. *rung* and *accuracy*: see
-    :class:`~edgesdk.support.records.ResultRecord`; those of the last frame. *counts_unreliable*:
-    see :class:`~edgesdk.support.records.CameraFrames`.
+    :class:`~edgesdk.support.records.ResultRecord`; those of the last frame. *counts_unreliable*
+    and *slow*: see :class:`~edgesdk.support.records.CameraFrames`.
     """
 
     app: str
@@ -108,6 +109,7 @@ class StreamStatus(msgspec.Struct, frozen=True, kw_only=True):
     rung: Count = 0
     accuracy: float = 1.0
     counts_unreliable: str = ""
+    slow: SlowAnalysis | None = None
 
 
 class MachineStatus(msgspec.Struct, frozen=True, kw_only=True):
@@ -228,6 +230,7 @@ def stream_statuses(now: NodeSnapshot) -> list[StreamStatus]:
                     rung=camera_frames.rung,
                     accuracy=camera_frames.accuracy,
                     counts_unreliable=camera_frames.counts_unreliable,
+                    slow=camera_frames.slow,
                     **counts,
                 )
             )

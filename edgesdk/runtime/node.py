@@ -28,6 +28,7 @@ from edgesdk.graph.plan import ExecutionPlan
 from edgesdk.inference.host import cores
 from edgesdk.models import ModelCard, ModelRegistry
 from edgesdk.models.choices import ClusterChoice
+from edgesdk.runtime.accounting.analysis_rates import AnalysisRates
 from edgesdk.runtime.accounting.ledger import Ledger
 from edgesdk.runtime.execution.request import Outcome
 from edgesdk.runtime.health import HealthMonitor
@@ -62,6 +63,7 @@ from edgesdk.runtime.node_spec import (
 from edgesdk.runtime.node_views import summarise, take_snapshot
 from edgesdk.runtime.pipeline.camera import CameraFeed
 from edgesdk.runtime.pipeline.camera_pipeline import MAX_PARALLEL, FrameHistory
+from edgesdk.runtime.pipeline.decode_limits import DecodeControl
 from edgesdk.runtime.pipeline.dispatcher import FrameDispatcher
 from edgesdk.runtime.pipeline.ladders import LadderControl, with_ladders
 from edgesdk.runtime.pipeline.operator_state import States
@@ -216,6 +218,8 @@ class Node(DeprecatedNodeMembers):
         self.ladder_control = LadderControl(
             lambda: self.feeds.values(), self._exchange_pressure, self.executor_pool.utilisation
         )
+        self._decode_control = DecodeControl(lambda: self.feeds.values())
+        self.analysis_rates = AnalysisRates()
 
     def _resolve(self, config: Config) -> NodeSpec:
         return resolve(
@@ -571,6 +575,8 @@ class Node(DeprecatedNodeMembers):
         if self.pipeline_manager.close_ended() and self.pipeline_manager.ended:
             self._finished.set()
         self.ladder_control.poll(now_ns)
+        self._decode_control.poll(now_ns)
+        self.analysis_rates.poll(self.feeds.values(), now_ns)
         backlogs = (feed.pipeline.backlog for feed in self.feeds.values())
         self._health.poll(lambda: self.spec.applications, backlogs, now_ns)
         self.pipeline_manager.identities.poll(now_ns)

@@ -19,6 +19,7 @@ from edgesdk.support.records import (
     OperatorTiming,
     Placed,
     RunSummary,
+    SlowAnalysis,
     map_images,
 )
 from edgesdk.support.redaction import redact
@@ -110,7 +111,8 @@ def _placement_counts(node: Node) -> Placed:
 def _applications(node: Node) -> dict[str, ApplicationSummary]:
     cameras: dict[str, dict[str, CameraFrames]] = {}
     for (app, camera), stream in node.result_streams.items():
-        cameras.setdefault(app, {})[camera] = _frames(stream)
+        slow = node.analysis_rates.problems.get((app, camera))
+        cameras.setdefault(app, {})[camera] = _frames(stream, slow)
     return {app: ApplicationSummary(cameras=by_camera) for app, by_camera in cameras.items()}
 
 
@@ -187,7 +189,7 @@ def _camera_summary(node: Node, camera: str) -> CameraSummary:
     )
 
 
-def _frames(stream: ResultStream) -> CameraFrames:
+def _frames(stream: ResultStream, slow: SlowAnalysis | None) -> CameraFrames:
     counts = asdict(stream.channel.counts.snapshot())
     del counts["open"]
     outputs = {name: value for name, value in stream.last_outputs.items() if _counts(value)}
@@ -200,6 +202,7 @@ def _frames(stream: ResultStream) -> CameraFrames:
         accuracy=stream.last_rung[1],
         counts_unreliable=stream.count_rates.problem,
         counts_unreliable_seconds=round(stream.count_rates.unreliable_ns / 1e9, 1),
+        slow=slow,
     )
 
 

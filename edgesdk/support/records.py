@@ -23,6 +23,7 @@ FrameState = Literal["ok", "late", "dropped", "failed"]
 CameraState = Literal["connecting", "streaming", "stalled", "reconnecting", "ended"]
 Evidence = Literal["real", "stand-in", "simulated"]
 SinkState = Literal["starting", "delivering", "retrying", "closed"]
+SlowCause = Literal["decoding", "overrun", "inference", "operators", "failures", "damage"]
 CheckState = Literal["ok", "limited", "missing", "broken"]
 CheckLevel = Literal["present", "loads", "ran", "agrees"]
 
@@ -156,12 +157,37 @@ class LatencyMs(msgspec.Struct, frozen=True, kw_only=True):
     p99: Milliseconds | None = None
 
 
+class SlowAnalysis(msgspec.Struct, frozen=True, kw_only=True):
+    """Says why an application analyses a camera at well under its configured rate.
+
+    Attributes:
+        fps: The frames per second that are analysed within their deadline.
+        configured_fps: The application's rate, or the camera's if that is lower.
+        explanation: The *cause* in words.
+    """
+
+    fps: Annotated[float, msgspec.Meta(ge=0)]
+    configured_fps: Annotated[float, msgspec.Meta(ge=0)]
+    cause: SlowCause
+    explanation: str
+    remedy: str
+
+    def __str__(self) -> str:
+        rate = f"only {self.fps:g} of {self.configured_fps:g} FPS are analysed"
+        return f"{rate}, because {self.explanation}; {self.remedy}"
+
+    def describe(self, app: str, camera: str) -> str:
+        """Returns a warning that names the application and the camera."""
+        return f"application {app} on camera {camera}: {self}"
+
+
 class CameraFrames(msgspec.Struct, frozen=True, kw_only=True):
     """Summarises one application on one camera. *outputs*, *rung* and *accuracy* are the most
     recent ones.
 
     *counts_unreliable* says why too few frames are analysed for its counting operators at present,
     or is empty. *counts_unreliable_seconds* is for how long that has affected their totals.
+    *slow* is set while the camera is analysed at well under its configured rate.
     """
 
     frames: FrameCounts
@@ -172,6 +198,7 @@ class CameraFrames(msgspec.Struct, frozen=True, kw_only=True):
     accuracy: Share = 1.0
     counts_unreliable: str = ""
     counts_unreliable_seconds: Annotated[float, msgspec.Meta(ge=0)] = 0.0
+    slow: SlowAnalysis | None = None
 
     @property
     def count_warning(self) -> str:

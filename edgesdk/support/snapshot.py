@@ -230,7 +230,7 @@ class MembershipView(msgspec.Struct, frozen=True, kw_only=True):
 
 class PoolDocument(msgspec.Struct, frozen=True, kw_only=True):
     """Describes the response of ``/pool``: the detector pool as known to *node*, or None if there
-    is none. *fallbacks* is as in :class:`NodeSnapshot`.
+    is none. *fallbacks* and *slow_analyses* are as in :class:`NodeSnapshot`.
     """
 
     schema: Literal[1] = 1
@@ -238,6 +238,7 @@ class PoolDocument(msgspec.Struct, frozen=True, kw_only=True):
     pool: PoolView | None = None
     membership: MembershipView | None = None
     fallbacks: tuple[str, ...] = ()
+    slow_analyses: tuple[str, ...] = ()
 
 
 ApplicationState = Literal["running", "slow", "failing", "stalled", "restarting", "quarantined"]
@@ -311,6 +312,16 @@ class NodeSnapshot(msgspec.Struct, frozen=True, kw_only=True):
     fallbacks: tuple[str, ...] = ()
     publish_error: str = ""
 
+    def slow_analyses(self) -> tuple[str, ...]:
+        """Returns a warning, with its cause and remedy, for each application and camera that is
+        analysed at well under its configured rate."""
+        warnings = []
+        for app, summary in self.applications.items():
+            for camera, camera_frames in summary.cameras.items():
+                if camera_frames.slow is not None:
+                    warnings.append(camera_frames.slow.describe(app, camera))
+        return tuple(warnings)
+
 
 @dataclass(frozen=True)
 class PreviewShape:
@@ -330,8 +341,7 @@ class PreviewFrame:
     """Holds a frame and the most recent results.
 
     Attributes:
-        pixels: uint8, BGR ``[h, w, 3]`` or grey ``[h, w]``. Do not write to it, and drop it soon:
-            it may hold a ring slot.
+        pixels: uint8, BGR ``[h, w, 3]`` or grey ``[h, w]``. Do not write to it.
         detections: By ``"application.output"``.
         measurements: ``to_json()`` of the other outputs, with the same keys.
         shapes: The applications' lines and zones.

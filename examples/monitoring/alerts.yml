@@ -29,6 +29,12 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Over 5% of the frames of {{ $labels.app }} on {{ $labels.camera }} miss their deadline. Lower fps or add a node."
+      - alert: EdgesdkAnalysisSlow
+        expr: edgesdk_analysis_slow == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.app }} analyses {{ $labels.camera }} at well under its rate ({{ $labels.cause }}): {{ $labels.remedy }}."
       - alert: EdgesdkCountsUnreliable
         expr: edgesdk_counts_unreliable == 1
         for: 5m

@@ -78,7 +78,7 @@ def signed_in(tabs, cluster, request):
 
 def test_signing_out_and_in_returns_to_the_requested_page(signed_in, tabs):
     page = signed_in
-    tabs.allow(r"403 .*/api/login|401 .*/(cameras|pool|preview/.*)$")
+    tabs.allow(r"403 .*/api/login|401 .*/(cameras|pool|previews.*)$")
     cluster_page = f"{page.url}cluster"
     page.get_by_role("button", name="Sign out").click()
     page.wait_for_url(re.compile("/login"))

@@ -209,6 +209,16 @@ def stream_problem(now: NodeSnapshot, details: NodeDetails, stream: StreamName) 
     return f"application {app}: {details.failures[stream]}" if stream in details.failures else ""
 
 
+def _slow_analysis(now: NodeSnapshot, stream: StreamName) -> str:
+    """Returns why the stream is analysed too slowly, or an empty string. Its outputs stay valid."""
+    app, camera = stream
+    summary = now.applications.get(app)
+    frames = None if summary is None else summary.cameras.get(camera)
+    if frames is None or frames.slow is None:
+        return ""
+    return f"application {app}: {frames.slow}"
+
+
 def _camera_problem(now: NodeSnapshot, camera: str) -> str:
     view = now.cameras.get(camera)
     if view is None or view.state == "streaming":
@@ -266,6 +276,9 @@ def _alarms(
     cameras = {camera: _camera_problem(now, camera) for camera in sorted(details.recorded)}
     for (_, camera), problem in problems.items():
         cameras[camera] = cameras.get(camera) or problem
+    for stream in problems:
+        _, camera = stream
+        cameras[camera] = cameras[camera] or _slow_analysis(now, stream)
     of_pool = [now.pool.blind] if now.pool is not None and now.pool.blind else []
     of_cameras = [f"{title_of(now, name)}: {reason}" for name, reason in cameras.items() if reason]
     all_streams_fail = bool(problems) and all(problems.values())

@@ -159,12 +159,13 @@ def write_config(folder: Path, **tables: dict[str, Any]) -> None:
     write_tables(folder / "node.toml", {"web": {"listen": _free_page()}, **tables})
 
 
-def pool_status() -> PoolDocument:
-    """Queries the web UI of this machine's ``edgesdk serve`` or ``join``. Raises UsageError."""
+def pool_status(address: str | None = None) -> PoolDocument:
+    """Queries the web UI at *address* (``HOST:PORT``), by default that of this machine's ``edgesdk
+    serve`` or ``join``. Raises UsageError."""
     import httpx
     import msgspec
 
-    url = f"http://{page_address()}/pool"
+    url = f"http://{address or page_address()}/pool"
     token = os.environ.get("EDGESDK_WEB_TOKEN", "").strip()
     headers = {"Authorization": f"Bearer {token}"} if token and token.isascii() else {}
     try:
@@ -176,9 +177,11 @@ def pool_status() -> PoolDocument:
             )
         document = msgspec.json.decode(answer.content, type=PoolDocument)
     except httpx.HTTPError:
+        if address is not None:
+            raise UsageError(f"no node answers at {address}; start it with edgesdk agent") from None
         raise UsageError(
-            "neither edgesdk serve nor edgesdk join is running on this machine; to show another "
-            "cluster, use --bundle FILE"
+            "neither edgesdk serve nor edgesdk join is running on this machine; to show an agent, "
+            "use --config FILE, and for another cluster, --bundle FILE"
         ) from None
     except msgspec.DecodeError:
         raise UsageError(f"the server at {url} is not this version of edgesdk") from None

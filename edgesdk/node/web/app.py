@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from starlette.middleware import Middleware
 from starlette.requests import Request
-from starlette.responses import PlainTextResponse, Response
+from starlette.responses import Response
 from starlette.routing import Route
 from starlette.types import ASGIApp
 
@@ -12,7 +12,8 @@ from edgesdk.node.web.access import AccessGuard, WebAccess
 from edgesdk.node.web.cluster import cluster_routes
 from edgesdk.node.web.history import history_routes
 from edgesdk.node.web.monitoring import monitoring_routes
-from edgesdk.node.web.preview import PreviewHub, TooManyViewers
+from edgesdk.node.web.preview import PreviewHub
+from edgesdk.node.web.preview_routes import preview_routes
 from edgesdk.node.web.routing import application, json_response, page_routes
 from edgesdk.support.snapshot import ClusterView, HistoryView, NodeView, PoolDocument
 from edgesdk.support.web.guard import HostGuard
@@ -81,37 +82,20 @@ def node_routes(
         """
         now = view.snapshot()
         status = PoolDocument(
-            node=now.name, pool=now.pool, membership=now.membership, fallbacks=now.fallbacks
+            node=now.name,
+            pool=now.pool,
+            membership=now.membership,
+            fallbacks=now.fallbacks,
+            slow_analyses=now.slow_analyses(),
         )
         return json_response(status)
-
-    async def preview(request: Request) -> Response:
-        """Returns a live preview of a camera with its detections drawn in. ``kind`` is ``jpg`` for
-        one image or ``mjpg`` for an MJPEG stream. ``size=large`` selects the larger size, and
-        ``regions=1`` also draws the inference regions. The status is 404 for an unknown camera, and
-        503 before the first frame or when there are too many viewers.
-        """
-        name, kind = request.path_params["name"], request.path_params["kind"]
-        large = request.query_params.get("size") == "large"
-        regions = request.query_params.get("regions") == "1"
-        if name not in view.snapshot().cameras or kind not in ("mjpg", "jpg"):
-            return PlainTextResponse(f"there is no camera {name!r}\n", 404)
-        try:
-            if kind == "mjpg":
-                return hub.stream(name, large=large, regions=regions)
-            jpeg = await hub.snapshot(name, large=large, regions=regions)
-            if not jpeg:
-                return PlainTextResponse("no frame has been received yet\n", 503)
-            return Response(jpeg, media_type="image/jpeg")
-        except TooManyViewers as error:
-            return PlainTextResponse(f"{error}\n", 503, headers={"Retry-After": "10"})
 
     return [
         *page_routes(),
         *monitoring_routes(view),
         Route("/cameras", cameras),
         Route("/pool", pool),
-        Route("/preview/{name}.{kind}", preview),
+        *preview_routes(view, hub),
         *(() if history is None else history_routes(history)),
         *(() if cluster is None else cluster_routes(cluster)),
     ]

@@ -111,6 +111,13 @@ def _frames(now: NodeSnapshot) -> Iterator[Metric]:
         (label_values, bool(counted.counts_unreliable)) for label_values, counted in counts
     )
     yield _gauge("counts_unreliable", help_text, labels, unreliable)
+    help_text = "1 while a camera is analysed at well under its configured rate."
+    slow = (
+        ((*label_values, counted.slow.cause, counted.slow.remedy), 1)
+        for label_values, counted in counts
+        if counted.slow is not None
+    )
+    yield _gauge("analysis_slow", help_text, [*labels, "cause", "remedy"], slow)
     numbers = (
         ((*label_values, *field), n)
         for label_values, counted in counts

@@ -39,7 +39,8 @@ def monitoring_routes(view: NodeView) -> list[Route]:
     async def ready(request: Request) -> Response:
         """Readiness check. Returns status 200 if the node is ready to process frames, otherwise 503
         with the reasons in ``not_ready``. ``degraded`` names each application whose own code has a
-        problem, and the operator. The node stays ready while it has other work that it can do.
+        problem, with the operator, and each camera that is analysed at well under its configured
+        rate. The node stays ready while it has other work that it can do.
         """
         now = view.snapshot()
         blind = now.pool.blind if now.pool is not None else ""
@@ -56,6 +57,7 @@ def monitoring_routes(view: NodeView) -> list[Route]:
             and all(app_health.is_faulty for _, app_health in health)
         )
         waits += degraded if is_down else []
+        degraded += now.slow_analyses()
         is_ready = now.ready and not blind and not is_down
         document = {"schema": 1, "ready": is_ready, "not_ready": waits, "degraded": degraded}
         return json_response(document, 200 if is_ready else 503)

@@ -1,219 +1,236 @@
-"""Live camera previews, rendered only while there are viewers.
+"""Live camera previews, drawn only when a viewer asks for an image.
 
-Each watched camera has one task that renders images for all its viewers. A slow viewer gets the
-latest image and skips those in between. Everything runs in the event loop's thread, except drawing,
-which has its own.
+The viewers of a camera share its latest image, and a slow one skips those in between. Everything
+runs in the event loop's thread, except drawing, which has its own.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
+import itertools
 import logging
+import secrets
+import time
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from functools import partial
-
-from starlette.responses import Response
-from starlette.types import Receive, Scope, Send
+from typing import NamedTuple
 
 from edgesdk.node.web.drawing import draw, placeholder
 from edgesdk.support.snapshot import NodeView, PreviewFrame
 
 _log = logging.getLogger("edgesdk.node.web")
 
+PERIOD_S = 1 / 15
+"""The shortest time between two images of a camera."""
+
 _VIEWERS = 16
-_PERIOD_S = 1 / 15
-_REPEAT_S = 2.0
-_STUCK_S = 10.0
 _LINGER_S = 3.0
 _FIRST_S = 1.5  # wait this long for a streaming camera's first frame
-_BOUNDARY = b"edgesdk-picture"
+_SNAPSHOT_S = 2.0
+_STATE_PERIOD_S = 0.5
 _SMALL, _LARGE = 960, 1920  # pixels wide, at most
-
-
-_Key = tuple[str, int, bool]  # camera, width, and whether regions are drawn
 
 
 class TooManyViewers(Exception):
     pass
 
 
+class PreviewStyle(NamedTuple):
+    """large: use full-screen resolution. regions: draw the detectors' regions."""
+
+    large: bool = False
+    regions: bool = False
+
+
+class PreviewImage(NamedTuple):
+    """Holds a JPEG. *number* increases with each image of a hub. *capture_utc_ns* is None for the
+    placeholder of a camera without a frame."""
+
+    jpeg: bytes
+    number: int
+    capture_utc_ns: int | None
+
+
+class PreviewUpdate(NamedTuple):
+    """Holds the latest *images* by camera, and names those that are *new* to one client. *cursor*
+    stands for all of them in its next request."""
+
+    images: dict[str, PreviewImage]
+    new: set[str]
+    cursor: str
+
+
 class PreviewHub:
+    """Opens the node's previews for as long as they have viewers."""
+
     def __init__(self, view: NodeView) -> None:
         self._view = view
-        self._previews: dict[_Key, _CameraPreview] = {}
-        self._lingering: dict[_Key, asyncio.TimerHandle] = {}
-        self._viewers = 0
+        self._previews: dict[tuple[str, PreviewStyle], CameraPreview] = {}
+        self._lingering: dict[CameraPreview, asyncio.TimerHandle] = {}
+        self._stream_count = 0
         self._drawing = ThreadPoolExecutor(1, thread_name_prefix="preview")
+        self._numbers = itertools.count(1)
+        # A cursor from before a restart must not hide this hub's images.
+        self._cursor_prefix = f"{secrets.token_hex(4)}-"
 
-    def stream(self, camera: str, *, large: bool = False, regions: bool = False) -> Response:
-        """Returns an MJPEG response for *camera*. Raises TooManyViewers.
-
-        large: use full-screen resolution.
-        regions: draw the detectors' regions.
-        """
-        if self._viewers >= _VIEWERS:
+    def join_stream(self, camera: str, style: PreviewStyle) -> CameraPreview:
+        """Adds the viewer of a stream. Raises TooManyViewers and KeyError."""
+        if self._stream_count >= _VIEWERS:
             raise TooManyViewers(f"{_VIEWERS} viewers are connected already, which is the limit")
-        self._viewers += 1
-        return _MjpegResponse(self, self._join(camera, large, regions))
+        preview = self._join(camera, style)
+        self._stream_count += 1
+        return preview
 
-    def leave(self, preview: _CameraPreview) -> None:
-        """Removes the viewer of a stream."""
-        self._viewers -= 1
-        self._part(preview)
+    def leave_stream(self, preview: CameraPreview) -> None:
+        self._stream_count -= 1
+        self._leave(preview)
 
-    async def snapshot(self, camera: str, *, large: bool = False, regions: bool = False) -> bytes:
-        """Returns the latest JPEG, or empty bytes if none arrives within two seconds.
-
-        Rendering continues briefly afterwards, for clients that poll.
-        """
-        preview = self._join(camera, large, regions)
+    async def snapshot(self, camera: str, style: PreviewStyle) -> PreviewImage | None:
+        """Returns the latest image, or None if none arrives within two seconds. Raises KeyError for
+        an unknown camera."""
+        preview = self._join(camera, style)
         try:
-            return (await preview.next(0))[1]
+            until_s = time.monotonic() + _SNAPSHOT_S
+            await preview.refresh()
+            while preview.image is None and not preview.ended and time.monotonic() < until_s:
+                await asyncio.sleep(PERIOD_S)
+                await preview.refresh()
+            return preview.image
         finally:
-            before = self._lingering.pop(preview.key, None)
-            if before is not None:
-                before.cancel()
-                self._part(preview)
-            loop = asyncio.get_running_loop()
-            self._lingering[preview.key] = loop.call_later(_LINGER_S, self._linger_no_more, preview)
+            self._leave_later(preview)
+
+    async def update(
+        self, cameras: Iterable[str], style: PreviewStyle, cursor: str
+    ) -> PreviewUpdate:
+        """Returns the images of *cameras* without waiting for frames, for a client that has those
+        up to *cursor*. Unknown cameras are left out."""
+        previews = []
+        for camera in cameras:
+            with suppress(KeyError):
+                previews.append(self._join(camera, style))
+        try:
+            for preview in previews:
+                await preview.refresh()
+        finally:
+            for preview in previews:
+                self._leave_later(preview)
+
+        seen_number = 0
+        if cursor.startswith(self._cursor_prefix):
+            with suppress(ValueError):
+                seen_number = int(cursor.removeprefix(self._cursor_prefix))
+        images = {preview.camera: preview.image for preview in previews if preview.image}
+        new = {camera for camera, image in images.items() if image.number > seen_number}
+        return PreviewUpdate(images, new, f"{self._cursor_prefix}{next(self._numbers)}")
 
     def end(self) -> None:
         """Ends all streams. Called in the event loop's thread."""
         for handle in self._lingering.values():
             handle.cancel()
         self._lingering.clear()
-        for preview in list(self._previews.values()):
+        for preview in self._previews.values():
             preview.end()
 
     def close(self) -> None:
         self._drawing.shutdown(wait=False, cancel_futures=True)
 
-    def _join(self, camera: str, large: bool, regions: bool) -> _CameraPreview:
-        key = camera, _LARGE if large else _SMALL, regions
-        preview = self._previews.get(key)
+    def _join(self, camera: str, style: PreviewStyle) -> CameraPreview:
+        preview = self._previews.get((camera, style))
         if preview is None:
-            preview = self._previews[key] = _CameraPreview(self._view, key, self._drawing)
+            preview = CameraPreview(
+                self._view, camera, style, self._drawing, self._numbers.__next__
+            )
+            self._previews[camera, style] = preview
         preview.viewers += 1
         return preview
 
-    def _part(self, preview: _CameraPreview) -> None:
+    def _leave(self, preview: CameraPreview) -> None:
         preview.viewers -= 1
         if not preview.viewers:
             preview.end()
-            self._previews.pop(preview.key, None)
+            del self._previews[preview.camera, preview.style]
 
-    def _linger_no_more(self, preview: _CameraPreview) -> None:
-        del self._lingering[preview.key]
-        self._part(preview)
+    def _leave_later(self, preview: CameraPreview) -> None:
+        """Keeps *preview* open a little longer, for a client that polls."""
+
+        def leave() -> None:
+            del self._lingering[preview]
+            self._leave(preview)
+
+        if preview in self._lingering:
+            self._lingering[preview].cancel()
+            leave()
+        self._lingering[preview] = asyncio.get_running_loop().call_later(_LINGER_S, leave)
 
 
-class _CameraPreview:
-    """The latest image of one camera, shared by all its viewers."""
+class CameraPreview:
+    """Holds the latest ``image`` of one camera, which is None at first."""
 
-    def __init__(self, view: NodeView, key: _Key, drawing: ThreadPoolExecutor) -> None:
-        self.key = key
-        self.camera, self._width, self._regions = key
+    def __init__(
+        self,
+        view: NodeView,
+        camera: str,
+        style: PreviewStyle,
+        drawing: ThreadPoolExecutor,
+        next_number: Callable[[], int],
+    ) -> None:
+        self.camera = camera
+        self.style = style
         self.viewers = 0
         self.ended = False
-        self.newest = b""
+        self.image: PreviewImage | None = None
         self._view = view
+        self._preview = view.preview(camera)
         self._drawing = drawing
-        self._number = 0
-        self._changed = asyncio.Event()
-        self._task = asyncio.get_running_loop().create_task(self._make())
+        self._next_number = next_number
+        self._refreshing = asyncio.Lock()
+        self._opened_s = time.monotonic()
+        self._next_refresh_s = 0.0
+        self._next_state_s = 0.0
+        self._drawn_frame: weakref.ref[PreviewFrame] | None = None
+        self._drawn_state = ""
 
-    async def next(self, after: int) -> tuple[int, bytes]:
-        """Returns the latest image and its number, once that exceeds *after* or the wait times
-        out.
-        """
-        if self._number <= after and not self.ended:
-            with contextlib.suppress(asyncio.TimeoutError):
-                await asyncio.wait_for(self._changed.wait(), _REPEAT_S)
-        return self._number, self.newest
+    async def refresh(self) -> None:
+        """Draws the newest frame, unless the image has just been refreshed."""
+        async with self._refreshing:
+            now_s = time.monotonic()
+            if self.ended or now_s < self._next_refresh_s:
+                return
+            self._next_refresh_s = now_s + PERIOD_S
+
+            frame = self._preview.latest()
+            if frame is None:
+                await self._draw_state(now_s)
+            elif self._drawn_frame is None or self._drawn_frame() is not frame:
+                self._drawn_frame = weakref.ref(frame)
+                width = _LARGE if self.style.large else _SMALL
+                render = partial(draw, frame, width, regions=self.style.regions)
+                await self._show(render, frame.capture_utc_ns)
 
     def end(self) -> None:
         self.ended = True
-        self._task.cancel()
-        self._announce()
+        self._preview.close()
 
-    def _announce(self) -> None:
-        self._number += 1
-        self._changed.set()
-        self._changed = asyncio.Event()
+    async def _draw_state(self, now_s: float) -> None:
+        if now_s < self._next_state_s:
+            return
+        self._next_state_s = now_s + _STATE_PERIOD_S
 
-    async def _make(self) -> None:
-        preview = self._view.preview(self.camera)
+        camera = self._view.snapshot().cameras.get(self.camera)
+        if camera is None:  # a reload has removed it
+            return
+        expects_frame = camera.state == "streaming" and now_s < self._opened_s + _FIRST_S
+        if camera.state != self._drawn_state and not expects_frame:
+            self._drawn_state = camera.state
+            await self._show(partial(placeholder, camera.state), None)
+
+    async def _show(self, render: Callable[[], bytes], capture_utc_ns: int | None) -> None:
         try:
-            last_frame: weakref.ref[PreviewFrame] | None = None
-            last_state = ""
-            first = asyncio.get_running_loop().time() + _FIRST_S
-            while True:
-                frame = preview.latest()
-                if frame is None:
-                    state = self._view.snapshot().cameras[self.camera].state
-                    is_frame_expected = (
-                        state == "streaming" and asyncio.get_running_loop().time() < first
-                    )
-                    if last_frame is None and state != last_state and not is_frame_expected:
-                        last_state = state
-                        await self._show(partial(placeholder, state))
-                elif last_frame is None or last_frame() is not frame:
-                    last_frame = weakref.ref(frame)
-                    await self._show(partial(draw, frame, self._width, regions=self._regions))
-                del frame  # it may hold a slot of the ring
-                await asyncio.sleep(_PERIOD_S)
-        finally:
-            preview.close()
-            self.ended = True
-            self._announce()
-
-    async def _show(self, make: Callable[[], bytes]) -> None:
-        loop = asyncio.get_running_loop()
-        try:
-            self.newest = await loop.run_in_executor(self._drawing, make)
+            jpeg = await asyncio.get_running_loop().run_in_executor(self._drawing, render)
         except Exception as error:  # one bad frame must not end the preview
             _log.warning("preview of %s: %s: %s", self.camera, type(error).__name__, error)
             return
-        self._announce()
-
-
-class _MjpegResponse(Response):
-    media_type = f"multipart/x-mixed-replace; boundary={_BOUNDARY.decode()}"
-
-    def __init__(self, hub: PreviewHub, preview: _CameraPreview) -> None:
-        super().__init__(media_type=self.media_type)
-        del self.headers["content-length"]
-        self._hub = hub
-        self._preview = preview
-
-    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        preview = self._preview
-        disconnected = asyncio.ensure_future(_wait_for_disconnect(receive))
-        try:
-            await send({"type": "http.response.start", "status": 200, "headers": self.raw_headers})
-            number = 0
-            while scope["method"] == "GET" and not preview.ended and not disconnected.done():
-                number, jpeg = await preview.next(number)
-                if jpeg:
-                    part = {"type": "http.response.body", "body": _part(jpeg), "more_body": True}
-                    await asyncio.wait_for(send(part), _STUCK_S)
-            if not disconnected.done():
-                await send({"type": "http.response.body", "body": b"", "more_body": False})
-        except (asyncio.TimeoutError, OSError):
-            return
-        finally:
-            disconnected.cancel()
-            self._hub.leave(preview)
-
-
-async def _wait_for_disconnect(receive: Receive) -> None:
-    while (await receive())["type"] != "http.disconnect":
-        pass
-
-
-def _part(jpeg: bytes) -> bytes:
-    head = b"--%s\r\nContent-Type: image/jpeg\r\nContent-Length: %d\r\n\r\n"
-    return head % (_BOUNDARY, len(jpeg)) + jpeg + b"\r\n"
+        self.image = PreviewImage(jpeg, self._next_number(), capture_utc_ns)

@@ -9,6 +9,10 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
+import numpy as np
+from numpy.typing import NDArray
+
+from edgesdk.core.yuv import YuvImage
 from edgesdk.graph.frames import FrameInfo, FrameView
 from edgesdk.graph.plan import ExecutionPlan
 from edgesdk.runtime.pipeline.results import FrameResult
@@ -19,6 +23,8 @@ from edgesdk.values import Detections
 # continues between results, with the last boxes drawn on it.
 _RESULTS_EVERY_NS = 250_000_000
 _IMAGE_INTERVAL_NS = 60_000_000
+# Converting a frame costs the dispatcher milliseconds, so an image that nobody has fetched stays.
+_UNFETCHED_IMAGE_INTERVAL_NS = 500_000_000
 # How long boxes remain after the following frames were dropped or failed.
 _BOXES_STAY_NS = 2_000_000_000
 
@@ -48,8 +54,10 @@ class LivePreview:
         self._latest: dict[str, _LatestResults] = {}
         self._result_ns = -_RESULTS_EVERY_NS
         self._in_step = False
+        self._is_fetched = False
 
     def latest(self) -> PreviewFrame | None:
+        self._is_fetched = True
         return self.frame
 
     def close(self) -> None:
@@ -79,8 +87,10 @@ class LivePreview:
         elif self._in_step and now_ns - self._result_ns < _RESULTS_EVERY_NS:
             return
         since = None if previous is None else info.capture_utc_ns - previous.capture_utc_ns
-        if since is None or since > _IMAGE_INTERVAL_NS or (has_results and self._in_step):
-            pixels = (view.image[..., ::-1] if view.colour == "RGB" else view.image).copy()
+        interval_ns = _IMAGE_INTERVAL_NS if self._is_fetched else _UNFETCHED_IMAGE_INTERVAL_NS
+        if since is None or since > interval_ns or (has_results and self._in_step):
+            self._is_fetched = False
+            pixels = _own_pixels(view)
             sequence, captured = info.sequence, info.capture_utc_ns
         elif previous is not None and has_results:
             pixels, sequence, captured = previous.pixels, previous.sequence, previous.capture_utc_ns
@@ -165,6 +175,13 @@ class Previews:
         """Stops updating all previews."""
         with self._lock:
             self._previews.clear()
+
+
+def _own_pixels(view: FrameView) -> NDArray[np.uint8]:
+    """Returns the frame as BGR or grey, outside the ring."""
+    if isinstance(view.source, YuvImage):
+        return view.image  # the conversion is a copy
+    return np.array(view.image[..., ::-1] if view.colour == "RGB" else view.image, order="C")
 
 
 def shapes_on(plan: ExecutionPlan, camera: str) -> dict[str, list[PreviewShape]]:

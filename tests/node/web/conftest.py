@@ -14,6 +14,7 @@ from edgesdk.support.records import (
     FrameCounts,
     LatencyMs,
     SinkStats,
+    SlowAnalysis,
 )
 from edgesdk.support.snapshot import (
     CameraView,
@@ -24,6 +25,10 @@ from edgesdk.support.snapshot import (
 )
 from edgesdk.values import Detections
 from tests.waiting import wait_for
+
+SLOW = SlowAnalysis(
+    fps=0.5, configured_fps=5, cause="decoding", explanation="it is busy", remedy="wait"
+)
 
 
 class ScenePreview:
@@ -47,6 +52,7 @@ class SceneNode:
         self.watched: list[str] = []
         self.asked = 0
         self.ready = True
+        self.slow: SlowAnalysis | None = None
         self.started = time.monotonic()
         rows, columns = np.mgrid[0:height, 0:width]
         self.background = np.stack(
@@ -89,6 +95,7 @@ class SceneNode:
                 "people": {"type": "count", "now": 2, "total": 31},
             },
             latency_ms=LatencyMs(p50=31.0, p99=55.2),
+            slow=self.slow,
         )
         return NodeSnapshot(
             name="node-1",

@@ -1,5 +1,9 @@
+import dataclasses
+import email
+import json
 import socket
 import threading
+import time
 
 import cv2
 import httpx
@@ -106,7 +110,7 @@ def test_many_viewers_of_a_camera_share_its_previews(server, scene, eventually):
 def test_a_viewer_that_does_not_read_slows_no_other_and_is_disconnected(
     server, scene, eventually, monkeypatch
 ):
-    monkeypatch.setattr("edgesdk.node.web.preview._STUCK_S", 0.5)
+    monkeypatch.setattr("edgesdk.node.web.preview_routes._STUCK_S", 0.5)
     port = int(server.url.rpartition(":")[2])
     stuck = socket.socket()
     stuck.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
@@ -179,3 +183,39 @@ def test_any_box_can_be_drawn_on_any_frame(shape):
     jpeg = draw(PreviewFrame(1, 1, 0, pixels, {"a.b": found}))
     assert cv2.imdecode(np.frombuffer(jpeg, np.uint8), 1).shape[1] <= 960
     assert not pixels.any()
+
+
+def previews(server, **query):
+    """Returns the index of a response of /previews, and its JPEGs by camera."""
+    answer = httpx.get(f"{server.url}/previews", params=query, timeout=PATIENCE)
+    head = f"Content-Type: {answer.headers['content-type']}\r\n\r\n".encode()
+    fields = {}
+    for part in email.message_from_bytes(head + answer.content).get_payload():
+        fields[part.get_param("name", header="content-disposition")] = part.get_payload(decode=True)
+    index = json.loads(fields.pop("index"))
+    return index, {index["cameras"][int(position)]["name"]: fields[position] for position in fields}
+
+
+def test_one_request_returns_all_cameras_and_the_next_only_what_has_changed(
+    server, scene, monkeypatch
+):
+    stale = dataclasses.replace(scene.frame(), capture_utc_ns=time.time_ns() - 60 * 10**9)
+    monkeypatch.setattr(scene, "frame", lambda: stale)
+    index, images = previews(server)
+    assert cv2.imdecode(np.frombuffer(images["door"], np.uint8), 1).shape == (540, 960, 3)
+    door, yard = index["cameras"]
+    assert door["age"] >= 60
+    assert yard == {"name": "yard <b>", "age": None}
+
+    assert previews(server, cursor=index["cursor"])[1] == {}
+    for foreign_cursor in ("0123abcd-999", index["cursor"] + "x"):
+        assert previews(server, cursor=foreign_cursor)[1].keys() == {"door", "yard <b>"}
+
+
+def test_previews_select_a_camera_and_end_when_nobody_asks(server, scene, eventually, monkeypatch):
+    monkeypatch.setattr("edgesdk.node.web.preview._LINGER_S", 0.3)
+    assert previews(server, camera="attic")[0]["cameras"] == []
+    _, images = previews(server, camera="door", size="large")
+    assert cv2.imdecode(np.frombuffer(images.pop("door"), np.uint8), 1).shape == (720, 1280, 3)
+    assert not images
+    eventually(lambda: scene.watched == [])

@@ -31,7 +31,7 @@ class Camera:
         view = FrameView(np.full((2, 2, 3), sequence, np.uint8))
         self.picture.update(info(sequence), view, results, self.shapes, captured + late_ns)
         assert self.picture.frame is not None
-        return self.picture.frame
+        return self.picture.latest()
 
 
 def info(sequence: int) -> FrameInfo:

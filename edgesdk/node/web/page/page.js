@@ -2,11 +2,11 @@
 
 import { element, readJson, showNavigation, showState } from "/common.js";
 import { diagnosisPanel } from "/diagnosis.js";
+import { showAllCameras, whenVisible } from "/live_images.js";
 import { show as showPool } from "/pool.js";
 import { open } from "/viewer.js";
 
 const period = 1000;
-const streams = 4;
 const grid = document.getElementById("cameras");
 const cards = new Map();
 let newest = { cameras: {} };
@@ -29,14 +29,6 @@ function duration(seconds) {
 function newCard(name) {
   const card = copy("camera");
   card.querySelector(".reason").after(diagnosisPanel(newest.node, name));
-  const image = card.querySelector("img");
-  // A browser opens six connections to a host, and each stream keeps one: the rest are stills.
-  const live = cards.size < streams;
-  const source = `/preview/${encodeURIComponent(name)}.${live ? "mjpg" : "jpg"}`;
-  const again = () => { image.src = `${source}?${Date.now()}`; };
-  image.src = source;
-  image.addEventListener("error", () => setTimeout(again, 5000));
-  if (!live) image.addEventListener("load", () => setTimeout(again, period));
   card.querySelector(".picture").addEventListener("click", () => open(name, newest));
   grid.append(card);
   return card;
@@ -67,6 +59,10 @@ function showApplication(name, counted) {
   } else if (counted.counts_unreliable_seconds) {
     outputs.after(element("p", "unreliable", `Totals include ${number.format(Math.round(counted.counts_unreliable_seconds))} s in which too few frames were analysed.`));
   }
+  if (counted.slow) {
+    const { fps, configured_fps: configuredFps, explanation, remedy } = counted.slow;
+    outputs.after(element("p", "unreliable", `Only ${fps} of ${configuredFps} fps are analysed, because ${explanation}. Remedy: ${remedy}.`));
+  }
   const frames = counted.frames;
   const bar = section.querySelector(".bar");
   const legend = section.querySelector(".legend");
@@ -82,7 +78,10 @@ function showApplication(name, counted) {
 }
 
 function showCamera(name, now) {
-  if (!cards.has(name)) cards.set(name, newCard(name));
+  if (!cards.has(name)) {
+    cards.set(name, newCard(name));
+    showAllCameras((camera) => cards.get(camera)?.querySelector("img"));
+  }
   const card = cards.get(name);
   const camera = now.camera;
   card.querySelector(".name").textContent = camera.title || name;
@@ -139,6 +138,13 @@ function showWarnings(warnings) {
   box.replaceChildren(...warnings.map((text) => Object.assign(document.createElement("p"), { className: "advice", textContent: text })));
 }
 
+function nodeState(now, pool) {
+  if (!now.ready) return ["not ready", "warn"];
+  if (pool?.blind) return ["not detecting", "bad"];
+  const streams = Object.values(now.cameras).flatMap((camera) => Object.values(camera.applications));
+  return streams.some((stream) => stream.slow) ? ["falling behind", "warn"] : ["ready", "good"];
+}
+
 function show(now, pool) {
   showPool(now, pool);
   newest = now;
@@ -146,7 +152,7 @@ function show(now, pool) {
   document.getElementById("node").textContent = now.node;
   document.getElementById("uptime").textContent = `up ${duration(now.seconds)} · edgesdk ${now.version}`;
   const status = document.getElementById("status");
-  const [state, tone] = !now.ready ? ["not ready", "warn"] : pool?.blind ? ["not detecting", "bad"] : ["ready", "good"];
+  const [state, tone] = nodeState(now, pool);
   status.textContent = state;
   status.className = `pill ${tone}`;
   for (const [name, camera] of Object.entries(now.cameras)) showCamera(name, camera);
@@ -164,6 +170,7 @@ function show(now, pool) {
 }
 
 async function poll() {
+  await whenVisible();
   try {
     const [now, detection] = await Promise.all(["/cameras", "/pool"].map((path) => readJson(path)));
     show(now, detection.pool);
@@ -172,6 +179,7 @@ async function poll() {
     const status = document.getElementById("status");
     status.textContent = "node not responding";
     status.className = "pill bad";
+    for (const card of cards.values()) showState(card.querySelector(".state"), "unknown");
   }
   setTimeout(poll, period);
 }

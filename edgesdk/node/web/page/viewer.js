@@ -1,5 +1,6 @@
 // One camera, large, and lines and zones drawn over it by mouse, finger or keyboard.
 
+import { closeCamera, openCamera } from "/live_images.js";
 import { arrow, code, drawnAt, freeName, least, nameProblem, nearest, pointAt, watchTable, withPoint, withShape } from "/shape.js";
 
 const viewer = document.getElementById("viewer");
@@ -172,16 +173,14 @@ for (const button of copyButtons) {
 }
 const regions = viewer.querySelector(".regions");
 const showsRegions = () => regions.getAttribute("aria-pressed") === "true";
-const streamOf = (name) =>
-  `/preview/${encodeURIComponent(name)}.mjpg?size=large${showsRegions() ? "&regions=1" : ""}`;
 regions.addEventListener("click", () => {
   regions.setAttribute("aria-pressed", String(!showsRegions()));
-  image.src = streamOf(cameraName);
+  openCamera(cameraName, image, showsRegions());
 });
 viewer.querySelector(".close").addEventListener("click", () => viewer.close());
 viewer.addEventListener("click", (event) => { if (event.target === viewer) viewer.close(); });
 viewer.addEventListener("close", () => {
-  image.removeAttribute("src"); // ends the stream
+  closeCamera(image);
   history.replaceState(null, "", location.pathname);
 });
 
@@ -199,7 +198,7 @@ export function open(name, status) {
   board.setAttribute("viewBox", `0 0 ${1000 * aspect} 1000`);
   viewer.querySelector("h2").textContent = camera.title || name;
   image.alt = `live view of ${camera.title || name}`;
-  image.src = streamOf(name);
+  openCamera(name, image, showsRegions());
   kind = "";
   points = [];
   cursor = null;

@@ -1,0 +1,150 @@
+// Keeps the camera images of the page Live current, with one short request at a time.
+//
+// A browser opens six connections to a host for all of its windows, so streams would use them up.
+// Polling also recovers from a restart by itself, and stops while the tab is hidden.
+
+const MIN_PAUSE_MS = 80;
+// The node closes a preview that nobody has requested for three seconds.
+const MAX_PAUSE_MS = 2000;
+// The pause is this many times a request's duration, so that drawing leaves the CPU to the analysis.
+const PAUSE_PER_REQUEST = 4;
+const RETRY_MS = 1000;
+const TIMEOUT_MS = 10000;
+const STALE_S = 5;
+const MARK_INTERVAL_MS = 500;
+
+/**
+ * @typedef {object} Index The field "index" of a response of /previews.
+ * @property {string} cursor
+ * @property {{name: string, age: number | null}[]} cameras
+ */
+
+/**
+ * @typedef {object} Selection
+ * @property {Record<string, string>} query The parameters of /previews.
+ * @property {(camera: string) => HTMLImageElement | undefined} imageOf
+ */
+
+/** When the frame in each image was captured, as performance.now(). @type {WeakMap<Element, number>} */
+const captureTimes = new WeakMap();
+
+/** @type {Selection | null} */
+let background = null;
+/** @type {Selection | null} */
+let foreground = null;
+let cursor = "";
+// Increases whenever a response that is on its way no longer fits the page.
+let generation = 0;
+
+/**
+ * Shows the images of all cameras. Call it again after the set of images has changed.
+ * @param {Selection["imageOf"]} imageOf
+ */
+export function showAllCameras(imageOf) {
+  const isFirstCall = background === null;
+  background = { query: {}, imageOf };
+  restart();
+  if (isFirstCall) {
+    setInterval(markStaleImages, MARK_INTERVAL_MS);
+    pollForEver();
+  }
+}
+
+/**
+ * Shows only one camera, in full size, until closeCamera is called.
+ * @param {string} camera
+ * @param {HTMLImageElement} image
+ * @param {boolean} drawsRegions
+ */
+export function openCamera(camera, image, drawsRegions) {
+  const query = { camera, size: "large", regions: drawsRegions ? "1" : "0" };
+  foreground = { query, imageOf: () => image };
+  restart();
+}
+
+/** @param {HTMLImageElement} image */
+export function closeCamera(image) {
+  foreground = null;
+  restart();
+  URL.revokeObjectURL(image.src);
+  image.removeAttribute("src");
+  captureTimes.delete(image);
+}
+
+/** Resolves once the tab is visible. */
+export async function whenVisible() {
+  while (document.hidden) {
+    await new Promise((resolve) => {
+      document.addEventListener("visibilitychange", resolve, { once: true });
+    });
+  }
+}
+
+function restart() {
+  cursor = "";
+  generation += 1;
+}
+
+async function pollForEver() {
+  for (;;) {
+    await whenVisible();
+    const startMs = performance.now();
+    let pauseMs = RETRY_MS;
+    try {
+      await update();
+      const wantedMs = PAUSE_PER_REQUEST * (performance.now() - startMs);
+      pauseMs = Math.min(MAX_PAUSE_MS, Math.max(MIN_PAUSE_MS, wantedMs));
+    } catch {
+      // The page's status reports a node that does not respond, and the images age.
+    }
+    await new Promise((resolve) => setTimeout(resolve, pauseMs));
+  }
+}
+
+/** Requests and shows the new images. Throws if the node does not respond. */
+async function update() {
+  const selection = foreground ?? background;
+  if (selection === null) return;
+
+  const requestGeneration = generation;
+  const requestMs = performance.now();
+  const query = new URLSearchParams({ ...selection.query, cursor });
+  const response = await fetch(`/previews?${query}`, { signal: AbortSignal.timeout(TIMEOUT_MS) });
+  if (!response.ok) throw new Error(`/previews: status ${response.status}`);
+  const form = await response.formData();
+  if (requestGeneration !== generation) return;
+
+  /** @type {Index} */
+  const index = JSON.parse(String(form.get("index")));
+  cursor = index.cursor;
+  for (const [position, { name, age }] of index.cameras.entries()) {
+    const image = selection.imageOf(name);
+    const jpeg = form.get(String(position));
+    if (image === undefined || !(jpeg instanceof Blob)) continue;
+
+    URL.revokeObjectURL(image.src);
+    image.src = URL.createObjectURL(jpeg);
+    if (age === null) {
+      captureTimes.delete(image);
+    } else {
+      captureTimes.set(image, requestMs - 1000 * age);
+    }
+  }
+  markStaleImages();
+}
+
+function markStaleImages() {
+  for (const mark of document.querySelectorAll("img + .stale")) {
+    const captureMs = mark.previousElementSibling && captureTimes.get(mark.previousElementSibling);
+    const ageS = (performance.now() - (captureMs ?? performance.now())) / 1000;
+    const text = ageS > STALE_S ? `Not live: ${formatAge(ageS)} old` : "";
+    if (mark.textContent !== text) mark.textContent = text;
+  }
+}
+
+/** @param {number} seconds */
+function formatAge(seconds) {
+  if (seconds < 120) return `${Math.floor(seconds)} s`;
+  if (seconds < 7200) return `${Math.floor(seconds / 60)} min`;
+  return `${Math.floor(seconds / 3600)} h`;
+}
