@@ -157,16 +157,15 @@ class Publisher:
         due = self._picker.due(capture_ns - tag.origin_ns, self._incarnation, rate, interval_ns)
         is_needed = bool(due) or demand is None or demand.rates is None or self._writer is None
         public = demand is not None and demand.bgr
+
         self._measure_decoding(decoded, capture_ns)
         if self._must_shed(decoded):
             self._shed += is_needed
-            is_needed = False
-            public = False
-            due = []
+            self._pass_over(decoded, capture_ns, rate)
+            return
+
         # The index of a recording holds each frame's size, which may change at a keyframe.
-        elif decoded.load is not None and (
-            is_needed or public or (decoded.key and decoded.recorded)
-        ):
+        if decoded.load is not None and (is_needed or public or (decoded.key and decoded.recorded)):
             loaded = decoded.load()
             if loaded is None:
                 return
@@ -181,21 +180,34 @@ class Publisher:
                 return
             if public:
                 self._commit_public(decoded, _properties(decoded, capture_ns, rate, planar=False))
-            # A public ring has no sequence number for a frame that it does not carry.
-            is_numbered = is_needed or self._private
-            if self.recorder is not None and self._writer is not None and is_numbered:
-                sequence = tag.sequence if self._private else self._published
-                origin_ns = self._pace.origin_ns
-                self.recorder.note(decoded.recorded, sequence, self._epoch, properties, origin_ns)
+            self._index(decoded, tag.sequence if self._private else self._published, properties)
         self._sequence = tag.sequence if self._private else self._published
         self._count(decoded, urgent=is_needed)
         if not self._attended:
             self._wait_for_reader()
 
+    def _index(self, decoded: DecodedFrame, sequence: int, properties: FrameProperties) -> None:
+        """Adds a frame to the index of the recording, if there is one."""
+        if self.recorder is not None and self._writer is not None:
+            origin_ns = self._pace.origin_ns
+            self.recorder.note(decoded.recorded, sequence, self._epoch, properties, origin_ns)
+
+    def _pass_over(self, decoded: DecodedFrame, capture_ns: int, rate: float) -> None:
+        """Numbers, indexes and counts a frame that stays undecoded."""
+        if self._private:  # a public ring numbers only the frames that it carries
+            self._sequence += 1
+            properties = _properties(decoded, capture_ns, rate, planar=True)
+            self._index(decoded, self._sequence, properties)
+        self._count(decoded, urgent=False)
+
     def _measure_decoding(self, decoded: DecodedFrame, capture_ns: int) -> None:
-        """Tells the budget what a frame costs that was decoded as it arrived."""
+        """Tells the budget what a frame costs while all are decoded as they arrive."""
+        if decoded.load is not None or decoded.is_skipped:
+            self._measured = None
+            return
+
         cpu_ns = time.thread_time_ns()
-        if self._measured is not None and decoded.load is None and not decoded.is_skipped:
+        if self._measured is not None:
             previous_cpu_ns, previous_capture_ns = self._measured
             self._budget.measure(cpu_ns - previous_cpu_ns, capture_ns - previous_capture_ns)
         self._measured = cpu_ns, capture_ns

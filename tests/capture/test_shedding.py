@@ -13,8 +13,10 @@ import pytest
 
 from edgesdk.capture import parse_source
 from edgesdk.capture.demand import DecodeLimit, FrameDemand, FrameTag, private_ring
+from edgesdk.capture.frames import Silent
 from edgesdk.capture.policies.shedding import DecodeBudget, LagPolicy
 from edgesdk.capture.publisher import Publisher
+from edgesdk.capture.readers.demuxer import Demuxer
 from edgesdk.capture.readers.synthetic import read_index
 from edgesdk.capture.recording.recorder import FRAME_ROW, Recorder
 from edgesdk.capture.status import WorkerConfig
@@ -22,8 +24,10 @@ from edgesdk.capture.worker import open_reader
 from edgesdk.capture.worker_control import WorkerControl
 from edgesdk.core.ring import RingReader
 from edgesdk.runtime.pipeline.frame_views import view_of
-from tests.capture.live_camera import SECOND, LiveCamera
+from tests.capture.live_camera import SECOND, SIZE, LiveCamera, image
 from tests.capture.test_deferred import bgr
+from tests.capture.test_odd_cameras import OK
+from tests.capture.test_odd_cameras import camera as serve
 
 FRAME_NS = SECOND // 25
 
@@ -215,3 +219,43 @@ def test_a_limited_worker_publishes_keyframes_indexes_all_frames_and_wakes(
         [np.fromfile(file, FRAME_ROW) for file in sorted(tmp_path.rglob("frames"))]
     )
     assert rows["sequence"].tolist() == list(range(1, publisher.frames + 1))
+
+
+@pytest.mark.slow
+def test_an_hls_stream_without_new_segments_is_silent(monkeypatch):
+    camera = LiveCamera()
+    playlist = camera._playlist()
+    monkeypatch.setattr(camera, "_playlist", lambda: playlist)
+    with camera.serving() as url:
+        reader = open_reader(parse_source(f"{url}/live.m3u8?edge.timeout=1s"), time.sleep)
+        with contextlib.closing(reader), pytest.raises(Silent, match="no new segment for 2 s"):
+            list(reader)
+
+
+@pytest.mark.parametrize(
+    ("flags", "has_length", "is_live"),
+    [
+        ("frag_keyframe+empty_moov", False, True),
+        ("frag_keyframe+empty_moov", True, False),
+        ("faststart", False, False),
+    ],
+)
+def test_mp4_over_http_is_live_if_it_is_fragmented_and_has_no_length(
+    flags, has_length, is_live, tmp_path
+):
+    file = tmp_path / "video.mp4"
+    with av.open(str(file), "w", options={"movflags": flags}) as container:
+        stream = container.add_stream("libx264", rate=10, width=SIZE[0], height=SIZE[1])
+        for index in range(5):
+            container.mux(stream.encode(av.VideoFrame.from_ndarray(image(index), "bgr24")))
+        container.mux(stream.encode())
+    video = file.read_bytes()
+    length = b"Content-Length: %d\r\n" % len(video) if has_length else b""
+
+    def answer(connection, *_):
+        connection.sendall(OK + length + b"\r\n" + video)
+
+    with serve(answer) as address:
+        demuxer = Demuxer(parse_source(f"http://{address}/video.mp4"), time.sleep)
+        demuxer.close()
+    assert demuxer.is_real_time == is_live

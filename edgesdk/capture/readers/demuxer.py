@@ -47,12 +47,18 @@ class Demuxer:
         self.is_real_time = source.live and not self._is_http_file()
 
     def _is_http_file(self) -> bool:
-        container = self.container
+        if self._source.kind is not Kind.HTTP:
+            return False
         if self._hls is not None:
             return self._hls.has_ended
+
+        container = self.container
         has_size = (container.size or 0) > 0  # unknown: None, or negative before PyAV 19
-        is_buffered = "hls" in container.format.name or container.duration or has_size
-        return self._source.kind is Kind.HTTP and bool(is_buffered)
+        has_duration = bool(container.duration)
+        if "mp4" in container.format.name:
+            # A live stream has the duration of its first fragment, but declares no frames.
+            has_duration = any(stream.frames for stream in container.streams.video)
+        return has_size or has_duration or "hls" in container.format.name
 
     def packets(self, stream: VideoStream) -> Iterator[ReceivedPacket[Packet[Any]]]:
         """Yields the packets of *stream*; call it once. Raises FFmpeg's errors, and Silent."""

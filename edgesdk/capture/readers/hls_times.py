@@ -20,8 +20,9 @@ _BYTE_RANGE = re.compile(r"#EXT-X-BYTERANGE:\s*(\d{1,18})(?:@(\d{1,18}))?")
 _MAX_SEGMENTS = 1000
 # How long a server may take to publish a segment that has ended.
 _PUBLISHING_NS = SECOND
-# A segment waits for its end, for the next reload of the playlist, and for its download.
-_MAX_DELAY_SEGMENTS = 3
+# A frame waits for the end of its segment, for the next reload of the playlist, and for the server.
+_MAX_DELAY_SEGMENTS = 2
+_SERVER_DELAY_NS = 2 * SECOND
 # The delay shrinks by this share of the time played, so that one late segment has no lasting cost.
 _CATCH_UP = 0.05
 
@@ -120,7 +121,8 @@ class Playout:
     def begin_segment(self, start_ns: int, duration_ns: int) -> None:
         """Notes that the following packets belong to a segment that began at *start_ns*."""
         self._segment_start_ns = start_ns
-        self._max_delay_ns = max(self._max_delay_ns, _MAX_DELAY_SEGMENTS * duration_ns + SECOND)
+        max_delay_ns = _MAX_DELAY_SEGMENTS * duration_ns + _SERVER_DELAY_NS
+        self._max_delay_ns = max(self._max_delay_ns, max_delay_ns)
         self._first_stamp_ns = None
 
     def place(self, stamp_ns: int | None, now_ns: int) -> tuple[int, int]:

@@ -23,6 +23,7 @@ T = TypeVar("T")
 _QUEUE_BYTES = 32 << 20
 _ENTRY_BYTES = 1024  # overhead per packet
 _CLOSE_SECONDS = 0.1
+_TIMEOUT_STEPS = 10
 
 
 class Receiver(Generic[T]):
@@ -105,8 +106,7 @@ class Receiver(Generic[T]):
 
     def _wait_for_packets(self) -> None:
         if self._corrector is None or self._corrector.settles_ns is None:
-            if not self._changed.wait(self._timeout_s):
-                raise TimeoutError
+            self._wait_within_timeout()
             return
 
         remaining_ns = self._corrector.settles_ns - time.monotonic_ns()
@@ -114,6 +114,19 @@ class Receiver(Generic[T]):
             self._changed.wait(remaining_ns / SECOND)
         else:
             self._enqueue(self._corrector.settle(time.monotonic_ns()))
+
+    def _wait_within_timeout(self) -> None:
+        if self._timeout_s is None:
+            self._changed.wait()
+            return
+        # In steps, so that a pause of this process uses up only one of them.
+        for _ in range(_TIMEOUT_STEPS):
+            if self._changed.wait_for(self._has_news, self._timeout_s / _TIMEOUT_STEPS):
+                return
+        raise TimeoutError
+
+    def _has_news(self) -> bool:
+        return bool(self._queue) or self._has_ended
 
     def _run(self) -> None:
         try:
