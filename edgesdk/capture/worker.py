@@ -173,10 +173,12 @@ def _reconnect_for_ever(config: WorkerConfig, control: WorkerControl, publisher:
     while True:
         before, start_s = publisher.frames, time.monotonic()
         error = _connect_once(config, control, publisher)
+        elapsed_s = time.monotonic() - start_s
         if publisher.frames > before:
-            wait = delays.after_frames(time.monotonic() - start_s)
+            wait = delays.after_frames(elapsed_s)
         else:
-            wait = delays.after_failure(error.status if isinstance(error, CameraRefusal) else 0)
+            status = error.status if isinstance(error, CameraRefusal) else 0
+            wait = delays.after_failure(status, elapsed_s)
         control.set(
             state=CameraState.RECONNECTING,
             reason=f"{_error_message(source, error)}{NEXT_TRY}{wait:.1f} s (consecutive failures: "

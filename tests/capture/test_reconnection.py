@@ -11,7 +11,7 @@ def delays_after(status, *, has_worked, is_public=False):
     delays = ReconnectionDelays(random.Random(1).random, is_public=is_public)
     if has_worked:
         delays.after_frames(8.0)
-    return [delays.after_failure(status) for _ in range(100)]
+    return [delays.after_failure(status, 0.0) for _ in range(100)]
 
 
 @pytest.mark.parametrize("has_worked", [False, True])
@@ -35,9 +35,13 @@ def test_rejections_and_public_cameras_keep_a_long_backoff(status, is_public):
     assert min(delays_after(status, has_worked=True, is_public=is_public)[6:]) >= 10
 
 
+def test_an_attempt_that_has_timed_out_is_repeated_at_once():
+    assert ReconnectionDelays(random.Random(1).random).after_failure(0, 5.0) == 0
+
+
 def test_a_stable_connection_is_restored_at_once():
     delays = ReconnectionDelays(random.Random(1).random)
     for _ in range(20):
-        delays.after_failure(404)
+        delays.after_failure(404, 0.0)
     assert delays.after_frames(60.0) <= 0.25
     assert delays.failures == 1

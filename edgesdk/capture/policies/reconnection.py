@@ -47,12 +47,12 @@ class ReconnectionDelays:
             self._prompt.reset()
         return self._prompt.next()
 
-    def after_failure(self, status: int) -> float:
-        """Returns the delay after an attempt without frames. *status* is the camera's HTTP or RTSP
-        status code, or 0."""
+    def after_failure(self, status: int, attempt_s: float) -> float:
+        """Returns the delay after an attempt of *attempt_s* seconds without frames. *status* is the
+        camera's HTTP or RTSP status code, or 0."""
         prompt_delay_s = self._prompt.next()
         if status == HTTPStatus.UNAUTHORIZED and not self._has_worked:
             return self._wrong_login.next()
         if status in _ASKS_FOR_PATIENCE or self._is_public:
             return self._patient.next()
-        return prompt_delay_s
+        return max(0.0, prompt_delay_s - attempt_s)
