@@ -63,22 +63,21 @@ class FrameProperties:
 
 
 class Slot:
-    """A reader's hold on the slot of one frame. It keeps the ring mapped."""
+    """A reader's hold on the slot of one frame."""
 
-    __slots__ = ("_handle", "_held")
+    __slots__ = ("_held",)
 
     def __init__(self, handle: ReaderHandle, c_frame: Any) -> None:
-        self._handle = handle
-        self._held = [c_frame]
+        self._held = [(handle, c_frame)]
 
     def release(self) -> None:
         """Returns the slot to the writer, which may then overwrite the pixels of arrays that still
         refer to it. Idempotent and thread-safe."""
         try:
-            c_frame = self._held.pop()  # atomic; a lock could deadlock in a finaliser
+            handle, c_frame = self._held.pop()  # atomic; a lock could deadlock in a finaliser
         except IndexError:
             return
-        lib.edge_ring_release(self._handle.pointer, c_frame, 1)
+        lib.edge_ring_release(handle.pointer, c_frame, 1)
 
 
 class Frame:
@@ -176,7 +175,11 @@ def hold(handle: ReaderHandle, taken_frame: Any) -> Frame:
     c_frame = ffi.new("edge_frame *", taken_frame)
     slot = Slot(handle, c_frame)
 
-    owner = ffi.gc(c_frame.data, lambda _: slot.release())
+    # The arrays keep the ring mapped through *mapping*, also after the slot has been released.
+    def release(_: object, mapping: ReaderHandle = handle) -> None:
+        slot.release()
+
+    owner = ffi.gc(c_frame.data, release)
     data = np.frombuffer(ffi.buffer(owner, c_frame.bytes), np.uint8)
     data.flags.writeable = False
     return Frame(c_frame, data, slot)

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+from contextlib import closing
+
 from msgspec import structs
 from rich.console import Console
 
 from edgesdk.cli.top import pool_table
+from edgesdk.node.web import WebServer
 from edgesdk.support.snapshot import BoxView, ClientView, PoolView
+from tests.node.web.conftest import SLOW, SceneNode
 
 POOL = PoolView(
     boxes=(
@@ -50,3 +54,24 @@ def test_an_outage_comes_first_and_then_the_missing_notification() -> None:
     blind, unheard, *_ = shown(PoolView(blind="no box has yolo", unheard="no broker")).splitlines()
     assert blind == "Detection unavailable: no box has yolo"
     assert unheard == "Cannot publish to Home Assistant: no broker"
+
+
+def test_config_shows_the_slow_cameras_of_an_agent(tmp_path, in_process) -> None:
+    node = SceneNode()
+    node.slow = SLOW
+    config = tmp_path / "node.toml"
+    with closing(WebServer(node, "127.0.0.1:0")) as server:
+        server.start()
+        config.write_text(f'[web]\nlisten = "{server.url.removeprefix("http://")}"\n')
+        code, output, _ = in_process("top", "--config", config, "--duration", "1ms")
+    assert code == 0
+    assert SLOW.describe("people", "door") in " ".join(output.split())
+
+    code, _, errors = in_process("top", "--config", config)
+    assert code == 2
+    assert "no node answers at 127.0.0.1:" in errors
+
+    config.write_text("")
+    code, _, errors = in_process("top", "--config", config)
+    assert code == 2
+    assert "has no local web UI" in errors

@@ -8,6 +8,7 @@ from rich.console import Console, RenderableType
 
 from edgesdk.cli.member_table import members_table
 from edgesdk.cluster.status import GroupCounts, MemberStatus, SilentMember, StreamStatus
+from tests.node.web.conftest import SLOW
 
 REASON = (
     "10.0.0.6:7440: the peer's certificate has expired by this machine's clock (edgesdk cluster "
@@ -63,6 +64,12 @@ def test_a_silent_members_reason_takes_no_room_from_the_others_figures() -> None
     text = shown(110, members_table([member("hall")], [lost]))
     assert "98.7%" in text
     assert f"yard does not answer: {REASON}" in " ".join(text.split())
+
+
+def test_a_slow_stream_is_named_with_its_cause_and_remedy() -> None:
+    slow = StreamStatus(app="people", camera="door", slow=SLOW)
+    text = shown(160, members_table([replace(member("hall"), streams=[slow])]))
+    assert f"hall: {SLOW.describe('people', 'door')}" in " ".join(text.split())
 
 
 def test_a_stream_that_is_less_exact_is_named_with_its_rung() -> None:

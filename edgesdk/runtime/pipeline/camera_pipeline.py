@@ -527,6 +527,8 @@ class CameraPipeline:
         if not isinstance(error, EdgeError):
             message = f"{stage.where} failed on {self.graph.camera}"
             _seldom.warn(message, error, time.monotonic_ns())
+        # The traceback holds the frame's pixels, and often the error itself.
+        error.__traceback__ = None
         return Missing(End("failed", f"{where}: {' '.join(reason.split())}"[:500]))
 
     def _release_pixels(self, task: FrameTask) -> None:

@@ -8,6 +8,7 @@ import itertools
 import os
 import time
 from collections import Counter
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -210,7 +211,18 @@ def test_failed_inferences_need_no_garbage_collector(cards, monkeypatch):
 
 
 def mock_failing_inference(model, inputs, ready_ns=0):
-    try:
-        raise RuntimeError("the runtime's own error")
-    except RuntimeError as error:
-        raise InferFailed("the inference failed") from error
+    error = InferFailed("the inference failed")  # this variable and the traceback form a cycle
+    raise error
+
+
+def test_arrays_keep_a_closed_ring_mapped_and_a_released_slot_does_not():
+    name = f"pytest.mapping.{os.getpid()}"
+    with RingWriter(name, slot_bytes=4) as writer, RingReader(name) as reader:
+        writer.publish(np.full(4, 7, np.uint8), FrameProperties(2, 2, PixelFormat.GRAY, 2, 0, 0))
+        (frame,) = reader.take()
+
+    frame.slot.release()
+    assert frame.data.tolist() == [7] * 4
+
+    frame.release()
+    assert name not in Path("/proc/self/maps").read_text()
