@@ -25,7 +25,7 @@ _KEYFRAMES = f"keyint={GOP}:min-keyint={GOP}:scenecut=0"
 ENCODINGS = {
     "h264": ("libx264", {"x264-params": f"{_KEYFRAMES}:bframes=0", "preset": "veryfast"}),
     "h264 B-frames": ("libx264", {"x264-params": f"{_KEYFRAMES}:b-adapt=0", "preset": "veryfast"}),
-    "mpeg4": ("mpeg4", {"g": str(GOP), "qscale": "2", "sc_threshold": "1000000000"}),
+    "mpeg4": ("mpeg4", {"g": str(GOP), "qmin": "2", "qmax": "2", "sc_threshold": "1000000000"}),
 }
 
 

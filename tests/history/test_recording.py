@@ -254,7 +254,7 @@ def test_a_node_stores_the_values_of_several_seconds_in_one_transaction(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     batches = []
-    monkeypatch.setattr(values, "LIVE_BATCH_SECONDS", 3600.0)
+    monkeypatch.setattr(values, "_LIVE_BATCH_SECONDS", 3600.0)
     monkeypatch.setattr(values, "write_values", lambda _, batch, live: batches.append(batch) or 0)
     writer = ValueWriter(lambda camera: tmp_path)
     for number in range(4):

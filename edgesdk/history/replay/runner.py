@@ -24,7 +24,7 @@ from edgesdk.graph.frames import FrameInfo, FrameView
 from edgesdk.graph.plan import ExecutionPlan
 from edgesdk.history.replay.stored_history import ReplayHistory
 from edgesdk.history.store.archive import Archive
-from edgesdk.history.store.values import ValueReader
+from edgesdk.history.store.values import STORED_WITHIN_NS, ValueReader
 from edgesdk.runtime import Node
 from edgesdk.runtime.models.choice import compile_with_choices
 from edgesdk.runtime.models.manager import Progress, no_progress
@@ -35,7 +35,8 @@ from edgesdk.support.time_units import DAY, HOUR
 
 # The cost of decoding and processing a frame, relative to skipping one.
 _DECODED = 20
-_SOON_NS = 10_000_000_000
+# Frames this near to one with stored values were missed by a live run, or lost when it was killed.
+_SOON_NS = STORED_WITHIN_NS
 
 
 @contextmanager

@@ -30,7 +30,7 @@ from edgesdk.history.store.hour_files import (
     stored_result,
 )
 from edgesdk.history.store.ownership import FolderMark, read_mark
-from edgesdk.history.store.values import LIVE_BATCH_SECONDS, FrameKey, delete_values, stored_frames
+from edgesdk.history.store.values import STORED_WITHIN_NS, FrameKey, delete_values, stored_frames
 from edgesdk.support.files import write_atomically
 from edgesdk.support.locks import locked_folder
 from edgesdk.support.time_units import HOUR, SECOND
@@ -38,9 +38,6 @@ from edgesdk.support.time_units import HOUR, SECOND
 if TYPE_CHECKING:
     from edgesdk.config import Config
     from edgesdk.history.store.archive import Archive
-
-# A running node has stored a frame's values within this time of its capture.
-_IN_FLIGHT_NS = round((LIVE_BATCH_SECONDS + 2) * SECOND)
 
 
 class Erasure(msgspec.Struct, kw_only=True):
@@ -94,7 +91,7 @@ def forget_span(
         return planned
     now_ns = time.time_ns()
     if planned and start_ns < now_ns:
-        time.sleep(max(0, min(end_ns, now_ns) + _IN_FLIGHT_NS - now_ns) / SECOND)
+        time.sleep(max(0, min(end_ns, now_ns) + STORED_WITHIN_NS - now_ns) / SECOND)
     return _Eraser(start_ns, end_ns, dry_run=False).run(archive, folders)
 
 

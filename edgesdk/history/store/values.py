@@ -29,7 +29,7 @@ from edgesdk.graph.frames import FrameInfo
 from edgesdk.support.locks import locked_folder
 from edgesdk.support.records import Provenance
 from edgesdk.support.stores import check_version
-from edgesdk.support.time_units import HOUR
+from edgesdk.support.time_units import HOUR, SECOND
 
 log = logging.getLogger(__name__)
 
@@ -58,10 +58,12 @@ CREATE TABLE IF NOT EXISTS replayed(
 """
 # The limit on values waiting to be written. Further ones are dropped and counted.
 _WAITING = 20_000
-LIVE_BATCH_SECONDS = 10.0
-"""How long a node collects values. Each transaction rewrites some 30 kB of pages and their log, so
-shorter batches wear out flash storage."""
+# Each transaction rewrites its pages and their log, so short batches wear out flash storage. With
+# the time to write it, a crash loses at most ten seconds.
+_LIVE_BATCH_SECONDS = 9.0
 _REPLAY_BATCH_SECONDS = 0.5
+STORED_WITHIN_NS = 12 * SECOND
+"""A running node has stored a frame's values within this time of its capture."""
 _FRAMES = """
 SELECT incarnation, sequence FROM vals UNION SELECT incarnation, sequence FROM gates
 """
@@ -165,8 +167,12 @@ class ValueWriter:
 
     def _next_batch(self) -> tuple[list[KeptValue], bool]:
         """Returns the entries of the next batch, and whether they are the last."""
-        entries: list[KeptValue] = []
-        until = time.monotonic() + (LIVE_BATCH_SECONDS if self._live else _REPLAY_BATCH_SECONDS)
+        first = self._queue.get()
+        if first is None:
+            return [], True
+
+        entries = [first]
+        until = time.monotonic() + (_LIVE_BATCH_SECONDS if self._live else _REPLAY_BATCH_SECONDS)
         while (remaining_s := until - time.monotonic()) > 0 and len(entries) < _WAITING:
             try:
                 entry = self._queue.get(timeout=remaining_s)
