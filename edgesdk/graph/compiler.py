@@ -322,6 +322,7 @@ class _Adding:
                 since=since,
                 exact=exact,
                 owner=owner,
+                arguments=node.arguments,
             )
         )
         return index

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import inspect
+import logging
 import re
 import threading
 import typing
@@ -26,12 +27,15 @@ import numpy as np
 
 from edgesdk.errors import Cancelled, EdgeError, GraphError
 from edgesdk.graph import parameters as check
+from edgesdk.graph.arguments import BoundCall, bind_call, copy_arguments, with_tuples
 from edgesdk.graph.frames import FrameInfo, FrameView
 from edgesdk.graph.place import Place, deployed_version, format_user_error, graph_error
 from edgesdk.graph.source_digest import NotHashable as NotHashable
 from edgesdk.graph.source_digest import SourceIdentity, identify_source
 from edgesdk.graph.source_digest import source_digest as source_digest
 from edgesdk.values import Classification, Detections, Embedding, Measurement, Picture, RawOutputs
+
+log = logging.getLogger(__name__)
 
 V = TypeVar("V")
 W = TypeVar("W")
@@ -55,6 +59,12 @@ _READ_ONLY = re.compile(r"(?:destination|array|operand|output)\b.* (?:is|marked 
 _COPY_FIRST = (
     "its input is read-only, because other operators and applications share the same memory; "
     "change or draw on a copy: frame = frame.copy()"
+)
+# How Python refuses a list as a key, for startswith, and in a sum with a tuple.
+_NEEDS_TUPLE = re.compile(r"unhashable type: 'list'|tuple.*not \"?list|list \(not \"tuple")
+_LISTS_AS_TUPLES = (
+    "%s: %s needs a tuple where it was given a list (%s), so its lists are converted. That is "
+    "deprecated: pass a tuple to apply"
 )
 
 
@@ -143,7 +153,10 @@ class Operator(Generic[V, W]):
         return callable(getattr(self.state or self.function, "close", None))
 
     def bind(self, streams: Sequence[str], params: Mapping[str, Any]) -> dict[str, Any]:
-        """Checks *params* and the kinds of *streams*; returns the parameters with defaults."""
+        """Checks *params* and the kinds of *streams*; returns the parameters for its id."""
+        return self._bind_call(streams, params).params
+
+    def _bind_call(self, streams: Sequence[str], params: Mapping[str, Any]) -> BoundCall:
         positional = [
             p
             for p in self._step_parameters
@@ -165,7 +178,6 @@ class Operator(Generic[V, W]):
             self._check_kind(value.name, stream_kind)
         if isinstance(self.function, FunctionType):
             settable = [p for p in self._step_parameters if p not in values and p.name != "info"]
-            settable = [p for p in settable if p.kind is not p.VAR_POSITIONAL]
         else:
             missing = [p.name for p in positional[len(streams) :] if p.default is p.empty]
             if missing:
@@ -174,15 +186,12 @@ class Operator(Generic[V, W]):
                     f"its step() also takes {missing[0]!r}: pass one more stream to apply",
                 )
             settable = list(inspect.signature(self.function).parameters.values())
-        signature = inspect.Signature(
-            [p.replace(kind=p.KEYWORD_ONLY) if p.kind is not p.VAR_KEYWORD else p for p in settable]
-        )
-        bound = check.check_call(self.name, signature, (), dict(params))
-        bound.apply_defaults()
-        return {
-            name: check.canonical(self.name, name, value)
-            for name, value in sorted(bound.arguments.items())
-        }
+        keywords = [
+            p if p.kind is p.VAR_KEYWORD else p.replace(kind=p.KEYWORD_ONLY)
+            for p in settable
+            if p.kind is not p.VAR_POSITIONAL
+        ]
+        return bind_call(self.name, self.function, inspect.Signature(keywords), params)
 
     def _check_kind(self, parameter: str, stream_kind: str) -> None:
         hint = self._hints.get(parameter)
@@ -214,13 +223,13 @@ class Operator(Generic[V, W]):
     def start(
         self, params: Mapping[str, Any]
     ) -> tuple[Callable[[Sequence[Any], FrameInfo], Any], Any]:
-        """Starts the operator for one stream; returns a callable and the object that holds its
-        state.
+        """Starts the operator for one stream, with the keyword arguments *params*; returns a
+        callable and the object that holds its state.
         """
         if isinstance(self.function, FunctionType):
             keeper = self.state() if self.stateful and self.state else None
             step: Any = partial(self.function, *([keeper] if self.stateful else []))
-            bound = dict(params)
+            bound = params
         else:
             keeper, bound = self.function(**params), {}
             step = keeper.step
@@ -237,10 +246,12 @@ class CustomStep:
     of a function, has ``close()``. Then calls exclude each other, and raise Cancelled after it.
     """
 
-    def __init__(self, operator: Operator[Any, Any], params: Mapping[str, Any]) -> None:
+    def __init__(self, operator: Operator[Any, Any], arguments: Mapping[str, Any]) -> None:
         self._operator = operator
+        self._arguments = copy_arguments(arguments)
+        self._keeper: Any = None
         try:
-            self._run, self._keeper = operator.start(params)
+            self._run, self._keeper = self._call(operator.start, self._arguments)
             self.closes = _has_close(self._keeper)
         except EdgeError:
             raise
@@ -260,7 +271,7 @@ class CustomStep:
         try:
             with self._lock:
                 self._require_open()
-                output = self._run(step_inputs, info)
+                output = self._call(self._run, step_inputs, info)
         except EdgeError:
             raise
         except (Exception, SystemExit) as error:
@@ -311,6 +322,31 @@ class CustomStep:
             self._keeper[:] = state
         else:
             raise TypeError("it has no import_state(), and its state is not a dict")
+
+    def _call(self, function: Callable[..., V], *arguments: Any) -> V:
+        try:
+            return function(*arguments)
+        except TypeError as error:
+            if not _NEEDS_TUPLE.search(str(error)) or not self._replace_lists():
+                raise
+            log.warning(_LISTS_AS_TUPLES, self._operator.place, self._operator.name, error)
+        return function(*arguments)
+
+    def _replace_lists(self) -> bool:
+        """Turns the lists among the arguments into tuples, also where the instance keeps them, and
+        returns whether there were any. Programs for release 0.4, which did so, may rely on it."""
+        attributes = getattr(self._keeper, "__dict__", {})
+        has_replaced = False
+        for name, value in self._arguments.items():
+            replacement = with_tuples(value)
+            if repr(replacement) == repr(value):
+                continue
+            has_replaced = True
+            self._arguments[name] = replacement
+            for attribute, attribute_value in attributes.items():
+                if attribute_value is value:
+                    attributes[attribute] = replacement
+        return has_replaced
 
     def _require_open(self) -> None:
         if self._is_closed:

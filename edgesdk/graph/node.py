@@ -53,7 +53,7 @@ class GraphNode:
 
     *inputs* are the nodes whose values it takes. *selectors* must pass before it runs; only
     selectors and stateful operators keep them, because they are part of their ids. *output_kind*
-    names its value type.
+    names its value type. *params* enter its id; a custom operator is called with *arguments*.
     """
 
     kind: str
@@ -67,6 +67,7 @@ class GraphNode:
     model: str | None = None
     custom: Operator[Any, Any] | None = None
     written: str = ""  # the method that the user called, if it differs from the kind
+    arguments: Mapping[str, Any] = field(default_factory=dict)
 
 
 Box = tuple[float, float, float, float]

@@ -174,26 +174,6 @@ def size(operator: str, parameter: str, value: object) -> tuple[float, float] | 
     return parsed[0], parsed[1]
 
 
-def canonical(operator: str, parameter: str, value: object) -> Any:
-    """Converts a custom operator's parameter to plain data, which has the same hash everywhere."""
-    if value is None or isinstance(value, (bool, int, float, str, bytes)):
-        if isinstance(value, float) and not math.isfinite(value):
-            raise wrong(operator, parameter, value, "a finite number")
-        if isinstance(value, int) and not -(2**63) <= value < 2**64:
-            raise wrong(operator, parameter, value, "a number of at most 64 bits")
-        return value
-    if isinstance(value, (list, tuple)):
-        return tuple(canonical(operator, parameter, item) for item in value)
-    if isinstance(value, dict) and all(isinstance(key, str) for key in value):
-        return {key: canonical(operator, parameter, item) for key, item in sorted(value.items())}
-    if isinstance(value, numbers.Integral):
-        return int(value)
-    if is_number(value):
-        return canonical(operator, parameter, float(value))
-    expected = "plain data (numbers, strings, lists, dicts), which becomes part of the operator id"
-    raise wrong(operator, parameter, value, expected)
-
-
 def check_call(
     operator: str, signature: inspect.Signature, args: Sequence[object], kwargs: dict[str, Any]
 ) -> inspect.BoundArguments:

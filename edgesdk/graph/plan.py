@@ -83,6 +83,7 @@ class PlannedOperator:
             same id may serve the other applications.
         owner: The isolated application whose custom operator it is or follows. It is not merged
             with the operators of other applications, even if their ids are equal.
+        arguments: The keyword arguments of a custom operator in this process.
     """
 
     index: int
@@ -101,6 +102,7 @@ class PlannedOperator:
     since: int = 0
     exact: bool = False
     owner: str = ""
+    arguments: Mapping[str, Any] = field(default_factory=dict)
 
     @property
     def key(self) -> tuple[str, int]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any
 
+from edgesdk.graph.arguments import EXACT_CONTENT
 from edgesdk.graph.plan import ExecutionPlan, PlannedOperator
 from edgesdk.support.durations import format_duration
 from edgesdk.support.redaction import redact, redact_url
@@ -89,6 +90,8 @@ def _parameter_text(p: PlannedOperator) -> str:
     parts = []
     for key, value in p.params.items():
         if value is None or (key == "anchor" and p.params.get("zone", 0) is None):
+            continue
+        if key == EXACT_CONTENT:
             continue
         if key == "score" and p.role == "inference":
             continue  # the inference's score floor; the user's threshold is a later filter

@@ -169,6 +169,15 @@ def _defaults(definition: ast.stmt) -> dict[str, ast.expr]:
     return {argument.arg: default for argument, default in pairs if default is not None}
 
 
+def keyword_value(expression: ast.expr | None, keyword: str) -> ast.expr:
+    """Returns the argument *keyword* of a call such as ``field(default=1)``, and any other
+    *expression* itself. Without one, the result names nothing."""
+    for argument in expression.keywords if isinstance(expression, ast.Call) else ():
+        if argument.arg == keyword:
+            return argument.value
+    return expression or ast.Name("_", ast.Load())
+
+
 def constant_value(expression: ast.expr, names: Mapping[str, object]) -> object:
     """Evaluates an expression of literals, *names*, and pure library calls such as ``np.ones``.
 

@@ -20,12 +20,13 @@ import secrets
 import sys
 import textwrap
 import threading
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from decimal import Decimal
 from fractions import Fraction
 from functools import cached_property, partial
 from pathlib import PurePath
 from types import (
+    BuiltinMethodType,
     CodeType,
     FunctionType,
     GenericAlias,
@@ -46,6 +47,7 @@ from edgesdk.graph.source_analysis import (
     constant_value,
     initial_values,
     is_library,
+    keyword_value,
     names_in,
     writes_in,
 )
@@ -118,6 +120,12 @@ def identify_source(subject: _Code, state: object = None) -> SourceIdentity:
 def source_digest(subject: _Code) -> str:
     """Returns the digest of :func:`identify_source`."""
     return identify_source(subject).digest
+
+
+def argument_digest(subject: _Code, value: object) -> str:
+    """Returns the hex SHA-256 of *value*, an argument of the operator *subject*, with its types and
+    the order of its items. Raises NotHashable and RecursionError."""
+    return _ArgumentWalk(subject).digest(value)
 
 
 class _Walk:
@@ -211,7 +219,7 @@ class _Walk:
     def _add_namesake(self, key: str, value: object) -> None:
         """Adds a constant or function that may not be read at all, as stored ids include it."""
         value = _unwrap_function(value)
-        if _is_plain(value):
+        if is_plain(value):
             self._pieces[key] = value
         elif isinstance(value, (FunctionType, type)) and value.__module__ == self._module:
             self._add_code(value)
@@ -230,11 +238,14 @@ class _Walk:
                 continue
             if name in self._writes.variables and not _is_module(value):
                 self._leave_unhashed(f"{name!r}, which a function changes", cell)
+            elif _is_blank(value) and function in self._subject_functions:
+                # Unlike a module's variable, it is typically a parameter of the application.
+                self._pieces[f"{key} {name}"] = {"content": _sha256(self._content(value))}
             else:
                 self._add_value(f"{key} {name}", name, value, names_in(function.__code__))
             # Each build of the application would create the value anew, and get another id.
             is_unhashed = not self._holders.isdisjoint((id(cell), id(value)))
-            is_data = not _is_plain(value) and not isinstance(value, (FunctionType, type))
+            is_data = not is_plain(value) and not isinstance(value, (FunctionType, type))
             if is_unhashed and is_data and function in self._subject_functions:
                 raise NotHashable(f"{name!r}, a {type(value).__name__}")
 
@@ -268,6 +279,38 @@ class _Walk:
         namespace = getattr(sys.modules.get(cls.__module__), "__dict__", {})
         namespace = next((method.__globals__ for method in methods), namespace)
         self._add_initial_values(key, attributes, expressions, namespace)
+        self._add_fields(key, cls, expressions, namespace)
+
+    def _add_fields(
+        self,
+        key: str,
+        cls: type[Any],
+        expressions: Mapping[str, ast.expr],
+        namespace: Mapping[str, Any],
+    ) -> None:
+        """Adds those defaults of a dataclass or a struct that are not class attributes."""
+        for name, default, factory in _field_defaults(cls):
+            if factory is not None:
+                expression = keyword_value(expressions.get(name), "default_factory")
+                self._add_factory(f"{key} {name} factory", factory, expression)
+            elif vars(cls).get(name) is not default:  # a class with slots
+                expression = keyword_value(expressions.get(name), "default")
+                self._add_initial_values(key, {name: default}, {name: expression}, namespace)
+
+    def _add_factory(self, key: str, factory: Any, expression: ast.expr) -> None:
+        """Adds a field's *factory*, which is written as *expression*, unless the source has it."""
+        names = ast.unparse(expression).split(".")
+        is_added = isinstance(factory, (FunctionType, type)) and factory in self._keys
+        is_empty_literal = names in (["[]"], ["{}"], ["set()"])  # msgspec makes it a factory
+        if is_added or is_empty_literal:
+            return
+
+        if not isinstance(factory, BuiltinMethodType) or factory.__name__ != "copy":
+            self._add_value(key, names[-1], factory)
+        elif names[0] in self._writes.variables:
+            self._leave_unhashed(f"{names[0]!r}, which a function changes", factory.__self__)
+        else:
+            self._add_value(key, names[0], factory.__self__)
 
     def _add_function_attributes(self, key: str, function: FunctionType) -> None:
         wrapper = function.__code__
@@ -305,7 +348,7 @@ class _Walk:
     def _add_value(self, key: str, name: str, value: object, names: Iterable[str] = ()) -> None:
         """Adds the *value* of the variable *name*. *names* are the attributes that may be read."""
         value = _unwrap_function(value)
-        if _is_plain(value):
+        if is_plain(value):
             self._pieces[key] = value
         elif isinstance(value, ModuleType):
             self._add_module(key, value, frozenset(names))
@@ -319,7 +362,7 @@ class _Walk:
         elif library_name := _library_name(value):
             if name != library_name.rpartition(".")[2]:
                 self._pieces[key] = {"library": library_name}
-        elif _is_empty_container(value) or _is_zeros(value):  # only of use if something fills it
+        elif _is_blank(value):  # only of use if something fills it
             self._leave_unhashed(f"{name!r}, an empty {type(value).__name__}", value)
         elif not isinstance(value, _WITHOUT_EFFECT) and type(value).__module__ != "typing":
             try:
@@ -351,7 +394,7 @@ class _Walk:
 
     def _content(self, value: Any) -> Any:
         """Returns *value* as plain data that names its types. Raises NotHashable."""
-        if type(value) in _PLAIN_TYPES and _is_plain(value):
+        if type(value) in _PLAIN_TYPES and is_plain(value):
             return [type(value).__name__, value]
         if type(value) in _SEQUENCES:
             return [type(value).__name__, [self._content(item) for item in value]]
@@ -425,18 +468,41 @@ class _Walk:
         return "" if module == self._module else f"{released_path(str(module))}:"
 
 
+class _ArgumentWalk(_Walk):
+    """Hashes an argument. It is a copy, so it may also be a container that fills itself."""
+
+    def digest(self, value: object) -> str:
+        known_keys = set(self._pieces)
+        unhashed = dict(self.unhashed)
+        content = self._content(value)
+        if self.unhashed != unhashed:
+            raise NotHashable(type(value).__name__)
+        code = {key: piece for key, piece in self.finish().items() if key not in known_keys}
+        return _sha256([content, code])
+
+    def _parts(self, value: Any) -> Iterable[object]:
+        if isinstance(value, dict):
+            return [list(value.items()), getattr(value, "default_factory", None)]
+        if isinstance(value, (list, tuple)):
+            return [list(value), getattr(value, "_fields", None)]
+        if isinstance(value, (int, float, str, bytes)):  # of a subclass
+            return [repr(value)]
+        return super()._parts(value)
+
+
 def _sha256(data: object) -> str:
     if not isinstance(data, bytes):
         data = msgspec.msgpack.encode(data, order="deterministic")
     return hashlib.sha256(data).hexdigest()
 
 
-def _is_plain(value: object) -> bool:
+def is_plain(value: object) -> bool:
+    """Returns whether *value* is a scalar that msgpack can hold, or a tuple of such."""
     if type(value) is int:
         return -(1 << 63) <= value < 1 << 64
     if type(value) is str:  # file names that are not UTF-8 cannot be encoded
         return re.search("[\ud800-\udfff]", value) is None
-    return type(value) in _PLAIN_TYPES or (type(value) is tuple and all(map(_is_plain, value)))
+    return type(value) in _PLAIN_TYPES or (type(value) is tuple and all(map(is_plain, value)))
 
 
 def _is_module(value: object) -> bool:
@@ -447,8 +513,29 @@ def _is_empty_container(value: object) -> bool:
     return isinstance(value, (list, dict, set, collections.deque)) and not value
 
 
-def _is_zeros(value: object) -> bool:
-    return type(value) is np.ndarray and value.dtype.kind in "biuf" and not value.any()
+def _is_blank(value: object) -> bool:
+    """Returns whether *value* is an empty container, or an array of zeros."""
+    if type(value) is np.ndarray:
+        return value.dtype.kind in "biuf" and not value.any()
+    return _is_empty_container(value)
+
+
+def _field_defaults(cls: type[Any]) -> Iterator[tuple[str, object, object]]:
+    """Yields name, default and factory (or None) of each field with either that the dataclass or
+    struct *cls* declares itself."""
+    inherited = [getattr(base, "__dataclass_fields__", {}) for base in cls.__bases__]
+    for name, field in vars(cls).get("__dataclass_fields__", {}).items():
+        if any(fields.get(name) is field for fields in inherited):
+            continue
+        if field.default_factory is not dataclasses.MISSING:
+            yield name, None, field.default_factory
+        elif field.default is not dataclasses.MISSING:
+            yield name, field.default, None
+    if issubclass(cls, msgspec.Struct):
+        names = reversed(cls.__struct_fields__)
+        for name, default in zip(names, reversed(cls.__struct_defaults__), strict=False):
+            if name in vars(cls) and default is not msgspec.NODEFAULT:
+                yield name, default, getattr(default, "factory", None)
 
 
 def _unwrap_function(value: object) -> Any:

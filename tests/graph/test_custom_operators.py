@@ -1,6 +1,7 @@
 """``@edge.operator``: functions and classes of the user's own."""
 
 import json
+import threading
 from collections.abc import Callable
 from typing import Any
 
@@ -117,9 +118,9 @@ MISTAKES = {
         lambda camera: camera.detect("people").apply(left_of, shar=0.3),
         r"left_of\(shar=0.3\): unknown parameter 'shar'; did you mean 'share'\?",
     ),
-    "a parameter that is no plain data": (
-        lambda camera: camera.detect("people").apply(left_of, share=object),
-        r"left_of\(share=<class 'object'>\): expected plain data",
+    "a parameter that cannot be hashed": (
+        lambda camera: camera.detect("people").apply(left_of, share=threading.Event()),
+        r"left_of\(share=<threading.Event.*\): expected data that can become part",
     ),
     "a stream of the wrong type": (
         lambda camera: camera.apply(left_of),

@@ -12,7 +12,7 @@ from edgesdk.graph.plan_drawing import as_text
 IMPORTS = """\
 import collections, dataclasses, enum, functools, logging, math, os, pathlib, re, threading, types
 import typing
-import numpy as np
+import msgspec, numpy as np
 import edgesdk as edge
 """
 OPERATOR = """
@@ -26,6 +26,7 @@ def main(camera):
     return camera.apply(measure)
 """
 READ = "\ndef read():\n    return ZONE\n"
+FIELD = "\n@dataclasses.dataclass\nclass ZONE:\n    a: list = dataclasses.field(default_factory=%s)"
 
 
 @pytest.fixture
@@ -72,6 +73,15 @@ HASHED = {
     "field order": "ZONE = collections.namedtuple('Z', ['a b', 'b a'][{n} - 1])(1, 2)" + READ,
     "dataclass": "@dataclasses.dataclass\nclass Z:\n    left: int\nZONE = Z({n})" + READ,
     "field default": "N = {n}\nclass ZONE(typing.NamedTuple):\n    left: int = N" + READ,
+    "factory that copies": "N = [{n}]" + FIELD % "N.copy" + READ,
+    "partial as a factory": "N = [{n}]" + FIELD % "functools.partial(list, N)" + READ,
+    "lambda as a factory": "N = [{n}]" + FIELD % "lambda: list(N)" + READ,
+    "library's factory": "N = [list, dict][{n} - 1]" + FIELD % "N" + READ,
+    "default in slots": "N = {n}\n@dataclasses.dataclass(slots=True)\nclass ZONE:\n    a: int = N"
+    + READ,
+    "default of a struct": "N = {n}\nclass ZONE(msgspec.Struct):\n    a: int = N" + READ,
+    "factory of a struct": "N = [{n}]\nclass ZONE(msgspec.Struct):\n"
+    "    a: list = msgspec.field(default_factory=N.copy)" + READ,
     "slots": "class Z:\n    __slots__ = ('a',)\nZONE = Z()\nZONE.a = {n}" + READ,
     "enum": "class Side(enum.Enum):\n    A = 1\n    B = 2\nZONE = Side({n})" + READ,
     "helper's default": "ZONE = [{n}]\ndef read(zone=ZONE):\n    return zone",
@@ -138,6 +148,7 @@ def test_data_that_an_operator_reads_is_part_of_its_id(planned, program):
 NEIGHBOURS = {
     "imported value": "from zones import ZONE" + READ,
     "imported function": "from zones import read",
+    "imported factory": "from zones import read as make" + FIELD % "make" + READ,
     "module attribute": "import zones\ndef read():\n    return zones.ZONE",
     "whole module": "import zones as ZONE" + READ,
 }
@@ -156,6 +167,9 @@ LOCAL = {
     "appended list": "ZONE = [1]\ndef grow():\n    ZONE.append(1)" + READ,
     "assigned item": "ZONE = dict(a=[1])\ndef move():\n    ZONE['a'][0] += 1" + READ,
     "assigned global": "ZONE = 1\ndef move():\n    global ZONE\n    ZONE += 1" + READ,
+    "factory that copies a changed list": "N = [1]\ndef grow():\n    N.append(1)"
+    + FIELD % "N.copy"
+    + READ,
     "accumulator": "ZONE = np.zeros(3)" + READ,
     "empty dict": "ZONE = dict()" + READ,
     "object with state": """
@@ -271,6 +285,30 @@ UNCHANGED = {
             return Zone(), Side.LEFT
         """,
         "a54852b31c9d",
+    ),
+    "fields that the source determines": (
+        """
+        N = 1
+        def make():
+            return [N]
+        @dataclasses.dataclass(slots=True)
+        class Zone:
+            a: list = dataclasses.field(default_factory=list)
+            b: list = dataclasses.field(default_factory=lambda: [N])
+            c: list = dataclasses.field(default_factory=make)
+            d: object = dataclasses.field(default_factory=collections.deque)
+            e: int = dataclasses.field(default=1)
+            f: int = 2
+        @dataclasses.dataclass
+        class Wider(Zone):
+            g: int = dataclasses.field(default=3)
+        class Row(msgspec.Struct):
+            a: int = 1
+            b: list = []
+        def read():
+            return Wider(), Row()
+        """,
+        "99ac250302ed",
     ),
     "state with defaults": (
         """

@@ -100,7 +100,7 @@ def start(planned: PlannedOperator) -> Step:
     if planned.custom is not None:
         from edgesdk.graph.custom import CustomStep
 
-        return CustomStep(planned.custom, planned.params)
+        return CustomStep(planned.custom, planned.arguments)
     if planned.kind not in OPERATORS:
         raise TypeError(f"{planned.role} operators such as {planned.kind} have no steps")
     module, _, name = OPERATORS[planned.kind].step.partition(":")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from dataclasses import field as dataclass_field
 from typing import TYPE_CHECKING, Any, ClassVar, Generic, NoReturn, TypeVar, overload
 
@@ -142,7 +142,7 @@ class Stream(Generic[V]):
         Args:
             function: A function or class decorated with ``@edge.operator(version=1)``.
             *others: Further streams. The operator receives their values after this stream's value.
-            **params: The operator's parameters, as plain data.
+            **params: The operator's keyword arguments, which become part of its id.
 
         Examples:
             >>> @edge.operator(version=1)
@@ -172,16 +172,17 @@ class Stream(Generic[V]):
                     f"{key}= received a stream; pass streams as positional arguments",
                 )
         streams = (self, *others)
+        call = function._bind_call([stream._node.output_kind for stream in streams], params)
         node = self._add(
             "custom",
             "stateful" if function.stateful else "value",
             function.gives(self._node.output_kind),
-            function.bind([stream._node.output_kind for stream in streams], params),
+            call.params,
             inputs=tuple(stream._node for stream in streams),
             selectors=(joined := join(streams)),
             custom=function,
         )
-        return stream_of(node, joined)
+        return stream_of(replace(node, arguments=call.arguments), joined)
 
     @check.call_checked
     def window(

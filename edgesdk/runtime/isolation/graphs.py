@@ -146,7 +146,7 @@ def describe_graph(built: BuiltApplication, addresses: list[CodeAddress]) -> Des
             *(indices(node.inputs), indices(node.selectors)),
             params=pack_data(dict(node.params)),
             model=node.model,
-            custom=None if node.custom is None else _operator(node.custom, len(node.inputs)),
+            custom=None if node.custom is None else _operator(node, node.custom),
             written=node.written,
         )
         for node in index
@@ -161,14 +161,14 @@ def describe_graph(built: BuiltApplication, addresses: list[CodeAddress]) -> Des
     return DescribedGraph(nodes, outputs, sinks)
 
 
-def _operator(custom: Operator[Any, Any], inputs: int) -> DescribedOperator:
+def _operator(node: GraphNode, custom: Operator[Any, Any]) -> DescribedOperator:
     announced = "" if custom.announced is None else custom.announced.__name__
-    views = tuple(map(custom.takes_view, range(inputs)))
+    views = tuple(map(custom.takes_view, range(len(node.inputs))))
     return DescribedOperator(
         custom.name,
         custom.version,
         custom.identity,
-        file_digest(custom),
+        file_digest(node),
         custom.stateful,
         custom.place,
         announced,
@@ -177,9 +177,11 @@ def _operator(custom: Operator[Any, Any], inputs: int) -> DescribedOperator:
     )
 
 
-def file_digest(custom: Operator[Any, Any]) -> str:
-    """Returns the SHA-256 of the file that defines an operator."""
-    return hashlib.sha256("".join(linecache.getlines(custom.place.file)).encode()).hexdigest()
+def file_digest(node: GraphNode) -> str:
+    """Returns the SHA-256 of the files that define and apply the custom operator of *node*."""
+    assert node.custom is not None
+    lines = linecache.getlines(node.custom.place.file) + linecache.getlines(node.place.file)
+    return hashlib.sha256("".join(lines).encode()).hexdigest()
 
 
 def _writer(sink: DeclaredSink, address: CodeAddress) -> DescribedWriter | None:

@@ -132,13 +132,16 @@ class _Code:
     ) -> bool:
         """Constructs an operator, and returns whether it has ``close()``."""
         nodes = self._graph(address.build).nodes()[address.position :]
-        custom = nodes[0].custom if nodes else None
+        if not nodes or nodes[0].custom is None:
+            raise GraphError(_CHANGED)
+        node, custom = nodes[0], nodes[0].custom
         # An unchanged file may compute other data in a restarted worker, such as random colours.
-        if not custom or (custom.source != source and graphs.file_digest(custom) != file_digest):
+        is_same = custom.source == source and node.params == params
+        if not is_same and graphs.file_digest(node) != file_digest:
             raise GraphError(_CHANGED)
         if address.build not in self._described:  # a camera was added after this worker started
             self.build(address.build)
-        started = self.steps[step] = CustomStep(custom, params)
+        started = self.steps[step] = CustomStep(custom, node.arguments)
         return started.closes
 
     def close(self, step: int) -> None:
