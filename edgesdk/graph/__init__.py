@@ -5,23 +5,27 @@
 :class:`ExecutionPlan`, and :mod:`~edgesdk.graph.operators` implements the built-in operators.
 """
 
-from edgesdk.graph.application import Application, BuiltApplication, app, load_application
-from edgesdk.graph.compiler import compile_applications, execution_id, operator_id
-from edgesdk.graph.custom import Operator, operator
-from edgesdk.graph.frames import FrameInfo, FrameView
-from edgesdk.graph.operators.speed import ground_plane
-from edgesdk.graph.plan import ExecutionPlan, PlannedOperator, PlannedSink, Step
-from edgesdk.graph.streams import (
-    Camera,
-    ClassificationStream,
-    DetectionStream,
-    EmbeddingStream,
-    Frames,
-    MeasurementStream,
-    RawStream,
-    Stream,
-    TrackStream,
-)
+import importlib
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from edgesdk.graph.application import Application, BuiltApplication, app, load_application
+    from edgesdk.graph.compiler import compile_applications, execution_id, operator_id
+    from edgesdk.graph.custom import Operator, operator
+    from edgesdk.graph.frames import FrameInfo, FrameView
+    from edgesdk.graph.operators.speed import ground_plane
+    from edgesdk.graph.plan import ExecutionPlan, PlannedOperator, PlannedSink, Step
+    from edgesdk.graph.streams import (
+        Camera,
+        ClassificationStream,
+        DetectionStream,
+        EmbeddingStream,
+        Frames,
+        MeasurementStream,
+        RawStream,
+        Stream,
+        TrackStream,
+    )
 
 __all__ = [
     "Application",
@@ -50,3 +54,18 @@ __all__ = [
     "operator",
     "operator_id",
 ]
+
+_HOMES = ("frames", "custom", "plan", "streams", "application", "compiler", "operators.speed")
+
+
+def _load(name: str) -> Any:
+    """Imports a name on first use: an SQL query needs the operators' traits, but not NumPy."""
+    for home in _HOMES if name in __all__ else ():
+        names = vars(importlib.import_module(f"{__name__}.{home}"))
+        if name in names:
+            return names[name]
+    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+
+
+if not TYPE_CHECKING:  # or a type checker would accept any name
+    __getattr__ = _load

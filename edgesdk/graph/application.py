@@ -25,7 +25,8 @@ from edgesdk.graph import parameters as check
 from edgesdk.graph.application_params import convert_params, missing_params
 from edgesdk.graph.model_lookup import locate_model
 from edgesdk.graph.node import Build, DeclaredSink, GraphNode
-from edgesdk.graph.place import Place, did_you_mean, format_user_error, graph_error, module_location
+from edgesdk.graph.place import Place, did_you_mean, format_user_error, graph_error
+from edgesdk.graph.source_analysis import module_location
 from edgesdk.graph.streams import Camera, Frames, Stream
 from edgesdk.graph.streams.base import UnknownOperator
 from edgesdk.support.toml.places import LocatedTable

@@ -66,15 +66,6 @@ def deployed_version(file: str) -> str:
     return match[1] if match else ""
 
 
-def module_location(module: object) -> str:
-    """Returns a module's file, a namespace package's first folder, or an empty text."""
-    names = getattr(module, "__dict__", {})
-    try:
-        return str(names.get("__file__") or next(iter(names.get("__path__") or ()), ""))
-    except (KeyError, AttributeError, TypeError):  # the parent package was unloaded
-        return ""
-
-
 def graph_error(operator: str, text: str, place: Place | None = None) -> GraphError:
     """Builds a GraphError with the location, operator and message: ``people.py:9: track: ...``."""
     return GraphError(f"{place or Place.of_caller()}: {operator}: {text}")

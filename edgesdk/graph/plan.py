@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Protocol
 
 from edgesdk.graph.custom import Operator
 from edgesdk.graph.node import Role
+from edgesdk.graph.operators import OPERATORS, Counted, start
 from edgesdk.graph.place import Place
 from edgesdk.graph.regions import keeps_state
 
@@ -115,6 +116,16 @@ class PlannedOperator:
         return None if self.model is None else str(self.model.digest)
 
     @property
+    def counts(self) -> Counted | None:
+        """Returns what it counts, if it is a built-in counter."""
+        return OPERATORS[self.kind].counts if self.kind in OPERATORS else None
+
+    @property
+    def is_zone(self) -> bool:
+        """Returns whether it reports the tracks inside a polygon."""
+        return self.counts == "zone" and self.params["polygon"] is not None
+
+    @property
     def is_private(self) -> bool:
         """Returns whether its images must stay on this node and its outputs in memory."""
         return self.kind == "appearance"
@@ -141,8 +152,6 @@ class PlannedOperator:
 
         A selector's step returns a bool. Every other step returns a value of the type *gives*.
         """
-        from edgesdk.graph.operators import start
-
         return (
             self.custom.new_step(self.params)
             if isinstance(self.custom, OperatorProxy)

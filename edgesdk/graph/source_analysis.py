@@ -14,8 +14,6 @@ from functools import lru_cache
 from types import CodeType, ModuleType
 from typing import NamedTuple
 
-from edgesdk.graph.place import module_location
-
 _MUTATING_METHODS = frozenset(
     {"add", "append", "appendleft", "clear", "discard", "extend", "fill", "insert", "pop"}
     | {"popitem", "popleft", "put", "remove", "reverse", "rotate", "setdefault", "sort", "update"}
@@ -207,6 +205,15 @@ def names_in(code: CodeType, *instructions: str) -> set[str]:
         if isinstance(constant, CodeType):
             names |= names_in(constant, *instructions)
     return names
+
+
+def module_location(module: object) -> str:
+    """Returns a module's file, a namespace package's first folder, or an empty text."""
+    names = getattr(module, "__dict__", {})
+    try:
+        return str(names.get("__file__") or next(iter(names.get("__path__") or ()), ""))
+    except (KeyError, AttributeError, TypeError):  # the parent package was unloaded
+        return ""
 
 
 def is_library(module: ModuleType | str | None) -> bool:

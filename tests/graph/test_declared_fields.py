@@ -1,5 +1,8 @@
 """The fields that an operator declares are those that it produces, and SQL can read them."""
 
+import re
+from pathlib import Path
+
 import pytest
 
 import edgesdk as edge
@@ -25,6 +28,31 @@ def measured(camera):
         "dwell": tracks.dwell(polygon=ZONE),
         "window": tracks.window(seconds=1),
     }
+
+
+COUNTER_FIELDS = {
+    "tracks": [{"total", "new"}],
+    "zone": [{"now", "inside"}, {"now", "tracks"}],
+    "line": [{"in", "out", "crossed"}],
+}
+
+
+@pytest.mark.parametrize("kind", [kind for kind, spec in OPERATORS.items() if spec.counts])
+def test_a_counter_has_the_fields_that_events_are_made_from(kind):
+    spec = OPERATORS[kind]
+    assert any(fields <= spec.fields.keys() for fields in COUNTER_FIELDS[spec.counts])
+
+
+def test_no_module_outside_the_graph_lists_counters_by_name():
+    package = Path(edge.__file__).parent
+    names = "|".join(kind for kind, spec in OPERATORS.items() if spec.counts and kind != "count")
+    naming = [
+        str(file.relative_to(package))
+        for file in sorted(package.rglob("*.py"))
+        if "graph" not in file.relative_to(package).parts
+        and re.search(f'"({names})"', file.read_text())
+    ]
+    assert naming == ["history/events/result_columns.py"]  # recognises the files of release 0.3
 
 
 @pytest.mark.slow

@@ -11,52 +11,84 @@ method in :mod:`edgesdk.graph.streams`.
 from __future__ import annotations
 
 import importlib
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 if TYPE_CHECKING:
     from edgesdk.graph.plan import PlannedOperator, Step
 
-__all__ = ["OPERATORS", "OperatorSpec", "numbers_of", "start", "version_of"]
+__all__ = ["OPERATORS", "OperatorSpec", "kinds_counting", "numbers_of", "start", "version_of"]
 
 
-FieldType = Literal["int", "float", "text", "duration", "ids", "dwell_times"]
-"""The type of a measurement's field: a measured number, a fixed text or duration in seconds, a list
-of track ids, or seconds by track."""
+FieldType = Literal["int", "total", "float", "duration", "period", "text", "ids", "dwell_times"]
+"""The type of a measurement's field. The first four are measured numbers: a *total* only grows
+until its counter restarts, and a *duration* is in seconds. A *period*, in seconds, and a *text*
+are fixed. *ids* is a list of track ids, and *dwell_times* has seconds by track."""
+
+Counted = Literal["tracks", "zone", "line"]
+"""What a counter counts. Events, SQL and Home Assistant then expect these fields:
+
+- ``tracks``: ``total``, and the ids in ``new``.
+- ``zone``: ``now``, and the ids in ``inside`` or the dwell times in ``tracks``. It has the
+  parameter ``polygon``, which is None for the whole frame.
+- ``line``: ``in``, ``out``, and the ids in ``crossed``.
+"""
+
+MEASURED_TYPES = ("int", "total", "float", "duration")
+_TRACKING_FPS = 2  # below it, walking people get new track ids or none
+
+
+def _line_count_fps(params: Mapping[str, Any]) -> int:
+    # With confirm=2 on six MOT15 sequences, 4 FPS counts 95 % of the crossings that 5 FPS does,
+    # and 3 FPS 80 %.
+    return int(params["confirm"]) + 2
 
 
 class OperatorSpec(NamedTuple):
-    """Declares a built-in operator.
+    """Declares a built-in operator and its traits.
 
     Attributes:
         step: Its class, as ``module:Class`` in this package. It is imported on first use.
         version: Part of its ids. Released ids are a stored format, so a correction keeps it.
         fields: For a measurement, its fields. ``window`` accepts the numbers among them, and SQL
-            queries get their column types from them.
+            columns and Home Assistant's sensors get their types from them.
+        counts: For a counter, what it counts.
+        needed_fps: For a counter, returns the lowest frame rate at which it is reliable for walking
+            people, given its parameters.
     """
 
     step: str
     version: int = 1
     fields: Mapping[str, FieldType] = {}
+    counts: Counted | None = None
+    needed_fps: Callable[[Mapping[str, Any]], int] = lambda params: _TRACKING_FPS
 
 
 OPERATORS: Mapping[str, OperatorSpec] = {
     "attach": OperatorSpec("detections:Attach"),
     "burst": OperatorSpec("sample:Burst"),
     "count": OperatorSpec(
-        "count:TrackCount", version=2, fields={"now": "int", "total": "int", "new": "ids"}
+        "count:TrackCount",
+        version=2,
+        fields={"now": "int", "total": "total", "new": "ids"},
+        counts="tracks",
     ),
     "crop": OperatorSpec("views:Crop"),
     "dwell": OperatorSpec(
         "count:Dwell",
         version=3,
-        fields={"tracks": "dwell_times", "now": "int", "mean": "float", "max": "float"},
+        fields={"tracks": "dwell_times", "now": "int", "mean": "duration", "max": "duration"},
+        counts="zone",
     ),
     "filter": OperatorSpec("detections:Filter"),
     "gate": OperatorSpec("gate:Gate", version=4),
     "identify": OperatorSpec("identify:Identify", version=2),
     "line_count": OperatorSpec(
-        "count:LineCount", version=4, fields={"in": "int", "out": "int", "crossed": "ids"}
+        "count:LineCount",
+        version=4,
+        fields={"in": "total", "out": "total", "crossed": "ids"},
+        counts="line",
+        needed_fps=_line_count_fps,
     ),
     "sample": OperatorSpec("sample:Sample"),
     "speed": OperatorSpec("speed:Speed", version=2),
@@ -67,7 +99,7 @@ OPERATORS: Mapping[str, OperatorSpec] = {
         "window:Window",
         fields={
             "aggregate": "text",
-            "seconds": "duration",
+            "seconds": "period",
             "value": "float",
             "frames": "int",
             "running": "float",
@@ -75,7 +107,10 @@ OPERATORS: Mapping[str, OperatorSpec] = {
     ),
     "zone": OperatorSpec("views:Zone"),
     "zone_count": OperatorSpec(
-        "count:ZoneCount", version=3, fields={"now": "int", "total": "int", "inside": "ids"}
+        "count:ZoneCount",
+        version=3,
+        fields={"now": "int", "total": "total", "inside": "ids"},
+        counts="zone",
     ),
 }
 
@@ -83,9 +118,12 @@ OPERATORS: Mapping[str, OperatorSpec] = {
 def numbers_of(kind: str) -> tuple[str, ...] | None:
     """Returns the numeric fields of the measurement *kind*; None unless it is a built-in one."""
     fields = OPERATORS[kind].fields if kind in OPERATORS else {}
-    return (
-        tuple(name for name, type_name in fields.items() if type_name in ("int", "float")) or None
-    )
+    return tuple(name for name in fields if fields[name] in MEASURED_TYPES) or None
+
+
+def kinds_counting(counted: Counted) -> tuple[str, ...]:
+    """Returns the kinds of the counters of *counted*."""
+    return tuple(kind for kind, spec in OPERATORS.items() if spec.counts == counted)
 
 
 def version_of(kind: str, params: Mapping[str, Any]) -> int:

@@ -9,7 +9,8 @@ from typing import TYPE_CHECKING, Any, Literal, TypeVar, get_args, overload
 from edgesdk.graph import parameters as check
 from edgesdk.graph.custom import Operator
 from edgesdk.graph.node import GraphNode, camera_of
-from edgesdk.graph.operators.frame_rate import is_too_slow, needed_fps, warn_too_slow
+from edgesdk.graph.operators import OPERATORS
+from edgesdk.graph.operators.frame_rate import is_too_slow, warn_too_slow
 from edgesdk.graph.operators.speed import plane_of
 from edgesdk.graph.parameters import Model, Points
 from edgesdk.graph.streams.base import MeasurementStream, Stream
@@ -244,7 +245,7 @@ class TrackStream(DetectionStream, output_kind="tracks", noun="tracks"):
         frames = check.count("line_count", "confirm", confirm)
         build = self._node.build
         fps = _sampled_fps(self._selectors) / build.pace  # the rate as written, before degradation
-        needed = needed_fps("line_count", {"confirm": frames})
+        needed = OPERATORS["line_count"].needed_fps({"confirm": frames})
         if is_too_slow(fps, needed):
             source = f"sample() in application {build.application!r}"
             warn_too_slow("line_count", source, round(fps, 3), needed)

@@ -5,14 +5,15 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from functools import cache
 from pathlib import Path
-from typing import Annotated, Any, Literal, TypeVar
+from typing import Annotated, Any, TypeVar
 
 import msgspec
 import numpy as np
 
 from edgesdk.errors import HistoryError
+from edgesdk.graph.operators import kinds_counting
 from edgesdk.history.events.summary import Box, Column, Mention, ResultColumns, Sightings
-from edgesdk.history.events.zones import ZONE_KINDS, TrackerOutputs, ZoneReport, zone_visits
+from edgesdk.history.events.zones import TrackerOutputs, ZoneReport, zone_visits
 from edgesdk.history.sql.result_sql import (
     OTHER_FIELDS,
     column_names,
@@ -36,6 +37,7 @@ T = TypeVar("T")
 _Number = Annotated[int, msgspec.Meta(ge=-(1 << 62), le=1 << 62)]
 _TIMEOUT_S = 60.0
 _HEAD = ("incarnation", "sequence", "width", "height")
+_ZONE_KINDS = kinds_counting("zone")
 # Files of releases up to 0.3 do not record the kind of a column.
 _KIND_OF_FIELDS = {
     frozenset({"now", "total"}): "zone_count",
@@ -69,7 +71,7 @@ class _DwellTime(msgspec.Struct, gc=False):
 
 
 class _ZoneOutput(msgspec.Struct, gc=False):
-    type: Literal["zone_count", "dwell"]
+    type: str
     now: Annotated[int, msgspec.Meta(gt=0)]  # an empty zone identifies no track
     total: int | None = None
     inside: list[_Number] | None = None
@@ -153,10 +155,12 @@ def columns_of(results: Iterable[ResultLine]) -> ResultColumns:
 def _zone_reports(
     frame: int, name: str, data: msgspec.Raw | str, trackers: Sequence[TrackerOutputs]
 ) -> Iterator[ZoneReport]:
-    """Yields the report of the output *name*, if it is a ``zone_count`` or ``dwell``."""
+    """Yields the report of the output *name*, if it counts in a zone."""
     try:
         zone = _ZONE.decode(data)
     except msgspec.DecodeError:
+        return
+    if zone.type not in _ZONE_KINDS:
         return
     tracker = next((tracker for tracker in trackers if name in tracker.outputs), None)
     times = zone.tracks or []
@@ -208,9 +212,9 @@ class PackedResults:
         for name, stored_type, *_ in self._select("*", "LIMIT 0").description:
             if name == OTHER_FIELDS and "trackers" in dict(stored_type.children):
                 self._trackers = f"{sql_name(OTHER_FIELDS)}.trackers"
-        self._detections = self._columns_of_kind("detections")
-        self._counts = self._columns_of_kind("count")
-        self._lines = self._columns_of_kind("line_count")
+        self._detections = self._columns_of_kinds(["detections"])
+        self._counts = self._columns_of_kinds(kinds_counting("tracks"))
+        self._lines = self._columns_of_kinds(kinds_counting("line"))
         regular = {*self._detections, *self._counts, *self._lines}
         # Outputs that have those shapes in some records only.
         self._irregular = [
@@ -302,11 +306,12 @@ class PackedResults:
         columns = frame_of[rows], track, coded, score, np.stack(box, axis=1)
         return Sightings._make((*(np.asarray(column)[order] for column in columns), list(codes)))
 
-    def _columns_of_kind(self, kind: str) -> list[str]:
-        """Returns the columns with the fields of the built-in *kind*, and perhaps more."""
-        declared = BUILT_IN[kind]
+    def _columns_of_kinds(self, kinds: Sequence[str]) -> list[str]:
+        """Returns the columns with the fields of one of the built-in *kinds*, and perhaps more."""
         return [
-            name for name, column_type in self._types.items() if _includes(column_type, declared)
+            name
+            for name, column_type in self._types.items()
+            if any(_includes(column_type, BUILT_IN[kind]) for kind in kinds)
         ]
 
     @property
@@ -333,12 +338,12 @@ class PackedResults:
 
 
 def _zone_type(column: ColumnType) -> StructType | None:
-    """Returns *column* with its kind, if it may hold ``zone_count`` or ``dwell`` results."""
+    """Returns *column* with its kind, if it may hold the results of a zone."""
     if not isinstance(column, StructType):
         return None
     kind = _KIND_OF_FIELDS.get(frozenset(column.fields)) if column.kind is None else column.kind
     has_several_kinds = column.fields.keys() >= {"type", "now"}
-    return StructType(column.fields, kind) if kind in ZONE_KINDS or has_several_kinds else None
+    return StructType(column.fields, kind) if kind in _ZONE_KINDS or has_several_kinds else None
 
 
 def _decode_trackers(data: str | None) -> Sequence[TrackerOutputs]:

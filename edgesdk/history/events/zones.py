@@ -18,8 +18,6 @@ from edgesdk.history.events.summary import ResultColumns, ZoneVisits
 if TYPE_CHECKING:
     from edgesdk.graph.plan import ExecutionPlan
 
-ZONE_KINDS = ("zone_count", "dwell")
-
 _ROUNDING_US = 1000  # of a dwell time
 
 _View = dict[int, tuple[int, list[float]]]  # the class and box of each track in a frame
@@ -49,7 +47,7 @@ class ZoneReport(NamedTuple):
 
 
 def trackers_of(plan: ExecutionPlan, app: str, camera: str) -> list[TrackerOutputs]:
-    """Returns the trackers of *app* that have a ``zone_count`` or ``dwell`` output."""
+    """Returns the trackers of *app* that have an output that counts in a zone."""
     outputs = plan.outputs.get((app, camera), {})
     names_by_tracker: dict[frozenset[int], list[str]] = {}
     for name, index in outputs.items():
@@ -57,8 +55,8 @@ def trackers_of(plan: ExecutionPlan, app: str, camera: str) -> list[TrackerOutpu
     trackers = []
     for names in names_by_tracker.values():
         operators = {name: plan.operators[outputs[name]] for name in names}
-        counters = [name for name in names if operators[name].kind in ZONE_KINDS]
-        zones = [name for name in counters if operators[name].params["polygon"] is not None]
+        counters = [name for name in names if operators[name].counts == "zone"]
+        zones = [name for name in counters if operators[name].is_zone]
         if counters:
             trackers.append(TrackerOutputs(tuple(names), tuple(zones)))
     return trackers

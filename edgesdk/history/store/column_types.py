@@ -11,6 +11,8 @@ from typing import Any
 
 import msgspec
 
+from edgesdk.graph.operators import OPERATORS, FieldType
+
 JSON = "JSON"
 WIDE_INTEGER = "HUGEINT"
 STORED_WIDE_INTEGER = "DECIMAL(38,0)"
@@ -56,23 +58,26 @@ DETECTION = StructType(
     }
 )
 _POSE = StructType({**DETECTION.fields, "keypoints": ListType(ListType("DOUBLE"))})
-_IDS = ListType("BIGINT")
+_COLUMN_OF_FIELD: dict[FieldType, ColumnType] = {
+    "int": "BIGINT",
+    "total": "BIGINT",
+    "float": "DOUBLE",
+    "duration": "DOUBLE",
+    "period": "DOUBLE",
+    "text": "VARCHAR",
+    "ids": ListType("BIGINT"),
+    "dwell_times": ListType(StructType({"track_id": "BIGINT", "seconds": "DOUBLE"})),
+}
 # Declared, so that the columns exist after a quiet night, when every list was empty.
 _BUILT_IN_FIELDS: dict[str, dict[str, ColumnType]] = {
     "detections": {"items": ListType(DETECTION)},
     "classification": {"items": ListType(StructType(_CLASS))},
     "embedding": {"vector": ListType("DOUBLE")},
-    "count": {"now": "BIGINT", "total": "BIGINT", "new": _IDS},
-    "zone_count": {"now": "BIGINT", "total": "BIGINT", "inside": _IDS},
-    "line_count": {"in": "BIGINT", "out": "BIGINT", "crossed": _IDS},
-    "dwell": {
-        "tracks": ListType(StructType({"track_id": "BIGINT", "seconds": "DOUBLE"})),
-        **{"now": "BIGINT", "mean": "DOUBLE", "max": "DOUBLE"},
-    },
-    "window": {
-        **{"aggregate": "VARCHAR", "seconds": "DOUBLE", "value": "DOUBLE"},
-        **{"frames": "BIGINT", "running": "DOUBLE"},
-    },
+}
+_BUILT_IN_FIELDS |= {
+    kind: {name: _COLUMN_OF_FIELD[field_type] for name, field_type in spec.fields.items()}
+    for kind, spec in OPERATORS.items()
+    if spec.fields
 }
 BUILT_IN = {kind: StructType(fields, kind) for kind, fields in _BUILT_IN_FIELDS.items()}
 

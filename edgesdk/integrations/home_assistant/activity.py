@@ -14,7 +14,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from edgesdk.integrations.home_assistant.events import ObjectEvent, ObjectEvents
-from edgesdk.integrations.home_assistant.outputs import StreamName, is_zone, output_name
+from edgesdk.integrations.home_assistant.outputs import StreamName, output_name
 from edgesdk.support.log import ThrottledLogger
 
 if TYPE_CHECKING:
@@ -113,7 +113,7 @@ class ActivityTracker:
         events, image = self._objects[camera].update(app, origin), None
         if events and origin.view is not None and self._allows_image(camera):
             image = _marked_copy(origin.view, events)
-        zones = {stage.index for stage in origin.stages if is_zone(stage.planned)}
+        zones = {stage.index for stage in origin.stages if stage.planned.is_zone}
         with self._lock:
             now_s = self._clock()
             self._unanalysed.pop(stream, None)

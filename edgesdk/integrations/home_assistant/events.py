@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Hashable
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from edgesdk.integrations.home_assistant.outputs import is_zone
 from edgesdk.values import Detections
 
 if TYPE_CHECKING:
@@ -45,10 +44,10 @@ class ObjectEvents:
             candidates: list[tuple[Hashable, int, dict[str, Any]]] = []
             for track in rows:
                 candidates.append((None, track, {"event_type": "appeared"}))
-            if is_zone(operator):
+            if operator.is_zone:
                 for track in tracks_inside(value.fields):
                     candidates.append((output, track, {"event_type": "entered", "zone": output}))
-            elif operator.kind == "line_count":
+            elif operator.counts == "line":
                 direction = self._direction(app, output, value.fields)
                 crossing = (output, operator.key, value.fields["in"], value.fields["out"])
                 for track in value.fields["crossed"]:
@@ -76,7 +75,7 @@ class ObjectEvents:
 
 
 def tracks_inside(fields: Any) -> list[int]:
-    """Returns the track ids in the fields of a ``zone_count`` or ``dwell``."""
+    """Returns the track ids in the fields of a zone's counter."""
     if "inside" in fields:
         return list(fields["inside"])
     return [stay["track_id"] for stay in fields["tracks"]]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Literal
 
-from edgesdk.graph.operators import OPERATORS
+from edgesdk.graph.operators import OPERATORS, FieldType
 
 if TYPE_CHECKING:
     from edgesdk.graph.plan import ExecutionPlan, PlannedOperator
@@ -15,14 +15,12 @@ StreamName = tuple[str, str]
 Quantity = Literal["number", "total", "duration", "speed"]
 """A total only grows until its counter restarts. Durations are in s, and speeds in m/s."""
 
-_QUANTITIES: dict[tuple[str, str], Quantity] = {
-    ("count", "total"): "total",
-    ("zone_count", "total"): "total",
-    ("line_count", "in"): "total",
-    ("line_count", "out"): "total",
-    ("dwell", "mean"): "duration",
-    ("dwell", "max"): "duration",
-    ("window", "seconds"): "duration",
+_QUANTITY_OF_FIELD: dict[FieldType, Quantity] = {
+    "int": "number",
+    "float": "number",
+    "total": "total",
+    "duration": "duration",
+    "period": "duration",
 }
 
 
@@ -30,11 +28,6 @@ def output_name(stream: StreamName, output: str) -> str:
     """Returns a name such as ``door people porch``. Unique ids are made from it."""
     app, camera = stream
     return f"{camera} {app}" if output == app else f"{camera} {app} {output}"
-
-
-def is_zone(operator: PlannedOperator) -> bool:
-    """Returns whether *operator* reports the tracks inside a polygon."""
-    return operator.kind in ("zone_count", "dwell") and operator.params["polygon"] is not None
 
 
 def planned_numbers(plan: ExecutionPlan) -> dict[str, tuple[StreamName, Quantity]]:
@@ -45,7 +38,7 @@ def planned_numbers(plan: ExecutionPlan) -> dict[str, tuple[StreamName, Quantity
             operator = plan.operators[index]
             fields = OPERATORS[operator.kind].fields if operator.kind in OPERATORS else {}
             for field, field_type in fields.items():
-                if field_type in ("int", "float", "duration"):
+                if field_type in _QUANTITY_OF_FIELD:
                     name = f"{output_name(stream, output)} {field}"
                     numbers[name] = stream, _quantity(plan, operator, field)
     return numbers
@@ -66,7 +59,7 @@ def planned_zones(plan: ExecutionPlan) -> dict[str, StreamName]:
     zones = {}
     for stream, outputs in plan.outputs.items():
         for output, index in outputs.items():
-            if is_zone(plan.operators[index]):
+            if plan.operators[index].is_zone:
                 zones[output_name(stream, output)] = stream
     return zones
 
@@ -80,4 +73,5 @@ def _quantity(plan: ExecutionPlan, operator: PlannedOperator, field: str) -> Qua
         if operator.params.get("name") == field:
             return "speed" if operator.kind == "speed" else "number"
         return _quantity(plan, plan.operators[operator.inputs[0]], field)
-    return _QUANTITIES.get((operator.kind, field), "number")
+    fields = OPERATORS[operator.kind].fields if operator.kind in OPERATORS else {}
+    return _QUANTITY_OF_FIELD[fields[field]] if field in fields else "number"

@@ -6,7 +6,8 @@ from collections import deque
 from dataclasses import dataclass, field
 
 from edgesdk.graph.frames import FrameInfo
-from edgesdk.graph.operators.frame_rate import is_too_slow, needed_fps, warn_too_slow
+from edgesdk.graph.operators import OPERATORS
+from edgesdk.graph.operators.frame_rate import is_too_slow, warn_too_slow
 from edgesdk.graph.plan import PlannedOperator
 
 _WINDOW_NS = 5_000_000_000
@@ -57,7 +58,7 @@ class CountRates:
         if window.covered_ns < _WINDOW_NS:
             return
         fps = float(f"{window.analysed * 1e9 / window.covered_ns:.2g}")
-        needed = needed_fps(counter.kind, counter.params)
+        needed = OPERATORS[counter.kind].needed_fps(counter.params)
         if is_too_slow(fps, needed):
             if not self.unreliable_ns:
                 source = f"camera {counter.camera!r}, after sampling and dropped frames,"

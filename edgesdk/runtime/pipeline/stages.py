@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Any
 from edgesdk.capture.demand import Rate
 from edgesdk.errors import EdgeError
 from edgesdk.graph.frames import FrameInfo, FrameView
-from edgesdk.graph.operators.frame_rate import COUNTERS
 from edgesdk.graph.operators.gate import Gate
 from edgesdk.graph.plan import ExecutionPlan, PlannedOperator, PlannedRung, Step, Verdict
 from edgesdk.runtime.accounting.latency import LatencyHistogram
@@ -70,7 +69,7 @@ class Stage:
         self.takes_frames = any(plan.operators[i].gives == "frames" for i in planned.inputs)
         self.stateful = planned.role == "stateful"
         self.own = planned.custom is not None
-        self.is_counter = planned.kind in COUNTERS
+        self.is_counter = planned.counts is not None
         first = planned
         while first.role == "inference" and plan.operators[first.inputs[0]].role == "inference":
             first = plan.operators[first.inputs[0]]
