@@ -51,7 +51,15 @@ from edgesdk.inference.backend import (
 )
 from edgesdk.inference.cuda import cuda
 from edgesdk.inference.host import cores, processor, release_memory
-from edgesdk.inference.model_file import ModelFile, card_shapes, check_outputs, check_size
+from edgesdk.inference.model_file import (
+    ModelFile,
+    card_shapes,
+    check_outputs,
+    check_size,
+    real_path,
+    weight_names,
+)
+from edgesdk.inference.onnx_weights import external_locations
 from edgesdk.inference.session import CheckedSession, rows_agree
 from edgesdk.inference.worker import DeviceWorkers
 
@@ -199,12 +207,15 @@ class OnnxRuntime(PackageBackend):
             options.add_provider_for_devices([plugin], _plugin_options(plugin))
             providers = None
         try:
+            weights = _read_weights(path, options)
             # Its fallback prints to standard output and hides the original error.
-            return ort.InferenceSession(
-                os.fspath(path), options, providers=providers, enable_fallback=0
+            session = ort.InferenceSession(
+                os.fspath(real_path(path)), options, providers=providers, enable_fallback=0
             )
         except Exception as error:
             raise self._load_error(path, device, error) from error
+        del weights  # the runtime has copied them
+        return session
 
     def _load_error(self, path: Path, device: str, error: Exception) -> EdgeError:
         refusal = self.refusal(path, device, error)
@@ -443,6 +454,22 @@ class OnnxSession(CheckedSession):
         self._graph = None
         gc.collect()
         release_memory()
+
+
+def _read_weights(path: Path, options: Any) -> list[bytes]:
+    """Adds the model's external weights to the session *options*, and returns their buffers, which
+    must outlive the session's construction.
+
+    The runtime would map the files. Exporting the model again would then change the results of a
+    running session, or end the process. Older versions cannot avoid that.
+    """
+    add_files = getattr(options, "add_external_initializers_from_files_in_memory", None)
+    if add_files is None or not weight_names(path):
+        return []
+    locations = external_locations(path)
+    buffers = [(path.parent / location).read_bytes() for location in locations]
+    add_files(locations, buffers, [len(buffer) for buffer in buffers])
+    return buffers
 
 
 def _precision(graph: Graph, path: Path) -> str:

@@ -52,7 +52,13 @@ from edgesdk.inference.backend import (
 )
 from edgesdk.inference.discovery import declared_devices
 from edgesdk.inference.host import cores, release_memory
-from edgesdk.inference.model_file import ModelFile, check_outputs, check_size, model_files
+from edgesdk.inference.model_file import (
+    ModelFile,
+    check_outputs,
+    check_size,
+    model_files,
+    real_path,
+)
 from edgesdk.inference.session import CheckedSession
 
 if TYPE_CHECKING:
@@ -101,7 +107,10 @@ class OpenVino(CompilerBackend["Compiled"]):
     @staticmethod
     @cache
     def core() -> ov.Core:
-        return runtime().Core()
+        core = runtime().Core()
+        # Mapped weights would change under a running model when their file is exported again.
+        core.set_property({"ENABLE_MMAP": False})
+        return core
 
     def version(self) -> str:
         return str(runtime().__version__).split("-")[0]
@@ -190,7 +199,7 @@ class OpenVino(CompilerBackend["Compiled"]):
             if not read:  # once: reading a file can take longer than compiling it
                 check_format(model.path)
                 try:
-                    read.append(self.core().read_model(model.path))
+                    read.append(self.core().read_model(real_path(model.path)))
                 except Exception as error:
                     raise self._read_error(model.path, device, error) from error
                 release_memory()  # parsing the file has left a freed copy of the weights

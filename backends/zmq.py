@@ -36,7 +36,7 @@ from edgesdk.inference import (
     TensorSpec,
 )
 from edgesdk.inference.discovery import declared_devices
-from edgesdk.inference.model_file import ModelFile, check_size
+from edgesdk.inference.model_file import ModelFile, check_size, model_files
 
 _ROWS = 20
 _NUMBERS = 6 * _ROWS
@@ -109,6 +109,11 @@ class ZmqSession(CheckedSession):
             )
         if len(model.inputs) != 1:
             raise ModelUnsupported(f"{model.path.name} has several inputs; the protocol sends one")
+        if len(model_files(model.path)) > 1:
+            raise ModelUnsupported(
+                f"{model.path.name} has its weights in other files, and the protocol sends one; "
+                "export it with external_data=False"
+            )
         self._address = address
         self._socket: Any = None
         ((name, shape),) = model.inputs.items()

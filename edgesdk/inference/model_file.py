@@ -8,10 +8,11 @@ import stat
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache
-from pathlib import Path
+from pathlib import Path, PurePosixPath
 from typing import Any
 
 from edgesdk.errors import CardError, DigestMismatch, ModelInvalid, ModelNotFound
+from edgesdk.inference.onnx_weights import external_locations
 
 __all__ = [
     "ModelFile",
@@ -25,17 +26,70 @@ __all__ = [
 ]
 
 MAX_TENSOR_BYTES = 1 << 30
+MAX_WEIGHT_FILES = 1000
 # A smaller file is quick to hash, and could change twice within one tick of its timestamps.
 _REHASH_BYTES = 32 << 20
 
 
 def model_files(path: Path) -> tuple[Path, ...]:
-    """Returns the files that make up the model at *path*, in the order in which they are hashed: an
-    OpenVINO IR has its weights in a ``.bin`` beside it."""
-    if path.suffix.lower() != ".xml":
-        return (path,)
-    weights = path.with_suffix(".bin")
-    return (path, weights) if weights.exists() else (path,)
+    """Returns the files that make up the model at *path*, in the order in which they are hashed.
+
+    Those that an ONNX file names are included even if they are missing. Raises as
+    :func:`weight_names`.
+    """
+    weights = [path.parent / name for name in weight_names(path)]
+    if path.suffix.lower() == ".xml":  # an IR may have no weights
+        weights = [file for file in weights if file.exists()]
+    return (path, *weights)
+
+
+def real_path(path: Path) -> Path:
+    """Returns the target of the link *path*, if the model's weights are links to the files beside
+    that; otherwise *path*. Runtimes refuse weights that resolve to another folder."""
+    target = path.resolve()
+    names = weight_names(path)
+    is_beside = all((path.parent / name).resolve() == target.parent / name for name in names)
+    return target if names and is_beside and target.suffix == path.suffix else path
+
+
+def weight_names(path: Path) -> tuple[str, ...]:
+    """Returns the files with the weights of the model at *path*, relative to its folder: the
+    ``.bin`` of an OpenVINO IR, or the external data of an ONNX file.
+
+    Raises ModelInvalid if it names a file outside that folder, or too many.
+    """
+    if path.suffix.lower() == ".xml":
+        return (path.with_suffix(".bin").name,)
+    try:
+        if path.suffix.lower() != ".onnx" or not path.is_file():
+            return ()
+        return _onnx_weight_names(path, _version_of(path))
+    except OSError:
+        return ()  # reported when the file is hashed or loaded
+
+
+@lru_cache(maxsize=256)
+def _onnx_weight_names(path: Path, version: object) -> tuple[str, ...]:
+    try:
+        locations = [PurePosixPath(location) for location in external_locations(path)]
+    except ValueError:
+        return ()  # the runtime explains how it is damaged
+
+    remedy = "export it again with its weights in one file beside it"
+    if len(locations) > MAX_WEIGHT_FILES:
+        raise ModelInvalid(f"{path} has its weights in {len(locations)} files; {remedy}")
+    for location in locations:
+        is_inside = not location.is_absolute() and ".." not in location.parts
+        if not is_inside or not location.name or "\0" in str(location):
+            raise ModelInvalid(
+                f"{path} has weights outside its folder, in {str(location)!r}; {remedy}"
+            )
+    return tuple(sorted({str(location) for location in locations}))
+
+
+def _version_of(file: Path) -> tuple[int, ...]:
+    status = file.stat()
+    return status.st_size, status.st_dev, status.st_ino, status.st_ctime_ns
 
 
 def sha256_of(*paths: Path) -> str:
@@ -60,19 +114,34 @@ def sha256_of(*paths: Path) -> str:
 
 
 def fingerprint(path: Path) -> str:
-    """Returns the hex SHA-256 of the model at *path*; for an OpenVINO IR, of the .xml followed by
-    the .bin.
+    """Returns the hex SHA-256 of the model at *path*: of that file, followed by its weights.
 
     Raises ModelNotFound or ModelInvalid, as :func:`sha256_of` does.
     """
-    files = model_files(path)
+    return _digest(model_files(path))
+
+
+def has_fingerprint(path: Path, sha256: str) -> bool:
+    """Returns whether *sha256* is that of the model at *path*. For an ONNX model with external
+    weights it may be that of the ``.onnx`` file alone, as in cards of release 0.4. Raises as
+    :func:`fingerprint`."""
+    return sha256.lower() == fingerprint(path) or omits_weights(path, sha256)
+
+
+def omits_weights(path: Path, sha256: str) -> bool:
+    """Returns whether *sha256* is that of the ONNX file *path* without its external weights."""
+    has_weights = path.suffix.lower() == ".onnx" and bool(weight_names(path))
+    return has_weights and sha256.lower() == _digest((path,))
+
+
+def _digest(files: tuple[Path, ...]) -> str:
     try:
-        stats = [file.stat() for file in files]
+        versions = [_version_of(file) for file in files]
     except OSError:
-        stats = []  # sha256_of explains it
-    if sum(status.st_size for status in stats) < _REHASH_BYTES:
+        versions = []  # sha256_of explains it
+    if sum(size for size, *_ in versions) < _REHASH_BYTES:
         return sha256_of(*files)
-    return _cached_sha256(files, *((s.st_dev, s.st_ino, s.st_size, s.st_ctime_ns) for s in stats))
+    return _cached_sha256(files, *versions)
 
 
 @lru_cache(maxsize=256)
@@ -89,8 +158,8 @@ class ModelFile:
     *decode* are for runtimes that do not open the file themselves.
 
     Attributes:
-        sha256: The file's hex digest; for an OpenVINO IR, of ``.xml`` then ``.bin``. If it is set,
-            ``prepare`` rejects a file that differs.
+        sha256: The hex digest of the file, followed by any files with its weights. If it is set,
+            ``prepare`` rejects a model that differs.
         precision: The card's precision, such as ``fp32``.
         inputs: The card's input names and shapes at batch size 1. They fix the file's dynamic
             dimensions; -1 leaves one unspecified.
@@ -125,8 +194,8 @@ def check_file(model: ModelFile) -> None:
             raise ModelInvalid(f"{model.path} is empty")
     except OSError as error:
         raise ModelInvalid(f"{model.path} cannot be read: {error.strerror}") from error
-    actual = fingerprint(model.path) if model.sha256 else ""
-    if actual != model.sha256.lower():
+    if model.sha256 and not has_fingerprint(model.path, model.sha256):
+        actual = fingerprint(model.path)
         raise DigestMismatch(
             f"{model.path} has SHA-256 {actual[:16]}…, expected {model.sha256[:16].lower()}…; pull "
             "it again, or correct the card"

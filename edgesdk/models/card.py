@@ -20,7 +20,7 @@ import msgspec
 
 from edgesdk.errors import CardError, ConfigError, DigestMismatch, ModelNotFound
 from edgesdk.inference import ModelFile
-from edgesdk.inference.model_file import fingerprint
+from edgesdk.inference.model_file import fingerprint, omits_weights
 from edgesdk.models.card_schema import (
     MAX_LABEL_LENGTH,
     AnchorFree,
@@ -166,13 +166,16 @@ class ModelCard:
         return self.document.similarity
 
     def sha256_of(self, variant: Variant) -> str:
-        """Returns the variant's fingerprint, lower case: the card's, else of the file's bytes."""
-        if variant.sha256:
+        """Returns the variant's fingerprint, lower case: the card's if that covers all of the
+        model's files, else of their bytes."""
+        if variant.sha256 and not omits_weights(self.file_of(variant), variant.sha256):
             return variant.sha256.lower()
         try:
             return fingerprint(self.file_of(variant))
         except ModelNotFound as error:
             remedy = f"if peers are to run it, give its variant a sha256 in {self.path}"
+            if self.is_present(variant):
+                remedy = f"it has the weights of {variant.file}, so copy it there too"
             raise ModelNotFound(f"{error}; {remedy}") from None
 
     def check_file(self, variant: Variant) -> str:
@@ -185,7 +188,11 @@ class ModelCard:
         if not path.exists():
             raise ModelNotFound(f"{self.name}: {path} is missing{remedy}")
         actual = fingerprint(path)
-        if variant.sha256 and actual != variant.sha256.lower():
+        if (
+            variant.sha256
+            and actual != variant.sha256.lower()
+            and not omits_weights(path, variant.sha256)
+        ):
             raise DigestMismatch(
                 f"{self.name}: {path} has sha256 {actual}, but its card specifies "
                 f"{variant.sha256.lower()}: the file is damaged or a different version{remedy}"

@@ -25,7 +25,7 @@ from dataclasses import dataclass
 from importlib.util import find_spec
 from pathlib import Path
 from typing import IO
-from urllib.parse import urlsplit
+from urllib.parse import quote, urlsplit
 
 from edgesdk.errors import (
     DigestMismatch,
@@ -35,7 +35,13 @@ from edgesdk.errors import (
     ModelNotFound,
     NetworkUnavailable,
 )
-from edgesdk.inference.model_file import fingerprint, sha256_of
+from edgesdk.inference.model_file import (
+    fingerprint,
+    has_fingerprint,
+    model_files,
+    sha256_of,
+    weight_names,
+)
 from edgesdk.models.card_schema import PackageSource
 from edgesdk.models.remote import MIRROR_VARIABLE, TIMEOUT_S, mirrored, transfer, url_of
 from edgesdk.models.remote import Progress as Progress
@@ -69,8 +75,10 @@ class Download:
     source: PackageSource | str
 
     def is_there(self) -> bool:
-        digest = fingerprint if isinstance(self.source, str) else sha256_of
-        return self.target.is_file() and digest(self.target) == self.sha256.lower()
+        if not isinstance(self.source, str):
+            return self.target.is_file() and sha256_of(self.target) == self.sha256.lower()
+        is_complete = all(file.is_file() for file in model_files(self.target))
+        return is_complete and has_fingerprint(self.target, self.sha256)
 
 
 def fetch(
@@ -143,40 +151,53 @@ def _fetch_file(
 def _fetch_from(
     place: str, item: Download, folder: Path, progress: Progress, timeout_s: float
 ) -> None:
-    # The weights of an OpenVINO IR are published first: the .xml marks the model as present.
-    parts = {item.target: place}
-    if item.target.suffix == ".xml":
-        parts = {item.target.with_suffix(".bin"): weights_location(place), **parts}
-    partials = {target: folder / f"partial{target.suffix}" for target in parts}
+    partial = folder / f"partial{item.target.suffix}"
     try:
         while True:
-            resumed = any(partial.exists() for partial in partials.values())
+            resumed = partial.exists()
             folder.mkdir(parents=True, exist_ok=True)
-            for target, source in parts.items():
-                transfer(source, partials[target], progress, timeout_s)
-            actual = fingerprint(partials[item.target])
-            if actual == item.sha256.lower():
+            transfer(place, partial, progress, timeout_s)
+            partials = _weight_partials(item.target, partial)
+            for name, weights in partials.items():
+                weights.parent.mkdir(parents=True, exist_ok=True)
+                transfer(weights_location(place, name), weights, progress, timeout_s)
+            if has_fingerprint(partial, item.sha256):
                 break
+            actual = fingerprint(partial)
             shutil.rmtree(folder)
             if not resumed:  # else the earlier bytes may have been the wrong ones
                 raise DigestMismatch(
                     f"{redact(place.partition('?')[0])} has sha256 {actual}, but "
                     f"{item.sha256.lower()}  is expected; the file was discarded"
                 )
-        for target, partial in partials.items():
-            with partial.open("rb") as file:
-                publish(iter(lambda: file.read(_BLOCK), b""), sha256_of(partial), target)
+        # The weights are published first: the model's own file marks it as present.
+        for name, part in {**partials, item.target.name: partial}.items():
+            with part.open("rb") as file:
+                blocks = iter(lambda: file.read(_BLOCK), b"")
+                publish(blocks, sha256_of(part), item.target.parent / name)
         shutil.rmtree(folder)
     except OSError as error:
         raise storage_error(error, folder) from None
 
 
-def weights_location(place: str) -> str:
-    """Returns the URL or path of an OpenVINO IR's ``.bin``, given that of its ``.xml``."""
-    if place.startswith("/"):
-        return f"{place.removesuffix('.xml')}.bin"
+def _weight_partials(target: Path, partial: Path) -> dict[str, Path]:
+    """Returns where the weights of *partial*, the download of *target*, are downloaded to, by their
+    names beside *target*."""
+    if target.suffix.lower() == ".xml":
+        return {target.with_suffix(".bin").name: partial.with_suffix(".bin")}
+    return {name: partial.parent / name for name in weight_names(partial)}
+
+
+def weights_location(place: str, name: str) -> str:
+    """Returns the URL or path of the weights file *name*, given that of its model."""
+    is_path = place.startswith("/")
     parts = urlsplit(place)
-    return parts._replace(path=f"{parts.path.removesuffix('.xml')}.bin").geturl()
+    path = place if is_path else parts.path
+    if path.endswith(".xml"):  # the card may give the IR another name
+        path = f"{path.removesuffix('.xml')}.bin"
+    else:
+        path = f"{path.rpartition('/')[0]}/{name if is_path else quote(name)}"
+    return path if is_path else parts._replace(path=path).geturl()
 
 
 def _fetch_package(

@@ -23,6 +23,7 @@ from edgesdk.errors import (
     NetworkUnavailable,
     UsageError,
 )
+from edgesdk.inference.model_file import weight_names
 from edgesdk.models.card import ModelCard, at_size, load_card
 from edgesdk.models.card_schema import PackageSource, Sha256
 from edgesdk.models.choices import ChoiceStore, ClusterChoice, StoredChoices
@@ -633,7 +634,7 @@ def _read_card(path: Path, *, directory: Path | None = None) -> ModelCard:
     before = _stamp([path])
     card = load_card(path, directory=directory)
     files = [card.file_of(variant) for variant in card.variants]
-    files += [file.with_suffix(".bin") for file in files if file.suffix == ".xml"]
+    files += [file.parent / name for file in files for name in weight_names(file)]
     referenced_files = card.document.labels_file, getattr(card.decode, "anchors_file", None)
     files += [card.directory / name for name in referenced_files if name]
     while len(_card_cache) >= _MAX_CACHED_CARDS:
@@ -675,7 +676,8 @@ def _by_fingerprint(reference: str, prefix: str, cards: Sequence[ModelCard]) -> 
         card.name: card
         for card in cards
         for v in card.variants
-        if (v.sha256 or card.is_present(v)) and card.sha256_of(v).startswith(prefix)
+        if (v.sha256 or "").lower().startswith(prefix)
+        or (card.is_present(v) and card.sha256_of(v).startswith(prefix))
     }
     if len(matching) == 1:
         return next(iter(matching.values()))

@@ -17,7 +17,7 @@ from typing import IO, Annotated, Any, Literal, TypeVar
 import msgspec
 
 from edgesdk.errors import DigestMismatch, EdgeError, ModelError, WireError
-from edgesdk.inference.model_file import model_files
+from edgesdk.inference.model_file import MAX_WEIGHT_FILES, model_files
 from edgesdk.models.card import ModelCard, load_card, path_problem
 from edgesdk.models.card_schema import SsdAnchors
 from edgesdk.models.registry import pin_of
@@ -27,7 +27,7 @@ CHUNK_BYTES = 1 << 20
 MAX_MODEL_BYTES = 2 << 30
 _MAX_CARD_BYTES = 256 << 10
 _MAX_HEADER_BYTES = 320 << 10
-_MAX_FILES = 64
+_MAX_FILES = 64 + MAX_WEIGHT_FILES
 _SPARE_BYTES = 64 << 20  # disk space that a transfer leaves free
 
 # File types without code for the host. Opening .pt, .pkl and similar files runs code, and .npy may.
@@ -118,12 +118,14 @@ class ModelStream:
     @staticmethod
     def _of(card: ModelCard, paths: list[str], form: _Form, text: bytes) -> ModelStream:
         files = [(place, place.stat().st_size) for place in map(card.directory.joinpath, paths)]
-        for path in paths:
-            _check_path(path)
-        if len(text) > _MAX_CARD_BYTES or len(files) > _MAX_FILES:
-            raise ModelError(f"a card of {len(text)} bytes with {len(files)} files is too large")
         entries = tuple(_FileEntry(p, size) for p, (_, size) in zip(paths, files, strict=True))
         header = encoded(_Header(form, text, entries))
+        if (
+            len(text) > _MAX_CARD_BYTES
+            or len(files) > _MAX_FILES
+            or len(header) > _MAX_HEADER_BYTES
+        ):
+            raise ModelError(f"a card of {len(text)} bytes with {len(files)} files is too large")
         start = _LENGTH.pack(len(header)) + header
         total_bytes = len(start) + sum(size for _, size in files)
         return ModelStream(
@@ -208,34 +210,46 @@ def _unpack(file: IO[bytes], folder: Path) -> Path:
     folder.mkdir(parents=True)
     card_path = folder / f"card.{header.form}"
     card_path.write_bytes(header.card)
+    weights: set[Path] = set()
     for entry in header.files:
-        _check_path(entry.path)
         path = folder / entry.path
+        if path not in weights:
+            _check_path(entry.path)
         path.parent.mkdir(parents=True, exist_ok=True)
         with path.open("xb") as target:
             remaining = entry.size
             while remaining and (data := file.read(min(remaining, CHUNK_BYTES))):
                 target.write(data)
                 remaining -= len(data)
+        weights.update(model_files(path)[1:])
     return card_path
 
 
 def files_of(card: ModelCard) -> list[str]:
-    """Returns the paths beside *card* of its present variants, labels and anchors."""
-    paths = {
-        str(Path(variant.file).with_suffix(path.suffix))
-        for variant in card.variants
-        if card.is_present(variant)
+    """Returns the paths beside *card* of its present variants, labels and anchors, and then of the
+    variants' weights. Raises WireError if a file's type cannot be transferred."""
+    present = [variant for variant in card.variants if card.is_present(variant)]
+    for variant in present:
+        _check_path(variant.file)
+    paths = sorted({*(str(Path(variant.file)) for variant in present), *_text_files(card)})
+
+    # Weights may have any name, so a receiver accepts them only after the model that names them.
+    weights = {
+        str(path.relative_to(card.directory))
+        for variant in present
         for path in model_files(card.file_of(variant))
     }
-    return sorted({*paths, *_text_files(card)})
+    return paths + sorted(weights - set(paths))
 
 
 def _text_files(card: ModelCard) -> list[str]:
     texts = [card.document.labels_file]
     if isinstance(card.decode, SsdAnchors):
         texts.append(card.decode.anchors_file)
-    return sorted({text for text in texts if text})
+    paths = sorted({text for text in texts if text})
+    for path in paths:
+        _check_path(path)
+    return paths
 
 
 def _check_path(path: str) -> None:

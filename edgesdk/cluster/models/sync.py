@@ -386,7 +386,7 @@ def _install(registry: ModelRegistry, reference: str, stream: Path) -> ModelCard
     card = unpacked(stream, folder, reference)
     local_card = _known_card(registry.cards(), card.digest)
     if local_card is not None:  # its files were missing
-        for path in files_of(card):
+        for path in reversed(files_of(card)):  # weights first: the model's file marks it as present
             (local_card.directory / path).parent.mkdir(parents=True, exist_ok=True)
             shutil.move(folder / path, local_card.directory / path)
         return local_card

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from edgesdk.errors import CardError, ModelNotFound
-from edgesdk.inference.model_file import fingerprint
+from edgesdk.inference.model_file import fingerprint, has_fingerprint
 from edgesdk.models.bare_file import EDGE_TPU_SUFFIX, check_not_pytorch
 from edgesdk.models.card import ModelCard, load_card
 from edgesdk.models.drafting.importing import CONFIGS, import_address, import_file, recall_import
@@ -57,7 +57,7 @@ def card_of_file(path: Path, cache: Path) -> ModelCard:
     if (card_path := model.with_name(f"{model.stem}.card.toml")).exists():
         own_card = load_card(card_path)
         digests = [variant.sha256 for variant in own_card.variants if variant.file == model.name]
-        if any(not digest or digest.lower() == fingerprint(model) for digest in digests):
+        if any(not digest or has_fingerprint(model, digest) for digest in digests):
             return own_card
         remedy = f"update file and sha256 in {card_path.name}"
         _warn_once(f"{card_path} is not used, because it describes another file than {model.name}")

@@ -21,7 +21,7 @@ from urllib.parse import unquote, urlsplit
 import msgspec
 
 from edgesdk.errors import DigestMismatch, ModelError, ModelInvalid, ModelNotFound, UsageError
-from edgesdk.inference.model_file import fingerprint, model_files
+from edgesdk.inference.model_file import fingerprint, has_fingerprint, model_files, weight_names
 from edgesdk.models.bare_file import check_not_pytorch
 from edgesdk.models.download import locked, storage_error, weights_location
 from edgesdk.models.metadata import timm_settings
@@ -102,7 +102,8 @@ def import_file(model: Path, cache: Path, identity: str = "") -> tuple[Path, Dra
         folder.mkdir(parents=True, exist_ok=True)
         for variant in toml.loads(draft.text)["variants"]:
             for file in model_files(model.with_name(variant["file"])):
-                link = folder / file.name
+                link = folder / file.relative_to(model.parent)
+                link.parent.mkdir(parents=True, exist_ok=True)
                 if not link.exists():
                     link.unlink(missing_ok=True)
                 with suppress(FileExistsError):  # another process may be using it
@@ -132,7 +133,8 @@ def import_address(address: str, cache: Path, progress: Progress) -> tuple[Path,
         with locked(root, "import"):
             fetch = _from_hub if address.startswith("hf://") else _from_url
             model, name, source = fetch(address, cache, progress)
-            if fragment and (actual := fingerprint(model)) != fragment[7:].lower():
+            if fragment and not has_fingerprint(model, fragment[7:]):
+                actual = fingerprint(model)
                 if not any(model.parent.glob("*.card.toml")):  # else an added model uses it
                     shutil.rmtree(model.parent)
                 raise DigestMismatch(f"{model.name} has sha256 {actual}, not {fragment[7:]}")
@@ -170,7 +172,7 @@ def _keep(model: Path, draft: Draft, cache: Path, identity: str) -> tuple[Path, 
     is_new = not card.exists()
     if is_new:
         write_atomically(card, draft.text.encode())
-    files = [file.name for file in model_files(model)]
+    files = [str(file.relative_to(model.parent)) for file in model_files(model)]
     saved = SavedDraft(draft.text, draft.missing_keys, draft.doubtful)
     record = _Import(model.parent.name, card.name, files, saved)
     write_atomically(_import_record(cache, identity), msgspec.json.encode(record))
@@ -188,9 +190,10 @@ def _from_url(url: str, cache: Path, progress: Progress) -> tuple[Path, str, str
         downloaded = Path(temporary, file)
         _download_model(url, downloaded, progress)
         model = _folder(cache, fingerprint(downloaded)) / file
-        model.parent.mkdir(exist_ok=True)
         for part in model_files(downloaded):
-            part.replace(model.with_name(part.name))
+            target = model.parent / part.relative_to(temporary)
+            target.parent.mkdir(parents=True, exist_ok=True)
+            part.replace(target)
     # Credentials and signed queries are secrets, and expire: they do not belong in a card.
     return model, file.stem, "" if parts.username or parts.query else url.replace(" ", "%20")
 
@@ -205,9 +208,9 @@ def _check_kind(file: PurePosixPath, address: str) -> None:
 
 
 def _download_model(url: str, target: Path, progress: Progress) -> None:
-    if target.suffix == ".xml":
-        _download(weights_location(url), target.with_suffix(".bin"), progress)
     _download(url, target, progress)
+    for name in weight_names(target):
+        _download(weights_location(url, name), target.parent / name, progress)
 
 
 def _download(url: str, target: Path, progress: Progress) -> None:
@@ -291,6 +294,7 @@ def _export(hub: HubAddress, task: str, folder: Path, progress: Progress) -> Pat
         if ended.returncode or not exported.exists():
             last = redact(ended.stderr.decode(errors="replace")).strip().rpartition("\n")[2]
             raise ModelInvalid(f"cannot export {hub.repository} to ONNX: {last[:300]}")
-        exported.replace(model)
+        for part in reversed(model_files(exported)):  # the .onnx marks the export as complete
+            part.replace(folder / part.name)
     os.unlink(folder / _WEIGHTS)
     return model
