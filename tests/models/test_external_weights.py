@@ -61,7 +61,7 @@ def test_a_model_loads_by_its_path_and_follows_retraining(registry, tmp_path, la
 @pytest.mark.slow
 @pytest.mark.parametrize("backend", ["onnxruntime", "openvino"])
 def test_a_loaded_model_keeps_its_weights_when_it_is_exported_again(registry, tmp_path, backend):
-    pytest.importorskip(backend, minversion="1.24")
+    pytest.importorskip(backend, minversion="1.24" if backend == "onnxruntime" else None)
     model = write_detector(tmp_path / "site.onnx", "person")
     card = registry.resolve(str(model))
     assert class_found_by(card, backend, lambda: write_detector(model, "helmet")) == "person"
