@@ -26,6 +26,7 @@ import python_api
 from edgesdk import __version__, config
 from edgesdk.cli import schemas
 from edgesdk.cli.main import COMMANDS, command_line
+from edgesdk.config.reload_effects import OnReload, effects_of
 from edgesdk.node.web.metrics import make_registry
 from edgesdk.support.snapshot import MembershipView, NodeSnapshot, PoolView
 
@@ -67,6 +68,40 @@ def configuration_page() -> Iterator[str]:
     example = (Path(__file__).parents[2] / "examples" / "agent" / "node.toml").read_text()
     yield f"```toml\n{example.strip()}\n```"
     yield from _tables(config.Config, "")
+    yield "## Effects of a reload"
+    keys: dict[OnReload, list[str]] = {effect: [] for effect in OnReload}
+    for key, effect in _reload_effects(config.Config, ""):
+        keys[effect].append(key)
+    yield table(["Change", "Effect"], [[", ".join(keys[effect]), effect.value] for effect in keys])
+
+
+def _nested_table(field: msgspec.structs.FieldInfo, path: str) -> tuple[Any, str]:
+    """Returns the struct and the path of the table that *field* holds; None if it is a key."""
+    kind = field.type
+    if typing.get_origin(kind) is typing.Annotated:
+        kind = typing.get_args(kind)[0]
+    kinds = (kind, *typing.get_args(kind))
+    child = next((kind for kind in kinds if hasattr(kind, "__struct_fields__")), None)
+    named = ".NAME" if child is not None and typing.get_origin(kind) is dict else ""
+    return child, f"{path}.{field.name}{named}".lstrip(".")
+
+
+def _reload_effects(struct: Any, path: str) -> Iterator[tuple[str, OnReload]]:
+    """Yields each key below *struct* with its effect, or a whole table if it has only one."""
+    for field in msgspec.structs.fields(struct):
+        effect = effects_of(struct)[field.name]
+        child, name = _nested_table(field, path)
+        if child is None:
+            if name != "schema":  # it has only one value
+                yield f"`{name}`", effect
+            continue
+
+        keys = dict(_reload_effects(child, name))
+        effects = set(keys.values())
+        if not isinstance(field.default, msgspec.Struct):  # it may be absent
+            keys = {f"adding or removing `[{name}]`": effect, **keys}
+            effects.add(effect)
+        yield from [(f"`[{name}]`", *effects)] if len(effects) == 1 else keys.items()
 
 
 def _tables(struct: Any, path: str) -> Iterator[str]:
@@ -75,11 +110,9 @@ def _tables(struct: Any, path: str) -> Iterator[str]:
     meanings = dict(re.findall(r"^    (\w+): (.*(?:\n        .*)*)", listed, re.MULTILINE))
     rows, children = [], []
     for field in msgspec.structs.fields(struct):
-        kinds = (field.type, *typing.get_args(field.type))
-        child = next((kind for kind in kinds if hasattr(kind, "__struct_fields__")), None)
+        child, name = _nested_table(field, path)
         if child is not None:
-            named = ".NAME" if typing.get_origin(field.type) is dict else ""
-            children.append((child, f"{path}.{field.name}{named}".lstrip(".")))
+            children.append((child, name))
         elif field.name not in meanings:
             raise SystemExit(f"{struct.__name__}.{field.name}: describe it under Attributes:")
         else:

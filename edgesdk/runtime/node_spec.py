@@ -8,13 +8,15 @@ import socket
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Literal
+from typing import Annotated, Any, Literal
 
 import msgspec
 
 from edgesdk.capture import Source, parse_source
-from edgesdk.config import ApplicationConfig, CameraConfig, Config, NodeConfig, ServeConfig
+from edgesdk.config import ApplicationConfig, CameraConfig, Config, NodeConfig
 from edgesdk.config import state_directory as state_directory
+from edgesdk.config.changes import restart_needed, settings_changed
+from edgesdk.config.reload_effects import OnReload, changed_keys
 from edgesdk.errors import CaptureError, EdgeError, UsageError
 from edgesdk.graph import Application, compile_applications, load_application
 from edgesdk.graph.plan import Card, ExecutionPlan
@@ -47,7 +49,7 @@ def cache_directory(config: NodeConfig) -> Path:
 class DeployedConfig(ApplicationConfig, frozen=True, kw_only=True):
     """Configures a deployed application. *model_pins* holds model references by their keys."""
 
-    model_pins: tuple[tuple[str, str], ...]
+    model_pins: Annotated[tuple[tuple[str, str], ...], OnReload.RECOMPILES]
 
 
 class Changes(msgspec.Struct, frozen=True, kw_only=True):
@@ -57,7 +59,7 @@ class Changes(msgspec.Struct, frozen=True, kw_only=True):
     running.
 
     Attributes:
-        settings_changed: Keys that have a new value, such as ``history.free``.
+        settings_changed: Other keys that have a new value, such as ``history.free``.
         cameras_moved: The changed cameras that were reopened with a new incarnation.
         restart_needed: Changed keys that take effect only after a restart, such as
             ``node.threads``.
@@ -237,7 +239,9 @@ class NodeSpec:
         old, now = before.cameras[camera], self.cameras[camera]
         if (old.keep is None) != (now.keep is None) and before.config.history is not None:
             return True
-        return (before.sources[camera], old.slots) != (self.sources[camera], now.slots)
+        # Two ways to write one URI give the same source.
+        effects = changed_keys(msgspec.structs.replace(old, uri=now.uri), now).values()
+        return OnReload.REOPENS in effects or before.sources[camera] != self.sources[camera]
 
 
 def with_sources(config: Config, uris: Mapping[str, str]) -> dict[str, CameraConfig]:
@@ -318,7 +322,7 @@ def compare(
     terms = {pair: terms_on(old_plan, pair[1])[pair[0]] for pair in old_plan.outputs}
     new_terms = {pair: terms_on(now, pair[1])[pair[0]] for pair in now.outputs}
     pairs = {pair for pair in terms | new_terms if terms.get(pair) != new_terms.get(pair)}
-    return Changes(
+    changes = Changes(
         cameras_added=sorted(new_cameras - cameras),
         cameras_removed=sorted(cameras - new_cameras),
         cameras_changed=sorted(
@@ -328,9 +332,18 @@ def compare(
         apps_added=sorted(later - apps),
         apps_removed=sorted(apps - later),
         apps_changed=sorted(apps & later & {app for app, _ in pairs}),
-        settings_changed=_settings_changed(first_config, before.config, after.config),
-        restart_needed=_restart_needed(first_config, after.config),
+        restart_needed=restart_needed(first_config, after.config),
     )
+
+    listed_cameras = changes.cameras_added + changes.cameras_removed + changes.cameras_changed
+    listed_apps = changes.apps_added + changes.apps_removed + changes.apps_changed
+    listed_tables = (
+        *(f"cameras.{name}." for name in listed_cameras),
+        *(f"apps.{name}." for name in listed_apps),
+    )
+    keys = settings_changed(first_config, before.config, after.config)
+    other_keys = [key for key in keys if not f"{key}.".startswith(listed_tables)]
+    return msgspec.structs.replace(changes, settings_changed=other_keys)
 
 
 def terms_on(plan: ExecutionPlan, camera: str) -> dict[str, object]:
@@ -377,46 +390,3 @@ def _worker_of(plan: ExecutionPlan, app: str, camera: str) -> object:
         if has_code and isinstance(application, IsolatedApplication)
         else None
     )
-
-
-def _restart_needed(before: Config, after: Config) -> list[str]:
-    """Lists the changed parts of a configuration that only take effect after a restart."""
-    settings = [
-        f"node.{field}"
-        for field in ("name", "threads", "backends", "state", "cache")
-        if getattr(before.node, field) != getattr(after.node, field)
-    ]
-    for table in ("outbox", "cluster", "emulated"):
-        if getattr(before, table) != getattr(after, table):
-            settings.append(table)
-    if _pool_settings(before) != _pool_settings(after):
-        settings.append("serve")
-    if _history_path(before) != _history_path(after):
-        # The periods of another folder are not applied to this one.
-        keeps = {name: camera.keep for name, camera in before.cameras.items()}
-        changed = (name for name, camera in after.cameras.items() if camera.keep != keeps.get(name))
-        settings += ["history", *(f"cameras.{name}.keep" for name in changed)]
-    return settings
-
-
-def _pool_settings(config: Config) -> ServeConfig | None:
-    """Returns ``[serve]`` without the broker, which a reload applies; None if it starts no pool."""
-    serve = config.serve
-    if serve is None or (serve.is_only_mqtt and config.cameras):
-        return None
-    return msgspec.structs.replace(serve, mqtt=None, mqtt_ca=None)
-
-
-def _history_path(config: Config) -> Path | None:
-    return None if config.history is None else Path(config.history.path)
-
-
-def _settings_changed(first_config: Config, before: Config, after: Config) -> list[str]:
-    settings = []
-    if _history_path(first_config) == _history_path(after) and after.history is not None:
-        for key in ("results", "free"):
-            if getattr(before.history, key, None) != getattr(after.history, key):
-                settings.append(f"history.{key}")
-    if before.effective_home_assistant != after.effective_home_assistant:
-        settings.append("home_assistant")
-    return settings

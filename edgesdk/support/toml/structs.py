@@ -316,7 +316,12 @@ class _Builder:
 
 @cache
 def _fields(kind: type[msgspec.Struct]) -> dict[str, msgspec.structs.FieldInfo]:
-    return {field.encode_name: field for field in msgspec.structs.fields(kind)}
+    fields = {field.encode_name: field for field in msgspec.structs.fields(kind)}
+    for field in fields.values():
+        notes = getattr(field.type, "__metadata__", ())
+        if not any(isinstance(note, msgspec.Meta) for note in notes):  # they are for other readers
+            field.type = _without_annotations(field.type)
+    return fields
 
 
 def _has_places(kind: Any) -> bool:

@@ -1,0 +1,73 @@
+"""Reads a node's TOML configuration file into immutable structs.
+
+All errors are reported at once, each with file, line, key, value and what was expected. Relative
+paths are relative to the file's folder.
+"""
+
+from edgesdk.config.paths import join_paths, state_directory
+from edgesdk.config.reading import format_config, load_config, parse_config, read_value
+from edgesdk.config.schema import (
+    FRIGATE_USER,
+    MAX_USER_ID,
+    ApplicationConfig,
+    BrokerUrl,
+    CameraConfig,
+    ClusterConfig,
+    Config,
+    DeviceAddress,
+    Duration,
+    EmulatedConfig,
+    EmulatedModel,
+    Flag,
+    Folder,
+    FrigateAddress,
+    HistoryConfig,
+    HomeAssistantConfig,
+    HostName,
+    ListenAddress,
+    MemberAddress,
+    Name,
+    NodeConfig,
+    OpenAddress,
+    OutboxConfig,
+    PemFile,
+    ResultsConfig,
+    ServeConfig,
+    WebConfig,
+)
+
+__all__ = [
+    "FRIGATE_USER",
+    "MAX_USER_ID",
+    "ApplicationConfig",
+    "BrokerUrl",
+    "CameraConfig",
+    "ClusterConfig",
+    "Config",
+    "DeviceAddress",
+    "Duration",
+    "EmulatedConfig",
+    "EmulatedModel",
+    "Flag",
+    "Folder",
+    "FrigateAddress",
+    "HistoryConfig",
+    "HomeAssistantConfig",
+    "HostName",
+    "ListenAddress",
+    "MemberAddress",
+    "Name",
+    "NodeConfig",
+    "OpenAddress",
+    "OutboxConfig",
+    "PemFile",
+    "ResultsConfig",
+    "ServeConfig",
+    "WebConfig",
+    "format_config",
+    "join_paths",
+    "load_config",
+    "parse_config",
+    "read_value",
+    "state_directory",
+]

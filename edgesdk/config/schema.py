@@ -1,0 +1,456 @@
+"""Defines the tables and keys of a node's configuration, and what a reload does with each.
+
+The configuration reference is generated from the ``Attributes`` of these docstrings. A key without
+a :class:`~edgesdk.config.reload_effects.OnReload` among its annotations needs a restart.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, Any, Literal
+
+import msgspec
+from msgspec import Meta
+
+from edgesdk.config.reload_effects import OnReload
+from edgesdk.support.durations import SIZE_FORM, SPACE_FORM
+from edgesdk.support.listen import OPEN_LISTEN_FORM
+
+
+class Duration(int):
+    """A duration in nanoseconds, written in the file as a string such as ``"500ms"``."""
+
+
+class ListenAddress(str):
+    """``HOST:PORT`` on loopback, parsed by :func:`edgesdk.support.listen.parse_listen`."""
+
+
+def _text(description: str, max_length: int = 4096, pattern: str | None = None) -> Meta:
+    return Meta(min_length=1, max_length=max_length, pattern=pattern, description=description)
+
+
+def _integer_range(low: int, high: int, description: str) -> Meta:
+    return Meta(ge=low, le=high, description=description)
+
+
+Flag = Annotated[bool, Meta(description="true or false")]
+Folder = Annotated[str, _text("a folder's path")]
+Name = Annotated[
+    str,
+    Meta(
+        pattern=r"^[A-Za-z0-9][A-Za-z0-9._-]{0,63}\Z",
+        description="a name of letters, digits, '.', '_' and '-', 64 at most",
+    ),
+]
+MemberAddress = Annotated[
+    str,
+    Meta(
+        pattern=r"^[^\s:/]{1,255}:[0-9]{1,5}\Z",
+        description='HOST:PORT, such as "0.0.0.0:7440"; IPv4 only',
+    ),
+]
+DeviceAddress = Annotated[
+    str,
+    Meta(
+        pattern=r"^[a-z0-9_-]{1,64}:[^\s]{1,255}\Z",
+        description='BACKEND:ADDRESS, such as "zmq:tcp://mac.local:5555"',
+    ),
+]
+FrigateAddress = Annotated[
+    str,
+    _text(
+        '"tcp://127.0.0.1:5555" or "ipc:///folder/file"',
+        128,
+        r"^(tcp://[^\s/]+:[0-9]{1,5}|ipc:///\S+)\Z",
+    ),
+]
+OpenAddress = Annotated[str, _text(OPEN_LISTEN_FORM, 64)]
+PemFile = Annotated[str, _text("a PEM file's path")]
+BrokerUrl = Annotated[str, _text('"mqtt://HOST[:PORT]"', 1024)]
+HostName = Annotated[
+    str,
+    _text('a host name without a scheme or port, such as "nvr.example.com"', 253, r"^[\w.-]+\Z"),
+]
+_HOST_NAMES = 'a list of host names, such as ["nvr.example.com"]'
+_BACKENDS = 'a list of backend names, such as ["openvino"]'
+_DEVICES = 'a list of devices, such as "zmq:tcp://mac.local:5555"'
+_FRAMES = '"node", "site" or "cluster"'
+
+
+class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
+    """Settings of this machine.
+
+    Attributes:
+        name: The node's name. Default: the host name.
+        threads: Threads per inference session. Default: all cores.
+        backends: Backends to use, in order of preference, such as ``["openvino"]``. Default: all,
+            by measured speed.
+        devices: Devices that are not found automatically, such as ``["zmq:tcp://mac.local:5555"]``.
+        decode: ``"auto"`` decodes video in hardware where that works. Default: ``"software"``.
+        state: Folder for outboxes, the crash ledger and other state. Default:
+            ``$XDG_STATE_HOME/edgesdk``.
+        cache: Folder for downloaded and compiled models. Default: ``$XDG_CACHE_HOME/edgesdk``.
+        programs: Accept and run programs that the cluster's administrators upload.
+    """
+
+    name: Name | None = None
+    threads: (
+        Annotated[int, _integer_range(1, 1024, "a whole number of threads, 1 to 1024")] | None
+    ) = None
+    backends: Annotated[
+        tuple[Annotated[str, _text("a backend's name", 64)], ...], Meta(description=_BACKENDS)
+    ] = ()
+    devices: Annotated[tuple[DeviceAddress, ...], Meta(description=_DEVICES)] = ()
+    decode: Annotated[
+        Annotated[Literal["auto", "software"], Meta(description='"auto" or "software"')] | None,
+        OnReload.REOPENS,
+    ] = None
+    state: Folder | None = None
+    cache: Folder | None = None
+    programs: Annotated[Flag, OnReload.AT_ONCE] = False
+
+
+class WebConfig(msgspec.Struct, frozen=True, kw_only=True):
+    """The web UI, metrics and health checks.
+
+    Attributes:
+        listen: ``HOST:PORT`` on loopback, such as ``"127.0.0.1:8080"``. Default: no server.
+        require_token: Require the token in ``web.token`` of the state folder from every client of
+            ``listen`` and ``monitoring``, on every route.
+        remote: ``HOST:PORT`` on which other computers open the web UI, over HTTPS and with
+            sign-in, such as ``"0.0.0.0:8443"``. Default: no remote access.
+        certificate: PEM file with the certificate chain for ``remote``. Default: a self-signed
+            certificate.
+        key: PEM file with its private key, if that is not in the same file.
+        behind: Host names of an HTTPS reverse proxy. ``remote`` then serves plain HTTP to that
+            proxy, and still requires sign-in.
+        monitoring: ``HOST:PORT`` that serves only ``/healthz``, ``/readyz`` and ``/metrics``,
+            without authentication, such as ``"0.0.0.0:9440"``.
+    """
+
+    listen: Annotated[ListenAddress | None, OnReload.AT_ONCE] = None
+    require_token: Annotated[Flag, OnReload.AT_ONCE] = False
+    remote: Annotated[OpenAddress | None, OnReload.AT_ONCE] = None
+    certificate: Annotated[PemFile | None, OnReload.AT_ONCE] = None
+    key: Annotated[PemFile | None, OnReload.AT_ONCE] = None
+    behind: Annotated[tuple[HostName, ...], Meta(description=_HOST_NAMES), OnReload.AT_ONCE] = ()
+    monitoring: Annotated[OpenAddress | None, OnReload.AT_ONCE] = None
+
+    @property
+    def has_ui(self) -> bool:
+        """Returns whether the web UI, and so its previews, are served."""
+        return self.listen is not None or self.remote is not None
+
+
+class OutboxConfig(msgspec.Struct, frozen=True, kw_only=True):
+    """Limits of each sink's outbox. Beyond them, the oldest records are discarded.
+
+    Attributes:
+        records: Maximum number of records.
+        megabytes: Maximum size in MB.
+    """
+
+    records: Annotated[int, _integer_range(1, 10**9, "a whole number of records, 1 or more")] = (
+        100_000
+    )
+    megabytes: Annotated[
+        int, _integer_range(1, 10**6, "a whole number of megabytes, 1 or more")
+    ] = 64
+
+
+class ResultsConfig(msgspec.Struct, frozen=True, kw_only=True):
+    """A file for all results.
+
+    Attributes:
+        out: Append every record to this JSON Lines file, as ``run --out`` does.
+        max_size: Rotate the file before it exceeds this size, such as ``"100MB"``. Default: never.
+        max_age: Rotate the file once its first record is this old, such as ``"1d"``. Default:
+            never.
+        backups: Number of rotated files to retain; older ones are deleted with their images.
+            Default: all.
+    """
+
+    out: Annotated[Annotated[str, _text("a file's path")] | None, OnReload.AT_ONCE] = None
+    max_size: Annotated[Annotated[str, _text(SIZE_FORM, 100)] | None, OnReload.AT_ONCE] = None
+    max_age: Annotated[Duration | None, OnReload.AT_ONCE] = None
+    backups: Annotated[
+        Annotated[int, _integer_range(0, 10**6, "a whole number of files, 0 or more")] | None,
+        OnReload.AT_ONCE,
+    ] = None
+
+
+class CameraConfig(msgspec.Struct, frozen=True, kw_only=True):
+    """One camera.
+
+    Attributes:
+        uri: The source, such as ``"rtsp://host/stream"``. It may contain credentials.
+        queue: Frames that may wait for each model. 1 keeps only the latest.
+        slots: Above 4, the minimum number of frames in the camera's shared-memory ring.
+        frames: How far its frames may be offloaded, and its recordings viewed: ``"node"``,
+            ``"site"`` or ``"cluster"``.
+        keep: Retention period of its video and model outputs in ``[history]``, such as ``"7d"``.
+            Default: no recording.
+        place: Its location, for an application's ``where`` query.
+        title: Its display name in the web UI, such as ``"Front door"``. Default: its name.
+    """
+
+    uri: Annotated[
+        str, _text('a source, such as "rtsp://host/stream" or "video.mp4"', 8192), OnReload.REOPENS
+    ]
+    queue: Annotated[
+        int,
+        _integer_range(1, 1024, "a whole number of frames, 1 (only the latest) to 1024"),
+        OnReload.NEXT_FRAME,
+    ] = 1
+    slots: Annotated[
+        int, _integer_range(2, 256, "a whole number of ring slots, 2 to 256"), OnReload.REOPENS
+    ] = 4
+    frames: Annotated[
+        Literal["node", "site", "cluster"], Meta(description=_FRAMES), OnReload.NEXT_FRAME
+    ] = "cluster"
+    keep: Annotated[Duration | None, OnReload.RETENTION] = None
+    place: Annotated[
+        str, msgspec.Meta(max_length=200, description="a place's name"), OnReload.AT_ONCE
+    ] = ""
+    title: Annotated[
+        str, Meta(max_length=100, description="text of up to 100 characters"), OnReload.AT_ONCE
+    ] = ""
+
+
+class HistoryConfig(msgspec.Struct, frozen=True, kw_only=True):
+    """Recordings and stored results. Without this table, nothing is stored.
+
+    Attributes:
+        path: The history folder.
+        results: Retention period of results. Default: one year.
+        free: A percentage or a size, such as ``"50GB"``. While less disk space is free, this node's
+            oldest video is deleted.
+    """
+
+    path: Folder
+    results: Annotated[Duration | None, OnReload.RETENTION] = None
+    free: Annotated[str, _text(SPACE_FORM, 100), OnReload.RETENTION] = "5%"
+
+
+class ApplicationConfig(msgspec.Struct, frozen=True, kw_only=True):
+    """One application. Keys that are left out keep the values in the application's code.
+
+    Attributes:
+        app: ``"FILE.py:NAME"`` or ``"package.module:NAME"``.
+        cameras: Names of the cameras that it runs on. Default: all.
+        where: Instead of ``cameras``: an SQL condition on the cameras, or a SELECT that names
+            them. An agent runs it every 30 s.
+        params: Values for the keyword parameters of the application's function, such as
+            ``{ classes = ["person"] }``.
+        deadline: Time from capture to result, such as ``"500ms"``.
+        weight: Its share of the accelerators under overload, relative to other applications.
+        exact: Offload raw frames only, and only to peers with the same variant and runtime.
+        fps: Frames per second to analyse.
+        keyframes: With ``fps``: sample keyframes where they are frequent enough, to save decoding.
+        accuracy: Below 1, allows graceful degradation down to this share of full accuracy.
+        isolation: Where its own code runs: ``"process"`` (a supervised worker) or ``"thread"``
+            (the agent). Default: ``"process"`` if it arrived over the network, else ``"thread"``.
+            Either way it can read the node's keys and camera passwords.
+        memory: With process isolation: the memory limit of its worker and all of the worker's
+            children, such as ``"500MB"``. Default: 2 GB, or half of the RAM if that is less.
+        timeout: With process isolation: the time limit of one operator call. Default: 10 s, or
+            three times the deadline if that is more.
+        start_timeout: With process isolation: the time limit for importing its file, and for an
+            operator's constructor and first call. Default: 60 s, or ``timeout`` if that is more.
+        models: Model names by requirement, in place of the node's own choices. They apply to all
+            of its applications. ``edgesdk manage`` sets this for the machines that it starts.
+    """
+
+    app: Annotated[
+        str,
+        Meta(
+            pattern=r"^[^:]+:[A-Za-z_][A-Za-z0-9_.]*\Z",
+            max_length=4096,
+            description='"FILE.py:NAME" or "package.module:NAME"',
+        ),
+        OnReload.RECOMPILES,
+    ]
+    cameras: Annotated[
+        tuple[Name, ...] | None,
+        Meta(description='a list of camera names, such as ["door"]'),
+        OnReload.STARTS_OR_STOPS,
+    ] = None
+    where: Annotated[
+        Annotated[str, msgspec.Meta(max_length=10_000, description="a SELECT")] | None,
+        OnReload.STARTS_OR_STOPS,
+    ] = None
+    deadline: Annotated[Duration | None, OnReload.NEXT_FRAME] = None
+    weight: Annotated[
+        Annotated[float, Meta(gt=0, le=1_000_000, description="a number above 0, such as 1.0")]
+        | None,
+        OnReload.NEXT_FRAME,
+    ] = None
+    exact: Annotated[Flag | None, OnReload.NEXT_FRAME] = None
+    fps: Annotated[
+        Annotated[
+            float, Meta(gt=0, le=1000, description="frames per second, above 0 and up to 1000")
+        ]
+        | None,
+        OnReload.RECOMPILES,
+    ] = None
+    accuracy: Annotated[
+        Annotated[float, Meta(gt=0, le=1, description="a share above 0, such as 0.8")] | None,
+        OnReload.RECOMPILES,
+    ] = None
+    keyframes: Annotated[Flag, OnReload.RECOMPILES] = False
+    isolation: Annotated[
+        Annotated[Literal["process", "thread"], Meta(description='"process" or "thread"')] | None,
+        OnReload.RECOMPILES,
+    ] = None
+    memory: Annotated[Annotated[str, _text(SIZE_FORM, 100)] | None, OnReload.NEW_WORKER] = None
+    timeout: Annotated[Duration | None, OnReload.NEW_WORKER] = None
+    start_timeout: Annotated[Duration | None, OnReload.NEW_WORKER] = None
+    models: Annotated[
+        dict[str, str] | None,
+        Meta(description='a table, such as { "detect" = "yolox-s" }'),
+        OnReload.RECOMPILES,
+    ] = None
+    params: Annotated[
+        dict[str, Any] | None,
+        Meta(description='a table, such as { classes = ["person"] }'),
+        OnReload.RECOMPILES,
+    ] = None
+
+
+class ClusterConfig(msgspec.Struct, frozen=True, kw_only=True):
+    """This node's membership in a cluster.
+
+    Attributes:
+        bundle: Path of the node's bundle, from ``edgesdk cluster add``.
+        listen: IPv4 address and TCP port for all traffic between nodes.
+        data: Deprecated and ignored.
+        seeds: ``HOST:PORT`` of peers to connect to first, where multicast does not reach.
+        site: The site's name, for cameras with ``frames = "site"``.
+        discovery: Find peers by multicast DNS.
+        client_rate: The requests per second that this node accepts from each client of the C
+            library.
+    """
+
+    bundle: Annotated[str, _text("a node bundle's path")]
+    listen: MemberAddress = "0.0.0.0:7440"  # protected by mutual TLS
+    data: MemberAddress | None = None
+    seeds: tuple[MemberAddress, ...] = ()
+    site: Annotated[
+        str, Meta(max_length=64, description="a site's name, 64 characters at most")
+    ] = ""
+    discovery: Flag = True
+    client_rate: Annotated[int, _integer_range(1, 100_000, "1 to 100000 requests per second")] = 100
+
+
+FRIGATE_USER = 1000
+MAX_USER_ID = 2**32 - 2
+
+
+class ServeConfig(msgspec.Struct, frozen=True, kw_only=True):
+    """The detector pool: detection for NVRs and other programs.
+
+    Attributes:
+        frigate: ZeroMQ endpoints for Frigate, such as ``["tcp://127.0.0.1:5555"]`` or
+            ``["ipc:///folder/file"]``.
+        frigate_users: The user ids that may connect to an ``ipc://`` socket, besides root and the
+            owner of its folder. From version 0.19, Frigate runs as 1000 or its ``PUID``.
+        http: ``HOST:PORT`` for CodeProject.AI clients. This protocol has no authentication.
+        model: The model for HTTP clients that name none.
+        mqtt: As in ``[home_assistant]``, which takes precedence. On a node with cameras, ``mqtt``
+            and ``mqtt_ca`` alone start no pool.
+        mqtt_ca: As in ``[home_assistant]``.
+        authority: Folder of the cluster's certificate authority, if this node may invite others
+            and renew their certificates.
+        tiles: Split large images of HTTP clients into tiles.
+        answer_limit: Time after which Frigate gets an empty response; by default ``"185ms"``. Set
+            it about 15 ms below Frigate's ``request_timeout_ms``.
+    """
+
+    frigate: tuple[FrigateAddress, ...] = ()
+    http: MemberAddress | None = None
+    model: Annotated[str, _text("a model's name", 256)] = "detect, has class person"
+    mqtt: Annotated[BrokerUrl | None, OnReload.AT_ONCE] = None
+    mqtt_ca: Annotated[PemFile | None, OnReload.AT_ONCE] = None
+    authority: Folder | None = None
+    tiles: Flag = False
+    answer_limit: Duration | None = None
+    frigate_users: Annotated[
+        tuple[Annotated[int, Meta(ge=0, le=MAX_USER_ID, description="a numeric user id")], ...],
+        Meta(max_length=16, description="a list of user ids, such as [1000]"),
+    ] = (FRIGATE_USER,)
+
+    @property
+    def is_only_mqtt(self) -> bool:
+        """Returns whether it names a broker, and sets nothing for a pool."""
+        return self.mqtt is not None and self == ServeConfig(mqtt=self.mqtt, mqtt_ca=self.mqtt_ca)
+
+
+class HomeAssistantConfig(msgspec.Struct, frozen=True, kw_only=True):
+    """Publishes the node's status, counts and events to Home Assistant by MQTT discovery.
+
+    Attributes:
+        mqtt: The MQTT broker of Home Assistant, ``"mqtt://[USER:PASSWORD@]HOST[:PORT]"`` or
+            ``"mqtts://..."``.
+        mqtt_ca: PEM file of the CA that signed the certificate of an ``mqtts://`` broker. Default:
+            the system's CAs.
+        images: Publish the frame of each camera's latest event, unless its ``frames`` setting
+            restricts it.
+    """
+
+    mqtt: Annotated[BrokerUrl, OnReload.AT_ONCE]
+    mqtt_ca: Annotated[PemFile | None, OnReload.AT_ONCE] = None
+    images: Annotated[Flag, OnReload.AT_ONCE] = False
+
+
+class EmulatedModel(msgspec.Struct, frozen=True, kw_only=True):
+    """Service times of one model. A batch of b takes base * (overlap + (1 - overlap) * b).
+
+    Attributes:
+        base: Time for one item.
+        overlap: The share of ``base`` that a batch pays only once.
+        load: Time to load the model.
+    """
+
+    base: Duration
+    overlap: Annotated[float, Meta(ge=0, lt=1, description="a number in [0, 1)")] = 0.0
+    load: Duration | None = None
+
+
+class EmulatedConfig(msgspec.Struct, frozen=True, kw_only=True):
+    """An emulated accelerator. Results are real, and delayed to the stated service times.
+
+    Attributes:
+        name: The device's name in results.
+        residents: Number of models that it can hold.
+    """
+
+    name: Name
+    residents: Annotated[int, _integer_range(1, 64, "a whole number of models, 1 to 64")] = 8
+    models: dict[str, EmulatedModel] = {}
+
+
+class Config(msgspec.Struct, frozen=True, kw_only=True):
+    """A whole configuration file. An empty one is valid and means the defaults.
+
+    Attributes:
+        schema: The format version.
+    """
+
+    schema: Annotated[Literal[1], Meta(description="1, the version this edgesdk reads")] = 1
+    node: NodeConfig = NodeConfig()
+    web: WebConfig = WebConfig()
+    outbox: OutboxConfig = OutboxConfig()
+    results: ResultsConfig = ResultsConfig()
+    cameras: Annotated[dict[Name, CameraConfig], OnReload.STARTS_OR_STOPS] = {}
+    apps: Annotated[dict[Name, ApplicationConfig], OnReload.STARTS_OR_STOPS] = {}
+    cluster: ClusterConfig | None = None
+    serve: ServeConfig | None = None
+    history: HistoryConfig | None = None
+    emulated: EmulatedConfig | None = None
+    home_assistant: Annotated[HomeAssistantConfig | None, OnReload.AT_ONCE] = None
+
+    @property
+    def effective_home_assistant(self) -> HomeAssistantConfig | None:
+        """Returns ``[home_assistant]``, or else its equivalent of the broker in ``[serve]``."""
+        if self.home_assistant is None and self.serve is not None and self.serve.mqtt is not None:
+            return HomeAssistantConfig(mqtt=self.serve.mqtt, mqtt_ca=self.serve.mqtt_ca)
+        return self.home_assistant

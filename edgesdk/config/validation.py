@@ -1,0 +1,152 @@
+"""Checks what the types of a configuration's keys cannot express."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from edgesdk.config.schema import Config, HomeAssistantConfig, ResultsConfig, WebConfig
+from edgesdk.errors import EdgeError, UsageError
+from edgesdk.support.durations import (
+    SIZE_FORM,
+    SPACE_FORM,
+    format_duration,
+    parse_size,
+    parse_space,
+)
+from edgesdk.support.listen import (
+    MEMBER_LISTEN_FORM,
+    OPEN_LISTEN_FORM,
+    parse_member_listen,
+    parse_open_listen,
+)
+from edgesdk.support.redaction import redact_url, split_url
+from edgesdk.support.time_units import HOUR
+from edgesdk.support.toml.places import KeyPath
+from edgesdk.support.toml.structs import ErrorList, nearest
+
+
+def config_warnings(config: Config) -> Iterator[str]:
+    """Yields settings that are valid, and probably not what their author meant."""
+    if config.cluster is not None and config.cluster.data is not None:
+        yield (
+            "[cluster] data is deprecated and ignored, and can be left out: "
+            "frame groups use the port of [cluster] listen"
+        )
+    for name, app in config.apps.items():
+        for key in ("memory", "timeout", "start_timeout") if app.isolation != "process" else ():
+            if getattr(app, key) is not None:
+                yield f'apps.{name}.{key} has no effect without isolation = "process"'
+    assistant = config.home_assistant
+    if assistant and config.serve and config.serve.mqtt not in (None, assistant.mqtt):
+        yield "serve.mqtt (or --mqtt) is ignored, because [home_assistant] names another broker"
+    results = config.results
+    if results.backups is None and (results.max_size or results.max_age):
+        yield "results.backups is not set, so rotated files are never deleted"
+    periods = {f"cameras.{name}.keep": camera.keep for name, camera in config.cameras.items()}
+    if config.history is not None:
+        periods["history.results"] = config.history.results
+    for key, period in periods.items():
+        if period is not None and config.history is None:
+            yield f"{key} has no effect without a [history] table: nothing is recorded"
+        elif period is not None and period < HOUR:
+            yield (
+                f"{key} is {format_duration(period)}, a retention period of under an hour: "
+                '"m" means minutes, not months; for six months write "183d"'
+            )
+
+
+def check_config(config: Config, errors: ErrorList) -> None:
+    """Adds the errors of *config* to *errors*."""
+    cluster = config.cluster
+    for i, address in enumerate((cluster.listen, *cluster.seeds) if cluster else ()):
+        path: KeyPath = ("cluster", "seeds", i - 1) if i else ("cluster", "listen")
+        if not 0 < int(address.rpartition(":")[2]) < 65536:
+            errors.add_value(path, address, "a port of 1 to 65535")
+        elif not i:
+            try:
+                parse_member_listen(address)
+            except UsageError:
+                errors.add_value(path, address, MEMBER_LISTEN_FORM)
+    _check_web(config.web, errors)
+    _check_results(config.results, errors)
+    if config.home_assistant is not None:
+        _check_home_assistant(config.home_assistant, errors)
+    if config.history is not None:
+        try:
+            parse_space(config.history.free)
+        except ValueError:
+            errors.add_value(("history", "free"), config.history.free, SPACE_FORM)
+    for name, camera in config.cameras.items():
+        if wrong := _wrong_source(camera.uri):
+            errors.add(("cameras", name, "uri"), f"cameras.{name}.uri: {wrong}")
+    for name, app in config.apps.items():
+        try:
+            parse_size(app.memory or "1GB")
+        except ValueError:
+            errors.add_value(("apps", name, "memory"), app.memory, SIZE_FORM)
+        for index, pattern in enumerate(app.cameras or ()):
+            path = ("apps", name, "cameras", index)
+            if pattern not in config.cameras:
+                suggestion = nearest(pattern, config.cameras)
+                errors.add_value(path, pattern, f"the name of a [cameras.NAME] table; {suggestion}")
+            elif pattern in (app.cameras or ())[:index]:
+                errors.add_value(path, pattern, "each camera once")
+    for index, backend in enumerate(config.node.backends):
+        if backend in config.node.backends[:index]:
+            errors.add_value(("node", "backends", index), backend, "each backend once")
+
+
+def _check_web(web: WebConfig, errors: ErrorList) -> None:
+    for key in ("remote", "monitoring"):
+        try:
+            parse_open_listen(getattr(web, key) or "0.0.0.0:0")
+        except UsageError:  # noqa: PERF203
+            errors.add_value(("web", key), getattr(web, key), OPEN_LISTEN_FORM)
+    for key, needed in (("certificate", "remote"), ("key", "certificate"), ("behind", "remote")):
+        if getattr(web, key) and not getattr(web, needed):
+            errors.add(("web", key), f"web.{key} needs web.{needed}: add that, or remove it")
+    if web.behind and web.certificate:
+        message = "web.certificate is not used with web.behind: give the certificate to the proxy"
+        errors.add(("web", "certificate"), message)
+
+
+def _check_home_assistant(assistant: HomeAssistantConfig, errors: ErrorList) -> None:
+    try:
+        scheme = split_url(assistant.mqtt).scheme
+        if scheme not in ("mqtt", "mqtts"):
+            raise ValueError("unsupported URL scheme")
+    except ValueError as error:
+        message = (
+            f"home_assistant.mqtt is {redact_url(assistant.mqtt)!r}: {error}; expected "
+            "mqtt://[USER:PASSWORD@]HOST[:PORT] or mqtts://"
+        )
+        errors.add(("home_assistant", "mqtt"), message)
+        return
+    if assistant.mqtt_ca is not None and scheme == "mqtt":
+        message = "home_assistant.mqtt_ca needs an mqtts:// URL: change mqtt, or remove mqtt_ca"
+        errors.add(("home_assistant", "mqtt_ca"), message)
+
+
+def _check_results(results: ResultsConfig, errors: ErrorList) -> None:
+    try:
+        is_valid = results.max_size is None or parse_size(results.max_size) > 0
+    except ValueError:
+        is_valid = False
+    if not is_valid:
+        errors.add_value(("results", "max_size"), results.max_size, f"{SIZE_FORM}, above zero")
+    for key in ("max_size", "max_age", "backups") if results.out is None else ():
+        if getattr(results, key) is not None:
+            errors.add(("results", key), f"results.{key} needs results.out: add that, or remove it")
+    if results.backups is not None and not (results.max_size or results.max_age):
+        remedy = "add one of them, or remove it"
+        errors.add(("results", "backups"), f"results.backups needs max_size or max_age: {remedy}")
+
+
+def _wrong_source(uri: str) -> str:
+    from edgesdk.capture import parse_source
+
+    try:
+        parse_source(uri)
+    except EdgeError as error:
+        return str(error)
+    return ""
