@@ -47,12 +47,12 @@ if TYPE_CHECKING:
         app,
         compile_applications,
         ground_plane,
-        load_application,
         operator,
     )
     from edgesdk.node import RunningNode, check_node, start_node
     from edgesdk.node.loop.result import RunResult
     from edgesdk.node.loop.run import Run, run
+    from edgesdk.runtime.loader import load_application
     from edgesdk.values import (
         Classification,
         Detections,
@@ -107,6 +107,7 @@ _HOMES = {
     "edgesdk.node": ("RunningNode", "check_node", "start_node"),
     "edgesdk.node.loop.result": ("RunResult",),
     "edgesdk.node.loop.run": ("Run", "run"),
+    "edgesdk.runtime.loader": ("load_application",),
     "edgesdk.errors": ("EdgeError", "GraphError"),
     "edgesdk.values": (
         *("Classification", "Detections", "Embedding", "JpegImage", "Measurement"),

@@ -19,7 +19,7 @@ ROOT = Path(__file__).parents[1]
 # prefix, so "node" excludes "node.web".
 BASE = {"errors", "values", "core", "support"}
 RUNTIME = BASE | {"capture", "config", "graph", "inference", "models", "runtime"}
-FLEET = RUNTIME | {"cluster", "fleet", "node.host", "planner", "sinks"}
+FLEET = RUNTIME | {"cluster", "deployment", "fleet", "node.host", "planner", "sinks"}
 ALLOWED = {
     "errors": {"support"},
     "values": set(),
@@ -42,7 +42,8 @@ ALLOWED = {
     "sim": {"errors", "core", "support", "balance", "planner"},
     "runtime.isolation": BASE | {"capture", "config", "graph", "inference", "sinks"},
     "runtime.scripts": BASE | {"camera", "capture", "graph", "inference"},
-    "runtime": RUNTIME | {"balance", "graph.identity", "runtime.isolation", "sinks"},
+    "runtime": RUNTIME
+    | {"balance", "graph.identity", "runtime.isolation", "runtime.scripts", "sinks"},
     "cluster": RUNTIME - {"capture"} | {"balance", "graph.identity"},
     "history": RUNTIME | {"runtime.isolation", "sinks"},
     "integrations": RUNTIME | {"cluster", "sinks", "support.web"},
@@ -64,8 +65,8 @@ HEAVY = ("av", "cv2", "openvino", "onnxruntime", "ai_edge_litert", "starlette", 
 
 # Layers that a file names in a string although it may not import them, each with its reason.
 NAMED_ON_PURPOSE = {
-    # A script is an application too, and its sandbox is built on the graph.
-    "graph.application": {"camera", "runtime.scripts"},
+    # Recognises a script by the module that it imports.
+    "graph.loading": {"camera"},
     # Plug-ins: the built-in backends are loaded by name, like those of other packages.
     "inference.discovery": {"backends"},
     # Names of loggers, not imports.

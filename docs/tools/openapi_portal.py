@@ -39,9 +39,10 @@ class ProgramName(Struct):
 
 
 class Program(ProgramName):
-    """`words` is the program's description."""
+    """`words` is the program's description. `parameters` has the default of each as JSON text."""
 
     words: str
+    parameters: dict[str, str]
 
 
 class PortalOverview(Struct):
@@ -155,6 +156,7 @@ class JobSummary(JobId):
     kept_until: UnixTime | None
     owner: str | None
     rented_usd: float | None
+    params: dict[str, Any]
     trial: bool
     on_nodes: bool
     cameras: int

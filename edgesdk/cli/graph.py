@@ -37,7 +37,8 @@ def graph(
     from edgesdk.graph.application import Application
     from edgesdk.graph.plan_drawing import as_document, as_mermaid, as_text
     from edgesdk.models import ModelRegistry
-    from edgesdk.node.host.settings import load_with_params, parse_params
+    from edgesdk.node.host.settings import parse_params
+    from edgesdk.runtime.loader import load_with_params
     from edgesdk.support.records import print_line
 
     if mermaid and as_json:

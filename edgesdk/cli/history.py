@@ -15,8 +15,11 @@ from edgesdk.cluster.broadcast import ClusterNodes
 from edgesdk.errors import HistoryError, UsageError
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from edgesdk.graph import Application
     from edgesdk.graph.plan import ExecutionPlan
+    from edgesdk.history.replay.diagnosis import Finding
     from edgesdk.history.sql.query import QueryResult
     from edgesdk.history.store.spans import Span
 
@@ -144,6 +147,8 @@ def why(
     from edgesdk.history.store.archive import parse_moment
     from edgesdk.history.store.location import recorded_applications
     from edgesdk.node.host.settings import parse_params, run_settings
+    from edgesdk.runtime.isolation.applications import ApplicationWorkers
+    from edgesdk.runtime.loader import load_entry, with_params
 
     def run(span: Span, app: Application[Any]) -> ExecutionPlan:
         with interrupts:
@@ -159,22 +164,25 @@ def why(
         settings, parsed_moment - BEFORE_NS, parsed_moment + AFTER_NS, history
     ).archive
     given = parse_params(param)
-    traced = [(app, given) for app in apps] if apps else recorded_applications(settings, camera)
-    for name, params in traced:
-        frame, findings = trace_object(
-            archive, name, camera, parsed_moment, place, label, run, {**params, **given}
-        )
-        capture_time = datetime.fromtimestamp(frame.capture_utc_ns / 1e9)
-        print(f"{name.rpartition(':')[2]}, frame at {capture_time.isoformat(' ', 'milliseconds')}:")
-        for finding in findings:
-            print(
-                f"  {_VERBS[finding.passed]}  {finding.operator} ({finding.where}): "
-                f"{finding.reason}"
+    with ApplicationWorkers() as workers:
+        for name, entry in recorded_applications(settings, camera, apps or ()):
+            application = load_entry(name, with_params(entry, given), workers)
+            application.cameras = None  # also where it has never run
+            frame, findings = trace_object(
+                archive, application, camera, parsed_moment, place, label, run
             )
-        if not findings:
-            print("  the application has no detector, so there is nothing to trace")
-        elif findings[-1].passed:
-            print("  nothing was lost: the object is in the application's results")
+            _show_findings(application.name, frame.capture_utc_ns, findings)
+
+
+def _show_findings(application: str, capture_utc_ns: int, findings: Sequence[Finding]) -> None:
+    capture_time = datetime.fromtimestamp(capture_utc_ns / 1e9)
+    print(f"{application}, frame at {capture_time.isoformat(' ', 'milliseconds')}:")
+    for finding in findings:
+        print(f"  {_VERBS[finding.passed]}  {finding.operator} ({finding.where}): {finding.reason}")
+    if not findings:
+        print("  the application has no detector, so there is nothing to trace")
+    elif findings[-1].passed:
+        print("  nothing was lost: the object is in the application's results")
 
 
 _VERBS = {True: "kept   ", False: "lost   ", None: "unclear"}

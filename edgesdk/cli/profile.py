@@ -10,11 +10,19 @@ from typing import Annotated
 import msgspec
 from typer import Argument, Option
 
-from edgesdk.cli.options import Cameras, ConfigFile, HistoryFolder, Json, Until, duration_option
+from edgesdk.cli.options import (
+    Cameras,
+    ConfigFile,
+    HistoryFolder,
+    Json,
+    Params,
+    Until,
+    duration_option,
+)
 from edgesdk.config import NodeConfig, load_config
 from edgesdk.errors import UsageError
 from edgesdk.fleet.profiling.profile import Profile, read_published
-from edgesdk.node.host.settings import named_cameras, run_settings
+from edgesdk.node.host.settings import named_cameras, parse_params, run_settings
 from edgesdk.support.records import encode_line, print_line
 
 Texts = list[str] | None
@@ -68,6 +76,7 @@ def profile(
         bool, Option("--fresh", help="Measure again, ignoring earlier results.")
     ] = False,
     as_json: Json = False,
+    param: Params = None,
 ) -> None:
     """Measure the CPU, memory and accelerator usage of applications.
 
@@ -77,13 +86,14 @@ def profile(
     Example:
       edgesdk profile people.py:people --camera door=door.mp4 --out people.json
     """
+    params = parse_params(param)
     if since is not None:
         from edgesdk.cli.interrupts import interrupts
         from edgesdk.cli.replay import compare_over, find_span
 
         span = find_span(run_settings(config), since, until, history, quiet=as_json)
         with interrupts:
-            compare_over(span, apps or (), camera or (), as_json=as_json)
+            compare_over(span, apps or (), camera or (), as_json=as_json, params=params)
         return
     rates = sorted(set(fps or (5.0, 10.0)))
     if not all(0 < rate <= 1000 for rate in rates):
@@ -93,9 +103,9 @@ def profile(
             raise UsageError(f"{option} is {value}; expected {minimum} or more")
     targets = [_parse_at(text) for text in at or ()]
     if published is not None:
-        if apps or camera:
+        if apps or camera or params:
             raise UsageError(
-                "--published uses figures instead of measuring: leave APP and --camera out"
+                "--published uses figures instead of measuring: leave APP, --camera and --param out"
             )
         measured_profile = read_published(published)
     elif not apps or not camera:
@@ -114,6 +124,7 @@ def profile(
             config=None if config is None else str(config),
             cache=cache_directory(node) / "profiles",
             fresh=fresh,
+            params=params,
             told=lambda text: print(text, file=sys.stderr),
         ).measure()
     predictions = tuple(measured_profile.predict(*place) for place in targets)

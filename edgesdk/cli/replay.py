@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from datetime import datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -119,7 +119,14 @@ def run_over(
     return node
 
 
-def compare_over(span: Span, apps: Sequence[str], cameras: Sequence[str], *, as_json: bool) -> None:
+def compare_over(
+    span: Span,
+    apps: Sequence[str],
+    cameras: Sequence[str],
+    *,
+    as_json: bool,
+    params: Mapping[str, object] | None = None,
+) -> None:
     """Runs two applications over *span*, sharing any missing inference, and prints how their
     outputs differ. Raises UsageError unless there are exactly two.
     """
@@ -127,13 +134,13 @@ def compare_over(span: Span, apps: Sequence[str], cameras: Sequence[str], *, as_
 
     import msgspec
 
-    from edgesdk.graph import load_application
     from edgesdk.history.replay.comparison import compare_results
+    from edgesdk.runtime.loader import load_with_params
     from edgesdk.support.records import encode_line
 
     if len(apps) != 2:
         raise UsageError(f"--from compares two applications; {len(apps)} were given")
-    loaded = [load_application(app) for app in apps]
+    loaded = load_with_params(apps, params or {})
     names = [app.name for app in loaded]
     if names[0] == names[1]:
         names = [f"{names[0]}-1", f"{names[0]}-2"]

@@ -40,7 +40,7 @@ def join_paths(config: Config, directory: Path) -> Config:
         web=joined(config.web, "certificate", "key"),
         results=joined(config.results, "out"),
         cameras={n: replace(c, uri=_joined_source(c.uri, directory)) for n, c in cameras},
-        apps={n: replace(a, app=_joined_application(a.app, directory)) for n, a in apps},
+        apps={n: replace(a, app=joined_application(a.app, directory)) for n, a in apps},
         cluster=joined(config.cluster, "bundle"),
         serve=joined(config.serve, "authority", "mqtt_ca"),
         history=joined(config.history, "path"),
@@ -57,6 +57,7 @@ def _joined_source(uri: str, directory: Path) -> str:
     return str(directory / uri)
 
 
-def _joined_application(app: str, directory: Path) -> str:
+def joined_application(app: str, directory: Path) -> str:
+    """Returns the address *app* with its file, if any, joined to *directory*."""
     place, _, name = app.rpartition(":")
     return f"{directory / place}:{name}" if place.endswith(".py") else app

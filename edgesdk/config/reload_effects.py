@@ -45,7 +45,7 @@ def effects_of(table: type[msgspec.Struct]) -> dict[str, OnReload]:
 def changed_keys(before: msgspec.Struct, after: msgspec.Struct) -> dict[KeyNames, OnReload]:
     """Returns the path and effect of each key that differs, also in nested tables. A table that
     only one of them has counts as one key."""
-    changed = {}
+    changed: dict[KeyNames, OnReload] = {}
     for name, effect in effects_of(type(after)).items():
         old_value = getattr(before, name, None)
         changed.update(_changes((name,), effect, old_value, getattr(after, name)))

@@ -17,7 +17,9 @@ import msgspec
 from edgesdk.deployment.pinning import ModelUse, weight_files
 from edgesdk.deployment.records import decode_params, encode_params
 from edgesdk.errors import EdgeError, GraphError, ProgramError
-from edgesdk.graph import Application, load_application
+from edgesdk.graph import Application
+from edgesdk.graph.model_lookup import has_reference
+from edgesdk.runtime.loader import load_application
 from edgesdk.runtime.programs import PackedProgram, pack_program
 from edgesdk.support.child import Child, ChildFailure, ChildTimeout
 from edgesdk.support.model_references import split_size
@@ -43,19 +45,26 @@ class PackedApplication(msgspec.Struct, frozen=True):
 class ParamsChoice(msgspec.Struct, frozen=True):
     """Holds the parameters that were *given*, and those that deployments have *kept*, by name. All
     are encoded. Without a *name*, only the application's code tells which deployment it updates.
+    *file* is where they were written, unless that was a command line.
     """
 
     given: str = ""
     kept: dict[str, str] = {}
     name: str | None = None
+    file: str = ""
 
 
 def pack_application(
-    address: str, cameras: Sequence[str] = (), params: ParamsChoice | None = None
+    address: str,
+    cameras: Sequence[str] = (),
+    params: ParamsChoice | None = None,
+    *,
+    is_self_contained: bool = True,
 ) -> PackedApplication:
     """Loads the application at *address*, builds its graph for the *cameras* of these names, and
-    packs it. Raises ProgramError."""
-    request = msgspec.msgpack.encode((os.fsencode(address), cameras, params or ParamsChoice()))
+    packs it; see :func:`~edgesdk.deployment.manifest.manifest_of`. Raises ProgramError."""
+    choice = params or ParamsChoice()
+    request = msgspec.msgpack.encode((os.fsencode(address), cameras, choice, is_self_contained))
     try:
         child = Child(f"{__name__}:_reply", {"PYTHONDONTWRITEBYTECODE": "1"})
         reply = child.call(request, _TIMEOUT_S)
@@ -70,7 +79,9 @@ def pack_application(
     return packed
 
 
-def _pack(address: str, cameras: Sequence[str], choice: ParamsChoice) -> PackedApplication:
+def _pack(
+    address: str, cameras: Sequence[str], choice: ParamsChoice, is_self_contained: bool
+) -> PackedApplication:
     app = load_application(address)
     given, kept = decode_params(choice.given), choice.kept.get(choice.name or app.name, "")
     app.with_params(**given)  # so that the error below can only be about a kept one
@@ -81,7 +92,12 @@ def _pack(address: str, cameras: Sequence[str], choice: ParamsChoice) -> PackedA
         raise ProgramError(
             f"{error}; the deployed version has this value: set another, or add --reset-params"
         ) from None
-    models = _models_of(configured, cameras)
+    models = []
+    for use in _models_of(configured, cameras):
+        base = "" if is_self_contained else app.place.file
+        if has_reference(params, use.reference):
+            base = choice.file or app.place.file
+        models.append(msgspec.structs.replace(use, base=base))
     if ":" not in address:
         address = f"{address}:{_attribute(app)}"
     installed = PackedProgram(hashlib.sha256(address.encode()).hexdigest(), b"", address)
@@ -120,9 +136,10 @@ def _attribute(app: Application[Any]) -> str:
 
 def _reply(request: bytes) -> bytes:
     """Returns the packed application, or the whole message of its error."""
-    kind = tuple[bytes, list[str], ParamsChoice]
-    address, cameras, params = msgspec.msgpack.decode(request, type=kind)
+    kind = tuple[bytes, list[str], ParamsChoice, bool]
+    address, cameras, choice, is_self_contained = msgspec.msgpack.decode(request, type=kind)
     try:
-        return msgspec.msgpack.encode(_pack(os.fsdecode(address), cameras, params))
+        packed = _pack(os.fsdecode(address), cameras, choice, is_self_contained)
+        return msgspec.msgpack.encode(packed)
     except EdgeError as error:
         return msgspec.msgpack.encode(str(error))

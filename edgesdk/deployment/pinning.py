@@ -26,11 +26,20 @@ from edgesdk.support.redaction import redact
 
 class ModelUse(msgspec.Struct, frozen=True):
     """A model *reference*, without its size, as written at *place*. *on_all_cameras* is false if it
-    depends on the camera's name."""
+    depends on the camera's name. With a *base*, a relative path is in the working directory or
+    beside that file; without, it is in the application's folder. *chosen* names the model for a
+    requirement, if a manager has chosen it."""
 
     reference: str
     place: str
     on_all_cameras: bool
+    base: str = ""
+    chosen: str = ""
+
+    def located(self, file: str) -> str:
+        """Returns the reference as the registry takes it, for the application defined in *file*.
+        Raises ModelError."""
+        return locate_file(self.reference, self.base or file, is_deployed=not self.base)
 
 
 @dataclass
@@ -61,7 +70,7 @@ def pin_models(
     for use in uses:
         shown = redact(use.reference.partition("?")[0])
         try:
-            cards = list(_with_backbones(_resolve(registry, use.reference, file, fetching)))
+            cards = list(_with_backbones(_resolve(registry, use, file, fetching)))
             for card in cards:
                 if problem := _add_stream(models, registry, card, fetching, pull=pull):
                     models.warnings[shown] = f"pinned, but not uploaded: {problem}"
@@ -84,24 +93,27 @@ def pin_models(
 
 def weight_files(uses: Iterable[ModelUse], file: str) -> set[Path]:
     """Returns the resolved paths of the model files of *uses*. Loads and downloads nothing."""
-    registry, paths = ModelRegistry(announces=False), []
+    registry = ModelRegistry(announces=False)
+    paths: list[Path] = []
     for use in uses:
         with suppress(EdgeError, _LeftToNodes):  # pin_models reports it
             if is_path(use.reference) and not use.reference.endswith(CARD_SUFFIXES):
-                paths.append(Path(locate_file(use.reference, file, is_deployed=True)))
+                paths += model_files(Path(use.located(file)))
             elif not is_address(use.reference):
-                cards = _with_backbones(_resolve(registry, use.reference, file, None))
-                paths += [card.file_of(variant) for card in cards for variant in card.variants]
-    return {part.resolve() for path in paths for part in model_files(path) if part.is_file()}
+                cards = _with_backbones(_resolve(registry, use, file, None))
+                files = [card.file_of(variant) for card in cards for variant in card.variants]
+                paths += [part for path in files for part in model_files(path)]
+    return {path.resolve() for path in paths if path.is_file()}
 
 
 def _resolve(
-    registry: ModelRegistry, reference: str, file: str, progress: Progress | None
+    registry: ModelRegistry, use: ModelUse, file: str, progress: Progress | None
 ) -> ModelCard:
+    reference = use.chosen or use.reference
     if os.path.isabs(reference) and not os.path.exists(reference):
         raise _LeftToNodes("this machine has no such file")
     if is_path(reference) or is_address(reference):
-        return registry.resolve(locate_file(reference, file, is_deployed=True), progress)
+        return registry.resolve(use.located(file), progress)
     # A node's stored values are keyed by the model that it chose, perhaps for its accelerator.
     if requirements := parse_requirements(reference):
         catalogue = (entry.card for entry in registry.list() if entry.origin == "catalogue")

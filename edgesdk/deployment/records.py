@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from datetime import datetime
 from typing import Annotated, Any, Literal, TypeVar
 
@@ -111,7 +111,12 @@ class Release(msgspec.Struct, frozen=True, kw_only=True):
 
     def model_pins(self) -> dict[str, str]:
         """Returns the registry's reference of each pinned model, by key."""
-        return {key: PINNED + "+".join(pin.cards) for pin in self.models for key in pin.keys}
+        return pins_by_key(self.models)
+
+
+def pins_by_key(pins: Iterable[ModelPin]) -> dict[str, str]:
+    """Returns the registry's reference of each of *pins*, by each of its keys."""
+    return {key: PINNED + "+".join(pin.cards) for pin in pins for key in pin.keys}
 
 
 def encode_params(params: Mapping[str, object]) -> str:

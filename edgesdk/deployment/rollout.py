@@ -22,8 +22,9 @@ from edgesdk.deployment.documents import (
     TrialRequest,
 )
 from edgesdk.deployment.health import WATCH_S
-from edgesdk.deployment.packing import PackedApplication, ParamsChoice, pack_application
-from edgesdk.deployment.pinning import DeployedModels, pin_models
+from edgesdk.deployment.manifest import manifest_of
+from edgesdk.deployment.packing import PackedApplication, ParamsChoice
+from edgesdk.deployment.pinning import DeployedModels
 from edgesdk.deployment.records import (
     NEEDS_PARAMS,
     NEEDS_PINS,
@@ -107,8 +108,8 @@ def deploy(
     rows, _ = find_cameras(cluster, patterns or ("*",), "")
     kept = {} if reset_params else _deployed_params(cluster)
     choice = ParamsChoice(encode_params(params or {}), kept, name)
-    packed = pack_application(app, sorted({row.name for row in rows}), choice)
-    models = pin_models(packed.models, packed.file, progress, pull=True)
+    manifest = manifest_of(app, sorted({row.name for row in rows}), choice, progress, pull=True)
+    packed, models = manifest
     listing = _listing(packed, models, name, patterns, where)
     on_packed(listing)
     name = listing.app
@@ -125,7 +126,7 @@ def deploy(
     fields = {
         "version": program.sha256,
         "size": len(program.data),
-        "address": NEEDS_PINS * any(pin.custom for pin in models.pins) + address,
+        "address": NEEDS_PINS * manifest.has_custom_models + address,
         "params": packed.params,
         "models": msgspec.to_builtins(models.pins),
     }
@@ -168,8 +169,8 @@ def preview(
     named by its address. Raises EdgeError as :func:`deploy` does."""
     patterns = patterns_of(cameras)
     _limits(memory, timeout)
-    packed = pack_application(app, params=ParamsChoice(encode_params(params or {})))
-    models = pin_models(packed.models, packed.file, progress, pull=False)
+    choice = ParamsChoice(encode_params(params or {}))
+    packed, models = manifest_of(app, (), choice, progress, pull=False)
     return _listing(packed, models, name, patterns, where)
 
 

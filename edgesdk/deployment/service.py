@@ -150,7 +150,8 @@ class DeploymentService:
         if not self._store.problem and time.monotonic() >= self._prune_at:
             self._prune_at = time.monotonic() + _PRUNE_S
             models = (model for release in self._store.releases() for model in release.models)
-            self._exchange.models.prune({pin for model in models for pin in model.cards})
+            deployed = {pin for model in models for pin in model.cards}
+            self._exchange.models.prune(deployed | self._agent.assigned_models())
 
     def _status(self, body: Any) -> NodeInventory:
         self._wait_for_start()

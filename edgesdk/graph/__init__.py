@@ -8,8 +8,10 @@
 import importlib
 from typing import TYPE_CHECKING, Any
 
+from edgesdk.support import aliases
+
 if TYPE_CHECKING:
-    from edgesdk.graph.application import Application, BuiltApplication, app, load_application
+    from edgesdk.graph.application import Application, BuiltApplication, app
     from edgesdk.graph.compiler import compile_applications, execution_id, operator_id
     from edgesdk.graph.custom import Operator, operator
     from edgesdk.graph.frames import FrameInfo, FrameView
@@ -26,6 +28,7 @@ if TYPE_CHECKING:
         Stream,
         TrackStream,
     )
+    from edgesdk.runtime.loader import load_application
 
 __all__ = [
     "Application",
@@ -64,7 +67,7 @@ def _load(name: str) -> Any:
         names = vars(importlib.import_module(f"{__name__}.{home}"))
         if name in names:
             return names[name]
-    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return aliases.find_moved_name(__name__, name)
 
 
 if not TYPE_CHECKING:  # or a type checker would accept any name

@@ -1,34 +1,25 @@
-"""Defines ``@edge.app`` and loads applications from files and modules."""
+"""Defines ``@edge.app`` and the application that it creates."""
 
 from __future__ import annotations
 
-import ast
 import fnmatch
-import hashlib
-import importlib
-import importlib.util
 import inspect
-import linecache
-import os
 import re
-import sys
 from collections.abc import Callable, Mapping, Sequence
 from copy import copy
 from dataclasses import dataclass
-from importlib.machinery import SourceFileLoader
-from pathlib import Path
-from types import CodeType, FunctionType, ModuleType
+from types import FunctionType
 from typing import Any, Concatenate, Generic, TypeVar, overload
 
 from edgesdk.errors import EdgeError, GraphError
 from edgesdk.graph import parameters as check
 from edgesdk.graph.application_params import convert_params, missing_params
-from edgesdk.graph.model_lookup import locate_model
+from edgesdk.graph.model_lookup import has_reference, locate_model
 from edgesdk.graph.node import Build, DeclaredSink, GraphNode
-from edgesdk.graph.place import Place, did_you_mean, format_user_error, graph_error
-from edgesdk.graph.source_analysis import module_location
+from edgesdk.graph.place import Place, format_user_error, graph_error
 from edgesdk.graph.streams import Camera, Frames, Stream
 from edgesdk.graph.streams.base import UnknownOperator
+from edgesdk.support import aliases
 from edgesdk.support.toml.places import LocatedTable
 
 Returned = TypeVar("Returned", covariant=True)
@@ -79,6 +70,7 @@ class Application(Generic[Returned]):
         accuracy: The minimum fraction of the best configuration's detections that must still be
             found when the application degrades under load.
         params: The values that were set for the function's keyword parameters.
+        model_pins: In a deployment, the models that its references stand for; otherwise None.
     """
 
     def __init__(
@@ -107,7 +99,7 @@ class Application(Generic[Returned]):
         self.place = place
         self.params: Mapping[str, object] = {}
         self._arguments: dict[str, Any] = {}  # the params, as their annotated types
-        self._model_pins: Mapping[str, str] | None = None
+        self.model_pins: Mapping[str, str] | None = None
         self.__name__ = name
         self.__doc__ = function.__doc__
 
@@ -140,14 +132,17 @@ class Application(Generic[Returned]):
             >>> watch = edge.load_application("edgesdk.programs:watch")
             >>> cars = watch.with_params(classes=["car"], lines={"gate": [(0.5, 0), (0.5, 1)]})
         """
-        return self._configured({**self.params, **params})
+        other = self._configured(self.name, params)
+        other.params = {**self.params, **params}
+        return other
 
-    def _configured(self, params: Mapping[str, object] | None) -> Application[Returned]:
-        """Returns a copy with *params*, whose errors have a line if they are from a file."""
-        if not params:
-            return self
-        other = copy(self)
-        other.params, other._arguments = params, convert_params(self.name, self.function, params)
+    def _configured(self, name: str, params: Mapping[str, object] | None) -> Application[Returned]:
+        """Returns a copy under *name* with *params*, whose errors have a line if they are from a
+        file. Other parameters keep the values that the code has set."""
+        other = self.renamed(name)
+        if params:
+            other.params = params
+            other._arguments = self._arguments | convert_params(name, self.function, params)
         return other
 
     def renamed(self, name: str) -> Application[Returned]:
@@ -156,18 +151,12 @@ class Application(Generic[Returned]):
         other.name = other.__name__ = name
         return other
 
-    def _deployed(self, model_pins: Mapping[str, str]) -> Application[Returned]:
-        """Returns a copy of the application that uses the models of a deployment."""
-        other = copy(self)
-        other._model_pins = model_pins
-        return other
-
     def _locate_model(self, reference: str) -> str:
         """See :func:`~edgesdk.graph.model_lookup.locate_model`."""
         file = self.place.file
-        if isinstance(self.params, LocatedTable) and reference in self.params.values():
+        if isinstance(self.params, LocatedTable) and has_reference(self.params, reference):
             file = self.params.file  # a relative path is relative to the file that has it
-        return locate_model(reference, file, self._model_pins)
+        return locate_model(reference, file, self.model_pins)
 
     def __call__(self, camera: Camera, **params: Any) -> Returned:
         """Returns the application's streams for *camera*, for use inside another application.
@@ -364,185 +353,4 @@ def _make(
     return Application(function, name=called, place=place, **options)
 
 
-# The module attribute that holds its source text, because an agent reloads changed files.
-_TEXT = "__edgesdk_text__"
-
-
-def load_application(address: str) -> Application[Any]:
-    """Loads the application at *address*: ``FILE.py:NAME`` or ``package.module:NAME``.
-
-    NAME is optional if the file has only one application. The file runs as a separate module with
-    its directory on the import path, like a Python script, and runs again if its text has changed.
-    ``FILE.py:script`` is an OpenCV script, which is not imported: it runs in a sandbox for each
-    camera.
-
-    Raises:
-        GraphError: The file or name does not exist, or running the file failed. The message is one
-            line and includes the location.
-
-    Examples:
-        >>> edge.load_application("people.py:people").name
-        'people'
-    """
-    where, _, name = address.rpartition(":") if ":" in address else (address, "", "")
-    if not where:
-        raise GraphError(f"{address!r}: expected FILE.py:NAME, such as people.py:people")
-    is_file = where.endswith(".py") or os.sep in where
-    if is_file and (name == "script" or (not name and _is_script(where))):
-        # Imported by name: the graph layer is pure and must not depend on code that runs processes.
-        script_application = importlib.import_module(
-            "edgesdk.runtime.scripts.application"
-        ).application(where)
-        assert isinstance(script_application, Application)
-        return script_application
-    module = _run_file(where) if is_file else _import(where)
-    applications = {
-        key: value for key, value in vars(module).items() if isinstance(value, Application)
-    }
-    if not name:
-        if len(applications) == 1:
-            return next(iter(applications.values()))
-        raise GraphError(f"{address}: {_list_choices(where, applications)}")
-    application = applications.get(name)
-    if application is not None:
-        return application
-    other = vars(module).get(name)
-    if callable(other) and not isinstance(other, type):
-        raise GraphError(f"{where}: {name} is a plain function; write @edge.app above it")
-    if other is not None:
-        raise GraphError(f"{where}: {name} is {other!r:.40}, not an application")
-    suggestion = did_you_mean(name, applications)
-    joint = " " if suggestion.endswith("?") else "; "
-    raise GraphError(
-        f"{where}: has no {name!r}{suggestion}{joint}{_list_choices(where, applications)}"
-    )
-
-
-def program_folder(file: Path) -> Path | None:
-    """Returns the folder of *file* if the whole folder is one program, otherwise None.
-
-    That is the case if the file is ``__main__.py``, or if the folder is named by a SHA-256, as
-    unpacked programs are.
-    """
-    own = file.name == "__main__.py" or re.fullmatch("[0-9a-f]{64}", file.parent.name)
-    return file.parent if own else None
-
-
-def _is_script(file: str) -> bool:
-    """Returns whether the file imports :mod:`edgesdk.camera`, or OpenCV and nothing of edgesdk,
-    without running it."""
-    try:
-        with open(file, "rb") as text:
-            tree = ast.parse(text.read())
-    except (OSError, SyntaxError, ValueError, RecursionError):
-        return False  # the error is reported when the file is run
-    imported = set()
-    for node in ast.walk(tree):
-        if isinstance(node, ast.Import):
-            imported |= {alias.name for alias in node.names}
-        elif isinstance(node, ast.ImportFrom) and not node.level:
-            imported |= {f"{node.module}.{alias.name}" for alias in node.names} | {str(node.module)}
-    packages = {name.partition(".")[0] for name in imported}
-    return "edgesdk.camera" in imported or ("cv2" in packages and "edgesdk" not in packages)
-
-
-def _list_choices(where: str, applications: dict[str, Application[Any]]) -> str:
-    if not applications:
-        return "it has no applications; write @edge.app above a function that takes a camera"
-    return "name one of its applications: " + ", ".join(f"{where}:{name}" for name in applications)
-
-
-def _run_file(file: str) -> ModuleType:
-    path = os.path.abspath(file)
-    if os.path.isdir(path):
-        raise GraphError(f"{file}: is a directory; expected FILE.py:NAME")
-    if not os.path.exists(path):
-        raise GraphError(f"{file}: no such file (searched in {os.getcwd()})")
-    name = "edgesdk_app_" + hashlib.sha256(path.encode()).hexdigest()[:12]
-    loaded = sys.modules.get(name)
-    text = _digest(file, path)
-    if loaded is not None and vars(loaded).get(_TEXT) == text:
-        return loaded
-    spec = importlib.util.spec_from_file_location(name, path, loader=_AsItIs(name, path))
-    if spec is None or spec.loader is None:
-        raise GraphError(f"{file}: is not a Python file")
-    module = importlib.util.module_from_spec(spec)
-    _prepend_import_path(os.path.dirname(path))
-    vars(module)[_TEXT] = text
-    sys.modules[name] = module
-    linecache.checkcache(path)  # ids hash the source, so a cached earlier version must not be used
-    try:
-        spec.loader.exec_module(module)
-    except BaseException as error:
-        del sys.modules[name]
-        if loaded is not None:
-            sys.modules[name] = loaded
-        if isinstance(error, (KeyboardInterrupt, EdgeError)):
-            raise
-        raise _graph_error(file, path, error) from error
-    return module
-
-
-_folders: set[str] = set()
-
-
-def _prepend_import_path(directory: str) -> None:
-    """Puts *directory* first on the import path and unloads other applications' modules with
-    conflicting names: two programs may both have a ``tools.py``.
-    """
-    _folders.add(directory)
-    # Located before the path changes, because namespace packages follow it.
-    files = {name: module_location(module) for name, module in list(sys.modules.items())}
-    if directory in sys.path:
-        sys.path.remove(directory)
-    sys.path.insert(0, directory)
-    for name, file in files.items():
-        # The innermost folder: a node's state, with uploaded programs, may be beside its own.
-        home = max(
-            (folder for folder in _folders if file.startswith(folder + os.sep)), key=len, default=""
-        )
-        if home not in ("", directory):
-            own = os.path.join(directory, name.partition(".")[0])
-            if not file.startswith(own) and (os.path.exists(f"{own}.py") or os.path.isdir(own)):
-                sys.modules.pop(name, None)
-
-
-class _AsItIs(SourceFileLoader):
-    """Bypasses the bytecode cache, which is stale if a file is rewritten within one second."""
-
-    def get_code(self, fullname: str) -> CodeType:
-        code: CodeType = self.source_to_code(self.get_data(self.path), self.path)
-        return code
-
-
-def _digest(file: str, path: str) -> str:
-    try:
-        with open(path, "rb") as text:
-            return hashlib.sha256(text.read()).hexdigest()
-    except OSError as error:
-        raise GraphError(f"{file}: {error.strerror}") from None
-
-
-def _import(where: str) -> ModuleType:
-    if os.getcwd() not in sys.path:
-        sys.path.insert(0, os.getcwd())
-    try:
-        return importlib.import_module(where)
-    except (KeyboardInterrupt, EdgeError):
-        raise
-    except ModuleNotFoundError as error:
-        if error.name and (where == error.name or where.startswith(f"{error.name}.")):
-            raise GraphError(
-                f"{where}: no such module; expected FILE.py:NAME or package.module:NAME"
-            ) from error
-        raise _graph_error(where, "", error) from error
-    except BaseException as error:
-        raise _graph_error(where, "", error) from error
-
-
-def _graph_error(display_name: str, path: str, error: BaseException) -> GraphError:
-    if isinstance(error, SyntaxError):
-        place = Place(error.filename or display_name, error.lineno or 1)
-        return GraphError(f"{place}: {type(error).__name__}: {error.msg}")
-    user_place = Place.of_traceback(error.__traceback__, path) if path else None
-    return GraphError(f"{user_place or display_name}: {format_user_error(error)}")
+aliases.forward_moved_names(__name__)

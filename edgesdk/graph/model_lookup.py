@@ -69,6 +69,16 @@ def locate_file(reference: str, file: str, *, is_deployed: bool) -> str:
     raise error_type(f"{path}: no such file in {os.getcwd()} or in {folder}")
 
 
+def has_reference(value: object, reference: str) -> bool:
+    """Returns whether *value*, or a part of it, is the model *reference*, at any size."""
+    if isinstance(value, str | os.PathLike):
+        written = os.path.normpath(split_size(str(value))[0])
+        return written == os.path.normpath(split_size(reference)[0])
+    if isinstance(value, Mapping):
+        value = list(value.values())
+    return isinstance(value, list | tuple) and any(has_reference(item, reference) for item in value)
+
+
 def pin_keys(model: str, file: str) -> list[str]:
     """Returns the keys under which a deployment pins the reference *model*, which has no size.
 

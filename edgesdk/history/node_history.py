@@ -16,7 +16,7 @@ from typing import Any
 
 import msgspec
 
-from edgesdk.config import ApplicationConfig, CameraConfig, Config
+from edgesdk.config import CameraConfig, Config
 from edgesdk.errors import ConfigError, HistoryError
 from edgesdk.graph.frames import FrameInfo
 from edgesdk.graph.plan import ExecutionPlan
@@ -36,6 +36,7 @@ from edgesdk.history.store.ownership import (
     read_owner_id,
 )
 from edgesdk.history.store.values import ValueWriter
+from edgesdk.runtime.loader import encode_entries
 from edgesdk.runtime.node_spec import node_name, state_directory
 from edgesdk.support.child import Child
 from edgesdk.support.durations import DiskSpace, parse_space
@@ -130,8 +131,9 @@ class LiveHistory(BlankHistory):
             self._store_owner()
         if not self._has_note:
             with _unless_full():
-                leave_note(self._config, _note_of(self._config, self._folders.owner))
-                self._has_note = True
+                config = self._config
+                leave_note(config, _note_of(config, self._folders.owner))
+                self._has_note = config is self._config
 
     def _make_room(self) -> None:
         with self._tending:
@@ -174,7 +176,7 @@ class LiveHistory(BlankHistory):
         """Applies the periods of *config*, and records to the *folders* from :meth:`prepare`."""
         self._folders.settings, self._recorded = self._settings_of(config), folders
         if self._follows(config):
-            self._config = config
+            self._config, self._has_note = config, False  # the applications may have changed
         self._changed.set()
         if self._thread.ident is None:
             self._thread.start()
@@ -309,20 +311,10 @@ class LiveHistory(BlankHistory):
         reduced_config = Config(
             node=self._config.node,
             cameras={name: CameraConfig(uri="synthetic:") for name in cameras},
-            apps={
-                name: ApplicationConfig(
-                    app=app.app,
-                    cameras=app.cameras and tuple(c for c in app.cameras if c in cameras),
-                    exact=app.exact,
-                    fps=app.fps,
-                    accuracy=app.accuracy,
-                    params=app.params,
-                )
-                for name, app in self._config.apps.items()
-            },
         )
+        request = os.fsencode(self.root), reduced_config, encode_entries(self._config.apps)
         child = Child("edgesdk.history.tuning.idle_work:run", priority="idle", share_stderr=True)
-        child.start(os.fsencode(self.root) + b"\0" + msgspec.json.encode(reduced_config))
+        child.start(msgspec.msgpack.encode(request))
         return child
 
 
@@ -355,6 +347,7 @@ def _note_of(config: Config, owner: str) -> HistoryNote:
         owner,
         [json.dumps(app.params or {}, default=str) for app in config.apps.values()],
         [app.cameras for app in config.apps.values()],
+        encode_entries(config.apps),
     )
 
 

@@ -34,7 +34,7 @@ _FIXED_BYTES = {1: 8, 5: 4}
 def external_locations(path: Path) -> list[str]:
     """Returns the sorted locations of the external tensors of the model at *path*, as written in
     it. Raises OSError, and ValueError if it is not a Protocol Buffers message."""
-    locations = set()
+    locations: set[str] = set()
     with path.open("rb") as file:
         waiting = [("model", range(path.stat().st_size))]
         while waiting:

@@ -91,7 +91,8 @@ class StreamEntry(msgspec.Struct, frozen=True, kw_only=True):
     Each stream requires ``needs + fps * needs_per_fps``, or the amounts predicted by *profile*.
     *evidence* and *source* state where the figures come from; a profile has its own. Applying the
     plan also requires *app*, the application to run, and *cameras*, which maps *count* names to
-    URIs. With *keyframes*, the application samples keyframes where they suffice for *fps*.
+    URIs. *params* sets the application's parameters. With *keyframes*, the application samples
+    keyframes where they suffice for *fps*.
     """
 
     count: Count
@@ -99,6 +100,9 @@ class StreamEntry(msgspec.Struct, frozen=True, kw_only=True):
     keyframes: bool = False
     program: Text = ""
     app: Text = ""
+    params: Annotated[
+        dict[str, Any], Meta(description='a table, such as { classes = ["car"] }')
+    ] = {}
     cameras: dict[Name, ShortText] = {}
     resolution: Size | None = None
     place: Name | None = None

@@ -14,7 +14,6 @@ import msgspec
 
 from edgesdk.capture import parse_source
 from edgesdk.config import (
-    ApplicationConfig,
     CameraConfig,
     Config,
     Duration,
@@ -26,9 +25,10 @@ from edgesdk.errors import Cancelled, ConfigError, EdgeError, ProgramError, Sink
 from edgesdk.graph import Application
 from edgesdk.runtime.inference_service import ClusterMember
 from edgesdk.runtime.lease import ManagerLease
+from edgesdk.runtime.loader import DeployedConfig
 from edgesdk.runtime.models.manager import Progress, no_progress
 from edgesdk.runtime.node import Node
-from edgesdk.runtime.node_spec import Changes, DeployedConfig, state_directory, with_sources
+from edgesdk.runtime.node_spec import Changes, state_directory, with_sources
 from edgesdk.runtime.pipeline.camera_pipeline import FrameHistory
 from edgesdk.runtime.pipeline.operator_state import (
     WAIT_NS,
@@ -42,6 +42,7 @@ from edgesdk.runtime.pipeline.operator_state import (
 from edgesdk.runtime.programs import UPLOADED_FOLDER, ProgramStore, version_of_address
 from edgesdk.sinks.jobs import ResultBatch
 from edgesdk.support.files import write_atomically
+from edgesdk.support.model_references import PINNED
 from edgesdk.support.stores import DamagedDocument, check_document, read_document
 from edgesdk.support.verbs import Verb
 
@@ -60,7 +61,8 @@ class NodeAssignment(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
 
     A camera or application that the file also has must be identical there; the application then
     runs on the cameras of both. Applications are addresses on the node: ``FILE.py:NAME``,
-    ``module:NAME``, or ``program/SHA256/FILE.py:NAME`` for an uploaded program.
+    ``module:NAME``, or ``program/SHA256/FILE.py:NAME`` for an uploaded program. Their
+    ``model_pins`` name models that were uploaded.
 
     Attributes:
         revision: The planner's revision, by which it identifies the node's assignment.
@@ -72,7 +74,7 @@ class NodeAssignment(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
     schema: Literal[1] = 1
     revision: int = 0
     cameras: dict[Name, CameraConfig] = {}
-    apps: dict[Name, ApplicationConfig] = {}
+    apps: dict[Name, DeployedConfig] = {}
     awaits: tuple[Name, ...] = ()
     results: bool = False
     awaits_s: Annotated[float, msgspec.Meta(ge=0, le=3600)] = WAIT_NS / 1e9
@@ -102,7 +104,7 @@ def read_assignments(
         assignment = msgspec.structs.replace(assignment, apps=apps)
     if folder is None:
         return assignment
-    joined = join_paths(Config(cameras=assignment.cameras, apps=assignment.apps), folder)
+    joined = join_paths(Config(cameras=assignment.cameras, apps={**assignment.apps}), folder)
     return msgspec.structs.replace(assignment, cameras=joined.cameras, apps=joined.apps)
 
 
@@ -130,6 +132,8 @@ def assigned(config: Config, assignment: NodeAssignment) -> Config:
             apps[name] = msgspec.structs.replace(app, isolation=app.isolation or "process")
         elif known_app.app != app.app:
             errors.append(f"application {name}: this node's configuration file has {known_app.app}")
+        elif app.params and app.params != known_app.params:
+            errors.append(f"application {name}: this node's configuration file has other params")
         elif known_app.cameras is not None:
             combined = dict.fromkeys((*known_app.cameras, *(app.cameras or tuple(cameras))))
             apps[name] = msgspec.structs.replace(known_app, cameras=tuple(combined))
@@ -450,6 +454,11 @@ class Agent:
 
     def _assigned_programs(self) -> set[str]:
         return {version_of_address(app.app) for app in self._assigned.apps.values()}
+
+    def assigned_models(self) -> set[str]:
+        """Returns the pins of the models that the assignment uses."""
+        pinned = (pair for app in self._assigned.apps.values() for pair in app.model_pins or ())
+        return {pin for _, model in pinned for pin in model.removeprefix(PINNED).split("+")}
 
     def read_results(self, document: Any) -> ResultBatch:
         """Returns the next results of ``{"job": NAME, "offset": N}``: see

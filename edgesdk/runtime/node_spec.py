@@ -8,24 +8,24 @@ import socket
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Annotated, Any, Literal
+from typing import Any, Literal
 
 import msgspec
 
 from edgesdk.capture import Source, parse_source
-from edgesdk.config import ApplicationConfig, CameraConfig, Config, NodeConfig
+from edgesdk.config import CameraConfig, Config, NodeConfig
 from edgesdk.config import state_directory as state_directory
 from edgesdk.config.changes import restart_needed, settings_changed
 from edgesdk.config.reload_effects import OnReload, changed_keys
 from edgesdk.errors import CaptureError, EdgeError, UsageError
-from edgesdk.graph import Application, compile_applications, load_application
+from edgesdk.graph import Application, compile_applications
 from edgesdk.graph.plan import Card, ExecutionPlan
 from edgesdk.models import default_cache
 from edgesdk.runtime.isolation.applications import (
     ApplicationWorkers,
     IsolatedApplication,
-    is_isolated,
 )
+from edgesdk.runtime.loader import load_application, load_entry
 
 log = logging.getLogger(__name__)
 
@@ -44,12 +44,6 @@ def node_name(config: NodeConfig) -> str:
 def cache_directory(config: NodeConfig) -> Path:
     """Returns ``[node] cache``, or ``$XDG_CACHE_HOME/edgesdk``; does not create it."""
     return Path(config.cache) if config.cache else default_cache()
-
-
-class DeployedConfig(ApplicationConfig, frozen=True, kw_only=True):
-    """Configures a deployed application. *model_pins* holds model references by their keys."""
-
-    model_pins: Annotated[tuple[tuple[str, str], ...], OnReload.RECOMPILES]
 
 
 class Changes(msgspec.Struct, frozen=True, kw_only=True):
@@ -114,8 +108,7 @@ def _applications(
         (load_application(app) if isinstance(app, str) else app, None) for app in apps
     ]
     requested += [
-        (_load_configured(name, entry, workers), entry.cameras)
-        for name, entry in config.apps.items()
+        (load_entry(name, entry, workers), entry.cameras) for name, entry in config.apps.items()
     ]
     may_idle = standing or bool(_recorded_cameras(config))
     if not requested and not may_idle:
@@ -142,37 +135,6 @@ def _applications(
 def _recorded_cameras(config: Config) -> set[str]:
     """Returns the cameras that *config* records."""
     return {name for name, c in config.cameras.items() if c.keep and config.history is not None}
-
-
-def _load_configured(
-    name: str, entry: ApplicationConfig, workers: ApplicationWorkers | None
-) -> Application[Any]:
-    """Loads the application of *entry* under the name *name*, and applies the file's settings to
-    it."""
-    if workers is not None and is_isolated(entry):
-        application: Application[Any] = workers.load(name, entry).renamed(name)
-        application.params = entry.params or {}  # their lines may have moved since it was loaded
-    else:
-        application = load_application(entry.app).renamed(name)._configured(entry.params)
-        application.rate, application.keyframes = None, False
-    if isinstance(entry, DeployedConfig):
-        application = application._deployed(dict(entry.model_pins))
-    application.deadline_ns = (
-        application.deadline_ns if entry.deadline is None else int(entry.deadline)
-    )
-    application.weight = application.weight if entry.weight is None else entry.weight
-    application.exact = application.exact if entry.exact is None else entry.exact
-    application.accuracy = application.accuracy if entry.accuracy is None else entry.accuracy
-    if entry.keyframes and entry.fps is None:
-        raise UsageError(
-            f"[apps.{name}] has keyframes = true but no fps; set fps, or write "
-            "sample(fps=..., keyframes=True) in the application"
-        )
-    return (
-        application
-        if entry.fps is None
-        else application.at_rate(entry.fps, keyframes=entry.keyframes)
-    )
 
 
 @dataclass(frozen=True, eq=False)

@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-import ast
 import re
-import sys
 from collections.abc import Collection, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
 from edgesdk.errors import ProgramError
-from edgesdk.graph.application import program_folder
+from edgesdk.graph.source_files import program_folder, source_files, user_modules
 from edgesdk.support.private_keys import holds_private_key
 
 MAX_PROGRAM_BYTES = 512 << 20
@@ -173,40 +171,9 @@ def _has_mark(folder: Path, kind: str) -> bool:
 
 
 def _imported_files(file: Path) -> set[Path]:
-    """Returns *file*, what this process has imported from its folder, and what the import
-    statements of these files name there: those inside functions have not run yet."""
-    waiting, files = [file], set[Path]()
-    for name, module in list(sys.modules.items()):
-        path = getattr(module, "__file__", None)
-        if path and path.endswith(".py") and name.partition(".")[0] != "edgesdk":
-            resolved = Path(path).resolve()
-            if resolved.is_relative_to(file.parent) and "site-packages" not in resolved.parts:
-                waiting.append(resolved)
-    while waiting:
-        path = waiting.pop()
-        if path not in files and path.is_relative_to(file.parent):
-            files.add(path)
-            waiting += _named_by(path, file.parent)
-    return files
-
-
-def _named_by(file: Path, root: Path) -> Iterator[Path]:
-    """Yields the files below *root* that the import statements of *file* name."""
-    try:
-        tree = ast.parse(file.read_bytes())
-    except (SyntaxError, ValueError, RecursionError):
-        return  # reported when it is imported
-    for node in ast.walk(tree):
-        if not isinstance(node, ast.Import | ast.ImportFrom):
-            continue
-        level, module = getattr(node, "level", 0), getattr(node, "module", None) or ""
-        for alias in node.names:
-            parts = f"{module}.{alias.name}".strip(".").split(".")
-            if level > len(file.parents) or (not level and parts[0] == "edgesdk"):
-                continue
-            folder = file.parents[level - 1] if level else root
-            for part in parts:
-                yield from filter(
-                    Path.is_file, (folder / f"{part}.py", folder / part / "__init__.py")
-                )
-                folder /= part
+    """Returns the source files of *file* below its folder, and all that this process has imported
+    from there."""
+    root = file.parent
+    imported = [path.resolve() for path in user_modules().values()]
+    files = source_files(file, root, [path for path in imported if path.is_relative_to(root)])
+    return {path for path in files if path.is_relative_to(root)}

@@ -10,6 +10,7 @@ import importlib.util
 import sys
 import warnings
 from collections.abc import Sequence
+from functools import partial
 from importlib.machinery import ModuleSpec, PathFinder
 from types import CodeType, FrameType, ModuleType
 from typing import Any
@@ -51,17 +52,16 @@ def outside_caller() -> tuple[FrameType, int]:
 
 def forward_moved_names(module: str) -> None:
     """Keeps the names that have left *module*, a key of the table, accessible through it."""
-    namespace = vars(sys.modules[module])
+    vars(sys.modules[module])["__getattr__"] = partial(find_moved_name, module)
 
-    def find(name: str) -> Any:
-        if name.startswith("__") or "__path__" not in namespace:
-            return _moved_attribute(module, name)
-        # `from package import submodule` asks here first.
-        if importlib.util.find_spec(f"{module}.{name}") is not None:
-            return importlib.import_module(f"{module}.{name}")
-        return _moved_attribute(module, name)
 
-    namespace["__getattr__"] = find
+def find_moved_name(module: str, name: str) -> Any:
+    """Returns *name*, which has left *module*, or a submodule. Raises AttributeError."""
+    # `from package import submodule` asks here first.
+    may_be_submodule = "__path__" in vars(sys.modules[module]) and not name.startswith("__")
+    if may_be_submodule and importlib.util.find_spec(f"{module}.{name}") is not None:
+        return importlib.import_module(f"{module}.{name}")
+    return _moved_attribute(module, name)
 
 
 def _moved_attribute(module: str, name: str) -> Any:

@@ -5,7 +5,7 @@ Never remove an entry. When a module moves again, change the value of its entry 
 
 PUBLIC_PATHS = frozenset(
     {"assembly", "deprecated", "host", "host.unit", "models.verify", "profiling"}
-    | {"runtime.model_manager", "schemas", "web"}
+    | {"graph", "runtime.model_manager", "schemas", "web"}
 )
 """Former paths that a release's manual or ``__all__`` made public. They give no warning."""
 
@@ -111,6 +111,8 @@ MOVED_MODULES: dict[str, str | tuple[str, ...]] = {
     "diagnostics.trials": "node.diagnostics.trials",
     "durations": "support.durations",
     "files": "support.files",
+    "graph": ("runtime.loader",),
+    "graph.application": ("runtime.loader", "graph.source_files"),
     "graph.operators.class_groups": ("graph.operators.bytetrack",),
     "history.adapt_model": "history.tuning.adapt_model",
     "history.adaptation": "history.tuning.adaptation",

@@ -251,6 +251,25 @@ def test_script_job_log_and_downloads(page, tabs, site):
     assert not (site.folder / "jobs" / "1").exists()
 
 
+def test_a_job_takes_parameters_and_repeats_them(page, tabs, site):
+    tabs.allow("400.*estimates")
+    sign_in(page, site, "author")
+    page.get_by_role("button", name="Bern").click()
+    page.get_by_role("button", name="Analyse this camera").click()
+    expect(page.locator("#parameters")).to_be_hidden()
+    page.locator("#programs input[value=watch]").check()
+    page.get_by_label("score").fill("2")
+    page.get_by_label("classes").fill("car")
+    expect(page.locator("#told")).to_contain_text("score = 2: expected a score above 0")
+    page.get_by_label("score").fill("0.7")
+    assert_fits(page)
+    page.get_by_role("button", name="Try on one camera").click()
+    expect(page.locator("#one .facts")).to_contain_text('classes = "car" · score = 0.7')
+    page.get_by_role("button", name="Stop").click()
+    page.get_by_role("button", name="Run again").click()
+    expect(page.get_by_label("score")).to_have_value("0.7")
+
+
 def test_settings_and_sign_in(page, tabs, site, images):
     images.referers.clear()
     sign_in(page, site)

@@ -366,7 +366,9 @@ def test_configured_parameters_give_the_same_operators(written, in_process) -> N
 def test_a_history_keeps_its_parameters_zones_and_lines(written, in_process) -> None:
     was = written["parameters"]
     applications = recorded_applications(Config(node=NodeConfig(state="watch/state")), "door")
-    assert applications == [("edgesdk.programs:watch", was["params"])]
+    assert [(entry.app, entry.params) for _, entry in applications] == [
+        ("edgesdk.programs:watch", was["params"])
+    ]
     code, out, err = in_process("query", was["sql"], "--history", "watch/history", "--json")
     assert code == 0, err
     assert any(row["inside"] for row in was["rows"])

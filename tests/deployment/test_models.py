@@ -101,6 +101,21 @@ def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ModelSite]
         node.close()
 
 
+@pytest.mark.parametrize("value", ["./net.toml", "net.toml@64x64"])
+def test_a_model_in_a_parameter_is_found_in_the_working_directory(site, monkeypatch, value) -> None:
+    write_model(site.folder / "elsewhere", 1)
+    (site.source / "sort.py").write_text(
+        APP.format("model").replace("(camera)", "(camera, *, model)")
+    )
+    site.start("a")
+    monkeypatch.chdir(site.folder / "elsewhere")
+
+    address, params = f"{site.source}/sort.py:sort", {"model": value}
+    assert deployment.deploy(site.connect(), address, params=params, watch=0).complete
+
+    site.wait_for_label("a", 1)
+
+
 def test_a_named_model_survives_catch_up_retraining_restart_and_rollback(site: ModelSite) -> None:
     ModelRegistry().add(write_model(site.source, 0))
     for name in "ab":

@@ -14,6 +14,7 @@ from edgesdk import deployment
 from edgesdk.cluster.pki.authority import Authority
 from edgesdk.errors import PeerError, PortalError, ProgramError
 from edgesdk.fleet.control.programs import ProgramSender
+from edgesdk.fleet.control.state import ManagedStream
 from edgesdk.fleet.portal.programs import Programs
 from edgesdk.runtime.programs import ProgramStore, pack_program, unpack_program
 from tests.deployment.test_rollout import site  # noqa: F401
@@ -121,14 +122,15 @@ def test_a_key_in_the_code_is_refused(project, main, holder):
     asked = []
     with pytest.raises(ProgramError, match=r"\.py is not uploaded: it contains a private key"):
         ProgramSender(lambda *call: asked.append(call)).send(
-            ("node", 1), f"{project}/{main}:people"
+            ("node", 1), ManagedStream("people", "door", "", f"{project}/{main}:people", 1)
         )
     assert not asked
 
 
 def test_manage_reports_the_files_that_it_omits(project):
     warnings = []
-    ProgramSender(None, warnings.append).pack([f"{project}/__main__.py:people"] * 2)
+    streams = [ManagedStream("people", c, "", f"{project}/__main__.py:people", 1) for c in "ab"]
+    ProgramSender(None, warnings.append).pack(streams)
     assert sum("ca.key is not uploaded: contains a private key" in w for w in warnings) == 1
 
 

@@ -12,7 +12,8 @@ import edgesdk as edge
 from edgesdk.errors import ConfigError, GraphError, UsageError
 from edgesdk.graph.application_params import convert_params
 from edgesdk.graph.parameters import Points
-from edgesdk.node.host.settings import load_with_params, parse_params
+from edgesdk.node.host.settings import parse_params
+from edgesdk.runtime.loader import load_with_params
 
 APP = """
 import edgesdk as edge

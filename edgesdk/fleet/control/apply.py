@@ -90,10 +90,9 @@ def apply_plan(
     with collecting_results(machines, operator, folder, run.jobs, stop, report) as (source, ask):
         if isinstance(account, Account):
             account.begin(source.hosts(), ended_with_it=is_local)
-        # Agents on this machine read the same files.
-        programs = None if is_local else ProgramSender(ask, report)
-        if programs is not None and run.duration != 0:  # a run of no duration only cleans up
-            programs.pack(stream.app for stream in run.streams)  # before machines cost money
+        programs = ProgramSender(ask, report, share_files=is_local)
+        if run.duration != 0:  # a run of no duration only cleans up
+            programs.pack(run.streams)  # before machines cost money
         journal = HandoverJournal(folder / "handovers" if is_watched else None)
         live = FleetController(
             run.problem,

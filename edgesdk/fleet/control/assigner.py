@@ -173,6 +173,8 @@ class FleetAssigner:
                 rate["keyframes"] = True  # earlier releases ignore it
             app = apps.setdefault(stream.class_name, {"app": stream.app, "cameras": [], **rate})
             app["cameras"].append(stream.camera)
+            if stream.params:
+                app["params"] = dict(stream.params)
             if stream.models:
                 app["models"] = dict(stream.models)  # earlier releases ignore it
         assignment = {"schema": 1, "revision": self._revision, "cameras": cameras, "apps": apps}
@@ -262,8 +264,9 @@ class FleetAssigner:
         self._revision += 1
         try:
             if self._programs is not None:
-                for app in document["apps"].values():
-                    app["app"] = self._programs.send(host.address, app["app"])
+                stream_of_class = {stream.class_name: stream for stream in self._streams}
+                for name, app in document["apps"].items():
+                    app |= self._programs.send(host.address, stream_of_class[name])
             self._ask(host.address, "assign", document | {"revision": self._revision})
         except EdgeError as error:
             if self._rejections.get(host.id) != str(error):

@@ -15,18 +15,22 @@ import msgspec
 
 from edgesdk.cluster.pki.credentials import Credentials
 from edgesdk.cluster.transport.endpoint import request
+from edgesdk.config import ApplicationConfig
 from edgesdk.errors import ProviderError, UsageError
 from edgesdk.fleet.control.budget import Account, Budget
 from edgesdk.fleet.control.fleet import FleetController
+from edgesdk.fleet.control.plan_input import located_params
+from edgesdk.fleet.control.programs import timeout_of
 from edgesdk.fleet.control.report import ManageDocument, RateDocument
 from edgesdk.fleet.control.results import ResultFile, ResultProvider
 from edgesdk.fleet.control.state import ManagedStream
 from edgesdk.fleet.providers.interface import Ask, Provider
-from edgesdk.graph import compile_applications, load_application
+from edgesdk.graph import compile_applications
 from edgesdk.models import ModelRegistry
 from edgesdk.planner import Plan
 from edgesdk.planner.autoscaler import AnalysisRate
 from edgesdk.planner.plan_file import PlanInput
+from edgesdk.runtime.loader import load_entry
 
 _RECHECK_S = 2.0
 _GATHER_S = 0.2  # changes within this time are handled together
@@ -52,7 +56,9 @@ def managed_streams(plan_input: PlanInput, file: Path) -> list[ManagedStream]:
             )
         path, _, attribute = entry.app.rpartition(":")
         app = f"{(file.parent / path).resolve()}:{attribute}" if path.endswith(".py") else entry.app
-        plan = compile_applications([(load_application(app), "camera")], ModelRegistry().resolve)
+        params = located_params(file, name, entry.params) if entry.params else None
+        application = load_entry(None, ApplicationConfig(app=app, params=params))
+        plan = compile_applications([(application, "camera")], ModelRegistry().resolve)
         stateless = all(p.role != "stateful" for p in plan.operators)
         width, _, height = (entry.resolution or "0x0").partition("x")
         for camera, uri in entry.cameras.items():
@@ -69,6 +75,7 @@ def managed_streams(plan_input: PlanInput, file: Path) -> list[ManagedStream]:
                     pixels=int(width) * int(height),
                     stateless=stateless,
                     keyframes=entry.keyframes,
+                    params=params,
                 )
             )
     return streams
@@ -230,9 +237,7 @@ def collecting_results(
     threading.Thread(target=note_stop, daemon=True).start()
 
     def ask(address: tuple[str, int], verb: str, body: Any) -> Any:
-        # An assignment loads models before it returns; a status request is immediate.
-        seconds = {"assign": 30.0, "status": 3.0}.get(verb, 6.0)
-        return request(operator, address, verb, body, timeout=seconds)
+        return request(operator, address, verb, body, timeout=timeout_of(verb))
 
     file = folder / "results.jsonl"
     with closing(ResultFile(file)) as results:

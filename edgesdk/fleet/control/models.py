@@ -10,10 +10,12 @@ import threading
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
+from edgesdk.config import ApplicationConfig
 from edgesdk.errors import Cancelled, ModelError, NetworkUnavailable
 from edgesdk.fleet.control.state import ManagedStream
-from edgesdk.graph import compile_applications, load_application
+from edgesdk.graph import compile_applications
 from edgesdk.models import ModelCard, ModelRegistry
+from edgesdk.runtime.loader import load_entry
 from edgesdk.runtime.models.choice import fallback_warning
 from edgesdk.runtime.models.manager import download_progress, no_progress
 
@@ -30,20 +32,23 @@ def with_fleet_models(
     them. *report* receives each choice, and why none could be made. *stop* cancels a download.
     """
     models: dict[str, dict[str, str]] = {}
-    for app in dict.fromkeys(stream.app for stream in streams):
+    for name, stream in {stream.class_name: stream for stream in streams}.items():
         try:
-            models[app] = _choose(app, registry, stop)
+            models[name] = _choose(stream, registry, stop)
         except (Cancelled, ModelError, NetworkUnavailable) as error:  # noqa: PERF203
-            report(f"{app}: each machine chooses its own model, because this one cannot: {error}")
-            models[app] = {}
+            report(f"{name}: each machine chooses its own model, because this one cannot: {error}")
+            models[name] = {}
     for requirement, name in sorted({pair for pairs in models.values() for pair in pairs.items()}):
         warning = fallback_warning(registry, requirement, name)
         report(warning or f'the fleet uses {name} for "{requirement}"')
-    return [replace(stream, models=tuple(models[stream.app].items())) for stream in streams]
+    return [replace(stream, models=tuple(models[stream.class_name].items())) for stream in streams]
 
 
-def _choose(app: str, registry: ModelRegistry, stop: threading.Event) -> dict[str, str]:
-    """Returns the model names by requirement of the application at the address *app*."""
+def _choose(
+    stream: ManagedStream, registry: ModelRegistry, stop: threading.Event
+) -> dict[str, str]:
+    """Returns the model names by requirement of the application of *stream*."""
+    application = load_entry(None, ApplicationConfig(app=stream.app, params=stream.params))
     references = set()
     with registry.choosing(download_progress(no_progress, stop)) as choose:
 
@@ -51,5 +56,5 @@ def _choose(app: str, registry: ModelRegistry, stop: threading.Event) -> dict[st
             references.add(reference.partition("@")[0])
             return choose(reference)
 
-        compile_applications([(load_application(app), "camera")], resolve)
+        compile_applications([(application, "camera")], resolve)
         return {key: choose(key).name for key in sorted(references) if registry.is_requirement(key)}

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
-from typing import Literal
+from typing import Any, Literal
 
 from edgesdk.config import NodeConfig
 from edgesdk.errors import ConfigError, UsageError
@@ -16,6 +16,7 @@ from edgesdk.planner.plan_file import Estimate, PlanInput, problem_of, read_plan
 from edgesdk.planner.prices import PriceList, builtin_prices, read_prices
 from edgesdk.planner.problem import PPM
 from edgesdk.support.toml import read_text
+from edgesdk.support.toml.places import LocatedTable, locate, located
 
 
 def problem_and_input(file: Path) -> tuple[Problem, PlanInput]:
@@ -24,6 +25,14 @@ def problem_and_input(file: Path) -> tuple[Problem, PlanInput]:
     form: Literal["json", "toml"] = "json" if _is_json(file, text) else "toml"
     plan_input = read_plan_input(text, file=str(file), form=form, prices=current_prices)
     return problem_of(plan_input, estimate=profile_estimator(file.parent)), plan_input
+
+
+def located_params(file: Path, stream: str, params: dict[str, Any]) -> LocatedTable:
+    """Returns the *params* of *stream* with their place in the plan *file*: their errors then have
+    a line, and their relative paths a base."""
+    text = plan_file_text(file).replace("\r\n", "\n")
+    lines = locate(text, "json" if _is_json(file, text) else "toml")
+    return located(params, str(file), ("streams", stream, "params"), lines)
 
 
 def read_problem(

@@ -1,52 +1,133 @@
-"""Deploys programs to machines before their streams are assigned."""
+"""Deploys programs and their models to machines before their streams are assigned."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any
 
-from edgesdk.errors import PeerError
+from edgesdk.cluster.models.pinned import upload_model
+from edgesdk.deployment.documents import NodeInventory
+from edgesdk.deployment.manifest import ApplicationManifest, manifest_of
+from edgesdk.deployment.packing import ParamsChoice
+from edgesdk.deployment.pinning import pin_models
+from edgesdk.deployment.records import converted, encode_params, pins_by_key
+from edgesdk.errors import PeerError, ProgramError
+from edgesdk.fleet.control.state import ManagedStream
 from edgesdk.fleet.providers.interface import Ask
-from edgesdk.runtime.programs import PackedProgram, pack_program, upload_program
+from edgesdk.runtime.programs import upload_program
+from edgesdk.support.toml.places import LocatedTable
+
+Address = tuple[str, int]
+
+_TIMEOUTS_S = {
+    "assign": 30.0,  # loads the models before it returns
+    "deploy.model": 60.0,  # its last chunk verifies the whole model
+    "status": 3.0,
+}
+_DEFAULT_TIMEOUT_S = 6.0
+
+
+def timeout_of(verb: str) -> float:
+    """Returns the seconds for which a manager waits for a machine's response to *verb*."""
+    return _TIMEOUTS_S.get(verb, _DEFAULT_TIMEOUT_S)
 
 
 class ProgramSender:
-    """Deploys programs to machines. Not thread-safe.
+    """Deploys the applications of stream classes to machines. One thread at a time may send.
 
-    *report* receives warnings, such as for a machine that does not accept programs.
+    *report* receives warnings, such as for a machine that does not accept programs. Machines that
+    *share_files* with this one get only models.
     """
 
-    def __init__(self, ask: Ask, report: Callable[[str], None] = lambda message: None) -> None:
-        self._ask, self._report = ask, report
-        self._packed: dict[str, PackedProgram | None] = {}
-        self._refused: set[tuple[str, int]] = set()
+    def __init__(
+        self,
+        ask: Ask,
+        report: Callable[[str], None] = lambda message: None,
+        *,
+        share_files: bool = False,
+    ) -> None:
+        self._ask, self._report, self._share_files = ask, report, share_files
+        self._manifests: dict[str, ApplicationManifest] = {}
+        self._refused: set[Address] = set()
 
-    def pack(self, apps: Iterable[str]) -> None:
-        """Packs those of *apps* that are not packed yet, and reports the files that are left out.
-        Raises ProgramError."""
-        for app in apps:
-            if app not in self._packed:
-                self._packed[app] = packed = pack_program(app)
-                for path, reason in packed.left_out.items() if packed else ():
-                    self._report(f"{app}: {path} is not uploaded: {reason}")
+    def pack(self, streams: Sequence[ManagedStream]) -> None:
+        """Packs the classes of *streams* that are not packed yet, and reports the files that are
+        left out. Raises EdgeError."""
+        for stream in streams:
+            # A parameter's model path is relative to the plan, which the machines do not have.
+            is_needed = bool(stream.params) or not self._share_files
+            if is_needed and stream.class_name not in self._manifests:
+                cameras = [one.camera for one in streams if one.class_name == stream.class_name]
+                self._manifests[stream.class_name] = self._manifest_of(stream, cameras)
 
-    def send(self, machine: tuple[str, int], app: str) -> str:
-        """Deploys the application *app* to *machine*, and returns its name there.
+    def forget(self, class_name: str) -> None:
+        """Frees the packed application of a class."""
+        self._manifests.pop(class_name, None)
 
-        If that machine does not allow programs, the local name is returned, and the file must
-        already exist there. Raises EdgeError if the machine does not respond or *app* cannot be
-        packed.
+    def send(self, machine: Address, stream: ManagedStream) -> dict[str, Any]:
+        """Deploys the application of *stream* to *machine*, and returns the keys by which its entry
+        in an assignment finds it there.
+
+        If that machine does not allow programs, there are none, and the files must already exist
+        there. Raises EdgeError if the machine does not respond or the application cannot be packed.
         """
-        self.pack([app])
-        packed = self._packed[app]
-        if packed is None:
-            return app
+        self.pack([stream])
+        manifest = self._manifests.get(stream.class_name)
+        if manifest is None:
+            return {}
+        if stream.params:
+            inventory = converted(self._ask(machine, "deploy.status", {}), NodeInventory)
+            if not inventory.takes_params:
+                raise ProgramError(f"it would ignore the params of {stream.class_name}; upgrade it")
+
         try:
-            upload_program(packed, lambda piece: self._ask(machine, "program.put", piece))
+            return self._upload(machine, manifest)
         except PeerError as error:
             if error.cause != "refused":
                 raise
             if machine not in self._refused:
                 self._refused.add(machine)
-                self._report(f"{error}; {app} must already be installed on that machine")
-            return app
-        return packed.address
+                self._report(f"{error}; {stream.app} must already be installed on that machine")
+            return {}
+
+    def _manifest_of(self, stream: ManagedStream, cameras: Sequence[str]) -> ApplicationManifest:
+        file = stream.params.file if isinstance(stream.params, LocatedTable) else ""
+        choice = ParamsChoice(encode_params(stream.params or {}), file=file)
+        manifest = manifest_of(
+            stream.app,
+            cameras,
+            choice,
+            _no_progress,
+            pull=False,
+            is_self_contained=False,
+            choices=dict(stream.models),
+        )
+        packed = manifest.packed
+        for path, reason in () if self._share_files else packed.program.left_out.items():
+            self._report(f"{stream.app}: {path} is not uploaded: {reason}")
+        if not manifest.has_custom_models:
+            return manifest  # each machine downloads the catalogue's models from their publishers
+
+        models = pin_models(packed.models, packed.file, _no_progress, pull=True)
+        for reference, warning in models.warnings.items():
+            self._report(f"{stream.app}: the model {reference!r} is {warning}")
+        return ApplicationManifest(packed, models)
+
+    def _upload(self, machine: Address, manifest: ApplicationManifest) -> dict[str, Any]:
+        def put(verb: str, chunk: object) -> int:
+            return converted(self._ask(machine, verb, chunk), int)
+
+        keys: dict[str, Any] = {}
+        program = manifest.packed.program
+        if program.data and not self._share_files:
+            upload_program(program, partial(put, "program.put"))
+            keys["app"] = program.address
+        if manifest.has_custom_models:
+            for pin, model in manifest.models.streams.items():
+                upload_model(pin, model, partial(put, "deploy.model"), lambda done, total: None)
+            keys["model_pins"] = list(pins_by_key(manifest.models.pins).items())
+        return keys
+
+
+def _no_progress(step: str, done: int, total: int | None) -> None: ...

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from typing import Any
 
 import numpy as np
 
@@ -18,6 +19,7 @@ class ManagedStream:
 
     models: the fleet's model for each of the application's requirements; without one, a machine
     chooses.
+    params: the application's parameters.
     """
 
     class_name: str
@@ -29,6 +31,7 @@ class ManagedStream:
     stateless: bool = True
     keyframes: bool = False
     models: tuple[tuple[str, str], ...] = ()
+    params: dict[str, Any] | None = field(default=None, hash=False)
 
     @property
     def name(self) -> str:

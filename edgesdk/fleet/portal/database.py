@@ -89,6 +89,8 @@ ALTER TABLE job ADD COLUMN stored_paths INTEGER NOT NULL DEFAULT 0;
 UPDATE job SET stored_paths = 1;
 CREATE TABLE setting (name TEXT PRIMARY KEY, value NOT NULL);
 """,
+    # The values of a program's parameters, as JSON.
+    "ALTER TABLE job ADD COLUMN params TEXT NOT NULL DEFAULT '{}';",
 )
 
 

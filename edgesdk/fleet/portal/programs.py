@@ -5,21 +5,29 @@ from __future__ import annotations
 import ast
 import hashlib
 import importlib
+import json
 import os
 import re
 import unicodedata
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
-from edgesdk.errors import PortalError
-from edgesdk.graph import Application, load_application
+from edgesdk.errors import PortalError, UsageError
+from edgesdk.graph import Application
+from edgesdk.graph.application_params import keyword_parameters
+from edgesdk.runtime.loader import load_application
 from edgesdk.runtime.scripts.sandbox import check_sandbox
+from edgesdk.support.model_references import is_address, is_path, split_size
 from edgesdk.support.private_keys import holds_private_key
+from edgesdk.support.toml.structs import format_value
 
 __all__ = ["Program", "Programs", "script_name"]
 
 _BUILT_IN = "edgesdk.programs"
+_MAX_PARAMS_BYTES = 32 << 10
 _NAME = re.compile(r"[A-Za-z][A-Za-z0-9_-]{0,40}")
 
 
@@ -30,12 +38,51 @@ class Program:
     address: the argument for ``edgesdk run``.
     description: its description.
     script: the file, if it is a sandboxed script.
+    application: the application, unless it is a script.
     """
 
     name: str
     address: str
     description: str
     script: Path | None = None
+    application: Application[Any] | None = None
+
+    def parameters(self) -> dict[str, str]:
+        """Returns each parameter's default as JSON; empty if it has none that JSON can hold."""
+        defaults = {}
+        declared = keyword_parameters(self.application.function) if self.application else {}
+        for name, parameter in declared.items():
+            defaults[name] = ""
+            default = parameter.default
+            with suppress(TypeError, ValueError):
+                defaults[name] = json.dumps(
+                    dict(default) if isinstance(default, Mapping) else default
+                )
+        defaults.pop("**", None)
+        return defaults
+
+    def check_params(self, params: Mapping[str, Any], *, allows_locations: bool) -> None:
+        """Raises PortalError unless the program can be built with *params*. Without
+        *allows_locations*, no value may be a path or an address, which a job would open."""
+        if params and self.application is None:
+            raise PortalError(f"{self.name} is a script, which has no parameters")
+        if len(json.dumps(params)) > _MAX_PARAMS_BYTES:
+            raise PortalError(f"the parameters have more than {_MAX_PARAMS_BYTES >> 10} kB")
+        for name, value in _single_values(params):
+            if value is None:
+                raise PortalError(f"parameter {name} is null; leave it out to use its default")
+            text = split_size(value.strip())[0] if isinstance(value, str) else ""
+            if (is_path(text) or is_address(text)) and not allows_locations:
+                raise PortalError(
+                    f"parameter {name} = {format_value(value)}: only an admin may give a path or "
+                    "an address; for a model, give its name",
+                    status=403,
+                )
+        try:
+            if self.application is not None and params:
+                self.application.with_params(**params).build()
+        except UsageError as error:
+            raise PortalError(str(error)) from None
 
 
 class Programs:
@@ -65,7 +112,9 @@ class Programs:
         title, colon, rest = description.partition(": ")
         if colon and title.lower() == application.name.replace("_", " "):
             description = rest[:1].upper() + rest[1:]  # the page already shows the name
-        self._by_name[application.name] = Program(application.name, address, description)
+        self._by_name[application.name] = Program(
+            application.name, address, description, application=application
+        )
 
     def all_programs(self) -> list[Program]:
         """Returns all programs, scripts last."""
@@ -108,6 +157,19 @@ class Programs:
         temporary = self._folder / f"{name}.new"
         temporary.write_bytes(text)
         temporary.replace(self._folder / f"{name}.py")
+
+
+def _single_values(params: Mapping[str, Any]) -> Iterator[tuple[str, object]]:
+    """Yields each key and value inside *params* that is no container, with its parameter."""
+    waiting = list(params.items())
+    while waiting:
+        name, value = waiting.pop()
+        if isinstance(value, dict):
+            value = [*value, *value.values()]
+        if isinstance(value, list):
+            waiting += [(name, item) for item in value]
+        else:
+            yield name, value
 
 
 def script_name(file_name: str) -> str:

@@ -12,6 +12,7 @@ from contextlib import closing, contextmanager
 from dataclasses import dataclass, field
 from itertools import pairwise
 from pathlib import Path
+from typing import Any
 
 import msgspec
 
@@ -45,6 +46,7 @@ class Profiler:
     config: a node.toml, of which ``[node]`` and ``[emulated]`` are used.
     cache: the directory for cached profiles, or None to disable caching.
     told: receives progress messages.
+    params: values for the applications' parameters.
     """
 
     apps: Sequence[str]
@@ -56,6 +58,7 @@ class Profiler:
     cache: Path | None = None
     fresh: bool = False
     told: Callable[[str], None] = field(default=lambda text: None)
+    params: Mapping[str, Any] = field(default_factory=dict)
 
     def measure(self) -> Profile:
         """Runs the test; takes minutes. Raises EdgeError: a camera without frames, a missing model,
@@ -85,7 +88,7 @@ class Profiler:
 
     def _operators(self) -> tuple[tuple[str, ...], tuple[str, ...]]:
         """Ids of all operators, and names of those that serve several applications."""
-        apps = [Muted.load(address, None) for address in self.apps]
+        apps = Muted.load_all(self.apps, self.params, None)
         config = Config() if self.config is None else load_config(self.config)
         cache = None if config.node.cache is None else Path(config.node.cache)
         registry = ModelRegistry() if cache is None else ModelRegistry(cache)
@@ -182,9 +185,10 @@ class Profiler:
             cameras={name: _looping_uri(uri) for name, uri in cameras.items()},
             fps=fps,
             config=self.config,
+            params=dict(self.params),
         )
         with closing(Child("edgesdk.fleet.profiling.profiler_node:run")) as child:
-            child.send(msgspec.json.encode(task))
+            child.send(msgspec.msgpack.encode(task))
             yield _reports(child)
 
 

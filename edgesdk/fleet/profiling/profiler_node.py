@@ -11,7 +11,7 @@ import os
 import re
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -19,9 +19,10 @@ import msgspec
 
 from edgesdk.config import load_config
 from edgesdk.errors import EdgeError
-from edgesdk.graph import Application, load_application
+from edgesdk.graph import Application
 from edgesdk.graph.application import BuiltApplication
 from edgesdk.inference.host import cpu_seconds, helpers
+from edgesdk.runtime.loader import load_with_params
 from edgesdk.support.child import send_reply, wait_for_close
 from edgesdk.support.records import encode_line, error_document
 
@@ -35,6 +36,7 @@ class Task(msgspec.Struct, frozen=True, kw_only=True):
     cameras: dict[str, str]
     fps: float | None
     config: str | None
+    params: dict[str, Any] = {}
 
 
 class Ready(msgspec.Struct, frozen=True, kw_only=True, tag="ready"):
@@ -72,17 +74,16 @@ class Muted(Application[Any]):
         return dataclasses.replace(super().build(camera), sinks=())
 
     @classmethod
-    def load(cls, address: str, fps: float | None) -> Muted:
-        application = load_application(address)
-        return cls(
-            application.function,
-            name=application.name,
-            deadline_ns=application.deadline_ns,
-            weight=application.weight,
-            cameras=None,
-            place=application.place,
-            rate=fps,
-        )
+    def load_all(
+        cls, addresses: Sequence[str], params: Mapping[str, Any], fps: float | None
+    ) -> list[Muted]:
+        """Loads applications that run on every camera, at *fps* and without degrading."""
+        applications = []
+        for application in load_with_params(addresses, params):
+            muted = cls.__new__(cls)
+            vars(muted).update(vars(application), cameras=None, rate=fps, accuracy=1.0)
+            applications.append(muted)
+        return applications
 
 
 def run(request: bytes) -> None:
@@ -92,7 +93,7 @@ def run(request: bytes) -> None:
         send_reply(encode_line(document))
 
     try:
-        _run(msgspec.json.decode(request, type=Task), report)
+        _run(msgspec.msgpack.decode(request, type=Task), report)
     except EdgeError as error:
         report(error_document(error))
 
@@ -103,7 +104,7 @@ def _run(task: Task, report: Callable[[object], None]) -> None:
 
     config = Config() if task.config is None else load_config(task.config)
     config = msgspec.structs.replace(config, cameras={}, apps={}, cluster=None)
-    apps = [Muted.load(address, task.fps) for address in task.apps]
+    apps = Muted.load_all(task.apps, task.params, task.fps)
     ended = threading.Event()
 
     def wait_for_parent() -> None:

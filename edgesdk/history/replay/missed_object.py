@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from edgesdk.history.store.spans import Span
@@ -23,25 +23,20 @@ _APART_NS = 300_000_000
 
 def trace_object(
     archive: Archive,
-    name: str,
+    application: Application[Any],
     camera: str,
     utc_ns: int,
     place: tuple[float, float],
     label: str,
     run: Callable[[Span, Application[Any]], ExecutionPlan],
-    params: Mapping[str, object] | None = None,
 ) -> tuple[FrameInfo, list[Finding]]:
-    """Runs the application *name* with *params* up to *utc_ns*, including frames that were not
-    processed live, and traces the object at *place*. *run* processes a span, and returns the plan
-    that it used.
+    """Runs *application* up to *utc_ns*, including frames that were not processed live, and
+    traces the object at *place*. *run* processes a span, and returns the plan that it used.
     """
     from edgesdk.capture.recording.recorder import hour_folder
-    from edgesdk.graph import load_application
     from edgesdk.history.replay.diagnosis import Finding, explain
     from edgesdk.history.replay.evaluation import evaluate
     from edgesdk.history.results import live_end
-
-    application = load_application(name)._configured(params)
 
     def evaluate_span(
         app: Application[Any], start: int, end: int

@@ -25,7 +25,7 @@ from edgesdk.capture.demand import FrameDemand
 from edgesdk.capture.readers.recordings import SELECTED_ROW, VIDEO_FOLDER
 from edgesdk.capture.recording.recorder import video_name
 from edgesdk.errors import Cancelled, UsageError, WireError
-from edgesdk.graph import Application, compile_applications, load_application
+from edgesdk.graph import Application, compile_applications
 from edgesdk.graph.frames import FrameInfo
 from edgesdk.history.store.blank_history import BlankHistory
 from edgesdk.models.wire import pack_values
@@ -33,8 +33,8 @@ from edgesdk.runtime import Node
 from edgesdk.runtime.accounting.ledger import Ledger
 from edgesdk.runtime.execution.executor import Executor
 from edgesdk.runtime.execution.request import MAX_GROUP, Outcome, Request
-from edgesdk.runtime.isolation.applications import ApplicationWorkers, is_isolated
-from edgesdk.runtime.node_spec import DeployedConfig
+from edgesdk.runtime.isolation.applications import ApplicationWorkers
+from edgesdk.runtime.loader import load_entry
 from edgesdk.runtime.pipeline.camera import CameraFeed, slots_needed
 from edgesdk.runtime.pipeline.camera_pipeline import (
     LOSSLESS_OPEN,
@@ -150,16 +150,13 @@ class FillServer:
         configured = next((app_config for called, app_config in files if called == file), None)
         if configured is None:
             raise UsageError(f"{file} is not among the applications of {node.name}")
+        address = f"{configured.app.rpartition(':')[0]}:{name}"
+        # Only runs with the parameters and the rate in their code are shared.
         entry = msgspec.structs.replace(
-            configured,
-            app=f"{configured.app.rpartition(':')[0]}:{name}",
-            params=None,  # only runs without parameters are shared
+            configured, app=address, params=None, fps=None, keyframes=False
         )
         with ApplicationWorkers() as workers:
-            app = workers.load(name, entry) if is_isolated(entry) else load_application(entry.app)
-            if isinstance(entry, DeployedConfig):
-                app = app._deployed(dict(entry.model_pins))
-            return self._fill(node, request, app)
+            return self._fill(node, request, load_entry(name, entry, workers))
 
     def _fill(self, node: Node, request: FillRequest, app: Application[Any]) -> FillAnswer:
         plan = compile_applications([(app, request.camera)], node.registry.resolve)

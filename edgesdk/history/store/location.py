@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Sequence
 from contextlib import suppress
 from itertools import zip_longest
 from pathlib import Path
-from typing import Any
 
 import msgspec
 
-from edgesdk.config import Config, NodeConfig, state_directory
+from edgesdk.config import ApplicationConfig, Config, NodeConfig, state_directory
 from edgesdk.errors import HistoryError, UsageError
 from edgesdk.history.store.hour_folders import HISTORY_VERSION
 from edgesdk.support.files import write_atomically
@@ -23,8 +23,8 @@ class HistoryNote(msgspec.Struct):
     """Records the history's location and applications, for later commands on this machine.
 
     *bundle* and *listen* come from the node's [cluster]. *owner* is the id that marks the node's
-    folders. *params* has those of each application as JSON, and *cameras* its cameras, or None
-    for all.
+    folders. *entries* has the applications with all of their settings, as JSON. Release 0.4 has
+    only *apps*, their *params* as JSON, and their *cameras* or None for all.
     """
 
     path: str
@@ -34,6 +34,7 @@ class HistoryNote(msgspec.Struct):
     owner: str = ""
     params: list[str] = []
     cameras: list[tuple[str, ...] | None] = []
+    entries: str = ""
 
 
 def read_note(config: Config) -> HistoryNote | None:
@@ -45,20 +46,48 @@ def read_note(config: Config) -> HistoryNote | None:
         return None
 
 
-def recorded_applications(config: Config, camera: str) -> list[tuple[str, dict[str, Any]]]:
-    """Returns address and parameters of the applications on *camera*, or else of all. They are
-    those of *config*, or of the last node with a history on this machine.
+def recorded_applications(
+    config: Config, camera: str, addresses: Sequence[str] = ()
+) -> list[tuple[str | None, ApplicationConfig]]:
+    """Returns the name, if it is known, and the entry of the applications on *camera*, or else of
+    all. They are those of *config*, or of the last node with a history on this machine.
 
+    With *addresses*, it returns these applications, as they are configured if they are among those.
     Raises UsageError if there are none.
     """
-    apps = [(app.app, app.params or {}, app.cameras) for app in config.apps.values()]
-    if not apps and (note := read_note(config)) is not None:
-        for address, params, cameras in zip_longest(note.apps, note.params, note.cameras):
-            apps.append((address, json.loads(params or "{}"), cameras))
-    if not apps:
+    entries: list[tuple[str | None, ApplicationConfig]] = [*config.apps.items()]
+    entries = entries or _noted_applications(read_note(config))
+    on_camera = [pair for pair in entries if pair[1].cameras is None or camera in pair[1].cameras]
+    if not addresses and not entries:
         raise UsageError("specify the application: --app FILE.py:NAME")
-    on_camera = [app for app in apps if app[2] is None or camera in app[2]]
-    return [(address, params) for address, params, _ in on_camera or apps]
+    if not addresses:
+        return on_camera or entries
+
+    chosen = []
+    for address in addresses:
+        configured = [pair for pair in on_camera if _is_same_address(address, pair[1].app)]
+        chosen += configured or [(None, ApplicationConfig(app=address))]
+    return chosen
+
+
+def _noted_applications(note: HistoryNote | None) -> list[tuple[str | None, ApplicationConfig]]:
+    from edgesdk.runtime.loader import decode_entries  # other commands need no graph
+
+    if note is None:
+        return []
+    with suppress(ValueError):
+        return [*decode_entries(note.entries).items()]
+    return [
+        (None, ApplicationConfig(app=address, params=json.loads(params or "{}"), cameras=cameras))
+        for address, params, cameras in zip_longest(note.apps, note.params, note.cameras)
+    ]
+
+
+def _is_same_address(given: str, configured: str) -> bool:
+    """Returns whether *given*, whose name is optional, means the address *configured*."""
+    given_place, _, given_name = given.rpartition(":") if ":" in given else (given, "", "")
+    place, _, name = configured.rpartition(":")
+    return given_name in ("", name) and Path(given_place).resolve() == Path(place).resolve()
 
 
 def history_root(config: Config, folder: Path | None = None) -> Path:

@@ -8,14 +8,15 @@ from pathlib import Path
 from typing import Any
 
 from edgesdk.capture import Kind, parse_source
-from edgesdk.config import Config
-from edgesdk.graph import Application, load_application
+from edgesdk.config import ApplicationConfig, Config
+from edgesdk.graph import Application
 from edgesdk.graph.ladders import Ladder
 from edgesdk.history.replay.runner import replay_node
 from edgesdk.history.store.archive import Archive
 from edgesdk.history.store.location import history_root
 from edgesdk.history.tuning.ladder import Excerpt, LadderSearch
 from edgesdk.runtime import Node
+from edgesdk.runtime.loader import load_entry
 from edgesdk.runtime.models.manager import Progress, no_progress
 from edgesdk.runtime.node_spec import state_directory
 from edgesdk.runtime.pipeline.ladders import check_ladders, write_ladders
@@ -54,7 +55,7 @@ def measure_ladders(
         with replay_node(excerpt, [compared], [camera], *source, config=machine) as node:
             yield node
 
-    loaded = load_application(application)._configured(params)
+    loaded = load_entry(None, ApplicationConfig(app=application, params=dict(params or {})))
     ladders = LadderSearch(loaded, camera, open_node, settings.node, frames, progress).run(
         full=full
     )

@@ -24,6 +24,7 @@ from edgesdk.history.store.archive import Archive
 from edgesdk.history.tuning.adaptation import judge_trials
 from edgesdk.history.tuning.ladder import Excerpt, LadderSearch
 from edgesdk.runtime import Node
+from edgesdk.runtime.loader import decode_entries
 from edgesdk.runtime.node_spec import resolve, state_directory
 from edgesdk.runtime.pipeline.ladders import write_ladders
 from edgesdk.support.time_units import HOUR
@@ -41,7 +42,8 @@ def renew_ladders(root: Path, config: Config) -> None:
     now = time.time_ns()
     for placement in resolve(config, standing=True).placements:
         app = placement.application
-        for camera in placement.cameras if app.accuracy < 1 and not app.exact else ():
+        recorded = [camera for camera in placement.cameras if camera in config.cameras]
+        for camera in recorded if app.accuracy < 1 and not app.exact else ():
 
             @contextmanager
             def open_node(compared: Application[Any], camera: str = camera) -> Iterator[Node]:
@@ -60,9 +62,10 @@ def renew_ladders(root: Path, config: Config) -> None:
 
 
 def run(request: bytes) -> None:
-    """Runs all idle work. *request* is the history folder, a NUL, and the configuration as JSON."""
-    folder, _, settings = request.partition(b"\0")
+    """Runs all idle work. *request* has the history folder, a configuration without applications,
+    and their encoded entries."""
+    kind = tuple[bytes, Config, str]
+    folder, config, entries = msgspec.msgpack.decode(request, type=kind, dec_hook=read_value)
     root = Path(os.fsdecode(folder))
-    config = msgspec.json.decode(settings, type=Config, dec_hook=read_value)
     judge_trials(root, config.node)
-    renew_ladders(root, config)
+    renew_ladders(root, msgspec.structs.replace(config, apps=decode_entries(entries)))

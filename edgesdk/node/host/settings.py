@@ -22,29 +22,10 @@ def at_rate(
     """Returns *apps*, loaded and set to *fps* frames per second and *params* if these are given."""
     if fps is None and not params:
         return apps
+    from edgesdk.runtime.loader import load_with_params
+
     loaded = load_with_params(apps, params or {})
     return loaded if fps is None else [app.at_rate(fps) for app in loaded]
-
-
-def load_with_params(apps: Sequence[str], params: Mapping[str, object]) -> list[Application[Any]]:
-    """Loads *apps*, and gives each those of *params* that it has. Raises UsageError, also for a
-    parameter that none has."""
-    from edgesdk.graph import load_application
-    from edgesdk.graph.application_params import keyword_parameters
-
-    if params and not apps:
-        raise UsageError(
-            "--param needs an application on the command line; in a configuration file, set "
-            "params under [apps.NAME]"
-        )
-    loaded = [load_application(app) for app in apps]
-    accepted = [keyword_parameters(app.function) for app in loaded]
-    configured = []
-    for app, own in zip(loaded, accepted, strict=True):
-        of_others = {key for other in accepted for key in other if key not in own}
-        values = {k: v for k, v in params.items() if "**" in own or k not in of_others}
-        configured.append(app.with_params(**values))
-    return configured
 
 
 def parse_params(options: Sequence[str] | None) -> dict[str, Any]:

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 from edgesdk.capture.status import NEXT_TRY, CameraState, CameraStatus
 from edgesdk.config import Config, NodeConfig
 from edgesdk.errors import CaptureError, EdgeError, UsageError
-from edgesdk.graph import Application, load_application
+from edgesdk.graph import Application
 from edgesdk.graph import parameters as check
 from edgesdk.node.loop.images import ImageFeeder
 from edgesdk.node.loop.progress import ProgressLines
@@ -27,6 +27,7 @@ from edgesdk.node.loop.sources import LoopSource, download_if_finite, resolve_so
 from edgesdk.node.loop.tap import FrameTap
 from edgesdk.node.loop.video import AnnotatedVideo, check_video_path
 from edgesdk.node.running import RunningNode, start_node
+from edgesdk.runtime.loader import load_application
 from edgesdk.runtime.models.manager import Progress, no_progress
 
 if TYPE_CHECKING:

@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
-import hashlib
 import threading
 import time
 from collections.abc import Iterable, Mapping
 from functools import partial
-from pathlib import Path
 from typing import Any, NoReturn
 
 from edgesdk.capture.fork_server import ForkServer
 from edgesdk.config import ApplicationConfig
 from edgesdk.errors import GraphError
 from edgesdk.graph.application import Application, BuiltApplication
+from edgesdk.graph.source_files import is_current
 from edgesdk.graph.streams.base import CustomWriter
 from edgesdk.runtime.isolation.graphs import (
     BuildRequest,
@@ -49,6 +48,8 @@ class IsolatedApplication(Application[Any]):
             deadline_ns=described.deadline_ns,
             weight=described.weight,
             cameras=described.cameras,
+            rate=described.rate,
+            keyframes=described.keyframes,
             exact=described.exact,
             accuracy=described.accuracy,
         )
@@ -94,26 +95,29 @@ class ApplicationWorkers:
         self._forks = ForkServer(_START, "application workers", {})
         self._closed = False
         self._loading: WorkerSupervisor | None = None
-        self._loaded: dict[object, IsolatedApplication] = {}
+        self._loaded: dict[tuple[object, WorkerSupervisor], IsolatedApplication] = {}
         self._writers: dict[tuple[str, str], dict[WorkerSupervisor, CodeAddress]] = {}
 
     def load(self, name: str, entry: ApplicationConfig) -> IsolatedApplication:
         """Returns the application of *entry* under *name*, with the settings in its code. Copy it
-        before changing it. It keeps its worker while its file, parameters and limits are unchanged.
+        before changing it. It keeps its worker while its sources, parameters and limits are
+        unchanged.
 
         Raises GraphError if its import fails, crashes or exceeds a limit, and ConfigError.
         """
         limits = entry.memory, entry.timeout, entry.start_timeout, entry.deadline
-        key = name, entry.app, _digest(entry.app), repr(entry.params), limits
-        application = self._loaded.get(key)
-        if application is None:
-            supervisor = self._loading = WorkerSupervisor(name, entry, self._forks)
-            if self._closed:
-                supervisor.close()
-            supervisor.load()
-            application = IsolatedApplication(supervisor, self)
-            with self._lock:
-                self._loaded = {**self._loaded, key: application}
+        settings = name, entry.app, repr(entry.params), limits
+        for (its_settings, supervisor), application in self._loaded.items():
+            if its_settings == settings and is_current(supervisor.described.sources):
+                return application
+
+        supervisor = self._loading = WorkerSupervisor(name, entry, self._forks)
+        if self._closed:
+            supervisor.close()
+        supervisor.load()
+        application = IsolatedApplication(supervisor, self)
+        with self._lock:
+            self._loaded = {**self._loaded, (settings, supervisor): application}
         return application
 
     def keep(self, applications: Iterable[Application[Any]], *, lift: bool = False) -> None:
@@ -176,11 +180,3 @@ class ApplicationWorkers:
         if not declared:
             raise ApplicationFailed("its application is no longer isolated; restart the node")
         return min(declared, key=lambda application: application[0].health().state == "quarantined")
-
-
-def _digest(address: str) -> str:
-    file = address.rpartition(":")[0]
-    try:
-        return hashlib.sha256(Path(file).read_bytes()).hexdigest() if file.endswith(".py") else ""
-    except OSError:
-        return ""  # the worker reports it

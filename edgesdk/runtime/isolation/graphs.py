@@ -14,6 +14,7 @@ from edgesdk.graph.custom import Operator
 from edgesdk.graph.node import Build, DeclaredSink, GraphNode, Role
 from edgesdk.graph.place import Place
 from edgesdk.graph.source_digest import SourceIdentity
+from edgesdk.graph.source_files import SourceVersions
 from edgesdk.runtime.isolation.values import pack_data, unpack_data
 from edgesdk.sinks import RecordWriter
 
@@ -38,7 +39,7 @@ class CodeAddress(NamedTuple):
 
 
 class DescribedApplication(msgspec.Struct, frozen=True):
-    """Holds the settings of ``@edge.app``."""
+    """Holds the settings of ``@edge.app``, and the versions of the application's *sources*."""
 
     place: Place
     deadline_ns: Annotated[int, msgspec.Meta(gt=0)]
@@ -46,6 +47,9 @@ class DescribedApplication(msgspec.Struct, frozen=True):
     cameras: tuple[str, ...] | None
     exact: bool
     accuracy: Annotated[float, msgspec.Meta(gt=0, le=1)]
+    rate: Annotated[float, msgspec.Meta(gt=0, le=1000)] | None
+    keyframes: bool
+    sources: Annotated[dict[str, str], msgspec.Meta(max_length=_MAX_PARTS)]
 
 
 class DescribedOperator(msgspec.Struct, frozen=True):
@@ -122,7 +126,9 @@ class DescribedGraph(msgspec.Struct, frozen=True):
         return any(n.custom for n in self.nodes) or any(sink.code for sink in self.sinks)
 
 
-def describe_application(application: Application[Any]) -> DescribedApplication:
+def describe_application(
+    application: Application[Any], sources: SourceVersions
+) -> DescribedApplication:
     return DescribedApplication(
         application.place,
         application.deadline_ns,
@@ -130,6 +136,9 @@ def describe_application(application: Application[Any]) -> DescribedApplication:
         application.cameras,
         application.exact,
         application.accuracy,
+        application.rate,
+        application.keyframes,
+        dict(sources),
     )
 
 

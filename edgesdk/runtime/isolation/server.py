@@ -24,9 +24,10 @@ import numpy as np
 
 from edgesdk.core.yuv import Plane, YuvImage
 from edgesdk.errors import EdgeError, GraphError
-from edgesdk.graph.application import Application, BuiltApplication, load_application
+from edgesdk.graph.application import Application, BuiltApplication
 from edgesdk.graph.custom import CustomStep
 from edgesdk.graph.frames import FrameInfo, FrameView
+from edgesdk.graph.loading import import_application
 from edgesdk.graph.place import format_user_error
 from edgesdk.runtime.isolation import graphs
 from edgesdk.runtime.isolation.graphs import BuildRequest, CodeAddress
@@ -104,10 +105,11 @@ class _Code:
         with contextlib.suppress(OSError):
             os.chdir(folder)
         sys.path[:] = path
-        self._application = load_application(address).renamed(name)._configured(params)
+        application, sources = import_application(address)
+        self._application = application._configured(name, params)
         for request in builds:  # now, while the files are those that the agent knows
             self.build(request)
-        return graphs.describe_application(self._application)
+        return graphs.describe_application(self._application, sources)
 
     def build(self, request: BuildRequest) -> graphs.DescribedGraph:
         with self._lock:

@@ -16,8 +16,8 @@ import numpy as np
 import edgesdk as edge
 from edgesdk.camera import FrameHeader
 from edgesdk.errors import ProgramError
-from edgesdk.graph.application import program_folder
 from edgesdk.graph.place import deployed_version
+from edgesdk.graph.source_files import program_folder, source_files, versions_of
 from edgesdk.runtime.scripts.sandbox import ScriptProcess, check_sandbox
 
 log = logging.getLogger(__name__)
@@ -36,6 +36,11 @@ def application(file: str) -> edge.Application[Any]:
         digest = hashlib.sha256(path.read_bytes()).hexdigest() + deployed_version(str(path))
     except OSError as error:
         raise ProgramError(f"{file}: {error.strerror}") from None
+    if program_folder(path) is not None and not deployed_version(str(path)):
+        modules = sorted(source_files(path, path.parent) - {path})
+        digest += "".join(
+            versions_of(module for module in modules if module.is_relative_to(path.parent)).values()
+        )
     _files[digest] = path
 
     def script(camera: edge.Camera) -> Any:

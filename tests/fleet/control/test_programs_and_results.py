@@ -14,14 +14,19 @@ import pytest
 
 from edgesdk.cluster.transport.endpoint import request
 from edgesdk.errors import PeerError, ProgramError, UsageError
+from edgesdk.fleet.control.assigner import FleetAssigner
+from edgesdk.fleet.control.manager import managed_streams
+from edgesdk.fleet.control.plan_input import problem_and_input
 from edgesdk.fleet.control.programs import ProgramSender
 from edgesdk.fleet.control.results import ResultFile, ResultProvider
+from edgesdk.fleet.control.state import FleetState, ManagedStream
 from edgesdk.fleet.providers.local import LocalProcesses
 from edgesdk.runtime.programs import ProgramStore, pack_program, unpack_program
 from edgesdk.sinks.jobs import JobResults
 from edgesdk.sinks.outbox import OutboxLimits
 from edgesdk.support.records import CaptureTime, ResultRecord
-from tests.waiting import wait_for
+from tests.models.tiny_detector import write_detector
+from tests.waiting import PATIENCE, wait_for
 
 PROGRAM = """
 import edgesdk as edge
@@ -71,7 +76,9 @@ def test_a_machine_gets_the_program_and_its_results_come_home(
 
     (host,) = nodes.hosts().values()
     assert host.address is not None
-    address = ProgramSender(ask).send(host.address, program)
+    address = ProgramSender(ask).send(host.address, ManagedStream("job-1", "cam", "", program, 5))[
+        "app"
+    ]
     assert address.startswith("program/")
     out = ResultFile(tmp_path / "home" / "results.jsonl")
     home = ResultProvider(nodes, ask, ["job-1"], out.keep)
@@ -95,6 +102,66 @@ def test_a_machine_gets_the_program_and_its_results_come_home(
         output = record["outputs"]["output"]
         assert output["shade"] > 0
         assert (tmp_path / "home" / output["input"]["file"]).read_bytes().startswith(b"\xff\xd8")
+
+
+PLAN = """
+[streams.site]
+count = 1
+fps = 5
+app = "{app}"
+params = {{ {params} }}
+cameras = {{ door = "synthetic:?width=96&height=64&fps=10" }}
+needs = {{ cpu = 0.1 }}
+[machines.box]
+existing = true
+limit = 1
+capacity = {{ cpu = 2 }}
+"""
+WATCH = 'model = "models/site.onnx", classes = "helmet", regions = "frame"'
+DETECTING = (
+    "import edgesdk as edge\n@edge.app\ndef site(c):\n    return c.detect('./models/site.onnx')"
+)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("app", "params", "share_files"),
+    [
+        ("app.py:site", "", False),
+        ("edgesdk.programs:watch", WATCH, False),
+        ("edgesdk.programs:watch", WATCH, True),
+    ],
+)
+def test_a_machine_gets_the_parameters_and_models_of_a_plan(
+    nodes: LocalProcesses, tmp_path: Path, app: str, params: str, share_files: bool
+) -> None:
+    def ask(address: tuple[str, int], verb: str, body: Any) -> Any:
+        return request(nodes.operator, address, verb, body, timeout=PATIENCE)
+
+    plan = tmp_path / "plans" / "plan.toml"
+    write_detector(plan.parent / "models" / "site.onnx", "helmet")
+    plan.write_text(PLAN.format(app=app, params=params))
+    plan.with_name("app.py").write_text(DETECTING)
+    streams = managed_streams(problem_and_input(plan)[1], plan)
+    (host,) = nodes.hosts().values()
+
+    sender = ProgramSender(ask, share_files=share_files)
+    assigner = FleetAssigner(FleetState(streams, None), ask, pytest.fail, sender, results=True)
+    assert assigner._send(host, assigner.document([0]))
+
+    def results() -> str:
+        return str(ask(host.address, "results.read", {"job": "site"}))
+
+    wait_for(lambda: "helmet" in results(), "a helmet", every=0.2)
+
+
+def test_a_wrong_parameter_is_reported_with_its_line_in_the_plan(tmp_path: Path) -> None:
+    plan = tmp_path / "plan.toml"
+    plan.write_text(PLAN.format(app="edgesdk.programs:watch", params="score = 2"))
+    with pytest.raises(
+        UsageError, match=r"plan\.toml:6: streams\.site\.params\.score = 2: expected"
+    ):
+        managed_streams(problem_and_input(plan)[1], plan)
 
 
 @pytest.mark.slow
@@ -210,5 +277,6 @@ def test_a_node_whose_owner_did_not_allow_it_takes_no_program(program: str) -> N
 
     told: list[str] = []
     sender = ProgramSender(ask, told.append)
-    assert [sender.send(("box", 1), program) for _ in range(2)] == [program] * 2
+    stream = ManagedStream("looks", "cam", "", program, 5)
+    assert [sender.send(("box", 1), stream) for _ in range(2)] == [{}, {}]
     assert len(told) == 1

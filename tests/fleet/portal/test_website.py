@@ -35,6 +35,7 @@ from edgesdk.fleet.portal.lists.reader import read_camera_list
 from edgesdk.runtime.scripts.sandbox import check_sandbox
 from edgesdk.support.web.server import HttpServer
 from tests.fleet.portal.conftest import RunningPortal
+from tests.models.tiny_detector import write_detector
 from tests.waiting import wait_for
 
 SECRET = "hunter2"
@@ -241,13 +242,48 @@ def test_a_job_survives_a_kill_and_ends_with_results_to_take_home(
     assert archive.read(archive.namelist()[0])[:2] == b"\xff\xd8"
 
 
+@pytest.mark.parametrize(
+    ("params", "status", "message"),
+    [
+        ({"clases": ["car"]}, 400, 'unknown parameter; did you mean "classes"?'),
+        ({"score": 2}, 400, "expected a score above 0 and up to 1"),
+        ({"model": None}, 400, "leave it out to use its default"),
+        ({"classes": ["car"] * 9000}, 400, "more than 32 kB"),
+        ({"model": "/etc/site.onnx"}, 403, "only an admin may give a path or an address"),
+        ({"model": " site.onnx@64x64"}, 403, "only an admin"),
+        ({"model": "http://127.0.0.1:1/site"}, 403, "only an admin"),
+    ],
+)
+def test_a_jobs_parameters_are_checked(demo_portal, params, status, message) -> None:
+    job = {"program": "watch", "cameras": [1], "fps": 1, "seconds": 4, "params": params}
+    runner = demo_portal.client("runner")
+    for route in ("estimates", "jobs"):
+        answer = runner.post(f"/api/{route}", json=job)
+        assert (answer.status_code, message in str(answer.json())) == (status, True), answer.text
+
+
+@pytest.mark.slow
+def test_a_job_runs_with_its_parameters(demo_portal, tmp_path) -> None:
+    model = write_detector(tmp_path / "models" / "site.onnx", "helmet")
+    params = {"model": str(model), "classes": "helmet", "regions": "frame"}
+    job = {"program": "watch", "cameras": [1], "fps": 5, "seconds": 600, "params": params}
+    admin = demo_portal.client("admin")
+
+    path = f"/api/jobs/{admin.post('/api/jobs', json=job).json()['id']}"
+
+    wait_for(lambda: '"helmet"' in admin.get(f"{path}/results.jsonl").text, "a helmet", every=0.2)
+    assert admin.get(path).json()["params"] == params
+    admin.post(f"{path}/stop")
+    wait_for(lambda: admin.get(path).json()["state"] == "stopped", "the job's end", every=0.2)
+
+
 def test_a_programs_needs_are_not_measured_from_the_end_of_a_job(
     portal: RunningPortal, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("edgesdk.fleet.portal.jobs.supervisor._MEASURE_S", 0.0)
     used = [Usage(1, 1, 1, 1, 2, 10), Usage(2, 1, 2, 1, 2, 20), Usage(99, 1, 0, 0, 0, 21)]
     process = Mock(usage=Mock(side_effect=used))
-    row: Any = {"id": 1, "program": "image_archival", "cameras": "[1, 2]", "fps": 1.0}
+    row: Any = {"id": 1, "program": "image_archival", "cameras": "[1, 2]", "params": "{}"}
     needs = []
     for _ in used:
         portal.parts.jobs._measure(row, process)

@@ -160,11 +160,12 @@ def plan_text(
     program: str = "program",
     app: str = "",
     cameras: Mapping[str, str] | None = None,
+    params: Mapping[str, object] | None = None,
 ) -> str:
     """Returns a job's streams as tables of a plan file. Applying the plan also requires *app* and
     *cameras* (URIs by name).
     """
-    stream = {
+    stream: dict[str, object] = {
         "count": count,
         "fps": fps,
         "app": app,
@@ -174,6 +175,8 @@ def plan_text(
     }
     if app:
         stream["keyframes"] = True
+    if params:
+        stream["params"] = params
     load = {"needs": {"memory": round(need.base_memory, 6)}}
     return tomlkit.dumps({"loads": {program: load}, "streams": {program: stream}})
 

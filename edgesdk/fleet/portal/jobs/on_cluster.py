@@ -22,7 +22,7 @@ from edgesdk.cluster.status import MemberStatus
 from edgesdk.cluster.transport.endpoint import request
 from edgesdk.errors import EdgeError, SinkError
 from edgesdk.fleet.control.fleet import FleetController
-from edgesdk.fleet.control.programs import ProgramSender
+from edgesdk.fleet.control.programs import ProgramSender, timeout_of
 from edgesdk.fleet.control.results import ResultFile, ResultProvider
 from edgesdk.fleet.control.state import ManagedStream
 from edgesdk.fleet.portal.jobs.process import JobProcess, Usage
@@ -41,7 +41,6 @@ _SHARE = 0.8  # of a node's CPU; the rest absorbs bursts from its own cameras
 _POLL_S = 2.0
 _LAST_S = 10.0
 _CLOSE_S = 3.0
-_ASK_S = {"assign": 30.0, "status": 3.0}  # models are loaded before an assignment is taken
 
 
 class JobCluster:
@@ -59,6 +58,7 @@ class JobCluster:
         self._jobs: dict[str, ClusterJob] = {}  # those that were added, until they have ended
         self._fetched: list[str] = []
         self._results = ResultProvider(self._nodes, self._ask, self._fetched, self._keep)
+        self._programs = ProgramSender(self._ask, _log.warning)
         self._fleet: FleetController | None = None
         self._placed: tuple[object, ...] = ()
         self._closed, self._wake = threading.Event(), threading.Event()
@@ -85,9 +85,9 @@ class JobCluster:
                 free_cores[node] = free_cores.get(node, 0.0) - job.need
         return free_cores
 
-    def check_program(self, address: str) -> None:
-        """Raises ProgramError if the application at *address* cannot be uploaded."""
-        ProgramSender(self._ask).pack([address])
+    def pack(self, job: ClusterJob) -> None:
+        """Packs the application of *job*. Raises EdgeError if it cannot be uploaded."""
+        self._programs.pack(job.managed_streams)
 
     def add(self, job: ClusterJob) -> None:
         self._jobs[job.name] = job
@@ -144,6 +144,7 @@ class JobCluster:
                 now > job.expired_at + _POLL_S
             ):  # frames that were in flight at the end have arrived too
                 self._fetched.remove(job.name)
+                self._programs.forget(job.name)
                 job.end()
                 del self._jobs[job.name]
 
@@ -171,22 +172,11 @@ class JobCluster:
                     for name, member in members.items()
                 ),
             ),
-            [
-                ManagedStream(
-                    job.name,
-                    f"{job.name}.{camera}",
-                    uri,
-                    job.address,
-                    job.fps,
-                    keyframes=job.keyframes,
-                )
-                for job in jobs
-                for camera, uri in job.cameras.items()
-            ],
+            [stream for job in jobs for stream in job.managed_streams],
             self._results,
             self._ask,
             report=_log.info,
-            programs=ProgramSender(self._ask, _log.warning),
+            programs=self._programs,
             results=True,
         )
         machines = tuple(Machine(name, name, streams) for name, streams in placed.items())
@@ -199,7 +189,7 @@ class JobCluster:
         job.keep(records)
 
     def _ask(self, address: tuple[str, int], verb: str, body: Any) -> Any:
-        return request(self._operator, address, verb, body, timeout=_ASK_S.get(verb, 6.0))
+        return request(self._operator, address, verb, body, timeout=timeout_of(verb))
 
 
 class ClusterJob(JobProcess):
@@ -212,8 +202,8 @@ class ClusterJob(JobProcess):
         super().__init__(folder)
         self.name = f"{_PREFIX}{folder.name}"
         self.need = need
-        self.address, self.program, self.fps = "", "", 0.0
-        self.keyframes = False
+        self.program = ""
+        self.managed_streams: list[ManagedStream] = []
         self.cameras: Mapping[str, str] = {}
         self.nodes: Mapping[str, str] = {}
         """The node of each camera, by its name."""
@@ -224,13 +214,32 @@ class ClusterJob(JobProcess):
         self._states: dict[str, str] = {}
         self._file: ResultFile | None = None
 
-    def write(self, program: Program, fps: float, cameras: Mapping[int, str]) -> None:
+    def write(
+        self,
+        program: Program,
+        fps: float,
+        cameras: Mapping[int, str],
+        params: dict[str, Any] | None = None,
+    ) -> None:
         self._copy_script(program)
         script = program.script is not None
-        self.address = f"{self.folder}/{program.address}" if script else program.address
-        self._cluster.check_program(self.address)
-        self.program, self.fps, self.keyframes = program.name, fps, self._samples_keyframes()
+        address = f"{self.folder}/{program.address}" if script else program.address
+        keyframes = self._samples_keyframes()
+        self.program = program.name
         self.cameras = {f"c{camera}": uri for camera, uri in cameras.items()}
+        self.managed_streams = [
+            ManagedStream(
+                self.name,
+                f"{self.name}.{camera}",
+                uri,
+                address,
+                fps,
+                keyframes=keyframes,
+                params=params,
+            )
+            for camera, uri in self.cameras.items()
+        ]
+        self._cluster.pack(self)
 
     def start(self, seconds: float) -> None:
         self._seconds = max(1.0, seconds)

@@ -56,7 +56,13 @@ class LaunchedJob(JobProcess):
         self._plan, self._options = folder / "plan.toml", folder / "manage.json"
         self._started_s, self._ends = float("-inf"), False
 
-    def write(self, program: Program, fps: float, cameras: Mapping[int, str]) -> None:
+    def write(
+        self,
+        program: Program,
+        fps: float,
+        cameras: Mapping[int, str],
+        params: dict[str, Any] | None = None,
+    ) -> None:
         """Writes the plan and the machines' certificate authority, once."""
         if self._plan.exists() or self._launch_settings is None:
             return
@@ -66,7 +72,7 @@ class LaunchedJob(JobProcess):
         options += ["--bundle", str(authority.operator_bundle)]
         self._options.write_text(json.dumps(options))
         uris = {f"c{camera}": uri for camera, uri in cameras.items()}
-        streams = plan_text(self._need, len(uris), fps, program.name, program.address, uris)
+        streams = plan_text(self._need, len(uris), fps, program.name, program.address, uris, params)
         text = f"{self._launch_settings.machines}\n{streams}"
         write_atomically(self._plan, text.encode(), mode=0o600)  # it has passwords
 

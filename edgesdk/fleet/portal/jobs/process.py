@@ -66,10 +66,18 @@ class JobProcess:
         self.frame_counter = FrameCounter(self.results)
         self.log = JobLog(self.results)
 
-    def write(self, program: Program, fps: float, cameras: Mapping[int, str]) -> None:
+    def write(
+        self,
+        program: Program,
+        fps: float,
+        cameras: Mapping[int, str],
+        params: dict[str, Any] | None = None,
+    ) -> None:
         """Writes the configuration. *cameras*: URIs (with passwords) by id."""
         self._copy_script(program)
-        app = ApplicationConfig(app=program.address, fps=fps, keyframes=self._samples_keyframes())
+        app = ApplicationConfig(
+            app=program.address, fps=fps, keyframes=self._samples_keyframes(), params=params
+        )
         self._process.configure(
             Config(
                 node=NodeConfig(name=f"job-{self.folder.name}", state="state"),

@@ -6,6 +6,9 @@ import json
 import sqlite3
 from typing import Any
 
+from edgesdk.support.model_references import is_address
+from edgesdk.support.redaction import redact_url
+
 __all__ = ["ACTIVE", "RETENTION_S", "described"]
 
 ACTIVE = ("starting", "running", "stopping")
@@ -13,6 +16,17 @@ ACTIVE = ("starting", "running", "stopping")
 
 RETENTION_S = 30 * 86400.0
 """The retention of results, and the period of spending limits."""
+
+
+def _redacted(table: dict[str, Any]) -> dict[str, Any]:
+    """Returns *table* without the credentials of its addresses."""
+
+    def redacted(value: Any) -> Any:
+        if isinstance(value, list):
+            return [redacted(item) for item in value]
+        return redact_url(value) if isinstance(value, str) and is_address(value) else value
+
+    return {key: redacted(value) for key, value in table.items()}
 
 
 def described(row: sqlite3.Row) -> dict[str, Any]:
@@ -32,6 +46,7 @@ def described(row: sqlite3.Row) -> dict[str, Any]:
     )
     return {
         **{name: row[name] for name in names},
+        "params": json.loads(row["params"], object_hook=_redacted),
         "trial": bool(row["trial"]),
         "on_nodes": bool(row["on_nodes"]),
         "cameras": len(json.loads(row["cameras"])),

@@ -53,6 +53,7 @@ class NewJob(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     """A job request: *fps* frames per second from each camera, for *seconds*.
 
     trial: run on the first camera only, for 20 s.
+    params: values for the program's parameters.
     """
 
     program: str
@@ -60,6 +61,7 @@ class NewJob(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     fps: float
     seconds: float
     trial: bool = False
+    params: dict[str, Any] = {}
 
 
 class Jobs:
@@ -122,7 +124,7 @@ class Jobs:
         """Estimates a job's usage and cost. Raises PortalError for an invalid job."""
         self._check(new_job)
         busy = sum(self._busy(row) for row in self._active())
-        need = self._need(new_job.program)
+        need = self._need(new_job.program, json.dumps(new_job.params))
         return estimate(
             need or assumed(new_job.program),
             measured=need is not None,
@@ -189,14 +191,15 @@ class Jobs:
                 raise PortalError(f"there is no camera {min(missing)}", status=404)
             done = rows.execute(
                 "INSERT INTO job (user, program, fps, seconds, cameras, trial, state, created, "
-                "on_nodes, usd_per_hour, rented_usd) "
-                "VALUES (?, ?, ?, ?, ?, ?, 'starting', ?, ?, ?, ?)",
+                "on_nodes, usd_per_hour, rented_usd, params) "
+                "VALUES (?, ?, ?, ?, ?, ?, 'starting', ?, ?, ?, ?, ?)",
                 [
                     *(user.id, new_job.program, new_job.fps),
                     *(TRIAL_S if new_job.trial else new_job.seconds, json.dumps(cameras)),
                     *(new_job.trial, time.time()),
                     *(estimate.place == "nodes", estimate.usd_per_hour or 0.0),
                     price if estimate.place == "rented" else None,
+                    json.dumps(new_job.params),
                 ],
             )
         self._wake.set()
@@ -251,7 +254,7 @@ class Jobs:
         with self._lock:
             if job not in self._processes:
                 folder, row = self._folder / str(job), self.row(job)
-                need = self._need(row["program"]) or assumed(row["program"])
+                need = self._need(row["program"], row["params"]) or assumed(row["program"])
                 self._processes[job] = JobProcess(folder)
                 if row["rented_usd"] is not None:
                     self._processes[job] = LaunchedJob(
@@ -289,12 +292,12 @@ class Jobs:
     def _busy(self, row: sqlite3.Row) -> float:
         if row["on_nodes"] or row["rented_usd"] is not None:
             return 0.0
-        need = self._need(row["program"]) or assumed(row["program"])
+        need = self._need(row["program"], row["params"]) or assumed(row["program"])
         return need.cpu(row["fps"]) * len(json.loads(row["cameras"]))
 
-    def _need(self, program: str) -> Need | None:
+    def _need(self, program: str, params: str = "{}") -> Need | None:
         row = self._database.read.execute(
-            "SELECT * FROM need WHERE program = ?", [program]
+            "SELECT * FROM need WHERE program = ?", [_need_key(program, params)]
         ).fetchone()
         return None if row is None else Need(*tuple(row)[2:])
 
@@ -386,7 +389,8 @@ class Jobs:
             camera: _at_rate(*address_info, row["fps"])
             for camera, address_info in addresses.items()
         }
-        process.write(self._programs.find(row["program"]), row["fps"], cameras)
+        program = self._programs.find(row["program"])
+        process.write(program, row["fps"], cameras, json.loads(row["params"]) or None)
         self._set(row["id"], starts=row["starts"] + 1)
         process.start(remaining_s)
 
@@ -408,12 +412,13 @@ class Jobs:
         frame = (used.cpu - before.cpu) / max(1, used.frames - before.frames)
         camera = (used.readers_cpu - before.readers_cpu) / elapsed_s / cameras
         memory = used.readers_memory / cameras
+        key = _need_key(row["program"], row["params"])
         self._database.read.execute(
             "INSERT INTO need VALUES (?, ?, ?, ?, ?, ?) ON CONFLICT (program) DO UPDATE SET "
             "cameras = excluded.cameras, camera_cpu = excluded.camera_cpu, "
             "frame_cpu = excluded.frame_cpu, camera_memory = excluded.camera_memory, "
             "base_memory = excluded.base_memory WHERE excluded.cameras >= need.cameras",
-            [row["program"], cameras, max(0.0, camera), max(1e-4, frame), memory, used.memory],
+            [key, cameras, max(0.0, camera), max(1e-4, frame), memory, used.memory],
         )
 
     def _end(self, job: int, state: str, reason: str = "") -> None:
@@ -441,6 +446,11 @@ class Jobs:
             self._set(job, state="deleted", reason="", ended=ended if hidden else None)
             with self._lock:
                 self._processes.pop(job, None)
+
+
+def _need_key(program: str, params: str) -> str:
+    """Returns the key of a program's measured usage, which its *params* (JSON) may change."""
+    return program if params == "{}" else f"{program} {params}"
 
 
 def _final_state(last: Sequence[Mapping[str, Any]]) -> tuple[str, str]:

@@ -7,6 +7,7 @@ const form = byId("new");
 const rates = [[0.01, "1 per 100 s"], [0.1, "1 per 10 s"], [0.2, "1 per 5 s"], [0.5, "1 per 2 s"], [1, "1 per second"], [2, "2 per second"], [5, "5 per second"], [10, "10 per second"]];
 const times = [60, 600, 3600, 6 * 3600, 86400, 7 * 86400];
 let wanted = [];
+let defaultsByProgram = new Map();
 
 export function newJob(ids) {
   wanted = ids;
@@ -16,9 +17,35 @@ export function newJob(ids) {
   price();
 }
 
+// Shows an input for each parameter of the selected program, with the given *values*.
+function showParameters(values = {}) {
+  const defaults = Object.entries(defaultsByProgram.get(form.elements.program.value) ?? {});
+  byId("parameters").hidden = defaults.length === 0;
+  byId("parameters").querySelector("div").replaceChildren(...defaults.map(([name, defaultText]) => {
+    const value = Object.hasOwn(values, name) ? JSON.stringify(values[name]) : "";
+    const placeholder = defaultText === "null" ? "" : defaultText;
+    return make("label", { text: name }, make("input", { type: "text", "data-parameter": name, value, placeholder }));
+  }));
+}
+
+function enteredParameters() {
+  const params = {};
+  for (const input of byId("parameters").querySelectorAll("input")) {
+    const text = input.value.trim();
+    if (!text) continue;
+    try {
+      params[input.dataset.parameter] = JSON.parse(text);
+    } catch {
+      if (/^["[{]/.test(text)) throw new Error(`The parameter ${input.dataset.parameter} is not valid JSON: put text in double quotes, as in ["car", "bus"]`);
+      params[input.dataset.parameter] = text;
+    }
+  }
+  return params;
+}
+
 function job(trial = false) {
   const fields = new FormData(form);
-  return { program: fields.get("program"), cameras: wanted, fps: Number(fields.get("fps")), seconds: Number(fields.get("seconds")), trial };
+  return { program: fields.get("program"), cameras: wanted, fps: Number(fields.get("fps")), seconds: Number(fields.get("seconds")), params: enteredParameters(), trial };
 }
 
 let priced = 0;
@@ -61,6 +88,9 @@ export function setUpJobForm(programs) {
   byId("programs").append(...programs.map(({ name, words }, index) => make("label", {},
     make("input", { type: "radio", name: "program", value: name, checked: index === 0 }),
     make("span", {}, make("b", { text: title(name) }), make("span", { className: "quiet", text: words })))));
+  defaultsByProgram = new Map(programs.map(({ name, parameters }) => [name, parameters]));
+  showParameters();
+  byId("programs").addEventListener("change", () => showParameters());
   form.addEventListener("change", () => price());
   form.addEventListener("submit", start(false));
   byId("try").addEventListener("click", start(true));
@@ -72,6 +102,7 @@ export async function repeatJob(id, selected) {
   const before = await ask(`jobs/${id}`);
   const choices = form.elements;
   choices.program.value = before.program;
+  showParameters(before.params);
   for (const name of before.trial ? ["fps"] : ["fps", "seconds"]) {
     if (![...choices[name].options].some((option) => Number(option.value) === before[name])) fill(choices[name], [[before[name], name === "fps" ? `${before[name]} per second` : duration(before[name])]]);
     choices[name].value = before[name];

@@ -79,7 +79,8 @@ async function showOne() {
   one.querySelector("h1").textContent = `${title(job.program)} on ${cameras(job.cameras)}`;
   pill(one.querySelector(".state"), job.state);
   const asked = `Job ${job.id}${job.trial ? " (trial)" : ""}: ${job.fps < 1 ? `one frame every ${duration(1 / job.fps)}` : `${number(job.fps)} ${job.fps === 1 ? "frame" : "frames"} per second`} from each camera, for ${duration(job.seconds)}`;
-  one.querySelector(".facts").textContent = [asked, job.started && `started ${clock(job.started)}`, job.kept_until && `results are kept until ${clock(job.kept_until)}`].filter(Boolean).join(" · ");
+  const params = Object.entries(job.params).map(([name, value]) => `${name} = ${JSON.stringify(value)}`);
+  one.querySelector(".facts").textContent = [asked, ...params, job.started && `started ${clock(job.started)}`, job.kept_until && `results are kept until ${clock(job.kept_until)}`].filter(Boolean).join(" · ");
   one.querySelector(".waits").hidden = job.state !== "starting" || job.rented_usd === null;
   one.querySelector(".reason").textContent = job.reason;
   one.querySelector(".reason").hidden = !job.reason;

@@ -22,7 +22,10 @@ def _portal(call: Call) -> Any:
     return {
         "user": {"id": user.id, "name": user.name, "role": user.role, "most": user.most_cameras},
         "demo": call.portal.demo,
-        "programs": [{"name": program.name, "words": program.description} for program in programs],
+        "programs": [
+            {"name": program.name, "words": program.description, "parameters": program.parameters()}
+            for program in programs
+        ],
         "tiles": load_tiles(call.portal.accounts.database),
         **call.cameras.summary(),
     }

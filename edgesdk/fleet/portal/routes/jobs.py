@@ -42,6 +42,13 @@ def _new_job(call: Call) -> Owned:
     return Owned("job", None)
 
 
+def _read_job(call: Call) -> NewJob:
+    new_job = call.read(NewJob)
+    program = call.portal.programs.find(new_job.program)
+    program.check_params(new_job.params, allows_locations=call.user.has_role("admin"))
+    return new_job
+
+
 def _add_program(call: Call) -> Any:
     """Uploads the Python script in the request body as the program ``name=``, which may be a
     file name. Returns the ``name`` that the program gets.
@@ -56,7 +63,7 @@ def _estimate(call: Call) -> Any:
     """Estimates the resources and cost of a job without starting it. Takes the same JSON body as
     ``POST /api/jobs``.
     """
-    return call.portal.jobs.estimate(call.read(NewJob))
+    return call.portal.jobs.estimate(_read_job(call))
 
 
 def _jobs(call: Call) -> Any:
@@ -66,10 +73,10 @@ def _jobs(call: Call) -> Any:
 
 def _add_job(call: Call) -> Any:
     """Starts a job and returns its ``id``. The JSON body has ``program``, ``cameras`` (ids),
-    ``fps`` and ``seconds``. With ``trial`` set to true, the job runs for 20 s on the first camera
-    only.
+    ``fps`` and ``seconds``, and optionally the program's ``params``. With ``trial`` set to true,
+    the job runs for 20 s on the first camera only.
     """
-    return {"id": call.portal.jobs.add(call.read(NewJob), call.user)}
+    return {"id": call.portal.jobs.add(_read_job(call), call.user)}
 
 
 def _job(call: Call) -> Any:

@@ -1,0 +1,169 @@
+"""Finds the Python files of an application, and unloads the modules whose files have changed."""
+
+from __future__ import annotations
+
+import ast
+import hashlib
+import importlib.util
+import linecache
+import os
+import re
+import sys
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from types import ModuleType
+
+from edgesdk.graph.source_analysis import is_library
+
+SourceVersions = Mapping[str, str]
+"""The SHA-256 of each file by its absolute path; empty for a file that cannot be read."""
+
+_LOADED_VERSION = "__edgesdk_version__"  # the attribute with the SHA-256 that a module ran from
+
+
+def program_folder(file: Path) -> Path | None:
+    """Returns the folder of *file* if the whole folder is one program, otherwise None.
+
+    That is the case if the file is ``__main__.py``, or if the folder is named by a SHA-256, as
+    unpacked programs are.
+    """
+    own = file.name == "__main__.py" or re.fullmatch("[0-9a-f]{64}", file.parent.name)
+    return file.parent if own else None
+
+
+def source_files(file: Path, root: Path, imported: Iterable[Path] = ()) -> set[Path]:
+    """Returns *file*, the files that it has *imported*, and the user's modules that the import
+    statements of all these name: those inside functions have not run yet.
+
+    *root* is the application's folder on the import path. All paths are absolute.
+    """
+    files = set()
+    waiting = [file, *imported]
+    while waiting:
+        path = waiting.pop()
+        if path not in files:
+            files.add(path)
+            waiting += _named_by(path, root)
+    return files
+
+
+def user_modules() -> dict[str, Path]:
+    """Returns the file of each imported Python module that is not installed, by name."""
+    files = {}
+    for name, module in list(sys.modules.items()):
+        file = getattr(module, "__dict__", {}).get("__file__")
+        is_source = isinstance(file, str) and file.endswith(".py")
+        if is_source and name != "__main__" and not is_library(module):
+            files[name] = Path(os.path.abspath(str(file)))
+    return files
+
+
+def versions_of(files: Iterable[str | Path]) -> dict[str, str]:
+    """Reads *files*, and returns their :data:`SourceVersions`."""
+    versions = dict.fromkeys(map(str, files), "")
+    for file in versions:
+        with suppress(OSError, ValueError):
+            if os.path.isfile(file):
+                versions[file] = hashlib.sha256(Path(file).read_bytes()).hexdigest()
+    return versions
+
+
+def is_current(versions: SourceVersions) -> bool:
+    """Returns whether the files still have these *versions*."""
+    return versions_of(versions) == versions
+
+
+def note_versions(versions: SourceVersions) -> None:
+    """Records in each module among the files of *versions* which text it has run."""
+    for name, file in user_modules().items():
+        if str(file) in versions:
+            vars(sys.modules[name]).setdefault(_LOADED_VERSION, versions[str(file)])
+
+
+@contextmanager
+def without_outdated_modules(
+    versions: SourceVersions, earlier: SourceVersions, root: Path
+) -> Iterator[None]:
+    """Unloads the modules that do not have their *versions*, and those that import them, so that
+    the block imports them anew. If it raises, they are put back.
+
+    *earlier* has the versions at the application's last load, for modules that it imported later.
+    """
+    files = {name: file for name, file in user_modules().items() if str(file) in versions}
+    changed = set()
+    for name, file in files.items():
+        version = versions[str(file)]
+        if vars(sys.modules[name]).get(_LOADED_VERSION, earlier.get(str(file), version)) != version:
+            changed.add(file)
+
+    unloaded = {}
+    for name, file in files.items() if changed else ():
+        if not changed.isdisjoint(source_files(file, root)):
+            unloaded[name] = sys.modules[name]
+    for name in unloaded:
+        _install(name, None)
+    for path in versions:
+        _discard_cached(path)
+    importlib.invalidate_caches()
+
+    try:
+        yield
+    except BaseException:
+        for name, module in unloaded.items():
+            _install(name, module)
+        raise
+
+
+def _install(name: str, module: ModuleType | None) -> None:
+    """Sets or removes the module *name*, also in its package, where ``from`` looks first."""
+    package_name, _, attribute = name.rpartition(".")
+    package = getattr(sys.modules.get(package_name), "__dict__", {})
+    if module is None:
+        del sys.modules[name]
+        package.pop(attribute, None)
+    else:
+        sys.modules[name] = package[attribute] = module
+
+
+def _discard_cached(file: str) -> None:
+    """Discards the cached text of *file*, which ids hash, and its bytecode if that is older. Python
+    would keep the bytecode of a file that was rewritten within one second."""
+    linecache.checkcache(file)
+    with suppress(OSError):
+        bytecode = importlib.util.cache_from_source(file)
+        if os.stat(bytecode).st_mtime_ns <= os.stat(file).st_mtime_ns:
+            os.unlink(bytecode)
+
+
+def _named_by(file: Path, root: Path) -> Iterator[Path]:
+    """Yields the files of the user's modules that the import statements of *file* name."""
+    try:
+        tree = ast.parse(file.read_bytes())
+    except (OSError, SyntaxError, ValueError, RecursionError):
+        return  # reported when it is imported
+    for node in ast.walk(tree):
+        if not isinstance(node, ast.Import | ast.ImportFrom):
+            continue
+        level = getattr(node, "level", 0)
+        module = getattr(node, "module", None) or ""
+        for alias in node.names:
+            parts = f"{module}.{alias.name}".strip(".").split(".")
+            if level > len(file.parents) or (not level and parts[0] == "edgesdk"):
+                continue
+            folder = file.parents[level - 1] if level else _folder_with(parts[0], root)
+            for part in parts:
+                candidates = folder / f"{part}.py", folder / part / "__init__.py"
+                yield from filter(Path.is_file, candidates)
+                folder /= part
+
+
+def _folder_with(package: str, root: Path) -> Path:
+    """Returns *root*, unless the user's *package* was imported from elsewhere on the path."""
+    module = sys.modules.get(package)
+    file = getattr(module, "__dict__", {}).get("__file__")
+    is_in_root = (root / f"{package}.py").exists() or (root / package).exists()
+    if is_in_root or not isinstance(file, str) or package == "__main__" or is_library(module):
+        return root
+    folder = Path(os.path.abspath(file)).parent
+    return folder.parent if hasattr(module, "__path__") else folder
