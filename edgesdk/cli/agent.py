@@ -181,7 +181,7 @@ def run_agent(
 def _supervise(running: RunningNode, manager: ServiceManager, lease_s: float | None = None) -> None:
     """Runs until SIGTERM, SIGINT or the end of the lease, and reloads on SIGHUP. Raises EdgeError
     if the node fails."""
-    from edgesdk.node.running import log_failed_reload
+    from edgesdk.node.config_source import log_failed_reload
 
     def reload() -> None:
         try:

@@ -7,7 +7,9 @@ from datetime import datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from edgesdk.cli.display import console, progress_display
+import typer
+
+from edgesdk.cli.display import console, progress_display, summary_lines
 from edgesdk.cli.interrupts import in_background, interrupts
 from edgesdk.errors import UsageError
 from edgesdk.history.store.spans import Span, parse_span
@@ -18,7 +20,15 @@ if TYPE_CHECKING:
     from edgesdk.history.replay.segment_offload import Helpers
     from edgesdk.runtime import Node
 
-__all__ = ["Span", "compare_over", "find_span", "open_span", "parse_span", "run_over"]
+__all__ = [
+    "Span",
+    "compare_over",
+    "find_span",
+    "open_span",
+    "parse_span",
+    "print_estimate",
+    "run_over",
+]
 
 _POLL_S = 0.25
 
@@ -117,6 +127,19 @@ def run_over(
                 "there"
             )
     return node
+
+
+def print_estimate(
+    span: Span, apps: Sequence[Application[Any] | str], cameras: Sequence[str]
+) -> None:
+    """Runs *apps* over the keyframes of *span* and prints the summary. Exits if interrupted."""
+    node = run_over(span, apps, cameras, quick=True)
+    if node is None or interrupts.requested.is_set():
+        raise typer.Exit(130)
+
+    print("estimate from key frames and stored outputs; the exact result follows:")
+    for line in summary_lines(node.summary()):
+        print(f"  {line}", flush=True)
 
 
 def compare_over(

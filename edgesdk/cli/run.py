@@ -23,11 +23,9 @@ from edgesdk.cli.options import (
 )
 from edgesdk.errors import CaptureError, EdgeError, SinkError, UsageError
 from edgesdk.node.host.settings import at_rate, named_cameras, parse_params, run_settings
-from edgesdk.node.host.status import prints_to_log, publish_status
 from edgesdk.support import aliases
 
 if TYPE_CHECKING:
-    from edgesdk.node import RunningNode
     from edgesdk.support.records import DemoSummary, RunSummary
 
 
@@ -104,8 +102,7 @@ def run(
       edgesdk run edgesdk.programs:watch --camera street=clip.mp4 --param classes=car
       edgesdk run people.py:people --from 1d --history recordings
     """
-    from edgesdk.cli.display import EMPTY_SUMMARY, progress_display, show_node, summary_lines
-    from edgesdk.cli.interrupts import in_background, interrupts
+    from edgesdk.cli.display import EMPTY_SUMMARY, summary_lines
     from edgesdk.support.log import log_to_stderr
     from edgesdk.support.records import print_line
 
@@ -118,83 +115,43 @@ def run(
     settings = run_settings(config, state, web)
     if since is not None and video is not None:
         raise UsageError("--video does not go with --from; for recordings, use edgesdk export")
-    if since is not None:
-        from edgesdk.cli.replay import find_span, run_over
+    if since is None and (until is not None or history is not None or quick or complete):
+        raise UsageError("--to, --quick, --complete and --history go with --from: add --from TIME")
 
-        span, chosen = find_span(settings, since, until, history, quiet=as_json), camera or ()
-        applications = at_rate(apps or (), fps, params)
-        if quick and not as_json:
-            first = run_over(span, applications, chosen, quick=True)
-            if first is None or interrupts.requested.is_set():
-                raise typer.Exit(130)
-            print("estimate from key frames and stored outputs; the exact result follows:")
-            for line in summary_lines(first.summary()):
-                print(f"  {line}")
-            sys.stdout.flush()
-        exact = run_over(
-            span, applications, chosen, out=out, complete=complete, quiet=as_json, config=settings
+    if since is None:
+        from edgesdk.cli.live import run_live
+
+        node = run_live(
+            settings,
+            lambda: at_rate(apps or (), fps, params),
+            named_cameras(camera or ()),
+            folder=None if config is None else config.parent,
+            out=out,
+            video=video,
+            frames=frames,
+            duration=duration,
+            quiet=as_json,
         )
-        summary = EMPTY_SUMMARY if exact is None else exact.summary()
-        close_errors = () if exact is None else exact.close_errors
-    elif until is not None or history is not None or quick or complete:
-        option_names = "--to, --quick, --complete and --history"
-        raise UsageError(f"{option_names} go with --from: add --from TIME")
     else:
-        camera_uris = named_cameras(camera or ())
-        started_nodes: list[RunningNode] = []
-        videos = None
-        if video is not None:
-            from edgesdk.node.loop.camera_videos import CameraVideos, without_frame_loss
+        from edgesdk.cli.replay import find_span, print_estimate, run_over
 
-            videos = CameraVideos(video, on_error=interrupts.requested.set)
-            settings, camera_uris = without_frame_loss(settings, camera_uris)
+        span = find_span(settings, since, until, history, quiet=as_json)
+        applications = at_rate(apps or (), fps, params)
+        cameras = camera or ()
+        if quick and not as_json:
+            print_estimate(span, applications, cameras)
+        node = run_over(
+            span, applications, cameras, out=out, complete=complete, quiet=as_json, config=settings
+        )
 
-        def start() -> None:
-            # Runs in the background: imports take seconds on a cold disk, and user code runs here.
-            from edgesdk.node import start_node
-
-            started_nodes.append(
-                start_node(
-                    settings,
-                    at_rate(apps or (), fps, params),
-                    camera_uris,
-                    out=out,
-                    frames=frames,
-                    standing=False,
-                    buffer_results=False,
-                    folder=None if config is None else config.parent,
-                    progress=show_progress,
-                    cancel=interrupts.requested,
-                    before_start=None if videos is None else videos.attach,
-                )
-            )
-
-        with prints_to_log():
-            try:
-                with progress_display(as_json) as show_progress:
-                    started = in_background(start)
-                if started:
-                    publish_status(started_nodes[0].url)
-                    show_node(started_nodes[0], duration=duration, quiet=as_json)
-            finally:
-                if started_nodes and not interrupts.left_behind:
-                    from edgesdk.runtime.scripts.sandbox import finish_scripts
-
-                    started_nodes[0].close()
-                    finish_scripts()
-                if videos is not None:
-                    videos.close()
-        for written in videos.videos.values() if videos and not as_json else ():
-            print(f"video {written.path}: {written.frames} frames")
-        summary = started_nodes[0].summary() if started_nodes else EMPTY_SUMMARY
-        close_errors = started_nodes[0].node.close_errors if started_nodes else ()
+    summary = EMPTY_SUMMARY if node is None else node.summary()
     if as_json:
         print_line(summary)
     else:
         for line in summary_lines(summary):
             print(line)
     check_written(summary)
-    check_closed(close_errors)
+    check_closed(() if node is None else node.close_errors)
     if since is None:
         check_seen(summary)
 

@@ -101,8 +101,7 @@ class DetectionPool:
 
     def own_view(self) -> PoolView | None:
         """Returns the pool as this node knows it by itself, if it detects for other programs."""
-        own = self._node.pool
-        return None if own is None or own == self.view else own()
+        return self._node.host.served_pool()
 
     def _refresh_view(self) -> None:
         peers = list(self._peers.values())

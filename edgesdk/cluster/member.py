@@ -77,6 +77,7 @@ if TYPE_CHECKING:
     from edgesdk.balance.interface import Reach
     from edgesdk.balance.membership_peers import PeerRecord
     from edgesdk.cluster.pki.credentials import Credentials
+    from edgesdk.cluster.roster import Roster
     from edgesdk.cluster.transport.client import Addressee
     from edgesdk.cluster.transport.endpoint import Caller
     from edgesdk.config import ClusterConfig
@@ -109,8 +110,10 @@ class Member:
     settings: the balancer's parameters.
     slots: the number of models that fit on this node.
     service_class: 0 to 255, equal on nodes of equal speed.
-    verbs: handlers for requests other than ``status`` and the built-in ones.
+    verbs: returns the handlers for requests other than the built-in ones, when it joins.
     authority: the CA's folder, if this node renews certificates.
+    roster: remembers the peers that it has met. Without one, it knows only the connected ones.
+    on_joined: called on the transport's thread for each peer that connects. Must not block.
     """
 
     def __init__(
@@ -121,8 +124,10 @@ class Member:
         settings: Settings | None = None,
         slots: int = 8,
         service_class: int = 0,
-        verbs: Mapping[str, Handler] | None = None,
+        verbs: Callable[[], Mapping[str, Handler]] = dict,
         authority: Path | None = None,
+        roster: Roster | None = None,
+        on_joined: Callable[[Peer], None] = lambda peer: None,
     ) -> None:
         self.config = config
         self.credentials = credentials
@@ -131,25 +136,29 @@ class Member:
         self.certificates = CertificateKeeper(credentials, config.seeds, authority)
         self._settings = settings or Settings()
         self._slots, self._service_class = slots, service_class
-        self._verbs = dict(verbs or {})
+        self._verbs = verbs
+        self._roster = roster
+        self._on_joined = on_joined
         self._lock = threading.Lock()
         self._peers: dict[int, Peer] = {}
         self._names: dict[int, str] = {}
-        self.on_joined: Callable[[Peer], None] = lambda peer: None
-        """Called on the transport's thread for each peer that connects. Must not block."""
-        self.is_removed: Callable[[str], bool] = lambda name: False
-        """Returns whether the node of that name was removed from the cluster."""
-        self.known_nodes: Callable[[], list[str]] = list
-        """Returns the names of all peers that were ever met and not removed."""
         self.clients: Callable[[], tuple[ClientView, ...]] = tuple
         """Returns the clients of the C library that this node serves."""
-        self.peer_requests = PeerRequests(self.peers, self._request, lambda: self.known_nodes())
+        self.peer_requests = PeerRequests(self.peers, self._request, self._known_nodes)
         self.bans = PeerBanList(self.started_ns, peer_name=self._name, banned=self._on_peer_banned)
         self._timer_due_ns: int | None = None
         self._refresh_ns = self._routed_ns = 0
         self._link_rate = LinkRate(self._settings.nic_bps)
         self._has_joined = self._closed = False
         self.node: Node | None = None
+
+    def is_removed(self, name: str) -> bool:
+        """Returns whether the node *name* was removed from the cluster."""
+        return self._roster is not None and self._roster.is_removed(name)
+
+    def _known_nodes(self) -> list[str]:
+        """Returns the names of all peers that were ever met and not removed."""
+        return [] if self._roster is None else [name for _, name in self._roster.members()]
 
     def join(self, node: Node) -> None:
         """Joins the cluster with no models loaded, and announces those that are loading."""
@@ -507,7 +516,7 @@ class Member:
             "box": Handler(self.detection_pool.answer, BOTH_ROLES),
             "identity.left": Handler(self.identity_exchange.answer, frozenset({"node"})),
             **{verb: Handler(partial(_answer, call), BOTH_ROLES) for verb, call in for_all.items()},
-            **self._verbs,
+            **self._verbs(),
         }
 
     def _report_shutdown(self, request: Request) -> None:
@@ -579,7 +588,9 @@ class Member:
     def _on_peer_joined(self, peer: Peer) -> None:
         previous = self._peers.get(peer.number)
         self._peers[peer.number] = peer
-        self.on_joined(peer)
+        if self._roster is not None:
+            self._roster.note(peer)
+        self._on_joined(peer)
         if previous is not None and previous.incarnation != peer.incarnation:
             self._step(lambda balancer, now: balancer.remove_peer(peer.number, now))
         self._introduce(peer)

@@ -25,6 +25,7 @@ from edgesdk.deployment.records import Digest, RecordOrder, Release, SignedRecor
 from edgesdk.deployment.store import DeploymentStore
 from edgesdk.errors import EdgeError, ProgramError
 from edgesdk.history.sql.query import CameraRow
+from edgesdk.models.card import ModelCard
 from edgesdk.models.registry import ModelRegistry
 from edgesdk.runtime.programs import ProgramStore
 from edgesdk.support.node_requests import Body, NodeRequest, Reply
@@ -69,7 +70,8 @@ _CAMERAS = NodeRequest[CameraQuestion, list[CameraRow]]("cameras.list", list[Cam
 class PeerExchange:
     """Serves and fetches deployments for the node with *credentials*. Thread-safe.
 
-    *peers* returns the nodes that it is connected to. *stopping* cancels a model's transfer.
+    *peers* returns the nodes that it is connected to. *has_runtime* is as for
+    :class:`PinnedModels`. *stopping* cancels a model's transfer.
     """
 
     def __init__(
@@ -79,13 +81,14 @@ class PeerExchange:
         store: DeploymentStore,
         programs: ProgramStore,
         registry: ModelRegistry,
+        has_runtime: Callable[[ModelCard], bool],
         stopping: threading.Event,
     ) -> None:
         self._credentials, self.peers = credentials, peers
         self._store, self._programs = store, programs
         self._ignored = ""
         download = partial(ModelSync(registry, self._send).download, cancel=stopping)
-        self.models = PinnedModels(registry, download)
+        self.models = PinnedModels(registry, download, has_runtime)
 
     def verbs(self) -> dict[str, Verb]:
         return {

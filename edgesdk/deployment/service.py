@@ -9,7 +9,6 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, wait
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from edgesdk.cluster.models.pinned import MAX_UPLOAD_BYTES
@@ -25,8 +24,9 @@ from edgesdk.errors import EdgeError, ProgramError, SinkError
 from edgesdk.graph.place import DEPLOYED_FOLDER
 from edgesdk.models.registry import ModelRegistry
 from edgesdk.models.remote import in_daemon_thread
-from edgesdk.runtime.node_spec import cache_directory
+from edgesdk.runtime.node_spec import cache_directory, state_directory
 from edgesdk.runtime.programs import UPLOADED_FOLDER, ProgramStore
+from edgesdk.runtime.service import NodeService
 from edgesdk.runtime.video_probe import VideoProbe
 from edgesdk.support.verbs import Verb
 
@@ -46,30 +46,30 @@ _ANSWER_S = 3.0
 _START_S = 60.0
 
 
-class DeploymentService:
+class DeploymentService(NodeService):
     """Runs the deployments of the node with *credentials* on *agent*. Thread-safe.
 
-    *state* is the node's state folder, and *peers* returns the nodes that it is connected to.
+    *peers* returns the nodes that it is connected to.
     """
 
     def __init__(
         self,
         agent: Agent,
         credentials: Credentials,
-        state: Path,
         peers: Callable[[], Sequence[Addressee]],
         probe: VideoProbe,
     ) -> None:
         self._agent = agent
+        state = state_directory(agent.own_config.node)
         self._started, self._stopping, self._wake = (threading.Event() for _ in range(3))
         self._store = store = DeploymentStore(state, credentials)
         self._programs = programs = ProgramStore(state / DEPLOYED_FOLDER, store.versions)
         self._uploaded = ProgramStore(state / UPLOADED_FOLDER)
         registry = ModelRegistry(cache_directory(agent.own_config.node))
+        has_runtime = agent.node.model_manager.has_runtime
         self._exchange = exchange = PeerExchange(
-            credentials, peers, store, programs, registry, self._stopping
+            credentials, peers, store, programs, registry, has_runtime, self._stopping
         )
-        exchange.models.has_runtime = lambda card: agent.node.model_manager.has_runtime(card)
         name = credentials.node_id
         self._cameras = NodeCameras(name, agent, probe, exchange)
         self._installer = ReleaseInstaller(
@@ -108,7 +108,7 @@ class DeploymentService:
                 self._joined[peer.node_id] = peer
         self._wake.set()
 
-    def reloaded(self) -> None:
+    def reload(self) -> None:
         """Schedules evaluating the queries again, because the cameras may have changed."""
         self._reselect_at = -math.inf
         self._wake.set()

@@ -10,13 +10,14 @@ from typing import TYPE_CHECKING, Any
 
 from edgesdk.errors import EdgeError, UsageError
 from edgesdk.integrations.detection import DetectionService
-from edgesdk.integrations.pool.monitor import AskBoxes, PoolMonitor
+from edgesdk.integrations.pool.monitor import PoolMonitor
 from edgesdk.runtime.node_spec import state_directory
 from edgesdk.support.backoff import Backoff
 
 if TYPE_CHECKING:
     from starlette.types import ASGIApp
 
+    from edgesdk.cluster.member import Member
     from edgesdk.config import ServeConfig
     from edgesdk.models.card import ModelCard
     from edgesdk.runtime import Node
@@ -28,13 +29,13 @@ log = logging.getLogger(__name__)
 class IntegrationServers:
     """Serves *node* to external clients as set in *config*. Close it before stopping the node.
 
-    boxes: see :class:`PoolMonitor`. Raises UsageError, leaving nothing running, if an address is in
+    member: the node's, if any. Raises UsageError, leaving nothing running, if an address is in
     use or a URL is invalid.
     """
 
-    def __init__(self, node: Node, config: ServeConfig, *, boxes: AskBoxes | None = None) -> None:
+    def __init__(self, node: Node, config: ServeConfig, *, member: Member | None = None) -> None:
         self.detection = DetectionService(node)
-        self.pool = PoolMonitor(node, self.detection, boxes)
+        self.pool = PoolMonitor(node, self.detection, member)
         self._node, self._config = node, config
         self._default: ModelCard | None = None
         self._why_none = "the model is still downloading; try again in a minute"
@@ -53,7 +54,6 @@ class IntegrationServers:
         config, node = self._config, self._node
         self.pool.start()
         self._closing.callback(self.pool.close)
-        node.pool = self.pool.view
         if config.frigate:
             from edgesdk.integrations.frigate.models import FrigateModels
             from edgesdk.integrations.frigate.server import ANSWER_S, FrigateServer

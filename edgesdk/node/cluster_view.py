@@ -5,13 +5,14 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Literal, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
 import msgspec
 
 from edgesdk.errors import UsageError, WireError
 from edgesdk.node.diagnostics.activity import STEP_S, ActivityLog, NodeActivity, counters_of
 from edgesdk.node.diagnostics.camera_process import CameraDiagnoses, CameraDiagnosis
+from edgesdk.runtime.service import NodeService
 from edgesdk.support.node_requests import NodeRequest
 from edgesdk.support.verbs import Verb
 
@@ -46,16 +47,18 @@ _DIAGNOSIS = NodeRequest[_DiagnosisRequest, CameraDiagnosis](
 )
 
 
-class ClusterOverview:
+class ClusterOverview(NodeService):
     """Implements :class:`~edgesdk.support.snapshot.ClusterView` for *node*. Thread-safe.
 
-    Attributes:
-        pool_latency: Returns the detector pool's response times, if this node serves one.
+    *pool_latency* returns the detector pool's response times, if this node serves one.
     """
 
-    def __init__(self, node: Callable[[], Node]) -> None:
-        self.pool_latency: Callable[[], HistogramView | None] = lambda: None
+    def __init__(
+        self, node: Node, member: Member | None, pool_latency: Callable[[], HistogramView | None]
+    ) -> None:
         self._node = node
+        self._member = member
+        self._pool_latency = pool_latency
         self._log = ActivityLog()
         self._diagnoses = CameraDiagnoses()
         self._recording, self._collecting = threading.Lock(), threading.Lock()
@@ -65,6 +68,9 @@ class ClusterOverview:
     def start(self) -> None:
         """Starts to record the node's activity."""
         threading.Thread(target=self._record, name="activity", daemon=True).start()
+
+    def reload(self) -> None:
+        """Does nothing: it has no settings."""
 
     def close(self) -> None:
         self._closed.set()
@@ -91,32 +97,28 @@ class ClusterOverview:
 
     def diagnosis(self, node: str, camera: str, *, start: bool) -> CameraDiagnosis:
         peers = None if self._member is None else self._member.peer_requests
-        if node in (self._name, self._node().name):
+        if node in (self._name, self._node.name):
             return self._own_diagnosis(camera, start)
         if peers is None:
             raise UsageError(f"there is no node {node[:80]!r}; this node is {self._name}")
         return peers.ask(node, _DIAGNOSIS, _DiagnosisRequest(camera, start))
 
     @property
-    def _member(self) -> Member | None:
-        return cast("Member | None", self._node().inference.member)
-
-    @property
     def _name(self) -> str:
         """Returns the name under which peers know this node."""
-        return self._node().name if self._member is None else self._member.credentials.node_id
+        return self._node.name if self._member is None else self._member.credentials.node_id
 
     def _record(self) -> None:
         while True:
             sent = {} if self._member is None else self._member.groups_sent()
-            counters = counters_of(self._node().snapshot(), sent, self.pool_latency())
+            counters = counters_of(self._node.snapshot(), sent, self._pool_latency())
             with self._recording:
                 self._log.add(time.monotonic(), counters)
             if self._closed.wait(STEP_S):
                 return
 
     def _own_activity(self) -> NodeActivity:
-        now = self._node().snapshot()
+        now = self._node.snapshot()
         with self._recording:
             return msgspec.structs.replace(self._log.report(now), node=self._name)
 
@@ -130,7 +132,7 @@ class ClusterOverview:
         return ClusterActivity(nodes=nodes, absent=absent)
 
     def _own_diagnosis(self, camera: str, start: bool) -> CameraDiagnosis:
-        node = self._node()
+        node = self._node
         configured, now = node.spec.cameras.get(camera), node.snapshot().cameras.get(camera)
         if configured is None or now is None:
             raise UsageError(f"node {self._name} has no camera {camera[:80]!r}")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import zlib
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
 from datetime import datetime, timezone
 from pathlib import Path
@@ -16,11 +16,10 @@ from edgesdk.runtime.node_spec import node_name, state_directory
 if TYPE_CHECKING:
     from edgesdk.cluster.member import Member
     from edgesdk.cluster.pki.credentials import Credentials
-    from edgesdk.cluster.transport.endpoint import Peer
+    from edgesdk.cluster.transport.endpoint import Handler, Peer
     from edgesdk.config import ClusterConfig, Config, NodeConfig
-    from edgesdk.deployment.service import DeploymentService
     from edgesdk.runtime.agent import Agent
-    from edgesdk.support.verbs import Verb
+    from edgesdk.runtime.service import NodeService
 
 log = logging.getLogger(__name__)
 
@@ -29,8 +28,7 @@ def member_of(
     agent: Agent,
     config: Config,
     closing: ExitStack | None = None,
-    deployments: Callable[[Credentials, Callable[[], list[Peer]]], DeploymentService] | None = None,
-    more_verbs: Mapping[str, Verb] | None = None,
+    services: Callable[[], Sequence[NodeService]] = tuple,
 ) -> Member | None:
     """Creates the node's cluster member; None without a [cluster] table. Raises BundleError.
 
@@ -38,8 +36,7 @@ def member_of(
     bundle raises DamagedBundle, unless this node holds the CA and can replace it.
 
     closing: receives what must be closed when the node stops.
-    deployments: creates the node's deployment service from its credentials and connected peers.
-    more_verbs: further requests that the node answers.
+    services: returns the node's services, which exist by the time that it joins.
     """
     if config.cluster is None:
         return None
@@ -69,34 +66,34 @@ def member_of(
         **lease_verbs(
             agent.lease, credentials, lambda *peer: member.transport.reach(*peer), undelivered
         ),
-        **(more_verbs or {}),
     }
     if folder is not None:
         verbs |= invitation_verbs(folder, credentials, config.cluster.listen)
-    service = None if deployments is None else deployments(credentials, lambda: member.peers())
-    if service is not None:
-        verbs |= service.verbs()
     for verb in verbs.values():
         if closing is not None and verb.close is not None:
             closing.callback(verb.close)
+
+    def handlers() -> dict[str, Handler]:
+        all_verbs = dict(verbs)
+        for service in services():
+            all_verbs |= service.verbs()
+        return {name: handler_of(verb) for name, verb in all_verbs.items()}
+
+    def joined(peer: Peer) -> None:
+        for service in services():
+            service.peer_joined(peer)
+
     member: Member = Member(
         config.cluster,
         credentials,
         slots=8 if config.emulated is None else config.emulated.residents,
         service_class=_service_class(config),
-        verbs={name: handler_of(verb) for name, verb in verbs.items()},
+        verbs=handlers,
         authority=authority,
+        roster=roster,
+        on_joined=joined,
     )
-    member.is_removed = roster.is_removed
     member.certificates.copy_if_mounted(state_directory(config.node))
-    member.known_nodes = lambda: [name for _, name in roster.members()]
-
-    def joined(peer: Peer) -> None:
-        roster.note(peer)
-        if service is not None:
-            service.peer_joined(peer)
-
-    member.on_joined = joined
     return member
 
 

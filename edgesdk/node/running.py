@@ -2,46 +2,24 @@
 
 from __future__ import annotations
 
-import logging
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack
-from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any
 
-from edgesdk.config import Config, load_config
-from edgesdk.errors import ConfigError, DamagedBundle, EdgeError, UsageError
-from edgesdk.node.cluster_view import ClusterOverview
-from edgesdk.node.history import chosen_cameras, history_of, with_cameras
-from edgesdk.node.member import member_of
-from edgesdk.node.result_buffer import ResultBuffer
-from edgesdk.node.web_listeners import WebListeners
+from edgesdk.config import Config
+from edgesdk.errors import UsageError
+from edgesdk.node.services import NodeServices
 from edgesdk.runtime.agent import Agent
 from edgesdk.runtime.models.manager import Progress, no_progress
-from edgesdk.runtime.node_spec import Changes, state_directory
-from edgesdk.runtime.pipeline.ladders import measured_ns
-from edgesdk.runtime.pipeline_manager import ReloadableHistory
-from edgesdk.runtime.video_probe import VideoProbe
-from edgesdk.sinks.mqtt_broker import MqttBroker
-from edgesdk.support.snapshot import MembershipView
+from edgesdk.runtime.node_spec import Changes
 
 if TYPE_CHECKING:
-    from edgesdk.capture import CameraStatus
-    from edgesdk.cluster.member import Member
-    from edgesdk.cluster.pki.credentials import Credentials
-    from edgesdk.cluster.transport.endpoint import Peer
-    from edgesdk.deployment.service import DeploymentService
     from edgesdk.graph import Application
-    from edgesdk.integrations.home_assistant.link import HomeAssistantLink
     from edgesdk.runtime import Node
     from edgesdk.support.records import RunSummary
 
-log = logging.getLogger(__name__)
-
-# Interval between checks for a changed camera query result or a new ladder.
-_REFRESH_S = 30.0
 # Waiters are woken. This covers a program that stops the lower layer instead of calling close().
 _RECHECK_S = 5.0
 
@@ -92,21 +70,22 @@ def start_node(
         door 1
         door 2
     """
-    running = RunningNode(Config() if config is None else config)
     if isinstance(apps, str) or not isinstance(apps, Sequence):
         raise UsageError(f"start_node: apps is {apps!r:.60}; expected a list of applications")
+    running = RunningNode(
+        Config() if config is None else config,
+        folder=folder,
+        buffer_results=buffer_results,
+        out=None if out is None else Path(out),
+        apps=apps,
+        cameras=cameras,
+        frames=frames,
+        standing=standing,
+    )
     try:
-        running._assemble(
-            folder=folder,
-            out=None if out is None else Path(out),
-            apps=apps,
-            cameras=cameras,
-            frames=frames,
-            standing=standing,
-        )
         if before_start is not None:
             before_start(running.node)
-        running._start(buffer_results, progress, cancel)
+        running._services.start(progress, cancel)
     except BaseException:
         running.close()
         raise
@@ -124,25 +103,25 @@ class RunningNode:
 
     agent: Agent
 
-    def __init__(self, config: str | Path | Config) -> None:
-        self._source = _source_of(config)
-        self._started = False
-        self._own = Config()  # as last read: without assigned cameras, which `where` does not see
-        self._chosen: dict[str, tuple[str, ...]] = {}
-        self._probe = VideoProbe(self._open_camera)
-        self._deployments: DeploymentService | None = None
-        self._membership: Callable[[], MembershipView] | None = None
-        self._ladders_ns: object = None
-        self._buffer: ResultBuffer | None = None
-        self._serves_pool = False
-        self._home_assistant: HomeAssistantLink | None = None
-        self._overview = ClusterOverview(lambda: self.node)
-        self._web = WebListeners(lambda: self.node, self._overview)
-        self._parts = ExitStack()
-        self._lock = threading.RLock()  # guards the web server and the parts
-        self._reloading = threading.Lock()
+    def __init__(
+        self,
+        config: str | Path | Config,
+        *,
+        folder: Path | None = None,
+        buffer_results: bool = True,
+        **options: Any,
+    ) -> None:
         self._stopping, self._stopped = threading.Event(), threading.Event()
         self._may_have_ended = threading.Condition()
+        self._services = NodeServices(
+            config,
+            self._on_dispatcher_event,
+            buffer_results=buffer_results,
+            folder=folder,
+            **options,
+        )
+        self.agent = self._services.agent
+        self._buffer = self._services.buffer
 
     @property
     def node(self) -> Node:
@@ -152,17 +131,17 @@ class RunningNode:
     @property
     def url(self) -> str | None:
         """Returns the web UI's address, with the actual port; None without ``[web] listen``."""
-        return self._web.url("listen")
+        return self._services.web.url("listen")
 
     @property
     def remote_url(self) -> str | None:
         """Returns the address that ``[web] remote`` has bound, or None."""
-        return self._web.url("remote")
+        return self._services.web.url("remote")
 
     @property
     def monitoring_url(self) -> str | None:
         """Returns the address that ``[web] monitoring`` has bound, or None."""
-        return self._web.url("monitoring")
+        return self._services.web.url("monitoring")
 
     @property
     def results_discarded(self) -> int:
@@ -202,19 +181,10 @@ class RunningNode:
 
         Unchanged streams keep running. Raises EdgeError, and the node is then unchanged.
         """
-        return self._reload(config, keep_quarantine=False)
-
-    def _reload(self, config: str | Path | Config | None, *, keep_quarantine: bool) -> Changes:
-        with self._reloading:
+        with self._services.source.reloading(config):
             if self._stopping.is_set():
                 raise UsageError("the node is closed; start a new one with start_node")
-            before = self._source
-            self._source = before if config is None else _source_of(config)
-            try:
-                return self.agent.reload(keep_quarantine=keep_quarantine)
-            except BaseException:
-                self._source = before
-                raise
+            return self.agent.reload()
 
     def summary(self) -> RunSummary:
         """Returns the counters so far, or the final ones after :meth:`close`."""
@@ -223,12 +193,11 @@ class RunningNode:
     def close(self) -> None:
         """Finishes in-flight frames, flushes the sinks and stops, within about 2 s. Idempotent."""
         self._stopping.set()
-        with self._lock:
-            try:
-                self._parts.close()
-            finally:
-                self._stopped.set()
-                self._wake_waiters()
+        try:
+            self._services.close()
+        finally:
+            self._stopped.set()
+            self._wake_waiters()
 
     def stop(self) -> None:
         """Does the same as :meth:`close`."""
@@ -239,104 +208,6 @@ class RunningNode:
 
     def __exit__(self, *_: object) -> None:
         self.close()
-
-    def _assemble(self, *, folder: Path | None, **options: Any) -> None:
-        # Closed in reverse: the pool's servers, the node, and last the web UI, which reports on it.
-        self._parts.callback(self._web.close)
-        if folder is None and isinstance(self._source, Path):
-            folder = self._source.parent
-        self.agent = Agent(
-            self._read,
-            member=self._member,
-            history=partial(history_of, plan=lambda: self.node.plan),
-            folder=folder,
-            assembled=True,
-            **options,
-        )
-        self._parts.callback(self.agent.stop)
-        self._parts.callback(self._probe.close)
-        self._parts.callback(self._overview.close)
-        if self._deployments is not None:
-            self._parts.callback(self._deployments.close)
-        self.agent.on_reloaded = self._on_reloaded
-
-    def _member(self, agent: Agent, config: Config) -> Member | None:
-        def deployments(
-            credentials: Credentials, peers: Callable[[], list[Peer]]
-        ) -> DeploymentService:
-            from edgesdk.deployment.service import DeploymentService
-
-            state = state_directory(config.node)
-            self._deployments = DeploymentService(agent, credentials, state, peers, self._probe)
-            return self._deployments
-
-        try:
-            member = member_of(agent, config, self._parts, deployments, self._overview.verbs())
-        except DamagedBundle as error:
-            if not config.cameras and config.serve is None:
-                raise  # without the cluster, it would have nothing to do
-            warning = f"running without the cluster until the next start: {error}"
-            log.warning("%s", warning)
-            self._membership = partial(MembershipView, warnings=(warning,))
-            return None
-        self._membership = None if member is None else member.view
-        return member
-
-    def _open_camera(self, name: str, uri: str) -> CameraStatus | None:
-        """Returns the status of the camera *name*, if the node reads it from *uri* in real time."""
-        if not self._started or (camera := self.node.spec.cameras.get(name)) is None:
-            return None
-        status = self.node.pipeline_manager.status(name)
-        is_open = name in self.node.feeds or status.width > 0
-        is_same = camera.uri == uri and not self.node.spec.sources[name].lossless
-        return status if is_open and is_same else None
-
-    def _on_reloaded(self) -> None:
-        with self._lock:
-            if not self._stopping.is_set():
-                self._web.reload()
-                try:
-                    self._connect_home_assistant()
-                except EdgeError as error:  # the reload itself has taken effect
-                    log.error("cannot publish to Home Assistant: %s", error)
-        if self._deployments is not None:
-            self._deployments.reloaded()
-
-    def _start(self, buffered: bool, progress: Progress, cancel: threading.Event | None) -> None:
-        node = self.node
-        node.membership = self._membership
-        if buffered:
-            self._buffer = ResultBuffer(node.config.outbox)
-            node.result_store.shared_sinks.append(self._buffer)
-        node.dispatcher.listeners.append(self._on_dispatcher_event)
-        self._follow_results()
-        self.agent.start(progress, cancel)
-        self._started = True
-        node.restoring = True
-        self._serve_pool()  # Before the web UI, because an NVR is waiting.
-        self._serve_clients()
-        with self._lock:
-            self._connect_home_assistant()
-        if self._deployments is not None:
-            self._deployments.start()
-        node.restoring = False
-        self._overview.start()
-        with self._lock:
-            self._web.start()
-        if self.agent.standing:
-            threading.Thread(target=self._refresh, name="refresh", daemon=True).start()
-
-    def _read(self) -> Config:
-        config = self._source
-        if not isinstance(config, Config):
-            config = load_config(config, again=self._started)
-        if (assistant := config.effective_home_assistant) is not None:
-            # Raises for an unusable URL or CA file, while a reload can still be refused.
-            MqttBroker(assistant.mqtt, assistant.mqtt_ca, user_of="MQTT broker", option="mqtt_ca")
-        self._own = config
-        self._chosen = chosen_cameras(config, self._chosen, self._probe)
-        self._ladders_ns = measured_ns(state_directory(config.node))
-        return with_cameras(config, self._chosen)
 
     def _has_cameras(self) -> bool:
         config = self.node.config
@@ -358,89 +229,3 @@ class RunningNode:
             self._may_have_ended.notify_all()
         if self._buffer is not None:
             self._buffer.outbox.wake()
-
-    def _refresh(self) -> None:
-        while not self._stopping.wait(_REFRESH_S):
-            try:
-                if self._is_outdated():
-                    self._reload(None, keep_quarantine=True)
-            except Exception as error:  # noqa: PERF203
-                if not self._stopping.is_set():
-                    log_failed_reload(error)
-
-    def _is_outdated(self) -> bool:
-        """Returns whether a ``where`` query selects different cameras, a ladder was measured, or
-        the history folder is responding again."""
-        config, history = self.node.config, self.node.inference.history
-        return (
-            (isinstance(history, ReloadableHistory) and history.wants_retry)
-            or measured_ns(state_directory(config.node)) != self._ladders_ns
-            or chosen_cameras(self._own, self._chosen, self._probe) != self._chosen
-        )
-
-    def _follow_results(self) -> None:
-        """Starts collecting events for Home Assistant, once a broker is configured."""
-        if self._home_assistant is not None or self.node.config.effective_home_assistant is None:
-            return
-        if not self.agent.standing:  # a trial run would take over the agent's device
-            return
-        from edgesdk.integrations.home_assistant.link import HomeAssistantLink
-
-        self._home_assistant = HomeAssistantLink(self.node, lambda: self._serves_pool)
-        self._parts.callback(self._home_assistant.close)
-
-    def _connect_home_assistant(self) -> None:
-        self._follow_results()
-        if self._home_assistant is not None:
-            self._home_assistant.update()
-
-    def _serve_clients(self) -> None:
-        member = cast("Member | None", self.node.inference.member)
-        if member is not None:
-            from edgesdk.integrations.clients.server import ClientServer
-
-            server = ClientServer(self.node, member)
-            self._parts.callback(server.close)
-            server.start()
-
-    def _serve_pool(self) -> None:
-        node, boxes = self.node, None
-        member = cast("Member | None", node.inference.member)
-        if member is not None:
-            # A joined node displays the pool status of the node that it detects for.
-            pool = member.detection_pool
-            boxes, node.pool = pool.boxes, pool.view
-        serve = node.config.serve
-        if serve is not None and not (serve.is_only_mqtt and node.spec.cameras):
-            from edgesdk.integrations.servers import IntegrationServers
-
-            servers = IntegrationServers(node, serve, boxes=boxes)
-            self._serves_pool = True
-            self._parts.callback(servers.close)
-            self._overview.pool_latency = servers.detection.latency.view
-            if member is not None:
-                servers.pool.is_removed = member.is_removed
-
-
-def log_failed_reload(error: Exception) -> None:
-    """Logs why a reload that nobody waits for has failed."""
-    if not isinstance(error, EdgeError):
-        log.error(
-            "reloading the configuration failed; the previous one stays in force", exc_info=error
-        )
-        return
-    log.error("the new configuration cannot be used; the previous one stays in force:")
-    for line in str(error).splitlines() if isinstance(error, ConfigError) else [error]:
-        log.error("%s", line)
-
-
-def _source_of(config: str | Path | Config) -> Path | Config:
-    if isinstance(config, Config):
-        return config
-    try:
-        return Path(config)
-    except TypeError:
-        raise UsageError(
-            f"the configuration is a {type(config).__name__}; expected a file's path or an "
-            "edgesdk.config.Config"
-        ) from None

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from edgesdk.config import state_directory
 from edgesdk.errors import EdgeError
+from edgesdk.runtime.service import NodeService
 from edgesdk.support.files import free_bytes
 
 if TYPE_CHECKING:
@@ -28,10 +28,12 @@ _PURPOSES = {
 }
 
 
-class WebListeners:
+class WebListeners(NodeService):
     """The servers of ``[web] listen``, ``remote`` and ``monitoring``. Not thread-safe."""
 
-    def __init__(self, node: Callable[[], Node], cluster: ClusterView) -> None:
+    outlives_node = True  # it reports on the node until that has stopped
+
+    def __init__(self, node: Node, cluster: ClusterView) -> None:
         self._node, self._cluster = node, cluster
         self._parts: WebParts | None = None
         self._running: dict[str, tuple[WebConfig, HttpServer]] = {}
@@ -43,7 +45,7 @@ class WebListeners:
 
     def start(self) -> None:
         """Starts the configured servers. Raises EdgeError."""
-        config = self._node().config
+        config = self._node.config
         for key in _PURPOSES:
             try:
                 self._apply(key, config.web)
@@ -57,7 +59,7 @@ class WebListeners:
         """Applies a changed table. A server whose new settings fail keeps the previous ones."""
         for key in _PURPOSES:
             try:
-                self._apply(key, self._node().config.web)
+                self._apply(key, self._node.config.web)
             except EdgeError as error:  # noqa: PERF203
                 log.error("the web UI stays at its previous address: %s", error)
 
@@ -76,7 +78,7 @@ class WebListeners:
         if self._parts is None:
             from edgesdk.node.web_ui import WebParts  # needs the extra "web"
 
-            self._parts = WebParts(self._node(), self._cluster)
+            self._parts = WebParts(self._node, self._cluster)
         if before is not None and _settings(key, before) == _settings(key, web):
             if key == "remote" and not web.behind:
                 self._parts.tls(web)  # the certificate may have been renewed

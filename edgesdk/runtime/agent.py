@@ -40,6 +40,7 @@ from edgesdk.runtime.pipeline.operator_state import (
     states_of,
 )
 from edgesdk.runtime.programs import UPLOADED_FOLDER, ProgramStore, version_of_address
+from edgesdk.runtime.service import NodeHost
 from edgesdk.sinks.jobs import ResultBatch
 from edgesdk.support.files import write_atomically
 from edgesdk.support.model_references import PINNED
@@ -259,11 +260,11 @@ class Agent:
     *load* reads the node's configuration, initially and at each :meth:`reload`, and raises
     ConfigError. *member* and *history* are factories for the :class:`Node` arguments of those
     names, called once with the configuration. *folder* is the base of relative paths in an
-    assignment. *out*, *apps*, *cameras*, *frames* and *assembled* are as in ``Node``. Unless it is
-    *standing*, or has a ``[cluster]`` or ``[serve]`` table, the node runs one fixed job.
+    assignment. *out*, *apps*, *cameras*, *frames*, *assembled* and *host* are as in ``Node``.
+    Unless it is *standing*, or has a ``[cluster]`` or ``[serve]`` table, the node runs one fixed
+    job.
 
     Attributes:
-        on_reloaded: Called after each successful :meth:`reload`.
         lease: Renewed by the manager that started this node, if any.
     """
 
@@ -280,6 +281,7 @@ class Agent:
         frames: int | None = None,
         standing: bool = True,
         assembled: bool = False,
+        host: NodeHost | None = None,
     ) -> None:
         self._load = load
         self._folder = folder
@@ -291,7 +293,6 @@ class Agent:
         self._deployed: Mapping[str, DeployedApplication] = {}
         self._cameras = dict(cameras or {})
         self._states: States = {}
-        self.on_reloaded: Callable[[], object] = lambda: None
         self.lease = ManagerLease()
         self.standing = standing or self._own.cluster is not None or self._own.serve is not None
         placer, stored = member(self, self._own), history(self._own)
@@ -308,6 +309,7 @@ class Agent:
                 standing=self.standing,
                 history=stored,
                 assembled=assembled,
+                host=host,
             )
         except BaseException:
             if stored is not None:
@@ -363,8 +365,8 @@ class Agent:
             log.info("configuration reloaded: %s", changes)
             if changes.restart_needed:
                 log.warning("restart the agent to change: %s", ", ".join(changes.restart_needed))
-            self.on_reloaded()
-            return changes
+        self.node.host.reloaded()  # without the lock, which a starting service may need
+        return changes
 
     def assign(self, document: Mapping[str, Any] | None) -> Changes:
         """Replaces the current assignment with *document* (see :class:`NodeAssignment`); None

@@ -27,7 +27,6 @@ from edgesdk.graph import Application
 from edgesdk.graph.plan import ExecutionPlan
 from edgesdk.inference.host import cores
 from edgesdk.models import ModelCard, ModelRegistry
-from edgesdk.models.choices import ClusterChoice
 from edgesdk.runtime.accounting.analysis_rates import AnalysisRates
 from edgesdk.runtime.accounting.ledger import Ledger
 from edgesdk.runtime.execution.request import Outcome
@@ -39,21 +38,17 @@ from edgesdk.runtime.inference_service import (
     Observer,
 )
 from edgesdk.runtime.isolation.applications import ApplicationWorkers
-from edgesdk.runtime.models.choice import compile_with_choices
 from edgesdk.runtime.models.emulator import EmulatedDevice
 from edgesdk.runtime.models.manager import (
     EXIT_S,
     Progress,
     no_progress,
     open_sessions,
-    prepare_models,
 )
-from edgesdk.runtime.models.session import KnownModel
 from edgesdk.runtime.node_deprecated import DeprecatedNodeMembers
 from edgesdk.runtime.node_spec import (
     Changes,
     NodeSpec,
-    Pairs,
     cache_directory,
     node_name,
     resolve,
@@ -65,21 +60,21 @@ from edgesdk.runtime.pipeline.camera import CameraFeed
 from edgesdk.runtime.pipeline.camera_pipeline import MAX_PARALLEL, FrameHistory
 from edgesdk.runtime.pipeline.decode_limits import DecodeControl
 from edgesdk.runtime.pipeline.dispatcher import FrameDispatcher
-from edgesdk.runtime.pipeline.ladders import LadderControl, with_ladders
+from edgesdk.runtime.pipeline.ladders import LadderControl
 from edgesdk.runtime.pipeline.operator_state import States
 from edgesdk.runtime.pipeline.preview import Previews
 from edgesdk.runtime.pipeline.results import ResultStore, ResultStream
 from edgesdk.runtime.pipeline.stages import StageClock
 from edgesdk.runtime.pipeline_manager import PipelineDiff, PipelineManager
+from edgesdk.runtime.plan_builder import PlanBuilder
 from edgesdk.runtime.privacy import CameraPrivacy
 from edgesdk.runtime.reload import Reloader
+from edgesdk.runtime.service import NodeHost
 from edgesdk.runtime.shm_cleanup import remove_stale
 from edgesdk.support.records import RunSummary, SinkStats
 from edgesdk.support.snapshot import (
     ApplicationHealth,
-    MembershipView,
     NodeSnapshot,
-    PoolView,
     Preview,
 )
 
@@ -93,11 +88,6 @@ _EXECUTORS_S = 0.9
 _DISPATCHER_S = 1.3
 _SINKS_S = 1.7
 _SINKS_MIN_S = 0.2
-# Each inference evicts everything else from the CPU caches. If latency does not matter, pre- and
-# postprocessing are therefore grouped for as many inferences as fit into this time.
-_SERIAL_NS = 160_000_000
-# Few frames can stay in the ring meanwhile, and one lane must not take them all.
-_SERIAL_HELD_NS = 10_000_000
 
 
 class Node(DeprecatedNodeMembers):
@@ -128,6 +118,7 @@ class Node(DeprecatedNodeMembers):
         assembled: The caller applies the rest of *config*, so no warning is logged.
         placer: Deprecated.
         device: Deprecated.
+        host: Connects the node to the services that :func:`edgesdk.start_node` runs beside it.
     """
 
     def __init__(
@@ -145,11 +136,13 @@ class Node(DeprecatedNodeMembers):
         placer: ClusterMember | None = None,
         device: EmulatedDevice | None = None,
         assembled: bool = False,
+        host: NodeHost | None = None,
     ) -> None:
         member = self._deprecated_arguments(member, placer, device)
         self._apps, self._uris = tuple(apps), dict(cameras or {})
         self._out = None if out is None else Path(out)
         self._standing = standing
+        self.host = host or NodeHost()
         self._workers, self._health = ApplicationWorkers(), HealthMonitor()
         weakref.finalize(self, self._workers.close)  # if it is never started
         try:
@@ -169,18 +162,8 @@ class Node(DeprecatedNodeMembers):
         self._applying = threading.Lock()
         self._stopping = threading.Event()
         self._finished = threading.Event()
-        self._reloader = Reloader(self, self.spec, self._stopping, self._finished)
         self.plan: ExecutionPlan | None = None
-        self._idle_plan: ExecutionPlan | None = None
         self.fallbacks: dict[str, Sequence[str]] = {}  # warnings, of applications and of the pool
-        self.pool: Callable[[], PoolView | None] | None = None
-        """Set by a detector pool that runs beside this node; used by :meth:`snapshot`."""
-        self.membership: Callable[[], MembershipView] | None = None
-        """Set on a node with ``[cluster]``; used by :meth:`snapshot`."""
-        self.publish_error: Callable[[], str] = str
-        """Returns why publishing to Home Assistant fails; used by :meth:`snapshot`."""
-        self.restoring = False
-        """True while the cluster's deployments are being restored after a start."""
         self.registry = ModelRegistry(cache_directory(config.node))
         if device is None and config.emulated is not None:
             device = EmulatedDevice(config.emulated)
@@ -189,13 +172,15 @@ class Node(DeprecatedNodeMembers):
         self.ledger = Ledger()
         self.privacy = CameraPrivacy("" if config.cluster is None else config.cluster.site)
         self.privacy.apply(self.spec.cameras)
-        self.result_store = ResultStore(config)
+        self.result_store = ResultStore(config, self.host.sinks(config))
         self.supervisor = CaptureSupervisor()
-        self.dispatcher = FrameDispatcher(lambda: self.pipeline_manager.polled, self._sweep)
-        self._loader = open_sessions(self.registry, config.node, parallel=self._parallel())
+        self.dispatcher = FrameDispatcher(
+            lambda: self.pipeline_manager.polled, self._sweep, [self.host.swept]
+        )
+        loader = open_sessions(self.registry, config.node, parallel=self._parallel())
         self.inference = InferenceService(
             self.name,
-            self._loader,
+            loader,
             self.previews,
             self.ledger,
             self.dispatcher.post,
@@ -220,6 +205,10 @@ class Node(DeprecatedNodeMembers):
         )
         self._decode_control = DecodeControl(lambda: self.feeds.values())
         self.analysis_rates = AnalysisRates()
+        self._plans = PlanBuilder(
+            self.registry, loader, self.inference, self._join, standing=standing
+        )
+        self._reloader = Reloader(self, self._plans, self._switch, self._stopping, self._finished)
 
     def _resolve(self, config: Config) -> NodeSpec:
         return resolve(
@@ -275,13 +264,13 @@ class Node(DeprecatedNodeMembers):
         member, spec = self.inference.member, self.spec
         try:
             spec.check()
-            plan, self.fallbacks["applications"] = self._compile(spec, {}, progress, cancel)
+            plan, self.fallbacks["applications"] = self._plans.compile(spec, {}, progress, cancel)
             self.plan = plan
             self.model_manager.check(plan.models)
             if member is not None:
                 member.join(self)
                 self._joined = True
-            models = self._load_models(plan, progress, cancel)
+            models = self._plans.load_models(spec, plan, progress, cancel)
             self.model_manager.keep(models.keys())
             remove_stale()
             history = self.inference.history
@@ -296,7 +285,7 @@ class Node(DeprecatedNodeMembers):
             self.ledger.journal = self.result_store.journal
             if cancel.is_set():
                 raise Cancelled("stopped before the first frame")
-            self.inference.operator_registry.add(self._offered_plans(spec, plan))
+            self.inference.operator_registry.add(self._plans.offered_plans(spec, plan))
             sinks = self.result_store.open_declared(plan)
             diff = self.pipeline_manager.prepare(spec, plan, models, sinks, {})
             if member is not None:
@@ -509,52 +498,20 @@ class Node(DeprecatedNodeMembers):
 
     def model_cards(self) -> list[ModelCard]:
         """Returns the cards of the applications' models, also of those without a camera here."""
-        operators = (o for plan in (self.plan, self._idle_plan) if plan for o in plan.operators)
+        operators = (
+            o for plan in (self.plan, self._plans.idle_plan) if plan for o in plan.operators
+        )
         return [operator.model for operator in operators if isinstance(operator.model, ModelCard)]
 
     def fallback_warnings(self) -> tuple[str, ...]:
         """Returns a warning, with its remedy, for each fallback model in use."""
         return tuple(text for warnings in list(self.fallbacks.values()) for text in warnings)
 
-    def _compile(
-        self, spec: NodeSpec, since: Pairs, progress: Progress, cancel: threading.Event
-    ) -> tuple[ExecutionPlan, list[str]]:
-        """Returns the plan, and a warning for each fallback model in it."""
-        warnings: list[str] = []
-        registry = self.registry
-        cluster = self._cluster_choice(spec, cancel)
-        plan = compile_with_choices(
-            spec, since, registry, progress, cancel, warn=warnings.append, cluster=cluster
-        )
-        return with_ladders(plan, spec, registry.resolve), warnings
-
-    def _cluster_choice(self, spec: NodeSpec, cancel: threading.Event) -> ClusterChoice | None:
+    def _join(self) -> None:
         member = self.inference.member
-        if not isinstance(member, ModelSharingMember):
-            return None
-
-        def adopt(requirement: str) -> str:
-            if not self._joined:  # only if needed, so that an invalid application never joins
-                member.join(self)
-                self._joined = True
-            stays = any(application.exact for application in spec.applications) or any(
-                spec.cameras[camera].frames == "node" or spec.sources[camera].lossless
-                for _, camera in spec.pairs
-            )
-            return member.adopt_model(requirement, cancel, must_run_here=stays)
-
-        return ClusterChoice(
-            adopt, self.model_manager.has_runtime, self.model_manager.must_download
-        )
-
-    def _load_models(
-        self, plan: ExecutionPlan, progress: Progress, cancel: threading.Event
-    ) -> dict[str, KnownModel]:
-        standing = self._standing or self.placed
-        holds_frames = plan.shares_pixels or self.inference.observers or self.config.web.has_ui
-        self._loader.serial_ns = _SERIAL_HELD_NS if holds_frames else _SERIAL_NS
-        manager = self.model_manager
-        return prepare_models(plan, manager, self.registry, progress, cancel, standing=standing)
+        if member is not None and not self._joined:
+            member.join(self)
+            self._joined = True
 
     def _exchange_pressure(self, pressure: Pressure) -> Sequence[Pressure]:
         exchange = getattr(self.inference.member, "exchange_pressure", None)  # a placer has none
@@ -580,15 +537,6 @@ class Node(DeprecatedNodeMembers):
         backlogs = (feed.pipeline.backlog for feed in self.feeds.values())
         self._health.poll(lambda: self.spec.applications, backlogs, now_ns)
         self.pipeline_manager.identities.poll(now_ns)
-
-    def _offered_plans(self, spec: NodeSpec, plan: ExecutionPlan) -> list[ExecutionPlan]:
-        """Returns the plans whose custom operators can run for any camera in the cluster, given
-        *spec* compiled as *plan*.
-        """
-        if not self.placed:
-            return []
-        self._idle_plan = spec.idle(self.registry.resolve)
-        return [self._idle_plan, plan]
 
     def _keep_pixels(self, camera: str, keep: bool) -> None:
         feed = self.feeds.get(camera)

@@ -57,7 +57,7 @@ class DeprecatedNodeMembers:
         """Lets peers call the custom operators of *blueprint* and its *plan*; returns their ids."""
         deprecated.warn("Node.install")
         node = cast("Node", self)
-        return node.inference.operator_registry.add(node._offered_plans(blueprint, plan))
+        return node.inference.operator_registry.add(node._plans.offered_plans(blueprint, plan))
 
     def resume(self) -> None:
         """Makes ``wait`` block again after all cameras had ended."""

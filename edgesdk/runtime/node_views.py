@@ -56,7 +56,7 @@ def take_snapshot(node: Node) -> NodeSnapshot:
             OperatorView(kind=clock.kind, id=clock.id, seconds=clock.latency.view())
             for clock in node.clocks.values()
         ],
-        publish_error=node.publish_error(),
+        publish_error=node.host.publish_error(),
         queues=queues,
         inferences=dict(node.inference.inferences),
         devices={
@@ -69,9 +69,9 @@ def take_snapshot(node: Node) -> NodeSnapshot:
         placed=_placement_counts(node),
         sinks=node.result_store.stats(),
         emulated=None if node.emulated is None else node.emulated.view(),
-        pool=None if node.pool is None else node.pool(),
+        pool=node.host.pool(),
         health=node.health(),
-        membership=None if node.membership is None else node.membership(),
+        membership=node.host.membership(),
         fallbacks=node.fallback_warnings(),
     )
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -21,6 +21,7 @@ from edgesdk.sinks import Sink
 if TYPE_CHECKING:
     from edgesdk.runtime.node import Node
     from edgesdk.runtime.pipeline_manager import PipelineDiff
+    from edgesdk.runtime.plan_builder import PlanBuilder
 
 # The previous plan's frames have completed or been dropped within this time.
 _SETTLE_S = 6.0
@@ -42,24 +43,33 @@ class _Prepared:
 
 
 class Reloader:
-    """Reconfigures *node*, whose first configuration is *spec*. The node serialises the calls.
-
-    It is a part of the node, and shares the private steps that a start also takes.
+    """Reconfigures *node*, which has its first configuration now. The node serialises the calls.
 
     A reload has three steps: do everything that can fail while the node keeps running, switch on
     the dispatcher between two frames, and release what is no longer used.
 
+    plans: the node's, which its start uses too.
+    switch: puts prepared pipelines into use, given the cameras that await states.
     stopping: is set when the node stops.
     finished: is set while all cameras have ended.
     """
 
     def __init__(
-        self, node: Node, spec: NodeSpec, stopping: threading.Event, finished: threading.Event
+        self,
+        node: Node,
+        plans: PlanBuilder,
+        switch: Callable[[PipelineDiff, Mapping[str, int]], None],
+        stopping: threading.Event,
+        finished: threading.Event,
     ) -> None:
-        self._node, self._stopping, self._finished = node, stopping, finished
-        self._first_config = spec.config
+        self._node = node
+        self._plans = plans
+        self._switch_pipelines = switch
+        self._stopping = stopping
+        self._finished = finished
+        self._first_config = node.config
         self._reloads = 0
-        self._since: Pairs = dict.fromkeys(spec.pairs, 0)  # the reload that started each stream
+        self._since: Pairs = dict.fromkeys(node.spec.pairs, 0)
 
     def reload(
         self,
@@ -77,7 +87,7 @@ class Reloader:
         self._reloads += 1
         start_ns = time.monotonic_ns()
         since = spec.since(old_spec, self._since, self._reloads)
-        plan, fallbacks = node._compile(spec, since, progress, cancel)
+        plan, fallbacks = self._plans.compile(spec, since, progress, cancel)
         node.model_manager.check(plan.models)
 
         operators, sinks = node.inference.operator_registry, node.result_store.sinks
@@ -115,10 +125,10 @@ class Reloader:
         states: States,
     ) -> _Prepared:
         node = self._node
-        models = node._load_models(plan, progress, cancel)
+        models = self._plans.load_models(spec, plan, progress, cancel)
         declared_sinks = node.result_store.open_declared(plan)
         shared_sinks = self._shared_sinks(node.spec, spec)
-        offered_plans = node._offered_plans(spec, plan)
+        offered_plans = self._plans.offered_plans(spec, plan)
         operator_ids = node.inference.operator_registry.add(offered_plans)
         diff = node.pipeline_manager.prepare(spec, plan, models, declared_sinks, states)
         return _Prepared(models, declared_sinks, shared_sinks, offered_plans, operator_ids, diff)
@@ -152,7 +162,7 @@ class Reloader:
                 node.result_store.shared_sinks = prepared.shared_sinks
             spent_ns = time.monotonic_ns() - start_ns
             extended = {camera: until_ns + spent_ns for camera, until_ns in awaiting.items()}
-            node._switch(prepared.diff, extended)
+            self._switch_pipelines(prepared.diff, extended)
             switched.set()
 
         node.dispatcher.call(switch, _SWITCH_S)

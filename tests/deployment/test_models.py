@@ -214,7 +214,7 @@ def pinned_models(folder: Path) -> tuple[PinnedModels, ModelRegistry]:
     def download(peer: Any, pin: str, file: Path) -> None:
         node.sync.download(peer, pin, file, threading.Event())
 
-    return PinnedModels(node.registry, download), node.registry
+    return PinnedModels(node.registry, download, lambda card: True), node.registry
 
 
 def test_an_upload_resumes_and_a_damaged_one_leaves_nothing(tmp_path: Path) -> None:

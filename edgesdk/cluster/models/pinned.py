@@ -71,13 +71,17 @@ def upload_model(
 
 
 class PinnedModels:
-    """Holds the pinned models in the cache of *registry*. Thread-safe."""
+    """Holds the pinned models in the cache of *registry*. Thread-safe.
 
-    def __init__(self, registry: ModelRegistry, download: Download) -> None:
+    *has_runtime* returns whether this node could run a model.
+    """
+
+    def __init__(
+        self, registry: ModelRegistry, download: Download, has_runtime: Callable[[ModelCard], bool]
+    ) -> None:
         self._registry, self._download = registry, download
         self._root = registry.pinned_folder("")
-        self.has_runtime: Callable[[ModelCard], bool] = lambda card: True
-        """Returns whether this node could run a model."""
+        self._has_runtime = has_runtime
 
     def put(self, body: Any) -> int:
         """Accepts a chunk from :func:`upload_model`, and returns the offset to resume at: the
@@ -111,7 +115,7 @@ class PinnedModels:
         if self._secure(pin):
             return
         published = list(filter(in_catalogue, self._registry.pinned(pin)))[:1]
-        if published and not self.has_runtime(published[0]):
+        if published and not self._has_runtime(published[0]):
             return
         for peer in peers:
             try:

@@ -23,6 +23,7 @@ from edgesdk.integrations.clients.quota import ClientQuota, connection_to_evict
 from edgesdk.integrations.clients.session import ClientRequest, ClientSession
 from edgesdk.integrations.detection import Answer, DetectionService
 from edgesdk.runtime.execution.request import ImageRegion
+from edgesdk.runtime.service import NodeService
 from edgesdk.support.snapshot import ClientView
 from edgesdk.values import Classification, Detections
 
@@ -40,7 +41,7 @@ _RATE_WINDOW_S = 10.0
 _STATUS_OF_REASON = {"busy": Status.BUSY, "loading": Status.LOADING}
 
 
-class ClientServer:
+class ClientServer(NodeService):
     """Runs the requests of clients through the balancer of *member*. Thread-safe.
 
     Each connection has a thread that reads, and each client one that decodes its images. So pings
@@ -64,6 +65,9 @@ class ClientServer:
         self._member.credentials.revocations.subscribe(self._on_revocations)
         self._member.transport.serve_client = self._serve
         self._member.clients = self.view
+
+    def reload(self) -> None:
+        """Does nothing: ``client_rate`` needs a restart."""
 
     def close(self) -> None:
         """Ends all connections, so that the clients repeat their requests elsewhere."""

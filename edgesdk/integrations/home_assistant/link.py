@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
@@ -29,8 +28,8 @@ class HomeAssistantLink:
     Create it before the node starts, so that it sees the first results.
     """
 
-    def __init__(self, node: Node, serves_pool: Callable[[], bool]) -> None:
-        self._node, self._serves_pool = node, serves_pool
+    def __init__(self, node: Node) -> None:
+        self._node = node
         self._state = state_directory(node.config.node)
         self._activity = ActivityTracker(node.publishes_images)
         self._resets = TotalResets()  # outlives a publisher, as the counters do
@@ -53,25 +52,27 @@ class HomeAssistantLink:
                 authorities=config.mqtt_ca,
                 state=self._state,
                 streams=lambda: node.spec.pairs,
-                is_ready=lambda: not node.restoring,
                 details=self._details,
                 activity=self._activity,
                 resets=self._resets,
             )
             publisher.start()
             self._publisher, self._broker = publisher, broker
-            node.publish_error = publisher.problem
 
     def close(self, *, delete_images: bool = False) -> None:
         """Disconnects. Idempotent."""
         if self._publisher is not None:
             self._publisher.close(delete_images=delete_images)
-        self._publisher, self._broker, self._node.publish_error = None, None, str
+        self._publisher = self._broker = None
+
+    def problem(self) -> str:
+        """Returns why publishing fails; empty if it does not. Thread-safe."""
+        publisher = self._publisher
+        return "" if publisher is None else publisher.problem()
 
     def _snapshot(self) -> NodeSnapshot:
         # A node that has joined a pool shows that pool's status, which is another device's.
-        now = self._node.snapshot()
-        return now if self._serves_pool() else replace(now, pool=None)
+        return replace(self._node.snapshot(), pool=self._node.host.served_pool())
 
     def _details(self) -> NodeDetails:
         node = self._node

@@ -107,7 +107,6 @@ class HomeAssistant:
     authorities: the PEM file of a private CA.
     state: the folder that stores the device's id.
     streams: returns the configured streams. Default: all in the snapshot, which keeps removed ones.
-    is_ready: returns whether *streams* is complete. Until then, its entities would be removed.
     details: returns what the snapshot lacks.
     activity: the source of events and images.
     resets: the restarts of totals, if an earlier publisher has reported the same counters.
@@ -122,14 +121,13 @@ class HomeAssistant:
         authorities: str | Path | None = None,
         state: Path | None = None,
         streams: Callable[[], Collection[StreamName]] | None = None,
-        is_ready: Callable[[], bool] = lambda: True,
         details: Callable[[], NodeDetails] = NodeDetails,
         activity: ActivityTracker | None = None,
         resets: TotalResets | None = None,
     ) -> None:
         self._broker = MqttBroker(url, authorities, user_of="MQTT broker", option="mqtt_ca")
         self._target = redact_url(url)
-        self._node, self._snapshot, self._is_ready = node, snapshot, is_ready
+        self._node, self._snapshot = node, snapshot
         self._streams = streams or (lambda: stream_outputs(snapshot()))
         self._details, self._activity, self._resets = details, activity, resets or TotalResets()
         self._identity = DeviceIdentity(node, state)
@@ -239,15 +237,13 @@ class HomeAssistant:
 
     def _run(self) -> None:
         while not self._closing.wait(_POLL_S):
-            if not self._is_ready():
-                continue
             try:
                 while self._inbox:
                     self._take(self._inbox.popleft())
                 client, session = self._client, self._session
                 if client and session and client.is_connected() and self._may_publish(session):
                     self._publish(client, session)
-            except Exception:
+            except Exception:  # noqa: PERF203
                 log.exception("cannot publish the status to Home Assistant")
                 self._closing.wait(_HEARTBEAT_S)
 

@@ -15,13 +15,13 @@ from edgesdk.integrations.pool.devices import too_slow, with_device_status
 from edgesdk.support.snapshot import BoxView, PoolView
 
 if TYPE_CHECKING:
+    from edgesdk.cluster.member import Member
     from edgesdk.integrations.detection import DetectionService
     from edgesdk.runtime import Node
 
 
 log = logging.getLogger(__name__)
 
-AskBoxes = Callable[[Sequence[str]], Sequence[BoxView]]
 _PERIOD_S = 1.0
 _RECENT = 10  # periods over which rates are averaged
 _MINUTE = 60
@@ -41,14 +41,11 @@ class PoolMonitor:
     """Polls *node* and its peers every second from a dedicated thread.
 
     service: provides the client counters.
-    boxes: asks the peers to load the models with the given digests and returns their status. It may
-    block for a second. None if there is no cluster.
+    member: reaches the peers; None if there is no cluster.
     """
 
-    def __init__(self, node: Node, service: DetectionService, boxes: AskBoxes | None) -> None:
-        self._node, self._service, self._boxes = node, service, boxes
-        self.is_removed: Callable[[str], bool] = lambda name: False
-        """Returns whether a node was removed from the cluster, so that it is no longer listed."""
+    def __init__(self, node: Node, service: DetectionService, member: Member | None) -> None:
+        self._node, self._service, self._member = node, service, member
         self._moments: deque[_CounterSample] = deque(maxlen=_MINUTE + 1)
         self._peer_views: dict[str, BoxView] = {}
         self._view = PoolView()
@@ -73,8 +70,9 @@ class PoolMonitor:
             self.poll()
 
     def poll(self) -> None:
-        if self._boxes is not None:
-            self._remember(self._boxes(self._service.models()))
+        if self._member is not None:
+            peer_views = self._member.detection_pool.boxes(self._service.models())
+            self._remember(peer_views, self._member.is_removed)
         self._service.peers = [box for box in self._peer_views.values() if not box.away]
         self._service.retry()
         clients = sorted(self._service.clients(), key=lambda client: client.name)
@@ -124,21 +122,22 @@ class PoolMonitor:
                 blind=self._unavailable_reason(
                     boxes, model_limits, silent=() if answered else +unanswered
                 ),
-                unheard=self._node.publish_error(),
+                unheard=self._node.host.publish_error(),
                 missing=self._service.missing,
             ),
         )
         _log_changes(before, self._view)
 
-    def _remember(self, peer_views: Sequence[BoxView]) -> None:
-        """Updates the peers. Nodes that have left stay listed with their last figures."""
+    def _remember(self, peer_views: Sequence[BoxView], is_removed: Callable[[str], bool]) -> None:
+        """Updates the peers. Nodes that have left stay listed with their last figures, until they
+        are removed from the cluster."""
         present = {box.name: box for box in peer_views}
         for name, before in self._peer_views.items():
             box = present.get(name)
             if box is None or box.away:
                 reason = "it has left" if box is None else box.away
                 present[name] = replace(before, away=reason, load=0.0, loading=())
-        self._peer_views = {n: b for n, b in present.items() if not (b.away and self.is_removed(n))}
+        self._peer_views = {n: b for n, b in present.items() if not (b.away and is_removed(n))}
 
     def _unavailable_reason(
         self,

@@ -15,7 +15,6 @@ import numpy as np
 
 from edgesdk.inference import IOSpec, Session
 from edgesdk.inference.session import rows_agree
-from edgesdk.runtime.execution.request import MAX_GROUP
 from edgesdk.support.files import write_atomically
 
 _MAX_ENTRIES = 2000
@@ -104,18 +103,18 @@ def equal_sizes(session: Session, spec: IOSpec, sizes: Sequence[int]) -> tuple[i
 
 
 def cost_by_items(
-    costs: Mapping[int, int], sizes: Sequence[int], serial_ns: int
+    costs: Mapping[int, int], sizes: Sequence[int], serial_ns: int, max_items: int
 ) -> tuple[int, ...]:
     """Returns the non-decreasing costs of 1, 2, ... items.
 
     Each is the cost of the smallest batch that holds the items. Beyond the largest batch, it is the
-    cost of consecutive batches, up to *serial_ns*.
+    cost of consecutive batches, up to *serial_ns* and *max_items*.
     """
     padded_sizes = [
         next(size for size in sizes if size >= items) for items in range(1, sizes[-1] + 1)
     ]
     item_costs = list(accumulate((max(1, costs[size]) for size in padded_sizes), max))
     max_batch, full = len(item_costs), item_costs[-1]
-    while len(item_costs) < MAX_GROUP and item_costs[-max_batch] + full <= serial_ns:
+    while len(item_costs) < max_items and item_costs[-max_batch] + full <= serial_ns:
         item_costs.append(item_costs[-max_batch] + full)
     return tuple(item_costs)

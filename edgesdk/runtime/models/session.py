@@ -34,7 +34,7 @@ from edgesdk.models.card_schema import Variant
 from edgesdk.models.codec import Codec
 from edgesdk.models.preprocess import ResizedImage
 from edgesdk.models.validation.batch_check import validate_batches
-from edgesdk.runtime.execution.request import Execution, ImageRegion, SerialBatch
+from edgesdk.runtime.execution.request import MAX_GROUP, Execution, ImageRegion, SerialBatch
 from edgesdk.runtime.models.costs import (
     BenchmarkCache,
     cost_by_items,
@@ -524,7 +524,7 @@ class ModelLoader:
                 session,
                 spec,
                 sizes,
-                cost_by_items(costs, sizes, self.serial_ns if parallel > 1 else 0),
+                cost_by_items(costs, sizes, self.serial_ns if parallel > 1 else 0, MAX_GROUP),
                 device.full_name,
                 equal_sizes(session, spec, [size for size in sizes if valid[size]]),
                 parallel,

@@ -32,11 +32,14 @@ class FrameDispatcher:
     """
 
     def __init__(
-        self, feeds: Callable[[], Sequence[CameraFeed]], sweep: Callable[[int], object]
+        self,
+        feeds: Callable[[], Sequence[CameraFeed]],
+        sweep: Callable[[int], object],
+        listeners: Sequence[Callable[[], object]] = (),
     ) -> None:
         self.failure: BaseException | None = None
         self.swept_ns = 0
-        self.listeners: list[Callable[[], object]] = []
+        self.listeners = list(listeners)
         self._bell: Bell | None = None
         self._feeds = feeds
         self._sweep = sweep

@@ -472,12 +472,12 @@ class ResultStore:
         is_backed_up: Returns whether a reader of frames, rather than of records, is behind.
     """
 
-    def __init__(self, config: Config) -> None:
+    def __init__(self, config: Config, shared_sinks: Sequence[Sink] = ()) -> None:
         self._state = state_directory(config.node)
         outbox = config.outbox
         self._limits = OutboxLimits(records=outbox.records, bytes=outbox.megabytes << 20)
         self.sinks = SinkSet(self._state, self._limits)
-        self.shared_sinks: list[Sink] = []
+        self.shared_sinks = list(shared_sinks)
         self.listeners: list[Callable[[FrameResult], None]] = []
         self.jobs: JobResults | None = None
         self.is_backed_up: Callable[[], bool] = lambda: False

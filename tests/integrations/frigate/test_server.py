@@ -196,8 +196,7 @@ def test_status_surfaces_report_clients_and_their_answers(
     client.send_model(model)
     wait_for(lambda: client.detect(red(0.8))[0, 1] > 0, "the model to be loaded")
     served.servers.pool.poll()
-    pool = served.node.snapshot().pool
-    assert pool is not None
+    pool = served.servers.pool.view()
     (asked,) = pool.clients
     assert asked.name == "frigate/1"
     assert asked.answered == 1
@@ -207,8 +206,7 @@ def test_status_surfaces_report_clients_and_their_answers(
     client.close()
     monkeypatch.setattr("edgesdk.integrations.detection._GONE_NS", 0)  # an hour later
     served.servers.pool.poll()
-    later = served.node.snapshot().pool
-    assert later is not None
+    later = served.servers.pool.view()
     assert (later.clients, later.nothing) == ((), pool.nothing)
 
 

@@ -1,0 +1,152 @@
+"""Reads a node's configuration, and reloads it when something that it depends on has changed."""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from edgesdk.config import Config, load_config, state_directory
+from edgesdk.errors import ConfigError, EdgeError, UsageError
+from edgesdk.node.history import chosen_cameras, with_cameras
+from edgesdk.runtime.pipeline.ladders import measured_ns
+from edgesdk.runtime.pipeline_manager import ReloadableHistory
+from edgesdk.runtime.service import NodeService
+from edgesdk.runtime.video_probe import VideoProbe
+from edgesdk.sinks.mqtt_broker import MqttBroker
+
+if TYPE_CHECKING:
+    from edgesdk.capture import CameraStatus
+    from edgesdk.runtime import Node
+    from edgesdk.runtime.agent import Agent
+
+log = logging.getLogger(__name__)
+
+# Interval between checks for a changed camera query result or a new ladder.
+_REFRESH_S = 30.0
+
+
+class ConfigSource:
+    """Supplies the configuration in the file *config*, or that object, with ``where`` evaluated.
+
+    *node* returns the node once it runs, and None until then.
+
+    Attributes:
+        probe: Finds the video properties that queries ask for. Its user closes it.
+    """
+
+    def __init__(self, config: str | Path | Config, node: Callable[[], Node | None]) -> None:
+        self._source = _source_of(config)
+        self._node = node
+        self._own = Config()  # as last read: without assigned cameras, which `where` does not see
+        self._chosen: dict[str, tuple[str, ...]] = {}
+        self._ladders_ns: object = None
+        self._reloading = threading.Lock()
+        self.probe = VideoProbe(self._open_camera)
+
+    @property
+    def folder(self) -> Path | None:
+        """Returns the folder of the file; None for an object."""
+        return self._source.parent if isinstance(self._source, Path) else None
+
+    def read(self) -> Config:
+        """Returns the configuration as it is now. Raises EdgeError."""
+        config = self._source
+        if not isinstance(config, Config):
+            config = load_config(config, again=self._node() is not None)
+        if (assistant := config.effective_home_assistant) is not None:
+            # Raises for an unusable URL or CA file, while a reload can still be refused.
+            MqttBroker(assistant.mqtt, assistant.mqtt_ca, user_of="MQTT broker", option="mqtt_ca")
+
+        self._own = config
+        self._chosen = chosen_cameras(config, self._chosen, self.probe)
+        self._ladders_ns = measured_ns(state_directory(config.node))
+        return with_cameras(config, self._chosen)
+
+    @contextmanager
+    def reloading(self, config: str | Path | Config | None) -> Iterator[None]:
+        """Excludes other such blocks, and switches to *config*, if any, unless the block raises."""
+        with self._reloading:
+            before = self._source
+            self._source = before if config is None else _source_of(config)
+            try:
+                yield
+            except BaseException:
+                self._source = before
+                raise
+
+    def is_outdated(self, node: Node) -> bool:
+        """Returns whether a ``where`` query selects different cameras, a ladder was measured, or
+        the history folder is responding again."""
+        history = node.inference.history
+        return (
+            (isinstance(history, ReloadableHistory) and history.wants_retry)
+            or measured_ns(state_directory(node.config.node)) != self._ladders_ns
+            or chosen_cameras(self._own, self._chosen, self.probe) != self._chosen
+        )
+
+    def _open_camera(self, name: str, uri: str) -> CameraStatus | None:
+        """Returns the status of the camera *name*, if the node reads it from *uri* in real time."""
+        node = self._node()
+        if node is None or (camera := node.spec.cameras.get(name)) is None:
+            return None
+        status = node.pipeline_manager.status(name)
+        is_open = name in node.feeds or status.width > 0
+        is_same = camera.uri == uri and not node.spec.sources[name].lossless
+        return status if is_open and is_same else None
+
+
+class ConfigRefresher(NodeService):
+    """Reloads a standing *agent* whenever its *source* is outdated."""
+
+    def __init__(self, agent: Agent, source: ConfigSource) -> None:
+        self._agent = agent
+        self._source = source
+        self._closed = threading.Event()
+
+    def start(self) -> None:
+        if self._agent.standing:
+            threading.Thread(target=self._refresh, name="refresh", daemon=True).start()
+
+    def reload(self) -> None:
+        """Does nothing: the source has just been read."""
+
+    def close(self) -> None:
+        self._closed.set()
+
+    def _refresh(self) -> None:
+        while not self._closed.wait(_REFRESH_S):
+            try:
+                if self._source.is_outdated(self._agent.node):
+                    with self._source.reloading(None):
+                        self._agent.reload(keep_quarantine=True)
+            except Exception as error:  # noqa: PERF203
+                if not self._closed.is_set():
+                    log_failed_reload(error)
+
+
+def log_failed_reload(error: Exception) -> None:
+    """Logs why a reload that nobody waits for has failed."""
+    if not isinstance(error, EdgeError):
+        log.error(
+            "reloading the configuration failed; the previous one stays in force", exc_info=error
+        )
+        return
+    log.error("the new configuration cannot be used; the previous one stays in force:")
+    for line in str(error).splitlines() if isinstance(error, ConfigError) else [error]:
+        log.error("%s", line)
+
+
+def _source_of(config: str | Path | Config) -> Path | Config:
+    if isinstance(config, Config):
+        return config
+    try:
+        return Path(config)
+    except TypeError:
+        raise UsageError(
+            f"the configuration is a {type(config).__name__}; expected a file's path or an "
+            "edgesdk.config.Config"
+        ) from None

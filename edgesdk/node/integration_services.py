@@ -1,0 +1,91 @@
+"""Runs the detector pool and the link to Home Assistant, on a node that is configured for them."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from edgesdk.errors import EdgeError
+from edgesdk.runtime.service import NodeService
+
+if TYPE_CHECKING:
+    from edgesdk.cluster.member import Member
+    from edgesdk.integrations.home_assistant.link import HomeAssistantLink
+    from edgesdk.integrations.servers import IntegrationServers
+    from edgesdk.runtime import Node
+    from edgesdk.runtime.agent import Agent
+    from edgesdk.support.snapshot import HistogramView, PoolView
+
+
+class PoolService(NodeService):
+    """Serves the detector pool of ``[serve]`` on *node*, together with the peers of *member*."""
+
+    def __init__(self, node: Node, member: Member | None) -> None:
+        self._node = node
+        self._member = member
+        self._servers: IntegrationServers | None = None
+        self._has_started = False
+
+    def start(self) -> None:
+        serve = self._node.config.serve
+        if serve is not None and not (serve.is_only_mqtt and self._node.spec.cameras):
+            from edgesdk.integrations.servers import IntegrationServers
+
+            self._servers = IntegrationServers(self._node, serve, member=self._member)
+        self._has_started = True
+
+    def reload(self) -> None:
+        """Does nothing: its keys need a restart."""
+
+    def close(self) -> None:
+        if self._servers is not None:
+            self._servers.close()
+
+    def served_view(self) -> PoolView | None:
+        """Returns the pool's status, if this node serves it."""
+        return None if self._servers is None else self._servers.pool.view()
+
+    def view(self) -> PoolView | None:
+        """Returns that status, or else that of the node that this one detects for."""
+        if self._has_started and self._servers is None and self._member is not None:
+            return self._member.detection_pool.view()
+        return self.served_view()
+
+    def latency(self) -> HistogramView | None:
+        """Returns the pool's response times, if this node serves it."""
+        return None if self._servers is None else self._servers.detection.latency.view()
+
+
+class HomeAssistantService(NodeService):
+    """Publishes the node of *agent* to Home Assistant, once a broker is configured."""
+
+    def __init__(self, agent: Agent) -> None:
+        self._agent = agent
+        self._link = self._create_link()  # now, so that it sees the first results
+
+    def start(self) -> None:
+        self._link = self._link or self._create_link()
+        if self._link is not None:
+            self._link.update()
+
+    def reload(self) -> None:
+        try:
+            self.start()
+        except EdgeError as error:
+            raise EdgeError(f"cannot publish to Home Assistant: {error}") from None
+
+    def close(self) -> None:
+        if self._link is not None:
+            self._link.close()
+
+    def problem(self) -> str:
+        """Returns why publishing fails; empty if it does not."""
+        return "" if self._link is None else self._link.problem()
+
+    def _create_link(self) -> HomeAssistantLink | None:
+        node = self._agent.node
+        # A trial run would take over the agent's device.
+        if node.config.effective_home_assistant is None or not self._agent.standing:
+            return None
+        from edgesdk.integrations.home_assistant.link import HomeAssistantLink
+
+        return HomeAssistantLink(node)

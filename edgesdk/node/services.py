@@ -1,0 +1,166 @@
+"""Builds a whole node: its agent, its cluster member, and the list of its services.
+
+A service that a node lacks is not imported.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from edgesdk.config import Config
+from edgesdk.errors import DamagedBundle, EdgeError
+from edgesdk.node.cluster_view import ClusterOverview
+from edgesdk.node.config_source import ConfigRefresher, ConfigSource
+from edgesdk.node.history import history_of
+from edgesdk.node.integration_services import HomeAssistantService, PoolService
+from edgesdk.node.member import member_of
+from edgesdk.node.result_buffer import ResultBuffer
+from edgesdk.node.web_listeners import WebListeners
+from edgesdk.runtime.agent import Agent
+from edgesdk.runtime.models.manager import Progress
+from edgesdk.runtime.service import NodeHost, NodeService
+from edgesdk.support.snapshot import MembershipView, PoolView
+
+if TYPE_CHECKING:
+    from edgesdk.cluster.member import Member
+    from edgesdk.runtime import Node
+    from edgesdk.sinks import Sink
+
+log = logging.getLogger(__name__)
+
+
+class NodeServices(NodeHost):
+    """Owns the node that *config* describes, and all that runs beside it. Thread-safe.
+
+    *on_swept* is called as :meth:`NodeHost.swept` is. *folder*, by default that of the file, and
+    *options* are those of :class:`~edgesdk.runtime.agent.Agent`. Raises EdgeError, and leaves
+    nothing open then.
+
+    Attributes:
+        buffer: With *buffer_results*, holds the records for the program that started the node.
+    """
+
+    def __init__(
+        self,
+        config: str | Path | Config,
+        on_swept: Callable[[], None],
+        *,
+        buffer_results: bool,
+        folder: Path | None,
+        **options: Any,
+    ) -> None:
+        self._running_node: Node | None = None
+        self.source = ConfigSource(config, lambda: self._running_node)
+        self._on_swept = on_swept
+        self._buffers_results = buffer_results
+        self.buffer: ResultBuffer | None = None
+        self._member: Member | None = None
+        self._without_cluster = ""  # why a node with [cluster] is no member
+        self._started: list[NodeService] = []
+        self._lock = threading.RLock()  # for starting, reloading and closing the services
+
+        with ExitStack() as closing:  # closes the node
+            self.agent: Agent = Agent(
+                self.source.read,
+                folder=folder or self.source.folder,
+                member=partial(self._create_member, closing),
+                history=partial(history_of, plan=lambda: self.agent.node.plan),
+                assembled=True,
+                host=self,
+                **options,
+            )
+            closing.callback(self.agent.stop)
+            closing.callback(self.source.probe.close)
+            self._services = self._create_services()
+            self._closing_node = closing.pop_all()
+
+    def _create_services(self) -> list[NodeService]:
+        """Returns the services in the order in which they start. They close in reverse."""
+        agent, node, member = self.agent, self.agent.node, self._member
+        self._pool = PoolService(node, member)
+        self._home_assistant = HomeAssistantService(agent)
+        overview = ClusterOverview(node, member, self._pool.latency)
+        self.web = WebListeners(node, overview)
+
+        services: list[NodeService] = [self._pool]  # first, because an NVR is waiting
+        if member is not None:
+            from edgesdk.deployment.service import DeploymentService
+            from edgesdk.integrations.clients.server import ClientServer
+
+            services += [
+                ClientServer(node, member),
+                DeploymentService(agent, member.credentials, member.peers, self.source.probe),
+            ]
+        services += [
+            self._home_assistant,  # after the deployments, or it would remove their entities
+            overview,
+            self.web,
+            ConfigRefresher(agent, self.source),
+        ]
+        return services
+
+    def start(self, progress: Progress, cancel: threading.Event | None) -> None:
+        """Starts the node, and then its services. Raises EdgeError; call :meth:`close` then."""
+        self.agent.start(progress, cancel)
+        self._running_node = self.agent.node
+        with self._lock:
+            for service in self._services:
+                service.start()
+                self._started.append(service)
+
+    def reloaded(self) -> None:
+        with self._lock:
+            for service in self._started:
+                try:
+                    service.reload()
+                except EdgeError as error:  # noqa: PERF203
+                    log.error("%s", error)
+
+    def close(self) -> None:
+        """Closes the services and stops the node, even if one of them raises. Idempotent."""
+        with self._lock, ExitStack() as closing:
+            services, self._services, self._started = self._services, [], []
+            for service in services:
+                if service.outlives_node:
+                    closing.callback(service.close)
+            closing.enter_context(self._closing_node)
+            for service in services:
+                if not service.outlives_node:
+                    closing.callback(service.close)
+
+    def sinks(self, config: Config) -> Sequence[Sink]:
+        self.buffer = ResultBuffer(config.outbox) if self._buffers_results else None
+        return () if self.buffer is None else (self.buffer,)
+
+    def swept(self) -> None:
+        self._on_swept()
+
+    def served_pool(self) -> PoolView | None:
+        return self._pool.served_view()
+
+    def pool(self) -> PoolView | None:
+        return self._pool.view()
+
+    def membership(self) -> MembershipView | None:
+        if self._member is not None:
+            return self._member.view()
+        return MembershipView(warnings=(self._without_cluster,)) if self._without_cluster else None
+
+    def publish_error(self) -> str:
+        return self._home_assistant.problem()
+
+    def _create_member(self, closing: ExitStack, agent: Agent, config: Config) -> Member | None:
+        try:
+            self._member = member_of(agent, config, closing, lambda: self._services)
+        except DamagedBundle as error:
+            if not config.cameras and config.serve is None:
+                raise  # without the cluster, it would have nothing to do
+            self._without_cluster = f"running without the cluster until the next start: {error}"
+            log.warning("%s", self._without_cluster)
+        return self._member

@@ -1,0 +1,97 @@
+"""Compiles a node's specification and loads its models, for the start and for each reload."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+
+from edgesdk.graph.plan import ExecutionPlan
+from edgesdk.models import ModelRegistry
+from edgesdk.models.choices import ClusterChoice
+from edgesdk.runtime.inference_service import InferenceService, ModelSharingMember
+from edgesdk.runtime.models.choice import compile_with_choices
+from edgesdk.runtime.models.manager import Progress, prepare_models
+from edgesdk.runtime.models.session import KnownModel, ModelLoader
+from edgesdk.runtime.node_spec import NodeSpec, Pairs
+from edgesdk.runtime.pipeline.ladders import with_ladders
+
+# Each inference evicts everything else from the CPU caches. If latency does not matter, pre- and
+# postprocessing are therefore grouped for as many inferences as fit into this time.
+_SERIAL_NS = 160_000_000
+# Few frames can stay in the ring meanwhile, and one lane must not take them all.
+_SERIAL_HELD_NS = 10_000_000
+
+
+class PlanBuilder:
+    """Builds the plans of one node. One thread at a time may use it.
+
+    join: makes the node join its cluster, unless it has.
+    standing: whether the node can be reconfigured.
+
+    Attributes:
+        idle_plan: The last plan of the applications that have no camera here.
+    """
+
+    def __init__(
+        self,
+        registry: ModelRegistry,
+        loader: ModelLoader,
+        inference: InferenceService,
+        join: Callable[[], None],
+        *,
+        standing: bool,
+    ) -> None:
+        self._registry = registry
+        self._loader = loader
+        self._inference = inference
+        self._join = join
+        self._standing = standing
+        self.idle_plan: ExecutionPlan | None = None
+
+    def compile(
+        self, spec: NodeSpec, since: Pairs, progress: Progress, cancel: threading.Event
+    ) -> tuple[ExecutionPlan, list[str]]:
+        """Returns the plan, and a warning for each fallback model in it. Raises EdgeError."""
+        warnings: list[str] = []
+        cluster = self._cluster_choice(spec, cancel)
+        plan = compile_with_choices(
+            spec, since, self._registry, progress, cancel, warn=warnings.append, cluster=cluster
+        )
+        return with_ladders(plan, spec, self._registry.resolve), warnings
+
+    def load_models(
+        self, spec: NodeSpec, plan: ExecutionPlan, progress: Progress, cancel: threading.Event
+    ) -> dict[str, KnownModel]:
+        """Loads the models of *spec* compiled as *plan*, and returns them by digest."""
+        inference = self._inference
+        holds_frames = plan.shares_pixels or inference.observers or spec.config.web.has_ui
+        self._loader.serial_ns = _SERIAL_HELD_NS if holds_frames else _SERIAL_NS
+
+        standing = self._standing or inference.member is not None
+        manager = inference.model_manager
+        return prepare_models(plan, manager, self._registry, progress, cancel, standing=standing)
+
+    def offered_plans(self, spec: NodeSpec, plan: ExecutionPlan) -> list[ExecutionPlan]:
+        """Returns the plans whose custom operators can run for any camera in the cluster, given
+        *spec* compiled as *plan*.
+        """
+        if self._inference.member is None:
+            return []
+        self.idle_plan = spec.idle(self._registry.resolve)
+        return [self.idle_plan, plan]
+
+    def _cluster_choice(self, spec: NodeSpec, cancel: threading.Event) -> ClusterChoice | None:
+        member = self._inference.member
+        if not isinstance(member, ModelSharingMember):
+            return None
+
+        def adopt(requirement: str) -> str:
+            self._join()  # only if needed, so that an invalid application never joins
+            stays = any(application.exact for application in spec.applications) or any(
+                spec.cameras[camera].frames == "node" or spec.sources[camera].lossless
+                for _, camera in spec.pairs
+            )
+            return member.adopt_model(requirement, cancel, must_run_here=stays)
+
+        manager = self._inference.model_manager
+        return ClusterChoice(adopt, manager.has_runtime, manager.must_download)

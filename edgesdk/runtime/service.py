@@ -1,0 +1,76 @@
+"""Defines what runs beside a node: its services, and the host that owns them."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from edgesdk.cluster.transport.endpoint import Peer
+    from edgesdk.config import Config
+    from edgesdk.sinks import Sink
+    from edgesdk.support.snapshot import MembershipView, PoolView
+    from edgesdk.support.verbs import Verb
+
+
+class NodeService(ABC):
+    """A part of a whole node, such as its web UI. It is constructed before the node starts.
+
+    The calls of :meth:`start`, :meth:`reload` and :meth:`close` exclude each other.
+    """
+
+    outlives_node = False
+    """Whether it is closed after the node has stopped, instead of before."""
+
+    @abstractmethod
+    def start(self) -> None:
+        """Starts it on the running node. An EdgeError ends the node's start."""
+
+    @abstractmethod
+    def reload(self) -> None:
+        """Applies the node's new configuration. An EdgeError is logged; the reload stands."""
+
+    @abstractmethod
+    def close(self) -> None:
+        """Stops it, also if it has not started."""
+
+    def verbs(self) -> Mapping[str, Verb]:
+        """Returns the requests that it answers for the cluster."""
+        return {}
+
+    def peer_joined(self, peer: Peer) -> None:  # noqa: B027
+        """Is called on the transport's thread for each peer that connects. Must not block."""
+
+
+class NodeHost:
+    """What a node needs from the layer above it. These are the answers for a node without services.
+
+    Methods are called from any thread, and must not block.
+    """
+
+    def sinks(self, config: Config) -> Sequence[Sink]:
+        """Returns further sinks for all records. It is called once, with the first *config*."""
+        return ()
+
+    def swept(self) -> None:
+        """Is called after each sweep of the dispatcher, and after its failure."""
+
+    def reloaded(self) -> None:
+        """Is called after each successful reload of an agent's configuration. It may block."""
+
+    def served_pool(self) -> PoolView | None:
+        """Returns the status of the detector pool that this node serves."""
+        return None
+
+    def pool(self) -> PoolView | None:
+        """Returns the status of the detector pool that this node serves, or has joined."""
+        return self.served_pool()
+
+    def membership(self) -> MembershipView | None:
+        """Returns the status of the node's membership, if it has ``[cluster]``."""
+        return None
+
+    def publish_error(self) -> str:
+        """Returns why publishing to Home Assistant fails; empty if it does not."""
+        return ""
