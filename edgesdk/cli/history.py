@@ -152,7 +152,7 @@ def why(
 
     def run(span: Span, app: Application[Any]) -> ExecutionPlan:
         with interrupts:
-            node = run_over(span, [app], [camera], complete=True)
+            node = run_over(span, [app], [camera], complete=True, config=settings)
         if node is None or node.plan is None or interrupts.requested.is_set():
             raise typer.Exit(130)
         return node.plan
@@ -165,8 +165,10 @@ def why(
     ).archive
     given = parse_params(param)
     with ApplicationWorkers() as workers:
-        for name, entry in recorded_applications(settings, camera, apps or ()):
-            application = load_entry(name, with_params(entry, given), workers)
+        entries = recorded_applications(settings, camera, apps or ())
+        loaded = [load_entry(name, with_params(entry, given), workers) for name, entry in entries]
+        on_camera = [application for application in loaded if apps or application.wants(camera)]
+        for application in on_camera or loaded:
             application.cameras = None  # also where it has never run
             frame, findings = trace_object(
                 archive, application, camera, parsed_moment, place, label, run

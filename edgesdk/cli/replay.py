@@ -71,11 +71,13 @@ def run_over(
     """Runs *apps* over *span* with a progress display. Returns the stopped node, or None if a
     signal arrived before it started.
 
-    config: the local node's configuration. Its cluster may share the work.
+    config: the local node's configuration. Its cache has the models, and its cluster may share
+    the work.
 
     If interrupted, the run removes its results from *out*. Model outputs stay stored, so the same
     command resumes from there.
     """
+    from edgesdk.config import Config, NodeConfig
     from edgesdk.history.replay.runner import replay_node, share_done
     from edgesdk.history.replay.stored_history import ReplayHistory
     from edgesdk.node.reprocessing import enlist_peers
@@ -85,6 +87,7 @@ def run_over(
     with progress_display(quiet) as show_progress:
         node_context = replay_node(
             *(span.archive, apps, cameras, span.start_ns, span.end_ns),
+            config=None if config is None else Config(node=NodeConfig(cache=config.node.cache)),
             out=out,
             quick=quick,
             complete=complete,

@@ -52,7 +52,7 @@ def user_modules() -> dict[str, Path]:
     """Returns the file of each imported Python module that is not installed, by name."""
     files = {}
     for name, module in list(sys.modules.items()):
-        file = getattr(module, "__dict__", {}).get("__file__")
+        file = vars(module).get("__file__") if isinstance(module, ModuleType) else None
         is_source = isinstance(file, str) and file.endswith(".py")
         if is_source and name != "__main__" and not is_library(module):
             files[name] = Path(os.path.abspath(str(file)))
@@ -86,33 +86,43 @@ def without_outdated_modules(
     versions: SourceVersions, earlier: SourceVersions, root: Path
 ) -> Iterator[None]:
     """Unloads the modules that do not have their *versions*, and those that import them, so that
-    the block imports them anew. If it raises, they are put back.
+    the block imports them anew. If it raises, its modules are unloaded and these are put back.
 
     *earlier* has the versions at the application's last load, for modules that it imported later.
     """
+    unloaded = {name: sys.modules[name] for name in _outdated_modules(versions, earlier, root)}
+    for name in unloaded:
+        _install(name, None)
+    for file in versions:
+        _discard_cached(file)
+    importlib.invalidate_caches()
+
+    remaining = user_modules()
+    try:
+        yield
+    except BaseException:
+        for name in user_modules().keys() - remaining.keys():
+            _install(name, None)
+        for name, module in unloaded.items():
+            _install(name, module)
+        raise
+
+
+def _outdated_modules(versions: SourceVersions, earlier: SourceVersions, root: Path) -> list[str]:
+    """Returns the names of the modules to import anew, each package before its submodules."""
     files = {name: file for name, file in user_modules().items() if str(file) in versions}
     changed = set()
     for name, file in files.items():
         version = versions[str(file)]
         if vars(sys.modules[name]).get(_LOADED_VERSION, earlier.get(str(file), version)) != version:
             changed.add(file)
+    if not changed:
+        return []
 
-    unloaded = {}
-    for name, file in files.items() if changed else ():
-        if not changed.isdisjoint(source_files(file, root)):
-            unloaded[name] = sys.modules[name]
-    for name in unloaded:
-        _install(name, None)
-    for path in versions:
-        _discard_cached(path)
-    importlib.invalidate_caches()
-
-    try:
-        yield
-    except BaseException:
-        for name, module in unloaded.items():
-            _install(name, module)
-        raise
+    outdated = [name for name, file in files.items() if changed & source_files(file, root)]
+    # A new package would lack the submodules that stay loaded.
+    prefixes = tuple(f"{name}." for name in outdated)
+    return sorted(name for name in list(sys.modules) if f"{name}.".startswith(prefixes))
 
 
 def _install(name: str, module: ModuleType | None) -> None:

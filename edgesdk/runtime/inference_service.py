@@ -150,6 +150,12 @@ class InferenceService:
         self._offloaded: dict[tuple[str, str], _Offloads] = {}
         self._decoders: dict[str, str] = {}
 
+    @property
+    def model_sharing_member(self) -> ModelSharingMember | None:
+        """Returns the member if it knows its peers' models."""
+        member = self.member
+        return member if isinstance(member, ModelSharingMember) else None
+
     def note_sources(self, sources: Mapping[str, Source], cameras: Iterable[str]) -> None:
         """Records the decoders of *cameras*, which are starting with these *sources*."""
         for camera in cameras:

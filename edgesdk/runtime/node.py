@@ -31,12 +31,7 @@ from edgesdk.runtime.accounting.analysis_rates import AnalysisRates
 from edgesdk.runtime.accounting.ledger import Ledger
 from edgesdk.runtime.execution.request import Outcome
 from edgesdk.runtime.health import HealthMonitor
-from edgesdk.runtime.inference_service import (
-    ClusterMember,
-    InferenceService,
-    ModelSharingMember,
-    Observer,
-)
+from edgesdk.runtime.inference_service import ClusterMember, InferenceService, Observer
 from edgesdk.runtime.isolation.applications import ApplicationWorkers
 from edgesdk.runtime.models.emulator import EmulatedDevice
 from edgesdk.runtime.models.manager import (
@@ -491,8 +486,8 @@ class Node(DeprecatedNodeMembers):
 
     def not_ready(self) -> tuple[str, ...]:
         """Returns the reason for each model that neither this node nor a peer runs."""
-        member = self.inference.member
-        if self.model_manager.remote and isinstance(member, ModelSharingMember):
+        member = self.inference.model_sharing_member
+        if self.model_manager.remote and member is not None:
             return tuple(member.not_ready())
         return ()
 

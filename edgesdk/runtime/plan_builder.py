@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
+from typing import TYPE_CHECKING
 
 from edgesdk.graph.plan import ExecutionPlan
 from edgesdk.models import ModelRegistry
 from edgesdk.models.choices import ClusterChoice
-from edgesdk.runtime.inference_service import InferenceService, ModelSharingMember
 from edgesdk.runtime.models.choice import compile_with_choices
 from edgesdk.runtime.models.manager import Progress, prepare_models
 from edgesdk.runtime.models.session import KnownModel, ModelLoader
 from edgesdk.runtime.node_spec import NodeSpec, Pairs
 from edgesdk.runtime.pipeline.ladders import with_ladders
+
+if TYPE_CHECKING:
+    from edgesdk.runtime.inference_service import InferenceService
 
 # Each inference evicts everything else from the CPU caches. If latency does not matter, pre- and
 # postprocessing are therefore grouped for as many inferences as fit into this time.
@@ -81,8 +84,8 @@ class PlanBuilder:
         return [self.idle_plan, plan]
 
     def _cluster_choice(self, spec: NodeSpec, cancel: threading.Event) -> ClusterChoice | None:
-        member = self._inference.member
-        if not isinstance(member, ModelSharingMember):
+        member = self._inference.model_sharing_member
+        if member is None:
             return None
 
         def adopt(requirement: str) -> str:

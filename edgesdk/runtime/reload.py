@@ -69,6 +69,7 @@ class Reloader:
         self._finished = finished
         self._first_config = node.config
         self._reloads = 0
+        # By stream, the reload that started it.
         self._since: Pairs = dict.fromkeys(node.spec.pairs, 0)
 
     def reload(

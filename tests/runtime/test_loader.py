@@ -45,6 +45,11 @@ IMPORTS = {
         "kit/rules.py",
         {"kit/__init__.py": ""},
     ),
+    "package with a sibling": (
+        "import kit.sibling; from kit import rule; kit.sibling",
+        "kit/rules.py",
+        {"kit/__init__.py": "from kit.rules import rule", "kit/sibling.py": ""},
+    ),
     "namespace package": ("from kit.rules import rule", "kit/rules.py", {}),
     "by name": ("rule = __import__('rules').rule", "rules.py", {}),
     "another folder": (
@@ -134,6 +139,17 @@ def test_an_edit_within_a_second_is_not_hidden_by_bytecode(write):
     edge.load_application("app.py:site")
 
     assert sys.modules["rules"].rule() == "other"
+
+
+def test_a_module_that_a_failed_load_has_imported_can_be_mended(write):
+    write_program(write, "neighbour")
+    write("rules.py", "")
+    with pytest.raises(GraphError, match="cannot import name 'rule'"):
+        edge.load_application("app.py:site")
+
+    write("rules.py", RULE.format("first"))
+
+    assert edge.load_application("app.py:site").name == "site"
 
 
 def test_only_changed_modules_and_their_importers_run_again(write):

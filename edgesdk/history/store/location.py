@@ -50,13 +50,17 @@ def recorded_applications(
     config: Config, camera: str, addresses: Sequence[str] = ()
 ) -> list[tuple[str | None, ApplicationConfig]]:
     """Returns the name, if it is known, and the entry of the applications on *camera*, or else of
-    all. They are those of *config*, or of the last node with a history on this machine.
+    all. They are those of *config* and its node's deployments, or of the last node with a history
+    on this machine.
 
     With *addresses*, it returns these applications, as they are configured if they are among those.
     Raises UsageError if there are none.
     """
     entries: list[tuple[str | None, ApplicationConfig]] = [*config.apps.items()]
-    entries = entries or _noted_applications(read_note(config))
+    for name, entry in _noted_applications(read_note(config)):
+        is_deployed = getattr(entry, "model_pins", None) is not None
+        if not config.apps or (is_deployed and name not in config.apps):
+            entries.append((name, entry))
     on_camera = [pair for pair in entries if pair[1].cameras is None or camera in pair[1].cameras]
     if not addresses and not entries:
         raise UsageError("specify the application: --app FILE.py:NAME")

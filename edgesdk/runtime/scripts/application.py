@@ -38,9 +38,8 @@ def application(file: str) -> edge.Application[Any]:
         raise ProgramError(f"{file}: {error.strerror}") from None
     if program_folder(path) is not None and not deployed_version(str(path)):
         modules = sorted(source_files(path, path.parent) - {path})
-        digest += "".join(
-            versions_of(module for module in modules if module.is_relative_to(path.parent)).values()
-        )
+        own_modules = [module for module in modules if module.is_relative_to(path.parent)]
+        digest += "".join(versions_of(own_modules).values())
     _files[digest] = path
 
     def script(camera: edge.Camera) -> Any:
