@@ -241,6 +241,8 @@ def test_a_frame_is_explained_annotated_and_queried(page, recorded):
     page.locator(".timeline svg").click(position={"x": 100, "y": 20})
     page.wait_for_function("() => document.querySelector('#look img').naturalWidth > 0")
     page.evaluate("document.querySelector('#look.playing #play')?.click()")  # unless it has ended
+    # Playback stops anywhere, and the square is not detected in every frame, but in the first.
+    page.get_by_role("button", name="\N{MINUS SIGN}10 s").click()
     page.get_by_role("button", name=re.compile("^bright #")).first.click()
     expect(page.locator("#why")).to_contain_text("Nothing was lost")
     page.get_by_role("button", name="Wrong").click()

@@ -72,7 +72,8 @@ def signed_in(tabs, cluster, request):
     page.goto(link)
     expect(page.get_by_label("10 characters")).to_be_focused()
     page.keyboard.type(f"{PASSWORD}\n")
-    expect(page.locator("#status")).to_have_text("ready")
+    # Its camera is too fast for its detector, so it falls behind while its peer is stopped.
+    expect(page.locator("#status")).to_have_text(re.compile("^(ready|falling behind)$"))
     return page
 
 
