@@ -349,8 +349,9 @@ class TiledRequest:
 
     def __init__(self, request: Request, image: ImageRegion, model_size: tuple[int, int]) -> None:
         self._request = request
-        self._area = 0, 0, image.image.shape[1], image.image.shape[0]
-        self._regions = Layout(self._area, model_size).tiles()
+        height, width = image.image.shape[:2]
+        self._layout = Layout((0, 0, width, height), model_size)
+        self._regions = self._layout.tiles()
         self._lock = threading.Lock()
         self._outcomes: dict[int, Outcome] = {}
         self._failed = False
@@ -379,5 +380,5 @@ class TiledRequest:
                 for _, part in sorted(self._outcomes.items())
                 for detections in part.values or ()
             ]
-            outcome = replace(outcome, values=[merge(per_tile, self._regions, self._area)])
+            outcome = replace(outcome, values=[merge(per_tile, self._regions, self._layout)])
         self._request.done(outcome)

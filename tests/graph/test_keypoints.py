@@ -15,7 +15,7 @@ import pytest
 import edgesdk as edge
 from edgesdk.cli.schemas import schema
 from edgesdk.errors import WireError
-from edgesdk.graph.regions import RegionPlanner, merge
+from edgesdk.graph.regions import Layout, RegionPlanner, merge
 from edgesdk.graph.regions.layout import Region
 from edgesdk.history.sql.packing import pack_hour
 from edgesdk.history.tuning.ladder import Alternatives
@@ -28,6 +28,7 @@ from tests.history.sql.test_packing import rows, store
 from tests.models.drafting.test_keypoints import IN_FRAME, pose_model
 
 AREA = (0, 0, 1000, 600)
+LAYOUT = Layout(AREA, (416, 416))
 LEFT, RIGHT = Region((0, 0, 600, 600), "tile"), Region((400, 0, 1000, 600), "tile")
 
 
@@ -58,20 +59,20 @@ def test_they_follow_their_rows():
 
 def test_a_merged_object_has_the_points_of_the_region_that_shows_all_of_it():
     cut_off = poses((560, 100, 600, 300), score=0.9)
-    merged = merge([cut_off, poses((560, 100, 640, 300))], [LEFT, RIGHT], AREA)
+    merged = merge([cut_off, poses((560, 100, 640, 300))], [LEFT, RIGHT], LAYOUT)
     assert merged.boxes.tolist() == [[560, 100, 640, 300]]
     assert_at_corners(merged)
 
 
 def test_an_object_in_parts_has_the_most_confident_of_each_point():
     parts = [poses((300, 100, 600, 300)), poses((400, 100, 700, 300), confidences=(0.1, 0.7))]
-    merged = merge(parts, [LEFT, RIGHT], AREA)
+    merged = merge(parts, [LEFT, RIGHT], LAYOUT)
     assert merged.boxes.tolist() == [[300, 100, 700, 300]]
     assert_at_corners(merged)
 
 
 def test_frames_without_objects_or_regions_have_an_empty_array():
-    assert merge([poses(), poses()], [LEFT, RIGHT], AREA).keypoints.shape == (0, 2, 3)
+    assert merge([poses(), poses()], [LEFT, RIGHT], LAYOUT).keypoints.shape == (0, 2, 3)
     planner = RegionPlanner("motion", MODEL, 2)
     plans = [planner.plan(frame_with([], HD), info_of(number, HD)) for number in range(2)]
     assert not plans[1].regions
@@ -79,7 +80,7 @@ def test_frames_without_objects_or_regions_have_an_empty_array():
 
 
 def test_a_stationary_object_keeps_its_points():
-    merged = merge([poses()], [Region(AREA, "frame")], AREA, still=TWO)
+    merged = merge([poses()], [Region(AREA, "frame")], LAYOUT, still=TWO)
     assert len(merged) == 2
     assert_at_corners(merged)
 

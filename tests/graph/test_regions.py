@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import numpy as np
 import pytest
 from hypothesis import given
@@ -32,7 +34,7 @@ def mock_detect(objects, box):
 
 
 def info_of(number, size, fps=10):
-    return FrameInfo(number + 1, 1, (number + 1) * 10**9 // fps, 0, *size)
+    return FrameInfo(number + 1, 1, int((number + 1) * 10**9 // fps), 0, *size)
 
 
 def frame_with(objects, size):
@@ -81,8 +83,9 @@ def test_tiles_are_bounded_and_cover_the_area(width, height, limit, model):
 def test_an_object_of_any_size_and_place_is_one_box(size, x, y, width, height):
     left, top = int(x * (size[0] - width)), int(y * (size[1] - height))
     box, area = (left, top, left + width, top + height), (0, 0, *size)
-    regions = Layout(area, MODEL).tiles()
-    found = merge([mock_detect([box], region.box) for region in regions], regions, area)
+    layout = Layout(area, MODEL)
+    regions = layout.tiles()
+    found = merge([mock_detect([box], region.box) for region in regions], regions, layout)
     assert len(found) == 1
     assert found.boxes[0].tolist() == pytest.approx(box, abs=50)
 
@@ -118,12 +121,79 @@ def test_stationary_objects_cost_no_regions_and_end_when_they_leave():
     cars = [(x, y, x + 150, y + 80) for x, y in parked]
     frames = list(run("auto", HD, lambda n: cars[n >= 130 :], 140))
     assert [len(found) for _, found in frames] == [12] * 130 + [11] * 10
-    assert sum(len(regions) for regions, _ in frames[1:130]) < 1.3 * 129
+    assert sum(len(regions) for regions, _ in frames[1:130]) < 0.2 * 129
+
+
+def person(x, y, height):
+    return (x, y, x + height * 3 // 8, y + height)
+
+
+@pytest.mark.parametrize(("height", "regions"), [(80, 3), (150, 2), (500, 1)])
+def test_the_number_of_regions_falls_as_people_grow(height, regions):
+    def row(number):
+        return [person(x + 8 * number, 400, height) for x in (100, 750, 1400)]
+
+    frames = list(run("auto", HD, row, 15))[1:]
+    assert {len(used) for used, _ in frames} == {regions}
+    for number, (_, found) in enumerate(frames, 1):
+        assert sorted(map(tuple, found.boxes.tolist())) == row(number)
+
+
+def test_a_small_person_who_joins_large_ones_is_found_at_once():
+    def scene(number):
+        large = person(100 + 20 * number, 300, 700)
+        return [large, person(1700 - 6 * number, 100, 80)] if number >= 5 else [large]
+
+    counts = [len(found) for _, found in run("auto", HD, scene, 12)]
+    assert counts == [1] * 5 + [2] * 7
+
+
+def test_a_person_who_changes_most_of_the_frame_is_not_mistaken_for_rain():
+    def close_up(number):
+        return [(100 + 400 * (number % 3), 0, 900 + 400 * (number % 3), 1080)]
+
+    frames = list(run("auto", HD, close_up, 10))[1:]
+    assert [(len(used), len(found)) for used, found in frames] == [(1, 1)] * 9
+
+
+def test_a_small_parked_object_stays_while_a_large_one_passes():
+    parked = (900, 200, 1000, 260)
+
+    def scene(number):
+        return [parked, person(100 + 50 * number, 230, 600)]
+
+    for _, found in run("auto", HD, scene, 30):
+        assert list(parked) in found.boxes.tolist()
+
+
+def test_a_waving_tree_costs_few_regions_and_hides_no_visitor():
+    planner = RegionPlanner("auto", MODEL)
+    counts = []
+    for number in range(130):
+        branch = (1500 + 9 * (number % 3), 100, 1530 + 9 * (number % 3), 200)
+        people = [walker(number - 120)] if number >= 120 else []
+        plan = planner.plan(frame_with([branch, *people], HD), info_of(number, HD))
+        found = planner.finish(plan, [mock_detect(people, r.box) for r in plan.regions])
+        assert len(found) == len(people)
+        counts.append(len(plan.regions))
+    assert sum(counts[1:120]) < 20
+
+
+def test_one_lucky_look_does_not_raise_the_score_of_a_stationary_object():
+    planner = RegionPlanner("auto", MODEL)
+    post = (100, 100, 140, 200)
+    scores = []
+    for number, score in enumerate([0.4, 0.6]):
+        plan = planner.plan(frame_with([post], HD), info_of(number, HD, fps=0.5))
+        found = [mock_detect([post], region.box) for region in plan.regions]
+        found = [replace(part, scores=np.full_like(part.scores, score)) for part in found]
+        scores += planner.finish(plan, found).scores.tolist()
+    assert scores == pytest.approx([0.4, 0.46])
 
 
 def test_a_false_detection_is_not_repeated_beyond_one_sweep():
     planner, view, seen = RegionPlanner("auto", MODEL), frame_with([], HD), []
-    for number in range(14):
+    for number in range(24):
         plan = planner.plan(view, info_of(number, HD, 1))
         ghosts = [] if number else [(400, 300, 680, 680), (50, 50, 80, 130)]
         seen.append(len(planner.finish(plan, [mock_detect(ghosts, r.box) for r in plan.regions])))
@@ -134,12 +204,12 @@ def test_the_sweep_finds_an_object_that_never_moved():
     planner, still = RegionPlanner("auto", MODEL), (1700, 900, 1730, 980)
     view, seen = frame_with([still], HD), []
     planner.plan(view, info_of(0, HD, 2))  # this frame's result is lost
-    for number in range(1, 30):
+    for number in range(1, 50):
         plan = planner.plan(view, info_of(number, HD, 2))
         found = planner.finish(plan, [mock_detect([still], r.box) for r in plan.regions])
         seen.append(len(found))
     assert seen[0] == 0
-    assert seen[20:] == [1] * 9
+    assert seen[40:] == [1] * 9
 
 
 @pytest.mark.parametrize("weather", ["rain", "panning"])

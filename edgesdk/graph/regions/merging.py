@@ -14,16 +14,13 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from edgesdk.graph.regions.layout import Box, Region
+from edgesdk.graph.regions.layout import Box, Layout, Region
 from edgesdk.values import Detections
 
 Array = NDArray[Any]
 
 _SAME = 0.5  # intersection over union
 _EDGE = 0.012  # of a region's side: a box this close to the edge is cut by it
-# A box that measures less than this share of the whole frame is imprecise in the whole-frame
-# inference, so a crop that contains it takes precedence.
-_COARSE = 0.06
 # A box with less than this share of the best score among its matches is no evidence of the extent.
 _CREDIBLE = 0.5
 _MAX_CANDIDATES, _MAX_DETECTIONS = 1000, 500
@@ -32,16 +29,17 @@ _MAX_CANDIDATES, _MAX_DETECTIONS = 1000, 500
 def merge(
     found: Sequence[Detections],
     regions: Sequence[Region],
-    area: Box,
+    layout: Layout,
     still: Detections | None = None,
 ) -> Detections:
     """Returns the detections of one frame, best first.
 
-    *found* has the detections of each of *regions*, in frame pixels. *area* is the part of the
-    frame that is analysed; its edges cut nothing off. *still* has earlier detections of
+    *found* has the detections of each of *regions*, in frame pixels. The edges of the
+    *layout*'s area cut nothing off. *still* has earlier detections of
     stationary objects that no crop shows.
     """
-    crops = [region for region in regions if region.kind != "frame"]
+    area = layout.area
+    examined = regions
     if still is not None and len(still):
         found, regions = [*found, still], [*regions, Region(area, "object")]
     if len(found) == 1:
@@ -61,13 +59,10 @@ def merge(
     combined = combined.select(order)
     windows = np.array([region.box for region in regions], np.float32)
     cut = ~_is_inside(combined.boxes, _interiors(windows, area)[source])
-    is_whole = np.array([region.kind == "frame" for region in regions])
-    small = (combined.boxes[:, 2:] - combined.boxes[:, :2]).max(axis=1) < _COARSE * max(
-        area[2] - area[0], area[3] - area[1]
-    )
-    coarse = is_whole[source] & small
-    # Another crop shows all of the box, so it is either found there or a misleading fragment.
-    superseded = (cut | coarse) & shown_by(combined.boxes, crops, area)
+    resolved = layout.resolves(windows[source], combined.boxes)
+    coarse = ~resolved & (source < len(examined))
+    # Another region shows all of the box, so it is either found there or a misleading fragment.
+    superseded = (cut | coarse) & shown_by(combined.boxes, examined, layout)
     same = _same_object(combined, windows[source], source, cut)
     rows, boxes, shown_in, partial = [], [], [], []
     for members in _clusters(same, source):
@@ -90,11 +85,12 @@ def merge(
     return merged.select(kept_rows[:_MAX_DETECTIONS])
 
 
-def shown_by(boxes: Array, regions: Sequence[Region], area: Box) -> Array:
-    """Marks each of *boxes* ``[n, 4]`` that lies in one of *regions*, clear of its cutting
-    edges."""
-    windows = np.array([region.box for region in regions], np.float32).reshape(-1, 4)
-    return np.asarray(_is_inside(boxes[:, None], _interiors(windows, area)[None]).any(axis=1))
+def shown_by(boxes: Array, regions: Sequence[Region], layout: Layout, margin: float = 1.0) -> Array:
+    """Marks each of *boxes* ``[n, 4]`` that lies in one of *regions*, clear of its cutting edges
+    and at a scale that would suit it if it were *margin* times smaller."""
+    windows = np.array([region.box for region in regions], np.float32).reshape(1, -1, 4)
+    is_inside = _is_inside(boxes[:, None], _interiors(windows[0], layout.area)[None])
+    return np.asarray((is_inside & layout.resolves(windows, boxes[:, None] / margin)).any(axis=1))
 
 
 def _most_confident(keypoints: Array) -> Array:

@@ -1,8 +1,9 @@
-"""Locates motion in a frame, by comparing a small grey copy with a running background."""
+"""Locates motion in a frame, by comparing a small grey copy with that of a moment ago."""
 
 from __future__ import annotations
 
-import math
+from collections import deque
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -14,75 +15,102 @@ from edgesdk.graph.regions.layout import Box
 _MAX_SIDE = 480  # cells; bounds the cost for frames larger than 4K
 _MIN_DIFFERENCE = 12.0  # grey levels
 _NOISE_FACTOR = 6.0  # times the median difference, which is sensor noise in a still scene
-_BACKGROUND_NS = 4_000_000_000
-# An object that pauses keeps its region for this long.
-_HOLD_NS = 1_000_000_000
+# A longer interval shows slower objects, but leaves a longer trail behind the others.
+_REFERENCE_AGE_NS = 350_000_000
 _MIN_CELLS = 3
+_SPECK_SHARE = 0.02  # of a box
 # Beyond these the whole scene changes: rain, a moving camera, a light switched on.
-_MAX_SHARE, _MAX_BLOBS = 0.3, 100
+_MAX_SHARE = 0.4
+_MAX_BLOBS = 100
 _JOIN = np.ones((3, 3), np.uint8)
+
+
+class Motion:
+    """Holds the moving *cells* of one frame, uint8 ``[rows, columns]``, which span *area*.
+
+    Attributes:
+        boxes: One box per connected group of cells, in frame pixels.
+    """
+
+    def __init__(self, cells: NDArray[np.uint8], area: Box) -> None:
+        import cv2
+
+        rows, columns = cells.shape
+        self._origin = np.array(area[:2] * 2)
+        self._cell_size = np.array([(area[2] - area[0]) / columns, (area[3] - area[1]) / rows] * 2)
+        self._sums = cv2.integral(cells)
+
+        count, labels, blobs, _ = cv2.connectedComponentsWithStats(cv2.dilate(cells, _JOIN))
+        cell_counts = np.bincount(labels[cells > 0], minlength=count)
+        corners = blobs[1:, :4][cell_counts[1:] >= _MIN_CELLS]
+        corners[:, 2:] += corners[:, :2]
+        pixels = (self._origin + corners * self._cell_size).astype(int)
+        self.boxes: list[Box] = [tuple(box) for box in pixels.tolist()]
+
+    @classmethod
+    def everywhere(cls, area: Box) -> Motion:
+        return cls(np.ones((_MIN_CELLS, _MIN_CELLS), np.uint8), area)
+
+    def affects(self, boxes: NDArray[Any]) -> NDArray[np.bool_]:
+        """Marks each of *boxes* ``[n, 4]`` of which more than a speck moves."""
+        sums = self._sums
+        corners = (boxes - self._origin) / self._cell_size
+        corners = np.hstack([np.floor(corners[:, :2]), np.ceil(corners[:, 2:])])
+        limits = [sums.shape[1] - 1, sums.shape[0] - 1] * 2
+        x1, y1, x2, y2 = corners.clip(0, limits).astype(int).T
+        moving_cells = sums[y2, x2] - sums[y1, x2] - sums[y2, x1] + sums[y1, x1]
+        return np.asarray(moving_cells > _SPECK_SHARE * (x2 - x1) * (y2 - y1))
 
 
 class MotionLocator:
     """Finds the boxes of moving objects in one stream. Not thread-safe; frames in order.
 
-    *cell* is the side, in frame pixels, of one pixel of the copy that is compared.
+    *cell* is the side, in frame pixels, of one pixel of the copy that is compared. A place counts
+    as moving for *hold_ns* after its last change.
     """
 
-    def __init__(self, cell: float) -> None:
+    def __init__(self, cell: float, hold_ns: int) -> None:
         self._cell = cell
-        self._background: NDArray[np.float32] | None = None
-        self._previous: NDArray[np.float32] = np.zeros(0, np.float32)
+        self._hold_ns = hold_ns
+        self._earlier: deque[tuple[int, NDArray[np.float32]]] = deque()  # time and grey copy
         self._moved_ns: NDArray[np.int64] = np.zeros(0, np.int64)
-        self._seen_ns = 0
 
-    def step(self, view: FrameView, area: Box, now_ns: int) -> list[Box] | None:
-        """Returns the boxes of motion within *area*, the part that *view* shows, in frame pixels.
+    def step(self, view: FrameView, area: Box, now_ns: int) -> Motion | None:
+        """Returns the motion within *area*, the part that *view* shows.
 
         Returns None if motion cannot be located: in the first frame, and while the whole scene
         changes.
         """
-        import cv2
-
-        width, height = area[2] - area[0], area[3] - area[1]
-        side = min(_MAX_SIDE, max(1, round(max(width, height) / self._cell)))
+        longest = max(area[2] - area[0], area[3] - area[1])
+        side = min(_MAX_SIDE, max(1, round(longest / self._cell)))
         grey = small_grey(view, side).astype(np.float32)
-        grey -= cv2.mean(grey)[0]  # automatic exposure shifts all pixels alike
-        elapsed_ns, self._seen_ns = now_ns - self._seen_ns, now_ns
-        previous, self._previous = self._previous, grey
-        if self._background is None:
-            self._restart(grey)
-            return None
-        difference = cv2.absdiff(grey, self._background)
-        recent = cv2.absdiff(grey, previous)
-        noise = float(np.median(recent[::4, ::4]))
-        threshold = min(max(_MIN_DIFFERENCE, _NOISE_FACTOR * noise), 2 * _MIN_DIFFERENCE)
-        changed = difference > threshold
-        if changed.mean() > _MAX_SHARE:
-            self._restart(grey)
-            return None
-        weight = min(0.5, 1 - math.exp(-elapsed_ns / _BACKGROUND_NS))
-        cv2.accumulateWeighted(grey, self._background, weight)
-        # An object that was there in the first frame is part of the background until it moves.
-        self._moved_ns[changed | (recent > threshold)] = now_ns
-        active = (self._moved_ns > now_ns - _HOLD_NS).view(np.uint8)
-        joined = cv2.dilate(active, _JOIN)
-        count, labels, blobs, _ = cv2.connectedComponentsWithStats(joined)
-        cells = np.bincount(labels[active > 0], minlength=count)
-        blobs = blobs[1:][cells[1:] >= _MIN_CELLS]
-        if len(blobs) > _MAX_BLOBS:
-            return None
-        step_x, step_y = width / grey.shape[1], height / grey.shape[0]
-        return [
-            (
-                area[0] + int(x * step_x),
-                area[1] + int(y * step_y),
-                area[0] + int((x + w) * step_x),
-                area[1] + int((y + h) * step_y),
-            )
-            for x, y, w, h in blobs[:, :4].tolist()
-        ]
 
-    def _restart(self, grey: NDArray[np.float32]) -> None:
-        self._background = grey.copy()
-        self._moved_ns = np.full(grey.shape, np.iinfo(np.int64).min, np.int64)
+        changed = self._changed_cells(grey, now_ns)
+        if changed is None or _is_everywhere(changed):
+            self._earlier = deque([(now_ns, grey)])
+            self._moved_ns = np.full(grey.shape, np.iinfo(np.int64).min, np.int64)
+            return None
+
+        self._earlier.append((now_ns, grey))
+        self._moved_ns[changed] = now_ns
+        motion = Motion((self._moved_ns >= now_ns - self._hold_ns).view(np.uint8), area)
+        return motion if len(motion.boxes) <= _MAX_BLOBS else None
+
+    def _changed_cells(self, grey: NDArray[np.float32], now_ns: int) -> NDArray[np.bool_] | None:
+        while len(self._earlier) > 1 and self._earlier[1][0] <= now_ns - _REFERENCE_AGE_NS:
+            self._earlier.popleft()
+        if not self._earlier:
+            return None
+
+        difference = grey - self._earlier[0][1]
+        difference -= np.median(difference[::4, ::4])  # automatic exposure shifts all pixels alike
+        difference = np.abs(difference)
+        noise = float(np.median(difference[::4, ::4]))
+        threshold = min(max(_MIN_DIFFERENCE, _NOISE_FACTOR * noise), 2 * _MIN_DIFFERENCE)
+        return np.asarray(difference > threshold)
+
+
+def _is_everywhere(changed: NDArray[np.bool_]) -> bool:
+    import cv2
+
+    return cv2.countNonZero(cv2.dilate(changed.view(np.uint8), _JOIN)) > _MAX_SHARE * changed.size

@@ -1,8 +1,8 @@
 """Chooses the regions of each frame of one stream: tiles, motion, known objects and a sweep.
 
-In mode ``auto``, an object is examined again while there is motion at its position. Otherwise its
-last detection is repeated, so a full car park costs no more inferences than an empty one. The sweep
-confirms the object or finds that it is gone.
+In mode ``auto``, an object is examined again while there is motion at its position, in a region
+that suits its size. Otherwise its last detection is repeated, so a full car park costs no more
+inferences than an empty one. The sweep confirms the object or finds that it is gone.
 """
 
 from __future__ import annotations
@@ -12,24 +12,22 @@ from dataclasses import replace
 from typing import Any, NamedTuple
 
 import numpy as np
-from numpy.typing import NDArray
 
 from edgesdk.graph.frames import FrameInfo, FrameView
-from edgesdk.graph.regions.layout import MAX_REGIONS, Box, Layout, Region, contains
-from edgesdk.graph.regions.merging import merge, shown_by
-from edgesdk.graph.regions.motion import MotionLocator
+from edgesdk.graph.regions.known_objects import KnownObjects
+from edgesdk.graph.regions.layout import MAX_REGIONS, Box, Layout, Region, Target, intersects
+from edgesdk.graph.regions.merging import merge
+from edgesdk.graph.regions.motion import Motion, MotionLocator
+from edgesdk.graph.regions.search import MotionSearch
+from edgesdk.support.time_units import SECOND
 from edgesdk.values import Detections
 
 MODES = ("frame", "tiles", "motion", "auto")
 
 _CELLS_PER_TILE = 80
-_TILE_NS = 1_000_000_000  # the sweep advances by one tile in this time
-# After a pause in the frames, the sweep must not delay the event that ended the pause.
-_MAX_SWEEP_TILES = 2
-# Weaker detections get no region of their own.
-_CREDIBLE = 0.35
-# A credible object that was not found again is searched for in this many further frames.
-_RETRIES = 2
+# Mode "motion" knows no objects, so one that pauses keeps its region for this long.
+_MOTION_HOLD_NS = 2 * SECOND
+_SWEEP_STEP_NS = 2 * SECOND
 
 
 def keeps_state(params: Mapping[str, Any]) -> bool:
@@ -38,13 +36,13 @@ def keeps_state(params: Mapping[str, Any]) -> bool:
 
 
 class FramePlan(NamedTuple):
-    """The *regions* of the frame captured at *captured_ns*. *moving* has the boxes of motion; None
-    if it was not located."""
+    """The *regions* of the frame captured at *captured_ns*. *motion* is None if it was not
+    located."""
 
     regions: Sequence[Region]
     layout: Layout
     captured_ns: int
-    moving: Sequence[Box] | None = None
+    motion: Motion | None = None
 
 
 class RegionPlanner:
@@ -58,117 +56,115 @@ class RegionPlanner:
     def __init__(self, mode: str, model_size: tuple[int, int], keypoint_count: int = 0) -> None:
         self.mode = mode
         self._model_size = model_size
-        self._incarnation = self._seen_ns = 0
+        self._incarnation = 0
+        self._seen_ns = 0
         points = np.zeros((0, keypoint_count, 3), np.float32) if keypoint_count else None
         self._nothing = replace(Detections.empty(), keypoints=points)
         self._restart((0, 0, 1, 1))
 
     def _restart(self, area: Box) -> None:
         self._layout = Layout(area, self._model_size)
-        self._tiles = [tile.box for tile in self._layout.tiles()[:-1]]
-        self._motion = MotionLocator(max(self._layout.tile) / _CELLS_PER_TILE)
-        self._objects = Detections.empty()
-        self._examined_ns: NDArray[np.int64] = np.zeros(0, np.int64)  # one per object
+        *tiles, whole = self._layout.tiles()
+        self._sweep_regions = [*(Region(tile.box, "sweep") for tile in tiles), whole]
+        self._sweep_step = 0
+        self._swept_ns = 0
+
+        hold_ns = _MOTION_HOLD_NS if self.mode == "motion" else 0
+        self._motion = MotionLocator(max(self._layout.tile) / _CELLS_PER_TILE, hold_ns)
+        self._search = MotionSearch()
+        self._known = KnownObjects(self._layout, len(self._sweep_regions))
         self._known_ns = 0  # capture time of the frame that the objects are from
-        self._lost: list[tuple[Sequence[float], int]] = []  # box, and retries left
-        self._due = 0.0  # tiles that the sweep has yet to cover
-        self._next_tile = 0
 
     def plan(self, view: FrameView, info: FrameInfo, limit: int = MAX_REGIONS) -> FramePlan:
-        """Returns at most *limit* regions for a frame; none in mode ``motion`` if nothing moves."""
+        """Returns at most *limit* regions for a frame; none if nothing needs to be examined."""
         now_ns = info.capture_mono_ns
         area = view.area
-        same = (area, info.incarnation) == (self._layout.area, self._incarnation)
-        if not same or now_ns < self._seen_ns:
+        is_same_stream = (area, info.incarnation) == (self._layout.area, self._incarnation)
+        if not is_same_stream or now_ns < self._seen_ns:
             self._restart(area)
-        elapsed_ns = now_ns - self._seen_ns
-        self._incarnation, self._seen_ns = info.incarnation, now_ns
+        self._incarnation = info.incarnation
+        self._seen_ns = now_ns
+
         layout = self._layout
-        locates = self.mode == "motion" or (self.mode == "auto" and not layout.is_small)
-        moving = self._motion.step(view, area, now_ns) if locates else None
-        if moving is None:
+        plan = None
+        if self.mode == "motion":
+            plan = self._plan_motion(self._motion.step(view, area, now_ns), now_ns)
+        elif self.mode == "auto" and not layout.is_small:
+            plan = self._plan_auto(self._motion.step(view, area, now_ns), now_ns, limit)
+
+        if plan is None or len(plan.regions) > min(limit, len(self._sweep_regions)):
+            self._swept_ns = now_ns
             return FramePlan(layout.tiles(limit), layout, now_ns)
-        if self.mode == "motion" and (layout.is_small or not moving):
-            return FramePlan([layout.whole] if moving else [], layout, now_ns)
-        targets = [Region(layout.padded(box), "motion") for box in moving]
-        boxes = map(layout.padded, self._to_examine(moving, now_ns))
-        # The whole-frame inference finds objects that are larger than a tile.
-        targets += [Region(box, "object") for box in boxes if layout.fits(box)]
-        crops = layout.cover(targets)
-        if len(crops) >= min(limit, len(self._tiles)):
-            return FramePlan(layout.tiles(limit), layout, now_ns)
-        if self.mode == "auto":
-            crops += self._sweep(elapsed_ns, crops, limit - 1 - len(crops))
-        return FramePlan([*crops, layout.whole], layout, now_ns, moving)
+        return plan
 
     def finish(self, plan: FramePlan, found: Sequence[Detections]) -> Detections:
         """Returns the detections of a frame, given those *found* in each region of its *plan*."""
-        area = plan.layout.area
-        if not found:
-            return self._nothing
-        if self.mode != "auto" or plan.layout is not self._layout or plan.layout.is_small:
-            return merge(found, plan.regions, area)
-        remembered = self._objects
-        is_unchanged = np.zeros(len(remembered), np.bool_)
-        if plan.moving is not None:
-            crops = [region for region in plan.regions if region.kind != "frame"]
-            is_unchanged = ~_touches(remembered.boxes, plan.moving) & ~shown_by(
-                remembered.boxes, crops, area
-            )
-            # Only an object that a crop can confirm is repeated; a weak one for one sweep at most.
-            layout = self._layout
-            is_unchanged &= np.array(
-                [layout.fits(layout.padded(b)) for b in remembered.boxes.tolist()], bool
-            )
-            is_unchanged &= (remembered.scores >= _CREDIBLE) | ~self._overdue_objects(
-                plan.captured_ns
-            )
-        merged = merge(found, plan.regions, area, remembered.select(is_unchanged))
+        layout = plan.layout
+        if self.mode != "auto" or layout is not self._layout or layout.is_small:
+            return merge(found, plan.regions, layout) if found else self._nothing
+
+        still = self._known.unchanged(plan.regions, found, plan.motion, self._sweep_step)
+        merged = merge(found, plan.regions, layout, still) if found or len(still) else self._nothing
+        if plan.motion is not None:
+            merged = self._known.with_steady_scores(merged, plan.motion)
+
         if plan.captured_ns >= self._known_ns:
-            self._remember(merged, is_unchanged, plan.captured_ns)
+            self._known.update(merged, plan.motion, self._sweep_step)
+            self._known_ns = plan.captured_ns
         return merged
 
-    def _remember(self, merged: Detections, is_unchanged: NDArray[np.bool_], now_ns: int) -> None:
-        remembered = self._objects
-        credible = merged.boxes[merged.scores >= _CREDIBLE / 2]
-        lost = remembered.boxes[~is_unchanged & (remembered.scores >= _CREDIBLE)].tolist()
-        searched = [
-            *((box, n - 1) for box, n in self._lost if n > 1),
-            *((b, _RETRIES) for b in lost),
-        ]
-        is_missing = ~_touches(np.array([box for box, _ in searched]), credible)
-        self._lost = [entry for entry, is_gone in zip(searched, is_missing, strict=True) if is_gone]
-        repeated = map(tuple, remembered.boxes[is_unchanged].tolist())
-        examined = dict(zip(repeated, self._examined_ns[is_unchanged].tolist(), strict=True))
-        times = [examined.get(tuple(box), now_ns) for box in merged.boxes.tolist()]
-        self._objects, self._examined_ns = merged, np.array(times, np.int64)
-        self._known_ns = now_ns
+    def _plan_motion(self, motion: Motion | None, now_ns: int) -> FramePlan | None:
+        layout = self._layout
+        if motion is None:
+            return None
+        if not motion.boxes:
+            return FramePlan([], layout, now_ns)
+        if layout.is_small:
+            return FramePlan([layout.whole], layout, now_ns)
 
-    def _overdue_objects(self, now_ns: int) -> NDArray[np.bool_]:
-        """Marks the objects that a whole sweep has not confirmed, since no tile contains them."""
-        return self._examined_ns < now_ns - (len(self._tiles) + 2) * _TILE_NS
+        # The sizes of the objects are unknown, so it looks for small and large ones.
+        crops = layout.cover([Target(layout.padded(box), "motion") for box in motion.boxes])
+        return FramePlan([*crops, layout.whole], layout, now_ns, motion)
 
-    def _to_examine(self, moving: Sequence[Box], now_ns: int) -> list[Sequence[float]]:
-        """Returns the boxes of known objects that need a region in this frame."""
-        remembered = self._objects
-        credible = remembered.scores >= _CREDIBLE
-        needs_region = credible & _touches(remembered.boxes, moving)
-        needs_region[np.flatnonzero(credible & self._overdue_objects(now_ns))[:1]] = True
-        return [*remembered.boxes[needs_region].tolist(), *(box for box, _ in self._lost)]
+    def _plan_auto(self, motion: Motion | None, now_ns: int, limit: int) -> FramePlan | None:
+        layout = self._layout
+        if motion is None:
+            # Large objects change most of the frame by themselves. Without any, it may be rain.
+            if not self._known.has_large_object:
+                return None
+            motion = Motion.everywhere(layout.area)
 
-    def _sweep(self, elapsed_ns: int, crops: Sequence[Region], room: int) -> list[Region]:
-        self._due = min(_MAX_SWEEP_TILES, self._due + elapsed_ns / _TILE_NS)
-        swept: list[Region] = []
-        while self._due >= 1 and len(swept) < room:
-            tile = self._tiles[self._next_tile % len(self._tiles)]
-            self._due -= 1
-            self._next_tile += 1
-            if not any(contains(crop.box, tile) for crop in crops):
-                swept.append(Region(tile, "sweep"))
-        return swept
+        moving, overdue = self._known.targets(motion, self._sweep_step)
+        targets, unexplained = _split_motion(motion.boxes, moving)
+        for target in [*moving, *overdue[:1]]:
+            targets.append(target._replace(box=layout.padded(target.box)))
+
+        regions = self._search.extend(layout, targets, unexplained, now_ns)
+        if len(regions) < limit:
+            regions += self._sweep(now_ns, regions)
+        return FramePlan(regions, layout, now_ns, motion)
+
+    def _sweep(self, now_ns: int, regions: Sequence[Region]) -> list[Region]:
+        """Returns the next region of the sweep, if it is due and not among *regions*."""
+        if now_ns - self._swept_ns < _SWEEP_STEP_NS:
+            return []
+        self._swept_ns = now_ns
+        swept = self._sweep_regions[self._sweep_step % len(self._sweep_regions)]
+        self._sweep_step += 1
+        return [] if any(region.box == swept.box for region in regions) else [swept]
 
 
-def _touches(boxes: NDArray[Any], others: Any) -> NDArray[np.bool_]:
-    """Marks each of *boxes* ``[n, 4]`` that intersects any of the boxes *others*."""
-    a, b = boxes.reshape(-1, 1, 4), np.reshape(others, (1, -1, 4))
-    return np.asarray(((a[..., :2] < b[..., 2:]) & (b[..., :2] < a[..., 2:])).all(-1).any(-1))
+def _split_motion(
+    boxes: Sequence[Box], objects: Sequence[Target]
+) -> tuple[list[Target], list[Box]]:
+    """Returns targets for the *boxes* of motion that touch known *objects*, and the other boxes."""
+    targets = []
+    unexplained = []
+    for box in boxes:
+        sizes = [target.size for target in objects if intersects(box, target.box)]
+        if sizes:
+            # Smaller objects get regions of their own.
+            targets.append(Target(box, "motion", max(sizes)))
+        else:
+            unexplained.append(box)
+    return targets, unexplained

@@ -205,7 +205,11 @@ class _Walk:
             if scaled:
                 reason += '; the frame is scaled down too far for small objects: try regions="auto"'
         elif not (regions := self._regions_here(planned.index)):
-            reason = 'nothing moved, so no region was examined; regions="auto" keeps still objects'
+            other_mode = "tiles" if mode == "auto" else "auto"
+            reason = (
+                "no region covered that point, because little or nothing moved there; "
+                f'regions="{other_mode}" finds more still objects'
+            )
         elif regions[0][2] == "frame" and scaled:
             reason += (
                 f'; regions="{mode}" placed no crop there, so only the scaled-down whole frame '

@@ -151,7 +151,7 @@ def test_regions_are_stored_reused_and_explained(cards, tmp_path, records):
 
     history = LiveHistory(root, {"c": NEVER}, NEVER, 0.0)
     source = {"c": f"file:{video}?pace=fast"}
-    assert run(Node([app], source, out=tmp_path / "live.jsonl", history=history)) > 9 + 5
+    assert run(Node([app], source, out=tmp_path / "live.jsonl", history=history)) >= 9 + 5
     archive = Archive(root)
     with replay_node(archive, [app], ["c"], 0, NEVER, out=tmp_path / "again.jsonl") as node:
         assert run(node) == 0
@@ -161,7 +161,9 @@ def test_regions_are_stored_reused_and_explained(cards, tmp_path, records):
 
     rows = archive.frame_rows("c", *archive.bounds("c", 0, NEVER))
     frame = evaluate(node.plan, "c", root / "c", rows, int(rows["utc_ns"][-1]))
-    assert "motion region" in explain(node.plan, frame, (450 / 1920, 400 / 1080))[0].reason
-    assert "placed no crop there" in explain(node.plan, frame, (0.95, 0.95))[0].reason
+    assert "object region" in explain(node.plan, frame, (450 / 1920, 400 / 1080))[0].reason
+    assert "no region covered" in explain(node.plan, frame, (0.95, 0.95))[0].reason
     shown = HistoryPage(root, lambda: node.plan).frame_outputs("c", int(rows["utc_ns"][-1]))
-    assert shown["operators"][0]["regions"][-1]["box"] == [0, 0, 1, 1]
+    left, top, right, bottom = shown["operators"][0]["regions"][0]["box"]
+    assert left < 450 / 1920 < right < 1
+    assert top < 400 / 1080 < bottom < 1
