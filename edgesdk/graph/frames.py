@@ -12,6 +12,7 @@ from numpy.typing import NDArray
 
 if TYPE_CHECKING:
     from edgesdk.core.yuv import YuvImage
+    from edgesdk.graph.reduced_frames import ReducedFrame
 
 Colour = Literal["BGR", "RGB", "GRAY"]
 _serials = itertools.count(1)
@@ -88,33 +89,58 @@ class FrameView:
         vars(view).update(_conversion=_Conversion(planes), colour="BGR", box=None)
         return view
 
+    @classmethod
+    def of_reduced(cls, reduced: ReducedFrame) -> FrameView:
+        """Returns a BGR view, at the main stream's size, of a frame from a sub-stream."""
+        view = cls.__new__(cls)
+        vars(view).update(_reduced=reduced, colour="BGR", box=None)
+        return view
+
     if not TYPE_CHECKING:
 
         def __getattr__(self, name: str) -> Any:
             if name == "image" and "_conversion" in vars(self):
                 return self._conversion.bgr()
+            if name == "image" and "_reduced" in vars(self):
+                return self._reduced.full_view.image
             raise AttributeError(f"'FrameView' object has no attribute {name!r}")
 
     def __reduce__(self) -> tuple[Any, ...]:
         return type(self), (self.image, self.colour, self.box)
 
     @property
+    def reduced(self) -> ReducedFrame | None:
+        """The runtime's handle of a frame from a sub-stream; otherwise None."""
+        return vars(self).get("_reduced")
+
+    @property
+    def size(self) -> tuple[int, int]:
+        """The width and height of the whole frame."""
+        if self.reduced is not None:
+            return self.reduced.size
+        height, width = self.source.shape[:2]
+        return width, height
+
+    @property
     def source(self) -> NDArray[np.uint8] | YuvImage:
         """The whole frame without conversion: its YUV planes, or else ``image``."""
+        if self.reduced is not None:
+            return self.reduced.full_view.source
         conversion: _Conversion | None = vars(self).get("_conversion")
         return self.image if conversion is None else conversion.planes
 
     @property
     def serial(self) -> int:
         """A number that only the views of one YUV frame share in this process; otherwise 0."""
+        if self.reduced is not None:
+            return self.reduced.full_view.serial
         conversion: _Conversion | None = vars(self).get("_conversion")
         return 0 if conversion is None else conversion.serial
 
     @property
     def area(self) -> tuple[int, int, int, int]:
         """*box*, or the box of the whole frame."""
-        height, width = self.source.shape[:2]
-        return self.box or (0, 0, width, height)
+        return self.box or (0, 0, *self.size)
 
     def with_box(self, box: tuple[int, int, int, int] | None) -> FrameView:
         """Returns a view of another region of the same frame, without converting it."""

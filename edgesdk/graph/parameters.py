@@ -12,7 +12,7 @@ import inspect
 import math
 import numbers
 import os
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, ParamSpec, TypeGuard, TypeVar
 
 from numpy.typing import NDArray
@@ -27,6 +27,8 @@ Points = Sequence[Sequence[float] | NDArray[Any]] | NDArray[Any]
 """A line or polygon: (x, y) pairs as lists, tuples or an array."""
 Model = str | os.PathLike[str]
 """A model reference: a name, a path, an address, ``sha256:...``, or requirements."""
+
+_MAX_POLYGONS = 100
 
 
 def _short_repr(value: object) -> str:
@@ -159,6 +161,21 @@ def points(
     if len(parsed) != len(items) or len(set(parsed)) < minimum or not few_enough:
         raise wrong(operator, parameter, value, expected)
     return parsed
+
+
+def polygon_params(operator: str, **values: object) -> dict[str, Any]:
+    """Checks lists of polygons, by parameter. Empty ones are left out, which keeps operator ids."""
+    params = {}
+    for parameter, value in values.items():
+        expected = f"a list of up to {_MAX_POLYGONS} polygons, each a list of points (x, y)"
+        if not isinstance(value, Iterable) or isinstance(value, str | Mapping):
+            raise wrong(operator, parameter, value, expected)
+        polygons = list(value)
+        if len(polygons) > _MAX_POLYGONS or any(_unit_coordinates(item, 2) for item in polygons):
+            raise wrong(operator, parameter, value, expected)
+        if polygons:
+            params[parameter] = tuple(points(operator, parameter, p, minimum=3) for p in polygons)
+    return params
 
 
 def size(operator: str, parameter: str, value: object) -> tuple[float, float] | None:

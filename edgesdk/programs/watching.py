@@ -28,6 +28,9 @@ OutputName = Annotated[
         description='a name of 1 to 64 characters other than "tracks" and "objects"',
     ),
 ]
+AreaName = Annotated[
+    str, Meta(min_length=1, max_length=64, description="a name of 1 to 64 characters")
+]
 ClassNames = Annotated[
     Sequence[Annotated[str, Meta(pattern=r"^[^,]*[^,\s][^,]*\Z", description="one class name")]]
     | str,
@@ -48,6 +51,8 @@ def watch(
     score: Score = 0.5,
     fps: Rate = 5,
     regions: Literal["frame", "tiles", "motion", "auto"] = "auto",
+    ignore: Mapping[AreaName, Polygon] = MappingProxyType({}),
+    ignore_motion: Mapping[AreaName, Polygon] = MappingProxyType({}),
 ) -> dict[str, Any]:
     """Watch: tracks people or other objects, and counts them in zones and across lines."""
     for name in zones.keys() & lines.keys():
@@ -56,8 +61,15 @@ def watch(
     requirements = ", ".join(["detect", *(f"has class {name}" for name in names)])
     # The hold lets the tracker confirm an object that stops, and see that one has gone. The
     # periodic frame corrects the counts after a change that was too slow for the gate.
-    frames = camera.sample(fps=fps).gate(hold="2s", every="10s")
+    frames = camera.sample(fps=fps).gate(
+        hold="2s",
+        every="10s",
+        ignore=list(ignore.values()),
+        ignore_until_entered=list(ignore_motion.values()),
+    )
     detections = frames.detect(model or requirements, classes=names, score=score, regions=regions)
+    if ignore:
+        detections = detections.filter(ignore=list(ignore.values()))
     tracks = detections.track(low=min(score, 0.1), high=score, start=score + (1 - score) / 5)
     outputs: dict[str, Any] = {"tracks": tracks, "objects": tracks.count()}
     for name, polygon in zones.items():

@@ -15,12 +15,12 @@ MISTAKES = {
     # a typo, a missing parameter, one without a name
     "camera.gate(treshold=0.1)": (
         "gate(treshold=0.1): unknown parameter 'treshold'; did you mean 'threshold'? "
-        "it takes threshold, hold, sensitivity, adapt, every, zone"
+        "it takes threshold, hold, sensitivity, adapt, every, zone, ignore, ignore_until_entered"
     ),
     "camera.sample()": "sample: needs fps=; it takes fps, keyframes",
     "camera.gate(0.1)": (
         "gate(0.1): pass parameters by name; "
-        "it takes threshold, hold, sensitivity, adapt, every, zone"
+        "it takes threshold, hold, sensitivity, adapt, every, zone, ignore, ignore_until_entered"
     ),
     # values
     "camera.gate(threshold=3)": "gate(threshold=3): expected a number from 0 to 1",

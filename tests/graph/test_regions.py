@@ -179,6 +179,16 @@ def test_a_waving_tree_costs_few_regions_and_hides_no_visitor():
     assert sum(counts[1:120]) < 20
 
 
+def test_traffic_in_an_ignored_area_gets_no_regions_and_leaves_no_boxes():
+    street = [(0, 0), (1, 0), (1, 0.3), (0, 0.3)]
+    planner = RegionPlanner("auto", MODEL, ignore=[street])
+    for number in range(15):
+        car = [(100 + 60 * number, 100, 300 + 60 * number, 200)]
+        plan = planner.plan(frame_with(car, HD), info_of(number, HD))
+        found = planner.finish(plan, [mock_detect(car, r.box) for r in plan.regions])
+        assert number == 0 or (len(plan.regions), len(found)) == (0, 0)
+
+
 def test_one_lucky_look_does_not_raise_the_score_of_a_stationary_object():
     planner = RegionPlanner("auto", MODEL)
     post = (100, 100, 140, 200)

@@ -188,6 +188,52 @@ def test_motion_outside_the_zone_does_not_count() -> None:
     assert passes(Gate(**left), [*still, shot((100, 100))])[-1]
 
 
+LEFT = ((0.0, 0.0), (0.33, 0.0), (0.33, 1.0), (0.0, 1.0))
+RIGHT = ((0.33, 0.0), (1.0, 0.0), (1.0, 1.0), (0.33, 1.0))
+MIDDLE = ((0.25, 0.0), (0.75, 0.0), (0.75, 1.0), (0.25, 1.0))
+
+
+@pytest.mark.parametrize(
+    "areas", [{"zone": LEFT}, {"ignore": [RIGHT]}, {"ignore_until_entered": [RIGHT]}], ids=str
+)
+def test_a_bus_in_a_masked_area_does_not_change_what_the_rest_looks_like(areas) -> None:
+    shot = street()
+    shots = [shot() for _ in range(30)]
+    for number, with_bus in enumerate(shots[10:]):
+        with_bus.image[15 * number : 15 * number + 150, 260:] = 240
+    passed = passes(Gate(**{**OPTIONS, **areas}), [*shots, shot((100, 100))])
+    assert passed[1:] == [False] * 29 + [True]
+
+
+def test_an_object_that_fills_a_narrow_zone_from_side_to_side_passes() -> None:
+    door = ((0.5, 0.0), (0.55, 0.0), (0.55, 1.0), (0.5, 1.0))
+    shots = [FrameView(np.full((360, 640), 90, np.uint8), "GRAY") for _ in range(6)]
+    shots[-1].image[100:220, 300:380] = 200
+    assert passes(Gate(**{**OPTIONS, "zone": door}), shots)[1:] == [False] * 4 + [True]
+
+
+def test_an_entered_area_counts_until_its_visitor_has_left() -> None:
+    shot = street()
+    waving = [shot((300 + 30 * (number % 3), 250)) for number in range(40)]
+    walking = [shot((x, 100)) for x in range(0, 600, 10)]
+    gate = Gate(**{**OPTIONS, "ignore_until_entered": [MIDDLE]})
+    passed = passes(gate, [*waving, *walking, shot(), *waving])
+    assert not any(passed[1:40])
+    assert all(passed[40:100])
+    assert not any(passed[110:])
+
+
+def test_a_visitor_who_never_comes_out_opens_an_area_for_half_a_minute() -> None:
+    shot = street()
+    rng = random.Random(0)
+    entering = [shot((x, 100)) for x in range(0, 300, 20)]
+    inside = [shot((rng.randrange(200, 400), rng.randrange(300))) for _ in range(80)]
+    gate = Gate(**{**OPTIONS, "ignore_until_entered": [MIDDLE]})
+    passed = passes(gate, [*entering, *inside], fps=2)
+    assert sum(passed[15:60]) > 35
+    assert not any(passed[75:])
+
+
 def test_grey_frames_and_crops_are_accepted() -> None:
     shot = street()
     for see in (

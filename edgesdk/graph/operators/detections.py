@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import numpy as np
 
 from edgesdk.graph.frames import FrameInfo
-from edgesdk.graph.operators.geometry import Points, anchors_in
+from edgesdk.graph.operators.geometry import Points, anchors_in, ignored
 from edgesdk.values import OWN_COLUMNS, Classification, Detections, Embedding, JsonValue
 
 
@@ -23,7 +23,9 @@ class Filter:
         anchor: str,
         min_size: tuple[float, float] | None,
         max_size: tuple[float, float] | None,
+        ignore: Sequence[Points] = (),
     ) -> None:
+        self._ignore = ignore
         self._classes = None if classes is None else frozenset(map(str.casefold, classes))
         self._score = score
         self._zone = zone
@@ -41,6 +43,8 @@ class Filter:
             )
         if self._zone is not None:
             keep &= anchors_in(self._zone, detections, self._anchor, info)
+        if self._ignore:
+            keep &= ~ignored(self._ignore, detections, self._anchor, info)
         boxes = detections.boxes
         if self._min_size is not None:
             width, height = self._min_size[0] * info.width, self._min_size[1] * info.height

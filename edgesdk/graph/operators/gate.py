@@ -9,11 +9,11 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from edgesdk.core.frames import ColourRange
 from edgesdk.graph.frames import FrameInfo, FrameView
-from edgesdk.graph.operators.geometry import Points, inside
+from edgesdk.graph.operators.gate_areas import GateAreas
+from edgesdk.graph.operators.geometry import Points
+from edgesdk.graph.operators.motion_images import SIDE, small_grey
 
-_SIDE = 80  # pixels, the longer side of the copy that is compared
 # Frames longer than _LARGE are compared in cells of _CELL pixels instead, as a 768x576 frame is.
 # An 80 px person would otherwise be a single pixel of a 4K frame's copy.
 _LARGE, _CELL, _MAX_SIDE = 1024, 9.6, 400
@@ -32,7 +32,6 @@ _LEARNS_NS = (130_000_000, 90_000_000, 170_000_000, 110_000_000, 150_000_000)
 _DARK, _GAIN_MAX = 30.0, 4.0  # a frame darker than this grey level is brightened to it
 # the fraction of time for which a pixel must have a value for it to become background
 _COMMON = 0.1
-_FULL_RANGE = np.clip(np.rint((np.arange(256) - 16) * 255 / 219), 0, 255).astype(np.uint8)
 
 
 class Gate:
@@ -59,14 +58,16 @@ class Gate:
         adapt_ns: int,
         every_ns: int | None,
         zone: Points | None,
+        ignore: Sequence[Points] = (),
+        ignore_until_entered: Sequence[Points] = (),
     ) -> None:
         self._threshold = threshold
         self._hold_ns = hold_ns
         self._sensitivity = sensitivity
         self._adapt_ns = adapt_ns
         self._every_ns = every_ns
-        self._zone = zone
-        self._inside: NDArray[np.uint8] | None = None  # of the zone, as pixels of the background
+        self._polygons = zone, ignore, ignore_until_entered
+        self._areas: GateAreas | None = None  # if there are any polygons
         self._background: Any = None
         self._contrast = self._light = 0.0
         self._intervals_ns = deque(_LEARNS_NS)
@@ -88,7 +89,7 @@ class Gate:
         x1, y1, x2, y2 = view.area
         longest = max(x2 - x1, y2 - y1)
         large = longest > _LARGE and self._threshold <= DEFAULT_THRESHOLD
-        side = min(_MAX_SIDE, round(longest / _CELL)) if large else _SIDE
+        side = min(_MAX_SIDE, round(longest / _CELL)) if large else SIDE
         small = small_grey(view, side, without_streaks=large)
         incarnation, before = self._last_frame
         self._last_frame = (info.incarnation, now)
@@ -115,14 +116,15 @@ class Gate:
         self._first_frame_ns = now
         self._contrast = 0.0
         self._blobs.clear()
+        if any(self._polygons):
+            self._areas = GateAreas(view, small.shape, *self._polygons)
         image = self._without_light(small, 1.0)
         self._background = cv2.createBackgroundSubtractorMOG2(varThreshold=25, detectShadows=False)
         self._background.setBackgroundRatio(1 - _COMMON)
         self._background.apply(image)
         self._recent = deque([(now, image)])
-        self._inside = None if self._zone is None else _mask(self._zone, view, image.shape)
-        self._pixels = image.size if self._inside is None else int(self._inside.sum())
-        if max(image.shape) > _SIDE:
+        self._pixels = image.size if self._areas is None else self._areas.zone_pixels
+        if max(image.shape) > SIDE:
             self._pixels = min(self._pixels, _REFERENCE_PIXELS)
         self._moved_ns = now - self._hold_ns  # the first frame does not start the hold period
 
@@ -140,8 +142,8 @@ class Gate:
         while len(self._recent) > 1 and self._recent[1][0] <= now - _RECENT_NS:
             self._recent.popleft()
         moved = (cv2.absdiff(image, self._recent[0][1]) > self._sensitivity).view(np.uint8)
-        if self._inside is not None:
-            moved &= self._inside
+        if self._areas is not None:
+            moved &= self._areas.watched(now)
         # A moving object changes two areas: its old position, which is background, and its new one.
         min_pixels = self._threshold * self._pixels / 2
         if learns:
@@ -156,7 +158,9 @@ class Gate:
         count, _, stats, centres = cv2.connectedComponentsWithStats(solid)
         blobs = np.column_stack([centres, stats[:, cv2.CC_STAT_AREA]])[1:]
         blobs = blobs[blobs[:, 2] > min_pixels]
-        if max(image.shape) <= _SIDE or not len(blobs):
+        if self._areas is not None and len(blobs):
+            self._areas.follow(solid, now)
+        if max(image.shape) <= SIDE or not len(blobs):
             return len(blobs) > 0
         self._blobs[-1] = now, blobs
         is_raining = cv2.connectedComponents(moved)[0] - count >= _RAIN_SPECKS
@@ -167,13 +171,19 @@ class Gate:
         """Subtracts each row's median from an image, and scales it to its usual contrast."""
         import cv2
 
-        middle = small.shape[1] // 2
-        medians = np.partition(small, middle, axis=1)[:, middle, None]
+        if self._areas is None:
+            counted = None
+            middle = small.shape[1] // 2
+            medians = np.partition(small, middle, axis=1)[:, middle, None]
+        else:
+            counted = self._areas.counted.view(np.uint8)
+            medians = self._areas.row_medians(small)
+
         image = np.subtract(small, medians, dtype=np.float32)
-        contrast = max(cv2.norm(image, cv2.NORM_L1), 1.0)
+        contrast = max(cv2.norm(image, cv2.NORM_L1, counted), 1.0)
         self._contrast += weight * (contrast - self._contrast)
         gain = min(max(self._contrast / contrast, 0.6), 1.6)
-        self._light += weight * (cv2.mean(small)[0] - self._light)
+        self._light += weight * (cv2.mean(small, counted)[0] - self._light)
         gain *= min(max(_DARK / max(self._light, 1.0), 1.0), _GAIN_MAX)
         return np.clip(image * gain + 128, 0, 255).astype(np.uint8)
 
@@ -192,44 +202,3 @@ def _persists(frames: Sequence[tuple[int, NDArray[Any]]]) -> bool:
         seconds = max((now_ns - then_ns) / 1e9, _SHORTEST_S)
         then_ns, reached = now_ns, blobs[(distances < _SPEED * seconds * sizes).any(axis=1)]
     return len(reached) > 0
-
-
-def _mask(zone: Points, view: FrameView, shape: tuple[int, ...]) -> NDArray[np.uint8]:
-    """Returns which pixels of the small image lie in *zone*, a polygon in [0, 1]."""
-    height, width = view.source.shape[:2]
-    x1, y1, x2, y2 = view.area
-    rows, columns = np.mgrid[: shape[0], : shape[1]] + 0.5
-    x = (x1 + columns / shape[1] * (x2 - x1)) / width
-    y = (y1 + rows / shape[0] * (y2 - y1)) / height
-    return inside(np.stack([x.ravel(), y.ravel()], axis=1), zone).reshape(shape).view(np.uint8)
-
-
-def small_grey(
-    view: FrameView, side: int = _SIDE, *, without_streaks: bool = False
-) -> NDArray[np.uint8]:
-    """Returns a grey copy ``[h, w]`` of the view, at most *side* pixels on its longer side.
-
-    *without_streaks* removes lines that are narrower than half a pixel of the copy.
-    """
-    import cv2
-
-    source, (x1, y1, x2, y2) = view.source, view.area
-    pixels = (source if isinstance(source, np.ndarray) else source.luma)[y1:y2, x1:x2]
-    height, width = pixels.shape[:2]
-    longest = max(height, width)
-    scale = min(1.0, side / longest)
-    size = (max(1, round(width * scale)), max(1, round(height * scale)))
-    samples = 4 if side <= 2 * _SIDE and not without_streaks else 2
-    if longest >= 2 * samples * side:
-        # Subsample first: averaging over every pixel of a large frame is slow.
-        thinned = (samples * size[0], samples * size[1])
-        pixels = np.asarray(cv2.resize(pixels, thinned, interpolation=cv2.INTER_NEAREST), np.uint8)
-        if without_streaks:
-            pixels = np.asarray(cv2.medianBlur(pixels, 3), np.uint8)
-    small = cv2.resize(pixels, size, interpolation=cv2.INTER_AREA)
-    if small.ndim == 3:
-        code = cv2.COLOR_RGB2GRAY if view.colour == "RGB" else cv2.COLOR_BGR2GRAY
-        small = cv2.cvtColor(small, code)
-    elif not isinstance(source, np.ndarray) and source.colour_range != ColourRange.FULL:
-        small = cv2.LUT(small, _FULL_RANGE)
-    return np.asarray(small, np.uint8)

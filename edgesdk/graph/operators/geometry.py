@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 
 import numpy as np
 from numpy.typing import NDArray
@@ -13,6 +14,7 @@ from edgesdk.values import Detections
 Points = Sequence[Sequence[float]]
 
 _BORDER = 1.5  # pixels
+_OVERSHOOT = 0.05  # of a box's height
 
 
 def anchor_of(box: Sequence[float], anchor: str, info: FrameInfo) -> tuple[float, float]:
@@ -44,6 +46,25 @@ def anchors_in(
     border = _BORDER / np.maximum([info.width, info.height], 2 * _BORDER)
     points = np.clip(anchors(detections, anchor, info), border, 1 - border)
     return inside(points, polygon)
+
+
+def ignored(
+    polygons: Sequence[Points], detections: Detections, anchor: str, info: FrameInfo
+) -> NDArray[np.bool_]:
+    """Returns whether each box's anchor is in any of *polygons*: bool ``[n]``.
+
+    The box of a person on a screen ends at the screen's lower edge, or just below it. So a box is
+    also tested without its lowest part.
+    """
+    boxes = detections.boxes.copy()
+    boxes[:, 3] -= _OVERSHOOT * (boxes[:, 3] - boxes[:, 1])
+    shortened = replace(detections, boxes=boxes)
+
+    is_ignored = np.zeros(len(detections), np.bool_)
+    for polygon in polygons:
+        is_ignored |= anchors_in(polygon, detections, anchor, info)
+        is_ignored |= anchors_in(polygon, shortened, anchor, info)
+    return is_ignored
 
 
 def inside(points: NDArray[np.float64], polygon: Points) -> NDArray[np.bool_]:

@@ -18,7 +18,7 @@ Box = tuple[int, int, int, int]
 
 def _to_view_pixels(view: FrameView, box: Sequence[float]) -> Box:
     """Converts *box* in [0, 1] to whole pixels of the frame, one at least, cut to the view."""
-    height, width = view.source.shape[:2]
+    width, height = view.size
     x1, y1, x2, y2 = view.area
     left = min(max(int(box[0] * width), x1), x2 - 1)
     top = min(max(int(box[1] * height), y1), y2 - 1)

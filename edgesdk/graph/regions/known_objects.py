@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 
 from edgesdk.graph.regions.layout import Layout, Region, Target, object_sizes
 from edgesdk.graph.regions.merging import iou, shown_by
-from edgesdk.graph.regions.motion import Motion
+from edgesdk.graph.regions.motion import MotionMap
 from edgesdk.values import Detections
 
 # Weaker detections get no region of their own.
@@ -46,7 +46,7 @@ class KnownObjects:
         boxes = self._objects.boxes[self._objects.scores >= _CREDIBLE]
         return bool((object_sizes(boxes) >= self._layout.large_size).any())
 
-    def targets(self, motion: Motion, sweep_step: int) -> tuple[list[Target], list[Target]]:
+    def targets(self, motion: MotionMap, sweep_step: int) -> tuple[list[Target], list[Target]]:
         """Returns the objects that move or were just lost, and those that await confirmation."""
         is_credible = self._objects.scores >= _CREDIBLE
         boxes = self._objects.boxes[is_credible]
@@ -66,7 +66,7 @@ class KnownObjects:
         self,
         regions: Sequence[Region],
         found: Sequence[Detections],
-        motion: Motion | None,
+        motion: MotionMap | None,
         sweep_step: int,
     ) -> Detections:
         """Returns the detections to repeat, given what was *found* in each of a frame's
@@ -89,7 +89,7 @@ class KnownObjects:
         has_expired = is_weak & is_overdue
         return objects.select(~(is_examined | has_expired | self._moving(motion)))
 
-    def with_steady_scores(self, found: Detections, motion: Motion) -> Detections:
+    def with_steady_scores(self, found: Detections, motion: MotionMap) -> Detections:
         """Averages the scores of the stationary objects among *found* over the looks at them.
 
         Such a detection is repeated for many frames, so one lucky look would make a post a person.
@@ -110,7 +110,7 @@ class KnownObjects:
             found, scores=np.where(keeps_score, found.scores, averaged).astype(np.float32)
         )
 
-    def update(self, found: Detections, motion: Motion | None, sweep_step: int) -> None:
+    def update(self, found: Detections, motion: MotionMap | None, sweep_step: int) -> None:
         """Replaces the objects with those *found* in a newer frame, including repeated ones."""
         self._note_lost(found)
 
@@ -123,7 +123,7 @@ class KnownObjects:
         self._objects = found
         self._confirmed_steps = steps
 
-    def _moving(self, motion: Motion) -> NDArray[np.bool_]:
+    def _moving(self, motion: MotionMap) -> NDArray[np.bool_]:
         """Marks the objects with motion, except small parked ones that a large object passes."""
         boxes = self._objects.boxes
         sizes = object_sizes(boxes)

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
 from edgesdk.graph.frames import FrameView
-from edgesdk.graph.operators.gate import small_grey
+from edgesdk.graph.operators.geometry import Points
+from edgesdk.graph.operators.motion_images import mask_of, small_grey
 from edgesdk.graph.regions.layout import Box
 
 _MAX_SIDE = 480  # cells; bounds the cost for frames larger than 4K
@@ -25,31 +27,46 @@ _MAX_BLOBS = 100
 _JOIN = np.ones((3, 3), np.uint8)
 
 
-class Motion:
+class MotionMap:
     """Holds the moving *cells* of one frame, uint8 ``[rows, columns]``, which span *area*.
 
     Attributes:
-        boxes: One box per connected group of cells, in frame pixels.
+        boxes: One box per connected group of cells that are not *ignored*, in frame pixels.
     """
 
-    def __init__(self, cells: NDArray[np.uint8], area: Box) -> None:
+    def __init__(
+        self, cells: NDArray[np.uint8], area: Box, ignored: NDArray[np.bool_] | None = None
+    ) -> None:
         import cv2
 
         rows, columns = cells.shape
         self._origin = np.array(area[:2] * 2)
         self._cell_size = np.array([(area[2] - area[0]) / columns, (area[3] - area[1]) / rows] * 2)
         self._sums = cv2.integral(cells)
+        self._ignored = ignored
 
+        if ignored is not None:
+            cells = cells & ~ignored
         count, labels, blobs, _ = cv2.connectedComponentsWithStats(cv2.dilate(cells, _JOIN))
         cell_counts = np.bincount(labels[cells > 0], minlength=count)
-        corners = blobs[1:, :4][cell_counts[1:] >= _MIN_CELLS]
+        corners = blobs[1:, :4][cell_counts[1:] >= _MIN_CELLS].astype(float)
         corners[:, 2:] += corners[:, :2]
         pixels = (self._origin + corners * self._cell_size).astype(int)
         self.boxes: list[Box] = [tuple(box) for box in pixels.tolist()]
 
     @classmethod
-    def everywhere(cls, area: Box) -> Motion:
+    def everywhere(cls, area: Box) -> MotionMap:
         return cls(np.ones((_MIN_CELLS, _MIN_CELLS), np.uint8), area)
+
+    def ignores(self, box: Box) -> bool:
+        """Returns whether an object with this *box* stands in an ignored area."""
+        if self._ignored is None:
+            return False
+        x1, _, x2, y2 = (box - self._origin) / self._cell_size
+        rows, columns = self._ignored.shape
+        row = min(max(int(y2), 0), rows - 1)
+        column = min(max(int((x1 + x2) / 2), 0), columns - 1)
+        return bool(self._ignored[row, column])
 
     def affects(self, boxes: NDArray[Any]) -> NDArray[np.bool_]:
         """Marks each of *boxes* ``[n, 4]`` of which more than a speck moves."""
@@ -66,16 +83,18 @@ class MotionLocator:
     """Finds the boxes of moving objects in one stream. Not thread-safe; frames in order.
 
     *cell* is the side, in frame pixels, of one pixel of the copy that is compared. A place counts
-    as moving for *hold_ns* after its last change.
+    as moving for *hold_ns* after its last change. *ignore* has polygons in [0, 1] of the frame.
     """
 
-    def __init__(self, cell: float, hold_ns: int) -> None:
+    def __init__(self, cell: float, hold_ns: int, ignore: Sequence[Points] = ()) -> None:
+        self._ignore = ignore
+        self._ignored: NDArray[np.bool_] = np.zeros(0, np.bool_)
         self._cell = cell
         self._hold_ns = hold_ns
         self._earlier: deque[tuple[int, NDArray[np.float32]]] = deque()  # time and grey copy
         self._moved_ns: NDArray[np.int64] = np.zeros(0, np.int64)
 
-    def step(self, view: FrameView, area: Box, now_ns: int) -> Motion | None:
+    def step(self, view: FrameView, area: Box, now_ns: int) -> MotionMap | None:
         """Returns the motion within *area*, the part that *view* shows.
 
         Returns None if motion cannot be located: in the first frame, and while the whole scene
@@ -84,16 +103,19 @@ class MotionLocator:
         longest = max(area[2] - area[0], area[3] - area[1])
         side = min(_MAX_SIDE, max(1, round(longest / self._cell)))
         grey = small_grey(view, side).astype(np.float32)
+        if not self._earlier:
+            self._ignored = mask_of(self._ignore, view, grey.shape)
 
         changed = self._changed_cells(grey, now_ns)
-        if changed is None or _is_everywhere(changed):
+        if changed is None or _is_everywhere(changed & ~self._ignored):
             self._earlier = deque([(now_ns, grey)])
             self._moved_ns = np.full(grey.shape, np.iinfo(np.int64).min, np.int64)
             return None
 
         self._earlier.append((now_ns, grey))
         self._moved_ns[changed] = now_ns
-        motion = Motion((self._moved_ns >= now_ns - self._hold_ns).view(np.uint8), area)
+        is_moving = self._moved_ns >= now_ns - self._hold_ns
+        motion = MotionMap(is_moving.view(np.uint8), area, self._ignored)
         return motion if len(motion.boxes) <= _MAX_BLOBS else None
 
     def _changed_cells(self, grey: NDArray[np.float32], now_ns: int) -> NDArray[np.bool_] | None:
@@ -103,11 +125,14 @@ class MotionLocator:
             return None
 
         difference = grey - self._earlier[0][1]
-        difference -= np.median(difference[::4, ::4])  # automatic exposure shifts all pixels alike
-        difference = np.abs(difference)
-        noise = float(np.median(difference[::4, ::4]))
+        samples = difference[::4, ::4][~self._ignored[::4, ::4]]
+        if not len(samples):
+            return np.zeros(grey.shape, np.bool_)
+
+        shift = np.median(samples)  # automatic exposure shifts all pixels alike
+        noise = float(np.median(np.abs(samples - shift)))
         threshold = min(max(_MIN_DIFFERENCE, _NOISE_FACTOR * noise), 2 * _MIN_DIFFERENCE)
-        return np.asarray(difference > threshold)
+        return np.asarray(np.abs(difference - shift) > threshold)
 
 
 def _is_everywhere(changed: NDArray[np.bool_]) -> bool:

@@ -7,6 +7,7 @@ inferences than an empty one. The sweep confirms the object or finds that it is 
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
@@ -14,10 +15,11 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from edgesdk.graph.frames import FrameInfo, FrameView
+from edgesdk.graph.operators.geometry import Points
 from edgesdk.graph.regions.known_objects import KnownObjects
 from edgesdk.graph.regions.layout import MAX_REGIONS, Box, Layout, Region, Target, intersects
 from edgesdk.graph.regions.merging import merge
-from edgesdk.graph.regions.motion import Motion, MotionLocator
+from edgesdk.graph.regions.motion import MotionLocator, MotionMap
 from edgesdk.graph.regions.search import MotionSearch
 from edgesdk.support.time_units import SECOND
 from edgesdk.values import Detections
@@ -28,6 +30,8 @@ _CELLS_PER_TILE = 80
 # Mode "motion" knows no objects, so one that pauses keeps its region for this long.
 _MOTION_HOLD_NS = 2 * SECOND
 _SWEEP_STEP_NS = 2 * SECOND
+# If a main stream is decoded for the sweep alone. Just below the idle interval of `watch`.
+_COSTLY_SWEEP_STEP_NS = 9 * SECOND
 
 
 def keeps_state(params: Mapping[str, Any]) -> bool:
@@ -42,19 +46,32 @@ class FramePlan(NamedTuple):
     regions: Sequence[Region]
     layout: Layout
     captured_ns: int
-    motion: Motion | None = None
+    motion: MotionMap | None = None
+
+    @property
+    def finest_scale(self) -> float:
+        """The least factor by which the model scales a region down; infinite without regions."""
+        return min((self.layout.scale_of(region.box) for region in self.regions), default=math.inf)
 
 
 class RegionPlanner:
     """Chooses regions for one detector on one stream. Not thread-safe; frames in order.
 
     *mode* is ``tiles``, ``motion`` or ``auto``. *model_size* is the width and height of the
-    model's input, and *keypoint_count* its key points per object. Time is capture time. The state
-    starts again when the source reconnects, changes its size or its clock goes back.
+    model's input, and *keypoint_count* its key points per object. Motion in the polygons *ignore*
+    gets no regions. Time is capture time. The state starts again when the source reconnects,
+    changes its size or its clock goes back.
     """
 
-    def __init__(self, mode: str, model_size: tuple[int, int], keypoint_count: int = 0) -> None:
+    def __init__(
+        self,
+        mode: str,
+        model_size: tuple[int, int],
+        keypoint_count: int = 0,
+        ignore: Sequence[Points] = (),
+    ) -> None:
         self.mode = mode
+        self._ignore = ignore
         self._model_size = model_size
         self._incarnation = 0
         self._seen_ns = 0
@@ -70,7 +87,9 @@ class RegionPlanner:
         self._swept_ns = 0
 
         hold_ns = _MOTION_HOLD_NS if self.mode == "motion" else 0
-        self._motion = MotionLocator(max(self._layout.tile) / _CELLS_PER_TILE, hold_ns)
+        self._motion = MotionLocator(
+            max(self._layout.tile) / _CELLS_PER_TILE, hold_ns, self._ignore
+        )
         self._search = MotionSearch()
         self._known = KnownObjects(self._layout, len(self._sweep_regions))
         self._known_ns = 0  # capture time of the frame that the objects are from
@@ -90,7 +109,9 @@ class RegionPlanner:
         if self.mode == "motion":
             plan = self._plan_motion(self._motion.step(view, area, now_ns), now_ns)
         elif self.mode == "auto" and not layout.is_small:
-            plan = self._plan_auto(self._motion.step(view, area, now_ns), now_ns, limit)
+            plan = self._plan_auto(self._motion.step(view, area, now_ns), now_ns)
+            if plan is not None and len(plan.regions) < limit:
+                plan = self._with_sweep(plan, view)
 
         if plan is None or len(plan.regions) > min(limit, len(self._sweep_regions)):
             self._swept_ns = now_ns
@@ -113,7 +134,7 @@ class RegionPlanner:
             self._known_ns = plan.captured_ns
         return merged
 
-    def _plan_motion(self, motion: Motion | None, now_ns: int) -> FramePlan | None:
+    def _plan_motion(self, motion: MotionMap | None, now_ns: int) -> FramePlan | None:
         layout = self._layout
         if motion is None:
             return None
@@ -126,32 +147,37 @@ class RegionPlanner:
         crops = layout.cover([Target(layout.padded(box), "motion") for box in motion.boxes])
         return FramePlan([*crops, layout.whole], layout, now_ns, motion)
 
-    def _plan_auto(self, motion: Motion | None, now_ns: int, limit: int) -> FramePlan | None:
+    def _plan_auto(self, motion: MotionMap | None, now_ns: int) -> FramePlan | None:
         layout = self._layout
         if motion is None:
             # Large objects change most of the frame by themselves. Without any, it may be rain.
             if not self._known.has_large_object:
                 return None
-            motion = Motion.everywhere(layout.area)
+            motion = MotionMap.everywhere(layout.area)
 
         moving, overdue = self._known.targets(motion, self._sweep_step)
+        moving = [target for target in moving if not motion.ignores(target.box)]
+        overdue = [target for target in overdue if not motion.ignores(target.box)]
         targets, unexplained = _split_motion(motion.boxes, moving)
         for target in [*moving, *overdue[:1]]:
             targets.append(target._replace(box=layout.padded(target.box)))
 
         regions = self._search.extend(layout, targets, unexplained, now_ns)
-        if len(regions) < limit:
-            regions += self._sweep(now_ns, regions)
         return FramePlan(regions, layout, now_ns, motion)
 
-    def _sweep(self, now_ns: int, regions: Sequence[Region]) -> list[Region]:
-        """Returns the next region of the sweep, if it is due and not among *regions*."""
-        if now_ns - self._swept_ns < _SWEEP_STEP_NS:
-            return []
-        self._swept_ns = now_ns
+    def _with_sweep(self, plan: FramePlan, view: FrameView) -> FramePlan:
+        """Adds the next region of the sweep, if it is due."""
+        is_decoded_anyway = view.reduced is None or view.reduced.lacks_detail(plan.finest_scale)
+        step_ns = _SWEEP_STEP_NS if is_decoded_anyway else _COSTLY_SWEEP_STEP_NS
+        if plan.captured_ns - self._swept_ns < step_ns:
+            return plan
+
         swept = self._sweep_regions[self._sweep_step % len(self._sweep_regions)]
         self._sweep_step += 1
-        return [] if any(region.box == swept.box for region in regions) else [swept]
+        self._swept_ns = plan.captured_ns
+        if any(region.box == swept.box for region in plan.regions):
+            return plan
+        return plan._replace(regions=[*plan.regions, swept])
 
 
 def _split_motion(

@@ -67,6 +67,7 @@ class DetectionStream(Stream[Detections], output_kind="detections", noun="detect
         min_size: float | Point | None = None,
         max_size: float | Point | None = None,
         anchor: Anchor = "bottom",
+        ignore: Sequence[Points] = (),
     ) -> Self:
         """Keeps the detections that meet every condition.
 
@@ -77,6 +78,7 @@ class DetectionStream(Stream[Detections], output_kind="detections", noun="detect
             min_size: The minimum (width, height), or height, in [0, 1] of the frame.
             max_size: The maximum size, in the same form.
             anchor: ``bottom`` (the middle of the box's lower edge) or ``centre``.
+            ignore: Polygons that must not contain the box's *anchor*.
 
         Examples:
             >>> large_cars = detections.filter(classes="car", min_size=0.2)
@@ -88,6 +90,7 @@ class DetectionStream(Stream[Detections], output_kind="detections", noun="detect
             "anchor": check.choice("filter", "anchor", anchor, _ANCHORS),
             "min_size": check.size("filter", "min_size", min_size),
             "max_size": check.size("filter", "max_size", max_size),
+            **check.polygon_params("filter", ignore=ignore),
         }
         node = self._add("filter", "value", self._node.output_kind, params)
         return type(self)(node, self._selectors)

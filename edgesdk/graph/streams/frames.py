@@ -62,6 +62,8 @@ class Frames(Stream[NDArray[np.uint8]], output_kind="frames", noun="frames"):
         adapt: float | str = "5s",
         every: float | str | None = None,
         zone: Points | None = None,
+        ignore: Sequence[Points] = (),
+        ignore_until_entered: Sequence[Points] = (),
     ) -> Frames:
         """Passes frames that contain motion and holds the rest (a motion gate).
 
@@ -78,6 +80,9 @@ class Frames(Stream[NDArray[np.uint8]], output_kind="frames", noun="frames"):
             adapt: How long an object must be stationary before it becomes background.
             every: Pass a frame at least this often, with or without motion.
             zone: A polygon outside which motion is ignored.
+            ignore: Polygons in which motion is ignored, also by a following detector's regions.
+            ignore_until_entered: Polygons in which motion counts only after an object has entered
+                from outside: until it leaves, or for 30 s at most.
 
         Examples:
             >>> moving = camera.sample(fps=10).gate(every="10s")
@@ -89,6 +94,9 @@ class Frames(Stream[NDArray[np.uint8]], output_kind="frames", noun="frames"):
             "adapt_ns": check.seconds("gate", "adapt", adapt),
             "every_ns": None if every is None else check.seconds("gate", "every", every),
             "zone": None if zone is None else check.points("gate", "zone", zone, minimum=3),
+            **check.polygon_params(
+                "gate", ignore=ignore, ignore_until_entered=ignore_until_entered
+            ),
         }
         return self._select("gate", params)
 
@@ -149,9 +157,9 @@ class Frames(Stream[NDArray[np.uint8]], output_kind="frames", noun="frames"):
             iou: The IoU threshold for non-maximum suppression. None uses the model card's.
             regions: Where the model runs. None or ``"frame"`` scales the whole frame to the model's
                 input, which loses small objects in large frames. ``"tiles"`` covers the frame with
-                overlapping tiles. ``"motion"`` crops around motion. ``"auto"`` crops around motion
-                and recent detections and slowly sweeps the whole frame, so it also finds stationary
-                objects.
+                overlapping tiles. ``"motion"`` crops around motion. ``"auto"`` sizes its crops for
+                the objects that move, and slowly sweeps the whole frame, so it also finds
+                stationary objects.
 
         Examples:
             >>> persons = camera.detect("yolox-nano", classes=["person"], score=0.5)

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from edgesdk.graph.frames import FrameInfo
-from edgesdk.graph.operators.geometry import anchors_in, inside
+from edgesdk.graph.operators.geometry import anchors_in, ignored, inside
 from edgesdk.graph.plan import ExecutionPlan, PlannedOperator
 from edgesdk.history.replay.evaluation import EvaluatedFrame
 from edgesdk.runtime.pipeline.regions import MAX_DOWNSCALE, downscale
@@ -266,6 +266,8 @@ def _explain_filter(params: Any, detected: _DetectedObject, info: FrameInfo) -> 
     if zone is not None and not anchors_in(zone, single, anchor, info)[0]:
         where = "bottom centre" if anchor == "bottom" else "centre"
         return f"is outside the zone, measured at the {where} of its box"
+    if ignored(params.get("ignore", ()), single, anchor, info)[0]:
+        return "is in an ignored area"
     x1, y1, x2, y2 = detected.box
     size = f"{(x2 - x1) / info.width:.2f} x {(y2 - y1) / info.height:.2f} of the frame"
     return f"is outside the size limits: {size}"

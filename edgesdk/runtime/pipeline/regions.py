@@ -15,7 +15,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from edgesdk.graph.frames import FrameInfo, FrameView
-from edgesdk.graph.plan import PlannedOperator
+from edgesdk.graph.operators.geometry import Points
+from edgesdk.graph.plan import ExecutionPlan, PlannedOperator
 from edgesdk.graph.regions import MAX_REGIONS, FramePlan, RegionPlanner, as_detections
 from edgesdk.values import Detections
 
@@ -45,10 +46,12 @@ class RegionControl:
     time, so that the regions of a file do not depend on the speed of the machine.
     """
 
-    def __init__(self, planned: PlannedOperator) -> None:
+    def __init__(self, plan: ExecutionPlan, planned: PlannedOperator) -> None:
         assert planned.model is not None
         points, _ = getattr(planned.model, "keypoints", None) or (0, 0)
-        self.planner = RegionPlanner(planned.params["regions"], planned.model.input_size, points)
+        self.planner = RegionPlanner(
+            planned.params["regions"], planned.model.input_size, points, _ignored(plan, planned)
+        )
         self.in_flight = 0
         self.waiting: deque[Callable[[], None]] = deque()
         self._planned = planned
@@ -104,6 +107,15 @@ class RegionControl:
                 if self.planner.mode == "tiles"
                 else "fewer, larger regions are used and small objects may be missed",
             )
+
+
+def _ignored(plan: ExecutionPlan, planned: PlannedOperator) -> list[Points]:
+    """Returns the polygons that the gates before *planned* ignore."""
+    polygons = []
+    for index in sorted(planned.selectors):
+        selector = plan.operators[index]
+        polygons += [*selector.params.get("ignore", ()), *_ignored(plan, selector)]
+    return polygons
 
 
 def downscale(planned: PlannedOperator, width: int, height: int) -> float:

@@ -84,7 +84,7 @@ class Stage:
         thresholds = ((name, planned.params.get(name)) for name in ("score", "iou"))
         self.options = tuple((name, value) for name, value in thresholds if value is not None)
         has_regions = planned.role == "inference" and "regions" in planned.params
-        self.regions = RegionControl(planned) if has_regions else None
+        self.regions = RegionControl(plan, planned) if has_regions else None
         is_tracker = planned.kind == "track" and not self.own
         self.score_check = TrackScoreCheck(planned) if is_tracker else None
         self.exact_twin: Stage | None = None

@@ -20,7 +20,7 @@ from edgesdk.core.ring import FrameProperties, PixelFormat, RingReader, RingWrit
 from edgesdk.core.sampling import KeyframeClock, RateSampler
 from edgesdk.core.yuv import YuvImage
 from edgesdk.graph.frames import FrameInfo, FrameView
-from edgesdk.graph.operators.gate import small_grey
+from edgesdk.graph.operators.motion_images import small_grey
 from edgesdk.runtime import Node
 from edgesdk.runtime.accounting.ledger import Channel
 from edgesdk.runtime.pipeline.frame_views import HeldFrames

@@ -1,0 +1,102 @@
+"""Decides which pixels of a motion gate's image count."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+import numpy as np
+from numpy.typing import NDArray
+
+from edgesdk.graph.frames import FrameView
+from edgesdk.graph.operators.geometry import Points
+from edgesdk.graph.operators.motion_images import mask_of
+from edgesdk.support.time_units import SECOND
+
+# An object that has entered an area may stay there, or leave the frame through it.
+_VISIT_NS = 30 * SECOND
+# An object that is seen clear of an area this soon after touching it has not stayed inside.
+_LEAVING_NS = SECOND
+_BORDER = np.ones((7, 7), np.uint8)
+# In a shorter row, an object could be the median.
+_MIN_ROW_SHARE = 0.2
+
+
+@dataclass(slots=True)
+class _PassableArea:
+    """Holds an area whose motion counts until *open_until_ns*. *surroundings* includes its border,
+    and *visitor* is the box of the motion that touched it last."""
+
+    pixels: NDArray[np.bool_]
+    surroundings: NDArray[np.uint8]
+    open_until_ns: int = 0
+    visitor: tuple[int, int, int, int] = (0, 0, 0, 0)
+
+
+class GateAreas:
+    """Holds the masks for a gate's images of *shape*; the polygons are as for ``gate``.
+
+    Attributes:
+        counted: Marks the pixels that always count. Only they enter the lighting statistics.
+        zone_pixels: The number of pixels in the zone, or of all.
+    """
+
+    def __init__(
+        self,
+        view: FrameView,
+        shape: tuple[int, ...],
+        zone: Points | None,
+        ignore: Sequence[Points],
+        ignore_until_entered: Sequence[Points],
+    ) -> None:
+        import cv2
+
+        in_zone = np.ones(shape, np.bool_) if zone is None else mask_of([zone], view, shape)
+        eligible = in_zone & ~mask_of(ignore, view, shape)
+        self.zone_pixels = int(in_zone.sum())
+        self.counted = eligible.copy()
+        self._passable = []
+        for polygon in ignore_until_entered:
+            pixels = eligible & mask_of([polygon], view, shape)
+            surroundings = np.asarray(cv2.dilate(pixels.view(np.uint8), _BORDER), np.uint8)
+            self._passable.append(_PassableArea(pixels, surroundings))
+            self.counted &= ~pixels
+
+        self._row_counts = self.counted.sum(axis=1)
+        self._uncounted = np.where(self.counted, 0, 255).astype(np.uint8)
+
+    def row_medians(self, image: NDArray[np.uint8]) -> NDArray[np.uint8]:
+        """Returns ``[rows, 1]``: the median of each row's counted pixels, or of the whole image's
+        for a row that has few."""
+        rows, columns = image.shape
+        ordered = np.sort(image | self._uncounted, axis=1, kind="stable")
+        medians = ordered[np.arange(rows), self._row_counts // 2]
+        is_short = self._row_counts < _MIN_ROW_SHARE * columns
+        if is_short.any() and self._row_counts.any():
+            medians[is_short] = np.median(image[self.counted])
+        return np.asarray(medians[:, None], np.uint8)
+
+    def watched(self, now_ns: int) -> NDArray[np.uint8]:
+        """Marks the pixels whose motion counts now."""
+        watched = self.counted
+        for area in self._passable:
+            if now_ns < area.open_until_ns:
+                watched = watched | area.pixels
+        return np.asarray(watched.view(np.uint8))
+
+    def follow(self, moving: NDArray[np.uint8], now_ns: int) -> None:
+        """Opens the areas that *moving* pixels touch from outside, and closes those they leave."""
+        import cv2
+
+        outside = moving & self.counted
+        for area in self._passable:
+            touching = outside & area.surroundings
+            if touching.any():
+                area.open_until_ns = now_ns + _VISIT_NS
+                x, y, width, height = cv2.boundingRect(touching)
+                reach = max(width, height)
+                area.visitor = max(0, x - reach), max(0, y - reach), x + 2 * reach, y + 2 * reach
+            elif now_ns < area.open_until_ns - _VISIT_NS + _LEAVING_NS:
+                x1, y1, x2, y2 = area.visitor
+                if outside[y1:y2, x1:x2].any():
+                    area.open_until_ns = 0

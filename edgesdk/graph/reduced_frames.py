@@ -1,0 +1,100 @@
+"""A frame that has its sub-stream's pixels, and gets those of its main stream on request."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+
+import numpy as np
+from numpy.typing import NDArray
+
+from edgesdk.core.yuv import YuvImage
+from edgesdk.graph.frames import FrameView
+
+# A model may enlarge the sub-stream's pixels by this much before it needs the main stream.
+_MAX_ENLARGEMENT = 1.25
+
+
+class ReducedFrame:
+    """Holds *small*, which owns its pixels, as a frame of *size*: the main stream's width and
+    height. Owned by the dispatcher, except that any thread may read the views.
+
+    *fetch* asks for the main stream's frame, and must lead to one later call of :meth:`settle`. It
+    is None if the main stream has failed.
+    """
+
+    def __init__(
+        self,
+        small: FrameView,
+        size: tuple[int, int],
+        fetch: Callable[[ReducedFrame], None] | None,
+    ) -> None:
+        self.small = small
+        self.size = size
+        self._fetch = fetch
+        self._full_view: FrameView | None = None
+        self._waiting: list[Callable[[], object]] = []
+
+    @property
+    def full_view(self) -> FrameView:
+        """The main stream's frame if it has arrived, and otherwise the enlarged small one."""
+        if self._full_view is None:
+            self._full_view = _enlarged(self.small, self.size)
+        return self._full_view
+
+    def small_view(self, box: tuple[int, int, int, int]) -> FrameView:
+        """Returns the part of the small frame that shows *box* of the full one."""
+        width, height = self.small.size
+        left = box[0] * width // self.size[0]
+        top = box[1] * height // self.size[1]
+        right = math.ceil(box[2] * width / self.size[0])
+        bottom = math.ceil(box[3] * height / self.size[1])
+        return self.small.with_box((left, top, right, bottom))
+
+    def lacks_detail(self, scale: float = 0.0) -> bool:
+        """Returns whether the main stream's frame is still to be had, and would be better for a
+        reader that scales it down by *scale*."""
+        width, height = self.small.size
+        reduction = math.sqrt(self.size[0] * self.size[1] / (width * height))
+        return self._fetch is not None and scale * _MAX_ENLARGEMENT < reduction
+
+    def request_detail(self, then: Callable[[], object]) -> None:
+        """Asks for the main stream's frame, and calls *then* later, with or without it. Only valid
+        while :meth:`lacks_detail`."""
+        assert self._fetch is not None
+        self._waiting.append(then)
+        if len(self._waiting) == 1:
+            self._fetch(self)
+
+    def settle(self, detail: FrameView | None) -> None:
+        """Ends the request. *detail* must own its pixels; None means that there is none."""
+        if detail is not None and detail.size == self.size:
+            self._full_view = detail
+        self._fetch = None
+        waiting, self._waiting = self._waiting, []
+        for then in waiting:
+            then()
+
+
+def _enlarged(small: FrameView, size: tuple[int, int]) -> FrameView:
+    source = small.source
+    if not isinstance(source, YuvImage):
+        image = _resized(source, size)
+        image.flags.writeable = False
+        return FrameView(image)
+
+    chroma_size = (size[0] + 1) // 2, (size[1] + 1) // 2
+    planes = YuvImage(
+        _resized(source.luma, size),
+        _resized(source.u, chroma_size),
+        _resized(source.v, chroma_size),
+        source.colour_space,
+        source.colour_range,
+    )
+    return FrameView.of_planes(planes)
+
+
+def _resized(pixels: NDArray[np.uint8], size: tuple[int, int]) -> NDArray[np.uint8]:
+    import cv2
+
+    return np.asarray(cv2.resize(pixels, size, interpolation=cv2.INTER_LINEAR), np.uint8)
