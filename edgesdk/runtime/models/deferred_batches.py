@@ -5,6 +5,7 @@ from __future__ import annotations
 import atexit
 import logging
 import threading
+import time
 from collections.abc import Callable
 
 from edgesdk.errors import EdgeError
@@ -17,6 +18,8 @@ log = logging.getLogger(__name__)
 # when the model has worked off a backlog for as long, so a short job never pays for it.
 BACKLOG_NS = 2_000_000_000
 BACKLOG_INFERENCES = 100
+# A backlog for less than this share of the time is forgotten: it is one frame's regions or crops.
+_HARMLESS_SHARE = 0.2
 
 
 class DeferredBatches:
@@ -33,25 +36,29 @@ class DeferredBatches:
         exit_s: float,
     ) -> None:
         self._install, self._stop, self._exit_s = install, stop, exit_s
-        self._remaining_ns: dict[Runnable, int] = {}
+        self._backlogs: dict[Runnable, tuple[int, int]] = {}  # the sum, and when it last grew
         self._one_at_a_time = threading.Lock()
 
     def add(self, model: LoadedModel) -> None:
         """Starts counting the backlog of *model*, if it has deferred batch sizes."""
         if model.load_batched is not None:
-            self._remaining_ns[model] = max(BACKLOG_NS, BACKLOG_INFERENCES * model.costs_ns[0])
+            self._backlogs[model] = 0, time.monotonic_ns()
 
     def remove(self, model: LoadedModel) -> None:
-        self._remaining_ns.pop(model, None)
+        self._backlogs.pop(model, None)
 
     def note_backlog(self, model: Runnable, duration_ns: int) -> None:
         """Counts a batch of *model* that left others of it waiting. Called under the executor's
         lock, so it does not block."""
-        remaining_ns = self._remaining_ns.pop(model, None)
-        if remaining_ns is None or not isinstance(model, LoadedModel):
+        backlog = self._backlogs.pop(model, None)
+        if backlog is None or not isinstance(model, LoadedModel):
             return
-        if remaining_ns > duration_ns:
-            self._remaining_ns[model] = remaining_ns - duration_ns
+
+        total_ns, grown_ns = backlog
+        now_ns = time.monotonic_ns()
+        total_ns = max(0, total_ns - round(_HARMLESS_SHARE * (now_ns - grown_ns))) + duration_ns
+        if total_ns < max(BACKLOG_NS, BACKLOG_INFERENCES * model.costs_ns[0]):
+            self._backlogs[model] = total_ns, now_ns
             return
 
         def work() -> None:

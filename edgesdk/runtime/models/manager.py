@@ -172,6 +172,8 @@ class ModelManager:
         self._background_loads: dict[str, _BackgroundLoad] = {}
         self._load_times_ns: dict[str, int] = {}
         self._costs_ns: dict[str, tuple[int, ...]] = {}
+        self._threads: dict[LoadedModel, int] = {}  # of the models that were adjusted
+        self._adjusting: threading.Thread | None = None
         self._stop = threading.Event()
         self._deferred = DeferredBatches(self._install_batches, self._stop, EXIT_S)
         executor_pool.on_backlog = self._deferred.note_backlog
@@ -294,6 +296,48 @@ class ModelManager:
                 self._costs_ns[model.digest] = batched.costs_ns
                 log.info("%s now runs in batches of up to %d", model.name, batched.batches[-1])
         return True
+
+    @property
+    def adjustable_models(self) -> list[LoadedModel]:
+        """Returns the models whose thread count can be changed."""
+        if self._device is not None:
+            return []
+        return [model for model in self.models.values() if model.is_adjustable]
+
+    def use_threads(self, threads: int) -> None:
+        """Loads the adjustable models again with *threads*, in the background, unless they have
+        that count. It does nothing while that is in progress. For one thread; never blocks."""
+        if self._adjusting is not None and self._adjusting.is_alive():
+            return
+        initial = self._sessions.initial_threads
+        self._threads = {
+            model: self._threads.get(model, initial) for model in self.adjustable_models
+        }
+        outdated = [model for model, count in self._threads.items() if count != threads]
+        if not outdated:
+            return
+
+        def work() -> None:
+            for model in outdated:
+                self._adjust(model, threads)
+            atexit.unregister(thread.join)
+
+        self._threads.update(dict.fromkeys(outdated, threads))
+        thread = self._adjusting = threading.Thread(target=work, name="threads", daemon=True)
+        atexit.register(thread.join, EXIT_S)
+        thread.start()
+
+    def _adjust(self, model: LoadedModel, threads: int) -> None:
+        with self._one_at_a_time, self._closing:
+            if self._stop.is_set() or self.models.get(model.digest) is not model:
+                return
+            self._sessions.active_threads = threads
+            try:
+                model.revive()
+            except EdgeError as error:
+                log.warning("%s keeps its number of threads: %s", model.name, error)
+            else:
+                log.debug("%s now runs on %d threads", model.name, threads)
 
     @property
     def full(self) -> bool:

@@ -117,7 +117,7 @@ class LoadedModel(KnownModel):
     *parallel* is the number of concurrent inferences. *runs_on* names the physical device, and
     *others* holds the same model on the node's other devices. If larger batches were deferred,
     *load_batched* loads a second, independent instance with them, on any thread; its argument
-    cancels that.
+    cancels that. If it *is_adjustable*, :meth:`revive` applies the loader's ``active_threads``.
     """
 
     session: Session
@@ -130,6 +130,7 @@ class LoadedModel(KnownModel):
     runs_on: str = PROCESSOR
     others: list[LoadedModel] = field(default_factory=list)
     load_batched: Callable[[threading.Event], LoadedModel] | None = None
+    is_adjustable: bool = False
     settled = True  # it is warmed up during loading
 
     @property
@@ -217,7 +218,8 @@ class _LoadRequest(NamedTuple):
     """Holds the batch sizes, progress callback and cancellation event of a load.
 
     *deferred* are the sizes to load later. *single_ns* is set for that later load, which runs
-    beside inferences: the cost of one image on the idle device.
+    beside inferences: the cost of one image on the idle device. With *is_adjustable*, the thread
+    count of a session on the CPU can be changed.
     """
 
     batches: Sequence[int]
@@ -225,6 +227,7 @@ class _LoadRequest(NamedTuple):
     cancel: threading.Event | None = None
     deferred: Sequence[int] = ()
     single_ns: int = 0
+    is_adjustable: bool = False
 
     def check(self) -> None:
         if self.cancel is not None and self.cancel.is_set():
@@ -261,7 +264,9 @@ class ModelLoader:
         store: ArtifactStore | None = None,
         speeds: Path | None = None,
     ) -> None:
-        self._threads = threads or cores()
+        self.initial_threads = threads or cores()
+        self.active_threads = self.initial_threads
+        """The thread count of adjustable sessions that are renewed from now on."""
         self._parallel = parallel
         self.serial_ns = 0
         """The maximum duration of a SerialBatch for models loaded from now on, if inferences run in
@@ -293,8 +298,8 @@ class ModelLoader:
         the fastest is kept; cached timings are reused. Raises ModelError or BackendError, listing
         each attempt and why it failed.
 
-        With *defer_batches*, a model that runs only on the CPU is loaded for single images; see
-        :class:`LoadedModel`. An accelerator may have no room for a second session.
+        With *defer_batches*, a model that runs only on the CPU is loaded for single images, and is
+        adjustable; see :class:`LoadedModel`. An accelerator may have no room for a second session.
         """
         if card.digest in self._loaded:
             return self._loaded[card.digest]
@@ -304,8 +309,9 @@ class ModelLoader:
         try:
             by_device = self._run_options(card, refusals)
             request = _LoadRequest(batches, progress, cancel)
-            if defer_batches and max(batches) > 1 and by_device.keys() == {PROCESSOR}:
-                request = request._replace(batches=(1,), deferred=batches)
+            if defer_batches and by_device.keys() == {PROCESSOR}:
+                deferred = batches if max(batches) > 1 else ()
+                request = request._replace(batches=(1,), deferred=deferred, is_adjustable=True)
             for name, run_options in by_device.items():
                 before = len(refusals)
                 best = self._fastest(card, run_options, request, refusals)
@@ -370,7 +376,7 @@ class ModelLoader:
             return model.costs_ns[0]
         start_ns = time.process_time_ns()
         model.session.warm((1,), _ROUNDS)
-        return (time.process_time_ns() - start_ns) // (_ROUNDS * self._threads)
+        return (time.process_time_ns() - start_ns) // (_ROUNDS * self.initial_threads)
 
     def unload(self, digest: str) -> None:
         """Unloads the model of the card *digest*, if it is loaded, after the inferences
@@ -428,7 +434,7 @@ class ModelLoader:
         _, separator, size = card.name.partition("@")
         return (
             f"{card.sha256_of(option.variant)}{separator}{size} {backend.name} "
-            f"{option.version} {self._threads}/{self._parallel}{where}"
+            f"{option.version} {self.initial_threads}/{self._parallel}{where}"
         )
 
     def _run_options(
@@ -489,7 +495,7 @@ class ModelLoader:
         # Use the runtime's default precision: on CPUs with bfloat16, OpenVINO's is 1.5 times as
         # fast as float32. Provenance records the precision.
         options = LoadOptions(
-            threads=self._threads,
+            threads=self.initial_threads,
             batches=tuple(request.batches),
             precision="fast",
             store=self._store,
@@ -498,12 +504,12 @@ class ModelLoader:
         # Few models benefit from batching on a CPU, and each size is compiled separately. Larger
         # sizes are tried only if a batch of two is cheaper per image.
         measured_batches = options.batches[:2] if on_cpu else options.batches
-        session, costs = _open_and_warm_up(
+        session, costs = self._open_and_warm_up(
             option, file, replace(options, batches=measured_batches), request
         )
         if measured_batches != options.batches and worthwhile_sizes(costs) != (1,):
             session.unload()
-            session, costs = _open_and_warm_up(option, file, options, request)
+            session, costs = self._open_and_warm_up(option, file, options, request)
         try:
             spec = session.describe()
             # Report a card that does not match its model now, rather than on every frame.
@@ -511,7 +517,7 @@ class ModelLoader:
             self._comparison.require_correct(card, variant, backend, device, session)
             valid = validate_batches(codec, session.infer, worthwhile_sizes(costs))
             sizes = tuple(valid)
-            later = _LoadRequest(request.deferred, single_ns=costs[1])
+            later = _LoadRequest(request.deferred, single_ns=costs[1], is_adjustable=True)
 
             def load_batched(cancel: threading.Event) -> LoadedModel:
                 return self._open(card, option, later._replace(cancel=cancel))
@@ -530,7 +536,42 @@ class ModelLoader:
                 parallel,
                 option.runs_on,
                 load_batched=load_batched if request.deferred else None,
+                is_adjustable=request.is_adjustable,
             )
+        except BaseException:
+            session.unload()
+            raise
+
+    def _open_and_warm_up(
+        self, option: _RunOption, file: ModelFile, options: LoadOptions, request: _LoadRequest
+    ) -> tuple[Session, Mapping[int, int]]:
+        """Returns a warmed-up session, and the duration of each batch size."""
+        backend = option.backend
+        device = option.device.name
+        on_cpu = option.device.kind == "cpu"
+
+        def load_adjusted() -> Session:
+            adjusted = replace(options, threads=self.active_threads)
+            artifact = backend.prepare(file, device, adjusted, None, request.cancel)
+            return backend.load(artifact, device, adjusted)
+
+        session: Session
+        if request.single_ns:
+            session = RenewableSession(load_adjusted(), load_adjusted)
+        else:
+            artifact = backend.prepare(file, device, options, request.progress, request.cancel)
+            session = backend.load(artifact, device, options)
+            if request.is_adjustable:
+                session = RenewableSession(session, load_adjusted)
+            elif not on_cpu:
+                session = RenewableSession(
+                    session, partial(backend.load, artifact, device, options)
+                )
+
+        try:
+            if request.single_ns:
+                return session, costs_under_load(session, request.single_ns, request.check)
+            return session, warm_up(session) if on_cpu else session.warm()
         except BaseException:
             session.unload()
             raise
@@ -558,25 +599,6 @@ def _with_same_input_format(first: LoadedModel, others: Sequence[LoadedModel]) -
             log.warning(message, instance.runs_on, instance.name, first.runs_on)
             instance.unload()
     return compatible
-
-
-def _open_and_warm_up(
-    option: _RunOption, file: ModelFile, options: LoadOptions, request: _LoadRequest
-) -> tuple[Session, Mapping[int, int]]:
-    """Returns a warmed-up session, and the duration of each batch size."""
-    backend, device = option.backend, option.device.name
-    artifact = backend.prepare(file, device, options, request.progress, request.cancel)
-    session = backend.load(artifact, device, options)
-    on_cpu = option.device.kind == "cpu"
-    if not on_cpu or request.deferred or request.single_ns:
-        session = RenewableSession(session, partial(backend.load, artifact, device, options))
-    try:
-        if request.single_ns:
-            return session, costs_under_load(session, request.single_ns, request.check)
-        return session, warm_up(session) if on_cpu else session.warm()
-    except BaseException:
-        session.unload()
-        raise
 
 
 def _nothing_runs(card: ModelCard, refusals: _Refusals) -> EdgeError:

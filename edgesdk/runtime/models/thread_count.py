@@ -1,0 +1,80 @@
+"""Chooses how many threads run an inference on the CPU.
+
+More threads shorten an inference, but add CPU time in which they wait for each other. So a node
+uses few while its deadlines and its load allow, and otherwise all cores.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+
+from edgesdk.support.time_units import SECOND
+
+_PERIOD_NS = SECOND
+# A frame may have this many regions or crops, or wait for as many inferences of other frames.
+_INFERENCES_PER_DEADLINE = 20
+_HIGH_UTILISATION = 0.7
+_LOW_UTILISATION = 0.45
+# Each change loads the models again, so a rush must be over before it is undone.
+_CALM_NS = 60 * SECOND
+_FIRST_CALM_NS = 3 * SECOND
+
+
+class ThreadPolicy:
+    """Holds the thread count for *cores* cores; it begins with all. Pure."""
+
+    def __init__(self, cores: int) -> None:
+        self.threads = cores
+        self._cores = cores
+        self._calm_since_ns: int | None = None
+        self._required_calm_ns = _FIRST_CALM_NS
+
+    def update(self, cost_ns: int, deadline_ns: int, utilisation: float, now_ns: int) -> int:
+        """Returns the thread count from now on.
+
+        *cost_ns* is the duration of the slowest model on all cores, and *deadline_ns* the shortest
+        deadline. *utilisation* is the share of time in which inferences ran, at the present count.
+        """
+        work_ns = cost_ns * self._cores
+        fewest = max(1, math.ceil(_INFERENCES_PER_DEADLINE * work_ns / max(1, deadline_ns)))
+        fewest = min(self._cores, fewest)
+        if self.threads < self._cores and utilisation > _HIGH_UTILISATION:
+            self.threads = self._cores
+            self._required_calm_ns = _CALM_NS
+        self.threads = max(self.threads, fewest)
+
+        if utilisation * self.threads / fewest > _LOW_UTILISATION:
+            self._calm_since_ns = None
+        elif self._calm_since_ns is None:
+            self._calm_since_ns = now_ns
+        elif now_ns - self._calm_since_ns >= self._required_calm_ns:
+            self.threads = fewest
+        return self.threads
+
+
+class ThreadControl:
+    """Applies a :class:`ThreadPolicy`. Owned by the dispatcher.
+
+    *measure* returns the cost, the deadline and the utilisation for it; a deadline of 0 demands all
+    cores. *apply* must not block.
+    """
+
+    def __init__(
+        self,
+        cores: int,
+        measure: Callable[[], tuple[int, int, float]],
+        apply: Callable[[int], None],
+    ) -> None:
+        self._policy = ThreadPolicy(cores)
+        self._measure = measure
+        self._apply = apply
+        self._next_ns = 0
+
+    def poll(self, now_ns: int) -> None:
+        if now_ns < self._next_ns:
+            return
+        self._next_ns = now_ns + _PERIOD_NS
+        cost_ns, deadline_ns, utilisation = self._measure()
+        if cost_ns:
+            self._apply(self._policy.update(cost_ns, deadline_ns, utilisation, now_ns))
