@@ -16,6 +16,8 @@ from edgesdk.values import Detections
 
 # Weaker detections get no region of their own.
 _CREDIBLE = 0.35
+# With this score in the whole area, an object needs no crop however small it is.
+_CLEAR = 0.6
 # A credible object that was not found again is searched for in this many further frames.
 _RETRIES = 2
 _SAME_PLACE = 0.5  # intersection over union
@@ -38,6 +40,7 @@ class KnownObjects:
         self._sweep_length = sweep_length
         self._objects = Detections.empty()
         self._confirmed_steps: NDArray[np.int64] = np.zeros(0, np.int64)  # one per object
+        self._clear_boxes = self._objects.boxes
         self._lost: list[tuple[Target, int]] = []  # with the retries left
 
     @property
@@ -53,9 +56,17 @@ class KnownObjects:
         is_moving = self._moving(motion)[is_credible]
         is_overdue = self._overdue(sweep_step)[is_credible]
 
+        targets = _targets_of(boxes)
+        large_size = self._layout.large_size
+        if any(targets[row].size >= large_size for row in np.flatnonzero(is_moving)):
+            # The whole area is examined anyway, and suffices for the objects that it has shown.
+            is_clear = (iou(boxes[:, None], self._clear_boxes[None]) > _SAME_PLACE).any(axis=1)
+            for row in np.flatnonzero(is_clear & is_moving).tolist():
+                targets[row] = targets[row]._replace(size=max(large_size, targets[row].size))
+
         moving = [target for target, _ in self._lost]
         overdue = []
-        for row, target in enumerate(_targets_of(boxes)):
+        for row, target in enumerate(targets):
             if is_moving[row]:
                 moving.append(target)
             elif is_overdue[row]:
@@ -110,9 +121,13 @@ class KnownObjects:
             found, scores=np.where(keeps_score, found.scores, averaged).astype(np.float32)
         )
 
-    def update(self, found: Detections, motion: MotionMap | None, sweep_step: int) -> None:
-        """Replaces the objects with those *found* in a newer frame, including repeated ones."""
+    def update(
+        self, found: Detections, in_whole: Detections, motion: MotionMap | None, sweep_step: int
+    ) -> None:
+        """Replaces the objects with those *found* in a newer frame, including repeated ones.
+        *in_whole* has the detections of the whole area, if that was one of its regions."""
         self._note_lost(found)
+        self._clear_boxes = in_whole.boxes[in_whole.scores >= _CLEAR]
 
         steps = np.full(len(found), sweep_step, np.int64)
         rows = self._rows_of(found)

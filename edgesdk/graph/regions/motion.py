@@ -91,6 +91,7 @@ class MotionLocator:
         self._ignored: NDArray[np.bool_] = np.zeros(0, np.bool_)
         self._cell = cell
         self._hold_ns = hold_ns
+        self._was_reduced = False
         self._earlier: deque[tuple[int, NDArray[np.float32]]] = deque()  # time and grey copy
         self._moved_ns: NDArray[np.int64] = np.zeros(0, np.int64)
 
@@ -105,6 +106,12 @@ class MotionLocator:
         grey = small_grey(view, side).astype(np.float32)
         if not self._earlier:
             self._ignored = mask_of(self._ignore, view, grey.shape)
+
+        is_reduced = view.reduced is not None
+        if self._earlier and is_reduced != self._was_reduced:
+            # Every edge differs between a main stream and its sub-stream.
+            self._earlier = deque([(now_ns, grey)])
+        self._was_reduced = is_reduced
 
         changed = self._changed_cells(grey, now_ns)
         if changed is None or _is_everywhere(changed & ~self._ignored):

@@ -30,8 +30,7 @@ _CELLS_PER_TILE = 80
 # Mode "motion" knows no objects, so one that pauses keeps its region for this long.
 _MOTION_HOLD_NS = 2 * SECOND
 _SWEEP_STEP_NS = 2 * SECOND
-# If a main stream is decoded for the sweep alone. Just below the idle interval of `watch`.
-_COSTLY_SWEEP_STEP_NS = 9 * SECOND
+_COSTLY_SWEEP_STEP_NS = 25 * SECOND  # if a main stream is decoded for the sweep alone
 
 
 def keeps_state(params: Mapping[str, Any]) -> bool:
@@ -130,7 +129,9 @@ class RegionPlanner:
             merged = self._known.with_steady_scores(merged, plan.motion)
 
         if plan.captured_ns >= self._known_ns:
-            self._known.update(merged, plan.motion, self._sweep_step)
+            by_region = dict(zip(plan.regions, found, strict=True))
+            in_whole = by_region.get(layout.whole, self._nothing)
+            self._known.update(merged, in_whole, plan.motion, self._sweep_step)
             self._known_ns = plan.captured_ns
         return merged
 
