@@ -8,6 +8,7 @@ with a :class:`FrameTag`.
 from __future__ import annotations
 
 import struct
+from functools import lru_cache
 from typing import NamedTuple
 
 import msgspec
@@ -18,20 +19,28 @@ from edgesdk.core.sampling import RateSampler, keyframes_suffice
 
 __all__ = [
     "TAG_BYTES",
+    "THUMBNAIL_SIZE",
+    "WATCHED_SHAPE",
     "DecodeLimit",
+    "DetailRequest",
     "FrameDemand",
     "FramePicker",
     "FrameTag",
     "Rate",
+    "detail_ring",
     "private_ring",
     "ring_slots",
+    "watched_pixels",
 ]
 
-_TAG = struct.Struct("<QqqQQq")
+_TAG = struct.Struct("<QqqQQqII?")
 TAG_BYTES = _TAG.size
 # Six 1080p frames in I420: three such rings fit into a container's default 64 MB of /dev/shm.
 _RING_BYTES = 19_000_000
 _USUAL_SLOTS, _MIN_SLOTS = 6, 3
+THUMBNAIL_SIZE = 160, 90  # in which a worker looks for changes, whatever the aspect ratio
+# Half of that, so that a demand fits into one atomic write to a pipe.
+WATCHED_SHAPE = THUMBNAIL_SIZE[1] // 2, THUMBNAIL_SIZE[0] // 2
 
 
 class Rate(msgspec.Struct, frozen=True):
@@ -54,11 +63,28 @@ class FrameDemand(msgspec.Struct, frozen=True, kw_only=True):
 
     With *bgr*, every frame is also published as BGR in the camera's public ring. A *limit* leaves
     out frames although they are needed.
+
+    Attributes:
+        full_frames: A sub-stream must not stand in for the main stream.
+        analysed_fps: The rate that a sub-stream needs to stand in during motion; 0 for all frames.
+        idle: Set while nothing moves: ``np.packbits`` of a mask of :data:`WATCHED_SHAPE` that marks
+            where a change ends that.
     """
 
     rates: tuple[Rate, ...] | None = None
     bgr: bool = False
     limit: DecodeLimit | None = None
+    full_frames: bool = False
+    analysed_fps: float = 0.0
+    idle: bytes | None = None
+
+
+class DetailRequest(NamedTuple):
+    """Asks for the main stream's pixels of the frame *sequence*. The scene has not changed for
+    *still_ns* before it, so a keyframe of that time will do."""
+
+    sequence: int
+    still_ns: int = 0
 
 
 class FrameTag(NamedTuple):
@@ -66,7 +92,8 @@ class FrameTag(NamedTuple):
 
     *epoch* is the ring's, but keeps increasing if the ring is lost and created again. *shed* counts
     the worker's frames so far that were needed, but not decoded for lack of CPU time.
-    *delay_ns* is as in DecodedFrame.
+    *delay_ns* and *has_detail* are as in DecodedFrame. *full_width* and *full_height* are the main
+    stream's if the pixels are a sub-stream's, and otherwise 0.
     """
 
     sequence: int
@@ -75,6 +102,9 @@ class FrameTag(NamedTuple):
     epoch: int = 0
     shed: int = 0
     delay_ns: int = 0
+    full_width: int = 0
+    full_height: int = 0
+    has_detail: bool = False
 
     def write(self, slot: NDArray[np.uint8], offset: int) -> None:
         _TAG.pack_into(slot.data, offset, *self)
@@ -88,6 +118,19 @@ class FrameTag(NamedTuple):
 def private_ring(ring: str) -> str:
     """Returns the name of the private ring that belongs to the public ring *ring*."""
     return f"{ring}.node"
+
+
+def detail_ring(ring: str) -> str:
+    """Returns the name of the ring in which the worker of *ring* answers detail requests."""
+    return f"{ring}.detail"
+
+
+@lru_cache(maxsize=1)
+def watched_pixels(idle: bytes) -> NDArray[np.bool_]:
+    """Returns the mask of a demand's *idle* at the size of a thumbnail. Do not write to it."""
+    rows, columns = WATCHED_SHAPE
+    mask = np.unpackbits(np.frombuffer(idle, np.uint8), count=rows * columns).reshape(rows, columns)
+    return np.asarray(mask.repeat(2, axis=0).repeat(2, axis=1), np.bool_)
 
 
 def ring_slots(preferred: int, minimum: int, slot_bytes: int, pixels: int) -> int:

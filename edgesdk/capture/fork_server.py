@@ -39,7 +39,7 @@ _MODULES = {
     "pipe": ("edgesdk.capture.readers.pipe",),
     "gst": (),
 }
-_DEFAULT_MODULES = ("edgesdk.capture.readers.ffmpeg", "av")
+_DEFAULT_MODULES = ("edgesdk.capture.readers.ffmpeg", "edgesdk.capture.readers.buffered", "av")
 _ONE_THREAD = {"OPENBLAS_NUM_THREADS": "1", "OMP_NUM_THREADS": "1"}
 
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import ctypes
 import re
+import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from fractions import Fraction
@@ -19,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Protocol, cast
 import numpy as np
 from numpy.typing import NDArray
 
-from edgesdk.core.ring import ColourRange, ColourSpace
+from edgesdk.core.ring import ColourRange, ColourSpace, FrameProperties, PixelFormat
 from edgesdk.errors import CaptureError
 
 if TYPE_CHECKING:
@@ -33,6 +34,7 @@ __all__ = [
     "FrameConverter",
     "Reader",
     "Silent",
+    "i420_bytes",
     "is_turned",
     "luma_row_bytes",
     "row_bytes",
@@ -59,6 +61,7 @@ _BICUBIC = 4
 _ACCURATE = 0x40000 | 0x2000  # SWS_ACCURATE_RND and SWS_FULL_CHR_H_INT
 # Formats that lose no colour resolution as I420.
 _SUBSAMPLED = re.compile(r"yuvj?420p.*|nv12|nv21|p01\d.e")
+_MAX_CONTEXTS = 4  # I420, BGR, a sub-stream's size and a thumbnail
 _FIXED_POINT_ONE = 1 << 16
 _MILLISECOND = Fraction(1, 1000)
 
@@ -82,6 +85,11 @@ def row_bytes(width: int) -> int:
 def luma_row_bytes(width: int) -> int:
     """Returns the stride of an I420 frame, at which its chroma rows too are multiples of 16."""
     return -(-width // 32) * 32
+
+
+def i420_bytes(width: int, height: int) -> int:
+    """Returns the size of an I420 frame in a ring."""
+    return height * luma_row_bytes(width) * 3 // 2
 
 
 def write_nothing(slot: NDArray[np.uint8], stride: int) -> None:
@@ -120,8 +128,53 @@ class DecodedFrame:
     """Like ``write``, for ``height * 3 / 2`` rows of I420. None if that would lose detail."""
     load: Callable[[], DecodedFrame | None] | None = None
     """Set if the frame is not decoded yet. It returns the frame with its pixels and true size but
-    without times, or None if it is damaged. Call it at most once, before requesting the next frame.
+    without times, or None if it is damaged. Call it at most once, before requesting the next frame,
+    unless the frame ``is_buffered``.
     """
+    resized: Callable[[tuple[int, int]], DecodedFrame] | None = None
+    """Returns the frame at another width and height, without times."""
+    packet_bytes: int = 0
+    """The size of the encoded frame, or 0 if it is unknown."""
+    is_buffered: bool = False
+    """Whether ``load`` stays valid for some seconds, and the size is true without it."""
+    is_idle: bool = False
+    """Whether it is not needed whatever the demand, because nothing has moved."""
+    reduced: DecodedFrame | None = None
+    """The frame of a sub-stream whose pixels are published in place of this one's."""
+    has_detail: bool = False
+    """Whether the pixels that ``reduced`` stands in for can be requested."""
+
+    @property
+    def size(self) -> tuple[int, int]:
+        return self.width, self.height
+
+    def loaded(self) -> DecodedFrame | None:
+        """Returns the frame with its pixels, or None if it is damaged."""
+        return self if self.load is None else self.load()
+
+    def properties(self, capture_ns: int, rate: float, *, planar: bool) -> FrameProperties:
+        """Describes it as I420 if *planar* and it has that form, and otherwise as BGR."""
+        planar = planar and self.write_i420 is not None
+        return FrameProperties(
+            width=self.width,
+            height=self.height,
+            format=PixelFormat.I420 if planar else PixelFormat.BGR,
+            stride=luma_row_bytes(self.width) if planar else row_bytes(self.width),
+            capture_mono_ns=capture_ns,
+            capture_utc_ns=capture_ns + time.time_ns() - time.monotonic_ns(),
+            colour_space=self.colour_space,
+            colour_range=self.colour_range,
+            frame_rate=rate,
+            qp=self.qp,
+        )
+
+    def writer(
+        self, properties: FrameProperties
+    ) -> tuple[Callable[[NDArray[np.uint8], int], None], int]:
+        """Returns the function that writes it in the format of *properties*, and the bytes."""
+        if properties.format is PixelFormat.I420 and self.write_i420 is not None:
+            return self.write_i420, i420_bytes(self.width, self.height)
+        return self.write, self.height * properties.stride
 
 
 class Silent(CaptureError):
@@ -172,7 +225,7 @@ class FrameConverter:
     def __init__(self, *, accurate: bool = False) -> None:
         self._flags = _BICUBIC | (_ACCURATE if accurate else 0)
         self._scaler = _Scaler.load()
-        self._contexts: dict[bool, tuple[tuple[Any, ...], int]] = {}  # for I420 and for BGR
+        self._contexts: dict[tuple[Any, ...], int] = {}  # by what they convert
         self._graph: Graph | None = None
         self._graph_key: tuple[Any, ...] = ()
 
@@ -188,17 +241,29 @@ class FrameConverter:
         if 1 / _ASPECT_MAX <= aspect <= _ASPECT_MAX and abs(aspect - 1) > _SQUARE:
             width = round(width * aspect / 2) * 2
         size = (height, width) if rotation.startswith("transpose") else (width, height)
+        return self._at_size(frame, rotation, space, full, qp if qp >= 0 else stream_qp, size)
+
+    def _at_size(
+        self,
+        frame: VideoFrame,
+        rotation: str,
+        space: ColourSpace,
+        full: ColourRange,
+        qp: int,
+        size: tuple[int, int],
+    ) -> DecodedFrame:
         write = partial(self._write, frame, size, rotation, space, full)
-        even = not (width | height | frame.width) & 1
+        even = not (size[0] | size[1] | frame.width) & 1
         planar = even and self._scaler is not None and _SUBSAMPLED.fullmatch(frame.format.name)
         return DecodedFrame(
             width=size[0],
             height=size[1],
             write=write,
             write_i420=partial(write, planar=True) if planar else None,
+            resized=partial(self._at_size, frame, rotation, space, full, qp),
             colour_space=space,
             colour_range=full,
-            qp=qp if qp >= 0 else stream_qp,
+            qp=qp,
         )
 
     def pixels(self, frame: VideoFrame, *, aspect: float = 1.0) -> NDArray[np.uint8]:
@@ -232,18 +297,18 @@ class FrameConverter:
             return
         rows = frame.height // 2 if field else frame.height
         shape = (frame.width, rows, frame.format.name, *size, space, full)
-        context = self._contexts.get(planar)
-        if context is None or context[0] != shape:
-            self._free(planar)
-            context = self._contexts[planar] = (
-                shape,
-                self._scaler.context(*shape, planar=planar, flags=self._flags),
-            )
+        key = (planar, *shape)
+        context = self._contexts.get(key)
+        if context is None:
+            if len(self._contexts) >= _MAX_CONTEXTS:
+                self._free_contexts()
+            context = self._scaler.context(*shape, planar=planar, flags=self._flags)
+            self._contexts[key] = context
         targets = [(slot.ctypes.data, stride)]
         if planar:
             u = targets[0][0] + size[1] * stride
             targets += [(u, stride // 2), (u + size[1] * stride // 4, stride // 2)]
-        self._scaler.scale(context[1], frame, rows, 2 if field else 1, size[1], targets)
+        self._scaler.scale(context, frame, rows, 2 if field else 1, size[1], targets)
 
     def _rotate(self, frame: VideoFrame, rotation: str, field: bool) -> VideoFrame:
         """Applies FFmpeg's filters *rotation*, such as ``transpose=clock``, to *frame*."""
@@ -269,15 +334,17 @@ class FrameConverter:
         self._graph.push(frame)
         return cast("VideoFrame", self._graph.pull())
 
-    def _free(self, planar: bool) -> None:
-        if self._scaler is not None and planar in self._contexts:
-            self._scaler.free(self._contexts.pop(planar)[1])
+    def _free_contexts(self) -> None:
+        while self._scaler is not None and self._contexts:
+            self._scaler.free(self._contexts.popitem()[1])
 
     def close(self) -> None:
         """Frees the conversion contexts. Idempotent."""
-        for planar in list(self._contexts):
-            self._free(planar)
+        self._free_contexts()
         self._graph, self._graph_key = None, ()
+
+    def __del__(self) -> None:
+        self.close()  # buffered frames are converted after their reader has closed
 
 
 def default_colour_space(width: int, height: int) -> ColourSpace:

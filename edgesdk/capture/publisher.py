@@ -5,6 +5,8 @@ from __future__ import annotations
 import contextlib
 import time
 from collections import deque
+from collections.abc import Iterable
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -13,7 +15,7 @@ from numpy.typing import NDArray
 
 from edgesdk.capture.clock import Pace
 from edgesdk.capture.demand import TAG_BYTES, FramePicker, FrameTag, private_ring, ring_slots
-from edgesdk.capture.frames import SPARE_BYTES, DecodedFrame, luma_row_bytes, row_bytes
+from edgesdk.capture.frames import SPARE_BYTES, DecodedFrame
 from edgesdk.capture.policies.shedding import DecodeBudget
 from edgesdk.capture.recording.recorder import Recorder
 from edgesdk.capture.source import Kind
@@ -34,6 +36,8 @@ RATE_SPAN_NS = 5 * SECOND
 FIRST_READER_SECONDS = 1.0
 # The first image says nothing about the size of the others, so their ring stays short.
 _PIPE_SLOTS = 4
+# The node copies small frames at once, and they grow to full size if the sub-stream fails.
+_SUBSTREAM_SLOTS = 6
 
 
 class Publisher:
@@ -78,6 +82,8 @@ class Publisher:
         self._attended = self._source.live or self._source.lossless or config.resume
         self._committed: deque[int] = deque(maxlen=RATE_FRAMES)
         self._interrupted = False
+        self.notice: str | None = None
+        """The status's reason while frames arrive."""
         self.recorder: Recorder | None = None
         if config.record:
             self.recorder = Recorder(
@@ -86,6 +92,11 @@ class Publisher:
                 max_pixels=self._source.max_pixels,
                 wait=control.sleep if self._source.lossless else None,
             )
+
+    @property
+    def next_sequence(self) -> int:
+        """The number of the frame that is being published, or else of the next one."""
+        return self._sequence + 1
 
     def defers_decoding(self) -> bool:
         """Returns whether keyframes, at their current interval, satisfy the demand or are all that
@@ -155,36 +166,45 @@ class Publisher:
         )
         rate = round((decoded.frame_rate or self._rate()) * 1000) / 1000  # as the ring stores it
         due = self._picker.due(capture_ns - tag.origin_ns, self._incarnation, rate, interval_ns)
-        is_needed = bool(due) or demand is None or demand.rates is None or self._writer is None
+        is_wanted = bool(due) or demand is None or demand.rates is None
+        is_needed = (is_wanted and not decoded.is_idle) or self._writer is None
         public = demand is not None and demand.bgr
 
         self._measure_decoding(decoded, capture_ns)
-        if self._must_shed(decoded):
+        if (decoded.is_idle and not is_needed) or self._must_shed(decoded):
             self._shed += is_needed
             self._pass_over(decoded, capture_ns, rate)
             return
 
         # The index of a recording holds each frame's size, which may change at a keyframe.
-        if decoded.load is not None and (is_needed or public or (decoded.key and decoded.recorded)):
+        may_be_resized = decoded.key and decoded.recorded and not decoded.is_buffered
+        if decoded.load is not None and (is_needed or public or may_be_resized):
             loaded = decoded.load()
             if loaded is None:
                 return
+            is_needed = is_needed and not loaded.is_idle
             loaded.recorded = decoded.recorded
+            loaded.is_buffered = decoded.is_buffered
             decoded = loaded
         for sampler in due:
             sampler.picked(capture_ns - tag.origin_ns, self._incarnation)
         if is_needed or public or self.recorder is not None:
-            properties = _properties(decoded, capture_ns, rate, planar=self._private)
+            properties = decoded.properties(capture_ns, rate, planar=self._private)
             if is_needed and not self._commit(decoded, properties, tag):
                 control.set(dropped_full=control.status.dropped_full + 1)
                 return
             if public:
-                self._commit_public(decoded, _properties(decoded, capture_ns, rate, planar=False))
+                self._commit_public(decoded, decoded.properties(capture_ns, rate, planar=False))
             self._index(decoded, tag.sequence if self._private else self._published, properties)
         self._sequence = tag.sequence if self._private else self._published
         self._count(decoded, urgent=is_needed)
         if not self._attended:
             self._wait_for_reader()
+
+    def pass_over_all(self, frames: Iterable[DecodedFrame]) -> None:
+        """Indexes buffered *frames* that will never be published, so that their recording plays."""
+        for frame in frames:
+            self._pass_over(frame, self._due_time_ns(frame), frame.frame_rate)
 
     def _index(self, decoded: DecodedFrame, sequence: int, properties: FrameProperties) -> None:
         """Adds a frame to the index of the recording, if there is one."""
@@ -196,7 +216,7 @@ class Publisher:
         """Numbers, indexes and counts a frame that stays undecoded."""
         if self._private:  # a public ring numbers only the frames that it carries
             self._sequence += 1
-            properties = _properties(decoded, capture_ns, rate, planar=True)
+            properties = decoded.properties(capture_ns, rate, planar=True)
             self._index(decoded, self._sequence, properties)
         self._count(decoded, urgent=False)
 
@@ -226,9 +246,17 @@ class Publisher:
 
     def _commit(self, decoded: DecodedFrame, properties: FrameProperties, tag: FrameTag) -> bool:
         """Converts *decoded* into the ring. Returns False if readers hold every slot."""
-        write, size = decoded.write, decoded.height * properties.stride
-        if properties.format is PixelFormat.I420 and decoded.write_i420 is not None:
-            write, size = decoded.write_i420, size * 3 // 2
+        if decoded.reduced is not None:
+            tag = tag._replace(
+                full_width=decoded.width, full_height=decoded.height, has_detail=decoded.has_detail
+            )
+            decoded = decoded.reduced
+            small = decoded.properties(
+                properties.capture_mono_ns, properties.frame_rate, planar=True
+            )
+            properties = replace(small, capture_utc_ns=properties.capture_utc_ns)
+
+        write, size = decoded.writer(properties)
         writer = self._writer or self._open(size + SPARE_BYTES, decoded.width * decoded.height)
         if size > self._largest:  # then the ring moves to another segment
             if self._source.lossless and self._published:
@@ -320,6 +348,8 @@ class Publisher:
         slots, self._largest = self._config.slots, 0
         if self._source.kind is Kind.PIPE:
             slots = _PIPE_SLOTS
+        elif self._source.substream is not None:
+            slots = max(_SUBSTREAM_SLOTS, self._config.min_slots)
         elif self._private:
             slots = ring_slots(slots, self._config.min_slots, size, pixels)
         self._max_lead = max(1, slots // 4) if self._source.lossless else 1
@@ -347,8 +377,9 @@ class Publisher:
         now = time.monotonic_ns()
         self.frames += 1
         self._size = decoded.width, decoded.height
-        self._committed.append(now)
-        while self._committed[0] < now - RATE_SPAN_NS:
+        # Buffered frames come in bursts.
+        self._committed.append(self._capture_ns if decoded.is_buffered else now)
+        while self._committed[0] < self._committed[-1] - RATE_SPAN_NS:
             self._committed.popleft()
         control = self._control
         status_is_recent = (
@@ -360,7 +391,7 @@ class Publisher:
         self._last_status_ns = now
         control.set(
             state=CameraState.STREAMING,
-            reason=None,
+            reason=self.notice,
             frames=self.frames,
             sequence=self._sequence,
             published=self._published,
@@ -421,22 +452,3 @@ class Publisher:
             with contextlib.suppress(RingError):
                 self._writer.close(unlink=self._source.live or self._control.is_dismissed())
             self._writer = None
-
-
-def _properties(
-    decoded: DecodedFrame, capture_ns: int, rate: float, *, planar: bool
-) -> FrameProperties:
-    """Describes *decoded* as I420 if *planar* and it has that form, and otherwise as BGR."""
-    planar = planar and decoded.write_i420 is not None
-    return FrameProperties(
-        width=decoded.width,
-        height=decoded.height,
-        format=PixelFormat.I420 if planar else PixelFormat.BGR,
-        stride=luma_row_bytes(decoded.width) if planar else row_bytes(decoded.width),
-        capture_mono_ns=capture_ns,
-        capture_utc_ns=capture_ns + time.time_ns() - time.monotonic_ns(),
-        colour_space=decoded.colour_space,
-        colour_range=decoded.colour_range,
-        frame_rate=rate,
-        qp=decoded.qp,
-    )

@@ -93,11 +93,20 @@ class Source(msgspec.Struct, frozen=True, kw_only=True):
     """The format requested from a V4L2 device, such as ``mjpeg``; empty uses its default. For
     HTTP, ``hls`` once the server has responded with a playlist.
     """
+    substream: Source | None = None
+    """The same camera at a lower resolution. Only a node's worker uses it."""
+    idle: bool = False
+    """Whether a node's worker decodes only keyframes while nothing moves."""
 
     @property
     def live(self) -> bool:
         """Whether the source never ends and is reconnected after a failure."""
         return self.kind not in (Kind.FILE, Kind.SYNTHETIC, Kind.RECORDING, Kind.PIPE)
+
+    @property
+    def is_network_camera(self) -> bool:
+        """Whether it delivers encoded video that can be buffered: RTSP or HTTP."""
+        return self.kind in (Kind.RTSP, Kind.HTTP)
 
     @property
     def lossless(self) -> bool:
@@ -106,12 +115,20 @@ class Source(msgspec.Struct, frozen=True, kw_only=True):
 
     def conceal(self, text: str) -> str:
         """Replaces this source's user name, password and tokens in *text* with ``***``."""
-        return redact(text, credentials(self.location))
+        text = redact(text, credentials(self.location))
+        return text if self.substream is None else self.substream.conceal(text)
+
+    def describe(self, error: Exception) -> str:
+        """Returns the message of an *error* in reading this source, without credentials."""
+        text = self.conceal(str(error) or type(error).__name__)
+        if isinstance(error, CaptureError):
+            return text
+        return f"{self.redacted}: {type(error).__name__}: {text}"
 
     def refuse_bomb(self, width: int, height: int) -> None:
         """Raises CaptureError if a frame of this size exceeds ``max_pixels``."""
         if width * height > self.max_pixels:
-            prefix = "edge." if self.kind in (Kind.RTSP, Kind.HTTP) else ""
+            prefix = "edge." if self.is_network_camera else ""
             raise CaptureError(
                 f"{self.redacted}: a {width}x{height} frame is over the limit of "
                 f"{self.max_pixels} pixels; set {prefix}max_pixels={width * height} to allow it"

@@ -15,7 +15,14 @@ from typing import Any
 
 import msgspec
 
-from edgesdk.capture.demand import DecodeLimit, FrameDemand, Rate, private_ring
+from edgesdk.capture.demand import (
+    DecodeLimit,
+    DetailRequest,
+    FrameDemand,
+    Rate,
+    detail_ring,
+    private_ring,
+)
 from edgesdk.capture.fork_server import ForkServer
 from edgesdk.capture.ring_monitor import RingMonitor
 from edgesdk.capture.ring_watch import RingWatch
@@ -209,9 +216,19 @@ class CaptureSupervisor:
         camera = self._get(name)
         return (camera.ring, False) if camera.demand is None else (private_ring(camera.ring), True)
 
-    def request(self, name: str, rates: tuple[Rate, ...] | None) -> None:
-        """Changes the rates of the camera's demand, if it has one. Never blocks."""
-        self._change_demand(self._get(name), rates=rates)
+    def detail_ring(self, name: str) -> str:
+        """Returns the ring with the answers to :meth:`request_detail`."""
+        return detail_ring(self._get(name).ring)
+
+    def request(self, name: str, rates: tuple[Rate, ...] | None, **fields: Any) -> None:
+        """Changes the rates, and other *fields*, of the camera's demand, if it has one. Never
+        blocks."""
+        self._change_demand(self._get(name), rates=rates, **fields)
+
+    def request_detail(self, name: str, request: DetailRequest) -> bool:
+        """Asks for a frame of the main stream. Returns whether a worker was told. Never blocks."""
+        worker = self._get(name).worker
+        return worker is not None and worker.order(b"detail %b\n" % msgspec.json.encode(request))
 
     def limit_decoding(self, name: str, limit: DecodeLimit | None) -> None:
         """Changes the *limit* of the camera's demand, if it has one. Never blocks."""
@@ -513,7 +530,8 @@ class CaptureSupervisor:
     def _log_status(self, camera: _Camera, status: CameraStatus) -> None:
         """Logs state changes. A persistent problem is logged once per minute, and on recovery."""
         level, now = logging.INFO, time.monotonic()
-        if status.failed or status.state is CameraState.RECONNECTING:
+        is_impaired = status.state is CameraState.STREAMING and status.reason
+        if status.failed or status.state is CameraState.RECONNECTING or is_impaired:
             problem = (status.reason or "").partition(NEXT_TRY)[0]
             level = logging.DEBUG  # for the attempts in between, about one per second
             if problem != camera.problem or now >= camera.next_problem_log_at:
@@ -568,7 +586,9 @@ def _what_matters(status: CameraStatus) -> tuple[object, ...]:
 
 def _remove_orphans(camera: _Camera) -> None:
     """Removes the camera's rings if they exist and their writer is dead."""
-    rings = [camera.ring] if camera.demand is None else [camera.ring, private_ring(camera.ring)]
+    rings = [camera.ring]
+    if camera.demand is not None:
+        rings += [private_ring(camera.ring), detail_ring(camera.ring)]
     for ring in rings:
         with contextlib.suppress(RingError):
             unlink(ring)

@@ -3,8 +3,8 @@
 The source URI may contain a password, so it is passed on standard input.
 
 The worker receives one line of JSON (:class:`WorkerConfig`), followed by ``ack N``,
-``demand JSON`` and ``stop`` lines. End of input means that the agent has exited. The worker sends
-:class:`CameraStatus` as JSON lines.
+``demand JSON``, ``detail JSON`` and ``stop`` lines. End of input means that the agent has exited.
+The worker sends :class:`CameraStatus` as JSON lines.
 """
 
 from __future__ import annotations
@@ -16,12 +16,15 @@ import resource
 import signal
 import time
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import msgspec
 
 from edgesdk.capture.clock import MediaTime
-from edgesdk.capture.frames import CameraRefusal, DecodedFrame, Reader, Silent
+from edgesdk.capture.frames import DecodedFrame, Reader, Silent
+from edgesdk.capture.on_demand.idle import IdleDecoding
+from edgesdk.capture.on_demand.stream_pair import StreamPair
 from edgesdk.capture.policies.reconnection import ReconnectionDelays
 from edgesdk.capture.private_network import refuse_private
 from edgesdk.capture.publisher import Publisher
@@ -50,7 +53,12 @@ def main() -> int:
     _bound_memory(config.source)
     publisher = Publisher(config, control)
     try:
-        if config.source.live:
+        if config.source.live and config.resume and config.demand is not None:
+            publisher.resume()
+        if config.source.substream is not None and config.demand is not None:
+            connect = partial(open_reader, sleep=time.sleep, is_still=control.is_still)
+            StreamPair(config, control, publisher, connect).run()
+        elif config.source.live:
             _reconnect_for_ever(config, control, publisher)
         else:
             _play(config, control, publisher)
@@ -105,12 +113,14 @@ def open_reader(
     copy: bool = False,
     qp: bool = True,
     defer: Callable[[], bool] = lambda: False,
+    is_still: Callable[[], bool] | None = None,
 ) -> Reader:
     """Opens a reader for *source*. *sleep* waits between snapshots, and for the frames of HLS.
 
     *recorder* records the stream, except for unencoded sources (raw V4L2, GStreamer, synthetic).
     With *copy*, video is only recorded and not decoded. For *qp* and *defer*, see
-    :class:`~edgesdk.capture.readers.ffmpeg.FFmpegReader`.
+    :class:`~edgesdk.capture.readers.ffmpeg.FFmpegReader`. With *is_still*, the frames of a network
+    camera can be decoded later; see :class:`~edgesdk.capture.readers.buffered.BufferedReader`.
 
     Raises:
         CaptureError: the source cannot be opened. CameraRefusal and Silent are more specific.
@@ -128,7 +138,7 @@ def open_reader(
         from edgesdk.capture.readers.http import HlsPlaylist, HttpReader, NotJpeg
 
         try:
-            return HttpReader(source, sleep, recorder, defer=defer)
+            return HttpReader(source, sleep, recorder, defer=lambda: bool(is_still) or defer())
         except NotJpeg as error:
             if not source.private:
                 raise  # a playlist leads anywhere
@@ -144,11 +154,14 @@ def open_reader(
         from edgesdk.capture.readers.gstreamer import open_pipeline
 
         return open_pipeline(source)
+    from edgesdk.capture.readers.buffered import BufferedReader
     from edgesdk.capture.readers.ffmpeg import FFmpegReader
 
     if not source.private:
         refuse_private(split_url(source.location).hostname)
     try:
+        if is_still is not None:
+            return BufferedReader(source, recorder, sleep, is_still)
         return FFmpegReader(source, recorder, copy=copy, qp=qp, defer=defer, sleep=sleep)
     except CaptureError as error:
         raise no_images_error or error from None
@@ -162,26 +175,53 @@ def _connect(config: WorkerConfig, control: WorkerControl, publisher: Publisher)
         copy=config.copy,
         qp=config.demand is None or config.source.qp,
         defer=publisher.defers_decoding,
+        is_still=control.is_still if _may_idle(config) else None,
     )
+
+
+def _may_idle(config: WorkerConfig) -> bool:
+    return config.source.idle and config.demand is not None
+
+
+def _publish_all(
+    reader: Reader, control: WorkerControl, publisher: Publisher, damaged: int
+) -> None:
+    """Publishes the frames of a live *reader*. Earlier connections had *damaged* frames."""
+    media = MediaTime()
+    for frame in reader:
+        if frame.media_ns is not None:
+            frame.media_ns = media.place(frame.media_ns, _frame_ns(frame))
+        publisher.publish(frame)
+        control.describe(reader, damaged)
+
+
+def _publish_with_idling(
+    reader: Reader, control: WorkerControl, publisher: Publisher, damaged: int
+) -> None:
+    """Publishes the frames of a buffered *reader* as :class:`IdleDecoding` passes them on."""
+    idle_decoding = IdleDecoding()
+    try:
+        for frame in reader:
+            control.check()
+            control.progress()
+            for due_frame in idle_decoding.take(frame, control.watched, time.monotonic_ns()):
+                publisher.publish(due_frame)
+            control.describe(reader, damaged)
+    finally:
+        publisher.pass_over_all(idle_decoding.flush())
 
 
 def _reconnect_for_ever(config: WorkerConfig, control: WorkerControl, publisher: Publisher) -> None:
     source = config.source
-    if config.resume and config.demand is not None:
-        publisher.resume()
     delays = ReconnectionDelays(random.random, is_public=not source.private)
     while True:
         before, start_s = publisher.frames, time.monotonic()
         error = _connect_once(config, control, publisher)
         elapsed_s = time.monotonic() - start_s
-        if publisher.frames > before:
-            wait = delays.after_frames(elapsed_s)
-        else:
-            status = error.status if isinstance(error, CameraRefusal) else 0
-            wait = delays.after_failure(status, elapsed_s)
+        wait = delays.after(error, elapsed_s, has_delivered=publisher.frames > before)
         control.set(
             state=CameraState.RECONNECTING,
-            reason=f"{_error_message(source, error)}{NEXT_TRY}{wait:.1f} s (consecutive failures: "
+            reason=f"{source.describe(error)}{NEXT_TRY}{wait:.1f} s (consecutive failures: "
             f"{delays.failures})",
             fps=0.0,
         )
@@ -196,12 +236,8 @@ def _connect_once(config: WorkerConfig, control: WorkerControl, publisher: Publi
         control.progress()
         reader = _connect(config, control, publisher)
         control.describe(reader, damaged)
-        media = MediaTime()
-        for frame in reader:
-            if frame.media_ns is not None:
-                frame.media_ns = media.place(frame.media_ns, _frame_ns(frame))
-            publisher.publish(frame)
-            control.describe(reader, damaged)
+        publish = _publish_with_idling if _may_idle(config) else _publish_all
+        publish(reader, control, publisher, damaged)
     except Exception as error:
         if isinstance(error, Silent):
             control.stalled()
@@ -248,7 +284,7 @@ def _play(config: WorkerConfig, control: WorkerControl, publisher: Publisher) ->
         publisher.end()
     except Exception as error:
         publisher.end()
-        control.finish(state=CameraState.ENDED, failed=True, reason=_error_message(source, error))
+        control.finish(state=CameraState.ENDED, failed=True, reason=source.describe(error))
         return
     notes = [reader.note] if reader.note else []
     if media.jumps:
@@ -258,10 +294,3 @@ def _play(config: WorkerConfig, control: WorkerControl, publisher: Publisher) ->
 
 def _frame_ns(frame: DecodedFrame) -> int:
     return round(SECOND / (frame.frame_rate or 25.0))
-
-
-def _error_message(source: Source, error: Exception) -> str:
-    text = source.conceal(str(error) or type(error).__name__)
-    if isinstance(error, CaptureError):
-        return text
-    return f"{source.redacted}: {type(error).__name__}: {text}"

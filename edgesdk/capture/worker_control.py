@@ -6,12 +6,13 @@ import os
 import select
 import threading
 import time
+from collections import deque
 from collections.abc import Callable
 from typing import Any
 
 import msgspec
 
-from edgesdk.capture.demand import FrameDemand
+from edgesdk.capture.demand import DetailRequest, FrameDemand
 from edgesdk.capture.frames import Reader
 from edgesdk.capture.status import CameraState, CameraStatus, WorkerConfig
 from edgesdk.support.time_units import SECOND
@@ -27,6 +28,8 @@ HANG_GRACE = 10.0
 PAUSE_SECONDS = 2.0
 HUNG = 70
 REASON_MAX = 1000
+# The node has stopped waiting for older requests.
+_MAX_DETAIL_REQUESTS = 8
 
 
 class WorkerStopped(BaseException):
@@ -52,6 +55,7 @@ class WorkerControl(threading.Thread):
         self._changed = threading.Condition()
         self._status = CameraStatus(pid=os.getpid())
         self._acknowledged = 0
+        self._detail_requests: deque[DetailRequest] = deque(maxlen=_MAX_DETAIL_REQUESTS)
         self._stopped = self._dismissed = False
         # While True the worker itself waits (for its pace, a reader, the next try): no stall.
         self._idle = False
@@ -73,6 +77,16 @@ class WorkerControl(threading.Thread):
         description = reader.codec, damaged + reader.damaged
         if description != (self._status.codec, self._status.damaged):
             self.set(codec=description[0], damaged=description[1])
+
+    @property
+    def watched(self) -> bytes | None:
+        """The demand's ``idle``, unless other programs need every frame."""
+        demand = self.demand
+        return None if demand is None or demand.bgr else demand.idle
+
+    def is_still(self) -> bool:
+        """Returns whether the agent has reported that nothing moves."""
+        return self.watched is not None
 
     def progress(self) -> None:
         """Records progress: a connection attempt started or a frame arrived."""
@@ -96,6 +110,11 @@ class WorkerControl(threading.Thread):
     def wait_acknowledged(self, sequence: int, timeout: float | None = None) -> None:
         """Waits until the agent has taken frame *sequence*, indefinitely without a *timeout*."""
         self._wait(lambda: self._acknowledged >= sequence, timeout)
+
+    def next_detail_request(self, timeout: float) -> DetailRequest | None:
+        """Returns the oldest unanswered request, or None if none comes within *timeout* seconds."""
+        self._wait(lambda: bool(self._detail_requests), timeout)
+        return self._detail_requests.popleft() if self._detail_requests else None
 
     def _wait(self, done: Callable[[], bool], timeout: float | None) -> None:
         with self._changed:
@@ -171,6 +190,10 @@ class WorkerControl(threading.Thread):
                 self.stop()
             elif command == b"demand":
                 self.demand = msgspec.json.decode(value, type=FrameDemand)
+            elif command == b"detail":
+                with self._changed:
+                    self._detail_requests.append(msgspec.json.decode(value, type=DetailRequest))
+                    self._changed.notify_all()
             elif command == b"ack":
                 with self._changed:
                     self._acknowledged = max(self._acknowledged, int(value))

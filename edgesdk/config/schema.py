@@ -81,7 +81,8 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         name: The node's name. Default: the host name.
-        threads: Threads per inference session. Default: all cores.
+        threads: Threads per inference session. Default: all cores, but fewer on a node without
+            ``[cluster]`` or ``[serve]`` while its deadlines and load allow.
         backends: Backends to use, in order of preference, such as ``["openvino"]``. Default: all,
             by measured speed.
         devices: Devices that are not found automatically, such as ``["zmq:tcp://mac.local:5555"]``.
@@ -183,6 +184,10 @@ class CameraConfig(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         uri: The source, such as ``"rtsp://host/stream"``. It may contain credentials.
+        substream: The same camera's low-resolution stream. Motion is detected there, and ``uri`` is
+            recorded, but decoded only where detail is needed.
+        idle: Without a ``substream``: what is decoded while nothing moves. ``"keyframes"`` costs
+            less than ``"all"``, but can miss a brief visit.
         queue: Frames that may wait for each model. 1 keeps only the latest.
         slots: Above 4, the minimum number of frames in the camera's shared-memory ring.
         frames: How far its frames may be offloaded, and its recordings viewed: ``"node"``,
@@ -214,6 +219,13 @@ class CameraConfig(msgspec.Struct, frozen=True, kw_only=True):
     title: Annotated[
         str, Meta(max_length=100, description="text of up to 100 characters"), OnReload.AT_ONCE
     ] = ""
+    substream: Annotated[
+        Annotated[str, _text('a source, such as "rtsp://host/stream2"', 8192)] | None,
+        OnReload.REOPENS,
+    ] = None
+    idle: Annotated[
+        Literal["all", "keyframes"], Meta(description='"all" or "keyframes"'), OnReload.REOPENS
+    ] = "all"
 
 
 class HistoryConfig(msgspec.Struct, frozen=True, kw_only=True):

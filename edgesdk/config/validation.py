@@ -77,8 +77,9 @@ def check_config(config: Config, errors: ErrorList) -> None:
         except ValueError:
             errors.add_value(("history", "free"), config.history.free, SPACE_FORM)
     for name, camera in config.cameras.items():
-        if wrong := _wrong_source(camera.uri):
-            errors.add(("cameras", name, "uri"), f"cameras.{name}.uri: {wrong}")
+        for key, uri in (("uri", camera.uri), ("substream", camera.substream)):
+            if uri is not None and (wrong := _wrong_source(uri)):
+                errors.add(("cameras", name, key), f"cameras.{name}.{key}: {wrong}")
     for name, app in config.apps.items():
         try:
             parse_size(app.memory or "1GB")

@@ -51,6 +51,13 @@ class ReducedFrame:
         bottom = math.ceil(box[3] * height / self.size[1])
         return self.small.with_box((left, top, right, bottom))
 
+    def undistorted_image(self) -> NDArray[np.uint8]:
+        """Returns the small frame as BGR, at its own width and the main stream's aspect ratio."""
+        width = self.small.size[0]
+        size = width, max(1, round(width * self.size[1] / self.size[0]))
+        source = self.small.source
+        return source.to_bgr(size=size) if isinstance(source, YuvImage) else _resized(source, size)
+
     def lacks_detail(self, scale: float = 0.0) -> bool:
         """Returns whether the main stream's frame is still to be had, and would be better for a
         reader that scales it down by *scale*."""

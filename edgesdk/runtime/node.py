@@ -40,6 +40,7 @@ from edgesdk.runtime.models.manager import (
     no_progress,
     open_sessions,
 )
+from edgesdk.runtime.models.thread_count import ThreadControl
 from edgesdk.runtime.node_deprecated import DeprecatedNodeMembers
 from edgesdk.runtime.node_spec import (
     Changes,
@@ -172,6 +173,7 @@ class Node(DeprecatedNodeMembers):
         self.dispatcher = FrameDispatcher(
             lambda: self.pipeline_manager.polled, self._sweep, [self.host.swept]
         )
+        self._has_fixed_threads = config.node.threads is not None
         loader = open_sessions(self.registry, config.node, parallel=self._parallel())
         self.inference = InferenceService(
             self.name,
@@ -199,6 +201,9 @@ class Node(DeprecatedNodeMembers):
             lambda: self.feeds.values(), self._exchange_pressure, self.executor_pool.utilisation
         )
         self._decode_control = DecodeControl(lambda: self.feeds.values())
+        self._thread_control = ThreadControl(
+            cores(), self._cpu_load, self.model_manager.use_threads
+        )
         self.analysis_rates = AnalysisRates()
         self._plans = PlanBuilder(
             self.registry, loader, self.inference, self._join, standing=standing
@@ -223,6 +228,22 @@ class Node(DeprecatedNodeMembers):
         if self._standing or not files or not all(source.lossless for source in files):
             return 1
         return min(MAX_PARALLEL, self.config.node.threads or cores())
+
+    def _cpu_load(self) -> tuple[int, int, float]:
+        """Returns the figures for :class:`ThreadControl`; no cost if the thread count is fixed."""
+        plan = self.plan
+        if plan is None or self._has_fixed_threads:
+            return 0, 0, 0.0
+
+        applications = plan.applications.values()
+        deadline_ns = min((application.deadline_ns for application in applications), default=0)
+        # Clients' deadlines are not known in advance, and the threads may affect the last bits.
+        is_exact = any(application.exact for application in applications)
+        has_files = any(source.lossless for source in self.spec.sources.values())
+        if self.config.serve is not None or is_exact or has_files:
+            deadline_ns = 0
+        cost_ns = max((m.costs_ns[0] for m in self.model_manager.adjustable_models), default=0)
+        return cost_ns, deadline_ns, self.executor_pool.utilisation()
 
     @property
     def config(self) -> Config:
@@ -423,13 +444,13 @@ class Node(DeprecatedNodeMembers):
         """Returns the counters so far, or the final ones after :meth:`stop`."""
         return summarise(self)
 
-    def preview(self, camera: str) -> Preview:
-        """Opens a live preview of *camera*; close it when done. Raises KeyError for an unknown
-        camera.
+    def preview(self, camera: str, *, small: bool = False) -> Preview:
+        """Opens a live preview of *camera*; close it when done. A *small* one may show the camera's
+        sub-stream. Raises KeyError for an unknown camera.
         """
         if camera not in self.spec.cameras:
             raise KeyError(camera)
-        return self.previews.open(camera)
+        return self.previews.open(camera, small=small)
 
     def observe(self, observer: Observer, *, every_frame: bool = False) -> None:
         """Calls *observer* with each passed frame, its pixels and its results. With *every_frame*,
@@ -528,14 +549,18 @@ class Node(DeprecatedNodeMembers):
             self._finished.set()
         self.ladder_control.poll(now_ns)
         self._decode_control.poll(now_ns)
+        self._thread_control.poll(now_ns)
         self.analysis_rates.poll(self.feeds.values(), now_ns)
         backlogs = (feed.pipeline.backlog for feed in self.feeds.values())
         self._health.poll(lambda: self.spec.applications, backlogs, now_ns)
         self.pipeline_manager.identities.poll(now_ns)
 
-    def _keep_pixels(self, camera: str, keep: bool) -> None:
+    def _keep_pixels(self, camera: str, keep: bool, full_frames: bool) -> None:
         feed = self.feeds.get(camera)
         if feed is not None:
             is_observed = bool(self.inference.observers) or self.publishes_images(camera)
             feed.pipeline.keep_pixels = keep or is_observed
-            feed.watch(keep or self.inference.observes_every_frame)
+            feed.watch(
+                keep or self.inference.observes_every_frame,
+                full_frames=full_frames or bool(self.inference.observers),
+            )

@@ -216,6 +216,23 @@ def with_sources(config: Config, uris: Mapping[str, str]) -> dict[str, CameraCon
     return cameras
 
 
+def _source_of(name: str, camera: CameraConfig, node: NodeConfig) -> Source:
+    """Returns the source of *camera*, with its sub-stream or idle mode if it can have them."""
+    replace = msgspec.structs.replace
+    source = parse_source(camera.uri)
+    source = replace(source, decode=source.decode or node.decode or "")
+    if camera.substream is not None:
+        substream = parse_source(camera.substream)
+        if source.is_network_camera and substream.is_network_camera:
+            return replace(source, substream=substream)
+        log.warning("camera %s: substream is ignored unless both streams are RTSP or HTTP", name)
+    if camera.idle == "keyframes":
+        if source.is_network_camera:
+            return replace(source, idle=True)
+        log.warning("camera %s: idle is ignored unless the source is RTSP or HTTP", name)
+    return source
+
+
 def resolve(
     config: Config,
     apps: Sequence[Application[Any] | str] = (),
@@ -232,11 +249,7 @@ def resolve(
     application without any of its cameras, unless the node is *standing*.
     """
     full_config = with_sources(config, cameras or {})
-    sources = {name: parse_source(camera.uri) for name, camera in full_config.items()}
-    sources = {
-        name: msgspec.structs.replace(source, decode=source.decode or config.node.decode or "")
-        for name, source in sources.items()
-    }
+    sources = {name: _source_of(name, camera, config.node) for name, camera in full_config.items()}
     if out is None and config.results.out is not None:
         out = Path(config.results.out)
     placements = _applications(apps, config, full_config, standing, workers)

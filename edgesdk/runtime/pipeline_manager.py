@@ -19,7 +19,7 @@ from edgesdk.runtime.accounting.ledger import Ledger
 from edgesdk.runtime.isolation.proxies import WorkerStep
 from edgesdk.runtime.models.session import KnownModel
 from edgesdk.runtime.node_spec import NodeSpec, state_directory, terms_on
-from edgesdk.runtime.pipeline.camera import CameraFeed, rates_needed, slots_needed
+from edgesdk.runtime.pipeline.camera import CameraFeed, demand_of, slots_needed
 from edgesdk.runtime.pipeline.camera_pipeline import CameraPipeline, FrameHistory
 from edgesdk.runtime.pipeline.identities import NodeIdentities
 from edgesdk.runtime.pipeline.operator_lifetimes import OperatorLifetimes
@@ -227,7 +227,8 @@ class PipelineManager:
             spare=_SPARE_SLOTS if self._standing else 0,
         )
         watched = self._inference.observes_every_frame
-        demand = FrameDemand(rates=None if watched else rates_needed(source, pipeline.graph))
+        full_frames = bool(self._inference.observers)
+        demand = demand_of(source, pipeline.graph, watched=watched, full_frames=full_frames)
         feed = CameraFeed(
             camera,
             source,
@@ -241,6 +242,7 @@ class PipelineManager:
             waits_until_ns=waits_until_ns,
             frames_allowed=lambda: self._store.frames_allowed(camera, self.result_streams),
             watched=watched,
+            full_frames=full_frames,
         )
         if source.kind is Kind.RING:
             self._store.open_ring(camera, source.location, feed.epoch_of)

@@ -346,6 +346,7 @@ class PreviewFrame:
         measurements: ``to_json()`` of the other outputs, with the same keys.
         shapes: The applications' lines and zones.
         regions: The regions that detectors processed, labelled by kind.
+        scale: The size of *pixels*, relative to the frame that the boxes refer to.
     """
 
     incarnation: int
@@ -356,6 +357,7 @@ class PreviewFrame:
     measurements: Mapping[str, Any] = field(default_factory=dict)
     shapes: Sequence[PreviewShape] = ()
     regions: Sequence[Detections] = ()
+    scale: float = 1.0
 
 
 class Preview(Protocol):
@@ -434,8 +436,9 @@ class NodeView(Protocol):
     def snapshot(self) -> NodeSnapshot:
         """Returns the current counters, in well under a millisecond and without slow waits."""
 
-    def preview(self, camera: str) -> Preview:
-        """Opens a live preview of *camera*. Raises KeyError for an unknown camera."""
+    def preview(self, camera: str, *, small: bool = False) -> Preview:
+        """Opens a live preview of *camera*, which may show its sub-stream if it is *small*. Raises
+        KeyError for an unknown camera."""
 
 
 _WINDOW_S = 3.0

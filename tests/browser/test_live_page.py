@@ -33,7 +33,7 @@ class MockNode(SceneNode):
         self.frozen_frame = None
         self.slow = SLOW
 
-    def preview(self, camera):
+    def preview(self, camera, *, small=False):
         return MockPreview(self, camera)
 
     def snapshot(self):

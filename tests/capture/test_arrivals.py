@@ -8,7 +8,7 @@ from datetime import datetime, timezone
 import numpy as np
 import pytest
 
-from edgesdk.capture.policies.arrivals import ArrivalCorrector, ReceivedPacket
+from edgesdk.capture.policies.arrivals import ArrivalCorrector, PacketBatcher, ReceivedPacket
 from edgesdk.capture.readers.hls_times import HlsSegment, Playout, SegmentTimes, parse_segments
 from tests.capture.test_clock import CAMERA_CLOCKS
 
@@ -158,3 +158,32 @@ def test_segments_are_played_evenly_and_the_delay_of_a_stall_does_not_last():
     assert np.allclose(np.diff(due_s[:200]), 0.1, atol=0.1)
     assert due_s[200] < 50 - 20, "old segments are overdue, and so are skipped"
     assert due_s[-1] - 199.9 < 2.6
+
+
+def read_in_batches(read_s):
+    """Simulates 10 s of a reader of a 20 FPS stream, whose reads take *read_s*. Returns the batches
+    and how far it is behind at the end."""
+    batcher = PacketBatcher()
+    batches = []
+    now_ns = 0
+    for sent_ns in range(0, 10 * SECOND, SECOND // 20):
+        batcher.asked_ns = now_ns
+        now_ns = max(now_ns + round(read_s * SECOND), sent_ns)
+        batch = batcher.add(ReceivedPacket(sent_ns, 1, False, sent_ns, now_ns))
+        if batch:
+            batches.append(batch)
+            now_ns += batcher.pause_after(batch[-1], SECOND // 5)
+    return batches, (now_ns - sent_ns) / SECOND
+
+
+def test_packets_that_are_read_in_batches_keep_their_arrival_times():
+    batches, _ = read_in_batches(read_s=0.0001)
+    assert {len(batch) for batch in batches[3:]} == {5}
+    for batch in batches[3:]:
+        assert [packet.arrived_ns for packet in batch] == [packet.data for packet in batch]
+        assert {packet.due_ns for packet in batch} == {batch[-1].data}
+
+
+def test_a_reader_on_a_busy_cpu_does_not_fall_behind_by_pausing():
+    _, behind_s = read_in_batches(read_s=0.01)
+    assert behind_s < 0.5

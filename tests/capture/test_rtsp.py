@@ -95,13 +95,13 @@ def test_frames_that_depend_on_a_lost_packet_are_dropped(
                     viewer.sendall(message)
 
     # The server has no UDP, over which FFmpeg counts packets by itself.
-    count = {"reorder_queue_size": "2"}
+    count = {"reorder_queue_size": "2", "rtsp_transport": "tcp"}
     given = av.open
     monkeypatch.setattr(
         av, "open", lambda *a, options, **k: given(*a, options=options | count, **k)
     )
     with camera(relay) as place:
-        images, reader = decode(f"rtsp://{place}/stream.mp4?play_count=0", 24)
+        images, reader = decode(f"rtsp://{place}/stream.mp4?play_count=0&edge.transport=udp", 24)
     assert [read_index(image) for image in images] == [*range(10), *range(20, 34)]
     assert reader.damaged == 10
 

@@ -66,6 +66,8 @@ OTHER = {
     "cameras.door.uri": f"{URI}&seed=2",
     "cameras.door.queue": 2,
     "cameras.door.slots": 20,
+    "cameras.door.substream": "rtsp://127.0.0.1:9/sub",
+    "cameras.door.idle": "keyframes",
     "cameras.door.frames": "node",
     "cameras.door.keep": "2d",
     "cameras.door.place": "b",

@@ -13,7 +13,7 @@ from typing import Generic, TypeVar
 
 from edgesdk.support.time_units import SECOND
 
-__all__ = ["ArrivalCorrector", "ReceivedPacket"]
+__all__ = ["ArrivalCorrector", "PacketBatcher", "ReceivedPacket"]
 
 T = TypeVar("T")
 
@@ -29,6 +29,13 @@ _START_BURST_SPEED = 4
 _START_STEP_MAX_NS = SECOND
 _RATE_WINDOW_NS = 10 * SECOND
 _DEFAULT_STEP_NS = SECOND // 25
+
+# A read that takes longer has waited for its packet.
+_PROMPT_READ_NS = SECOND // 200
+_MAX_BATCH_PACKETS = 32
+# A packet is current if it is hardly later than those were that followed each other steadily.
+_CURRENT_NS = SECOND // 20
+_STEADY_NS = SECOND // 200
 
 
 @dataclass(slots=True, eq=False)
@@ -189,8 +196,55 @@ class ArrivalCorrector(Generic[T]):
         return held
 
 
+class PacketBatcher(Generic[T]):
+    """Lets a reader pause while packets collect in its socket, and restores their arrival times.
+
+    After a pause, the batch ends with the first packet that had to be waited for, whose time is
+    therefore true. The reader sets :attr:`asked_ns` before each read.
+    """
+
+    def __init__(self) -> None:
+        self.asked_ns = 0
+        self._batch: list[ReceivedPacket[T]] = []
+        self._has_paused = False
+        # Arrival minus timestamp: of the last batch's newest packet, and of a current one.
+        self._lateness_ns = 0
+        self._current_lateness_ns: int | None = None
+
+    def add(self, packet: ReceivedPacket[T]) -> list[ReceivedPacket[T]]:
+        """Takes a packet as it is read. Returns the batch if that completes it."""
+        self._batch.append(packet)
+        was_waiting = packet.arrived_ns - self.asked_ns <= _PROMPT_READ_NS
+        if self._has_paused and was_waiting and len(self._batch) < _MAX_BATCH_PACKETS:
+            return []
+        return self.flush()
+
+    def flush(self) -> list[ReceivedPacket[T]]:
+        """Returns the batch. The time that each packet has waited becomes its delay."""
+        batch, self._batch = self._batch, []
+        self._has_paused = False
+        _backdate(batch)
+        for packet in batch:
+            packet.delay_ns += batch[-1].arrived_ns - packet.arrived_ns
+        return batch
+
+    def pause_after(self, newest: ReceivedPacket[T], wanted_ns: int) -> int:
+        """Returns *wanted_ns*, or 0 unless *newest* is current: a read is also slow on a busy CPU,
+        and a reader that paused then would fall further behind."""
+        if not wanted_ns or newest.stamp_ns is None:
+            return 0
+
+        lateness_ns = newest.arrived_ns - newest.stamp_ns
+        if abs(lateness_ns - self._lateness_ns) <= _STEADY_NS:  # a backlog would have shrunk
+            self._current_lateness_ns = lateness_ns
+        self._lateness_ns = lateness_ns
+        current_ns = self._current_lateness_ns
+        self._has_paused = current_ns is not None and lateness_ns <= current_ns + _CURRENT_NS
+        return wanted_ns if self._has_paused else 0
+
+
 def _backdate(packets: list[ReceivedPacket[T]]) -> None:
-    """Dates the first *packets* of a connection by their distance from the newest one."""
+    """Dates *packets* that have arrived together by their distance from the newest one."""
     for index in reversed(range(len(packets) - 1)):
         packet = packets[index]
         following = packets[index + 1]

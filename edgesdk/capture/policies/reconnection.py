@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from http import HTTPStatus
 
+from edgesdk.capture.frames import CameraRefusal
 from edgesdk.support.backoff import Backoff
 
 __all__ = ["ReconnectionDelays"]
@@ -38,6 +39,13 @@ class ReconnectionDelays:
     def failures(self) -> int:
         """Returns the number of connections that have ended since the last stable one began."""
         return self._prompt.failures
+
+    def after(self, error: Exception, elapsed_s: float, *, has_delivered: bool) -> float:
+        """Returns the delay after a connection that *error* has ended after *elapsed_s* seconds."""
+        if has_delivered:
+            return self.after_frames(elapsed_s)
+        status = error.status if isinstance(error, CameraRefusal) else 0
+        return self.after_failure(status, elapsed_s)
 
     def after_frames(self, connected_s: float) -> float:
         """Returns the delay after a connection of *connected_s* seconds that delivered frames."""

@@ -11,13 +11,24 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 if TYPE_CHECKING:
     from av import Packet, VideoCodecContext, VideoFrame
 
-__all__ = ["INTERFACES", "SOFTWARE", "Interface", "VideoDecoder", "interfaces_here"]
+    from edgesdk.capture.source import Source
+
+__all__ = [
+    "INTERFACES",
+    "SOFTWARE",
+    "Interface",
+    "VideoDecoder",
+    "configure_decoder",
+    "interfaces_here",
+]
 
 log = logging.getLogger(__name__)
 
 SOFTWARE = "software"
 # A hardware decoder buffers some frames. Without output after this many packets it has failed.
 _MAX_UNDECODED_PACKETS = 32
+# Decoders that report damage only if told to raise errors. The others flag the frame.
+_RAISE_DAMAGE = ("hevc", "mjpeg")
 
 
 class Interface(NamedTuple):
@@ -158,3 +169,18 @@ class VideoDecoder:
             return None
         opened: VideoCodecContext = context
         return opened
+
+
+def configure_decoder(
+    source: Source, codec: str, recorded: bool, qp: bool, context: VideoCodecContext
+) -> None:
+    """Sets a decoder of *source* up, before it is opened."""
+    context.options = {
+        "max_pixels": str(source.max_pixels),
+        "export_side_data": "venc_params" if qp else "0",
+        "err_detect": "explode" if codec in _RAISE_DAMAGE else "0",
+    }
+    context.copy_opaque = recorded
+    context.thread_count = source.threads
+    # Frame threading adds one frame of latency per thread, too much for a live source.
+    context.thread_type = "SLICE" if source.live else "AUTO"

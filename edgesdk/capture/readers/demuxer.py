@@ -11,6 +11,7 @@ from edgesdk.capture.policies.arrivals import ReceivedPacket
 from edgesdk.capture.readers.ffmpeg_open import listening, open_container
 from edgesdk.capture.readers.receiver import Receiver
 from edgesdk.capture.source import Kind, Source
+from edgesdk.errors import CaptureError
 from edgesdk.support.time_units import SECOND
 
 if TYPE_CHECKING:
@@ -60,20 +61,50 @@ class Demuxer:
             has_duration = any(stream.frames for stream in container.streams.video)
         return has_size or has_duration or "hls" in container.format.name
 
-    def packets(self, stream: VideoStream) -> Iterator[ReceivedPacket[Packet[Any]]]:
-        """Yields the packets of *stream*; call it once. Raises FFmpeg's errors, and Silent."""
+    def video_stream(self) -> VideoStream:
+        """Returns the first video stream that can be decoded. Raises CaptureError."""
+        for stream in self.container.streams.video:
+            if stream.codec_context is not None:
+                return stream
+
+        message = "the source has no video stream"
+        if self.container.streams.video:
+            message = "the video uses a codec that FFmpeg does not support"
+        raise CaptureError(f"{self._source.redacted}: {message}")
+
+    def frame_rate(self, stream: VideoStream) -> float:
+        """Returns the rate that the user has set or *stream* declares, or 0."""
+        rate = self._source.fps or float(stream.average_rate or stream.guessed_rate or 0.0)
+        return rate if 0.0 < rate < 1000.0 else 0.0
+
+    def pixel_aspect(self, stream: VideoStream) -> float:
+        """Returns the width of a pixel of *stream*, over its height."""
+        context = stream.codec_context
+        # The pixel density in a JPEG header is meant for printing, not the pixel aspect ratio.
+        if context.name == "mjpeg":
+            return 1.0
+        return float(stream.sample_aspect_ratio or context.sample_aspect_ratio or 1.0)
+
+    def packets(
+        self, stream: VideoStream, batch_ns: Callable[[], int] = lambda: 0
+    ) -> Iterator[ReceivedPacket[Packet[Any]]]:
+        """Yields the packets of *stream*; call it once. Raises FFmpeg's errors, and Silent. For
+        *batch_ns*, see :class:`Receiver`."""
         if not self.is_real_time:
             yield from self._demux(stream)
             return
 
         # FFmpeg enforces the timeout, except while it waits for a segment.
         timeout_s = None if self._hls is None else 2 * self._source.timeout
+        # The buffer of a UDP socket may overflow, and HLS comes in segments anyway.
+        can_batch = self._hls is None and self._source.transport == "tcp"
         self._receiver = Receiver(
             self._demux(stream),
             self.container.close,
             self._sleep,
             is_dated=self._hls is not None,
             timeout_s=timeout_s,
+            batch_ns=batch_ns if can_batch else lambda: 0,
         )
         try:
             yield from self._receiver
@@ -96,10 +127,12 @@ class Demuxer:
 
         packets = self.container.demux(stream)
         is_rtsp = self._source.kind is Kind.RTSP
+        # Listening makes every trace message of FFmpeg take the GIL.
+        may_lose_packets = is_rtsp and self._source.transport == "udp"
         is_first = True
         try:
             while True:
-                with listening(is_rtsp, av.logging.WARNING, this_thread=True) as log:
+                with listening(may_lose_packets, av.logging.WARNING, this_thread=True) as log:
                     packet = next(packets, None)
                 if packet is None:
                     return

@@ -14,7 +14,12 @@ from edgesdk.capture.frames import DecodedFrame, FrameConverter, write_nothing
 from edgesdk.capture.jpeg import DamagedJpeg, JpegCheck, read_header
 from edgesdk.capture.policies.arrivals import ReceivedPacket
 from edgesdk.capture.readers.backlog import Backlog, HeldPacket
-from edgesdk.capture.readers.decoder import SOFTWARE, VideoDecoder, interfaces_here
+from edgesdk.capture.readers.decoder import (
+    SOFTWARE,
+    VideoDecoder,
+    configure_decoder,
+    interfaces_here,
+)
 from edgesdk.capture.readers.demuxer import Demuxer, nanoseconds
 from edgesdk.capture.readers.ffmpeg_open import capture_error, listening
 from edgesdk.capture.recording.recorder import FramePlace, Recorder
@@ -24,7 +29,6 @@ from edgesdk.support.time_units import SECOND
 
 if TYPE_CHECKING:
     from av import Packet, VideoCodecContext, VideoFrame
-    from av.video.stream import VideoStream
 
 __all__ = ["FFmpegReader"]
 
@@ -37,8 +41,6 @@ _MISSING = "Frame num gap"
 # Its error messages. Frames that reference the damaged one but are displayed earlier are not
 # flagged.
 _ERRORS = ("Missing reference picture", "reference picture missing", "error while decoding MB")
-# Decoders that report damage only if told to raise errors. The others flag the frame.
-_RAISE_DAMAGE = ("hevc", "mjpeg")
 # A live source with only damaged frames is reconnected this long after its timeout.
 _DAMAGED_SECONDS = 5.0
 _INTRA = 1  # AV_PICTURE_TYPE_I
@@ -122,7 +124,7 @@ class FFmpegReader:
         self._demuxer = Demuxer(source, sleep)
         self._container = self._demuxer.container
         try:
-            self._stream = self._choose_stream()
+            self._stream = self._demuxer.video_stream()
             self._note_stream()
             # The quantisation of MJPEG is read from its headers, and its damage from the decoder.
             use_hardware = source.decode == "auto" and self._codec != "mjpeg" and not copy
@@ -132,25 +134,13 @@ class FFmpegReader:
             context = self._stream.codec_context
             context = context if keys_only else _strict_decoder(context)
             # A bound method would create a reference cycle that keeps all frames alive.
-            prepare = partial(_prepare, source, self._codec, recorder is not None, qp)
+            prepare = partial(configure_decoder, source, self._codec, recorder is not None, qp)
             self._decoder = VideoDecoder(context, prepare, interfaces)
             if keys_only:
                 context.skip_frame = "NONKEY"
         except BaseException:
             self._demuxer.close()
             raise
-
-    def _choose_stream(self) -> VideoStream:
-        for stream in self._container.streams.video:
-            if stream.codec_context is not None:
-                return stream
-        video_streams = self._container.streams.video
-        message = (
-            ("the video uses a codec that FFmpeg does not support")
-            if video_streams
-            else ("the source has no video stream")
-        )
-        raise CaptureError(f"{self._source.redacted}: {message}")
 
     @property
     def codec(self) -> str:
@@ -174,10 +164,7 @@ class FFmpegReader:
         self._codec = context.name
         self._time_base = self._stream.time_base
         self._source.refuse_bomb(context.width, context.height)
-        rate = self._source.fps or float(
-            self._stream.average_rate or self._stream.guessed_rate or 0.0
-        )
-        self._rate = rate if 0.0 < rate < 1000.0 else 0.0
+        self._rate = self._demuxer.frame_rate(self._stream)
         raw = os.path.splitext(self._source.location)[1].lower() in RAW_FORMATS
         self._by_index = self._source.kind is Kind.FILE and (raw or self._source.fps > 0.0)
         self._arrives = self._demuxer.is_real_time
@@ -483,7 +470,8 @@ class FFmpegReader:
             return None
         self._whole_at = time.monotonic()
         self._source.refuse_bomb(frame.width, frame.height)
-        decoded_frame = self._converter.wrap(frame, aspect=self._pixel_aspect(), qp=qp)
+        aspect = self._demuxer.pixel_aspect(self._stream)
+        decoded_frame = self._converter.wrap(frame, aspect=aspect, qp=qp)
         self._size = decoded_frame.width, decoded_frame.height
         decoded_frame.recorded = frame.opaque
         place = decoded_frame.recorded
@@ -505,13 +493,6 @@ class FFmpegReader:
         else:
             decoded_frame.media_ns = presented
         return decoded_frame
-
-    def _pixel_aspect(self) -> float:
-        # The pixel density in a JPEG header is meant for printing, not the pixel aspect ratio.
-        if self._codec == "mjpeg":
-            return 1.0
-        context = self._stream.codec_context
-        return float(self._stream.sample_aspect_ratio or context.sample_aspect_ratio or 1.0)
 
     def _jpeg_qp(self, packet: Packet[Any]) -> int:
         if not self._qp or self._codec != "mjpeg" or not packet.size:
@@ -567,18 +548,3 @@ def _strict_decoder(context: VideoCodecContext) -> VideoCodecContext:
         return context
     strict.extradata = context.extradata
     return cast("VideoCodecContext", strict)
-
-
-def _prepare(
-    source: Source, codec: str, recorded: bool, qp: bool, context: VideoCodecContext
-) -> None:
-    """Sets a decoder of *source* up, before it is opened."""
-    context.options = {
-        "max_pixels": str(source.max_pixels),
-        "export_side_data": "venc_params" if qp else "0",
-        "err_detect": "explode" if codec in _RAISE_DAMAGE else "0",
-    }
-    context.copy_opaque = recorded
-    context.thread_count = source.threads
-    # Frame threading adds one frame of latency per thread, too much for a live source.
-    context.thread_type = "SLICE" if source.live else "AUTO"

@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from typing import Generic, TypeVar
 
-from edgesdk.capture.policies.arrivals import ArrivalCorrector, ReceivedPacket
+from edgesdk.capture.policies.arrivals import ArrivalCorrector, PacketBatcher, ReceivedPacket
 from edgesdk.capture.policies.shedding import LagPolicy
 from edgesdk.support.time_units import SECOND
 
@@ -37,6 +37,8 @@ class Receiver(Generic[T]):
         sleep: Waits for a packet's due time.
         is_dated: The packets have their true times, which need no correction.
         timeout_s: Raise TimeoutError after waiting this long for a packet.
+        batch_ns: Returns for how long packets may collect in the socket, which saves waking two
+            threads for each. That wait counts as their ``delay_ns``.
     """
 
     def __init__(
@@ -47,7 +49,9 @@ class Receiver(Generic[T]):
         *,
         is_dated: bool = False,
         timeout_s: float | None = None,
+        batch_ns: Callable[[], int] = lambda: 0,
     ) -> None:
+        self._batch_ns = batch_ns
         self._packets = packets
         self._close_source = close_source
         self._sleep = sleep
@@ -143,15 +147,29 @@ class Receiver(Generic[T]):
         self._close_source()
 
     def _receive(self) -> None:
-        for packet in self._packets:
-            with self._changed:
+        batcher: PacketBatcher[T] = PacketBatcher()
+        try:
+            for packet in self._packets:
+                batch = batcher.add(packet)
+                if batch and not self._hand_over(batch):
+                    return
+                pause_ns = batcher.pause_after(batch[-1], self._batch_ns()) if batch else 0
+                if pause_ns:
+                    time.sleep(pause_ns / SECOND)
+                batcher.asked_ns = time.monotonic_ns()
+        finally:
+            self._hand_over(batcher.flush())
+
+    def _hand_over(self, batch: list[ReceivedPacket[T]]) -> bool:
+        """Queues *batch*, and waits for room. Returns False once the receiver is closed."""
+        with self._changed:
+            for packet in batch:
                 self._queued_bytes += packet.size + _ENTRY_BYTES
                 self._enqueue([packet] if self._corrector is None else self._corrector.add(packet))
-                self._changed.notify_all()
+            self._changed.notify_all()
 
-                self._changed.wait_for(lambda: self._queued_bytes < _QUEUE_BYTES or self._is_closed)
-                if self._is_closed:
-                    return
+            self._changed.wait_for(lambda: self._queued_bytes < _QUEUE_BYTES or self._is_closed)
+            return not self._is_closed
 
     def _enqueue(self, packets: list[ReceivedPacket[T]]) -> None:
         self._queue.extend(packets)

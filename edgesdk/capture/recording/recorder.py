@@ -138,6 +138,10 @@ class Recorder:
         """Returns why frames are not reaching the disk now; None if they are."""
         return self._writer.error or self._error
 
+    def write_in_batches(self, enabled: bool) -> None:
+        """Lets frames wait up to half a second for the disk, which a killed process then loses."""
+        self._writer.is_lazy = enabled
+
     def place(
         self, packet: Packet[Any], stream: VideoStream | tuple[str, int, int], age_ns: int = 0
     ) -> None:

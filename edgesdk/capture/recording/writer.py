@@ -22,6 +22,7 @@ QUEUE_BYTES = 32 << 20
 _ENTRY_BYTES = 256  # overhead per entry
 _SLOW_SECONDS = 3.0
 _IDLE_SECONDS = 0.5
+_MAX_RUN = 32  # entries
 _FILE_MS = struct.Struct("<I")
 
 
@@ -42,7 +43,7 @@ class _Entry(NamedTuple):
     file: VideoFile
     video: bytes
     frames: int
-    row: bytes
+    rows: tuple[bytes, ...]
     last: bool
 
 
@@ -50,11 +51,12 @@ class RecordingWriter:
     """Appends video and index rows to their files, in order, through a bounded queue.
 
     One thread adds; no method but :meth:`close` waits or raises. ``lost`` counts the frames that
-    the disk refused.
+    the disk refused. While it ``is_lazy``, it writes only twice per second.
     """
 
     def __init__(self) -> None:
         self.lost = 0
+        self.is_lazy = False
         self._error: str | None = None
         self._entries: deque[_Entry] = deque()
         self._wake: queue.SimpleQueue[bool] = queue.SimpleQueue()
@@ -88,11 +90,11 @@ class RecordingWriter:
         """Queues *data*, which contains *frames* frames. *last* closes the file."""
         # A frame's row follows at once, and wakes the thread for both.
         wake = last or bool(self._entries)
-        self._add(_Entry(file, data, frames, b"", last), wake)
+        self._add(_Entry(file, data, frames, (), last), wake)
 
     def add_row(self, file: VideoFile, row: bytes) -> None:
         """Queues an index row: a FRAME_ROW without its first field, which the writer knows."""
-        self._add(_Entry(file, b"", 0, row, False), True)
+        self._add(_Entry(file, b"", 0, (row,), False), True)
 
     def close(self, timeout: float) -> None:
         """Flushes the queue for up to *timeout* seconds. Idempotent."""
@@ -103,7 +105,7 @@ class RecordingWriter:
         self._bytes_in += len(entry.video) + _ENTRY_BYTES
         self._frames_in += entry.frames
         self._entries.append(entry)
-        if wake:
+        if wake and not self.is_lazy:
             self._wake.put(True)
 
     def _run(self) -> None:
@@ -112,12 +114,25 @@ class RecordingWriter:
             with contextlib.suppress(queue.Empty):
                 running = self._wake.get(timeout=_IDLE_SECONDS)
             while self._entries:
-                entry = self._entries.popleft()
+                entry, count = self._take_run()
                 self._busy_since = time.monotonic()
                 self._write(entry)
                 self._busy_since = None
-                self._bytes_out += len(entry.video) + _ENTRY_BYTES
+                self._bytes_out += len(entry.video) + count * _ENTRY_BYTES
                 self._frames_out += entry.frames
+
+    def _take_run(self) -> tuple[_Entry, int]:
+        """Returns the first entries of one file as one, and their number."""
+        run = [self._entries.popleft()]
+        file = run[0].file
+        while self._entries and len(run) < _MAX_RUN and not run[-1].last:
+            if self._entries[0].file is not file:
+                break
+            run.append(self._entries.popleft())
+
+        video = b"".join(entry.video for entry in run)
+        rows = tuple(row for entry in run for row in entry.rows)
+        return _Entry(file, video, sum(entry.frames for entry in run), rows, run[-1].last), len(run)
 
     def _write(self, entry: _Entry) -> None:
         file = entry.file
@@ -127,19 +142,23 @@ class RecordingWriter:
         try:
             if not file.created:
                 self._create(file)
-            if entry.row:
-                _append_row(file.hour, _FILE_MS.pack(file.file_ms) + entry.row)
-            else:
-                self._append_video(file, entry.video)
+            self._append_video(file, entry.video)
             if entry.last:
                 self._close_video()
         except OSError as error:
             self.lost += entry.frames
             self._error = f"not recorded: {error.strerror or error}"
-            # The row of a frame may follow the end of its file, and the beginning of the next.
-            if not entry.row or not file.created:
-                file.failed = True
-                self._abandon(file)
+            file.failed = True
+            self._abandon(file)
+            return
+
+        # The row of a frame may follow the end of its file, and the beginning of the next.
+        prefix = _FILE_MS.pack(file.file_ms)
+        try:
+            if entry.rows:
+                _append_rows(file.hour, b"".join(prefix + row for row in entry.rows))
+        except OSError as error:
+            self._error = f"not recorded: {error.strerror or error}"
 
     def _append_video(self, file: VideoFile, data: bytes) -> None:
         if not data:
@@ -183,11 +202,11 @@ class RecordingWriter:
                 path.unlink()
 
 
-def _append_row(hour: Path, row: bytes) -> None:
+def _append_rows(hour: Path, rows: bytes) -> None:
     if not hour.is_dir():
         hour.mkdir(parents=True, exist_ok=True, mode=0o700)
     with locked_folder(hour), open(os.path.join(hour, FRAMES_FILE), "ab", buffering=0) as index:
         half = index.tell() % FRAME_ROW.itemsize
         if half:  # a partial write from a full disk or a power failure
             index.truncate(index.tell() - half)
-        index.write(row)
+        index.write(rows)

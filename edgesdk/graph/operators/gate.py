@@ -18,6 +18,8 @@ from edgesdk.graph.operators.motion_images import SIDE, small_grey
 # An 80 px person would otherwise be a single pixel of a 4K frame's copy.
 _LARGE, _CELL, _MAX_SIDE = 1024, 9.6, 400
 DEFAULT_THRESHOLD = 0.004
+_USUAL_SENSITIVITY = 10
+_RARE_NS = 5_000_000_000
 _REFERENCE_PIXELS = 80 * 60
 _SQUARE = np.ones((2, 2), np.uint8)  # pixels that must move together
 # In fine cells, streaks of rain can be as large as a distant person. Rain shows as this many
@@ -81,8 +83,20 @@ class Gate:
 
     @property
     def still_ns(self) -> int:
-        """Returns the capture time from the last motion to the last frame."""
-        return self._last_frame[1] - self._moved_ns
+        """Returns the capture time from the last motion to the last frame; 0 during the hold."""
+        elapsed_ns = self._last_frame[1] - self._moved_ns
+        return elapsed_ns if elapsed_ns >= self._hold_ns else 0
+
+    @property
+    def needs_every_frame(self) -> bool:
+        """Returns whether it notices changes that a capture worker would miss, or passes frames
+        more often than an idle camera has any."""
+        is_sensitive = self._threshold < DEFAULT_THRESHOLD or self._sensitivity < _USUAL_SENSITIVITY
+        return is_sensitive or (self._every_ns is not None and self._every_ns < _RARE_NS)
+
+    def counted_pixels(self, shape: tuple[int, int]) -> NDArray[np.bool_]:
+        """Marks where motion opens the gate, in an image of the whole frame that has *shape*."""
+        return GateAreas(FrameView(np.zeros(shape, np.uint8)), shape, *self._polygons).counted
 
     def step(self, view: FrameView, info: FrameInfo) -> bool:
         now = info.capture_mono_ns

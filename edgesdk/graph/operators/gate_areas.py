@@ -54,7 +54,7 @@ class GateAreas:
         in_zone = np.ones(shape, np.bool_) if zone is None else mask_of([zone], view, shape)
         eligible = in_zone & ~mask_of(ignore, view, shape)
         self.zone_pixels = int(in_zone.sum())
-        self.counted = eligible.copy()
+        self.counted: NDArray[np.bool_] = eligible.copy()
         self._passable = []
         for polygon in ignore_until_entered:
             pixels = eligible & mask_of([polygon], view, shape)

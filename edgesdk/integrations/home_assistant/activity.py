@@ -8,6 +8,7 @@ import time
 from collections import defaultdict, deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -110,22 +111,34 @@ class ActivityTracker:
 
     def _take(self, stream: StreamName, origin: ResultOrigin) -> None:
         app, camera = stream
-        events, image = self._objects[camera].update(app, origin), None
-        if events and origin.view is not None and self._allows_image(camera):
-            image = _marked_copy(origin.view, events)
+        events = self._objects[camera].update(app, origin)
+        if events:
+            view = origin.view if self._allows_image(camera) else None
+            if view is not None and view.reduced is not None and view.reduced.lacks_detail():
+                view.reduced.request_detail(partial(self._queue_events, camera, events, view))
+            else:
+                self._queue_events(camera, events, view)
+
         zones = {stage.index for stage in origin.stages if stage.planned.is_zone}
         with self._lock:
             now_s = self._clock()
             self._unanalysed.pop(stream, None)
-            self._events.extend((now_s, camera, event.attributes) for event in events)
-            if image is not None:
-                self._images[camera] = image
             for output, index in origin.outputs.items():
                 zone = output_name(stream, output)
                 if index in zones and origin.values[index].fields["now"]:
                     self._empty[zone] = _Run()
                 elif zone in self._empty:
                     self._empty[zone].extend(now_s)
+
+    def _queue_events(
+        self, camera: str, events: Sequence[ObjectEvent], view: FrameView | None
+    ) -> None:
+        image = None if view is None else _marked_copy(view, events)
+        with self._lock:
+            now_s = self._clock()
+            self._events.extend((now_s, camera, event.attributes) for event in events)
+            if image is not None:
+                self._images[camera] = image
 
 
 def _marked_copy(view: FrameView, events: Sequence[ObjectEvent]) -> NDArray[np.uint8]:

@@ -53,7 +53,7 @@ def draw(frame: PreviewFrame, max_width: int = 960, *, regions: bool = False) ->
     if canvas is frame.pixels:  # a resize to the same size may hand back its input
         canvas = canvas.copy()
     for examined in frame.regions if regions else ():
-        _draw_regions(canvas, examined, scale)
+        _draw_regions(canvas, examined, scale * frame.scale)
     _draw_results(canvas, frame, scale)
     return _encode(canvas)
 
@@ -79,7 +79,7 @@ def _draw_results(canvas: Canvas, frame: PreviewFrame, scale: float) -> None:
     for shape in frame.shapes:
         _draw_shape(canvas, shape, frame.measurements)
     for detections in frame.detections.values():
-        _draw_boxes(canvas, detections, scale)
+        _draw_boxes(canvas, detections, scale * frame.scale)
 
 
 def _zoom(canvas: Canvas) -> float:

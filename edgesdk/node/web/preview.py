@@ -183,7 +183,7 @@ class CameraPreview:
         self.ended = False
         self.image: PreviewImage | None = None
         self._view = view
-        self._preview = view.preview(camera)
+        self._preview = view.preview(camera, small=not style.large)
         self._drawing = drawing
         self._next_number = next_number
         self._refreshing = asyncio.Lock()

@@ -22,6 +22,7 @@ class _Window:
     spans_ns: deque[int] = field(default_factory=deque)
     covered_ns: int = 0
     analysed: int = 0
+    was_held: bool = False
 
 
 class CountRates:
@@ -43,11 +44,18 @@ class CountRates:
     def hold(self, counter: PlannedOperator, info: FrameInfo) -> None:
         """Records a frame that a gate keeps from *counter*."""
         self._advance(counter, info)
+        self._windows[counter.id].was_held = True
 
     def offer(self, counter: PlannedOperator, info: FrameInfo) -> None:
         """Records a frame on its way to *counter*. :meth:`finish` must follow."""
         span_ns = self._advance(counter, info)
-        self._windows[counter.id].spans_ns.append(span_ns)
+        window = self._windows[counter.id]
+        needed_fps = OPERATORS[counter.kind].needed_fps(counter.params)
+        if window.was_held and needed_fps:
+            # A worker may leave out most frames of a still scene, which says nothing of the rate.
+            span_ns = min(span_ns, round(1e9 / needed_fps))
+        window.spans_ns.append(span_ns)
+        window.was_held = False
 
     def finish(self, counter: PlannedOperator, *, analysed: bool) -> None:
         """Records whether an offered frame has reached *counter*."""

@@ -4,19 +4,25 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import math
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from functools import partial
 from typing import TYPE_CHECKING
 
+import numpy as np
+
 from edgesdk.capture import CameraState, CameraStatus, CaptureSupervisor, Source
-from edgesdk.capture.demand import DecodeLimit, FrameTag, Rate
+from edgesdk.capture.demand import WATCHED_SHAPE, DecodeLimit, DetailRequest, FrameDemand, FrameTag
 from edgesdk.capture.source import Kind
 from edgesdk.core.ring import Bell, Frame, RingMissing, RingReader
 from edgesdk.errors import CaptureError, RingError, RingStale, UsageError
-from edgesdk.graph.frames import FrameInfo
+from edgesdk.graph.frames import FrameInfo, FrameView
+from edgesdk.graph.reduced_frames import ReducedFrame
 from edgesdk.runtime.pipeline.camera_pipeline import LOSSLESS_HELD, LOSSLESS_OPEN, CameraPipeline
 from edgesdk.runtime.pipeline.capture_times import CaptureTimeEstimator
+from edgesdk.runtime.pipeline.detail_requests import DetailRequests
 from edgesdk.runtime.pipeline.frame_views import HeldFrames, view_of
 from edgesdk.runtime.pipeline.stages import StageGraph
 
@@ -40,6 +46,8 @@ _AT_LEISURE_NS = 50_000_000
 _AFTER_ERROR_NS = 1_000_000_000
 _STATUS_INTERVAL_NS = 50_000_000
 _MAX_SLOTS = 64
+# A frame waits for the main stream's pixels for this share of its deadline.
+_DETAIL_WAIT_SHARE = 0.5
 
 
 class CameraFeed:
@@ -69,6 +77,7 @@ class CameraFeed:
         max_held: int = _MAX_SLOTS,
         frames_allowed: Callable[[], int] = lambda: LOSSLESS_OPEN,
         watched: bool = False,
+        full_frames: bool = False,
     ) -> None:
         self.name = name
         self.pipeline = pipeline
@@ -101,6 +110,9 @@ class CameraFeed:
         self._held_frames = HeldFrames(max_held)
         self._frames_allowed = frames_allowed
         self._watched = watched
+        self._full_frames = full_frames
+        self._is_idle = False
+        self._details = DetailRequests(supervisor, name, source.max_pixels)
         self._requesting = threading.Lock()
         self._listening = self._was_signalled = False
         self._origin_ns: int | None = None
@@ -126,7 +138,7 @@ class CameraFeed:
     @property
     def poll_interval_ns(self) -> int:
         """Returns how soon it must be polled again even if nothing signals."""
-        if self.pipeline.open_tasks or self._successor is not None:
+        if self.pipeline.open_tasks or self._successor is not None or self._details.are_open:
             return BUSY_POLL_NS
         if self.done:
             return IDLE_POLL_NS
@@ -158,6 +170,10 @@ class CameraFeed:
         """Returns whether the pipeline passed to :meth:`replace` is active."""
         return self._successor is None
 
+    def was_rung(self, rung: Sequence[object]) -> bool:
+        """Returns whether one of its readers is among those that a bell reports as *rung*."""
+        return self.reader in rung or self._details.reader in rung
+
     def poll(self, now_ns: int, bell: Bell, wake: Callable[[], object]) -> None:
         """Reads available frames and handles expired deadlines. The ring signals *bell*, and a
         change of the camera's state calls *wake*."""
@@ -167,6 +183,7 @@ class CameraFeed:
         if not self._listening and not self.done:
             self._listen(wake)
         self._has_more_frames = pipeline.touched = False
+        self._details.poll(now_ns, bell)
         pipeline.tick(now_ns)
         if self._until_ns and now_ns >= self._until_ns:
             pipeline.abandon()
@@ -213,6 +230,8 @@ class CameraFeed:
         full = self.pipeline.lossless and self.pipeline.open_tasks >= LOSSLESS_OPEN
         self._has_more_frames = len(frames) == room > 0 and not full
         self._check_status(now_ns, empty=room > 0 and len(frames) < room)
+        if self._source.idle or self._source.substream is not None:
+            self._report_stillness()
 
     def replace(self, pipeline: CameraPipeline, until_ns: int) -> None:
         """Switches to *pipeline*, which inherits the operators' states, once no frames are in
@@ -221,11 +240,14 @@ class CameraFeed:
         Frames still in flight at *until_ns* are dropped (``shutdown``).
         """
         self._successor, self._until_ns, self._has_more_frames = pipeline, until_ns, True
+        self._is_idle = False
         self._request()
 
-    def watch(self, watched: bool) -> None:
-        """Sets whether a preview is open, which needs every frame. Any thread."""
+    def watch(self, watched: bool, *, full_frames: bool = False) -> None:
+        """Sets whether a preview is open, which needs every frame, and whether a sub-stream's
+        frames are too small for some observer. Any thread."""
         self._watched = watched
+        self._full_frames = full_frames
         self._request()
 
     def limit_decoding(self, limit: DecodeLimit | None) -> None:
@@ -235,13 +257,29 @@ class CameraFeed:
             with contextlib.suppress(UsageError):  # the supervisor is closing
                 self._supervisor.limit_decoding(self.name, limit)
 
+    def _report_stillness(self) -> None:
+        """Lets the worker leave out frames in which it sees no change, while no gate would."""
+        graph = self.pipeline.graph
+        is_idle = graph.is_still and not any(gate.needs_every_frame for gate in graph.gates)
+        if is_idle != self._is_idle:
+            self._is_idle = is_idle
+            self._request()
+
     def _request(self) -> None:
         """Tells the capture worker which frames are needed from now on."""
         with self._requesting, contextlib.suppress(UsageError):  # the supervisor is closing
             graph = (self._successor or self.pipeline).graph
             if not self.done:  # or the name may belong to another camera
-                rates = None if self._watched else rates_needed(self._source, graph)
-                self._supervisor.request(self.name, rates)
+                demand = demand_of(
+                    self._source, graph, watched=self._watched, full_frames=self._full_frames
+                )
+                self._supervisor.request(
+                    self.name,
+                    demand.rates,
+                    full_frames=demand.full_frames,
+                    analysed_fps=demand.analysed_fps,
+                    idle=_watched_mask(graph) if self._is_idle and not self._watched else None,
+                )
 
     def _listen(self, wake: Callable[[], object]) -> None:
         def changed() -> None:
@@ -283,6 +321,7 @@ class CameraFeed:
             self.done = True
             self._count_skipped(self._read_status())
         self._close()
+        self._details.close()
 
     def _open(self, now_ns: int, bell: Bell) -> bool:
         ring, self._tagged = self._supervisor.reader_ring(self.name)
@@ -349,22 +388,36 @@ class CameraFeed:
                 tag.sequence,
                 self.incarnation,
                 *self._capture_times(frame),
-                properties.width,
-                properties.height,
+                tag.full_width or properties.width,
+                tag.full_height or properties.height,
                 properties.frame_rate,
                 tag.origin_ns,
                 tag.keyframe_interval_ns,
             )
         now = time.monotonic_ns()
-        lease = self._held_frames.keep(frame)
+        lease = self._held_frames.keep(frame, copy=bool(tag.full_width))
         try:
             view = view_of(frame, self._source.max_pixels)
+            if tag.full_width:
+                view = self._reduced_view(view, tag)
         except (RingError, CaptureError) as error:
             self.pipeline.reject(info, f"{self._source.redacted}: {error}")
         else:
             self.pipeline.frame(info, view, now, lease, tag.delay_ns)
         finally:
             lease.release()
+
+    def _reduced_view(self, small: FrameView, tag: FrameTag) -> FrameView:
+        """Wraps the pixels of a sub-stream. Raises CaptureError if the frame is too large."""
+        self._source.refuse_bomb(tag.full_width, tag.full_height)
+        fetch = partial(self._fetch_detail, tag.sequence) if tag.has_detail else None
+        return FrameView.of_reduced(ReducedFrame(small, (tag.full_width, tag.full_height), fetch))
+
+    def _fetch_detail(self, sequence: int, frame: ReducedFrame) -> None:
+        graph = self.pipeline.graph
+        timeout_ns = round(_DETAIL_WAIT_SHARE * min(graph.deadlines_ns.values()))
+        self._details.send(DetailRequest(sequence, graph.still_ns), frame, timeout_ns)
+        self.pipeline.touched = True
 
     def _capture_times(self, frame: Frame) -> tuple[int, int]:
         properties = frame.properties
@@ -456,10 +509,26 @@ class CameraFeed:
         return self.reader is None or self.reader.sequence <= (self._last or (0, 0))[1]
 
 
-def rates_needed(source: Source, graph: StageGraph) -> tuple[Rate, ...] | None:
-    """Returns the rates at which the worker of *source* may sample for *graph*; None for all
-    frames. The frames of a recording are already selected."""
-    return None if source.kind is Kind.RECORDING else graph.rates()
+def demand_of(
+    source: Source, graph: StageGraph, *, watched: bool, full_frames: bool
+) -> FrameDemand:
+    """Returns what the worker of *source* must publish for *graph*; see :meth:`CameraFeed.watch`.
+    The frames of a recording are already selected."""
+    needs_all_frames = watched or source.kind is Kind.RECORDING
+    fps = max(graph.sampled_fps.values())
+    return FrameDemand(
+        rates=None if needs_all_frames else graph.rates(),
+        full_frames=full_frames or graph.copies_before_gate,
+        analysed_fps=fps if math.isfinite(fps) else 0.0,
+    )
+
+
+def _watched_mask(graph: StageGraph) -> bytes:
+    """Returns the ``idle`` of a demand: where motion opens any gate of *graph*."""
+    mask = np.zeros(WATCHED_SHAPE, np.bool_)
+    for gate in graph.gates:
+        mask |= gate.counted_pixels(WATCHED_SHAPE)
+    return np.packbits(mask).tobytes()
 
 
 def slots_needed(

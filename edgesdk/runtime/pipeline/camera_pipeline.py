@@ -27,7 +27,7 @@ from edgesdk.runtime.isolation.proxies import continued
 from edgesdk.runtime.pipeline.backlog import OperatorBacklog
 from edgesdk.runtime.pipeline.frame_views import FrameLease
 from edgesdk.runtime.pipeline.ladders import RungChoice
-from edgesdk.runtime.pipeline.regions import warn_if_downscaled
+from edgesdk.runtime.pipeline.regions import RegionFrame, warn_if_downscaled
 from edgesdk.runtime.pipeline.results import ResultStream, Sequencer
 from edgesdk.runtime.pipeline.services import FrameHistory as FrameHistory
 from edgesdk.runtime.pipeline.services import PipelineServices
@@ -154,6 +154,7 @@ class CameraPipeline:
         """Drops all frames in flight (``shutdown``)."""
         missing = Missing(End("dropped", "shutdown"))
         for task in list(self._tasks.values()):
+            task.awaits_detail = False
             for stage in task.stages:
                 if not task.settled(stage.index):
                     task.values[stage.index] = missing
@@ -252,7 +253,9 @@ class CameraPipeline:
         """Starts every stage whose inputs are ready, and closes the results that are complete."""
         for stage in task.stages:
             if stage.index not in task.values and all(map(task.settled, stage.inputs)):
-                self._begin(task, stage, [task.values[i] for i in stage.inputs])
+                inputs = [task.values[i] for i in stage.inputs]
+                if not (stage.takes_frames and self._awaits_detail(task, stage, inputs)):
+                    self._begin(task, stage, inputs)
         for index, twin_index in task.follows.items():
             if task.settled(twin_index.index) and not task.settled(index):
                 task.values[index] = task.values[twin_index.index]
@@ -261,6 +264,42 @@ class CameraPipeline:
         if task.view is not None and not self.keep_pixels:
             self._release_pixels(task)
         self._close(task)
+
+    def _awaits_detail(self, task: FrameTask, stage: Stage, inputs: list[Any]) -> bool:
+        """Returns whether *stage* must wait for the main stream's pixels, and requests them."""
+        reduced = None if task.view is None else task.view.reduced
+        if reduced is None or not reduced.lacks_detail():
+            return False
+        if any(isinstance(value, Missing) for value in inputs):
+            return False
+
+        control = stage.regions
+        if control is None:
+            scale = stage.finest_scale(inputs)
+        elif stage.index in task.region_frames or control.has_room:
+            scale = self._region_frame(task, stage, inputs[0]).plan.finest_scale
+        else:
+            return False  # the frame is dropped
+        if not reduced.lacks_detail(scale):
+            return False
+
+        if not task.awaits_detail:
+            task.awaits_detail = True
+            reduced.request_detail(partial(self._on_detail, task))
+        return True
+
+    def _on_detail(self, task: FrameTask) -> None:
+        task.awaits_detail = False
+        if task.key in self._tasks:
+            self._advance(task)
+
+    def _region_frame(self, task: FrameTask, stage: Stage, view: FrameView) -> RegionFrame:
+        """Returns the regions of *stage* for this frame, which are chosen only once."""
+        assert stage.regions is not None
+        if stage.index not in task.region_frames:
+            is_exact = self.ports[stage.index].exact or self.lossless
+            task.region_frames[stage.index] = stage.regions.begin(view, task.info, exact=is_exact)
+        return task.region_frames[stage.index]
 
     def _begin(self, task: FrameTask, stage: Stage, inputs: list[Any]) -> None:
         missing = [value for value in inputs if isinstance(value, Missing)]
@@ -358,7 +397,7 @@ class CameraPipeline:
         if runs.planned.kind == "detect" and not stage.on_backbone:
             view: FrameView = inputs[0]
             if control is not None:
-                frame = control.begin(view, task.info, exact=port.exact or self.lossless)
+                frame = self._region_frame(task, stage, view)
             elif not self._warned and self._checked.get(stage.index) != task.info.width:
                 self._checked[stage.index] = task.info.width
                 self._warned = warn_if_downscaled(stage.planned, view)

@@ -117,7 +117,7 @@ class FrameDispatcher:
         for feed in self._feeds():
             # From half the interval on, so that cameras share their wake-ups.
             due = 2 * (now - feed.polled_ns) >= feed.interval_ns
-            if due or feed.reader in rung or feed.touched:
+            if due or feed.was_rung(rung) or feed.touched:
                 try:
                     feed.poll(now, bell, self._wake)
                 except Exception as error:

@@ -93,15 +93,16 @@ class HeldFrames:
             return self._limit
         return self._limit - sum(lease.is_open for lease in self._leases)
 
-    def keep(self, frame: Frame) -> FrameLease:
-        """Returns the lease of *frame*, after moving it out of the ring if that has no room."""
-        if not (self.is_shared_with_code or self._is_ring_small):
+    def keep(self, frame: Frame, *, copy: bool = False) -> FrameLease:
+        """Returns the lease of *frame*, after moving it out of the ring if that has no room, or
+        with *copy*."""
+        if not (copy or self.is_shared_with_code or self._is_ring_small):
             return FrameLease(frame, in_ring=True)
 
         self._leases = [lease for lease in self._leases if lease.is_open or lease.occupies_slot]
         occupied_slots = sum(lease.occupies_slot for lease in self._leases)
         # One hold stays free, to take the next frame.
-        stays_in_ring = occupied_slots < self._max_holds - 1
+        stays_in_ring = not copy and occupied_slots < self._max_holds - 1
         if not stays_in_ring:
             frame.detach()
 

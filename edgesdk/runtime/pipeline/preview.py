@@ -41,14 +41,18 @@ class _LatestResults:
 
 
 class LivePreview:
-    """Builds the preview of one camera; *close* is called with it when it ends.
+    """Builds the preview of one camera; *close* is called with it when it ends. One that
+    *is_small* shows a sub-stream's frames at about their own size.
 
     An application's boxes remain until its next result, since skipped, held and dropped frames add
     no information. Time steps back only once, when results become frequent enough to be shown on
     their own frames.
     """
 
-    def __init__(self, close: Callable[[LivePreview], None] = lambda preview: None) -> None:
+    def __init__(
+        self, close: Callable[[LivePreview], None] = lambda preview: None, *, is_small: bool = False
+    ) -> None:
+        self.is_small = is_small
         self.frame: PreviewFrame | None = None
         self._close = close
         self._latest: dict[str, _LatestResults] = {}
@@ -90,7 +94,7 @@ class LivePreview:
         interval_ns = _IMAGE_INTERVAL_NS if self._is_fetched else _UNFETCHED_IMAGE_INTERVAL_NS
         if since is None or since > interval_ns or (has_results and self._in_step):
             self._is_fetched = False
-            pixels = _own_pixels(view)
+            pixels = _own_pixels(view, self.is_small)
             sequence, captured = info.sequence, info.capture_utc_ns
         elif previous is not None and has_results:
             pixels, sequence, captured = previous.pixels, previous.sequence, previous.capture_utc_ns
@@ -106,6 +110,7 @@ class LivePreview:
             {name: value for latest in visible for name, value in latest.measurements.items()},
             tuple(shape for app_shapes in shapes.values() for shape in app_shapes),
             tuple(regions for latest in visible for regions in latest.regions),
+            pixels.shape[1] / view.size[0],
         )
 
     def _take(self, info: FrameInfo, results: Sequence[FrameResult]) -> bool:
@@ -126,39 +131,43 @@ class LivePreview:
 class Previews:
     """Holds the newest frame of each camera with an open preview.
 
-    *keep* is notified whether a camera's pixels are needed. *plan* returns the running plan.
+    *keep* is notified whether a camera's pixels are needed, and whether at full size. *plan*
+    returns the running plan.
     """
 
     def __init__(
-        self, keep: Callable[[str, bool], None], plan: Callable[[], ExecutionPlan | None]
+        self, keep: Callable[[str, bool, bool], None], plan: Callable[[], ExecutionPlan | None]
     ) -> None:
         self._keep = keep
         self._plan = plan
         self._lock = threading.Lock()
         self._previews: dict[str, set[LivePreview]] = {}
 
-    def open(self, camera: str) -> LivePreview:
+    def open(self, camera: str, *, small: bool = False) -> LivePreview:
         """Opens a preview of *camera*."""
-        preview = LivePreview(partial(self._forget, camera))
+        preview = LivePreview(partial(self._forget, camera), is_small=small)
         with self._lock:
             self._previews.setdefault(camera, set()).add(preview)
-            self._keep(camera, True)
+            self._announce(camera)
         return preview
 
     def resume(self, cameras: Iterable[str]) -> None:
         """Tells *keep* again which of *cameras* have a preview, after a reload."""
         with self._lock:
             for camera in cameras:
-                self._keep(camera, camera in self._previews)
+                self._announce(camera)
+
+    def _announce(self, camera: str) -> None:
+        previews = self._previews.get(camera, ())
+        self._keep(camera, bool(previews), not all(preview.is_small for preview in previews))
 
     def _forget(self, camera: str, preview: LivePreview) -> None:
         with self._lock:
             remaining = self._previews.get(camera, set())
             remaining.discard(preview)
-            if remaining:
-                return
-            self._previews.pop(camera, None)
-            self._keep(camera, False)
+            if not remaining:
+                self._previews.pop(camera, None)
+            self._announce(camera)
 
     def show(
         self, camera: str, info: FrameInfo, view: FrameView, results: Sequence[FrameResult]
@@ -177,8 +186,10 @@ class Previews:
             self._previews.clear()
 
 
-def _own_pixels(view: FrameView) -> NDArray[np.uint8]:
+def _own_pixels(view: FrameView, is_small: bool) -> NDArray[np.uint8]:
     """Returns the frame as BGR or grey, outside the ring."""
+    if is_small and view.reduced is not None:
+        return view.reduced.undistorted_image()
     if isinstance(view.source, YuvImage):
         return view.image  # the conversion is a copy
     return np.array(view.image[..., ::-1] if view.colour == "RGB" else view.image, order="C")

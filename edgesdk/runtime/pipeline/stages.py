@@ -18,7 +18,7 @@ from edgesdk.runtime.accounting.latency import LatencyHistogram
 from edgesdk.runtime.accounting.ledger import End
 from edgesdk.runtime.accounting.track_scores import TrackScoreCheck
 from edgesdk.runtime.execution.request import ImageRegion, OperatorCall, Outcome, Times
-from edgesdk.runtime.pipeline.regions import RegionControl, RegionFrame
+from edgesdk.runtime.pipeline.regions import RegionControl, RegionFrame, downscale
 from edgesdk.support.records import Provenance
 
 if TYPE_CHECKING:
@@ -128,12 +128,23 @@ class Stage:
         view: FrameView = inputs[0]
         if not self.crops:
             return [ImageRegion(view.source, view.colour, view.box)]
-        height, width = view.source.shape[:2]
+        width, height = view.size
         pad = float(self.planned.params.get("pad", 0.0))
         return [
             ImageRegion(view.source, view.colour, _crop(box, pad, width, height))
             for box in inputs[1].boxes.tolist()
         ]
+
+    def finest_scale(self, inputs: Sequence[Any]) -> float:
+        """Returns the least factor by which it scales down the pixels of its frame, unless it has
+        regions: 0 if it may use every pixel, and infinite if it reads none."""
+        if self.planned.kind == "crop" and not self.own:
+            return math.inf
+        if self.own or self.planned.role != "inference":
+            return 0.0
+        boxes = inputs[1].boxes.tolist() if self.crops else [inputs[0].area]
+        scales = (downscale(self.planned, x2 - x1, y2 - y1) for x1, y1, x2, y2 in boxes)
+        return min(scales, default=math.inf)
 
     def stored_count(self, images: int) -> int:
         """Returns how many values the history holds for a frame with this many *images*; a
@@ -242,8 +253,32 @@ class StageGraph:
     @property
     def is_still(self) -> bool:
         """Returns whether all work is behind gates, none of which has seen motion lately."""
-        gates = (stage.step for stage in self._selectors if isinstance(stage.step, Gate))
-        return self._is_gated and all(gate.still_ns >= _STILL_NS for gate in gates)
+        return self._is_gated and all(gate.still_ns >= _STILL_NS for gate in self.gates)
+
+    @property
+    def gates(self) -> list[Gate]:
+        return [stage.step for stage in self._selectors if isinstance(stage.step, Gate)]
+
+    @property
+    def still_ns(self) -> int:
+        """Returns for how long the whole scene is known not to have changed."""
+        sees_all = all(
+            stage.inputs == (self.source,) and stage.planned.params["zone"] is None
+            for stage in self._selectors
+            if isinstance(stage.step, Gate)
+        )
+        if not sees_all or not self.is_still:
+            return 0
+        return min((gate.still_ns for gate in self.gates), default=0)
+
+    @property
+    def copies_before_gate(self) -> bool:
+        """Returns whether a ``zone`` copies frames for a gate, which cannot wait for detail."""
+        for stage in self._selectors:
+            upstream = (self.stages[index] for index in _upstream_stages(self, stage.index))
+            if any(before.planned.kind == "zone" for before in upstream):
+                return True
+        return False
 
     def _has_only_gated_work(self) -> bool:
         passed: set[int] = set()
@@ -469,6 +504,8 @@ class FrameTask:
         rescored: The score head applied to each stage.
         regions: The regions that each detector processed.
         follows: The stages that take their twin's value.
+        region_frames: The regions that were chosen before the frame's detail was requested.
+        awaits_detail: Whether stages wait for the main stream's pixels.
     """
 
     key: int
@@ -489,6 +526,8 @@ class FrameTask:
     rescored: dict[int, Rescoring] = field(default_factory=dict)
     regions: dict[int, Detections] = field(default_factory=dict)
     follows: dict[int, Stage] = field(default_factory=dict)
+    region_frames: dict[int, RegionFrame] = field(default_factory=dict)
+    awaits_detail: bool = False
 
     def rungs_of(self, app: str) -> list[PlannedRung]:
         """Returns the rungs used for those inferences of *app* that have a ladder."""
@@ -517,7 +556,7 @@ class FrameTask:
 
     def running(self) -> bool:
         """Returns whether any stage of this frame is still running or queued."""
-        return any(value is Mark.RUNNING for value in self.values.values())
+        return self.awaits_detail or any(value is Mark.RUNNING for value in self.values.values())
 
 
 @dataclass(eq=False, slots=True)

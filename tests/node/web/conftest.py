@@ -78,7 +78,7 @@ class SceneNode:
         pixels.flags.writeable = False
         return PreviewFrame(1, sequence, time.time_ns(), pixels, {"people.tracks": found})
 
-    def preview(self, camera: str) -> ScenePreview:
+    def preview(self, camera: str, *, small: bool = False) -> ScenePreview:
         if camera not in self.snapshot().cameras:
             raise KeyError(camera)
         return ScenePreview(self, camera)

@@ -47,6 +47,10 @@ def test_the_analysed_rate_leaves_out_held_frames(counter, outcomes, problem):
     assert play(CountRates(), counter, outcomes) == problem
 
 
+def test_the_rare_frames_of_a_still_scene_are_not_a_low_rate():
+    assert play(CountRates(), LINE, ("h" * 9 + "a") * 50, fps=1) == ""
+
+
 @pytest.mark.parametrize("later", ["a" * 110, "h" * 700], ids=["recovered", "still scene"])
 def test_the_problem_ends_and_its_duration_stays(later):
     rates = CountRates()

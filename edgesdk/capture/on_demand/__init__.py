@@ -1,0 +1,1 @@
+"""Cameras whose packets are buffered, and decoded only when their pixels are needed."""

@@ -1,0 +1,250 @@
+"""Reads the main stream and the sub-stream of one camera, and publishes them as one.
+
+The camera's frames are those of the main stream: they are numbered, recorded and sampled as usual.
+But a published frame has the sub-stream's pixels where possible, and the node asks for the main
+stream's if it needs them. While the main stream is down, the sub-stream's frames take its place.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import random
+import threading
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from functools import partial
+
+from edgesdk.capture.frames import DecodedFrame, Reader, write_nothing
+from edgesdk.capture.on_demand.catch_up import CatchUpQueue
+from edgesdk.capture.on_demand.details import DetailServer
+from edgesdk.capture.on_demand.substream import Substream
+from edgesdk.capture.policies.reconnection import ReconnectionDelays
+from edgesdk.capture.publisher import Publisher
+from edgesdk.capture.recording.recorder import Recorder
+from edgesdk.capture.source import Source
+from edgesdk.capture.status import CameraState, WorkerConfig
+from edgesdk.capture.worker_control import HEARTBEAT, WorkerControl, WorkerStopped
+from edgesdk.errors import CaptureError
+from edgesdk.support.time_units import SECOND
+
+__all__ = ["StreamPair"]
+
+_SILENT_INTERVALS = 2  # of a source's interval for snapshots, which is otherwise 1 s
+_OTHER_VIEW = (
+    "the sub-stream is not used, because it shows another part of the scene than the main stream; "
+    "set the camera to scale it instead of cropping it"
+)
+
+
+@dataclass(eq=False)
+class _Stream:
+    """Holds the state of one of the two connections. *error* is why the last one ended, until a
+    new one delivers; *arrived_ns* is when it last delivered, or 0."""
+
+    title: str
+    source: Source
+    recorder: Recorder | None = None
+    error: str = ""
+    arrived_ns: int = 0
+    frames: int = 0
+
+    @property
+    def silence_ns(self) -> int:
+        """The time without a frame after which the other stream takes over."""
+        if not self.frames:
+            return round(self.source.timeout * SECOND)
+        return round(_SILENT_INTERVALS * self.source.interval * SECOND)
+
+
+class StreamPair:
+    """Runs a camera that has ``config.source.substream``. *connect* opens a buffered reader for
+    a source and a ``recorder``.
+
+    Each stream has a thread, and :meth:`run` answers requests. One lock guards everything else.
+    """
+
+    def __init__(
+        self,
+        config: WorkerConfig,
+        control: WorkerControl,
+        publisher: Publisher,
+        connect: Callable[..., Reader],
+    ) -> None:
+        assert config.source.substream is not None
+        self._control = control
+        self._publisher = publisher
+        self._connect = connect
+        self._main = _Stream("main stream", config.source, publisher.recorder)
+        self._sub = _Stream("sub-stream", config.source.substream)
+        self._listening_since_ns = time.monotonic_ns()
+
+        self._lock = threading.Lock()
+        self._substream = Substream()
+        self._queue = CatchUpQueue()
+        self._details = DetailServer(config.ring)
+        self._main_size: tuple[int, int] | None = None
+        self._keyframe: DecodedFrame | None = None  # the last released one of the main stream
+        self._queued_ns = 0  # the capture time of the newest frame in the queue
+        self._is_sub_in_charge = False
+
+    def run(self) -> None:
+        """Runs until the worker is stopped, and then raises WorkerStopped."""
+        for stream, take in ((self._main, self._take_main), (self._sub, self._take_sub)):
+            reconnect = partial(self._reconnect_for_ever, stream, take)
+            threading.Thread(target=reconnect, name=stream.title, daemon=True).start()
+
+        try:
+            while True:
+                request = self._control.next_detail_request(HEARTBEAT)
+                with self._lock:
+                    answered = None if request is None else self._details.answer(request)
+                    if answered is not None:
+                        self._substream.probe(*answered)
+                    with contextlib.suppress(CaptureError):  # a stream's thread reports it
+                        self._release(time.monotonic_ns())
+                    self._report(time.monotonic_ns())
+        finally:
+            with self._lock:
+                self._publisher.pass_over_all(self._queue.flush())
+                self._details.close()
+
+    def _reconnect_for_ever(self, stream: _Stream, take: Callable[[DecodedFrame], None]) -> None:
+        delays = ReconnectionDelays(random.random, is_public=not stream.source.private)
+        with contextlib.suppress(WorkerStopped):
+            while True:
+                frames_before = stream.frames
+                start_s = time.monotonic()
+                error = self._read_connection(stream, take)
+                stream.error = stream.source.describe(error)
+
+                elapsed_s = time.monotonic() - start_s
+                has_delivered = stream.frames > frames_before
+                time.sleep(delays.after(error, elapsed_s, has_delivered=has_delivered))
+
+    def _read_connection(self, stream: _Stream, take: Callable[[DecodedFrame], None]) -> Exception:
+        """Reads one connection, and returns why it ended."""
+        damaged_before = self._control.status.damaged
+        try:
+            reader = self._connect(stream.source, recorder=stream.recorder)
+            with contextlib.closing(reader):
+                for number, frame in enumerate(reader):
+                    with self._lock:
+                        self._control.check()
+                        if number == 0:
+                            self._substream = Substream()  # the offset is another now
+                        self._note_arrival(stream, time.monotonic_ns())
+                        if stream is self._main or self._main_size is None:
+                            self._control.describe(reader, damaged_before)
+                        take(frame)
+                        self._release(stream.arrived_ns)
+        except Exception as error:
+            return error
+        return CaptureError(f"{stream.source.redacted}: the server ended the stream")
+
+    def _note_arrival(self, stream: _Stream, now_ns: int) -> None:
+        newest_ns = max(self._main.arrived_ns, self._sub.arrived_ns)
+        if newest_ns and now_ns - newest_ns > stream.silence_ns:
+            # The network or this process has stalled, and the other stream may follow at once.
+            self._listening_since_ns = now_ns
+        stream.error = ""
+        stream.arrived_ns = now_ns
+        stream.frames += 1
+
+    def _take_main(self, frame: DecodedFrame) -> None:
+        self._main_size = frame.size
+        frame.is_buffered = True
+        if frame.taken_ns > self._queued_ns:  # or else the sub-stream has covered that time
+            self._queued_ns = frame.taken_ns
+            self._queue.add(frame)
+
+    def _take_sub(self, frame: DecodedFrame) -> None:
+        self._substream.add(frame)
+        if not self._problem_of(self._main, self._sub.arrived_ns):
+            return
+
+        for small in self._substream.frames_after(self._queued_ns):
+            self._queued_ns = small.taken_ns - (self._substream.offset_ns or 0)
+            substitute = replace(small, taken_ns=self._queued_ns, reduced=small, is_buffered=True)
+            substitute.width, substitute.height = self._main_size or small.size
+            if not self._queue:
+                self._queue.resume_from(substitute, self._sub.arrived_ns)
+            self._queue.add(substitute)
+
+    def _release(self, now_ns: int) -> None:
+        """Publishes the frames that are due."""
+        for frame in self._queue.release(now_ns, partial(self._is_ready, now_ns)):
+            is_substitute = frame.reduced is not None
+            if is_substitute != self._is_sub_in_charge:
+                self._is_sub_in_charge = is_substitute
+                self._publisher.interrupt()
+            if frame.key and not is_substitute:
+                self._keyframe = frame
+
+            load = _load_substitute if is_substitute else self._load_main
+            self._publisher.publish(replace(frame, load=partial(load, frame)))
+
+    def _is_ready(self, now_ns: int, frame: DecodedFrame) -> bool:
+        if frame.reduced is not None or not self._may_stand_in(now_ns):
+            return frame.taken_ns <= now_ns
+        return self._substream.is_ready(frame, self._analysed_fps(frame), now_ns)
+
+    def _may_stand_in(self, now_ns: int) -> bool:
+        demand = self._control.demand
+        wants_full_frames = demand is None or demand.full_frames or demand.bgr
+        return not wants_full_frames and not self._problem_of(self._sub, now_ns)
+
+    def _analysed_fps(self, frame: DecodedFrame) -> float:
+        demand = self._control.demand
+        main_fps = frame.frame_rate or self._control.status.fps
+        return main_fps if demand is None else min(demand.analysed_fps or main_fps, main_fps)
+
+    def _load_main(self, frame: DecodedFrame) -> DecodedFrame | None:
+        """Returns *frame* with the sub-stream's pixels if they can stand in, else with its own."""
+        now_ns = time.monotonic_ns()
+        small = None
+        if self._may_stand_in(now_ns):
+            small = self._substream.stand_in(frame, self._analysed_fps(frame), now_ns)
+        if small is not None and not self._substream.is_news(small, self._control.watched, now_ns):
+            return DecodedFrame(*frame.size, write_nothing, is_idle=True)
+        if small is not None:
+            self._details.offer(self._publisher.next_sequence, frame, self._keyframe or frame)
+            return DecodedFrame(*frame.size, write_nothing, reduced=small, has_detail=True)
+
+        pixels = frame.loaded()
+        if pixels is not None:
+            self._substream.probe(frame, pixels)
+        return pixels
+
+    def _problem_of(self, stream: _Stream, now_ns: int) -> str:
+        """Returns why *stream* does not deliver, or nothing while it does or may still begin to."""
+        if stream.error:
+            return f"the {stream.title} has failed: {stream.error}"
+        if now_ns - max(stream.arrived_ns, self._listening_since_ns) > stream.silence_ns:
+            return f"the {stream.title} delivers no frames: {stream.source.redacted}"
+        return ""
+
+    def _report(self, now_ns: int) -> None:
+        main_problem = self._problem_of(self._main, now_ns)
+        sub_problem = self._problem_of(self._sub, now_ns)
+        if main_problem and sub_problem:
+            if not self._queue:
+                has_failed = self._main.error or self._sub.error
+                state = CameraState.RECONNECTING if has_failed else CameraState.STALLED
+                self._publisher.interrupt()
+                self._control.set(state=state, reason=f"{main_problem}; {sub_problem}", fps=0.0)
+        elif main_problem:
+            unrecorded = ", and nothing is recorded" if self._main.recorder else ""
+            self._publisher.notice = f"{main_problem}; the sub-stream is analysed{unrecorded}"
+        elif sub_problem:
+            self._publisher.notice = f"{sub_problem}; the main stream is decoded in full"
+        else:
+            self._publisher.notice = _OTHER_VIEW if self._substream.has_same_view is False else None
+
+
+def _load_substitute(frame: DecodedFrame) -> DecodedFrame | None:
+    assert frame.reduced is not None
+    small = frame.reduced.loaded()
+    if small is None or small.size == frame.size:
+        return small
+    return DecodedFrame(*frame.size, write_nothing, reduced=small)

@@ -1,0 +1,230 @@
+"""Chooses the sub-stream's frame that stands in for a frame of the main stream.
+
+The streams may be delayed differently, and their timestamps have no common origin. The *offset*
+between them is therefore measured from their content, which needs motion. Until then the sub-stream
+stands in only while the scene is still, when every offset is right. The main stream's frames wait
+meanwhile, so that a late sub-stream can still announce the start of a visit.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from dataclasses import dataclass
+
+from edgesdk.capture.demand import watched_pixels
+from edgesdk.capture.frames import DecodedFrame
+from edgesdk.capture.on_demand.thumbnails import (
+    Thumbnail,
+    differ,
+    matching_time,
+    show_same_view,
+    thumbnail_of,
+)
+from edgesdk.support.time_units import SECOND
+
+__all__ = ["Substream"]
+
+# How far the sub-stream may be behind the main stream, and ahead of it.
+_MAX_LAG_NS = 3 * SECOND // 2
+_MAX_LEAD_NS = 5 * SECOND // 2
+_SEARCH_MARGIN_NS = SECOND // 5
+_RETENTION_NS = _MAX_LAG_NS + _MAX_LEAD_NS + SECOND
+# A frame waits this much longer than usual for a sub-stream that has stalled.
+_PATIENCE_NS = SECOND
+
+_STILLNESS_STEP_NS = SECOND * 3 // 20
+# A clock in the picture changes in one step of several, and an object in consecutive ones.
+_MOVING_STEPS = 2
+
+_FIRST_PROBE_INTERVAL_NS = 2 * SECOND // 5
+_PROBE_INTERVAL_NS = 15 * SECOND
+# A gate still gets some frames of a still scene, to follow the light and to pass one now and then.
+_UNCHANGED_INTERVAL_NS = 9 * SECOND // 10
+_RATE_TOLERANCE = 1.15
+
+
+@dataclass(slots=True, eq=False)
+class _SmallFrame:
+    """Holds a frame of the sub-stream, and its thumbnail once that was needed."""
+
+    frame: DecodedFrame
+    thumbnail: Thumbnail | None = None
+
+
+class Substream:
+    """Holds the last seconds of one connection to a sub-stream, and how it relates to one
+    connection to the main stream. Not thread-safe. Times are CLOCK_MONOTONIC.
+
+    Attributes:
+        offset_ns: The sub-stream's capture time of a moment, minus the main stream's; or None.
+        has_same_view: Whether both show the same part of the scene; None until that is checked.
+    """
+
+    def __init__(self) -> None:
+        self.offset_ns: int | None = None
+        self.has_same_view: bool | None = None
+        self._frames: deque[_SmallFrame] = deque()
+
+        self._probes: deque[tuple[int, Thumbnail]] = deque()  # main frames to be compared
+        self._probed_ns = -_PROBE_INTERVAL_NS
+
+        self._checked_ns = 0
+        self._checked_thumbnail: Thumbnail | None = None
+        self._still: _SmallFrame | None = None  # the last unchanged frame, decoded
+        self._changed_steps = 0
+        self._moving_until_ns = 0
+
+        self._published_thumbnail: Thumbnail | None = None
+        self._published_ns = 0
+
+    @property
+    def _interval_ns(self) -> int:
+        span_ns = self._frames[-1].frame.taken_ns - self._frames[0].frame.taken_ns
+        return span_ns // max(1, len(self._frames) - 1)
+
+    def frames_after(self, main_ns: int) -> list[DecodedFrame]:
+        """Returns the frames that follow the main stream's capture time *main_ns*."""
+        after_ns = main_ns + (self.offset_ns or 0)
+        return [small.frame for small in self._frames if small.frame.taken_ns > after_ns]
+
+    def add(self, frame: DecodedFrame) -> None:
+        """Takes the sub-stream's next frame."""
+        self._frames.append(_SmallFrame(frame))
+        while self._frames[0].frame.taken_ns < frame.taken_ns - _RETENTION_NS:
+            self._frames.popleft()
+
+        covered_ns = frame.taken_ns - _MAX_LAG_NS - _SEARCH_MARGIN_NS
+        while self._probes and self._probes[0][0] < covered_ns:
+            self._evaluate(*self._probes.popleft())
+
+    def is_ready(self, main: DecodedFrame, fps: float, now_ns: int) -> bool:
+        """Returns whether *main* has waited long enough for the sub-stream. *fps* is the rate at
+        which frames are analysed."""
+        if self.has_same_view is False:
+            return True
+
+        waited_ns = now_ns - main.taken_ns
+        if self.offset_ns is None:
+            return waited_ns >= _MAX_LAG_NS
+        if self._is_too_slow(fps):
+            return waited_ns >= max(0, self.offset_ns) + _MOVING_STEPS * self._interval_ns
+        wanted_ns = main.taken_ns + self.offset_ns - self._interval_ns // 2
+        has_arrived = self._frames[-1].frame.taken_ns >= wanted_ns
+        return has_arrived or waited_ns >= self.offset_ns + _PATIENCE_NS
+
+    def stand_in(self, main: DecodedFrame, fps: float, now_ns: int) -> DecodedFrame | None:
+        """Returns a small decoded frame that shows the moment of *main*, or None if the sub-stream
+        is of no use.
+
+        If none of the sub-stream's frames is sure to, it is *main* itself, scaled down. A gate
+        would take a change of resolution for motion everywhere.
+        """
+        if self._frames and self.has_same_view is None:
+            self._check_view(main)
+        if not self.has_same_view:
+            return None
+
+        if self.offset_ns is None or self._is_too_slow(fps):
+            small = self._frame_of_still_scene(now_ns)
+        else:
+            small = self._frame_at(main.taken_ns + self.offset_ns)
+        if small is not None:
+            return small
+
+        pixels = main.loaded()
+        if pixels is None or pixels.resized is None:
+            return None
+        self.probe(main, pixels)
+        return pixels.resized(self._frames[-1].frame.size)
+
+    def probe(self, main: DecodedFrame, pixels: DecodedFrame) -> None:
+        """Offers the decoded *pixels* of *main* for measuring the offset, which happens later."""
+        is_urgent = self.offset_ns is None and self.has_same_view is not False
+        interval_ns = _FIRST_PROBE_INTERVAL_NS if is_urgent else _PROBE_INTERVAL_NS
+        if not self._frames or main.taken_ns - self._probed_ns < interval_ns:
+            return
+        thumbnail = thumbnail_of(pixels)
+        if thumbnail is not None:
+            self._probed_ns = main.taken_ns
+            self._probes.append((main.taken_ns, thumbnail))
+
+    def is_news(self, small: DecodedFrame, watched: bytes | None, now_ns: int) -> bool:
+        """Returns whether the stand-in *small* is worth publishing. *watched* is the demand's
+        ``idle``."""
+        if watched is None:
+            self._published_thumbnail = None
+            return True
+
+        still = self._still
+        thumbnail = still.thumbnail if still and small is still.frame else thumbnail_of(small)
+        earlier = self._published_thumbnail
+        is_due = now_ns - self._published_ns >= _UNCHANGED_INTERVAL_NS
+        mask = watched_pixels(watched)
+        if not (is_due or earlier is None or thumbnail is None or differ(earlier, thumbnail, mask)):
+            return False
+
+        self._published_thumbnail = thumbnail
+        self._published_ns = now_ns
+        return True
+
+    def _frame_at(self, wanted_ns: int) -> DecodedFrame | None:
+        nearest = min(self._frames, key=lambda small: abs(small.frame.taken_ns - wanted_ns)).frame
+        if abs(nearest.taken_ns - wanted_ns) > 2 * self._interval_ns:
+            return None
+        return nearest.loaded()
+
+    def _check_view(self, main: DecodedFrame) -> None:
+        thumbnail = thumbnail_of(main)
+        if thumbnail is not None:
+            self._evaluate(main.taken_ns, thumbnail)
+            # With an earlier frame to compare, one check tells whether the scene is still.
+            self._checked_thumbnail = self._frames[0].thumbnail
+            self._changed_steps = _MOVING_STEPS - 1
+
+    def _is_too_slow(self, fps: float) -> bool:
+        return self._interval_ns * fps > _RATE_TOLERANCE * SECOND
+
+    def _frame_of_still_scene(self, now_ns: int) -> DecodedFrame | None:
+        """Returns a recent frame if nothing has moved for as long as the streams may be apart."""
+        newest = self._frames[-1]
+        if newest.frame.taken_ns - self._checked_ns >= _STILLNESS_STEP_NS:
+            self._checked_ns = newest.frame.taken_ns
+            self._check_stillness(newest.frame, now_ns)
+        if self._still is None or now_ns < self._moving_until_ns:
+            return None
+        return self._still.frame
+
+    def _check_stillness(self, newest: DecodedFrame, now_ns: int) -> None:
+        pixels = newest.loaded()
+        earlier = self._checked_thumbnail
+        self._checked_thumbnail = thumbnail = None if pixels is None else thumbnail_of(pixels)
+        if pixels is None or thumbnail is None:
+            self._still = None
+        elif earlier is not None and not differ(earlier, thumbnail):
+            self._changed_steps = 0
+            self._still = _SmallFrame(pixels, thumbnail)
+        else:
+            self._changed_steps += 1
+            if self._changed_steps >= _MOVING_STEPS:
+                self._moving_until_ns = now_ns + _MAX_LAG_NS + _MAX_LEAD_NS
+                self._still = None
+
+    def _evaluate(self, main_ns: int, main_thumbnail: Thumbnail) -> None:
+        thumbnails = []
+        times_ns = []
+        for small in self._frames:
+            if small.frame.taken_ns < main_ns - _MAX_LEAD_NS - _SEARCH_MARGIN_NS:
+                continue
+            if small.thumbnail is None:
+                small.thumbnail = thumbnail_of(small.frame)
+            if small.thumbnail is not None:
+                thumbnails.append(small.thumbnail)
+                times_ns.append(small.frame.taken_ns)
+        if not thumbnails:
+            return
+
+        self.has_same_view = show_same_view(main_thumbnail, thumbnails)
+        matching_ns = matching_time(main_thumbnail, thumbnails, times_ns)
+        if matching_ns is not None and self.has_same_view:
+            self.offset_ns = matching_ns - main_ns
+            self._probes.clear()

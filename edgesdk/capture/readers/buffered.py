@@ -1,0 +1,205 @@
+"""Reads a live stream through FFmpeg without decoding it, until a frame's pixels are needed."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import TYPE_CHECKING, Any, cast
+
+from edgesdk.capture.clock import ArrivalClock
+from edgesdk.capture.frames import DecodedFrame, FrameConverter, write_nothing
+from edgesdk.capture.policies.arrivals import ReceivedPacket
+from edgesdk.capture.readers.backlog import Backlog, HeldPacket
+from edgesdk.capture.readers.decoder import configure_decoder
+from edgesdk.capture.readers.demuxer import Demuxer, nanoseconds
+from edgesdk.capture.readers.ffmpeg_open import capture_error
+from edgesdk.capture.readers.packet_buffer import BufferedPacket, PacketBuffer
+from edgesdk.capture.recording.parameter_sets import ParameterSets
+from edgesdk.capture.recording.recorder import Recorder
+from edgesdk.capture.source import Source
+from edgesdk.errors import CaptureError
+from edgesdk.support.time_units import SECOND
+
+if TYPE_CHECKING:
+    from av import Packet, VideoCodecContext, VideoFrame
+
+__all__ = ["BufferedReader"]
+
+# Consecutive packets without a decodable keyframe after which a stream is considered invalid.
+_MAX_BARREN_PACKETS = 600
+_BATCH_NS = SECOND // 5
+
+
+class BufferedReader:
+    """Reads one connection, and passes its packets to *recorder*.
+
+    Every frame has a ``load``, which stays valid for ``RETENTION_NS`` and after :meth:`close`.
+    Frames may be loaded in any order, by one other thread at a time. Decoding is in software.
+
+    While the scene *is_still*, packets are handled and written in batches. Most of their cost is
+    otherwise in waking threads.
+
+    Raises:
+        CaptureError: the source cannot be opened or decoded, is not live, or fell silent.
+    """
+
+    def __init__(
+        self,
+        source: Source,
+        recorder: Recorder | None,
+        sleep: Callable[[float], None],
+        is_still: Callable[[], bool],
+    ) -> None:
+        self._is_still = is_still
+        self._source = source
+        self._recorder = recorder
+        self._demuxer = Demuxer(source, sleep)
+        try:
+            if not self._demuxer.is_real_time:
+                raise CaptureError(
+                    f"{source.redacted}: this is a file; substream and idle need a live camera"
+                )
+            self._stream = self._demuxer.video_stream()
+        except BaseException:
+            self._demuxer.close()
+            raise
+
+        context = self._stream.codec_context
+        self.codec: str = context.name
+        self._extradata = context.extradata
+        self._rate = self._demuxer.frame_rate(self._stream)
+        self._aspect = self._demuxer.pixel_aspect(self._stream)
+        self._parameter_sets = ParameterSets.from_stream(self._stream, source.max_pixels)
+        self._size = 0, 0
+        self._size_version = -1  # of the parameter sets
+
+        self._clock = ArrivalClock()
+        self._converter = FrameConverter()
+        self._buffer = PacketBuffer(self._new_decoder())
+        self._display_order = Backlog(getattr(context, "reorder_depth", 0))
+        self._undisplayed: dict[HeldPacket, BufferedPacket] = {}
+        self._keyframe_pts: int | None = None
+
+    @property
+    def damaged(self) -> int:
+        """The requested frames, and the packets, that were damaged."""
+        return self._buffer.damaged + self._demuxer.damaged
+
+    def __iter__(self) -> Iterator[DecodedFrame]:
+        import av
+
+        barren_packets = 0
+        last_packet_s = time.monotonic()
+        try:
+            for received in self._demuxer.packets(self._stream, self._batch_ns):
+                last_packet_s = time.monotonic()
+                frame = self._take(received) if received.size else None
+                barren_packets = barren_packets + 1 if frame is None else 0
+                if frame is not None:
+                    yield frame
+                elif barren_packets > _MAX_BARREN_PACKETS:
+                    raise CaptureError(
+                        f"{self._source.redacted}: {barren_packets} consecutive packets had no "
+                        f"intact keyframe; the stream is damaged or is not {self.codec}"
+                    )
+        except av.error.FFmpegError as error:
+            raise capture_error(self._source, error, last_packet_s) from None
+
+    def close(self) -> None:
+        """Closes the connection. Idempotent."""
+        self._demuxer.close()
+
+    def _batch_ns(self) -> int:
+        is_still = self._is_still()
+        if self._recorder is not None:
+            self._recorder.write_in_batches(is_still)
+        return _BATCH_NS if is_still else 0
+
+    def _take(self, received: ReceivedPacket[Packet[Any]]) -> DecodedFrame | None:
+        """Records and buffers a packet. Returns the frame that is displayed next, if known."""
+        packet = received.data
+        time_base = self._stream.time_base
+        pts = packet.pts
+        shown_ns = nanoseconds(pts, time_base)
+        if shown_ns is not None:
+            self._clock.arrived(shown_ns, received.arrived_ns, nanoseconds(packet.dts, time_base))
+        if received.is_key:
+            self._keyframe_pts = pts
+            self._measure_size(packet)
+
+        place = None
+        if self._recorder is not None:
+            self._recorder.place(packet, self._stream, time.monotonic_ns() - received.arrived_ns)
+            place = packet.opaque
+            self._recorder.write(packet)
+        if self._size == (0, 0):
+            return None
+
+        is_leading = pts is not None and self._keyframe_pts is not None and pts < self._keyframe_pts
+        buffered = self._buffer.add(
+            packet, received.arrived_ns, is_leading=is_leading, follows_loss=received.follows_loss
+        )
+        if buffered is None:
+            return None
+        held_packet = HeldPacket(packet, pts, received.is_key, received.follows_loss, place)
+        self._undisplayed[held_packet] = buffered
+        self._display_order.depth = max(self._display_order.depth, self._buffer.delay)
+        displayed = self._display_order.reorder(held_packet)
+        return None if displayed is None else self._frame_of(displayed, received)
+
+    def _frame_of(self, displayed: HeldPacket, newest: ReceivedPacket[Packet[Any]]) -> DecodedFrame:
+        shown_ns = nanoseconds(displayed.pts, self._stream.time_base)
+        return DecodedFrame(
+            *self._size,
+            write_nothing,
+            taken_ns=self._clock.capture_time(shown_ns, newest.arrived_ns),
+            delay_ns=newest.delay_ns,
+            is_skipped=newest.is_skipped,
+            frame_rate=self._rate,
+            recorded=displayed.place,
+            key=displayed.key,
+            load=partial(self._load, self._undisplayed.pop(displayed)),
+            packet_bytes=displayed.packet.size,
+        )
+
+    def _measure_size(self, keyframe: Packet[Any]) -> None:
+        """Decodes the first keyframe, and each one with new parameter sets, for its size."""
+        import av
+
+        version = 0
+        data = bytes(keyframe) if self._size_version < 0 else b""
+        if self._parameter_sets is not None:
+            self._parameter_sets.read(memoryview(keyframe))
+            version = self._parameter_sets.version
+            if version != self._size_version:
+                data = self._parameter_sets.before(memoryview(keyframe))
+        if not data:
+            return
+
+        decoder = self._new_decoder()
+        try:
+            frames = decoder.decode(av.Packet(data)) + decoder.decode(None)
+        except av.error.FFmpegError:
+            return
+        if frames:
+            if self._aspect == 1.0 and self.codec != "mjpeg":
+                self._aspect = float(decoder.sample_aspect_ratio or 1.0)
+            self._size = self._wrap(frames[0]).size
+            self._size_version = version
+
+    def _load(self, buffered: BufferedPacket) -> DecodedFrame | None:
+        frame = self._buffer.decode(buffered)
+        return None if frame is None else self._wrap(frame)
+
+    def _wrap(self, frame: VideoFrame) -> DecodedFrame:
+        self._source.refuse_bomb(frame.width, frame.height)
+        return self._converter.wrap(frame, aspect=self._aspect)
+
+    def _new_decoder(self) -> VideoCodecContext:
+        import av
+
+        decoder = cast("VideoCodecContext", av.CodecContext.create(self.codec, "r"))
+        decoder.extradata = self._extradata
+        configure_decoder(self._source, self.codec, False, self._source.qp, decoder)
+        return decoder

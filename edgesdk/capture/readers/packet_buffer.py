@@ -1,0 +1,182 @@
+"""Keeps the last seconds of an encoded stream, and decodes any of its frames."""
+
+from __future__ import annotations
+
+import threading
+from collections import deque
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+from edgesdk.support.time_units import SECOND
+
+if TYPE_CHECKING:
+    from av import Packet, VideoCodecContext, VideoFrame
+
+__all__ = ["RETENTION_NS", "BufferedPacket", "PacketBuffer"]
+
+RETENTION_NS = 8 * SECOND
+"""For how long after its arrival a frame can be decoded."""
+
+# These bound the memory, and the time to catch up, if a keyframe does not come.
+_MAX_PACKETS = 1500
+_MAX_BYTES = 32 << 20
+# A frame is often asked for again just after the next one, which would mean decoding its GOP again.
+_CACHED_FRAMES = 3
+_MAX_DELAY = 16  # packets; H.264 and H.265 reorder no further
+
+
+@dataclass(slots=True, eq=False)
+class BufferedPacket:
+    """Holds one packet. *number* counts packets in decoding order, and *start* is the number of the
+    keyframe from which it decodes."""
+
+    packet: Packet[Any]
+    number: int
+    start: int
+    arrived_ns: int
+    follows_loss: bool
+
+
+class PacketBuffer:
+    """Decodes buffered frames with *decoder*. One thread may add while another decodes.
+
+    Decoding continues from the previous frame if that is an earlier one of the same GOP, and
+    otherwise begins at the keyframe.
+
+    Attributes:
+        damaged: The number of requested frames that could not be decoded.
+        delay: The most packets that the decoder was found to need beyond a frame's own.
+    """
+
+    def __init__(self, decoder: VideoCodecContext) -> None:
+        self.damaged = 0
+        self.delay = 0
+        self._decoder = decoder
+
+        self._lock = threading.Lock()  # for the packets
+        self._packets: deque[BufferedPacket] = deque()
+        self._keyframes: deque[BufferedPacket] = deque()
+        self._bytes = 0
+        self._added = 0
+
+        self._position: int | None = None  # the number of the packet that the decoder needs next
+        self._begun = 0  # the number of the keyframe at which it began
+        self._is_damaged = False  # since the last keyframe
+        self._outputs: dict[int, VideoFrame | None] = {}  # the latest, by number; None if damaged
+        self._returned: deque[tuple[int, VideoFrame | None]] = deque(maxlen=_CACHED_FRAMES)
+        self._pending: set[int] = set()  # the packets whose frames the decoder still holds
+
+    def add(
+        self, packet: Packet[Any], arrived_ns: int, *, is_leading: bool, follows_loss: bool
+    ) -> BufferedPacket | None:
+        """Takes *packet* over. Returns None for one that precedes the first keyframe.
+
+        *is_leading*: it is displayed before the last keyframe, and so may need the GOP before.
+        """
+        with self._lock:
+            if packet.is_keyframe:
+                start = self._added
+            elif not self._keyframes:
+                return None
+            elif is_leading and len(self._keyframes) > 1:
+                start = self._keyframes[-2].number
+            else:
+                start = self._keyframes[-1].number
+
+            buffered = BufferedPacket(packet, self._added, start, arrived_ns, follows_loss)
+            self._added += 1
+            self._bytes += packet.size
+            self._packets.append(buffered)
+            if packet.is_keyframe:
+                self._keyframes.append(buffered)
+            self._discard_old(arrived_ns)
+        return buffered
+
+    def decode(self, wanted: BufferedPacket) -> VideoFrame | None:
+        """Returns the frame of *wanted*, or None if it is damaged or no longer buffered."""
+        for number, frame in self._returned:
+            if number == wanted.number:
+                return frame
+
+        if wanted.number not in self._outputs:
+            self._decode_until(wanted)
+        frame = self._outputs.get(wanted.number)
+        self.damaged += frame is None
+        self._returned.append((wanted.number, frame))
+        return frame
+
+    def _discard_old(self, now_ns: int) -> None:
+        keyframes = self._keyframes
+        while len(keyframes) > 1 and keyframes[1].arrived_ns < now_ns - RETENTION_NS:
+            keyframes.popleft()
+
+        packets = self._packets
+        while (
+            packets[0].number < keyframes[0].number
+            or len(packets) > _MAX_PACKETS
+            or (self._bytes > _MAX_BYTES and len(packets) > 1)
+        ):
+            self._bytes -= packets.popleft().packet.size
+
+    def _packet(self, number: int) -> BufferedPacket | None:
+        with self._lock:
+            index = number - self._packets[0].number
+            return self._packets[index] if 0 <= index < len(self._packets) else None
+
+    def _decode_until(self, wanted: BufferedPacket) -> None:
+        is_ahead = self._position is not None and wanted.start <= self._position <= wanted.number
+        can_continue = self._begun <= wanted.start and (is_ahead or wanted.number in self._pending)
+        if self._position is None or not can_continue:
+            self._decoder.flush_buffers()
+            self._pending.clear()
+            self._begun = wanted.start
+            self._position = wanted.start
+        self._outputs = {}
+
+        last_useful = wanted.number + _MAX_DELAY
+        while wanted.number not in self._outputs and self._position <= last_useful:
+            buffered = self._packet(self._position)
+            if buffered is None:
+                self._drain(wanted)
+                return
+            self._position += 1
+            self._outputs = self._feed(buffered)
+
+    def _drain(self, wanted: BufferedPacket) -> None:
+        """Takes the frames that the decoder holds back. It must then begin at a keyframe again."""
+        assert self._position is not None
+        fed_beyond = self._position - 1 - wanted.number
+        self._outputs = self._feed(None)
+        self._position = None
+        if self._outputs.get(wanted.number) is not None:
+            self.delay = max(self.delay, fed_beyond + 1)
+
+    def _feed(self, buffered: BufferedPacket | None) -> dict[int, VideoFrame | None]:
+        import av
+
+        packet = None
+        if buffered is not None:
+            packet = buffered.packet
+            # A frame inherits these, and a camera's own timestamps may repeat or be missing.
+            packet.pts = buffered.number
+            packet.dts = None
+            if packet.is_keyframe:
+                self._is_damaged = False
+            elif buffered.follows_loss:
+                self._is_damaged = True
+            self._is_damaged |= packet.is_corrupt
+
+        try:
+            frames = self._decoder.decode(packet)
+        except av.error.FFmpegError:
+            self._is_damaged = True
+            return {} if buffered is None else {buffered.number: None}
+
+        outputs: dict[int, VideoFrame | None] = {}
+        for frame in frames:
+            self._is_damaged |= frame.is_corrupt
+            outputs[frame.pts or 0] = None if self._is_damaged else frame
+        if buffered is not None:
+            recent = range(buffered.number - _MAX_DELAY, buffered.number + 1)
+            self._pending = {*self._pending, buffered.number}.intersection(recent) - outputs.keys()
+        return outputs
