@@ -63,6 +63,7 @@ nav:
       - recordings/missed-objects.md
       - recordings/sql.md
   - Operation:
+      - operation/sizing.md
       - operation/cluster.md
       - operation/deployment.md
       - operation/camera-queries.md

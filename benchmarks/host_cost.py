@@ -115,7 +115,11 @@ class Bench:
 
     def camera(self, height: int, codec: str = "h264") -> str:
         """Serves a video over RTSP, and returns its address."""
-        video, port = inputs.write_video(self.folder, height, codec), free_port()
+        return self.serve(inputs.write_video(self.folder, height, codec))
+
+    def serve(self, video: Path) -> str:
+        """Serves *video*, which is in the folder, over RTSP in a loop, and returns its address."""
+        port = free_port()
         server = str(Path(sys.executable).with_name("rtsp-server"))
         where = ["-H", "127.0.0.1", "-p", str(port), "-cp", str(free_port())]
         self.start(server, "-d", str(self.folder), *where)
@@ -161,10 +165,10 @@ class Bench:
             for index, address in enumerate(addresses)
         ]
 
-    def measure(self, *programs: Program) -> list[Usage]:
+    def measure(self, *programs: Program, settling_s: float = 4) -> list[Usage]:
         """Measures *programs* together, once each has produced a frame, and stops them."""
         pool_benchmark.wait(lambda: all(program.frames() for program in programs))
-        time.sleep(4)
+        time.sleep(settling_s)
         before = [(p.cpu_seconds(), p.frames(), time.monotonic()) for p in programs]
         time.sleep(self.seconds)
         after = [(p.cpu_seconds(), p.frames(), time.monotonic()) for p in programs]

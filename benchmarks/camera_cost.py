@@ -1,0 +1,131 @@
+"""What one recorded 1080p camera costs with ``watch``, still and busy, beside ffmpeg.
+
+usage: python benchmarks/camera_cost.py VTEST.AVI [--model yolox-nano] [--seconds 30]
+
+The busy scene is ten seconds of the video, and the still one its background. Each is sent over RTSP
+as H.264 with sensor noise: a 1080p main stream of 4 Mbit/s and a 640x360 sub-stream. The peer is a
+usual NVR's pair of ffmpeg processes, which copy the main stream and decode the sub-stream; it
+detects nothing. A still camera's cost is the difference between nodes with three cameras and with
+one, per camera; a busy one's is that of its whole node. It needs ``ffmpeg`` and an idle machine.
+"""
+
+from __future__ import annotations
+
+import argparse
+import itertools
+import os
+import shutil
+import tempfile
+from collections.abc import Iterable
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+import av
+import cv2
+import numpy as np
+from host_cost import Bench, Program
+
+FPS = 20
+VIDEO_FPS = 10
+FIRST_FRAME = 300
+STREAMS = {"main": ((1920, 1080), 4_000_000), "sub": ((640, 360), 512_000)}
+NOISE_LEVELS = 3
+SETTLING_S = 15
+
+
+def write_stream(path: Path, images: Iterable[Any], size: tuple[int, int], bit_rate: int) -> Path:
+    """Encodes BGR *images* as a camera does: a keyframe every 2 s, and no B-frames."""
+    noise = np.empty(size[::-1], np.int16)
+    with av.open(str(path), "w") as container:
+        options = {"preset": "veryfast", "x264-params": f"keyint={2 * FPS}:scenecut=0:bframes=0"}
+        stream = container.add_stream("libx264", FPS, options=options)
+        stream.codec_context.width, stream.codec_context.height = size
+        stream.codec_context.bit_rate = bit_rate
+        for image in images:
+            cv2.randn(noise, 0, NOISE_LEVELS)
+            noisy = np.clip(cv2.resize(image, size) + noise[..., None], 0, 255).astype(np.uint8)
+            container.mux(stream.encode(av.VideoFrame.from_ndarray(noisy, "bgr24")))
+        container.mux(stream.encode())
+    return path
+
+
+def serve_scene(bench: Bench, name: str, images: list[Any]) -> dict[str, str]:
+    """Returns the addresses of the streams of a camera that shows *images* in a loop."""
+    return {
+        stream: bench.serve(write_stream(bench.folder / f"{name}-{stream}.mp4", images, *encoding))
+        for stream, encoding in STREAMS.items()
+    }
+
+
+def ffmpeg(bench: Bench, uri: str, *output: str) -> Program:
+    progress = Path(tempfile.mkdtemp(dir=bench.folder)) / "progress"
+    source = "-threads", "1", "-rtsp_transport", "tcp", "-i", uri
+    command = "ffmpeg", "-v", "error", "-y", *source, "-progress", str(progress), *output
+    return bench.start(*command, output=progress)
+
+
+def watch(bench: Bench, model: str, camera: dict[str, str], count: int) -> Program:
+    """Starts a node that records and watches *count* cameras with the keys of *camera*."""
+    return bench.agent(
+        "edgesdk.programs:watch",
+        [],
+        cameras={f"camera{number}": {"keep": "1d", **camera} for number in range(count)},
+        apps={"watch": {"app": "edgesdk.programs:watch", "params": {"model": model}}},
+        history={"path": tempfile.mkdtemp(dir=bench.folder)},
+    )
+
+
+def measure(bench: Bench, model: str, scene: str, uris: dict[str, str]) -> None:
+    settings = {"no key": {}, "substream": {"substream": uris["sub"]}}
+    if scene == "still":
+        settings["idle"] = {"idle": "keyframes"}
+    counts = (3, 1) if scene == "still" else (1,)
+
+    for name, keys in settings.items():
+        nodes = [watch(bench, model, {"uri": uris["main"], **keys}, count) for count in counts]
+        segments = str(bench.folder / "nvr%d.mp4")
+        copier = ffmpeg(bench, uris["main"], "-c", "copy", "-f", "segment", segments)
+        decoder = ffmpeg(bench, uris["sub"], "-vf", "fps=5", "-f", "rawvideo", os.devnull)
+        *ours, copying, decoding = bench.measure(*nodes, copier, decoder, settling_s=SETTLING_S)
+
+        cores = ours[0].cores
+        if scene == "still":
+            cores = (cores - ours[1].cores) / (counts[0] - counts[1])
+        peer_cores = copying.cores + decoding.cores
+        print(
+            f"{scene:6}{name:10}{100 * cores:6.1f} % of a core; ffmpeg {100 * peer_cores:.1f} %; "
+            f"ratio {cores / peer_cores:.1f}; {ours[-1].per_second:.1f} results per second",
+            flush=True,
+        )
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("video", type=Path)
+    parser.add_argument("--model", default="yolox-nano")
+    parser.add_argument("--seconds", type=float, default=30.0, help="length of each measurement")
+    arguments = parser.parse_args()
+    if not shutil.which("ffmpeg"):
+        parser.error("the peer needs ffmpeg; install it")
+
+    with av.open(str(arguments.video)) as source:
+        frames = itertools.islice(source.decode(video=0), FIRST_FRAME + 10 * VIDEO_FPS)
+        images = [frame.to_ndarray(format="bgr24") for frame in frames]
+    background = np.median(images[::10], axis=0).astype(np.uint8)
+    scenes = {
+        "still": [background] * 4 * FPS,
+        "busy": [image for image in images[FIRST_FRAME:] for _ in range(FPS // VIDEO_FPS)],
+    }
+
+    is_file = Path(arguments.model).exists()
+    model = str(Path(arguments.model).resolve()) if is_file else arguments.model
+    with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
+        bench = Bench(Path(folder), arguments.seconds, stack)
+        del os.environ["EDGESDK_MODEL_MIRROR"]  # a named model may be downloaded
+        for scene, scene_images in scenes.items():
+            measure(bench, model, scene, serve_scene(bench, scene, scene_images))
+
+
+if __name__ == "__main__":
+    main()
