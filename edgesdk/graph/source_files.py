@@ -94,7 +94,7 @@ def without_outdated_modules(
     for name in unloaded:
         _install(name, None)
     for file in versions:
-        _discard_cached(file)
+        discard_cached(file)
     importlib.invalidate_caches()
 
     remaining = user_modules()
@@ -136,7 +136,7 @@ def _install(name: str, module: ModuleType | None) -> None:
         sys.modules[name] = package[attribute] = module
 
 
-def _discard_cached(file: str) -> None:
+def discard_cached(file: str) -> None:
     """Discards the cached text of *file*, which ids hash, and its bytecode if that is older. Python
     would keep the bytecode of a file that was rewritten within one second."""
     linecache.checkcache(file)

@@ -12,7 +12,7 @@ from edgesdk.capture.fork_server import ForkServer
 from edgesdk.config import ApplicationConfig
 from edgesdk.errors import GraphError
 from edgesdk.graph.application import Application, BuiltApplication
-from edgesdk.graph.source_files import is_current
+from edgesdk.graph.source_files import discard_cached, is_current
 from edgesdk.graph.streams.base import CustomWriter
 from edgesdk.runtime.isolation.graphs import (
     BuildRequest,
@@ -110,6 +110,11 @@ class ApplicationWorkers:
         for (its_settings, supervisor), application in self._loaded.items():
             if its_settings == settings and is_current(supervisor.described.sources):
                 return application
+
+        # A new worker learns of some of these files only by importing them.
+        for _, supervisor in self._loaded:
+            for file in supervisor.described.sources:
+                discard_cached(file)
 
         supervisor = self._loading = WorkerSupervisor(name, entry, self._forks)
         if self._closed:
