@@ -316,7 +316,12 @@ def compare(
         *(f"cameras.{name}." for name in listed_cameras),
         *(f"apps.{name}." for name in listed_apps),
     )
-    keys = settings_changed(first_config, before.config, after.config)
+    # A reload merges the cameras that were given as arguments into the configuration.
+    keys = settings_changed(
+        first_config,
+        msgspec.structs.replace(before.config, cameras=dict(before.cameras)),
+        msgspec.structs.replace(after.config, cameras=dict(after.cameras)),
+    )
     other_keys = [key for key in keys if not f"{key}.".startswith(listed_tables)]
     return msgspec.structs.replace(changes, settings_changed=other_keys)
 
