@@ -268,6 +268,7 @@ class Sink:
             elif not self._closing.is_set():
                 self._state = "retrying"
                 self._retries += 1
+                self._last_error = redact(str(delivery.away), self._writer.secrets)
             if delivered and delivery.away is None and not delivery.refused:
                 self._last_error = None
             self._empty.notify_all()
