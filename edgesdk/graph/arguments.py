@@ -33,14 +33,14 @@ class BoundCall(NamedTuple):
 
 
 def bind_call(
-    operator: str, subject: Any, signature: inspect.Signature, given: Mapping[str, Any]
+    operator: str, subject: Any, signature: inspect.Signature, keywords: Mapping[str, Any]
 ) -> BoundCall:
-    """Binds the keyword arguments *given* to the *signature* of *subject*, the function or class of
+    """Binds the arguments *keywords* to the *signature* of *subject*, the function or class of
     the operator named *operator*.
 
     Raises GraphError if they do not fit, or if an argument or a default cannot be hashed.
     """
-    bound = check.check_call(operator, signature, (), dict(given))
+    bound = check.check_call(operator, signature, (), dict(keywords))
     bound.apply_defaults()
 
     params = {}
@@ -59,7 +59,7 @@ def bind_call(
         params[EXACT_CONTENT] = digests
 
     # Streams must not share a default that a step may change.
-    arguments = dict(given)
+    arguments = dict(keywords)
     for name, parameter in signature.parameters.items():
         if isinstance(parameter.default, (list, dict)):
             arguments.setdefault(name, parameter.default)

@@ -205,7 +205,9 @@ class StreamPair:
         small = None
         if self._may_stand_in(now_ns):
             small = self._substream.stand_in(frame, self._analysed_fps(frame), now_ns)
-        if small is not None and not self._substream.is_news(small, self._control.watched, now_ns):
+        if small is not None and not self._substream.must_publish(
+            small, self._control.watched, now_ns
+        ):
             return DecodedFrame(*frame.size, write_nothing, is_idle=True)
         if small is not None:
             self._details.offer(self._publisher.next_sequence, frame, self._keyframe or frame)

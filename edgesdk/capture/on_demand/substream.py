@@ -30,10 +30,10 @@ _MAX_LEAD_NS = 5 * SECOND // 2
 _SEARCH_MARGIN_NS = SECOND // 5
 _RETENTION_NS = _MAX_LAG_NS + _MAX_LEAD_NS + SECOND
 # A frame waits this much longer than usual for a sub-stream that has stalled.
-_PATIENCE_NS = SECOND
+_STALL_TIMEOUT_NS = SECOND
 
 _STILLNESS_STEP_NS = SECOND * 3 // 20
-# A clock in the picture changes in one step of several, and an object in consecutive ones.
+# A clock in the image changes in one step of several, and an object in consecutive ones.
 _MOVING_STEPS = 2
 
 _FIRST_PROBE_INTERVAL_NS = 2 * SECOND // 5
@@ -110,7 +110,7 @@ class Substream:
             return waited_ns >= max(0, self.offset_ns) + _MOVING_STEPS * self._interval_ns
         wanted_ns = main.taken_ns + self.offset_ns - self._interval_ns // 2
         has_arrived = self._frames[-1].frame.taken_ns >= wanted_ns
-        return has_arrived or waited_ns >= self.offset_ns + _PATIENCE_NS
+        return has_arrived or waited_ns >= self.offset_ns + _STALL_TIMEOUT_NS
 
     def stand_in(self, main: DecodedFrame, fps: float, now_ns: int) -> DecodedFrame | None:
         """Returns a small decoded frame that shows the moment of *main*, or None if the sub-stream
@@ -148,7 +148,7 @@ class Substream:
             self._probed_ns = main.taken_ns
             self._probes.append((main.taken_ns, thumbnail))
 
-    def is_news(self, small: DecodedFrame, watched: bytes | None, now_ns: int) -> bool:
+    def must_publish(self, small: DecodedFrame, watched: bytes | None, now_ns: int) -> bool:
         """Returns whether the stand-in *small* is worth publishing. *watched* is the demand's
         ``idle``."""
         if watched is None:

@@ -214,8 +214,8 @@ class PacketBatcher(Generic[T]):
     def add(self, packet: ReceivedPacket[T]) -> list[ReceivedPacket[T]]:
         """Takes a packet as it is read. Returns the batch if that completes it."""
         self._batch.append(packet)
-        was_waiting = packet.arrived_ns - self.asked_ns <= _PROMPT_READ_NS
-        if self._has_paused and was_waiting and len(self._batch) < _MAX_BATCH_PACKETS:
+        was_queued = packet.arrived_ns - self.asked_ns <= _PROMPT_READ_NS
+        if self._has_paused and was_queued and len(self._batch) < _MAX_BATCH_PACKETS:
             return []
         return self.flush()
 

@@ -92,17 +92,17 @@ class PacketBuffer:
             self._discard_old(arrived_ns)
         return buffered
 
-    def decode(self, wanted: BufferedPacket) -> VideoFrame | None:
-        """Returns the frame of *wanted*, or None if it is damaged or no longer buffered."""
+    def decode(self, target: BufferedPacket) -> VideoFrame | None:
+        """Returns the frame of *target*, or None if it is damaged or no longer buffered."""
         for number, frame in self._returned:
-            if number == wanted.number:
+            if number == target.number:
                 return frame
 
-        if wanted.number not in self._outputs:
-            self._decode_until(wanted)
-        frame = self._outputs.get(wanted.number)
+        if target.number not in self._outputs:
+            self._decode_until(target)
+        frame = self._outputs.get(target.number)
         self.damaged += frame is None
-        self._returned.append((wanted.number, frame))
+        self._returned.append((target.number, frame))
         return frame
 
     def _discard_old(self, now_ns: int) -> None:
@@ -123,32 +123,32 @@ class PacketBuffer:
             index = number - self._packets[0].number
             return self._packets[index] if 0 <= index < len(self._packets) else None
 
-    def _decode_until(self, wanted: BufferedPacket) -> None:
-        is_ahead = self._position is not None and wanted.start <= self._position <= wanted.number
-        can_continue = self._begun <= wanted.start and (is_ahead or wanted.number in self._pending)
+    def _decode_until(self, target: BufferedPacket) -> None:
+        is_ahead = self._position is not None and target.start <= self._position <= target.number
+        can_continue = self._begun <= target.start and (is_ahead or target.number in self._pending)
         if self._position is None or not can_continue:
             self._decoder.flush_buffers()
             self._pending.clear()
-            self._begun = wanted.start
-            self._position = wanted.start
+            self._begun = target.start
+            self._position = target.start
         self._outputs = {}
 
-        last_useful = wanted.number + _MAX_DELAY
-        while wanted.number not in self._outputs and self._position <= last_useful:
+        last_useful = target.number + _MAX_DELAY
+        while target.number not in self._outputs and self._position <= last_useful:
             buffered = self._packet(self._position)
             if buffered is None:
-                self._drain(wanted)
+                self._drain(target)
                 return
             self._position += 1
             self._outputs = self._feed(buffered)
 
-    def _drain(self, wanted: BufferedPacket) -> None:
+    def _drain(self, target: BufferedPacket) -> None:
         """Takes the frames that the decoder holds back. It must then begin at a keyframe again."""
         assert self._position is not None
-        fed_beyond = self._position - 1 - wanted.number
+        fed_beyond = self._position - 1 - target.number
         self._outputs = self._feed(None)
         self._position = None
-        if self._outputs.get(wanted.number) is not None:
+        if self._outputs.get(target.number) is not None:
             self.delay = max(self.delay, fed_beyond + 1)
 
     def _feed(self, buffered: BufferedPacket | None) -> dict[int, VideoFrame | None]:

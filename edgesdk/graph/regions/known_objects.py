@@ -21,10 +21,10 @@ _CLEAR = 0.6
 # A credible object that was not found again is searched for in this many further frames.
 _RETRIES = 2
 _SAME_PLACE = 0.5  # intersection over union
-_NEW_LOOK_WEIGHT = 0.3
+_NEW_SCORE_WEIGHT = 0.3
 # The share of its score that a stationary detection keeps if it is tiny or unexpected.
 _DOUBTFUL_WEIGHT = 0.75
-_CLOSER_LOOK = 1.5  # times the usual resolution
+_RESOLUTION_MARGIN = 1.5  # times the usual resolution
 _PATH = 0.5  # the margin around a moving object that its motion covers, in its sizes
 _UNCONFIRMED = -(1 << 62)
 
@@ -76,66 +76,72 @@ class KnownObjects:
     def unchanged(
         self,
         regions: Sequence[Region],
-        found: Sequence[Detections],
+        region_detections: Sequence[Detections],
         motion: MotionMap | None,
         sweep_step: int,
     ) -> Detections:
-        """Returns the detections to repeat, given what was *found* in each of a frame's
+        """Returns the detections to repeat, given the *region_detections* of each of a frame's
         *regions*."""
         objects = self._objects
         if motion is None:
             return Detections.empty()
 
-        found_boxes = np.concatenate([objects.boxes[:0], *(part.boxes for part in found)])
-        is_found = (iou(objects.boxes[:, None], found_boxes[None]) > _SAME_PLACE).any(axis=1)
+        detected_boxes = np.concatenate(
+            [objects.boxes[:0], *(part.boxes for part in region_detections)]
+        )
+        is_found = (iou(objects.boxes[:, None], detected_boxes[None]) > _SAME_PLACE).any(axis=1)
         is_weak = objects.scores < _CREDIBLE
         is_overdue = self._overdue(sweep_step)
         # A region that is only just fine enough can confirm a parked object, but not end it.
         is_examined = np.where(
             is_found | is_weak | is_overdue,
             shown_by(objects.boxes, regions, self._layout),
-            shown_by(objects.boxes, regions, self._layout, _CLOSER_LOOK),
+            shown_by(objects.boxes, regions, self._layout, _RESOLUTION_MARGIN),
         )
         # A weak detection gets no region that could confirm it.
         has_expired = is_weak & is_overdue
         return objects.select(~(is_examined | has_expired | self._moving(motion)))
 
-    def with_steady_scores(self, found: Detections, motion: MotionMap) -> Detections:
-        """Averages the scores of the stationary objects among *found* over the looks at them.
+    def with_steady_scores(self, detections: Detections, motion: MotionMap) -> Detections:
+        """Averages the scores of the stationary objects in *detections* over their inferences.
 
-        Such a detection is repeated for many frames, so one lucky look would make a post a person.
+        Such a detection is repeated for many frames, so one high score would make a post a person.
         """
-        is_same = iou(found.boxes[:, None], self._objects.boxes[None]) > _SAME_PLACE
-        is_same &= found.label_ids[:, None] == self._objects.label_ids
+        is_same = iou(detections.boxes[:, None], self._objects.boxes[None]) > _SAME_PLACE
+        is_same &= detections.label_ids[:, None] == self._objects.label_ids
         earlier_scores = (is_same * self._objects.scores).max(axis=1, initial=0)
 
-        doubtful_scores = _DOUBTFUL_WEIGHT * found.scores
-        is_tiny = object_sizes(found.boxes) < self._layout.tiny_size
-        new_scores = np.where(is_tiny, doubtful_scores, found.scores)
-        averaged = earlier_scores + _NEW_LOOK_WEIGHT * (new_scores - earlier_scores)
-        # An object cannot arrive without motion, so earlier looks have not found a new one.
+        doubtful_scores = _DOUBTFUL_WEIGHT * detections.scores
+        is_tiny = object_sizes(detections.boxes) < self._layout.tiny_size
+        new_scores = np.where(is_tiny, doubtful_scores, detections.scores)
+        averaged = earlier_scores + _NEW_SCORE_WEIGHT * (new_scores - earlier_scores)
+        # An object cannot arrive without motion, so earlier inferences have not found a new one.
         averaged = np.maximum(averaged, doubtful_scores)
 
-        keeps_score = motion.affects(found.boxes) | (self._rows_of(found) >= 0)
+        keeps_score = motion.affects(detections.boxes) | (self._rows_of(detections) >= 0)
         return replace(
-            found, scores=np.where(keeps_score, found.scores, averaged).astype(np.float32)
+            detections, scores=np.where(keeps_score, detections.scores, averaged).astype(np.float32)
         )
 
     def update(
-        self, found: Detections, in_whole: Detections, motion: MotionMap | None, sweep_step: int
+        self,
+        detections: Detections,
+        in_whole: Detections,
+        motion: MotionMap | None,
+        sweep_step: int,
     ) -> None:
-        """Replaces the objects with those *found* in a newer frame, including repeated ones.
+        """Replaces the objects with the *detections* of a newer frame, including repeated ones.
         *in_whole* has the detections of the whole area, if that was one of its regions."""
-        self._note_lost(found)
+        self._note_lost(detections)
         self._clear_boxes = in_whole.boxes[in_whole.scores >= _CLEAR]
 
-        steps = np.full(len(found), sweep_step, np.int64)
-        rows = self._rows_of(found)
+        steps = np.full(len(detections), sweep_step, np.int64)
+        rows = self._rows_of(detections)
         steps[rows >= 0] = self._confirmed_steps[rows[rows >= 0]]
         if motion is not None:
-            # Whatever moved there may have hidden a part, so it gets a last look when all is still.
-            steps[motion.affects(found.boxes) & (rows < 0)] = _UNCONFIRMED
-        self._objects = found
+            # Whatever moved there may have hidden a part, so it is examined again when still.
+            steps[motion.affects(detections.boxes) & (rows < 0)] = _UNCONFIRMED
+        self._objects = detections
         self._confirmed_steps = steps
 
     def _moving(self, motion: MotionMap) -> NDArray[np.bool_]:
@@ -151,22 +157,22 @@ class KnownObjects:
         is_passed = (iou(boxes[:, None], paths[None]) > 0).any(axis=1)
         return np.asarray(has_motion & (has_moved | is_large | ~is_passed))
 
-    def _note_lost(self, found: Detections) -> None:
+    def _note_lost(self, detections: Detections) -> None:
         searched = [(target, retries - 1) for target, retries in self._lost if retries > 1]
         for target in _targets_of(self._objects.boxes[self._objects.scores >= _CREDIBLE]):
             if target.size < self._layout.large_size:
-                target = target._replace(size=target.size / _CLOSER_LOOK)
+                target = target._replace(size=target.size / _RESOLUTION_MARGIN)
             searched.append((target, _RETRIES))
 
         searched_boxes = np.reshape([target.box for target, _ in searched], (-1, 1, 4))
-        found_boxes = found.boxes[found.scores >= _CREDIBLE / 2]
-        is_found = (iou(searched_boxes, found_boxes[None]) > 0).any(axis=1)
+        detected_boxes = detections.boxes[detections.scores >= _CREDIBLE / 2]
+        is_found = (iou(searched_boxes, detected_boxes[None]) > 0).any(axis=1)
         self._lost = [searched[row] for row in np.flatnonzero(~is_found)]
 
-    def _rows_of(self, found: Detections) -> NDArray[np.int64]:
-        """Returns for each of *found* the row of the known object that it repeats, or -1."""
+    def _rows_of(self, detections: Detections) -> NDArray[np.int64]:
+        """Returns for each of *detections* the row of the known object that it repeats, or -1."""
         rows = {key: row for row, key in enumerate(_keys_of(self._objects))}
-        return np.array([rows.get(key, -1) for key in _keys_of(found)], np.int64)
+        return np.array([rows.get(key, -1) for key in _keys_of(detections)], np.int64)
 
     def _overdue(self, sweep_step: int) -> NDArray[np.bool_]:
         """Marks the objects that have just stopped, or that no tile of a whole sweep contained."""

@@ -144,7 +144,7 @@ class RegionPlanner:
         if layout.is_small:
             return FramePlan([layout.whole], layout, now_ns)
 
-        # The sizes of the objects are unknown, so it looks for small and large ones.
+        # The sizes of the objects are unknown, so it searches for small and large ones.
         crops = layout.cover([Target(layout.padded(box), "motion") for box in motion.boxes])
         return FramePlan([*crops, layout.whole], layout, now_ns, motion)
 

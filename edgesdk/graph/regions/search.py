@@ -11,14 +11,14 @@ from edgesdk.support.time_units import SECOND
 # A box of motion is larger than its object: it is dilated, and includes the previous position.
 _OBJECT_SHARE = 0.6
 # Motion that stays in one place and yields nothing this often is probably a tree or a flag.
-_EAGER_LOOKS = 3
+_IMMEDIATE_ATTEMPTS = 3
 _RETRY_NS = 2 * SECOND
 # Such motion pauses, and must not count as new afterwards.
 _MEMORY_NS = 5 * SECOND
 # The budget for regions that serve no known object. One that finds an object is refunded.
 _REGIONS_PER_SECOND = 0.25
 _BURST_REGIONS = 3.0
-_RESERVE_REGIONS = 1.0  # for first looks
+_RESERVE_REGIONS = 1.0  # for first attempts
 _MAX_SEARCHES = 8  # per frame, since each repeats the packing
 
 
@@ -27,7 +27,7 @@ class _Place:
     """Holds where motion was first seen, and how often it has been examined there."""
 
     box: Box
-    looks: int = 0
+    attempts: int = 0
     examined_ns: int = 0
     moved_ns: int = 0
 
@@ -36,7 +36,7 @@ class MotionSearch:
     """Examines the unexplained motion of one stream within a budget. Not thread-safe; frames in
     order.
 
-    The first look assumes one object that fills the box. Further looks assume small objects, as in
+    The first attempt assumes one object that fills the box. Later ones assume small objects, as in
     a distant crowd, and become rare unless the motion travels. New motion that is large, or is
     the only motion, is examined whatever the budget.
     """
@@ -59,13 +59,13 @@ class MotionSearch:
 
         regions = layout.cover(targets)
         for box, place in self._due(unexplained, now_ns):
-            size = 0.0 if place.looks else _OBJECT_SHARE * object_size(box)
+            size = 0.0 if place.attempts else _OBJECT_SHARE * object_size(box)
             target = Target(layout.padded(box), "motion", size)
             extended_targets = [*targets, target]
             extended = layout.cover(extended_targets)
             cost = max(0, len(extended) - len(regions))
-            available = self._budget - (_RESERVE_REGIONS if place.looks else 0)
-            is_urgent = not place.looks and (not regions or size >= layout.large_size)
+            available = self._budget - (_RESERVE_REGIONS if place.attempts else 0)
+            is_urgent = not place.attempts and (not regions or size >= layout.large_size)
             if cost > max(0, available) and not is_urgent:
                 continue
 
@@ -73,7 +73,7 @@ class MotionSearch:
             self._paid.append((target.box, cost))
             targets = extended_targets
             regions = extended
-            place.looks += place.examined_ns != now_ns
+            place.attempts += place.examined_ns != now_ns
             place.examined_ns = now_ns
         return regions
 
@@ -84,9 +84,9 @@ class MotionSearch:
         for box in boxes:
             place = self._place_of(box)
             place.moved_ns = now_ns
-            if place.looks < _EAGER_LOOKS or now_ns - place.examined_ns >= _RETRY_NS:
+            if place.attempts < _IMMEDIATE_ATTEMPTS or now_ns - place.examined_ns >= _RETRY_NS:
                 due.append((box, place))
-        due.sort(key=lambda entry: (entry[1].looks, -object_size(entry[0])))
+        due.sort(key=lambda entry: (entry[1].attempts, -object_size(entry[0])))
         return due[:_MAX_SEARCHES]
 
     def _place_of(self, box: Box) -> _Place:

@@ -113,10 +113,10 @@ def test_only_changes_and_one_frame_per_second_are_news_while_the_scene_is_still
     for number in range(12):
         now_ns = START_NS + number * SECOND // 5
         small = buffered_frame(SUB, figure_at(0, 0.1) if number >= 8 else None, now_ns, []).loaded()
-        if substream.is_news(small, EVERYWHERE, now_ns):
+        if substream.must_publish(small, EVERYWHERE, now_ns):
             news.append(number)
     assert news == [0, 5, 8]
-    assert substream.is_news(small, None, now_ns)
+    assert substream.must_publish(small, None, now_ns)
 
 
 def test_held_frames_catch_up_at_twice_their_speed_and_keep_their_deadlines():
