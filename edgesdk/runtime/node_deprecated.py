@@ -1,10 +1,10 @@
-"""Gives :class:`~edgesdk.runtime.Node` the members that it had in release 0.1."""
+"""Gives :class:`~edgesdk.runtime.Node` the members that it had in earlier releases."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from edgesdk.errors import Cancelled, UsageError
 from edgesdk.support import deprecated
@@ -17,6 +17,24 @@ if TYPE_CHECKING:
     from edgesdk.runtime.node_spec import NodeSpec
 
 
+def _host_method(name: str) -> Any:
+    """Returns a property for the method *name* of the node's host. Setting it overrides that
+    method, and None restores it."""
+
+    def read(node: Node) -> Any:
+        deprecated.warn(f"Node.{name}")
+        return getattr(node.host, name)
+
+    def write(node: Node, function: Callable[[], object] | None) -> None:
+        deprecated.warn(f"Node.{name}")
+        if function is None:
+            vars(node.host).pop(name, None)
+        else:
+            setattr(node.host, name, function)
+
+    return property(read, write, doc=f"Deprecated: use ``Node.host.{name}``.")
+
+
 class DeprecatedNodeMembers:
     """Holds the deprecated members of ``Node``; docs/operation/upgrade.md has replacements."""
 
@@ -26,6 +44,10 @@ class DeprecatedNodeMembers:
     outlets = deprecated.attribute("Node.outlets")
     residency = deprecated.attribute("Node.residency")
     wiring = deprecated.attribute("Node.wiring")
+    membership = _host_method("membership")
+    pool = _host_method("pool")
+    publish_error = _host_method("publish_error")
+    restoring = False  # start_node returns only after the deployments are restored
 
     @staticmethod
     def _deprecated_arguments(

@@ -248,6 +248,20 @@ def test_a_node_has_its_former_members(cards, tmp_path: Path) -> None:
     assert not node.wait(0)
 
 
+@pytest.mark.parametrize("name", ["membership", "pool", "publish_error"])
+def test_a_nodes_status_callbacks_can_be_read_and_set(name: str) -> None:
+    node = Node(standing=True)
+    assert not node.restoring
+    with deprecated(f"Node.{name}"):
+        assert not getattr(node, name)()
+    with deprecated(f"Node.{name}"):
+        setattr(node, name, lambda: "status")
+    assert getattr(node.snapshot(), name) == "status"
+    with deprecated(f"Node.{name}"):
+        setattr(node, name, None)
+    assert not getattr(node.snapshot(), name)
+
+
 def test_a_node_takes_a_placer_and_a_device() -> None:
     placer, device = SimpleNamespace(), SimpleNamespace(residents=1)
     with deprecated("Node(placer=)"):

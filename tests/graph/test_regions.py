@@ -189,7 +189,7 @@ def test_traffic_in_an_ignored_area_gets_no_regions_and_leaves_no_boxes():
         assert number == 0 or (len(plan.regions), len(found)) == (0, 0)
 
 
-def test_one_lucky_look_does_not_raise_the_score_of_a_stationary_object():
+def test_one_high_score_does_not_raise_that_of_a_stationary_object():
     planner = RegionPlanner("auto", MODEL)
     post = (100, 100, 140, 200)
     scores = []
