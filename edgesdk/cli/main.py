@@ -37,6 +37,7 @@ COMMANDS = {
     "init": ("init:init", "Test cameras and write a configuration that watches them."),
     "agent": ("agent:agent", "Run a node from a configuration file."),
     "account": ("account:account", "Let someone sign in to a node's web UI."),
+    "totals": ("totals:totals", "Show or reset the totals of a node's counters."),
     "deploy": ("deploy:deploy", "Deploy an application to a cluster's cameras, or roll it back."),
     "undeploy": ("deploy:undeploy", "Remove a deployed application."),
     "apps": ("deploy:apps", "Show each application's version and state on each node."),
@@ -61,7 +62,7 @@ COMMANDS = {
 GROUPS = {
     "Getting started": ("demo", "init", "doctor"),
     "Detector pool": ("serve", "join", "invite", "top"),
-    "Applications": ("run", "agent", "account", "graph"),
+    "Applications": ("run", "agent", "account", "totals", "graph"),
     "Deployment": ("deploy", "undeploy", "apps", "cameras"),
     "Recordings": ("query", "why", "export", "forget"),
     "Models": ("models", "bench", "ladder"),

@@ -49,9 +49,30 @@ class TrackTable:
         """The highest id that was assigned."""
         return int(self._tracker.last_id)
 
+    @last_id.setter
+    def last_id(self, value: int) -> None:
+        self._tracker.last_id = value
+
     def clear(self) -> None:
         """Ends all tracks. Their ids are not used again."""
         self._tracker.count = 0
+
+    def reconnect(self, now_ns: int) -> None:
+        """Ends the tracks that were moving. The next step has the time *now_ns*, and none has
+        elapsed."""
+        lib.edge_tracker_reconnect(self._tracker, now_ns)
+
+    def first_boxes(self, after_id: int) -> dict[int, list[float]]:
+        """Returns where each track with an id above *after_id* was first detected, by id."""
+        boxes = {}
+        expected = self.last_id - after_id
+        for index in reversed(range(self._tracker.count)):  # new tracks are at the end
+            track = self._tracks[index]
+            if track.id > after_id:
+                boxes[track.id] = list(track.first_box)
+            if len(boxes) == expected:
+                break
+        return boxes
 
     def step(
         self,
@@ -61,12 +82,14 @@ class TrackTable:
         retention_ns: float,
         *,
         first: bool,
+        size: tuple[int, int] = (0, 0),
     ) -> tuple[NDArray[np.int64], int]:
         """Advances to a frame in one C call. Returns the track id of each detection (0 if it has
         no confirmed track), and how many have one.
 
         A missed track that moves is retained for *retention_ns*. With *first*, new tracks are
-        confirmed immediately. Raises ValueError if the arrays of *detected* differ in length.
+        confirmed immediately. *size* is the frame's width and height, if known. Raises ValueError
+        if the arrays of *detected* differ in length.
         """
         count = len(detected)
         boxes, scores = dense(detected.boxes, np.float64), dense(detected.scores, np.float64)
@@ -85,12 +108,11 @@ class TrackTable:
             ffi.from_buffer("double[]", scores),
             ffi.from_buffer("int32_t[]", labels),
         )
+        frame = (now_ns, elapsed_ns, retention_ns, first, count, *columns, *size)
         ids = np.empty(count, np.int64)
         tracked = lib.edge_tracker_step(
             self._tracker,
-            ffi.new(
-                "edge_tracker_frame *", (now_ns, elapsed_ns, retention_ns, first, count, *columns)
-            ),
+            ffi.new("edge_tracker_frame *", frame),
             ffi.from_buffer("int64_t[]", ids),
             *scratch((total + lib.EDGE_TRACKER_SPARE) * lib.EDGE_TRACKER_SCRATCH),
         )

@@ -291,7 +291,10 @@ class _Adding:
             operators[i].owner for i in (*inputs, *selectors)
         )
         owner = self.application if is_private else ""
-        key = self.camera, identity, since, exact, owner
+        overrides = self._overrides(node)
+        variant = "".join(operators[i].variant for i in inputs)
+        variant = f" {_digest([variant, overrides])[:16]}" if variant or overrides else ""
+        key = self.camera, identity + variant, since, exact, owner
         index = self.compiler.by_id.get(key)
         if index is not None:
             existing = operators[index]
@@ -314,7 +317,7 @@ class _Adding:
                 camera=self.camera,
                 inputs=inputs,
                 selectors=selectors,
-                params=MappingProxyType(dict(node.params)),
+                params=MappingProxyType({**node.params, **overrides}),
                 model=card,
                 applications=frozenset({self.application}),
                 places=(node.place,),
@@ -323,19 +326,36 @@ class _Adding:
                 exact=exact,
                 owner=owner,
                 arguments=node.arguments,
+                variant=variant,
             )
         )
         return index
 
-    def _check_classes(self, node: GraphNode) -> None:
-        requested = node.params["classes"]
+    def _overrides(self, node: GraphNode) -> dict[str, float]:
+        """Returns the values of *node*'s overrides that differ from its parameters."""
+        card = self._detector_of(node) if None in node.overrides.values() else None
+        thresholds = getattr(card, "thresholds", None)  # optional for other implementations of Card
+        overrides = {}
+        for name, value in node.overrides.items():
+            if value is None and thresholds is not None:
+                value = max(getattr(thresholds, name), node.params["low"])
+            if value is not None and value != node.params[name]:
+                overrides[name] = value
+        return overrides
+
+    def _detector_of(self, node: GraphNode) -> Card | None:
+        """Returns the model whose detections *node* takes. None after a custom operator, which may
+        have changed their classes and scores."""
         source = node.inputs[0]
-        # Only a custom operator can change the classes of detections.
         while source.custom is None and source.inputs[0].output_kind in ("detections", "tracks"):
             source = source.inputs[0]
-        if requested is None or source.kind != "detect":
+        return self.compiler.card_of(source, self.application) if source.kind == "detect" else None
+
+    def _check_classes(self, node: GraphNode) -> None:
+        requested = node.params["classes"]
+        card = None if requested is None else self._detector_of(node)
+        if card is None:
             return
-        card = self.compiler.card_of(source, self.application)
         labels = list(dict.fromkeys(card.labels.values()))
         for name in requested:
             if labels and name.casefold() not in map(str.casefold, labels):

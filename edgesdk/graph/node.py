@@ -54,6 +54,9 @@ class GraphNode:
     *inputs* are the nodes whose values it takes. *selectors* must pass before it runs; only
     selectors and stateful operators keep them, because they are part of their ids. *output_kind*
     names its value type. *params* enter its id; a custom operator is called with *arguments*.
+
+    *overrides* replace *params* without entering the id, because released ids are a stored format.
+    None stands for the threshold of that name in the detector's card, if it has one.
     """
 
     kind: str
@@ -68,6 +71,7 @@ class GraphNode:
     custom: Operator[Any, Any] | None = None
     written: str = ""  # the method that the user called, if it differs from the kind
     arguments: Mapping[str, Any] = field(default_factory=dict)
+    overrides: Mapping[str, float | None] = field(default_factory=dict)
 
 
 Box = tuple[float, float, float, float]

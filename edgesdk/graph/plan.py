@@ -85,6 +85,8 @@ class PlannedOperator:
         owner: The isolated application whose custom operator it is or follows. It is not merged
             with the operators of other applications, even if their ids are equal.
         arguments: The keyword arguments of a custom operator in this process.
+        variant: Describes the thresholds, of this operator and its inputs, that differ from those
+            in their ids: see :class:`~edgesdk.graph.node.GraphNode`. Variants are not merged.
     """
 
     index: int
@@ -104,11 +106,12 @@ class PlannedOperator:
     exact: bool = False
     owner: str = ""
     arguments: Mapping[str, Any] = field(default_factory=dict)
+    variant: str = ""
 
     @property
     def key(self) -> tuple[str, int]:
         """Identifies the operator on its camera, also in later plans, by its id and start time."""
-        return self.id, self.since
+        return self.id + self.variant, self.since
 
     @property
     def card_digest(self) -> str | None:

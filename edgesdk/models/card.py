@@ -11,6 +11,7 @@ import hashlib
 import os
 import re
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path, PurePosixPath
@@ -18,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Literal
 
 import msgspec
 
-from edgesdk.errors import CardError, ConfigError, DigestMismatch, ModelNotFound
+from edgesdk.errors import CardError, ConfigError, DigestMismatch, EdgeError, ModelNotFound
 from edgesdk.inference import ModelFile
 from edgesdk.inference.model_file import fingerprint, omits_weights
 from edgesdk.models.card_schema import (
@@ -37,6 +38,7 @@ from edgesdk.models.card_schema import (
     SsdAnchors,
     SsdNms,
     TflitePostprocess,
+    Thresholds,
     Variant,
     YoloAnchors,
 )
@@ -48,6 +50,8 @@ from edgesdk.support.toml.structs import ErrorList, dotted, read_struct
 
 if TYPE_CHECKING:
     from edgesdk.models.file_facts import FileFacts
+
+CATALOGUE = Path(__file__).parent / "catalogue"
 
 _TASK_OF = {Classify: "classify", Embed: "embed", Raw: "raw"}
 
@@ -164,6 +168,30 @@ class ModelCard:
     def similarity(self) -> float | None:
         """Returns an embedder's match threshold; None if the card has none."""
         return self.document.similarity
+
+    @property
+    def thresholds(self) -> Thresholds | None:
+        """Returns the scores at which a detector's objects are tracked; None for the defaults."""
+        return self.document.thresholds or self._catalogue_thresholds
+
+    @property
+    def custom_thresholds(self) -> Thresholds | None:
+        """Returns the card's thresholds, unless the catalogue has the same for this model.
+
+        Only these are pinned and sent to peers: earlier releases know a built-in card without any.
+        """
+        thresholds = self.document.thresholds
+        return (
+            None if thresholds is None or thresholds == self._catalogue_thresholds else thresholds
+        )
+
+    @cached_property
+    def _catalogue_thresholds(self) -> Thresholds | None:
+        with suppress(EdgeError):  # another model, or one whose files are missing
+            built_in = load_card(CATALOGUE / f"{self.name}.toml")
+            if built_in.document.thresholds is not None and built_in.digest == self.digest:
+                return built_in.document.thresholds
+        return None
 
     def sha256_of(self, variant: Variant) -> str:
         """Returns the variant's fingerprint, lower case: the card's if that covers all of the
@@ -315,6 +343,8 @@ def _check_document(doc: CardDocument, decode: Decode, errors: ErrorList) -> Non
             _add(errors, keys, wrong)
     if doc.similarity is not None and doc.task != "embed":
         _add(errors, ("similarity",), f'only task = "embed" has a similarity, not {doc.task!r}')
+    if doc.thresholds is not None and doc.task != "detect":
+        _add(errors, ("thresholds",), f'only task = "detect" has thresholds, not {doc.task!r}')
     if not doc.inputs and any(v.inputs is None for v in doc.variants):
         _add(errors, (), "[[inputs]] is missing: the model's input tensors")
 

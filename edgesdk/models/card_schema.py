@@ -348,6 +348,13 @@ class Golden(_Table, frozen=True):
     tolerance: Positive = 1e-3
 
 
+class Thresholds(_Table, frozen=True):
+    """Holds a detector's defaults for ``high`` and ``start`` of ``track``."""
+
+    high: Annotated[float, Meta(ge=0.1, le=1.0)]
+    start: Annotated[float, Meta(ge=0.1, le=1.0)]
+
+
 class CardDocument(_Table, frozen=True):
     """Describes a model card as it is written.
 
@@ -381,3 +388,4 @@ class CardDocument(_Table, frozen=True):
     class_quality: Annotated[dict[str, Unit], Meta(max_length=MAX_LABELS)] = {}
     quality_source: Text = ""
     similarity: Annotated[float, Meta(ge=-1, le=1)] | None = None
+    thresholds: Thresholds | None = None

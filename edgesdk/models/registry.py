@@ -24,6 +24,7 @@ from edgesdk.errors import (
     UsageError,
 )
 from edgesdk.inference.model_file import weight_names
+from edgesdk.models.card import CATALOGUE as CATALOGUE
 from edgesdk.models.card import ModelCard, at_size, load_card
 from edgesdk.models.card_schema import PackageSource, Sha256
 from edgesdk.models.choices import ChoiceStore, ClusterChoice, StoredChoices
@@ -44,7 +45,6 @@ from edgesdk.support.model_references import (
     split_size,
 )
 
-CATALOGUE = Path(__file__).parent / "catalogue"
 MAX_REGISTRY_BYTES = 16 << 20
 FALLBACK_TIMEOUT_S = 5.0
 """How long a publisher may be silent before a requirement falls back to another model."""
@@ -66,7 +66,9 @@ def pin_of(card: ModelCard) -> str:
 
     Beyond the card's digest, it covers the keys that change results without entering that one.
     """
-    keys = card.digest, card.similarity, [variant.backends for variant in card.variants]
+    keys = [card.digest, card.similarity, [variant.backends for variant in card.variants]]
+    if card.custom_thresholds is not None:
+        keys.append(msgspec.to_builtins(card.custom_thresholds))
     return hashlib.sha256(msgspec.msgpack.encode(keys)).hexdigest()
 
 

@@ -9,6 +9,9 @@ from typing import Annotated, Any, Literal
 from msgspec import Meta
 
 import edgesdk as edge
+from edgesdk.graph.streams.detections import HIGH_SCORE, START_SCORE, with_weak_detections
+
+_WEAK_SCORE = 0.1
 
 Fraction = Annotated[
     float, Meta(ge=0, le=1, description="a fraction of the frame from 0 to 1, not pixels")
@@ -48,11 +51,12 @@ def watch(
     zones: Mapping[OutputName, Polygon] = MappingProxyType({}),
     lines: Mapping[OutputName, Line] = MappingProxyType({}),
     model: str | None = None,
-    score: Score = 0.5,
+    score: Score = HIGH_SCORE,
     fps: Rate = 5,
     regions: Literal["frame", "tiles", "motion", "auto"] = "auto",
     ignore: Mapping[AreaName, Polygon] = MappingProxyType({}),
     ignore_motion: Mapping[AreaName, Polygon] = MappingProxyType({}),
+    moving_camera: bool = False,
 ) -> dict[str, Any]:
     """Watch: tracks people or other objects, and counts them in zones and across lines."""
     for name in zones.keys() & lines.keys():
@@ -67,10 +71,16 @@ def watch(
         ignore=list(ignore.values()),
         ignore_until_entered=list(ignore_motion.values()),
     )
+
+    low = min(score, _WEAK_SCORE)
     detections = frames.detect(model or requirements, classes=names, score=score, regions=regions)
+    # Weak detections start no track, but they continue one through shade or behind a post.
+    detections = with_weak_detections(detections, low)
     if ignore:
         detections = detections.filter(ignore=list(ignore.values()))
-    tracks = detections.track(low=min(score, 0.1), high=score, start=score + (1 - score) / 5)
+    start = START_SCORE if score is HIGH_SCORE else score + (1 - score) / 5
+    tracks = detections.track(low=low, high=score, start=start, moving_camera=moving_camera)
+
     outputs: dict[str, Any] = {"tracks": tracks, "objects": tracks.count()}
     for name, polygon in zones.items():
         outputs[name] = tracks.zone_count(polygon=polygon)

@@ -194,6 +194,7 @@ class Node(DeprecatedNodeMembers):
             self.ledger,
             self.result_store,
             self.supervisor,
+            state=state_directory(config.node),
             frames=frames,
             standing=standing,
         )
@@ -413,6 +414,7 @@ class Node(DeprecatedNodeMembers):
         storing = threading.Thread(target=None if history is None else history.close, daemon=True)
         storing.start()
         self.result_store.close(max(_SINKS_MIN_S, remaining(_SINKS_S)))
+        self.pipeline_manager.totals.close(max(_SINKS_MIN_S, remaining(_SINKS_S)))
         self.pipeline_manager.operators.keep(())
         self.inference.operator_runner.stop()
         self._workers.close()  # after the sinks and operators, whose code may run there

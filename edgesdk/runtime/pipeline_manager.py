@@ -7,6 +7,7 @@ import time
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import TYPE_CHECKING, Protocol, runtime_checkable
 
 from edgesdk.capture import CameraState, CameraStatus, CaptureSupervisor
@@ -16,6 +17,7 @@ from edgesdk.config import CameraConfig, Config
 from edgesdk.errors import UsageError
 from edgesdk.graph.plan import ExecutionPlan
 from edgesdk.runtime.accounting.ledger import Ledger
+from edgesdk.runtime.accounting.totals import Total, TotalsStore
 from edgesdk.runtime.isolation.proxies import WorkerStep
 from edgesdk.runtime.models.session import KnownModel
 from edgesdk.runtime.node_spec import NodeSpec, state_directory, terms_on
@@ -92,6 +94,7 @@ class PipelineManager:
         store: ResultStore,
         supervisor: CaptureSupervisor,
         *,
+        state: Path,
         frames: int | None = None,
         standing: bool = False,
     ) -> None:
@@ -101,6 +104,7 @@ class PipelineManager:
         self.clocks: Mapping[tuple[str, str], StageClock] = {}
         self.identities = NodeIdentities(inference.privacy)
         self.operators = OperatorLifetimes(inference.operator_runner)
+        self.totals = TotalsStore(state, self._show_reset)
         self._inference = inference
         self._ledger = ledger
         self._store = store
@@ -165,6 +169,7 @@ class PipelineManager:
                         self._inference,
                         lossless=spec.sources[camera].lossless,
                         queue=spec.cameras[camera].queue,
+                        totals=self.totals if live and self._standing else None,
                     )
         except BaseException:
             self.disconnect(diff.pipelines.values())
@@ -375,6 +380,14 @@ class PipelineManager:
         """Drops all frames in flight (``shutdown``)."""
         for feed in self.polled:
             feed.pipeline.abandon()
+
+    def _show_reset(self, total: Total) -> None:
+        """Updates the status, because a gate may hold all frames for long. Any thread."""
+        stream = self.result_streams.get((total.name.app, total.name.camera))
+        outputs = {} if stream is None else stream.last_outputs
+        if stream is not None and isinstance(outputs.get(total.name.output), dict):
+            output = outputs[total.name.output] | total.counts
+            stream.last_outputs = outputs | {total.name.output: output}
 
     def _differs(self, camera: str, spec: NodeSpec, plan: ExecutionPlan) -> bool:
         """Returns whether the results on *camera* depend on anything that has changed."""

@@ -185,8 +185,8 @@ class CameraFrames(msgspec.Struct, frozen=True, kw_only=True):
     """Summarises one application on one camera. *outputs*, *rung* and *accuracy* are the most
     recent ones.
 
-    *counts_unreliable* says why too few frames are analysed for its counting operators at present,
-    or is empty. *counts_unreliable_seconds* is for how long that has affected their totals.
+    *counts_unreliable* says why its counts are unreliable at present, such as too few analysed
+    frames, or is empty. *counts_unreliable_seconds* is for how long that has affected their totals.
     *slow* is set while the camera is analysed at well under its configured rate.
     """
 

@@ -9,11 +9,13 @@ from hypothesis import strategies as st
 
 import edgesdk as edge
 from edgesdk.graph import FrameInfo, FrameView
-from edgesdk.graph.operators.count import Dwell, LineCount, TrackCount, ZoneCount
+from edgesdk.graph.operators.count import Dwell, TrackCount, ZoneCount
 from edgesdk.graph.operators.detections import Attach, Filter, Top
 from edgesdk.graph.operators.geometry import inside
+from edgesdk.graph.operators.line_count import LineCount
 from edgesdk.graph.operators.speed import Speed
 from edgesdk.graph.operators.state import TrackMemory
+from edgesdk.graph.operators.track_context import TrackContext
 from edgesdk.graph.operators.views import Crop, Zone
 from edgesdk.graph.operators.window import Window
 from edgesdk.values import Classification, Detections, Embedding, Measurement
@@ -129,6 +131,35 @@ def test_dwell_goes_on_through_a_frame_that_misses_the_track_or_shows_it_outside
     assert stays.step(tracks(**here), at(4.9)).fields["max"] == 5.0  # a clock that went back
 
 
+@pytest.mark.parametrize(("detected_ids", "seconds"), [([], 8.0), ([1], 2.0)])
+def test_dwell_includes_the_time_hidden_but_not_the_time_filtered_out(
+    detected_ids: list[int], seconds: float, tracks: Tracks, at: At
+) -> None:
+    stays = dwell()
+    for t in range(9):
+        is_seen = t in (0, 1, 7, 8)
+        context = TrackContext(np.array([1] if is_seen else detected_ids))
+        fields = stays.step(tracks(t1=(0.4, 0.5)) if is_seen else tracks(), at(t), context).fields
+    assert fields["max"] == seconds
+
+
+@pytest.mark.parametrize(("step", "expected"), [(0, [1, 0]), (0.02, [0, 0])])
+def test_only_a_track_that_stood_still_stays_in_a_zone_when_it_is_missed_once(
+    step: float, expected: list[int], tracks: Tracks, at: At
+) -> None:
+    for counter in zone(), dwell():
+        for t in range(3):
+            counter.step(tracks(t1=(0.2 + step * t, 0.5)), at(t))
+        assert [counter.step(tracks(), at(t)).fields["now"] for t in (3, 4)] == expected
+
+
+def test_a_track_from_a_pan_counts_once_it_moves_by_itself(tracks: Tracks, at: At) -> None:
+    count = TrackCount()
+    count.step(tracks(t1=(0.2, 0.5), t2=(0.6, 0.5)), at(0), TrackContext(is_pan=True))
+    new = [count.step(tracks(t1=(0.2, 0.5), t2=(x, 0.5)), at(1)).fields["new"] for x in (0.61, 0.7)]
+    assert new == [[], [2]]
+
+
 LINE = ((0.5, 0.0), (0.5, 1.0))  # downwards: its right is the left of the picture
 
 
@@ -166,12 +197,27 @@ def test_trembling_on_the_line_is_no_crossing(tracks: Tracks, at: At) -> None:
 
 def test_as_many_frames_beyond_the_line_as_asked_for_are_a_crossing(tracks: Tracks, at: At) -> None:
     right, left = (0.7, 0.5), (0.4, 0.5)
-    flickers = [left, right, right, left, right, right, left, right, right]
+    flickers = [right, right, left, right, right, left, right, right]
     assert crossings(tracks, at, flickers, frames=1) == (0, 0)
-    assert crossings(tracks, at, flickers, frames=1, confirm=1) == (2, 3)
+    assert crossings(tracks, at, flickers, frames=1, confirm=1) == (2, 2)
     twice = [right] * 3 + [left] * 2 + [right] * 3
     assert crossings(tracks, at, twice, frames=1) == (1, 1)
     assert crossings(tracks, at, twice, frames=1, confirm=3) == (0, 0)
+
+
+@pytest.mark.parametrize("first_flicker", [0, 1, 4])
+@pytest.mark.parametrize("flicker", [(500, 100, 580, 220), (500, 20, 580, 270)])
+def test_a_box_that_is_cut_or_displaced_for_one_frame_crosses_nothing(
+    first_flicker: int, flicker: tuple[int, ...], at: At
+) -> None:
+    if flicker[1] != 100:  # a new track's first step is taken for its motion
+        first_flicker += 2
+    counter = LineCount(line=((0, 0.6), (1, 0.6)), margin=0.01, anchor="bottom", confirm=2)
+    for k in range(20):
+        box = flicker if k % 5 == first_flicker % 5 and k >= first_flicker else (500, 100, 580, 350)
+        row = Detections(np.float32([box]), np.ones(1), np.ones(1, np.int32), ("p",), np.array([1]))
+        fields = counter.step(row, at(k / 5)).fields
+    assert (fields["in"], fields["out"]) == (0, 0)
 
 
 def test_a_jittering_box_on_the_line_is_not_counted(at: At) -> None:

@@ -12,7 +12,8 @@ from hypothesis import strategies as st
 
 from edgesdk.graph import FrameInfo
 from edgesdk.graph.operators.bytetrack import ByteTrack
-from edgesdk.graph.operators.count import Dwell, LineCount, TrackCount, ZoneCount
+from edgesdk.graph.operators.count import Dwell, TrackCount, ZoneCount
+from edgesdk.graph.operators.line_count import LineCount
 from edgesdk.graph.operators.speed import Speed
 from edgesdk.graph.operators.window import Window
 from edgesdk.runtime.pipeline.operator_state import MAX_STATE_BYTES
@@ -111,7 +112,20 @@ def test_a_track_unseen_for_longer_than_it_is_remembered_gets_another_id() -> No
         assert after.track_ids[0] > 0
 
 
-def test_the_source_coming_back_after_the_move_still_ends_all_tracks() -> None:
+def test_a_track_continues_from_the_state_of_release_0_4() -> None:
+    numbers = [245.0, 175.0, 0.3333, 150.0, 3.333, 0.0, 0.0, 0.0, 52.66, 52.66, 0.002153, 52.66]
+    numbers += [4.35, 4.35, 9.107e-08, 4.35, 10.64, 10.64, 6.697e-09, 10.64]
+    seen_ns = 2_200_000_000
+    row = [1, 13, 1, seen_ns, False, numbers]
+    there = track()
+    there.import_state({"v": 1, "last_id": 1, "frames": 12, "seen_ns": seen_ns, "tracks": [row]})
+    walker = Detections(
+        np.float32([[240, 100, 290, 250]]), np.float32([0.9]), np.int32([1]), ("person",)
+    )
+    assert there.step(walker, info(2.4)).track_ids.tolist() == [1]
+
+
+def test_the_source_coming_back_after_the_move_ends_moving_tracks() -> None:
     found = [d for _, d in crowd(40)]
     here = track()
     for t in range(30):
@@ -121,7 +135,11 @@ def test_the_source_coming_back_after_the_move_still_ends_all_tracks() -> None:
     there.step(found[30], info(1.0, incarnation=5))
     for t in (31, 32, 33):
         after = there.step(found[t], info(t / 30, incarnation=6))
-    assert not set(after.track_ids) & set(before.track_ids)
+    continued = set(after.track_ids) & set(before.track_ids)
+    assert len(continued) < len(before) / 2
+    for track_id in continued:  # those that stood almost still
+        box = before.boxes[before.track_ids == track_id][0]
+        assert abs(after.boxes[after.track_ids == track_id][0] - box).max() < (box[2] - box[0]) / 4
 
 
 def test_a_window_that_is_open_keeps_its_bounds_and_its_content(tracks: Any) -> None:

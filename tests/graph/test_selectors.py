@@ -177,7 +177,9 @@ def test_an_object_that_appears_after_a_gap_is_not_background_at_once() -> None:
 def test_a_frame_passes_at_least_as_often_as_asked() -> None:
     shot = street()
     gate = Gate(**{**OPTIONS, "every_ns": SECOND})
-    assert passes(gate, [shot() for _ in range(31)]).count(True) == 4
+    passed = passes(gate, [shot() for _ in range(45)])
+    # The first frame starts the hold, so that a second of results does not rest on it alone.
+    assert np.flatnonzero(passed).tolist() == [0, 1, 2, 3, 4, 14, 24, 34, 44]
 
 
 def test_motion_outside_the_zone_does_not_count() -> None:

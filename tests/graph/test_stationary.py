@@ -127,6 +127,18 @@ def test_an_object_that_left_before_the_gate_closed_does_not_lend_its_id(misses:
     assert ids_of_frames(leaving + frames_from(4, misses, []) + entering) == {1, 2}
 
 
+@pytest.mark.parametrize("seen", [1, 20])
+@pytest.mark.parametrize("back_at", [0.1, 19, 4000])
+def test_a_parked_car_keeps_its_id_when_the_camera_reconnects(seen: int, back_at: float) -> None:
+    tracks = tracker()
+    for t, boxes in frames_from(1, seen, [CAR]):
+        tracks.step(detections(*boxes), frame(t))
+    newcomer = (700.0, 300.0, 860.0, 380.0)
+    for t, boxes in frames_from(back_at, 15, []) + frames_from(back_at + 3, 3, [newcomer, CAR]):
+        latest = tracks.step(detections(*boxes), frame(t, incarnation=2))
+    assert latest.track_ids.tolist() == [2, 1]
+
+
 @pytest.mark.parametrize(("fps", "warnings"), [(1, 1), (5, 0)])
 def test_sampling_too_slowly_for_a_line_counter_warns_when_the_application_is_built(
     caplog: pytest.LogCaptureFixture, fps: float, warnings: int

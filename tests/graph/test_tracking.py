@@ -105,34 +105,32 @@ def test_at_five_frames_a_second_they_are_no_worse_over_all_scenes() -> None:
     assert (ours >= theirs).all()
 
 
-def test_the_filter_is_the_full_kalman_filter() -> None:
-    """Against x, P with 8 x 8 matrices, as written in the paper's code."""
+@pytest.mark.parametrize("fps", [1, 5, 30])
+def test_the_filter_of_the_centre_is_the_full_kalman_filter(fps: int) -> None:
+    """Against x and P as matrices, with white-noise acceleration, in pixels and seconds."""
     rng = np.random.default_rng(1)
-    box = np.array([[100.0, 50.0, 160.0, 210.0]])
+    size, aspect, step = 80.0, 0.25, 1 / fps  # of a box of 40 x 160
+    by_axis = np.array([1, 0.4])
     ours = ByteTrack(**OPTIONS)
-    ours.step(detections(tuple(box[0])), frame(0))
-    height = 160.0
-    scale = np.array([1 / 20, 1 / 20, 0, 1 / 20, 1 / 160, 1 / 160, 0, 1 / 160]) * height
-    deviation = np.array([2, 2, 0, 2, 10, 10, 0, 10]) * scale + [0, 0, 1e-2, 0, 0, 0, 1e-5, 0]
-    mean = np.array([130.0, 130.0, 0.375, 160.0, 0, 0, 0, 0])
-    covariance = np.diag(deviation**2)
-    move = np.eye(8) + np.eye(8, k=4)
-    see = np.eye(4, 8)
+    ours.step(detections((100, 50, 140, 210)), frame(0))
+    mean = np.array([120.0, 130.0, 0, 0])
+    jitter = np.eye(2) * (0.07 * size) ** 2
+    covariance = np.diag([*np.diag(jitter), *(3.5 * size * aspect * by_axis) ** 2])
+    move, see = np.eye(4) + step * np.eye(4, k=2), np.eye(2, 4)
     for k in range(1, 21):
-        h = mean[3]
-        noise = np.array([h / 20, h / 20, 1e-2, h / 20, h / 160, h / 160, 1e-5, h / 160])
-        mean, covariance = move @ mean, move @ covariance @ move.T + np.diag(noise**2)
-        box = (box + rng.normal(3, 2, 4)).astype(np.float32).astype(float)
-        x1, y1, x2, y2 = box[0]
-        measured = np.array([(x1 + x2) / 2, (y1 + y2) / 2, (x2 - x1) / (y2 - y1), y2 - y1])
-        noise = np.array([mean[3] / 20, mean[3] / 20, 1e-1, mean[3] / 20])
-        expected = see @ covariance @ see.T + np.diag(noise**2)
+        density = np.diag((0.2 * size * by_axis) ** 2 + (0.6 * mean[2:]) ** 2)
+        noise = np.kron([[step**3 / 3, step**2 / 2], [step**2 / 2, step]], density)
+        mean, covariance = move @ mean, move @ covariance @ move.T + noise
+        x, y = np.rint(rng.normal([120 + 30 * k * step, 130], 2))
+        expected = see @ covariance @ see.T + jitter
         gain = covariance @ see.T @ np.linalg.inv(expected)
-        mean = mean + gain @ (measured - see @ mean)
+        mean = mean + gain @ ([x, y] - see @ mean)
         covariance = covariance - gain @ expected @ gain.T
-        ours.step(detections(tuple(box[0])), frame(k / 30))
+        ours.step(detections((x - 20, y - 80, x + 20, y + 80)), frame(k * step))
         (track,) = ours.export_state()["tracks"]
-        np.testing.assert_allclose(track[5][:8], mean, rtol=1e-6)
+        numbers = track[5]
+        state = [*numbers[:2], 30 * numbers[4], 30 * numbers[5]]
+        np.testing.assert_allclose(state, mean, rtol=1e-5, atol=1e-5)
 
 
 def walk(x: float) -> tuple[float, ...]:
@@ -191,11 +189,12 @@ def test_frames_that_were_held_do_not_lose_a_track() -> None:
     assert tracker.step(detections(walk(0)), frame(600)).track_ids.tolist() == [1]
 
 
-def test_after_the_source_came_back_no_track_continues_and_no_id_repeats() -> None:
+def test_after_the_source_came_back_no_moving_track_continues_and_no_id_repeats() -> None:
     tracker = ByteTrack(**OPTIONS)
     tracker.step(detections(walk(0)), frame(0))
-    tracker.step(detections(walk(0)), frame(0.1, incarnation=2))
-    found = tracker.step(detections(walk(0)), frame(0.2, incarnation=2))
+    tracker.step(detections(walk(10)), frame(0.1))
+    tracker.step(detections(walk(20)), frame(0.2, incarnation=2))
+    found = tracker.step(detections(walk(30)), frame(0.3, incarnation=2))
     assert found.track_ids.tolist() == [2]
 
 

@@ -1,10 +1,9 @@
-"""The tracker's kernel gives the tracks, ids and exported state of the NumPy reference."""
+"""The tracker's kernel finds the best assignment, and keeps its invariants in any scene."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import replace
-from typing import Any
 
 import numpy as np
 import pytest
@@ -13,7 +12,6 @@ from edgesdk.graph import FrameInfo
 from edgesdk.graph.operators.bytetrack import ByteTrack
 from edgesdk.values import Detections
 from tests.graph.test_tracking import OPTIONS, SECOND, detections, frame
-from tests.kernels.reference_tracker import ReferenceTracker
 
 
 def crowd(rng: np.random.Generator, frames: int) -> Iterator[tuple[Detections, FrameInfo]]:
@@ -41,16 +39,9 @@ def crowd(rng: np.random.Generator, frames: int) -> Iterator[tuple[Detections, F
         yield shown, replace(frame(seconds), incarnation=incarnation)
 
 
-def assert_same_state(got: dict[str, Any], wanted: dict[str, Any]) -> None:
-    assert got | {"tracks": None} == wanted | {"tracks": None}
-    assert [track[:5] for track in got["tracks"]] == [track[:5] for track in wanted["tracks"]]
-    numbers = [[track[5] for track in state["tracks"]] for state in (got, wanted)]
-    np.testing.assert_allclose(*numbers, rtol=1e-9, atol=1e-9)
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
-def test_tracks_and_state_are_those_of_the_reference(seed: int) -> None:
+def test_ids_are_unique_and_consecutive_and_the_state_can_be_imported(seed: int) -> None:
     rng = np.random.default_rng(seed)
     options = OPTIONS | {
         "confirm": int(rng.integers(1, 4)),
@@ -58,18 +49,31 @@ def test_tracks_and_state_are_those_of_the_reference(seed: int) -> None:
         "overlap": float(rng.choice([0.05, 0.2, 0.5])),
         "lost_ns": int(rng.choice([SECOND // 4, SECOND])),
     }
-    ours, reference = ByteTrack(**options), ReferenceTracker(**options)
-    for number, (found, info) in enumerate(crowd(rng, 150), 1):
-        got, wanted = ours.step(found, info), reference.step(found, info)
-        np.testing.assert_array_equal(got.track_ids, wanted.track_ids, strict=True)
-        np.testing.assert_array_equal(got.boxes, wanted.boxes)
-        if number % 50 == 0:  # each continues from the other's state, as between releases
-            states = ours.export_state(), reference.export_state()
-            assert_same_state(*states)
-            ours, reference = ByteTrack(**options), ReferenceTracker(**options)
-            ours.import_state(states[1], -7)
-            reference.import_state(states[0], -7)
-    assert ours.export_state()["last_id"] > 0
+    tracker, last_id = ByteTrack(**options), 0
+    for number, (detected, info) in enumerate(crowd(rng, 150), 1):
+        ids = tracker.step(detected, info).track_ids.tolist()
+        new_ids = sorted(track for track in ids if track > last_id)
+        assert len(set(ids)) == len(ids)
+        assert new_ids == sorted(tracker.context.arrivals)
+        assert new_ids == list(range(last_id + 1, last_id + 1 + len(new_ids)))
+        last_id += len(new_ids)
+        if number % 50 == 0:
+            state, tracker = tracker.export_state(), ByteTrack(**options)
+            tracker.import_state(state)
+            assert [track[:5] for track in tracker.export_state()["tracks"]] == [
+                track[:5] for track in state["tracks"]
+            ]
+    assert last_id > 0
+
+
+def test_the_assignment_is_the_best_for_all_tracks_and_not_the_nearest_for_each() -> None:
+    def queue(start: float) -> Detections:
+        return detections(*((x, 100, x + 50, 250) for x in start + 20 * np.arange(6)))
+
+    tracker = ByteTrack(**OPTIONS)
+    tracker.step(queue(100), frame(0))
+    # Each detection but the last is nearer to the next track's box than to its own.
+    assert tracker.step(queue(114), frame(0.2)).track_ids.tolist() == [1, 2, 3, 4, 5, 6]
 
 
 def test_identical_boxes_keep_their_ids() -> None:

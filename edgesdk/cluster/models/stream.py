@@ -173,9 +173,10 @@ def _portable_card(card: ModelCard) -> tuple[_Form, bytes]:
     form: _Form = "json" if card.path.suffix == ".json" else "toml"
     try:
         written = _parse_card(form, text)
-        removed = [
-            written.pop(key) for key in ("class_quality", "quality_source") if key in written
-        ]
+        keys = ["class_quality", "quality_source"]
+        if card.custom_thresholds is None:
+            keys.append("thresholds")
+        removed = [written.pop(key) for key in keys if key in written]
         removed += [
             v.pop("source") for v in written["variants"] if isinstance(v.get("source"), str)
         ]

@@ -1,8 +1,8 @@
 """Implements the built-in operators. They are pure: no clock, no I/O and no threads.
 
 Each class is instantiated once per stream with the operator's parameters. Its ``step`` takes the
-values of the operator's inputs in order, then the frame's FrameInfo. The output depends only on the
-arguments of this and earlier steps.
+values of the operator's inputs in order, then the frame's FrameInfo, and for a counter a
+TrackContext. The output depends only on the arguments of this and earlier steps.
 
 To add an operator, write a class in this package, declare it in ``OPERATORS``, and add a stream
 method in :mod:`edgesdk.graph.streams`.
@@ -20,10 +20,13 @@ if TYPE_CHECKING:
 __all__ = ["OPERATORS", "OperatorSpec", "kinds_counting", "numbers_of", "start", "version_of"]
 
 
-FieldType = Literal["int", "total", "float", "duration", "period", "text", "ids", "dwell_times"]
+FieldType = Literal[
+    "int", "total", "float", "duration", "period", "text", "ids", "dwell_times", "crossings"
+]
 """The type of a measurement's field. The first four are measured numbers: a *total* only grows
 until its counter restarts, and a *duration* is in seconds. A *period*, in seconds, and a *text*
-are fixed. *ids* is a list of track ids, and *dwell_times* has seconds by track."""
+are fixed. *ids* is a list of track ids, *dwell_times* has seconds by track, and *crossings* has
+the ``track_id``, ``label`` and ``direction`` of each."""
 
 Counted = Literal["tracks", "zone", "line"]
 """What a counter counts. Events, SQL and Home Assistant then expect these fields:
@@ -31,17 +34,19 @@ Counted = Literal["tracks", "zone", "line"]
 - ``tracks``: ``total``, and the ids in ``new``.
 - ``zone``: ``now``, and the ids in ``inside`` or the dwell times in ``tracks``. It has the
   parameter ``polygon``, which is None for the whole frame.
-- ``line``: ``in``, ``out``, and the ids in ``crossed``.
+- ``line``: ``in``, ``out``, and ``crossings``, whose ids are also in ``crossed``.
 """
 
 MEASURED_TYPES = ("int", "total", "float", "duration")
-_TRACKING_FPS = 2  # below it, walking people get new track ids or none
+USUAL_CONFIRM = 2
+"""Up to this *confirm*, a track that travels steadily counts in its first frame beyond a line."""
+
+_TRACKING_FPS = 2  # below it, counts of walking people have clearly more errors
 
 
 def _line_count_fps(params: Mapping[str, Any]) -> int:
-    # With confirm=2 on six MOT15 sequences, 4 FPS counts 95 % of the crossings that 5 FPS does,
-    # and 3 FPS 80 %.
-    return int(params["confirm"]) + 2
+    confirm = int(params["confirm"])
+    return _TRACKING_FPS if confirm <= USUAL_CONFIRM else _TRACKING_FPS + confirm
 
 
 class OperatorSpec(NamedTuple):
@@ -84,9 +89,9 @@ OPERATORS: Mapping[str, OperatorSpec] = {
     "gate": OperatorSpec("gate:Gate", version=4),
     "identify": OperatorSpec("identify:Identify", version=2),
     "line_count": OperatorSpec(
-        "count:LineCount",
+        "line_count:LineCount",
         version=4,
-        fields={"in": "total", "out": "total", "crossed": "ids"},
+        fields={"in": "total", "out": "total", "crossed": "ids", "crossings": "crossings"},
         counts="line",
         needed_fps=_line_count_fps,
     ),

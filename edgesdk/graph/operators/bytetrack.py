@@ -1,4 +1,4 @@
-"""Tracks objects with ByteTrack, which associates every detection box."""
+"""Tracks objects by their motion, also at one frame per second."""
 
 from __future__ import annotations
 
@@ -17,6 +17,7 @@ from edgesdk.graph.operators.state import (
     check_finite,
     read_state,
 )
+from edgesdk.graph.operators.track_context import Arrival, TrackContext
 from edgesdk.graph.regions.merging import iou
 from edgesdk.values import Detections
 
@@ -57,37 +58,44 @@ class _TrackState(StateV1, frozen=True):
 
 
 class ByteTrack:
-    """Implements ByteTrack (Zhang et al., "Multi-Object Tracking by Associating Every Detection
-    Box", ECCV 2022): Algorithm 1, with the Kalman filter and score-weighted IoU of its code.
+    """Tracks objects with a Kalman filter in capture time, and in units of each object's size.
 
-    High-score detections are matched first to all tracks, including lost ones, by IoU times score.
-    Low-score detections are then matched to the remaining tracks by IoU. The rest is matched once
-    more with enlarged boxes (Yang et al., "Hard to Track Objects with Irregular Motions and Similar
-    Appearances? Make It Easier by Buffering the Matching Space", WACV 2023), because at 5 FPS
-    people move out of their boxes between frames. For the same reason, motion is predicted over
-    capture time, up to a second. Matches are within one class, or one group of classes that
-    detectors confuse, except for a detection at the position of a missing track of another class.
+    A match costs its negative log likelihood, so boxes need not overlap, and the search widens with
+    the time since the last frame. A new track's velocity is very uncertain: several of its sizes
+    per second. Close matches are made before long jumps. As in ByteTrack (Zhang et al.,
+    "Multi-Object Tracking by Associating Every Detection Box", ECCV 2022), weak detections continue
+    tracks and start none. Matches are within one class, or one group of classes that detectors
+    confuse, except for a detection at the position of a missing track of another class.
 
-    Differences from ByteTrack's code:
-
-    - Low-score detections may recover a lost track, and overlapping tracks are not merged. Both
-      measured better where people cross (tests/graph/tracking).
     - A track expires after a span of capture time rather than a number of frames, but not before
-      three consecutive misses. Time without analysed frames does not count, unless the object's
-      own motion has carried it away meanwhile.
+      three consecutive misses, unless it has left the frame. Time without analysed frames does not
+      count, unless the object's own motion has carried it away meanwhile.
     - An object that is detected in two classes has one track.
     - Ids are assigned on confirmation, so that they count tracks.
-    - Tracks end when the source reconnects, but continue when the stream migrates between nodes.
+    - When the source reconnects, only tracks that stood still continue. All continue when the
+      stream migrates between nodes.
 
     Rows keep their order and the detector's boxes. A stationary track outlives *lost_ns*, by up to
     three times as long as it has stood. It is then dormant: only an otherwise unmatched detection
     of its class at its position continues it.
 
     This class handles the clock and migration; native/kernels/src/tracker.c has the step.
+
+    Attributes:
+        moving_camera: Whether its counters go on while the whole view moves.
+        context: What the counters need to know about the last step.
     """
 
     def __init__(
-        self, *, high: float, low: float, start: float, overlap: float, lost_ns: int, confirm: int
+        self,
+        *,
+        high: float,
+        low: float,
+        start: float,
+        overlap: float,
+        lost_ns: int,
+        confirm: int,
+        moving_camera: bool = False,
     ) -> None:
         self._tracks = TrackTable(
             high=high, low=low, start=start, overlap=overlap, lost_ns=lost_ns, confirm=confirm
@@ -97,6 +105,13 @@ class ByteTrack:
         # The last frame's incarnation (None: accept the next frame's) and time.
         self._last_frame: tuple[int | None, int] = (0, 0)
         self._step_ns = 0  # between the last two frames; 0 while it is not known
+        self._size: tuple[int, int] | None = None  # of the last frame
+        self.moving_camera = moving_camera
+        self.context = TrackContext()
+
+    def continue_ids(self, previous: ByteTrack) -> None:
+        """Numbers its tracks after those of a *previous* tracker, which it replaces."""
+        self._tracks.last_id = max(self._tracks.last_id, previous._tracks.last_id)
 
     def export_state(self) -> dict[str, Any]:
         """Returns all tracks; if there are too many, the most recently seen confirmed ones."""
@@ -129,24 +144,59 @@ class ByteTrack:
         self._last_frame = (None, imported.seen_ns + ahead_ns)
 
     def step(self, detections: Detections, info: FrameInfo) -> Detections:
-        now = info.capture_mono_ns
-        incarnation, before = self._last_frame
-        is_new_incarnation = incarnation not in (None, info.incarnation)
-        if self._frames and (is_new_incarnation or now < before):
-            self._tracks.clear()
-        self._last_frame = (info.incarnation, now)
-        self._frames += 1
+        elapsed_ns = self._advance_clock(info)
         # The longer of two intervals may include held frames.
-        usual_ns, self._step_ns = min(self._step_ns, now - before), now - before
+        usual_ns = min(self._step_ns, elapsed_ns)
+        self._step_ns = elapsed_ns
         lost_ns = max(self._lost_ns, _FRAMES_LOST * usual_ns)
+
         detections = without_duplicates(detections)
+        previous_id = self._tracks.last_id
         ids, tracked = self._tracks.step(
-            grouped(detections), now, now - before, lost_ns, first=self._frames == 1
+            grouped(detections),
+            info.capture_mono_ns,
+            elapsed_ns,
+            lost_ns,
+            first=self._frames == 1,
+            size=(info.width, info.height),
         )
         if tracked < len(ids):
             rows = np.flatnonzero(ids)
-            detections, ids = detections.select(rows), ids[rows]
-        return detections.with_track_ids(ids)
+            detections = detections.select(rows)
+            ids = ids[rows]
+
+        tracks = detections.with_track_ids(ids)
+        self.context = TrackContext(ids, self._arrivals(tracks, previous_id))
+        return tracks
+
+    def _advance_clock(self, info: FrameInfo) -> int:
+        """Returns the time since the last frame; 0 if the source has reconnected."""
+        now_ns = info.capture_mono_ns
+        size = info.width, info.height
+        incarnation, before_ns = self._last_frame
+        has_reconnected = incarnation not in (None, info.incarnation) or now_ns < before_ns
+        if self._frames and has_reconnected:
+            if self._size in (None, size):
+                self._tracks.reconnect(now_ns)
+            else:
+                self._tracks.clear()
+            before_ns = now_ns
+
+        self._last_frame = (info.incarnation, now_ns)
+        self._size = size
+        self._frames += 1
+        return now_ns - before_ns
+
+    def _arrivals(self, tracks: Detections, previous_id: int) -> dict[int, Arrival]:
+        arrivals: dict[int, Arrival] = {}
+        if self._tracks.last_id == previous_id or tracks.track_ids is None:
+            return arrivals
+
+        first_boxes = self._tracks.first_boxes(previous_id)
+        for row in np.flatnonzero(tracks.track_ids > previous_id).tolist():
+            track = int(tracks.track_ids[row])
+            arrivals[track] = Arrival(first_boxes[track], tracks.boxes[row].tolist())
+        return arrivals
 
 
 def grouped(detections: Detections) -> Detections:

@@ -1,43 +1,81 @@
-"""Counts tracks in view, in zones and across lines, and measures dwell time.
+"""Counts tracks in view and in zones, and measures dwell time.
 
 A single frame is unreliable: a detector that briefly misses a person's legs moves the anchor by
-half their height. A track therefore enters a zone, leaves it or crosses a line only after *confirm*
-consecutive frames. Being undetected for more than *confirm* frames resets that count.
+half their height. A track therefore enters or leaves a zone only after *confirm* consecutive
+frames. Being undetected for more than *confirm* frames resets that count.
+
+No total grows while a camera pans: what comes into view or into a zone then has not arrived.
 """
 
 from __future__ import annotations
 
-import math
-from typing import Annotated, Any, NamedTuple
+from dataclasses import dataclass, replace
+from typing import Annotated, Any
 
 import msgspec
+import numpy as np
 
 from edgesdk.graph.frames import FrameInfo
-from edgesdk.graph.operators.geometry import Points, anchor_of, anchors_in
+from edgesdk.graph.operators.geometry import Points, anchors_in
 from edgesdk.graph.operators.state import (
     MAX_TRACKS,
     Nanoseconds,
     NonNegative,
-    Number,
     StateV1,
     StateV2,
     TrackId,
     TrackMemory,
-    check_finite,
     read_state,
+    track_ids,
 )
+from edgesdk.graph.operators.track_context import NO_CONTEXT, Box, TrackContext
+from edgesdk.support.time_units import SECOND
 from edgesdk.values import Detections, Measurement
 
-_Side = Annotated[int, msgspec.Meta(ge=-1, le=1)]
 _TrackListLimit = msgspec.Meta(max_length=MAX_TRACKS)
 _LastSighting = tuple[TrackId, NonNegative, Nanoseconds]  # id, steps since it was seen, and when
 
-_BOX_MARGIN = 0.05  # the minimum jitter of a detector's boxes, as a fraction of their height
-_END = 0.01  # as a fraction of a line's length: many lines end at the last pixel, not at the border
+_RETURN_NS = 2 * SECOND
+_RETURN_FRAMES = 4  # behind a gate, frames may be far apart
+# In heights of a box: its jitter between two frames, and a move that no jitter explains.
+_STILL = 0.1
+_MOVED = 1.0
 
 
-def _ids(tracks: Detections) -> list[int]:
-    return [] if tracks.track_ids is None else tracks.track_ids.tolist()
+class CountedBefore:
+    """Exempts the objects that an earlier counter saw last, and had counted.
+
+    After a restart they have new track ids. So that parked cars are not counted again, as many
+    tracks are exempt: any in the first frame, and those that appear standing in the next few.
+    """
+
+    def __init__(self) -> None:
+        self._objects = 0
+        self._frames = 0
+        self._first_ns = 0
+
+    def expect(self, objects: int) -> None:
+        """Sets their number. It has no effect after the first frame."""
+        if not self._frames:
+            self._objects = objects
+
+    def remove_from(self, tracks: list[int], info: FrameInfo, context: TrackContext) -> list[int]:
+        """Returns those of the next frame's new *tracks* that were not counted before."""
+        if not self._frames:
+            self._first_ns = info.capture_mono_ns
+        self._frames += 1
+        if self._frames > _RETURN_FRAMES and info.capture_mono_ns - self._first_ns > _RETURN_NS:
+            self._objects = 0
+
+        remaining = []
+        for track in tracks:
+            arrival = context.arrivals.get(track)
+            is_standing = arrival is not None and _shift(*arrival) <= _STILL
+            if self._objects and (self._frames == 1 or is_standing):
+                self._objects -= 1
+            else:
+                remaining.append(track)
+        return remaining
 
 
 class _CountState(StateV1, frozen=True):
@@ -46,28 +84,127 @@ class _CountState(StateV1, frozen=True):
 
 
 class TrackCount:
-    """Counts tracks: ``now`` in this frame and ``total`` since the start. ``new`` lists the ids
-    that appear for the first time.
+    """Counts tracks: ``now`` in this frame and their ``total``. ``new`` lists the ids that
+    it has counted in this frame.
+
+    A track that a pan brings into view counts only if it later moves by itself. In hand-held
+    footage and after a cut, a new track is a new object and counts at once.
     """
 
     def __init__(self) -> None:
+        self.totals = {"total": 0}
+        self.counted_before = CountedBefore()
         self._memory: TrackMemory[None] = TrackMemory(lambda: None)
-        self._total = 0
+        self._uncounted: dict[int, Box] = {}  # where each was when the view last moved
 
     def export_state(self) -> dict[str, Any]:
         tracks = [track[:3] for track in self._memory.export()]
-        return {"v": 1, "total": self._total, "tracks": tracks}
+        return {"v": 1, **self.totals, "tracks": tracks}
 
     def import_state(self, state: Any, ahead_ns: int = 0) -> None:
         imported = read_state(state, _CountState)
         self._memory.restore([(*track, None) for track in imported.tracks], ahead_ns)
-        self._total = imported.total
+        self.totals = {"total": imported.total}
 
-    def step(self, tracks: Detections, info: FrameInfo) -> Measurement:
-        sightings = self._memory.observe(_ids(tracks), info.capture_mono_ns)
+    def step(
+        self, tracks: Detections, info: FrameInfo, context: TrackContext = NO_CONTEXT
+    ) -> Measurement:
+        sightings = self._memory.observe(track_ids(tracks), info.capture_mono_ns)
         new = [sighting.track for sighting in sightings if sighting.is_new]
-        self._total += len(new)
-        return Measurement("count", {"now": len(sightings), "total": self._total, "new": new})
+        new = self.counted_before.remove_from(new, info, context)
+        if context.is_pan or self._uncounted:
+            new = self._defer(new, tracks, is_panning=context.is_pan)
+
+        self.totals["total"] += len(new)
+        return Measurement("count", {"now": len(sightings), **self.totals, "new": new})
+
+    def _defer(self, new: list[int], tracks: Detections, *, is_panning: bool) -> list[int]:
+        """Returns the tracks to count now, of the *new* ones and those from a pan."""
+        counted = []
+        for track, box in zip(track_ids(tracks), tracks.boxes.tolist(), strict=True):
+            if track not in new and track not in self._uncounted:
+                continue
+            if is_panning:
+                self._uncounted[track] = box
+            elif track in new or _shift(self._uncounted[track], box) > _MOVED:
+                self._uncounted.pop(track, None)
+                counted.append(track)
+
+        self._uncounted = {t: box for t, box in self._uncounted.items() if t in self._memory}
+        return counted
+
+
+@dataclass(slots=True)
+class _Occupant:
+    box: Box
+    is_still: bool
+    misses: int = 0
+
+
+class _Zone:
+    """Locates tracks in a *polygon*, or in the whole frame for None, and notes its occupants."""
+
+    def __init__(self, polygon: Points | None, anchor: str, confirm: int) -> None:
+        self._polygon = polygon
+        self._anchor = anchor
+        self._confirm = confirm
+        self._occupants: dict[int, _Occupant] = {}
+        self._is_first_frame = True
+
+    def observations(
+        self, tracks: Detections, info: FrameInfo, context: TrackContext
+    ) -> list[list[bool]]:
+        """Returns for each track whether it is inside: in the frames before it had an id, if this
+        frame has confirmed it, and then in this frame."""
+        # A gate may hold the frames after the first for long, so that one decides alone.
+        is_decisive = self._is_first_frame and context.detected_ids is not None
+        self._is_first_frame = False
+        repeats = self._confirm if is_decisive else 1
+        observations = [[is_inside] * repeats for is_inside in self._contains(tracks, info)]
+
+        for row, track in enumerate(track_ids(tracks) if context.arrivals else ()):
+            earlier_box = context.earlier_box(track, tracks.boxes[row].tolist())
+            if earlier_box is not None:
+                earlier = replace(tracks.select([row]), boxes=np.array([earlier_box], np.float32))
+                observations[row] = self._contains(earlier, info) + observations[row]
+        return observations
+
+    def hidden(self, tracks: Detections, inside: list[int], context: TrackContext) -> list[int]:
+        """Takes a frame's *tracks*, and the ids of those *inside*. Returns the occupants that are
+        undetected, but stood still and have been missed in fewer than *confirm* frames.
+
+        Behind a gate, the result of one frame may stand for many seconds.
+        """
+        boxes = dict(zip(track_ids(tracks), tracks.boxes.tolist(), strict=True))
+        elsewhere = boxes.keys() | context.filtered_out(boxes)
+        occupants = {}
+        for track, occupant in self._occupants.items():
+            if track not in elsewhere and occupant.is_still:
+                occupant.misses += 1
+                if occupant.misses < self._confirm:
+                    occupants[track] = occupant
+        hidden = list(occupants)
+
+        for track in inside:
+            box = boxes[track]
+            previous = self._occupants.get(track)
+            previous_box = context.earlier_box(track, box) if previous is None else previous.box
+            is_still = previous_box is None or _shift(previous_box, box) <= _STILL
+            occupants[track] = _Occupant(box, is_still)
+        self._occupants = occupants
+        return hidden
+
+    def _contains(self, tracks: Detections, info: FrameInfo) -> list[bool]:
+        if self._polygon is None:
+            return [True] * len(tracks)
+        flags: list[bool] = anchors_in(self._polygon, tracks, self._anchor, info).tolist()
+        return flags
+
+
+def _shift(before: Box, after: Box) -> float:
+    """Returns how far the edge of a box has moved that moved farthest, in its heights."""
+    farthest = max(abs(after[edge] - before[edge]) for edge in range(4))
+    return farthest / max(after[3] - after[1], 1.0)
 
 
 class _Visit(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
@@ -76,6 +213,12 @@ class _Visit(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
     inside: bool = False
     against: NonNegative = 0
     counted: bool = False
+
+    def observe(self, is_inside: bool, confirm: int) -> None:
+        self.against = 0 if is_inside is self.inside else self.against + 1
+        if self.against >= confirm:
+            self.inside = is_inside
+            self.against = 0
 
 
 class _ZoneState(StateV2, frozen=True):
@@ -89,38 +232,44 @@ class ZoneCount:
     """
 
     def __init__(self, *, polygon: Points, anchor: str, confirm: int) -> None:
-        self._polygon = polygon
-        self._anchor = anchor
+        self.totals = {"total": 0}
+        self.counted_before = CountedBefore()
+        self._zone = _Zone(polygon, anchor, confirm)
         self._confirm = confirm
         self._memory: TrackMemory[_Visit] = TrackMemory(_Visit)
-        self._total = 0
 
     def export_state(self) -> dict[str, Any]:
-        return {"v": 2, "total": self._total, "tracks": self._memory.export()}
+        return {"v": 2, **self.totals, "tracks": self._memory.export()}
 
     def import_state(self, state: Any, ahead_ns: int = 0) -> None:
         imported = read_state(state, _ZoneState)
         self._memory.restore(imported.tracks, ahead_ns)
-        self._total = imported.total
+        self.totals = {"total": imported.total}
 
-    def step(self, tracks: Detections, info: FrameInfo) -> Measurement:
-        inside_flags = anchors_in(self._polygon, tracks, self._anchor, info).tolist()
+    def step(
+        self, tracks: Detections, info: FrameInfo, context: TrackContext = NO_CONTEXT
+    ) -> Measurement:
+        sightings = self._memory.observe(track_ids(tracks), info.capture_mono_ns)
+        observations = self._zone.observations(tracks, info, context)
         inside = []
-        for sighting, is_here in zip(
-            self._memory.observe(_ids(tracks), info.capture_mono_ns), inside_flags, strict=True
-        ):
+        entered = []
+        for sighting, flags in zip(sightings, observations, strict=True):
             visit = sighting.entry
             if sighting.missed > self._confirm:
                 visit.against = 0
-            visit.against = 0 if is_here is visit.inside else visit.against + 1
-            if visit.against >= self._confirm:
-                visit.inside, visit.against = is_here, 0
+            for is_inside in flags:
+                visit.observe(is_inside, self._confirm)
             if visit.inside:
                 inside.append(sighting.track)
-            self._total += visit.inside and not visit.counted
-            visit.counted |= visit.inside
-        counts = {"now": len(inside), "total": self._total, "inside": inside}
-        return Measurement("zone_count", counts)
+            if visit.inside and not visit.counted:
+                entered.append(sighting.track)
+                visit.counted = True
+
+        entered = self.counted_before.remove_from(entered, info, context)
+        if not context.view_moves:
+            self.totals["total"] += len(entered)
+        inside += self._zone.hidden(tracks, inside, context)
+        return Measurement("zone_count", {"now": len(inside), **self.totals, "inside": inside})
 
 
 class _Stay(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
@@ -156,15 +305,15 @@ class _DwellState(StateV2, frozen=True):
 class Dwell:
     """Measures each track's seconds of capture time in view or in a polygon.
 
-    A gap of fewer than *confirm* frames counts as presence. A track that leaves and returns
-    continues from its earlier total.
+    The time for which a track is hidden counts if it is inside before and after; the tracker limits
+    that time. A track that leaves and returns continues from its earlier total.
     """
 
     def __init__(self, *, polygon: Points | None, anchor: str, confirm: int) -> None:
-        self._polygon = polygon
-        self._anchor = anchor
+        self._zone = _Zone(polygon, anchor, confirm)
         self._confirm = confirm
         self._memory: TrackMemory[_Stay] = TrackMemory(lambda: _Stay(polygon is None))
+        self._filtered_out: set[int] = set()  # since they were last seen
 
     def export_state(self) -> dict[str, Any]:
         return {"v": 2, "tracks": self._memory.export()}
@@ -173,20 +322,29 @@ class Dwell:
         imported = read_state(state, _DwellState)
         self._memory.restore(imported.tracks, ahead_ns)
 
-    def step(self, tracks: Detections, info: FrameInfo) -> Measurement:
-        inside_flags = [True] * len(tracks)
-        if self._polygon is not None:
-            inside_flags = anchors_in(self._polygon, tracks, self._anchor, info).tolist()
-        seconds: dict[int, float] = {}
-        sightings = self._memory.observe(_ids(tracks), info.capture_mono_ns)
-        for sighting, is_here in zip(sightings, inside_flags, strict=True):
+    def step(
+        self, tracks: Detections, info: FrameInfo, context: TrackContext = NO_CONTEXT
+    ) -> Measurement:
+        ids = track_ids(tracks)
+        sightings = self._memory.observe(ids, info.capture_mono_ns)
+        observations = self._zone.observations(tracks, info, context)
+        inside = []
+        for sighting, flags in zip(sightings, observations, strict=True):
             stay = sighting.entry
             if sighting.missed > self._confirm:
                 stay.against = stay.open_ns = 0
-            elapsed_ns = sighting.elapsed_ns if sighting.missed < self._confirm else 0
-            stay.observe(is_here, elapsed_ns, self._confirm)
+            has_left = sighting.track in self._filtered_out and sighting.missed >= self._confirm
+            elapsed_ns = 0 if has_left else sighting.elapsed_ns
+            for is_inside in flags:
+                stay.observe(is_inside, elapsed_ns, self._confirm)
+                elapsed_ns = 0
             if stay.inside:
-                seconds[sighting.track] = round(stay.counted_ns / 1e9, 3)
+                inside.append(sighting.track)
+
+        filtered_out = self._filtered_out.difference(ids) | context.filtered_out(ids)
+        self._filtered_out = {track for track in filtered_out if track in self._memory}
+        inside += self._zone.hidden(tracks, inside, context)
+        seconds = {track: round(self._memory[track].counted_ns / 1e9, 3) for track in inside}
         durations = seconds.values()
         return Measurement(
             "dwell",
@@ -197,120 +355,3 @@ class Dwell:
                 "max": max(durations, default=None),
             },
         )
-
-
-class _Walk(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
-    """Holds a track's confirmed side of the line (-1 left, 1 right, 0 unknown) and last position
-    there, and its tentative side with the number of consecutive frames and the first position.
-
-    Positions are in units of the frame height.
-    """
-
-    side: _Side = 0
-    x: Number = 0.0
-    y: Number = 0.0
-    next_side: _Side = 0
-    frames: NonNegative = 0
-    next_x: Number = 0.0
-    next_y: Number = 0.0
-
-
-class _Line(NamedTuple):
-    """Holds a line's start and the vector to its end, in units of the frame height."""
-
-    x: float
-    y: float
-    along_x: float
-    along_y: float
-
-    def cross(self, x: float, y: float) -> float:
-        """Returns the cross product with a point. Image y points down, so it is positive to the
-        right of the line's direction."""
-        return self.along_x * (y - self.y) - self.along_y * (x - self.x)
-
-    def is_crossed_by(self, walk: _Walk) -> bool:
-        """Returns whether the path between the two sides meets the line between its ends."""
-        before, after = self.cross(walk.x, walk.y), self.cross(walk.next_x, walk.next_y)
-        if before == after:  # only with imported positions, or after the frame's shape changed
-            return False
-        part = before / (before - after)
-        x, y = walk.x + (walk.next_x - walk.x) * part, walk.y + (walk.next_y - walk.y) * part
-        projected = (x - self.x) * self.along_x + (y - self.y) * self.along_y
-        return -_END <= projected / (self.along_x**2 + self.along_y**2) <= 1 + _END
-
-
-class _LineState(StateV2, frozen=True):
-    came_in: NonNegative
-    went_out: NonNegative
-    tracks: Annotated[list[tuple[TrackId, NonNegative, Nanoseconds, _Walk]], _TrackListLimit]
-
-
-class LineCount:
-    """Counts tracks that move from one confirmed side of a line to the other.
-
-    A side is confirmed after *confirm* consecutive frames at more than *margin* of the frame
-    height, and more than a twentieth of the box height, from the line. A box that jitters on the
-    line or flickers across it therefore never counts. The path from the last position on one side
-    to the first on the other must meet the line between its ends; an end at the frame's border
-    cannot be bypassed. ``crossed`` lists the ids that crossed in this frame.
-    """
-
-    def __init__(self, *, line: Points, margin: float, anchor: str, confirm: int) -> None:
-        self._line = [(float(x), float(y)) for x, y in line]
-        self._margin = margin
-        self._anchor = anchor
-        self._confirm = confirm
-        self._memory: TrackMemory[_Walk] = TrackMemory(_Walk)
-        self._in = 0
-        self._out = 0
-
-    def export_state(self) -> dict[str, Any]:
-        tracks = self._memory.export()
-        return {"v": 2, "came_in": self._in, "went_out": self._out, "tracks": tracks}
-
-    def import_state(self, state: Any, ahead_ns: int = 0) -> None:
-        imported = read_state(state, _LineState)
-        for *_, walk in imported.tracks:
-            check_finite(walk.x, walk.y, walk.next_x, walk.next_y)
-        self._memory.restore(imported.tracks, ahead_ns)
-        self._in, self._out = imported.came_in, imported.went_out
-
-    def step(self, tracks: Detections, info: FrameInfo) -> Measurement:
-        # Use the frame height as the unit on both axes, so that distances are isotropic.
-        # Plain floats are several times faster than arrays for the few tracks of a frame.
-        height = max(info.height, 1)
-        aspect = info.width / height
-        (start_x, start_y), (end_x, end_y) = self._line
-        line = _Line(start_x * aspect, start_y, end_x * aspect - start_x * aspect, end_y - start_y)
-        length = math.hypot(line.along_x, line.along_y) or math.nan
-        crossed = []
-        sightings = self._memory.observe(_ids(tracks), info.capture_mono_ns)
-        for sighting, box in zip(sightings, tracks.boxes.tolist(), strict=True):
-            x, y = anchor_of(box, self._anchor, info)
-            x, y = min(max(x, 0.0), 1.0) * aspect, min(max(y, 0.0), 1.0)
-            distance = line.cross(x, y) / length
-            is_clear_of_line = abs(distance) > max(
-                _BOX_MARGIN * (box[3] - box[1]) / height, self._margin
-            )
-            side = 0 if not is_clear_of_line else 1 if distance > 0 else -1
-            walk = sighting.entry
-            if side in (0, walk.side):
-                walk.next_side = walk.frames = 0
-                if side:
-                    walk.x, walk.y = x, y
-                continue
-            if side != walk.next_side or sighting.missed > self._confirm:
-                walk.next_side, walk.frames, walk.next_x, walk.next_y = side, 0, x, y
-            walk.frames += 1
-            if walk.frames < self._confirm:
-                continue
-            if walk.side and line.is_crossed_by(walk):
-                crossed.append(sighting.track)
-                if side > 0:
-                    self._in += 1
-                else:
-                    self._out += 1
-            walk.side, walk.x, walk.y = side, x, y
-            walk.next_side = walk.frames = 0
-        counts = {"in": self._in, "out": self._out, "crossed": crossed}
-        return Measurement("line_count", counts)

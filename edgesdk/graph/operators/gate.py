@@ -140,7 +140,8 @@ class Gate:
         self._pixels = image.size if self._areas is None else self._areas.zone_pixels
         if max(image.shape) > SIDE:
             self._pixels = min(self._pixels, _REFERENCE_PIXELS)
-        self._moved_ns = now - self._hold_ns  # the first frame does not start the hold period
+        # Results that are kept current must not rest on a single frame until the next is due.
+        self._moved_ns = now - self._hold_ns if self._every_ns is None else now
 
     def _moves(self, small: NDArray[np.uint8], now: int) -> bool:
         """Returns whether a sufficiently large object moves, and updates the background model."""

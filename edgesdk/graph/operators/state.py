@@ -14,6 +14,8 @@ from typing import Annotated, Any, Generic, Literal, TypeVar
 
 import msgspec
 
+from edgesdk.values import Detections
+
 MAX_TRACKS = 800
 """The number of most recently seen tracks that are exported, since they may reappear."""
 
@@ -56,6 +58,11 @@ def check_finite(*numbers: float) -> None:
         raise ValueError("the state contains an infinite or NaN number")
 
 
+def track_ids(tracks: Detections) -> list[int]:
+    """Returns the ids of *tracks*; none for detections that were not tracked."""
+    return [] if tracks.track_ids is None else tracks.track_ids.tolist()
+
+
 @dataclass(frozen=True, slots=True)
 class Sighting(Generic[E]):
     """Describes a track in a frame.
@@ -87,6 +94,9 @@ class TrackMemory(Generic[E]):
 
     def __contains__(self, track: int) -> bool:
         return track in self._entries
+
+    def __getitem__(self, track: int) -> E:
+        return self._entries[track][0]
 
     def observe(self, tracks: Iterable[int], now_ns: int) -> list[Sighting[E]]:
         """Records the tracks of a frame, and returns a sighting for each, in order."""

@@ -9,6 +9,7 @@ import msgspec
 
 from edgesdk.errors import GraphError
 from edgesdk.graph.frames import FrameInfo
+from edgesdk.graph.operators.clock_windows import LOCAL, fits_clock, window_at, zone_of
 from edgesdk.graph.operators.state import (
     Nanoseconds,
     NonNegative,
@@ -16,7 +17,10 @@ from edgesdk.graph.operators.state import (
     check_finite,
     read_state,
 )
+from edgesdk.support.time_units import SECOND
 from edgesdk.values import Classification, Detections, Measurement
+
+_JITTER_NS = 5 * SECOND  # between capture times and the clock
 
 
 class _Running(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
@@ -53,15 +57,22 @@ class _WindowState(StateV1, frozen=True):
 
 
 class Window:
-    """Aggregates over consecutive windows of capture time, aligned to multiples of their length.
+    """Aggregates over consecutive windows of capture time.
 
-    Time is CLOCK_MONOTONIC, or counts from the first frame of a recording. ``value`` is the
-    aggregate of the last complete window (null if there is none or it had no numbers), ``frames``
-    its frame count, and ``running`` the aggregate of the current window. Migrated windows keep
-    their bounds.
+    Windows follow the clock of *timezone*. Without one, they follow the local clock if their length
+    fits it and the source is live. Otherwise they begin at multiples of their length on
+    CLOCK_MONOTONIC, or from the first frame of a file. ``value`` is the aggregate of the last
+    complete window (null if there is none or it had no numbers), ``frames`` its frame count, and
+    ``running`` the aggregate of the current window. Migrated windows keep their bounds.
     """
 
-    def __init__(self, *, nanoseconds: int, aggregate: str, field: str | None) -> None:
+    def __init__(
+        self, *, nanoseconds: int, aggregate: str, field: str | None, timezone: str | None = None
+    ) -> None:
+        self._has_timezone = timezone is not None
+        self._zone = zone_of(timezone or LOCAL)
+        self._fits_clock = fits_clock(nanoseconds)
+        self._bounds: tuple[int, int] | None = None  # of the open window on the clock, in UTC
         self._nanoseconds = nanoseconds
         self._aggregate = aggregate
         self._field = field
@@ -92,19 +103,13 @@ class Window:
         self._begin_ns = None if imported.begin_ns is None else imported.begin_ns + ahead_ns
 
     def step(self, value: Any, info: FrameInfo) -> Measurement:
-        if self._was_imported and self._begin_ns is not None:
-            self._was_imported = False
-            self._phase_ns = (self._begin_ns - info.origin_ns) % self._nanoseconds
-            self._window = self._number(self._begin_ns, info)
-        window = self._number(info.capture_mono_ns, info)
-        if self._window is not None and window == self._window - 1:
-            window = self._window  # timestamp jitter must not reopen a window
-        if self._window is not None and window != self._window:
-            # The windows in between had no frames, so the last complete one is empty.
-            self._closed = self._open if window == self._window + 1 else _Running()
-            self._open = _Running()
-        self._window = window
-        self._begin_ns = info.origin_ns + self._phase_ns + window * self._nanoseconds
+        is_live = info.origin_ns == 0 and info.capture_utc_ns > 0
+        if self._fits_clock and (is_live or self._has_timezone):
+            self._advance_on_clock(info)
+        else:
+            self._advance(info)
+        self._was_imported = False
+
         for number in self._numbers(value):
             self._open.add(number)
         self._open.frames += 1
@@ -118,6 +123,40 @@ class Window:
                 "running": self._open.result(self._aggregate),
             },
         )
+
+    def _advance(self, info: FrameInfo) -> None:
+        if self._was_imported and self._begin_ns is not None:
+            self._phase_ns = (self._begin_ns - info.origin_ns) % self._nanoseconds
+            self._window = self._number(self._begin_ns, info)
+        window = self._number(info.capture_mono_ns, info)
+        if self._window is not None and window == self._window - 1:
+            window = self._window  # timestamp jitter must not reopen a window
+        if self._window is not None and window != self._window:
+            self._close(is_adjacent=window == self._window + 1)
+        self._window = window
+        self._begin_ns = info.origin_ns + self._phase_ns + window * self._nanoseconds
+
+    def _advance_on_clock(self, info: FrameInfo) -> None:
+        utc_ns = info.capture_utc_ns
+        utc_ahead_ns = utc_ns - info.capture_mono_ns
+        if self._was_imported and self._begin_ns is not None:
+            begin_ns = min(max(self._begin_ns + utc_ahead_ns + _JITTER_NS, 0), utc_ns)
+            self._bounds = window_at(begin_ns, self._nanoseconds, self._zone)
+
+        before = self._bounds
+        if before is None or not before[0] - _JITTER_NS <= utc_ns < before[1]:
+            bounds = window_at(utc_ns, self._nanoseconds, self._zone)
+            if before is not None:
+                self._close(is_adjacent=bounds[0] == before[1])
+        else:
+            bounds = before
+        self._bounds = bounds
+        self._begin_ns = bounds[0] - utc_ahead_ns
+
+    def _close(self, *, is_adjacent: bool) -> None:
+        # If windows in between had no frames, the last complete one is empty.
+        self._closed = self._open if is_adjacent else _Running()
+        self._open = _Running()
 
     def _number(self, at_ns: int, info: FrameInfo) -> int:
         return (at_ns - info.origin_ns - self._phase_ns) // self._nanoseconds

@@ -13,6 +13,7 @@ from edgesdk.graph import parameters as check
 from edgesdk.graph.custom import Operator
 from edgesdk.graph.node import Build, DeclaredSink, GraphNode, Role
 from edgesdk.graph.operators import numbers_of
+from edgesdk.graph.operators.clock_windows import fits_clock, zone_of
 from edgesdk.graph.place import Place, did_you_mean, graph_error
 from edgesdk.support.redaction import split_url
 from edgesdk.values import Classification, Detections, Embedding, Measurement, RawOutputs
@@ -186,7 +187,12 @@ class Stream(Generic[V]):
 
     @check.call_checked
     def window(
-        self, *, seconds: float | str, aggregate: str = "mean", field: str | None = None
+        self,
+        *,
+        seconds: float | str,
+        aggregate: str = "mean",
+        field: str | None = None,
+        timezone: str | None = None,
     ) -> MeasurementStream:
         """Aggregates values over consecutive, non-overlapping windows of capture time.
 
@@ -194,11 +200,17 @@ class Stream(Generic[V]):
         is one); ``frames``, the number of frames in that window; and ``running``, the aggregate of
         the current window.
 
+        On a camera and its recordings, windows of whole minutes that divide an hour, or of whole
+        hours that divide a day, follow the local clock: ``"1d"`` lasts from midnight to midnight,
+        also if that is 23 or 25 hours. In a file, windows count from the first frame.
+
         Args:
             seconds: The window length.
             aggregate: ``mean``, ``max``, ``min``, ``sum`` or ``last``.
             field: The number to aggregate. For a measurement, a field name, which is required if it
                 has several. For detections, ``count`` (the default), ``score`` or an attribute.
+            timezone: The clock to follow on any source: ``local``, or a name such as
+                ``Europe/Paris``.
 
         Examples:
             >>> peak = tracks.count().window(seconds=60, aggregate="max", field="now")
@@ -212,6 +224,9 @@ class Stream(Generic[V]):
             "aggregate": check.choice("window", "aggregate", aggregate, aggregates),
             "field": _window_field(self._node, field),
         }
+        # Absent by default: the parameters are hashed into ids that key stored values.
+        if timezone is not None:
+            params["timezone"] = _window_timezone(timezone, seconds, length)
         return MeasurementStream(
             self._add("window", "stateful", "measurement", params), self._selectors
         )
@@ -411,6 +426,18 @@ def _window_field(node: GraphNode, field: str | None) -> str | None:
         text = f"{node.kind} produces several numbers: field= one of {', '.join(valid_fields)}"
         raise graph_error("window", text)
     return None if field is None else check.choice("window", "field", field, valid_fields)
+
+
+def _window_timezone(timezone: str, seconds: float | str, length_ns: int) -> str:
+    expected = '"local", or the name of a time zone such as "Europe/Paris"'
+    try:
+        zone_of(check.text("window", "timezone", timezone, expected))
+    except ValueError:
+        raise check.wrong("window", "timezone", timezone, expected) from None
+    if not fits_clock(length_ns):
+        lengths = "with timezone=, whole minutes that divide an hour, or hours that divide a day"
+        raise check.wrong("window", "seconds", seconds, lengths)
+    return timezone
 
 
 def _columns(node: GraphNode) -> tuple[str, ...] | None:

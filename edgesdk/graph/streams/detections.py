@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Literal, TypeVar, get_args, overload
 
 from edgesdk.graph import parameters as check
@@ -25,6 +26,14 @@ W = TypeVar("W")
 Point = tuple[float, float]
 Anchor = Literal["bottom", "centre"]
 _ANCHORS = get_args(Anchor)
+
+
+class DefaultScore(float):
+    """Marks a threshold that the user has not given, so that a model's card may replace it."""
+
+
+HIGH_SCORE = DefaultScore(0.5)
+START_SCORE = DefaultScore(0.6)
 
 
 class DetectionStream(Stream[Detections], output_kind="detections", noun="detections"):
@@ -160,29 +169,34 @@ class DetectionStream(Stream[Detections], output_kind="detections", noun="detect
     def track(
         self,
         *,
-        high: float = 0.5,
+        high: float = HIGH_SCORE,
         low: float = 0.1,
-        start: float = 0.6,
+        start: float = START_SCORE,
         overlap: float = 0.2,
         lost: float | str = "2s",
         confirm: int = 2,
+        moving_camera: bool = False,
     ) -> TrackStream:
-        """Assigns a track id to each object with ByteTrack (Zhang et al., ECCV 2022).
+        """Assigns a track id to each object, by its position, size and velocity.
 
         Ids start at 1 in each stream. Detections without a track are removed, and so is the
         weaker of two detections of one object, such as a car and a truck.
 
         Args:
-            high: Detections with at least this score are matched first.
+            high: Detections with at least this score are matched first. If neither this nor
+                *start* is given, they are the thresholds of the detector's card, or 0.5 and 0.6.
             low: Detections with a score from *low* to *high* can only continue a track.
             start: The minimum score that starts a track.
-            overlap: The minimum IoU for matching a high-score detection.
+            overlap: The IoU times score from which a detection continues a track, even if the
+                shape of its box has changed abruptly. Other matches need no overlap.
             lost: The capture time for which an undetected track is retained, or three frames if
                 that is longer. An object that was stationary for 2 s or more is retained at its
                 position for three times as long as it stood, up to 15 times *lost* and at most 30
                 s. Only analysed frames count, not those that were held, skipped or dropped.
-            confirm: The number of consecutive frames that confirm a new track. Tracks in the
-                stream's first frame are confirmed immediately.
+            confirm: The number of frames that confirm a new track, with at most one miss between
+                two. Tracks in the stream's first frame are confirmed immediately.
+            moving_camera: Go on counting while the whole view moves, as for a camera on a vehicle
+                or above a conveyor belt. By default, counting is suspended while a camera pans.
 
         Examples:
             >>> tracks = detections.track(lost="3s")
@@ -197,7 +211,16 @@ class DetectionStream(Stream[Detections], output_kind="detections", noun="detect
         }
         if params["low"] > params["high"]:
             raise check.wrong("track", "low", low, f"at most high, which is {high:g}")
-        return TrackStream(self._add("track", "stateful", "tracks", params), self._selectors)
+        if not isinstance(moving_camera, bool):
+            raise check.wrong("track", "moving_camera", moving_camera, "True or False")
+        # Absent by default: the parameters are hashed into ids that key stored values.
+        if moving_camera:
+            params["moving_camera"] = True
+
+        node = self._add("track", "stateful", "tracks", params)
+        if isinstance(high, DefaultScore) and isinstance(start, DefaultScore):
+            node = replace(node, overrides={"high": None, "start": None})
+        return TrackStream(node, self._selectors)
 
 
 class TrackStream(DetectionStream, output_kind="tracks", noun="tracks"):
@@ -211,7 +234,9 @@ class TrackStream(DetectionStream, output_kind="tracks", noun="tracks"):
 
     @check.call_checked
     def count(self) -> MeasurementStream:
-        """Counts tracks: ``now`` in the current frame, and ``total`` since the start.
+        """Counts tracks: ``now`` in the current frame, and their ``total``.
+
+        On an agent's cameras, the totals of all counters continue after a restart.
 
         Examples:
             >>> visitors = tracks.count()
@@ -231,8 +256,9 @@ class TrackStream(DetectionStream, output_kind="tracks", noun="tracks"):
 
         Viewed along the line from its first point, ``in`` is left to right and ``out`` is right to
         left. *margin* and *confirm* keep a box that jitters on the line, or briefly jumps over it,
-        from counting. Below *confirm* + 2 frames per second, crossings are missed and a warning is
-        logged.
+        from counting. ``crossings`` lists the ``track_id``, ``label`` and ``direction`` of each
+        crossing in the frame. Below 2 frames per second, or *confirm* + 2 if *confirm* is above 2,
+        a warning is logged.
 
         Args:
             line: Two points (x, y) in [0, 1] of the frame.
@@ -240,6 +266,7 @@ class TrackStream(DetectionStream, output_kind="tracks", noun="tracks"):
                 twentieth of the box's height is the minimum.
             anchor: The point of the box that must cross: ``bottom`` or ``centre``.
             confirm: The number of consecutive frames in which the track must be beyond the line.
+                Up to 2, one frame is enough for a track that travels steadily.
 
         Examples:
             >>> crossings = tracks.line_count(line=[(0.5, 0), (0.5, 1)])
@@ -266,9 +293,10 @@ class TrackStream(DetectionStream, output_kind="tracks", noun="tracks"):
     def zone_count(
         self, *, polygon: Points, anchor: Anchor = "bottom", confirm: int = 2
     ) -> MeasurementStream:
-        """Counts tracks inside a zone: ``now`` in the current frame, and ``total`` since the start.
+        """Counts tracks inside a zone: ``now`` in the current frame, and their ``total``.
 
-        ``inside`` lists the ids of the tracks that ``now`` counts. A box that ends at the frame's
+        ``inside`` lists the ids of the tracks that ``now`` counts. They include one that stands
+        still and has been missed in fewer than *confirm* frames. A box that ends at the frame's
         border is inside a polygon that also ends there.
 
         Args:
@@ -297,7 +325,7 @@ class TrackStream(DetectionStream, output_kind="tracks", noun="tracks"):
         """Measures how long each track has been in view or in a zone, in seconds of capture time.
 
         The measurement has ``tracks`` (a list of ``{"track_id", "seconds"}``), ``now``, ``mean``
-        and ``max``.
+        and ``max``. The time for which an object is hidden counts, if it keeps its track.
 
         Args:
             polygon: The zone, as points (x, y) in [0, 1] of the frame. None is the whole frame.
@@ -420,6 +448,12 @@ class TrackStream(DetectionStream, output_kind="tracks", noun="tracks"):
         }
         node = self._add("speed", "stateful", "tracks", params)
         return TrackStream(node, self._selectors)
+
+
+def with_weak_detections(detections: DetectionStream, score: float) -> DetectionStream:
+    """Returns the stream that ``detect`` gave with the lower threshold *score*, and the same id."""
+    node = replace(detections._node, overrides={"score": score})
+    return DetectionStream(node, detections._selectors)
 
 
 def _sampled_fps(selectors: Sequence[GraphNode]) -> float:

@@ -78,7 +78,8 @@ class Frames(Stream[NDArray[np.uint8]], output_kind="frames", noun="frames"):
             sensitivity: The number of grey levels (of 255) by which a pixel must differ from its
                 value half a second earlier.
             adapt: How long an object must be stationary before it becomes background.
-            every: Pass a frame at least this often, with or without motion.
+            every: Pass a frame at least this often, with or without motion. The first frame then
+                also starts the *hold*.
             zone: A polygon outside which motion is ignored.
             ignore: Polygons in which motion is ignored, also by a following detector's regions.
             ignore_until_entered: Polygons in which motion counts only after an object has entered

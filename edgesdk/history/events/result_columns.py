@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from functools import cache
 from pathlib import Path
 from typing import Annotated, Any, TypeVar
@@ -38,6 +39,7 @@ _Number = Annotated[int, msgspec.Meta(ge=-(1 << 62), le=1 << 62)]
 _TIMEOUT_S = 60.0
 _HEAD = ("incarnation", "sequence", "width", "height")
 _ZONE_KINDS = kinds_counting("zone")
+_ADDED_FIELDS = frozenset({"crossings"})  # absent from files of releases up to 0.4
 # Files of releases up to 0.3 do not record the kind of a column.
 _KIND_OF_FIELDS = {
     frozenset({"now", "total"}): "zone_count",
@@ -54,6 +56,12 @@ class StoredItem(msgspec.Struct, gc=False):
     track_id: _Number | None = None
 
 
+class _Crossing(msgspec.Struct, gc=False):
+    track_id: _Number
+    label: str
+    direction: str
+
+
 class StoredOutput(msgspec.Struct, gc=False):
     """Holds the fields of detections, ``count`` and ``line_count``; others have none of them."""
 
@@ -61,6 +69,7 @@ class StoredOutput(msgspec.Struct, gc=False):
     new: list[_Number] | None = None
     total: _Number = 0
     crossed: list[_Number] | None = None
+    crossings: list[_Crossing] | None = None
     came_in: _Number = msgspec.field(default=0, name="in")
     went_out: _Number = msgspec.field(default=0, name="out")
 
@@ -141,7 +150,7 @@ def columns_of(results: Iterable[ResultLine]) -> ResultColumns:
                 if name not in lines:
                     lines[name] = np.zeros((len(ordered), 2), np.int64)
                 lines[name][frame] = output.came_in, output.went_out
-                mentions += [Mention(frame, name, track, True) for track in output.crossed]
+                mentions += _crossing_mentions(frame, name, output)
             elif output.items is None and result.outputs:
                 reports += _zone_reports(frame, name, result.outputs[name], result.trackers)
         head = result.incarnation, result.sequence, result.width, result.height
@@ -150,6 +159,15 @@ def columns_of(results: Iterable[ResultLine]) -> ResultColumns:
     sightings = {name: _sightings(rows) for name, rows in tracks.items() if rows}
     columns = ResultColumns._make((*table, sightings, lines, mentions, ()))
     return columns._replace(visits=zone_visits(columns, reports))
+
+
+def _crossing_mentions(frame: int, name: str, output: StoredOutput) -> list[Mention]:
+    if not output.crossings:
+        return [Mention(frame, name, track, True) for track in output.crossed or ()]
+    return [
+        Mention(frame, name, crossing.track_id, True, crossing.direction, crossing.label)
+        for crossing in output.crossings
+    ]
 
 
 def _zone_reports(
@@ -271,16 +289,27 @@ class PackedResults:
             for index, name in enumerate(self._lines)
         }
         tracks = {self._names[name]: self._sightings(name, frame_of) for name in self._detections}
-        mentions = [
-            Mention(int(frame_of[row]), self._names[name], int(track), field == "crossed")
-            for field, names in (("new", self._counts), ("crossed", self._lines))
-            for name in names
-            for row, track in zip(
-                *self._arrays("file_row_number", f'unnest({sql_name(name)}."{field}")'), strict=True
-            )
-        ]
+        mentions = self._mentions(frame_of)
         columns = ResultColumns._make((*table[:7], tracks, counts, mentions, ()))
         return columns._replace(visits=zone_visits(columns, self._reports(frame_of)))
+
+    def _mentions(self, frame_of: Column) -> list[Mention]:
+        mentions = []
+        for name in self._counts:
+            rows, tracks = self._arrays("file_row_number", f'unnest({sql_name(name)}."new")')
+            for row, track in zip(rows, tracks, strict=True):
+                mentions.append(Mention(int(frame_of[row]), self._names[name], int(track), False))
+
+        for name in self._lines:
+            column = sql_name(name)
+            selected = self._select(
+                f"file_row_number, to_json({column})", f"WHERE len({column}.crossed) > 0"
+            )
+            for row, data in selected.fetchall():
+                with suppress(msgspec.DecodeError):  # a custom operator's, with another shape
+                    output = _OUTPUT.decode(data)
+                    mentions += _crossing_mentions(int(frame_of[row]), self._names[name], output)
+        return mentions
 
     def _reports(self, frame_of: Column) -> list[ZoneReport]:
         reports: list[ZoneReport] = []
@@ -360,6 +389,7 @@ def _includes(column: ColumnType, declared: ColumnType) -> bool:
         return all(
             _includes(column.fields.get(n), column_type)
             for n, column_type in declared.fields.items()
+            if n not in _ADDED_FIELDS
         )
     return column == declared
 

@@ -43,12 +43,17 @@ class Sightings(NamedTuple):
 
 
 class Mention(NamedTuple):
-    """Holds a track id that a counter reported as new, or as crossing its line."""
+    """Holds a track id that a counter reported as new, or as crossing its line.
+
+    The crossings of releases before 0.5 have no *direction* and no *label*.
+    """
 
     frame: int
     output: str
     track: int
     crossed: bool
+    direction: str = ""
+    label: str = ""
 
 
 class ZoneVisits(NamedTuple):
@@ -326,7 +331,7 @@ def _may_be_hidden(frames: int, apart_us: int) -> bool:
 
 def _identity(event: StoredEvent) -> tuple[Any, ...]:
     """Returns a key for duplicates. A track is one event in all outputs; each line has its own."""
-    return event.outputs if event.crossing else (), event.track, event.start_us
+    return event.outputs if event.crossing else (), event.track, event.start_us, event.direction
 
 
 def _tracker_runs(results: ResultColumns) -> Column:
@@ -422,8 +427,9 @@ def _counter_event(results: ResultColumns, runs: Column, mention: Mention) -> St
     frame = mention.frame
     event = _event_between(results, runs, mention.track, (mention.output,), frame, frame)
     if mention.crossed:
-        direction = _direction(results.lines[mention.output], frame)
-        event = replace(event, crossing=True, direction=direction)
+        direction = mention.direction or _direction(results.lines[mention.output], frame)
+        votes = {mention.label: 1} if mention.label else {}
+        event = replace(event, crossing=True, direction=direction, votes=votes)
         event = replace(event, before=_BEYOND_RESTART, after=_BEYOND_RESTART)  # never continued
     for _, sightings in sorted(results.tracks.items()):
         row = _row_of(sightings, frame, mention.track)
@@ -431,17 +437,20 @@ def _counter_event(results: ResultColumns, runs: Column, mention: Mention) -> St
             continue
         if not mention.crossed:
             return None
+        label = sightings.labels[sightings.label[row]]
+        if mention.label not in ("", label):  # another tracker's object
+            continue
         return replace(
             event,
             score=round(float(sightings.score[row]), 3),
             box=_relative_box(results, sightings, row),
-            votes={sightings.labels[sightings.label[row]]: 1},
+            votes={label: 1},
         )
     return event
 
 
 def _direction(counts: Column, frame: int) -> str:
-    """Returns ``in`` or ``out``; empty if tracks crossed both ways in that frame."""
+    """Infers ``in`` or ``out`` from a line's totals; empty if both grew in that frame."""
     change = counts[frame] - counts[frame - 1] if frame else counts[frame]
     if (change < 0).any():  # the counter has restarted
         change = counts[frame]

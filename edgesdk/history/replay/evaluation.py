@@ -16,6 +16,7 @@ from numpy.typing import NDArray
 from edgesdk.capture.readers.recordings import frame_of
 from edgesdk.core.sampling import KeyframeClock
 from edgesdk.graph.frames import FrameInfo, FrameView
+from edgesdk.graph.operators.bytetrack import ByteTrack
 from edgesdk.graph.plan import ExecutionPlan, PlannedOperator
 from edgesdk.history.store.values import ValueReader
 from edgesdk.runtime.pipeline.stages import StageGraph
@@ -130,7 +131,10 @@ def _frames(
             elif stage.planned.custom is not None and stage.planned.custom.declares_close:
                 continue  # it could overwrite the files of the running instance
             elif not stage.takes_frames and all(i in values for i in stage.inputs):
-                values[stage.index] = stage.run([values[i] for i in stage.inputs], info)
+                inputs = [values[i] for i in stage.inputs]
+                tracker = graph.stages[stage.tracker].step if stage.tracker in values else None
+                contexts = [tracker.context] if isinstance(tracker, ByteTrack) else []
+                values[stage.index] = stage.run(inputs, info, *contexts)
         holding_gate = None
         if gates.holding_gate is not None and not active.stages:
             holding_gate = next(

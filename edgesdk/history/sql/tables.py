@@ -12,10 +12,13 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import msgspec
 
 from edgesdk.errors import UsageError
+from edgesdk.graph.operators import kinds_counting
 from edgesdk.history.sql.catalog import FileGroup, ResultCatalog, common_outputs
 from edgesdk.history.sql.result_sql import column_names, connect, select_table, union_all
 from edgesdk.history.sql.scope import Hours, either, query_scope
 from edgesdk.history.store.column_types import (
+    BUILT_IN,
+    CROSSING,
     JSON,
     ColumnType,
     ListType,
@@ -43,6 +46,11 @@ _NO_DETECTIONS = (
     "SELECT NULL::TIMESTAMPTZ AS time, '' AS camera, '' AS app, '' AS label, 0::DOUBLE AS score "
     "WHERE false"
 )
+_NO_CROSSINGS = (
+    "SELECT NULL::TIMESTAMPTZ AS time, '' AS camera, '' AS app, '' AS line, "
+    "0::BIGINT AS track_id, '' AS label, '' AS direction WHERE false"
+)
+_DERIVED_TABLES = ("crossings", "detections", "sightings")
 _DETECTION_FIELDS = {"label": "VARCHAR", "score": "DOUBLE"}
 _SIGHTING_FIELDS = {"track_id": "BIGINT", "identity": "VARCHAR"}
 
@@ -203,7 +211,7 @@ class _Views:
         if scope is None:
             apps = distinct_names(self._catalog.applications(None), ())
             views = {name: self._application(app, None)[0] for app, name in apps.items()}
-            scope = {name: None for name in ("detections", "sightings") if name in sql.lower()}
+            scope = {name: None for name in _DERIVED_TABLES if name in sql.lower()}
             scope = dict.fromkeys(scope.keys() - views.keys())
         else:
             views = {}
@@ -227,6 +235,8 @@ class _Views:
         app = name if name in apps else next((a for a in apps if a.lower() == name.lower()), None)
         if app is not None:
             return self._application(app, hours)[0]
+        if name.lower() == "crossings":
+            return self._crossings(hours)
         if name.lower() == "detections":
             return self._detections(hours)
         return self._sightings() if name.lower() == "sightings" else ""
@@ -240,6 +250,32 @@ class _Views:
             for name, column in common_outputs(group.outputs for group in others).items():
                 outputs[name] = extended_type(outputs.get(name), column)
         return select_table([(g.select(), g.outputs) for g in groups], outputs), outputs
+
+    def _crossings(self, hours: Hours) -> str:
+        """Returns the table with one row per crossing of any line."""
+        fields = {"crossed": ["BIGINT"], "crossings": [CROSSING.fields]}
+        structure = sql_text(msgspec.json.encode(fields).decode())
+        parts = []
+        for app in self._catalog.applications(hours):
+            table, outputs = self._application(app, hours)
+            for name, column in column_names(outputs).items():
+                output = outputs[name]
+                if output != JSON and "crossed" not in getattr(output, "fields", ()):
+                    continue
+                value = f"results.{sql_name(column)}"
+                is_regular = any(output == BUILT_IN[kind] for kind in kinds_counting("line"))
+                if not is_regular:  # earlier releases stored only the ids
+                    value = f"json_transform({converted(value, output, JSON)}, {structure})"
+                lists = (
+                    f"unnest(struct_extract({value}, 'crossed')) AS track_id, "
+                    f"unnest(struct_extract({value}, 'crossings')) AS item"
+                )
+                parts.append(
+                    f"SELECT time, camera, {sql_text(app)}, {sql_text(name)}, track_id, "
+                    f"item.label, item.direction FROM (SELECT time, camera, {lists} "
+                    f"FROM ({table}) results)"
+                )
+        return union_all([_NO_CROSSINGS, *parts])
 
     def _detections(self, hours: Hours) -> str:
         """Returns the table with one row per detection, track or class in any output."""

@@ -57,6 +57,7 @@ DETECTION = StructType(
         "track_id": "BIGINT",
     }
 )
+CROSSING = StructType({"track_id": "BIGINT", "label": "VARCHAR", "direction": "VARCHAR"})
 _POSE = StructType({**DETECTION.fields, "keypoints": ListType(ListType("DOUBLE"))})
 _COLUMN_OF_FIELD: dict[FieldType, ColumnType] = {
     "int": "BIGINT",
@@ -67,6 +68,7 @@ _COLUMN_OF_FIELD: dict[FieldType, ColumnType] = {
     "text": "VARCHAR",
     "ids": ListType("BIGINT"),
     "dwell_times": ListType(StructType({"track_id": "BIGINT", "seconds": "DOUBLE"})),
+    "crossings": ListType(CROSSING),
 }
 # Declared, so that the columns exist after a quiet night, when every list was empty.
 _BUILT_IN_FIELDS: dict[str, dict[str, ColumnType]] = {

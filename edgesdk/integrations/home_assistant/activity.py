@@ -6,7 +6,7 @@ import logging
 import threading
 import time
 from collections import defaultdict, deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -14,13 +14,16 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from numpy.typing import NDArray
 
-from edgesdk.integrations.home_assistant.events import ObjectEvent, ObjectEvents
+from edgesdk.graph.operators.state import track_ids
+from edgesdk.integrations.home_assistant.events import ObjectEvent, ObjectEvents, tracks_inside
 from edgesdk.integrations.home_assistant.outputs import StreamName, output_name
 from edgesdk.support.log import ThrottledLogger
+from edgesdk.values import Measurement
 
 if TYPE_CHECKING:
     from edgesdk.graph.frames import FrameView
     from edgesdk.runtime.pipeline.results import FrameResult, ResultOrigin
+    from edgesdk.runtime.pipeline.stages import Stage
 
 _seldom = ThrottledLogger(logging.getLogger(__name__))
 
@@ -73,7 +76,7 @@ class ActivityTracker:
         stream = record.app, record.camera
         try:
             if result.origin is not None:
-                self._take(stream, result.origin)
+                self._take(stream, result.origin, result.values or {})
                 return
             with self._lock:
                 self._unanalysed[stream].extend(self._clock(), f"{record.state} ({record.reason})")
@@ -109,9 +112,9 @@ class ActivityTracker:
             self._events.clear()
         return {camera: _jpeg(image) for camera, image in images.items()}, events
 
-    def _take(self, stream: StreamName, origin: ResultOrigin) -> None:
+    def _take(self, stream: StreamName, origin: ResultOrigin, outputs: Mapping[str, Any]) -> None:
         app, camera = stream
-        events = self._objects[camera].update(app, origin)
+        events = self._objects[camera].update(app, origin, outputs)
         if events:
             view = origin.view if self._allows_image(camera) else None
             if view is not None and view.reduced is not None and view.reduced.lacks_detail():
@@ -119,13 +122,13 @@ class ActivityTracker:
             else:
                 self._queue_events(camera, events, view)
 
-        zones = {stage.index for stage in origin.stages if stage.planned.is_zone}
+        occupied = {stage.index for stage in origin.stages if _shows_occupant(stage, origin)}
         with self._lock:
             now_s = self._clock()
             self._unanalysed.pop(stream, None)
             for output, index in origin.outputs.items():
                 zone = output_name(stream, output)
-                if index in zones and origin.values[index].fields["now"]:
+                if index in occupied:
                     self._empty[zone] = _Run()
                 elif zone in self._empty:
                     self._empty[zone].extend(now_s)
@@ -141,6 +144,18 @@ class ActivityTracker:
                 self._images[camera] = image
 
 
+def _shows_occupant(stage: Stage, origin: ResultOrigin) -> bool:
+    """Returns whether *stage* is a zone with a track that was detected in this frame.
+
+    A zone also lists a track that was just missed, and a gate may hold all later frames.
+    """
+    measurement = origin.values.get(stage.index)
+    if not stage.planned.is_zone or not isinstance(measurement, Measurement):
+        return False
+    detected = track_ids(origin.values[stage.inputs[0]])
+    return not set(detected).isdisjoint(tracks_inside(measurement.fields))
+
+
 def _marked_copy(view: FrameView, events: Sequence[ObjectEvent]) -> NDArray[np.uint8]:
     """Returns the frame in BGR, small enough for a notification, with the objects' boxes."""
     import cv2
@@ -152,8 +167,8 @@ def _marked_copy(view: FrameView, events: Sequence[ObjectEvent]) -> NDArray[np.u
     if view.colour != "BGR":
         conversion = cv2.COLOR_RGB2BGR if view.colour == "RGB" else cv2.COLOR_GRAY2BGR
         image = cv2.cvtColor(image, conversion)
-    for event in events:
-        corners = np.clip(np.nan_to_num(event.box) * scale, 0, _IMAGE_SIDE).astype(int).tolist()
+    for box in (event.box for event in events if event.box is not None):
+        corners = np.clip(np.nan_to_num(box) * scale, 0, _IMAGE_SIDE).astype(int).tolist()
         cv2.rectangle(image, corners[:2], corners[2:], _BOX_COLOUR, 2)
     return np.asarray(image, np.uint8)
 

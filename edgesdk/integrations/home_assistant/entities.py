@@ -30,6 +30,7 @@ class NodeDetails:
         recorded: The cameras that are recorded, with or without an application.
         with_images: The cameras whose frames may be published.
         load: The utilisation of the node's devices, from 0 to 1.
+        counting_since: The Unix time at which each stored total began, by its name in *numbers*.
     """
 
     numbers: Mapping[str, tuple[StreamName, Quantity]] = field(default_factory=dict)
@@ -40,6 +41,7 @@ class NodeDetails:
     recorded: Collection[str] = ()
     with_images: Collection[str] = ()
     load: float | None = None
+    counting_since: Mapping[str, float] = field(default_factory=dict)
 
     def is_custom(self, number: str) -> bool:
         return self.custom is None or any(number.startswith(f"{name} ") for name in self.custom)

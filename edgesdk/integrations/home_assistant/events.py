@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable
+from collections.abc import Hashable, Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from edgesdk.values import Detections
@@ -16,10 +16,10 @@ _MAX_REMEMBERED = 10_000
 
 
 class ObjectEvent(NamedTuple):
-    """attributes: what Home Assistant receives. box: the object's, in pixels."""
+    """attributes: what Home Assistant receives. box: the object's in pixels, if visible."""
 
     attributes: dict[str, Any]
-    box: list[float]
+    box: list[float] | None
 
 
 class ObjectEvents:
@@ -27,11 +27,12 @@ class ObjectEvents:
 
     def __init__(self) -> None:
         self._reported: dict[Hashable, None] = {}  # the one seen longest ago comes first
-        self._line_totals: dict[tuple[str, str], tuple[int, int]] = {}
 
-    def update(self, app: str, origin: ResultOrigin) -> list[ObjectEvent]:
-        """Returns the new events in a result of *app*. Applications that share a tracker, and a
-        zone or line of the same name, report each object once."""
+    def update(
+        self, app: str, origin: ResultOrigin, outputs: Mapping[str, Any]
+    ) -> list[ObjectEvent]:
+        """Returns the new events in a result of *app* with these *outputs*. Applications that
+        share a tracker, and a zone or line of the same name, report each object once."""
         events = []
         operators = {stage.index: stage.planned for stage in origin.stages}
         for output, index in origin.outputs.items():
@@ -48,14 +49,21 @@ class ObjectEvents:
                 for track in tracks_inside(value.fields):
                     candidates.append((output, track, {"event_type": "entered", "zone": output}))
             elif operator.counts == "line":
-                direction = self._direction(app, output, value.fields)
-                crossing = (output, operator.key, value.fields["in"], value.fields["out"])
-                for track in value.fields["crossed"]:
-                    details = {"event_type": "crossed", "line": output, "direction": direction}
-                    candidates.append((crossing, track, details))
+                totals = (output, operator.key, value.fields["in"], value.fields["out"])
+                for crossing in outputs[output].fields["crossings"]:
+                    direction = crossing["direction"]
+                    details = {
+                        "event_type": "crossed",
+                        "class": crossing["label"],
+                        "line": output,
+                        "direction": direction,
+                    }
+                    candidates.append(((*totals, direction), crossing["track_id"], details))
             for place, track, details in candidates:
-                if self._is_new((tracker, place, track)):
-                    events.append(_event(app, tracks, track, rows[track], details))
+                # What a pan brings into view has not arrived.
+                is_suspended = origin.view_moves and details["event_type"] != "crossed"
+                if self._is_new((tracker, place, track)) and not is_suspended:
+                    events.append(_event(app, tracks, track, rows.get(track), details))
         return events
 
     def _is_new(self, key: Hashable) -> bool:
@@ -64,14 +72,6 @@ class ObjectEvents:
         if len(self._reported) > _MAX_REMEMBERED:
             del self._reported[next(iter(self._reported))]
         return is_new
-
-    def _direction(self, app: str, line: str, fields: Any) -> str | None:
-        """Returns the direction of this frame's crossings; None if there are both."""
-        came_in, went_out = self._line_totals.get((app, line), (0, 0))
-        self._line_totals[app, line] = fields["in"], fields["out"]
-        if fields["in"] == came_in:
-            return "out"
-        return "in" if fields["out"] == went_out else None
 
 
 def tracks_inside(fields: Any) -> list[int]:
@@ -96,15 +96,16 @@ def _tracked_inputs(
 
 
 def _event(
-    app: str, tracks: Detections, track: int, row: int, details: dict[str, Any]
+    app: str, tracks: Detections, track: int, row: int | None, details: dict[str, Any]
 ) -> ObjectEvent:
     # Every event has every attribute, so that templates need no guards.
     attributes = {
-        "class": tracks.labels[row],
+        "class": None if row is None else tracks.labels[row],
         "zone": None,
         "line": None,
         "direction": None,
         "track_id": track,
         "application": app,
     }
-    return ObjectEvent(attributes | details, tracks.boxes[row].tolist())
+    box = None if row is None else tracks.boxes[row].tolist()
+    return ObjectEvent(attributes | details, box)

@@ -10,14 +10,17 @@ from edgesdk.integrations.home_assistant.activity import ActivityTracker
 from edgesdk.integrations.home_assistant.entities import NodeDetails
 from edgesdk.integrations.home_assistant.outputs import (
     custom_outputs,
+    output_name,
     planned_numbers,
     planned_zones,
 )
 from edgesdk.integrations.home_assistant.publisher import HomeAssistant
 from edgesdk.integrations.home_assistant.totals import TotalResets
+from edgesdk.runtime.accounting.totals import TotalName
 from edgesdk.runtime.node_spec import state_directory
 
 if TYPE_CHECKING:
+    from edgesdk.graph.plan import ExecutionPlan
     from edgesdk.runtime import Node
     from edgesdk.support.snapshot import NodeSnapshot
 
@@ -89,4 +92,16 @@ class HomeAssistantLink:
             recorded={name for name, camera in spec.cameras.items() if has_history and camera.keep},
             with_images={camera for camera in plan.cameras if node.publishes_images(camera)},
             load=node.executor_pool.utilisation(),
+            counting_since=self._counting_since(plan),
         )
+
+    def _counting_since(self, plan: ExecutionPlan) -> dict[str, float]:
+        times: dict[str, float] = {}
+        for (app, camera), outputs in plan.outputs.items():
+            for output, index in outputs.items():
+                name = TotalName(camera, app, output, plan.operators[index].kind)
+                total = self._node.pipeline_manager.totals.get(name)
+                if total is not None:
+                    prefix = output_name((app, camera), output)
+                    times |= {f"{prefix} {field}": total.since for field in total.counts}
+        return times

@@ -314,7 +314,8 @@ class HomeAssistant:
         outputs = self._output_entities(session, streams, numbers, details)
         values = state["outputs"] = {name: state["outputs"].get(name) for name in outputs}
         totals = {n: values[n] for n, (_, kind) in details.numbers.items() if kind == "total"}
-        state["resets"] = self._resets.update(totals, datetime.now(timezone.utc))
+        resets = self._resets.update(totals, datetime.now(timezone.utc), details.counting_since)
+        state["resets"] = resets
         self._announce(client, session, components(device, now, details, state, outputs, streams))
         urgent = {key: value for key, value in state.items() if key not in _RATES}
         if urgent != session.state or time.monotonic() - session.state_s >= _HEARTBEAT_S:

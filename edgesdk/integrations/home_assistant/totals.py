@@ -7,7 +7,8 @@ the counts of a node that restarts at 2 and next reports 3.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from datetime import datetime
+from datetime import datetime, timezone
+from types import MappingProxyType
 
 
 class TotalResets:
@@ -16,12 +17,23 @@ class TotalResets:
     def __init__(self) -> None:
         self._totals: dict[str, tuple[float, str]] = {}
 
-    def update(self, totals: Mapping[str, float | None], now: datetime) -> dict[str, str]:
-        """Returns since when each of *totals* has counted. None is a value that is unavailable."""
+    def update(
+        self,
+        totals: Mapping[str, float | None],
+        now: datetime,
+        counting_since: Mapping[str, float] = MappingProxyType({}),
+    ) -> dict[str, str]:
+        """Returns since when each of *totals* has counted. None is a value that is unavailable.
+
+        A total that outlives the process has its Unix time in *counting_since*. With any other
+        time, Home Assistant would add all of it to its statistics again after a restart.
+        """
         remembered = {}
         for name, value in totals.items():
             before, since = self._totals.get(name, (0, now.isoformat()))
-            if value is not None and value < before:
+            if name in counting_since:
+                since = datetime.fromtimestamp(counting_since[name], timezone.utc).isoformat()
+            elif value is not None and value < before:
                 since = now.isoformat()
             remembered[name] = before if value is None else value, since
         self._totals = remembered

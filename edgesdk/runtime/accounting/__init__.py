@@ -1,1 +1,1 @@
-"""Counts each frame's outcome and latency, also across a crash."""
+"""Counts each frame's outcome and latency, and keeps the counters' totals, also across a crash."""

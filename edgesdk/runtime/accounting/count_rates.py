@@ -1,7 +1,8 @@
-"""Notices when too few frames reach an application's counting operators. Pure."""
+"""Notices when an application's counts are unreliable: too few frames, or a moving view. Pure."""
 
 from __future__ import annotations
 
+import logging
 from collections import deque
 from dataclasses import dataclass, field
 
@@ -10,6 +11,10 @@ from edgesdk.graph.operators import OPERATORS
 from edgesdk.graph.operators.frame_rate import is_too_slow, warn_too_slow
 from edgesdk.graph.plan import PlannedOperator
 
+log = logging.getLogger(__name__)
+
+_VIEW_MOVES = "the whole view moves, so counting is suspended"
+_LOG_INTERVAL_NS = 600_000_000_000  # a camera on patrol pans all day
 _WINDOW_NS = 5_000_000_000
 _EXPIRY_NS = 60_000_000_000  # of a problem that nothing confirms, as behind a closed gate
 
@@ -30,21 +35,44 @@ class CountRates:
     camera, in capture time. Time in which a gate holds frames is left out, because nothing moves.
 
     Attributes:
-        problem: Why the counts are unreliable at present; empty if they are reliable.
-        unreliable_ns: The capture time for which they have been unreliable.
+        unreliable_ns: The capture time for which the counts have been unreliable.
     """
 
     def __init__(self) -> None:
-        self.problem = ""
+        self._rate_problem = ""
         self.unreliable_ns = 0
         self._windows: dict[str, _Window] = {}
-        self._slowest = ""  # the id of the operator behind *problem*
+        self._slowest = ""  # the id of the operator behind that problem
         self._problem_ns = 0
+        self._moving_ns: int | None = None  # the time of the last frame, if its view moved
+        self._logged_ns: int | None = None
+
+    @property
+    def problem(self) -> str:
+        """Why the counts are unreliable at present; empty if they are reliable."""
+        return self._rate_problem if self._moving_ns is None else _VIEW_MOVES
+
+    def note_view(self, camera: str, info: FrameInfo, *, moves: bool) -> None:
+        """Records whether the whole view of *camera* moves in an analysed frame."""
+        now_ns = info.capture_mono_ns
+        if moves and self._moving_ns is not None and not self._rate_problem:
+            self.unreliable_ns += min(max(now_ns - self._moving_ns, 0), _WINDOW_NS)
+        self._moving_ns = now_ns if moves else None
+
+        if moves and (self._logged_ns is None or now_ns - self._logged_ns > _LOG_INTERVAL_NS):
+            self._logged_ns = now_ns
+            log.warning(
+                "camera %r: %s until it is still again. If the camera always moves, set "
+                "moving_camera of track() or watch",
+                camera,
+                _VIEW_MOVES,
+            )
 
     def hold(self, counter: PlannedOperator, info: FrameInfo) -> None:
         """Records a frame that a gate keeps from *counter*."""
         self._advance(counter, info)
         self._windows[counter.id].was_held = True
+        self._moving_ns = None
 
     def offer(self, counter: PlannedOperator, info: FrameInfo) -> None:
         """Records a frame on its way to *counter*. :meth:`finish` must follow."""
@@ -72,11 +100,11 @@ class CountRates:
                 source = f"camera {counter.camera!r}, after sampling and dropped frames,"
                 warn_too_slow(counter.kind, source, fps, needed)
             if self._slowest in ("", counter.id):
-                self.problem = f"{fps:g} FPS are analysed, and {counter.kind} needs {needed}"
+                self._rate_problem = f"{fps:g} FPS are analysed, and {counter.kind} needs {needed}"
                 self.unreliable_ns += window.covered_ns
                 self._slowest, self._problem_ns = counter.id, window.last.capture_mono_ns
         elif self._slowest == counter.id:
-            self.problem = self._slowest = ""
+            self._rate_problem = self._slowest = ""
         window.covered_ns = window.analysed = 0
 
     def _advance(self, counter: PlannedOperator, info: FrameInfo) -> int:
@@ -86,7 +114,7 @@ class CountRates:
         window = self._windows[counter.id]
         last, window.last = window.last, info
         if last.capture_mono_ns - self._problem_ns > _EXPIRY_NS:
-            self.problem = self._slowest = ""
+            self._rate_problem = self._slowest = ""
         if info.incarnation != last.incarnation:
             return 0
         return max(0, info.capture_mono_ns - last.capture_mono_ns)

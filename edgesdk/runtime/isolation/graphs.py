@@ -95,6 +95,7 @@ class _Node(msgspec.Struct, frozen=True):
     model: str | None
     custom: DescribedOperator | None
     written: str
+    overrides: dict[str, float | None]
 
 
 class _Sink(msgspec.Struct, frozen=True):
@@ -157,6 +158,7 @@ def describe_graph(built: BuiltApplication, addresses: list[CodeAddress]) -> Des
             model=node.model,
             custom=None if node.custom is None else _operator(node, node.custom),
             written=node.written,
+            overrides=dict(node.overrides),
         )
         for node in index
     ]
@@ -233,6 +235,7 @@ def rebuild_graph(
                 model=described.model,
                 custom=None if described.custom is None else operator(described.custom, position),
                 written=described.written,
+                overrides=described.overrides,
             )
         )
     for sink in graph.sinks:

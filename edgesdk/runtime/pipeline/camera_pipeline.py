@@ -22,9 +22,11 @@ from edgesdk.graph.ladders import in_classes_of
 from edgesdk.graph.plan import PlannedOperator
 from edgesdk.runtime.accounting.count_rates import CountRates
 from edgesdk.runtime.accounting.ledger import DECODING, End
+from edgesdk.runtime.accounting.totals import TotalsStore
 from edgesdk.runtime.execution.request import MAX_GROUP, ImageRegion, Outcome
 from edgesdk.runtime.isolation.proxies import continued
 from edgesdk.runtime.pipeline.backlog import OperatorBacklog
+from edgesdk.runtime.pipeline.counting import Counting
 from edgesdk.runtime.pipeline.frame_views import FrameLease
 from edgesdk.runtime.pipeline.ladders import RungChoice
 from edgesdk.runtime.pipeline.regions import RegionFrame, warn_if_downscaled
@@ -70,7 +72,7 @@ class CameraPipeline:
 
     *ports* has an entry for each stage that an executor runs: every inference and, in a cluster,
     every stateless custom operator. *result_streams* is keyed by application. *queue* is the
-    camera's queue length.
+    camera's queue length. With *totals*, its counters continue from those.
     """
 
     def __init__(
@@ -83,6 +85,7 @@ class CameraPipeline:
         *,
         lossless: bool = False,
         queue: int = 1,
+        totals: TotalsStore | None = None,
     ) -> None:
         self.graph = graph
         self.result_streams = result_streams
@@ -101,6 +104,7 @@ class CameraPipeline:
         }
         self._tasks: dict[int, FrameTask] = {}
         self._stored = StoredValues(graph, services)
+        self._counting = Counting(graph, services, totals)
         self._warned = False  # about excessive downscaling
         self._checked: dict[int, int] = {}  # the frame width at which each detector was checked
 
@@ -111,6 +115,7 @@ class CameraPipeline:
             stage.score_check = previous.score_check
             if stage.regions is not None and previous.regions is not None:
                 stage.regions.planner = previous.regions.planner
+        self._counting.take_over(before._counting)
         self.keep_pixels, self._warned = before.keep_pixels, before._warned
 
     def frame(
@@ -146,6 +151,7 @@ class CameraPipeline:
                 allowance_ns = NO_DEADLINE_NS if self.lossless else deadline
                 pending_results.append(PendingResult(stream, requested, base + allowance_ns))
         if choice.stages:
+            self._counting.observe(choice.stages, view, info)
             self._start(info, view, base, pending_results, choice.stages, values, lease)
         elif self.keep_pixels:
             self._services.observed(self.graph.camera, info, view, ())
@@ -336,7 +342,7 @@ class CameraPipeline:
         """Runs a built-in operator on the dispatcher. Returns its value, or Missing if it fails."""
         started = time.monotonic_ns()
         try:
-            output = stage.run(inputs, task.info)
+            output = self._counting.run(task, stage, inputs)
             if stage.score_check is not None:
                 stage.score_check.observe(inputs[0], output)
             return output

@@ -275,6 +275,7 @@ def _restore_one(stage: Stage, camera: str, state: Any, ahead_ns: int) -> bool:
         stage.discard()
         stage.start()
         return False
+    stage.has_imported_state = True
     log.info("%s on %s continues with its earlier state", stage.where, camera)
     return True
 

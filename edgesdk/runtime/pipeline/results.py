@@ -25,6 +25,7 @@ from edgesdk.graph import execution_id
 from edgesdk.graph.frames import FrameInfo, FrameView
 from edgesdk.graph.plan import ExecutionPlan, PlannedOperator, PlannedRung
 from edgesdk.runtime.accounting.count_rates import CountRates
+from edgesdk.runtime.accounting.crossings import UnreportedCrossings
 from edgesdk.runtime.accounting.latency import LatencyHistogram
 from edgesdk.runtime.accounting.ledger import Channel, End, Journal, UnfinishedEntry, read_tail
 from edgesdk.runtime.accounting.recovery import CrashRecovery
@@ -194,12 +195,14 @@ class ResultOrigin(NamedTuple):
         outputs: The index of the stage behind each output, by name.
         values: The value of each of *stages*, by index.
         view: The frame, if the pipeline keeps its pixels.
+        view_moves: Whether counting is suspended, because the whole view moves.
     """
 
     outputs: Mapping[str, int]
     stages: Sequence[Stage]
     values: Mapping[int, Any]
     view: FrameView | None
+    view_moves: bool = False
 
 
 @dataclass(frozen=True, eq=False, slots=True)
@@ -240,6 +243,7 @@ class ResultStream:
         self.is_failing = False
         """Whether no frame has produced a result since then."""
         self._deliver = deliver
+        self._crossings = UnreportedCrossings()
         self._order: Sequencer[tuple[FrameInfo, FrameResult, FrameLease | None]] = Sequencer()
 
     @property
@@ -259,9 +263,14 @@ class ResultStream:
         settled.
         """
         requested, app = pending.requested, self.channel.app
-        values = {index: task.values[index] for index in requested.operators}
+        values = {}  # by the name of an output or sink, and its stage
+        for name, index in (*requested.outputs.items(), *(sink[1:] for sink in requested.sinks)):
+            values[name, index] = task.own_totals.get((app, name, index), task.values[index])
+        values = self._crossings.added_to(values)
         missing = [value for value in values.values() if isinstance(value, Missing)]
-        output_values = {name: values[index] for name, index in requested.outputs.items()}
+        output_values = {name: values[name, index] for name, index in requested.outputs.items()}
+        view_moves = task.view_moves(app)
+        self.count_rates.note_view(self.channel.camera, task.info, moves=view_moves)
         elapsed_ns = now_ns - task.started_ns
         problem = None if missing else _encoding_problem(output_values)
         outputs = None
@@ -285,19 +294,25 @@ class ResultStream:
             ]
         else:
             declared = [
-                (s, _with_output(result_record, name, values[i])) for s, name, i in requested.sinks
+                (s, _with_output(result_record, name, values[name, i]))
+                for s, name, i in requested.sinks
             ]
         result = FrameResult(result_record, outputs, declared, task.regions_of(app))
         if end.state == "failed":
             self.last_failure, self.is_failing = (now_ns, end.reason or ""), True
         elif outputs is not None:
             self.is_failing = False
-        if self.channel.close(task.info, end):
+        is_delivered = self.channel.close(task.info, end)
+        if outputs is None or not is_delivered:
+            self._crossings.keep(values)
+        if is_delivered:
             self.last_rung = result_record.rung, result_record.accuracy
             delivered = result
             if result_record.outputs is not None:
                 self.last_outputs = result_record.outputs
-                origin = ResultOrigin(requested.outputs, task.stages, task.values, task.view)
+                origin = ResultOrigin(
+                    requested.outputs, task.stages, task.values, task.view, view_moves
+                )
                 delivered = replace(result, origin=origin)
             # The result may wait for an older one, and so outlive its task.
             if task.lease is not None:

@@ -13,6 +13,7 @@ from edgesdk.capture.demand import Rate
 from edgesdk.errors import EdgeError
 from edgesdk.graph.frames import FrameInfo, FrameView
 from edgesdk.graph.operators.gate import Gate
+from edgesdk.graph.operators.track_context import TrackContext
 from edgesdk.graph.plan import ExecutionPlan, PlannedOperator, PlannedRung, Step, Verdict
 from edgesdk.runtime.accounting.latency import LatencyHistogram
 from edgesdk.runtime.accounting.ledger import End
@@ -27,7 +28,7 @@ if TYPE_CHECKING:
     from edgesdk.runtime.pipeline.score_heads import Rescoring
     from edgesdk.runtime.pipeline.services import FrameHistory
     from edgesdk.sinks import Sink
-    from edgesdk.values import Detections
+    from edgesdk.values import Detections, Measurement
 
 log = logging.getLogger(__name__)
 
@@ -58,6 +59,8 @@ class Stage:
         boxes: For an inference on *crops*, the stage that provides their boxes.
         regions: Set for a detector that runs on regions.
         score_check: Set for a tracker.
+        tracker: For a counter, the index of the built-in tracker before it; otherwise -1.
+        has_imported_state: Whether its state came from another node, and has not been used yet.
         exact_twin: The stage of the same detector for applications with the opposite ``exact``, if
             any.
     """
@@ -87,6 +90,8 @@ class Stage:
         self.regions = RegionControl(plan, planned) if has_regions else None
         is_tracker = planned.kind == "track" and not self.own
         self.score_check = TrackScoreCheck(planned) if is_tracker else None
+        self.tracker = _tracker_before(plan, planned) if self.is_counter else -1
+        self.has_imported_state = False
         self.exact_twin: Stage | None = None
 
     def start(self) -> Step:
@@ -95,10 +100,10 @@ class Stage:
             self.step = self.planned.start()
         return self.step
 
-    def run(self, inputs: Sequence[Any], info: FrameInfo) -> Any:
+    def run(self, inputs: Sequence[Any], info: FrameInfo, *context: TrackContext) -> Any:
         self.is_running = True
         try:
-            return (self.step or self.start()).step(*inputs, info)
+            return (self.step or self.start()).step(*inputs, info, *context)
         finally:
             self.is_running = False
 
@@ -159,6 +164,14 @@ class Stage:
     def where(self) -> str:
         """Returns the operator's name and source location, for messages."""
         return f"{self.planned.name} ({self.planned.location})"
+
+
+def _tracker_before(plan: ExecutionPlan, planned: PlannedOperator) -> int:
+    while planned.kind != "track":
+        if not planned.inputs:
+            return -1
+        planned = plan.operators[planned.inputs[0]]
+    return planned.index
 
 
 def _crop(
@@ -330,6 +343,14 @@ class StageGraph:
         if any(planned.kind != "sample" for planned in first):
             return None
         return tuple(dict.fromkeys(Rate(**planned.params) for planned in first))
+
+    def named_stages(self) -> list[tuple[str, str, int]]:
+        """Returns the application, name and stage of each output, and then of each sink."""
+        named = []
+        for app in self.deadlines_ns:
+            outputs = self._plan.outputs[app, self.camera]
+            named += [(app, name, index) for name, index in outputs.items()]
+        return named + [(sink.application, sink.output, sink.operator) for sink, _ in self._sinks]
 
     def sinks_of(self, app: str) -> list[tuple[Sink, str]]:
         """Returns the sinks that *app* declares on this camera, with their output names."""
@@ -506,6 +527,9 @@ class FrameTask:
         follows: The stages that take their twin's value.
         region_frames: The regions that were chosen before the frame's detail was requested.
         awaits_detail: Whether stages wait for the main stream's pixels.
+        contexts: What each tracker passes on to its counters.
+        own_totals: The value of an output whose totals differ from its counter's, by application,
+            output and stage.
     """
 
     key: int
@@ -528,6 +552,16 @@ class FrameTask:
     follows: dict[int, Stage] = field(default_factory=dict)
     region_frames: dict[int, RegionFrame] = field(default_factory=dict)
     awaits_detail: bool = False
+    contexts: dict[int, TrackContext] = field(default_factory=dict)
+    own_totals: dict[tuple[str, str, int], Measurement] = field(default_factory=dict)
+
+    def view_moves(self, app: str) -> bool:
+        """Returns whether the counting of *app* is suspended in this frame."""
+        for stage in self.stages if self.contexts else ():
+            context = self.contexts.get(stage.index)
+            if context is not None and context.view_moves and app in stage.planned.applications:
+                return True
+        return False
 
     def rungs_of(self, app: str) -> list[PlannedRung]:
         """Returns the rungs used for those inferences of *app* that have a ladder."""

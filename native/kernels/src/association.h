@@ -18,7 +18,7 @@ static inline const double *frame_box(const edge_tracker_frame *frame, uint32_t 
 }
 
 /* Stores the index of each detection's track, or UNMATCHED, in `track_of`. Restarts the filter of a
- * track that is found at its place. Uses 16 bytes per detection and 62 per track of `arena`. */
+ * track that is found at its place. Uses 40 bytes per detection and 54 per track of `arena`. */
 void edge_associate(edge_tracker *tracker, const edge_tracker_frame *frame, int32_t *track_of,
                     struct arena arena);
 

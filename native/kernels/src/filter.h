@@ -6,18 +6,25 @@
 
 enum { CENTRE_X, CENTRE_Y, ASPECT, HEIGHT };
 
+#define JITTER 0.07        /* the standard deviation of a detected centre, in sizes of the box */
+#define SHORTEST_SIDE 1e-3 /* pixels */
+
+static inline double square(double value)
+{
+    return value * value;
+}
+
 /* Returns the length of a box's side along `axis` (0 or 1), which is never zero. */
 static inline double box_side(const double box[4], int axis)
 {
     double side = box[axis + 2] - box[axis];
-    return side < 1e-3 ? 1e-3 : side;
+    return side < SHORTEST_SIDE ? SHORTEST_SIDE : side;
 }
 
-/* Returns a filter at rest at `box`. */
+/* Returns a filter at `box`, whose velocity is unknown. */
 edge_filter edge_filter_start(const double box[4]);
 
-/* Predicts `frames` frames of EDGE_FILTER_FPS ahead. Noise grows as that of a random walk does. */
-void edge_filter_predict(edge_filter *filter, double frames);
+void edge_filter_predict(edge_filter *filter, double seconds);
 
 void edge_filter_update(edge_filter *filter, const double box[4]);
 

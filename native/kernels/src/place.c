@@ -3,6 +3,7 @@
 #include "filter.h"
 
 #include <math.h>
+#include <string.h>
 
 #define SECOND INT64_C(1000000000)
 #define SETTLE (2 * SECOND)   /* an object is stationary after this long in one place */
@@ -82,6 +83,30 @@ double edge_place_patience(const edge_place *place, double lost)
     return fmin(earned, fmin(TIMES_LOST * lost, (double)LONGEST));
 }
 
+void edge_tracker_reconnect(edge_tracker *tracker, int64_t now)
+{
+    uint32_t kept = 0;
+    for (uint32_t i = 0; i < tracker->count; i++) {
+        edge_track track = tracker->tracks[i];
+        /* Behind a motion gate, a parked car may have been in the first frame only. */
+        bool is_still =
+            edge_place_is_resting(&track.place) || edge_filter_speed(&track.filter) == 0;
+        bool has_gone = track.lost && !edge_place_is_stationary(&track.place);
+        if (track.id == 0 || !is_still || has_gone) {
+            continue;
+        }
+        track.lost = true;
+        track.matched = now;
+        track.place.since = time_minus(now, LONGEST);
+        track.place.until = now;
+        track.filter = edge_filter_start(track.place.box);
+        track.filter.velocity_variance[CENTRE_X] = 0;
+        track.filter.velocity_variance[CENTRE_Y] = 0;
+        tracker->tracks[kept++] = track;
+    }
+    tracker->count = kept;
+}
+
 void edge_tracker_export(const edge_tracker *tracker, edge_filter *filters)
 {
     for (uint32_t i = 0; i < tracker->count; i++) {
@@ -109,6 +134,9 @@ void edge_tracker_import(edge_tracker *tracker)
         double box[4];
         edge_filter_box(&track->filter, box);
         track->place = edge_place_start(box, track->matched);
+        track->misses = track->lost != 0;
+        memcpy(track->first_box, box, sizeof box);
+        memcpy(track->strong_box, box, sizeof box);
         if (was_stationary(track)) {
             track->place.since = time_minus(track->matched, LONGEST);
         }

@@ -2,11 +2,17 @@
 #include "association.h"
 #include "filter.h"
 #include "place.h"
+#include "similarity.h"
 
 #include <errno.h>
+#include <string.h>
 
 #define RETAINED_FRAMES 3.5 /* that a frame's `retention` covers at least */
 #define GONE 2.0            /* box heights; an object that has moved this far unseen is not found */
+#define SHORTEST_STEP 0.003 /* seconds; frames may have equal times */
+#define LONGEST_STEP 1.5    /* seconds; after a longer gap, the velocity is unreliable */
+#define SAME_OBJECT 0.5     /* IoU */
+#define WEAK_STAY 10e9      /* see is_stuck_on_clutter */
 
 /* Discounts the time in which no frame was analysed, because it is no evidence of absence. */
 static void skip_unobserved(edge_tracker *tracker, const edge_tracker_frame *frame)
@@ -29,18 +35,50 @@ static void skip_unobserved(edge_tracker *tracker, const edge_tracker_frame *fra
     }
 }
 
-/* Removes the missed tracks that are unconfirmed or have been lost for too long. */
+/* No box is in a frame whose size is unknown. */
+static bool is_in_frame(const double box[4], const edge_tracker_frame *frame)
+{
+    const double whole[4] = {0, 0, frame->width, frame->height};
+    return edge_iou(box, whole) > 0;
+}
+
+static bool has_left_frame(const edge_track *track, const edge_tracker_frame *frame)
+{
+    double predicted[4];
+    edge_filter_box(&track->filter, predicted);
+    bool was_moving = !edge_place_is_resting(&track->place);
+    return was_moving && is_in_frame(track->place.box, frame) && !is_in_frame(predicted, frame);
+}
+
+/* A track whose object has gone may continue on a weak false detection nearby, such as a coat on a
+ * hook. It then stands for long at a place where it never had a high score. */
+static bool is_stuck_on_clutter(const edge_track *track)
+{
+    double stood = (double)time_minus(track->place.until, track->place.since);
+    return stood > WEAK_STAY && !edge_place_contains(&track->place, track->strong_box) &&
+           edge_iou(track->place.box, track->strong_box) < SAME_OBJECT;
+}
+
+static bool has_ended(const edge_tracker *tracker, const edge_track *track,
+                      const edge_tracker_frame *frame)
+{
+    if (!track->lost) {
+        return is_stuck_on_clutter(track);
+    }
+    if (track->id == 0) {
+        return track->misses > 1;
+    }
+    double allowed = fmax(edge_place_patience(&track->place, tracker->lost), frame->retention);
+    return (double)time_minus(frame->now, track->matched) > allowed || has_left_frame(track, frame);
+}
+
 static void forget(edge_tracker *tracker, const edge_tracker_frame *frame)
 {
     uint32_t kept = 0;
     for (uint32_t i = 0; i < tracker->count; i++) {
         const edge_track *track = &tracker->tracks[i];
-        if (track->lost) {
-            double allowed =
-                fmax(edge_place_patience(&track->place, tracker->lost), frame->retention);
-            if (track->id == 0 || (double)time_minus(frame->now, track->matched) > allowed) {
-                continue;
-            }
+        if (has_ended(tracker, track, frame)) {
+            continue;
         }
         if (kept != i) {
             tracker->tracks[kept] = *track;
@@ -52,14 +90,39 @@ static void forget(edge_tracker *tracker, const edge_tracker_frame *frame)
 
 static void predict(edge_tracker *tracker, double elapsed)
 {
-    /* At most a second: after a longer gap, the velocity is unreliable. */
-    double frames = fmin(fmax(elapsed * (EDGE_FILTER_FPS / 1e9), 0.1), EDGE_FILTER_FPS);
+    double seconds = fmin(fmax(elapsed / 1e9, SHORTEST_STEP), LONGEST_STEP);
     for (uint32_t i = 0; i < tracker->count; i++) {
-        edge_track *track = &tracker->tracks[i];
-        if (track->lost) { /* it does not go on growing or shrinking */
-            track->filter.velocity[HEIGHT] = 0;
-        }
-        edge_filter_predict(&track->filter, frames);
+        edge_filter_predict(&tracker->tracks[i].filter, seconds);
+        tracker->tracks[i].unseen_seconds += seconds;
+    }
+}
+
+static void start_track(edge_tracker *tracker, const edge_tracker_frame *frame, uint32_t detection)
+{
+    const double *box = frame_box(frame, detection);
+    edge_track *track = &tracker->tracks[tracker->count++];
+    *track = (edge_track){
+        .hits = frame->first ? tracker->confirm : 1,
+        .label = frame->labels[detection],
+        .matched = frame->now,
+        .filter = edge_filter_start(box),
+        .place = edge_place_start(box, frame->now),
+    };
+    memcpy(track->first_box, box, sizeof track->first_box);
+    memcpy(track->strong_box, box, sizeof track->strong_box);
+}
+
+static void continue_track(edge_track *track, const double box[4], int64_t now, bool is_strong)
+{
+    edge_filter_update(&track->filter, box);
+    edge_place_see(&track->place, box, now);
+    track->matched = now;
+    track->hits++;
+    track->lost = false;
+    track->misses = 0;
+    track->unseen_seconds = 0;
+    if (is_strong) {
+        memcpy(track->strong_box, box, sizeof track->strong_box);
     }
 }
 
@@ -67,27 +130,18 @@ static void predict(edge_tracker *tracker, double elapsed)
 static void update(edge_tracker *tracker, const edge_tracker_frame *frame, int32_t *track_of)
 {
     for (uint32_t i = 0; i < tracker->count; i++) {
-        tracker->tracks[i].lost = true;
+        edge_track *track = &tracker->tracks[i];
+        track->lost = true;
+        track->misses += track->misses < INT32_MAX;
     }
     for (uint32_t i = 0; i < frame->count; i++) {
         const double *box = frame_box(frame, i);
-        double score = frame->scores[i];
+        bool is_strong = frame->scores[i] >= tracker->high;
         if (track_of[i] != UNMATCHED) {
-            edge_track *track = &tracker->tracks[track_of[i]];
-            edge_filter_update(&track->filter, box);
-            edge_place_see(&track->place, box, frame->now);
-            track->matched = frame->now;
-            track->hits++;
-            track->lost = false;
-        } else if (box != NULL && score >= tracker->high && score >= tracker->start) {
+            continue_track(&tracker->tracks[track_of[i]], box, frame->now, is_strong);
+        } else if (box != NULL && is_strong && frame->scores[i] >= tracker->start) {
             track_of[i] = (int32_t)tracker->count;
-            tracker->tracks[tracker->count++] = (edge_track){
-                .hits = frame->first ? tracker->confirm : 1,
-                .label = frame->labels[i],
-                .matched = frame->now,
-                .filter = edge_filter_start(box),
-                .place = edge_place_start(box, frame->now),
-            };
+            start_track(tracker, frame, i);
         }
     }
 }
@@ -113,8 +167,8 @@ int edge_tracker_step(edge_tracker *tracker, const edge_tracker_frame *frame, in
     struct arena arena = {scratch};
     int32_t *track_of = arena_take(&arena, frame->count, sizeof(int32_t));
     skip_unobserved(tracker, frame);
-    forget(tracker, frame);
     predict(tracker, frame->elapsed);
+    forget(tracker, frame);
     edge_associate(tracker, frame, track_of, arena);
     update(tracker, frame, track_of);
     if (frame->count > 0) {

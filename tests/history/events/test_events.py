@@ -11,7 +11,7 @@ from edgesdk.history.events import cache as event_cache
 from edgesdk.history.events import index as event_index
 from edgesdk.history.events.result_worker import refresh_hour
 from edgesdk.history.retention.deletion import forget_span
-from edgesdk.history.sql.query import pack_hour
+from edgesdk.history.sql.query import ResultTables, pack_hour
 from edgesdk.history.store.archive import Archive
 from edgesdk.history.web_view import HistoryPage
 from tests.history.scenes import record, seen, store_tracks
@@ -95,6 +95,33 @@ def test_crossings_have_class_and_direction_and_shared_tracks_one_row(
         ("track", "person", 1, ""),
     ]
     assert len(events(tmp_path, kind="crossing")) == 2
+
+
+@pytest.mark.parametrize("packed", [False, True])
+@pytest.mark.parametrize("earlier_release_at", [None, TOP - HOUR, TOP])
+def test_events_and_sql_list_the_recorded_crossings(
+    tmp_path: Path, packed: bool, earlier_release_at: int | None
+) -> None:
+    def store(at: int, fields: dict[str, Any]) -> None:
+        outputs = {"gate's": {"type": "line_count", **fields}}
+        store_tracks(tmp_path / "door", [(at, {1: "person"})], extra={at: outputs})
+
+    expected = [(1, "person", "in"), (2, "dog", "out")]
+    if earlier_release_at is not None:
+        store(earlier_release_at, {"in": 1, "out": 0, "crossed": [7]})
+    keys = "track_id", "label", "direction"
+    crossings = [dict(zip(keys, crossing, strict=True)) for crossing in expected]
+    store(TOP + SECOND, {"in": 41, "out": 9, "crossed": [1, 2], "crossings": crossings})
+    store(TOP + 2 * SECOND, {"in": 41, "out": 9, "crossed": [], "crossings": []})
+    if packed:
+        pack(tmp_path)
+
+    has_earlier = earlier_release_at is not None
+    listed = HistoryPage(tmp_path, lambda: None).call("events", {"kind": "crossing"})["events"]
+    listed = sorted((event.track, event.label, event.direction) for event in listed)
+    assert listed == expected + [(7, "", "in")] * has_earlier
+    sql = "SELECT track_id, label, direction FROM crossings WHERE line = 'gate''s' ORDER BY 1"
+    assert ResultTables(tmp_path).query(sql).rows == expected + [(7, None, None)] * has_earlier
 
 
 @pytest.mark.parametrize("seconds", [60.0, -1.0])

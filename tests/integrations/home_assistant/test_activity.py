@@ -96,6 +96,15 @@ def test_each_crossing_has_its_direction(watched):
     ]
 
 
+def test_objects_that_cross_both_ways_in_one_frame_have_their_directions(watched):
+    script = [
+        [("person", (x, 10, x + 60, 110)), ("car", (260 - x, 150, 320 - x, 200))]
+        for x in range(60, 220, 5)
+    ]
+    events = events_of(watched(script, gate), "event_type", "class", "direction")
+    assert events[2:] == [("crossed", "person", "in"), ("crossed", "car", "out")]
+
+
 def test_events_are_of_the_tracks_behind_an_output(watched):
     assert events_of(watched([[PERSON, CAR]] * 5, peak), "class") == [("car",)]
 

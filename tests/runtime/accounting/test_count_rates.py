@@ -40,7 +40,8 @@ def play(rates, counter, outcomes, *, start=0.0, fps=10, incarnation=1):
         (COUNT, ("aa" + "h" * 100) * 60, ""),
         (COUNT, ("addddddddd" + "h" * 20) * 12, "1 FPS are analysed, and count needs 2"),
         (LINE, "ad" * 60, ""),
-        (LINE, "adddd" * 24, "2 FPS are analysed, and line_count needs 4"),
+        (LINE, "adddd" * 24, ""),
+        (LINE, "addddddddd" * 12, "1 FPS are analysed, and line_count needs 2"),
     ],
 )
 def test_the_analysed_rate_leaves_out_held_frames(counter, outcomes, problem):

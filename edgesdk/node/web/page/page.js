@@ -55,9 +55,10 @@ function showApplication(name, counted) {
     }
   }
   if (counted.counts_unreliable) {
-    outputs.after(element("p", "unreliable", `Counts are unreliable: ${counted.counts_unreliable}. Raise the frame rate or add capacity.`));
+    const remedy = counted.counts_unreliable.includes("FPS") ? " Raise the frame rate or add capacity." : "";
+    outputs.after(element("p", "unreliable", `Counts are unreliable: ${counted.counts_unreliable}.${remedy}`));
   } else if (counted.counts_unreliable_seconds) {
-    outputs.after(element("p", "unreliable", `Totals include ${number.format(Math.round(counted.counts_unreliable_seconds))} s in which too few frames were analysed.`));
+    outputs.after(element("p", "unreliable", `Totals include ${number.format(Math.round(counted.counts_unreliable_seconds))} s in which too few frames were analysed, or the view moved.`));
   }
   if (counted.slow) {
     const { fps, configured_fps: configuredFps, explanation, remedy } = counted.slow;

@@ -14,12 +14,12 @@
 /* Bytes of scratch memory per track and per detection, counting EDGE_TRACKER_SPARE more. */
 #define EDGE_TRACKER_SCRATCH 64
 #define EDGE_TRACKER_SPARE 2
-/* The frame rate of the video that the filter's constants are for. */
+/* A filter's velocities are in pixels per frame of a video with this frame rate. */
 #define EDGE_FILTER_FPS 30
 
-/* A constant-velocity Kalman filter of a box's centre x and y, aspect (w / h) and height, as in
- * DeepSORT (Wojke et al., 2017). Its motion, measurement and noises never mix two coordinates, so
- * three numbers per coordinate replace the 8 x 8 covariance matrix, with the same results. */
+/* A Kalman filter of a box's centre x and y, with a constant velocity, and of its aspect (w / h)
+ * and height, without one. Its motion, measurement and noises never mix two coordinates, so three
+ * numbers per coordinate replace the covariance matrix, with the same results. */
 typedef struct edge_filter {
     double position[4], velocity[4];
     double position_variance[4], covariance[4], velocity_variance[4];
@@ -40,12 +40,16 @@ typedef struct edge_track {
     int32_t lost;    /* whether it was missed in the last frame */
     edge_filter filter;
     edge_place place;
+    int32_t misses;        /* consecutive frames */
+    double unseen_seconds; /* for which the filter has predicted since the last match */
+    double first_box[4];   /* where it was first detected, which may be before it had an id */
+    double strong_box[4];  /* where it last had a score of at least `high` */
 } edge_track;
 
 typedef struct edge_tracker {
-    double high, low; /* the lowest scores of the first and the second matching pass */
+    double high, low; /* the lowest scores of strong detections, and of weak ones */
     double start;     /* the lowest score that starts a track */
-    double overlap;   /* the lowest IoU times score of a match */
+    double overlap;   /* the IoU times score from which a box matches, whatever its shape */
     double lost;      /* the configured time for which a missed track is retained */
     int64_t confirm;  /* the hits that earn an id */
     int64_t last_id;
@@ -62,6 +66,7 @@ typedef struct edge_tracker_frame {
     const double *boxes; /* [count][4]; those that are not finite are ignored */
     const double *scores;
     const int32_t *labels;
+    double width, height; /* of the image, so that tracks end at its border; 0 if unknown */
 } edge_tracker_frame;
 
 /* Advances the tracker, and stores the id of each detection's track in `ids`, or 0 if it has no
@@ -69,6 +74,11 @@ typedef struct edge_tracker_frame {
  * ids above 0, or -EINVAL without changing anything. */
 int edge_tracker_step(edge_tracker *tracker, const edge_tracker_frame *frame, int64_t *ids,
                       void *scratch, size_t scratch_bytes);
+
+/* Ends the tracks that were moving, after the source has reconnected. The others are hidden until a
+ * detection appears at their place. `now` is the time of the next frame, whose `elapsed` is then 0:
+ * the clock may have restarted too. */
+void edge_tracker_reconnect(edge_tracker *tracker, int64_t now);
 
 /* Stores the filter that represents each track on another node. The exported format has no places,
  * so a stationary track that is hidden gets a filter at its place that has never predicted. */

@@ -1,0 +1,290 @@
+"""Keeps the totals of a node's counters across reloads and restarts, and resets them on request.
+
+The folder ``totals`` in the node's state holds ``totals.json``, the ``lock`` of the process that
+owns it, and a file ``reset-*.json`` for each reset that the owner has not yet carried out.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import secrets
+import threading
+import time
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Annotated, Literal, NamedTuple
+
+import msgspec
+
+from edgesdk.errors import EdgeError, UsageError
+from edgesdk.support.files import write_atomically
+from edgesdk.support.locks import open_locked
+from edgesdk.support.log import ThrottledLogger
+from edgesdk.support.stores import DamagedDocument, read_document
+
+log = logging.getLogger(__name__)
+_seldom = ThrottledLogger(log)
+
+_FORMAT = 1
+_FOLDER = "totals"
+_FILE = "totals.json"
+_LOCK = "lock"
+_READABLE = 0o644  # by the node, whatever the umask of the user who requests a reset
+_WRITE_INTERVAL_S = 1.0  # bounds both the wear of the disk and the counts that a crash loses
+_REQUEST_POLL_S = 2.0
+_RESET_WAIT_S = 10.0
+_RESET_POLL_S = 0.1
+
+_Count = Annotated[int, msgspec.Meta(ge=0, lt=1 << 53)]
+
+
+class TotalName(NamedTuple):
+    """Identifies the totals of one output. *kind* is its operator's."""
+
+    camera: str
+    app: str
+    output: str
+    kind: str
+
+    def __str__(self) -> str:
+        return f"camera {self.camera}, application {self.app}, output {self.output}"
+
+
+class Total(msgspec.Struct, kw_only=True):
+    """Holds the *counts* of one output by field, since the Unix time *since*.
+
+    *now* is the number of objects that were in its view or zone last.
+    """
+
+    name: TotalName
+    since: Annotated[float, msgspec.Meta(ge=0, le=1e11)]
+    counts: dict[str, _Count]
+    now: _Count = 0
+
+
+class TotalSelection(msgspec.Struct, frozen=True):
+    """Selects totals by their names. None selects any."""
+
+    camera: str | None = None
+    app: str | None = None
+    output: str | None = None
+
+    def includes(self, name: TotalName) -> bool:
+        return (
+            self.camera in (None, name.camera)
+            and self.app in (None, name.app)
+            and self.output in (None, name.output)
+        )
+
+
+class _Document(msgspec.Struct, frozen=True):
+    schema: Literal[1]
+    totals: list[Total]
+
+
+class TotalsStore:
+    """Holds the totals in memory, and saves changes on a thread of its own. Thread-safe.
+
+    If the folder in *state* cannot be used, that is logged, and the totals last until the process
+    ends. *on_reset* receives each total that was reset, on that thread.
+    """
+
+    def __init__(self, state: Path, on_reset: Callable[[Total], None] = lambda total: None) -> None:
+        self._folder = state / _FOLDER
+        self._on_reset = on_reset
+        self._lock = threading.Lock()
+        self._totals: dict[TotalName, Total] = {}
+        self._is_open = False
+        self._carried_out: set[Path] = set()
+        self._changed = threading.Event()
+        self._closing = threading.Event()
+        self._thread: threading.Thread | None = None
+
+    def open(self) -> None:
+        """Reads the saved totals, and starts saving. It waits for the disk. Idempotent."""
+        if self._is_open:
+            return
+        self._is_open = True
+        try:
+            descriptor = self._take_ownership()
+        except BlockingIOError:
+            log.warning(
+                "totals start at 0 and are not saved, because another node uses %s; give each node "
+                "a different [node] state",
+                self._folder,
+            )
+        except (OSError, UsageError) as error:
+            log.warning("totals start at 0 and are not saved: %s", error)
+        else:
+            saved = self._update(self._snapshot())  # resets that were requested meanwhile
+            self._thread = threading.Thread(
+                target=self._run, args=(descriptor, saved), name="edge-totals", daemon=True
+            )
+            self._thread.start()
+
+    def close(self, timeout: float) -> None:
+        """Saves the last changes, waiting up to *timeout* seconds. Idempotent."""
+        self._closing.set()
+        self._changed.set()
+        if self._thread is not None:
+            self._thread.join(timeout)
+
+    def get(self, name: TotalName) -> Total | None:
+        """Returns the total *name*, which the caller must not change; None if it has not begun."""
+        return self._totals.get(name)
+
+    def add(self, name: TotalName, increments: Mapping[str, int], now: int) -> Mapping[str, int]:
+        """Adds *increments*, by field, to the total *name*, notes *now*, and returns its counts."""
+        with self._lock:
+            total = self._totals.get(name)
+            if total is not None and total.now == now and not any(increments.values()):
+                return total.counts
+
+            before = {} if total is None else total.counts
+            counts = {field: before.get(field, 0) + more for field, more in increments.items()}
+            since = time.time() if total is None else total.since
+            self._totals[name] = Total(name=name, since=since, counts=counts, now=now)
+        self._changed.set()
+        return counts
+
+    def _take_ownership(self) -> int:
+        """Locks and reads the folder. Returns the lock's descriptor. Raises OSError, UsageError."""
+        self._folder.mkdir(parents=True, exist_ok=True)
+        descriptor = open_locked(self._folder / _LOCK, wait=False)
+        try:
+            self._totals = {total.name: total for total in self._read()}
+        except BaseException:
+            os.close(descriptor)
+            raise
+        return descriptor
+
+    def _read(self) -> list[Total]:
+        file = self._folder / _FILE
+        try:
+            return _read_totals(file)
+        except DamagedDocument as fault:
+            damaged = file.replace(file.with_suffix(".damaged"))
+            log.warning("totals start at 0: %s is damaged (%s); it is now %s", file, fault, damaged)
+            return []
+
+    def _run(self, descriptor: int, saved: list[Total]) -> None:
+        try:
+            while not self._closing.is_set():
+                self._changed.wait(_REQUEST_POLL_S)
+                self._changed.clear()
+                before = saved
+                saved = self._update(saved)
+                if saved is not before:
+                    self._closing.wait(_WRITE_INTERVAL_S)
+            self._update(saved)
+        finally:
+            os.close(descriptor)
+
+    def _snapshot(self) -> list[Total]:
+        with self._lock:
+            return list(self._totals.values())
+
+    def _update(self, saved: list[Total]) -> list[Total]:
+        """Carries out resets, and writes the totals unless they equal the *saved* ones. Returns
+        those that are on disk."""
+        try:
+            requests = _requests(self._folder)
+            for request, selection in requests.items():
+                if request not in self._carried_out:  # it remains while the disk is full
+                    self._reset(selection)
+            self._carried_out = set(requests)
+
+            totals = self._snapshot()
+            if totals != saved:
+                document = msgspec.json.encode(_Document(schema=1, totals=totals))
+                write_atomically(self._folder / _FILE, document, durable=True)
+                saved = totals
+            for request in requests:
+                request.unlink(missing_ok=True)
+        except OSError as error:
+            _seldom.warn("totals cannot be saved", error, time.monotonic_ns())
+        return saved
+
+    def _reset(self, selection: TotalSelection) -> None:
+        with self._lock:
+            totals = [_zeroed(t) for t in self._totals.values() if selection.includes(t.name)]
+            self._totals.update((total.name, total) for total in totals)
+
+        for total in totals:
+            log.info("totals were reset: %s", total.name)
+            self._on_reset(total)
+
+
+def _zeroed(total: Total) -> Total:
+    zeros = dict.fromkeys(total.counts, 0)
+    return Total(name=total.name, since=time.time(), counts=zeros, now=total.now)
+
+
+def _requests(folder: Path) -> dict[Path, TotalSelection]:
+    """Returns the resets that await their node, by file. Raises OSError."""
+    requests = {}
+    for file in folder.glob("reset-*.json"):
+        with suppress(DamagedDocument, UsageError, OSError):
+            selection = read_document(file, TotalSelection, _FORMAT)
+            if selection is not None:
+                requests[file] = selection
+    return requests
+
+
+def _read_totals(file: Path) -> list[Total]:
+    document = read_document(file, _Document, _FORMAT)
+    return [] if document is None else document.totals
+
+
+def saved_totals(state: Path) -> list[Total]:
+    """Returns the totals that the node with the folder *state* has saved. Raises EdgeError."""
+    file = state / _FOLDER / _FILE
+    try:
+        totals = _read_totals(file)
+        for selection in _requests(file.parent).values():
+            totals = [_zeroed(t) if selection.includes(t.name) else t for t in totals]
+    except (DamagedDocument, OSError) as error:
+        raise EdgeError(f"{file} cannot be read: {error}") from None
+    return totals
+
+
+def reset_totals(state: Path, selection: TotalSelection) -> None:
+    """Sets totals of the node with the folder *state* to 0: now, or when it starts.
+
+    Raises EdgeError.
+    """
+    folder = state / _FOLDER
+    request = folder / f"reset-{secrets.token_hex(8)}.json"
+    try:
+        is_running = _is_locked(folder / _LOCK)
+        write_atomically(request, msgspec.json.encode(selection))
+        request.chmod(_READABLE)
+    except OSError as error:
+        raise EdgeError(
+            f"{folder} cannot be written ({error.strerror}); run the command as the node's user"
+        ) from None
+    if is_running:
+        _await_removal(request)
+
+
+def _is_locked(file: Path) -> bool:
+    if not file.exists():  # creating it as another user would lock the node out
+        return False
+    try:
+        os.close(open_locked(file, wait=False))
+    except BlockingIOError:
+        return True
+    return False
+
+
+def _await_removal(request: Path) -> None:
+    deadline = time.monotonic() + _RESET_WAIT_S
+    while request.exists():
+        if time.monotonic() > deadline:
+            raise EdgeError(
+                f"the node has not confirmed the reset within {_RESET_WAIT_S:g} s; see its log. "
+                f"To withdraw the request, delete {request}"
+            )
+        time.sleep(_RESET_POLL_S)  # the node has no channel on which to answer

@@ -1,0 +1,66 @@
+"""A view that pans or zooms is told from shaking, light, noise and large objects."""
+
+import cv2
+import numpy as np
+import pytest
+
+from edgesdk.graph import FrameInfo, FrameView
+from edgesdk.graph.operators.view_motion import ViewMotion
+
+STILL_FRAMES = 8
+RANDOM = np.random.default_rng(2)
+WORLD = sum(
+    cv2.resize(RANDOM.integers(0, 80, (600 // cell, 1200 // cell), np.uint8), (1200, 600))
+    for cell in (60, 24, 10)
+)
+
+
+def view(x=0.0, zoom=1.0):
+    transform = np.float32([[zoom, 0, 320 - zoom * (x + 420)], [0, zoom, 180 - zoom * 300]])
+    return cv2.warpAffine(WORLD, transform, (640, 360))
+
+
+def verdicts(images, boxes=(), still_frames=STILL_FRAMES):
+    """Returns for each of *images*, after a still view, "." or "pan" or "moves"."""
+    motion, verdict_list = ViewMotion(), []
+    for number, image in enumerate([view()] * still_frames + images):
+        info = FrameInfo(number, 1, number * 200_000_000, 0, 640, 360)
+        motion.observe(FrameView(image, "GRAY"), info)
+        moves = motion.moves(np.reshape(boxes, (-1, 4)), info)
+        verdict_list.append("." if not moves else "pan" if motion.is_pan else "moves")
+    return verdict_list[still_frames:]
+
+
+@pytest.mark.parametrize("pixels", [3, 12, 40])
+def test_a_pan_is_noticed_and_ends_a_second_after_the_camera_stops(pixels):
+    images = [view(pixels * min(step, 10)) for step in range(1, 18)]
+    result = verdicts(images)
+    assert set(result[3:10]) == {"pan"}
+    assert result[-1] == "."
+
+
+def test_a_zoom_is_noticed():
+    assert verdicts([view(zoom=1.04**step) for step in range(8)])[-1] == "pan"
+
+
+def test_a_cut_and_a_camera_that_was_never_still_move_without_panning():
+    assert set(verdicts([view(450)] * 3)) == {"moves"}
+    assert verdicts([view(12 * step) for step in range(8)], still_frames=0)[-1] == "moves"
+
+
+def test_shaking_and_changes_of_light_are_no_motion():
+    shaking = [view(x) for x in (3, -3, 2, -2) * 5]
+    side_light = (view() * np.linspace(0.3, 1, 640)).astype(np.uint8)
+    lights = [view() // 10, view(), np.full_like(view(), 255), side_light, view()]
+    assert set(verdicts(shaking + lights)) == {"."}
+
+
+def test_noise_is_no_motion():
+    noise = [RANDOM.integers(0, 255, (360, 640), np.uint8) for _ in range(10)]
+    assert set(verdicts(noise, still_frames=0)) == {"."}
+
+
+def test_a_detected_object_that_fills_the_frame_is_no_motion():
+    lorry = [view(20 * step) for step in range(1, 8)]
+    assert verdicts(lorry)[-1] == "pan"
+    assert set(verdicts(lorry, boxes=[0, 0, 640, 340])) == {"."}
