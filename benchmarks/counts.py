@@ -138,7 +138,7 @@ def count_with_norfair(sequence: Sequence, first: int, rate: float) -> Crossings
 
 def score(
     true: list[float], counted: list[float], span: tuple[float, float], rate: float
-) -> Counter:
+) -> Counter[str]:
     """Compares the times of one line and direction. Crossings within two frames of the ends of
     *span* may be counted or not."""
     start, end = span
@@ -167,7 +167,7 @@ def main() -> None:
     arguments = parser.parse_args()
     count = count_with_watch if arguments.tracker == "watch" else count_with_norfair
 
-    sums: dict[tuple[str, float], Counter] = defaultdict(Counter)
+    sums: dict[tuple[str, float], Counter[str]] = defaultdict(Counter)
     for file in sorted(arguments.folder.glob("*/sequence.json")):
         truth, detections = (read_boxes(file.with_name(name)) for name in ("gt.txt", "det.txt"))
         sequence = Sequence(**json.loads(file.read_text()), truth=truth, detections=detections)

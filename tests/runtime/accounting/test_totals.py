@@ -173,7 +173,7 @@ def test_totals_that_migrate_with_their_stream_replace_the_saved_ones(yard):
 
 def test_the_crossing_of_a_failed_frame_is_in_the_next_record(yard):
     yard.start()
-    yard.drive_through(failing_x=120)
+    yard.drive_through(failing_x=110)
     crossings = {r.sequence: r.outputs["gate"]["crossings"] for r in yard.records if r.outputs}
     (failed,) = (r.sequence for r in yard.records if r.state == "failed")
     assert {sequence: len(listed) for sequence, listed in crossings.items() if listed} == {
