@@ -7,7 +7,7 @@ compile = $(CC) -std=c11 -D_GNU_SOURCE $(CFLAGS) $(if $(STATIC),-static) -o $@ $
 flags = $(shell pkg-config $(if $(STATIC),--static) --cflags --libs $(1)) $(LDFLAGS)
 
 ifdef CLIENT
-tracker := $(addprefix $(KERNELS)/src/,assignment.c association.c filter.c place.c tracker.c)
+tracker := $(addprefix $(KERNELS)/src/,assignment.c association.c filter.c place.c similarity.c tracker.c)
 camera: camera.c capture.c capture.h offload.c offload.h $(tracker)
 	$(compile) -DWITH_CLIENT -I$(KERNELS)/include $(call flags,edgesdk-client) -lm
 else

@@ -48,7 +48,7 @@ endfunction()
 set(examples ${PROJECT_SOURCE_DIR}/../examples/firmware)
 if(EXISTS ${examples}) # native/ may have been copied alone
   edge_client_program(edge_detect ${examples}/detect.c)
-  set(tracker assignment.c association.c filter.c place.c tracker.c)
+  set(tracker assignment.c association.c filter.c place.c similarity.c tracker.c)
   list(TRANSFORM tracker PREPEND ../kernels/src/)
   edge_client_program(edge_camera
     ${examples}/camera.c ${examples}/capture.c ${examples}/offload.c ${tracker})
