@@ -64,3 +64,19 @@ def test_a_detected_object_that_fills_the_frame_is_no_motion():
     lorry = [view(20 * step) for step in range(1, 8)]
     assert verdicts(lorry)[-1] == "pan"
     assert set(verdicts(lorry, boxes=[0, 0, 640, 340])) == {"."}
+
+
+def test_a_crowd_that_the_detector_misses_is_no_motion():
+    clothes = cv2.resize(
+        np.random.default_rng(0).integers(130, 256, (4, 4), np.uint8),
+        (80, 260),
+        interpolation=cv2.INTER_NEAREST,
+    )
+    images = []
+    for step in range(20):
+        image = view() // 3
+        for start in (0, 190, 370):
+            left = (start + 25 * step) % 560
+            image[60:320, left : left + 80] = clothes
+        images.append(image)
+    assert set(verdicts([view() // 3] * 8 + images, still_frames=0)) == {"."}

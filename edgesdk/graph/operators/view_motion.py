@@ -25,6 +25,7 @@ _HOLD_NS = SECOND  # for the tracks to settle
 _STILL_NS = SECOND
 _STEADY_NS = 10 * SECOND
 _MAX_PENDING = 64
+_MAX_REMEMBERED = 128
 _NO_BOXES = np.zeros((0, 4))
 
 # A few pixels rule out motion in most frames, at a tenth of the cost.
@@ -43,6 +44,7 @@ _CORNER_DISTANCE = 12
 _FLOW_WINDOW = (11, 11)
 _FLOW_LEVELS = 3
 _FLOW_ERROR = 22.0  # grey levels; above it, a corner was not found again
+_UNCHANGED = 8.0  # grey levels; below it, a corner's surroundings are the same
 _MOVED = 2.0  # a camera that shakes less than this stands still
 _BOX_MARGIN = 5
 
@@ -109,6 +111,7 @@ class _Flow(NamedTuple):
 
 
 class _Change(NamedTuple):
+    reference_ns: int
     captured_ns: int
     flow: _Flow
     was_still: bool
@@ -132,7 +135,8 @@ class ViewMotion:
         self._observed_ns = 0
         self._steady_ns: int | None = None  # when the view last resembled an earlier one
         self._changes: deque[_Change] = deque(maxlen=_MAX_PENDING)
-        self._boxes: NDArray[Any] = _NO_BOXES  # of the previous frame
+        # Of recent frames, with their capture times.
+        self._boxes: deque[tuple[int, NDArray[Any]]] = deque(maxlen=_MAX_REMEMBERED)
         self._moved_ns: int | None = None
 
     def observe(self, view: FrameView, info: FrameInfo) -> None:
@@ -150,7 +154,7 @@ class ViewMotion:
         current = _Copy.of(view, info, samples) if _differ(reference.samples, samples) else None
         flow = None if current is None else _flow(reference, current, info)
         if flow is not None and flow.has_moved(_NO_BOXES):
-            self._note_change(flow, now_ns)
+            self._note_change(flow, reference.captured_ns, now_ns)
         elif current is None or flow is not None:
             self._steady_ns = now_ns
             age_ns = now_ns - reference.captured_ns
@@ -159,12 +163,12 @@ class ViewMotion:
                 return
         self._reference = current or _Copy.of(view, info, samples)
 
-    def _note_change(self, flow: _Flow, now_ns: int) -> None:
+    def _note_change(self, flow: _Flow, reference_ns: int, now_ns: int) -> None:
         # Frames that never resemble each other, such as noise, are not a view that moves.
         if flow.is_continuous:
             self._steady_ns = now_ns
         if self._steady_ns is not None and now_ns - self._steady_ns <= _STEADY_NS:
-            self._changes.append(_Change(now_ns, flow, self._has_been_still))
+            self._changes.append(_Change(reference_ns, now_ns, flow, self._has_been_still))
 
     def moves(self, boxes: NDArray[Any], info: FrameInfo) -> bool:
         """Returns whether the view moves in an observed frame, or has just moved. *boxes*
@@ -172,11 +176,12 @@ class ViewMotion:
         now_ns = info.capture_mono_ns
         while self._changes and self._changes[0].captured_ns <= now_ns:
             change = self._changes.popleft()
-            if change.flow.has_moved(np.concatenate([self._boxes, boxes])):
+            earlier = [old for time_ns, old in self._boxes if time_ns == change.reference_ns]
+            if change.flow.has_moved(np.concatenate([*earlier, boxes])):
                 is_cut = not change.flow.is_continuous and not self._is_moving(now_ns)
                 self.is_pan = change.was_still and not is_cut
                 self._moved_ns = now_ns
-        self._boxes = boxes
+        self._boxes.append((now_ns, boxes))
         return self._is_moving(now_ns)
 
     def _is_moving(self, now_ns: int) -> bool:
@@ -225,5 +230,12 @@ def _flow(before: _Copy, after: _Copy, info: FrameInfo) -> _Flow | None:
     )
     is_followed = (is_found.ravel() > 0) & (errors.ravel() < _FLOW_ERROR)
     is_near = np.linalg.norm(positions - corners, axis=1) < _MOVED
+
+    # A large object that passes nearby drags the flow along, even where nothing has changed.
+    columns, rows = corners.astype(int).T
+    difference = cv2.blur(cv2.absdiff(before.detail, after.detail), _FLOW_WINDOW)
+    is_unchanged = difference[rows, columns] < _UNCHANGED
+    is_in_place = (is_followed & is_near) | is_unchanged
+
     scale = info.width / after.detail.shape[1]
-    return _Flow(corners * scale, is_followed, is_followed & is_near, scale)
+    return _Flow(corners * scale, is_followed | is_unchanged, is_in_place, scale)
