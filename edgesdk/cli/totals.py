@@ -40,8 +40,8 @@ def totals(
         )
     selected = [total for total in saved if selection.includes(total.name)]
     if not selected:
-        names = "\n".join(f"  {total.name}" for total in saved)
-        raise UsageError(f"no total has that camera, application and output; there are:\n{names}")
+        names = "; ".join(str(total.name) for total in saved)
+        raise UsageError(f"no total has that camera, application and output; there are: {names}")
 
     if reset:
         reset_totals(state, selection)
