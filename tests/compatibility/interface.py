@@ -147,8 +147,6 @@ _PARAMETER = re.compile(r"([/:*]*)([^=]+)(?:=(.*))?", re.DOTALL)
 
 def _literal(value: Any) -> str:
     """Spells a default in a way that no Python version changes; ``...`` for an object."""
-    if isinstance(value, float):  # also a subclass that marks a default
-        value = float(value)
     if type(value) is float and value.is_integer():
         return str(int(value))
     if value is None or type(value) in (bool, int, float, str, bytes):

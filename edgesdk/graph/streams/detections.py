@@ -28,12 +28,10 @@ Anchor = Literal["bottom", "centre"]
 _ANCHORS = get_args(Anchor)
 
 
-class DefaultScore(float):
-    """Marks a threshold that the user has not given, so that a model's card may replace it."""
-
-
-HIGH_SCORE = DefaultScore(0.5)
-START_SCORE = DefaultScore(0.6)
+# A model's card replaces these defaults, but not equal numbers that the user gives. They are
+# therefore objects of their own, and compared by identity.
+HIGH_SCORE = float("0.5")
+START_SCORE = float("0.6")
 
 
 class DetectionStream(Stream[Detections], output_kind="detections", noun="detections"):
@@ -218,7 +216,7 @@ class DetectionStream(Stream[Detections], output_kind="detections", noun="detect
             params["moving_camera"] = True
 
         node = self._add("track", "stateful", "tracks", params)
-        if isinstance(high, DefaultScore) and isinstance(start, DefaultScore):
+        if high is HIGH_SCORE and start is START_SCORE:
             node = replace(node, overrides={"high": None, "start": None})
         return TrackStream(node, self._selectors)
 
