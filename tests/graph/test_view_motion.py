@@ -1,10 +1,13 @@
 """A view that pans or zooms is told from shaking, light, noise and large objects."""
 
+from unittest import mock
+
 import cv2
 import numpy as np
 import pytest
 
 from edgesdk.graph import FrameInfo, FrameView
+from edgesdk.graph.operators import view_motion
 from edgesdk.graph.operators.view_motion import ViewMotion
 
 STILL_FRAMES = 8
@@ -20,11 +23,11 @@ def view(x=0.0, zoom=1.0):
     return cv2.warpAffine(WORLD, transform, (640, 360))
 
 
-def verdicts(images, boxes=(), still_frames=STILL_FRAMES):
+def verdicts(images, boxes=(), still_frames=STILL_FRAMES, fps=5):
     """Returns for each of *images*, after a still view, "." or "pan" or "moves"."""
     motion, verdict_list = ViewMotion(), []
     for number, image in enumerate([view()] * still_frames + images):
-        info = FrameInfo(number, 1, number * 200_000_000, 0, 640, 360)
+        info = FrameInfo(number, 1, number * 10**9 // fps, 0, 640, 360)
         motion.observe(FrameView(image, "GRAY"), info)
         moves = motion.moves(np.reshape(boxes, (-1, 4)), info)
         verdict_list.append("." if not moves else "pan" if motion.is_pan else "moves")
@@ -80,3 +83,18 @@ def test_a_crowd_that_the_detector_misses_is_no_motion():
             image[60:320, left : left + 80] = clothes
         images.append(image)
     assert set(verdicts([view() // 3] * 8 + images, still_frames=0)) == {"."}
+
+
+@pytest.mark.parametrize("still_frames", range(40, 45))
+def test_a_fast_pan_is_noticed_in_its_first_frame_at_any_rate(still_frames):
+    assert verdicts([view(12)], still_frames=still_frames, fps=30) == ["pan"]
+
+
+def test_a_busy_scene_is_not_compared_in_every_frame(monkeypatch):
+    flow = mock.Mock(wraps=view_motion._flow)
+    monkeypatch.setattr(view_motion, "_flow", flow)
+    images = [view() for _ in range(60)]
+    for step, image in enumerate(images):
+        image[:, 4 * step : 4 * step + 160] = 255
+    assert set(verdicts(images, fps=30)) == {"."}
+    assert 0 < flow.call_count <= len(images) / 4

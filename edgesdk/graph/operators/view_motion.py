@@ -32,6 +32,9 @@ _NO_BOXES = np.zeros((0, 4))
 _SAMPLES = (32, 18)
 _CHANGED_LEVELS = 6
 _CHANGED_SAMPLES = 0.15
+# Objects seldom change more of them. With fewer, frames are compared only at this interval.
+_ABRUPT_SAMPLES = 0.4
+_COMPARISON_NS = SECOND * 3 // 20
 
 # Lengths are in pixels of the copy.
 _SIDE = 160
@@ -133,6 +136,7 @@ class ViewMotion:
         self._has_been_still = False
         self._reference: _Copy | None = None
         self._observed_ns = 0
+        self._compared_ns = 0
         self._steady_ns: int | None = None  # when the view last resembled an earlier one
         self._changes: deque[_Change] = deque(maxlen=_MAX_PENDING)
         # Of recent frames, with their capture times.
@@ -151,7 +155,12 @@ class ViewMotion:
             self._changes.clear()
             return
 
-        current = _Copy.of(view, info, samples) if _differ(reference.samples, samples) else None
+        changed = _changed_share(reference.samples, samples)
+        if changed < _ABRUPT_SAMPLES and 0 <= now_ns - self._compared_ns < _COMPARISON_NS:
+            return
+        self._compared_ns = now_ns
+
+        current = _Copy.of(view, info, samples) if changed >= _CHANGED_SAMPLES else None
         flow = None if current is None else _flow(reference, current, info)
         if flow is not None and flow.has_moved(_NO_BOXES):
             self._note_change(flow, reference.captured_ns, now_ns)
@@ -200,13 +209,12 @@ def _samples(view: FrameView) -> NDArray[np.uint8]:
     return np.asarray(cv2.resize(pixels, _SAMPLES, interpolation=cv2.INTER_NEAREST), np.uint8)
 
 
-def _differ(before: NDArray[np.uint8], after: NDArray[np.uint8]) -> bool:
+def _changed_share(before: NDArray[np.uint8], after: NDArray[np.uint8]) -> float:
     import cv2
 
     if before.shape != after.shape:  # the pixel format has changed
-        return True
-    changed = np.count_nonzero(cv2.absdiff(before, after) > _CHANGED_LEVELS)
-    return bool(changed >= _CHANGED_SAMPLES * after.size)
+        return 1.0
+    return int(np.count_nonzero(cv2.absdiff(before, after) > _CHANGED_LEVELS)) / after.size
 
 
 def _flow(before: _Copy, after: _Copy, info: FrameInfo) -> _Flow | None:
@@ -220,6 +228,14 @@ def _flow(before: _Copy, after: _Copy, info: FrameInfo) -> _Flow | None:
     if len(corners) < _MIN_CORNERS or not has_texture or brighter > _LIGHT_CHANGE * darker:
         return None
 
+    # Checked apart from the flow, which is slow, and which a large object nearby drags along.
+    columns, rows = corners.astype(int).T
+    difference = cv2.blur(cv2.absdiff(before.detail, after.detail), _FLOW_WINDOW)
+    is_unchanged = difference[rows, columns] < _UNCHANGED
+    scale = info.width / after.detail.shape[1]
+    if is_unchanged.mean() > _IN_PLACE:
+        return _Flow(corners * scale, is_unchanged, is_unchanged, scale)
+
     positions, is_found, errors = cv2.calcOpticalFlowPyrLK(
         before.detail,
         after.detail,
@@ -230,12 +246,5 @@ def _flow(before: _Copy, after: _Copy, info: FrameInfo) -> _Flow | None:
     )
     is_followed = (is_found.ravel() > 0) & (errors.ravel() < _FLOW_ERROR)
     is_near = np.linalg.norm(positions - corners, axis=1) < _MOVED
-
-    # A large object that passes nearby drags the flow along, even where nothing has changed.
-    columns, rows = corners.astype(int).T
-    difference = cv2.blur(cv2.absdiff(before.detail, after.detail), _FLOW_WINDOW)
-    is_unchanged = difference[rows, columns] < _UNCHANGED
     is_in_place = (is_followed & is_near) | is_unchanged
-
-    scale = info.width / after.detail.shape[1]
     return _Flow(corners * scale, is_followed | is_unchanged, is_in_place, scale)
