@@ -1,11 +1,14 @@
 """A view that pans or zooms is told from shaking, light, noise and large objects."""
 
+import subprocess
+import sys
 from unittest import mock
 
 import cv2
 import numpy as np
 import pytest
 
+from edgesdk.capture.readers.synthetic import scene
 from edgesdk.graph import FrameInfo, FrameView
 from edgesdk.graph.operators import view_motion
 from edgesdk.graph.operators.view_motion import ViewMotion
@@ -98,3 +101,24 @@ def test_a_busy_scene_is_not_compared_in_every_frame(monkeypatch):
         image[:, 4 * step : 4 * step + 160] = 255
     assert set(verdicts(images, fps=30)) == {"."}
     assert 0 < flow.call_count <= len(images) / 4
+
+
+@pytest.mark.parametrize("size", [(64, 64), (128, 96), (640, 360)])
+@pytest.mark.parametrize("step", [2, 30])
+def test_undetected_objects_before_a_plain_background_are_no_motion(size, step):
+    objects = scene(3, 128, 96)
+    motion = ViewMotion()
+    for index in range(0, 60 * step, step):
+        image = np.empty((96, 128, 3), np.uint8)
+        objects.draw(index, image)
+        info = FrameInfo(index, 1, index * 100_000_000, 0, *size)
+        motion.observe(FrameView(cv2.resize(image, size)), info)
+        assert not motion.moves(np.zeros((0, 4)), info)
+
+
+def test_opencv_is_loaded_before_the_first_frame():
+    code = (
+        "import sys; from edgesdk.graph.operators.view_motion import ViewMotion; "
+        "ViewMotion(); sys.exit('cv2' not in sys.modules)"
+    )
+    assert subprocess.run([sys.executable, "-c", code], cwd="/").returncode == 0

@@ -55,6 +55,7 @@ _LIGHT_CHANGE = 2.0  # the factor in brightness beyond which two frames are not 
 _KEPT_TEXTURE = 0.25
 _MIN_CORNERS = 10
 _IN_PLACE = 0.2  # of the corners, at most: a clock in the image, or the centre of a zoom
+_TOGETHER = 0.6  # of the corners, at least, in a gradual pan or zoom
 _FOLLOWED = 0.4  # of the corners, at least, in a change that is no cut
 
 
@@ -132,6 +133,8 @@ class ViewMotion:
     """
 
     def __init__(self) -> None:
+        import cv2  # noqa: F401 - on the first frame, it would stall all cameras
+
         self.is_pan = False
         self._has_been_still = False
         self._reference: _Copy | None = None
@@ -247,4 +250,24 @@ def _flow(before: _Copy, after: _Copy, info: FrameInfo) -> _Flow | None:
     is_followed = (is_found.ravel() > 0) & (errors.ravel() < _FLOW_ERROR)
     is_near = np.linalg.norm(positions - corners, axis=1) < _MOVED
     is_in_place = (is_followed & is_near) | is_unchanged
+
+    # Before a plain background, all corners belong to objects, which go their own ways.
+    is_abrupt = _changed_share(before.samples, after.samples) >= _ABRUPT_SAMPLES
+    if not is_abrupt and not _move_together(corners, positions, is_followed):
+        is_in_place[:] = True
     return _Flow(corners * scale, is_followed | is_unchanged, is_in_place, scale)
+
+
+def _move_together(
+    corners: NDArray[Any], positions: NDArray[Any], is_followed: NDArray[np.bool_]
+) -> bool:
+    """Returns whether one shift and zoom takes most *corners* ``[n, 2]`` to their *positions*."""
+    import cv2
+
+    required = _TOGETHER * len(corners)
+    if is_followed.sum() < required:
+        return False
+    _, fits = cv2.estimateAffinePartial2D(
+        corners[is_followed], positions[is_followed], ransacReprojThreshold=_MOVED / 2
+    )
+    return fits is not None and bool(fits.sum() >= required)
