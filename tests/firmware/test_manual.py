@@ -12,6 +12,7 @@ import numpy as np
 import pytest
 
 import edgesdk as edge
+from edgesdk.config import Config, NodeConfig
 from edgesdk.core.ring import FrameProperties, PixelFormat, RingWriter, unlink
 from tests.waiting import PATIENCE, wait_for
 
@@ -65,7 +66,8 @@ def test_firmware_without_capture_times_receives_its_line_count(
         return {"tracks": tracks, "squares": tracks.count(), "line": line}
 
     started = time.monotonic_ns(), time.time_ns()
-    with edge.start_node(apps=[squares], cameras={"door": f"ring:{ring}"}) as node:
+    config = Config(node=NodeConfig(state=str(tmp_path / "state")))  # totals outlive the node
+    with edge.start_node(config, apps=[squares], cameras={"door": f"ring:{ring}"}) as node:
         app = App([str(program), "publish", ring])
         try:
             wait_for(lambda: {"in 0, out 1", "in 1, out 0"} & set(app.lines))
