@@ -207,8 +207,8 @@ def test_any_text_can_name_a_zone(home):
 
 
 def test_statistics_count_on_after_the_restart(home):
-    """The total was 1 before the restart and is 1 again, which is two people."""
-    home.expect("sensor.front_door_porch_total", state="1")
+    """One person came before the restart and one after it. Neither is counted twice."""
+    home.expect("sensor.front_door_porch_total", state="2")
     response = home.http.post("/api/services/test/sums?return_response", json={})
     assert response.json()["service_response"]["sensor.edgesdk_nvr_front_door_porch_total"] == 2
 
