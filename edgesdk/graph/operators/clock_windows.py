@@ -36,8 +36,8 @@ def window_at(utc_ns: int, length_ns: int, zone: tzinfo | None) -> tuple[int, in
     """
     moment = datetime.fromtimestamp(utc_ns // SECOND, zone)
     if length_ns <= HOUR:
-        past_hour_ns = moment.minute * _MINUTE + moment.second * SECOND + utc_ns % SECOND
-        start_ns = utc_ns - past_hour_ns % length_ns
+        offset_in_hour_ns = moment.minute * _MINUTE + moment.second * SECOND + utc_ns % SECOND
+        start_ns = utc_ns - offset_in_hour_ns % length_ns
         return start_ns, start_ns + length_ns
 
     hours = length_ns // HOUR
