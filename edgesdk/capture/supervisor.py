@@ -328,6 +328,8 @@ class CaptureSupervisor:
     def _run(self) -> None:
         while not self._closing:
             self._run_once()
+
+        self._run_orders()  # only its order stops a camera that was removed
         with self._lock:
             cameras, self._cameras = list(self._cameras.values()), {}
         self._stop(cameras)
@@ -350,17 +352,25 @@ class CaptureSupervisor:
                     self._announce_rings(key.data.read())
                 else:
                     self._read_worker(*key.data)
-            with self._lock:
-                orders, self._orders = self._orders, []
-            for order in orders:
-                order()
+            self._run_orders()
             self._run_periodic_tasks()
         except Exception:
             # An error caused by one worker must not stop the supervision of the others.
             log.exception("unexpected error in the capture supervisor; continuing")
             time.sleep(TICK)
 
+    def _run_orders(self) -> None:
+        with self._lock:
+            orders, self._orders = self._orders, []
+        for order in orders:
+            try:
+                order()
+            except Exception:
+                log.exception("unexpected error in the capture supervisor; continuing")
+
     def _begin(self, camera: _Camera) -> None:
+        if self._closing:
+            return
         if camera.watch is None:
             _remove_orphans(camera)
             self._start(camera)

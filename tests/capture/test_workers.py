@@ -169,6 +169,30 @@ def test_a_removed_camera_is_gone_and_its_name_free(cameras: Cameras) -> None:
     assert cameras.read(name, count=2) == [1, 2]
 
 
+@pytest.mark.slow
+def test_closing_stops_a_camera_whose_removal_is_still_queued(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    group = CaptureSupervisor()
+    ring = f"test-{os.getpid()}-queued"
+    group.add("door", parse_source("synthetic:"), ring=ring)
+    wait_for(lambda: group.status("door").frames, "a frame")
+    pid = group.status("door").pid
+
+    def remove_and_begin_closing() -> None:
+        monkeypatch.undo()
+        group.remove("door", timeout=0)
+        group._closing = True
+
+    # This runs on the supervisor's thread, after it has taken the orders of that round.
+    monkeypatch.setattr(group, "_run_periodic_tasks", remove_and_begin_closing)
+    wait_for(lambda: group._closing, "the removal")
+    group.close()
+
+    assert not psutil.pid_exists(pid)
+    assert not [name for name in os.listdir("/dev/shm") if ring in name]
+
+
 AGENT = """
 import sys, time
 from edgesdk.capture import CaptureSupervisor, parse_source

@@ -20,7 +20,11 @@ def own_state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture(autouse=True)
 def shared_memory_is_left_clean() -> Iterator[None]:
+    def own_segments() -> set[str]:
+        return {name for name in os.listdir("/dev/shm") if f"agent-{os.getpid()}-" in name}
+
+    # An earlier test's leak has been reported, and must not make each later test wait too.
+    leaked_before = own_segments()
     yield
-    mine = f"agent-{os.getpid()}-"
     # A node that was stopped has two seconds; on a busy machine its cameras may end after it.
-    wait_for(lambda: not [n for n in os.listdir("/dev/shm") if mine in n], "the end of all rings")
+    wait_for(lambda: own_segments() <= leaked_before, "the end of all rings")
