@@ -48,13 +48,14 @@ ALLOWED = {
     "history": RUNTIME | {"runtime.isolation", "sinks"},
     "integrations": RUNTIME | {"cluster", "sinks", "support.web"},
     "deployment": RUNTIME | {"cluster", "history"},
+    "sharing": RUNTIME | {"balance", "cluster", "deployment"},
     "node.web": BASE | {"support.web"},
     "node.host": RUNTIME,
     "node.diagnostics": RUNTIME | {"cluster", "integrations"},
     "node.demo": RUNTIME | {"cluster", "node.host", "node.web", "support.web"},
     "node": RUNTIME
     | {"cluster", "deployment", "history", "integrations", "runtime.isolation", "sinks"}
-    | {"node.diagnostics", "node.web", "support.web"},
+    | {"node.diagnostics", "node.web", "sharing", "support.web"},
     "fleet.profiling": RUNTIME | {"planner"},
     "fleet.providers": FLEET,
     "fleet": FLEET | {"fleet.profiling", "fleet.providers"},

@@ -154,6 +154,8 @@ REFUSALS = {
 """The verdicts' names in status reports. Releases up to 0.3 read the last three as BUSY."""
 
 _OFFER, _ANSWER, _CANCEL, _STATE, _WATCH, _UNWATCH, _EXCHANGE = range(1, 8)
+CLAIMS_KIND = 8
+"""The kind of the messages about shared cameras, which :mod:`edgesdk.sharing.claims` defines."""
 
 _U32 = 0xFFFFFFFF
 

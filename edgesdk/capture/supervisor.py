@@ -365,7 +365,7 @@ class CaptureSupervisor:
         for order in orders:
             try:
                 order()
-            except Exception:
+            except Exception:  # noqa: PERF203
                 log.exception("unexpected error in the capture supervisor; continuing")
 
     def _begin(self, camera: _Camera) -> None:

@@ -1,6 +1,7 @@
 """``edgesdk agent``: runs a node from a configuration file until it is stopped.
 
-SIGHUP reloads the file. SIGTERM stops the node within two seconds, unless ``--drain`` is set.
+SIGHUP reloads the file. SIGTERM stops the node within two seconds, after it has handed over its
+shared cameras, and unless ``--drain`` is set.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ import gc
 import logging
 import sys
 import threading
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -80,14 +82,19 @@ def agent(
     if check:
         _check(config, as_json=as_json)
     elif install:
-        from edgesdk.node.host.service import check_installable, install_service, removal
-
-        check_installable()
-        _check(config, as_json=False)
-        install_service("agent", config)
-        print(f"Log: journalctl -u edgesdk-agent. To remove the service: {removal('agent')}")
+        install_agent(config)
     else:
         run_agent(config, out=out, as_json=as_json, verbose=verbose, lease_s=lease, drain_s=drain)
+
+
+def install_agent(file: Path) -> None:
+    """Checks the configuration *file*, and starts its node as a service. Raises EdgeError."""
+    from edgesdk.node.host.service import check_installable, install_service, removal
+
+    check_installable()
+    _check(file, as_json=False)
+    install_service("agent", file)
+    print(f"Log: journalctl -u edgesdk-agent. To remove the service: {removal('agent')}")
 
 
 def _check(file: Path, *, as_json: bool) -> None:
@@ -125,6 +132,8 @@ def run_agent(
     import msgspec
 
     from edgesdk.cli.interrupts import in_background
+    from edgesdk.config import state_directory
+    from edgesdk.config.reload_signal import accepting_reloads
     from edgesdk.support.log import log_for_owners, log_to_stderr
 
     log_to_stderr(verbose=True)
@@ -136,28 +145,37 @@ def run_agent(
     manager = ServiceManager()
     started_nodes: list[RunningNode] = []
     ended: RunSummary | None = None
+    modified_ns = 0
 
     def start() -> None:
         from edgesdk.node import start_node
 
+        nonlocal modified_ns
+        modified_ns = _modified_ns(config)
         started_nodes.append(
             start_node(config, out=out, buffer_results=False, cancel=interrupts.requested)
         )
 
     try:
-        if in_background(start):
+        while in_background(start):
+            running = started_nodes[0]
             # Start-up objects live for good. Freezing them keeps later garbage collections short.
             gc.freeze()
             gc.enable()
-            log.info("%s is up: %s", started_nodes[0].node.name, _status(started_nodes[0]))
-            publish_status(started_nodes[0].url)
-            manager.ready()
-            started(started_nodes[0].agent)
-            _supervise(started_nodes[0], manager, lease_s)
-            if drain_s and interrupts.requested.is_set():
-                started_nodes[0].agent.lease.drain(
-                    drain_s, started_nodes[0].agent.has_assigned_work
-                )
+            log.info("%s is up: %s", running.node.name, _status(running))
+            with accepting_reloads(config, state_directory(running.node.config.node)):
+                if _modified_ns(config) != modified_ns:
+                    interrupts.hung_up.set()  # an invitation could not signal a starting node
+                publish_status(running.url)
+                manager.ready()
+                started(running.agent)
+                must_restart = _supervise(running, manager, lease_s)
+            if not must_restart:
+                if drain_s and interrupts.requested.is_set():
+                    running.agent.lease.drain(drain_s, running.agent.has_assigned_work)
+                break
+            log.info("restarting the node, so that it joins its cluster")
+            started_nodes.pop().close()
     finally:
         manager.stopping()
         if started_nodes and not interrupts.left_behind:
@@ -178,9 +196,12 @@ def run_agent(
     check_closed(started_nodes[0].node.close_errors if started_nodes else ())
 
 
-def _supervise(running: RunningNode, manager: ServiceManager, lease_s: float | None = None) -> None:
-    """Runs until SIGTERM, SIGINT or the end of the lease, and reloads on SIGHUP. Raises EdgeError
-    if the node fails."""
+def _supervise(running: RunningNode, manager: ServiceManager, lease_s: float | None = None) -> bool:
+    """Runs until SIGTERM, SIGINT or the end of the lease, and reloads on SIGHUP.
+
+    Returns whether the node must start again, because a reload has added ``[cluster]``. Raises
+    EdgeError if the node fails.
+    """
     from edgesdk.node.config_source import log_failed_reload
 
     def reload() -> None:
@@ -205,14 +226,17 @@ def _supervise(running: RunningNode, manager: ServiceManager, lease_s: float | N
 
     manager.set_status(_status(running))
     reloading, lease, wait_s = threading.Event(), running.agent.lease, 0.0
+    is_alone = running.node.config.cluster is None
     running.node.dispatcher.listeners.append(wake_if_failed)
     lease.on_released = interrupts.wake
     while not interrupts.wait(wait_s):
         running.node.check()
+        if is_alone and running.node.config.cluster is not None and not reloading.is_set():
+            return True
         wait_s = min(_MAX_WAIT_S, manager.watchdog_s / 6 or _MAX_WAIT_S)
         if lease_s is not None:
             if lease.has_ended(lease_s):
-                return
+                return False
             wait_s = min(wait_s, lease.remaining_s(lease_s))
         if running.node.seconds_silent < _STUCK_S:
             manager.alive()
@@ -222,6 +246,14 @@ def _supervise(running: RunningNode, manager: ServiceManager, lease_s: float | N
             # A reload may load models, which must not delay signals or the watchdog.
             reloading.set()
             threading.Thread(target=reload, name="reload", daemon=True).start()
+    return False
+
+
+def _modified_ns(file: Path) -> int:
+    """Returns 0 for a pipe, which cannot be read again, and for a missing file."""
+    with suppress(OSError):
+        return file.stat().st_mtime_ns if file.is_file() else 0
+    return 0
 
 
 def _status(running: RunningNode) -> str:

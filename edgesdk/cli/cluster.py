@@ -223,7 +223,10 @@ def remove(
         told=push_results,
     )
     message = f"{name} (number {entry.number}) is removed (revocation list {revocations})"
-    answer(document, as_json, message, *_describe_push(push_results, offline=offline))
+    lines = list(_describe_push(push_results, offline=offline))
+    if entry.role == "node":
+        lines.append("It still has the passwords of any cameras that it shared; change them.")
+    answer(document, as_json, message, *lines)
 
 
 def _if_given(context: typer.Context, days: int) -> int | None:

@@ -43,6 +43,7 @@ _COLOURS = {
     "reconnecting": "yellow",
     "stalled": "red",
     "ended": "dim",
+    "standby": "dim",
 }
 
 

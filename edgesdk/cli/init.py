@@ -79,7 +79,7 @@ def init(
         raise _exists(config)
     if images and mqtt is None:
         raise UsageError("--images needs --mqtt with the address of Home Assistant's broker")
-    listen = web or _free_address()
+    listen = web or free_web_address()
 
     def compose(cameras: Sequence[NewCamera]) -> str:
         text = first_config(
@@ -162,7 +162,7 @@ def _cause(test: CameraDoctorDocument) -> str:
     return next((step.detail for step in test.steps if step.state == "broken"), "no frame arrived")
 
 
-def _free_address() -> str:
+def free_web_address() -> str:
     """Returns the first loopback address of the usual ones that no other program uses."""
     for port in _WEB_PORTS:
         try:

@@ -30,8 +30,8 @@ COMMANDS = {
     "demo": ("demo:demo", "Run a four-node demo cluster on this machine."),
     "doctor": ("doctor:app", "Check this machine, a camera or a cluster."),
     "serve": ("serve:serve", "Run a detector pool for Frigate and other NVRs."),
-    "join": ("serve:join", "Add this machine to a detector pool."),
-    "invite": ("serve:invite", "Print a token that lets another machine join the pool."),
+    "join": ("serve:join", "Add this machine to a detector pool, or to a site."),
+    "invite": ("serve:invite", "Print a token that lets another machine join this one."),
     "top": ("top:app", "Show the live status of a pool or cluster."),
     "run": ("run:run", "Run applications on cameras, video files or recordings."),
     "init": ("init:init", "Test cameras and write a configuration that watches them."),
@@ -175,7 +175,8 @@ def main() -> None:
         conceal_arguments()
     if arguments and arguments[0] in _RUN_UNTIL_STOPPED:
         with interrupts:
-            if arguments[0] == "agent":
+            has_config = any(argument.startswith("--config") for argument in arguments)
+            if arguments[0] == "agent" or (arguments[0] == "join" and has_config):
                 interrupts.heed_hangups()
             follow_lifeline()
             code = _end(arguments)

@@ -1,4 +1,7 @@
-"""``edgesdk serve``, ``join`` and ``invite``: a detector pool of several nodes for an NVR."""
+"""``edgesdk serve``, ``join`` and ``invite``: a detector pool of several nodes for an NVR.
+
+With ``--config``, the last two work on an agent's file instead: see :mod:`edgesdk.cli.site`.
+"""
 
 from __future__ import annotations
 
@@ -259,16 +262,31 @@ def join_command(
         ),
     ] = None,
     install: Install = False,
+    config: Annotated[
+        Path | None,
+        typer.Option(
+            "--config",
+            metavar="FILE",
+            help="Join with this node configuration, which is written if it does not exist. Use it "
+            "for a token of edgesdk invite --config.",
+        ),
+    ] = None,
 ) -> None:
-    """Add this machine to a detector pool.
+    """Add this machine to a detector pool, or to a site that shares its cameras.
 
-    The node then processes a share of the NVR's detection requests. After the first join, run the
-    command without a token.
+    The node then processes a share of the NVR's detection requests, or runs a share of the cameras.
+    After the first join, run the command without a token.
 
     \b
     Example:
       edgesdk join TOKEN --install
+      edgesdk join TOKEN --config node.toml
     """
+    if config is not None:
+        from edgesdk.cli.site import join_with_config
+
+        join_with_config(token, config, install=install)
+        return
     check_format(pool_folder())
     if install:
         check_installable()
@@ -309,27 +327,59 @@ def invite_command(
             "instead of printing a token.",
         ),
     ] = None,
+    config: Annotated[
+        Path | None,
+        typer.Option(
+            "--config",
+            metavar="FILE",
+            help="Invite to the cluster of this node configuration, which is created if necessary, "
+            "and share its network cameras.",
+        ),
+    ] = None,
+    no_cameras: Annotated[
+        bool,
+        typer.Option(
+            "--no-cameras",
+            help="With --config: share no camera or password. The new node only takes offloaded "
+            "inference.",
+        ),
+    ] = False,
 ) -> None:
-    """Print a token that lets another machine join the pool.
+    """Print a token that lets another machine join the pool, or share a node's cameras.
 
-    Run this on the machine where edgesdk serve is running. The token works once and expires after
-    10 minutes.
+    Run this on the machine where edgesdk serve is running, or with the --config of an agent. The
+    token works once and expires after 10 minutes.
 
     \b
     Example:
       edgesdk invite
+      edgesdk invite --config node.toml
       edgesdk invite --client door
     """
     from edgesdk.cluster.pki.authority import Authority
 
+    if client is not None and address is not None:
+        raise UsageError("--address applies to tokens only; give the client a seed instead")
+    if no_cameras and config is None:
+        raise UsageError("--no-cameras needs --config FILE; a detector pool shares no cameras")
+
     authority = pool_folder() / "authority"
-    if client is None:
+    if config is not None:
+        from edgesdk.cli.site import invite_with_config
+        from edgesdk.sharing.setup import create_cluster
+
+        if client is None:
+            invite_with_config(config, address, shares_cameras=not no_cameras)
+            return
+        authority = Path(create_cluster(config).effective_authority or "")
+    elif not authority.exists():
+        raise UsageError(
+            "edgesdk serve is not running on this machine; run edgesdk invite where it is, or add "
+            "--config FILE for a node of edgesdk init"
+        )
+    elif client is None:
         print(f"edgesdk join {ask_for_token(authority, address)}")
         return
-    if address is not None:
-        raise UsageError("--address applies to tokens only; give the client a seed instead")
-    if not authority.exists():
-        raise UsageError("this machine has no pool; run edgesdk invite where edgesdk serve runs")
     issued = Authority(authority).add(client, role="client", out=Path(f"{client}.bundle"))
     print(*issued_lines(issued), sep="\n")
 

@@ -68,6 +68,7 @@ from edgesdk.cluster.status import (
 from edgesdk.cluster.transport.client import call_limit
 from edgesdk.cluster.transport.endpoint import BOTH_ROLES, Handler, Peer, Transport
 from edgesdk.cluster.transport.limits import PeerBanList
+from edgesdk.cluster.transport.tls import SELF_REVOKED
 from edgesdk.errors import MessageError
 from edgesdk.inference.host import helpers
 from edgesdk.runtime.execution.request import Outcome
@@ -113,7 +114,8 @@ class Member:
     verbs: returns the handlers for requests other than the built-in ones, when it joins.
     authority: the CA's folder, if this node renews certificates.
     roster: remembers the peers that it has met. Without one, it knows only the connected ones.
-    on_joined: called on the transport's thread for each peer that connects. Must not block.
+    on_joined, on_left: called on the transport's thread for each peer that connects or leaves. They
+        must not block.
     """
 
     def __init__(
@@ -128,6 +130,7 @@ class Member:
         authority: Path | None = None,
         roster: Roster | None = None,
         on_joined: Callable[[Peer], None] = lambda peer: None,
+        on_left: Callable[[Peer], None] = lambda peer: None,
     ) -> None:
         self.config = config
         self.credentials = credentials
@@ -139,11 +142,14 @@ class Member:
         self._verbs = verbs
         self._roster = roster
         self._on_joined = on_joined
+        self._on_left = on_left
         self._lock = threading.Lock()
         self._peers: dict[int, Peer] = {}
         self._names: dict[int, str] = {}
         self.clients: Callable[[], tuple[ClientView, ...]] = tuple
         """Returns the clients of the C library that this node serves."""
+        self.message_handlers: dict[int, Callable[[Peer, bytes], None]] = {}
+        """Take the messages that are not for the balancer, by kind. They may raise MessageError."""
         self.peer_requests = PeerRequests(self.peers, self._request, self._known_nodes)
         self.bans = PeerBanList(self.started_ns, peer_name=self._name, banned=self._on_peer_banned)
         self._timer_due_ns: int | None = None
@@ -155,6 +161,16 @@ class Member:
     def is_removed(self, name: str) -> bool:
         """Returns whether the node *name* was removed from the cluster."""
         return self._roster is not None and self._roster.is_removed(name)
+
+    @property
+    def is_revoked(self) -> bool:
+        """Returns whether this node knows that it was removed, if only from a peer's refusal."""
+        failures = self.transport.failures()
+        return self.credentials.is_revoked or any(SELF_REVOKED in str(f.error) for f in failures)
+
+    def last_address(self, name: str) -> tuple[str, int] | None:
+        """Returns where the node *name* was last connected, also before a restart."""
+        return None if self._roster is None else self._roster.address_of(name)
 
     def _known_nodes(self) -> list[str]:
         """Returns the names of all peers that were ever met and not removed."""
@@ -378,6 +394,7 @@ class Member:
             warnings=[
                 *(f"not ready: {reason}" for reason in self.not_ready()),
                 *self.certificates.view().warnings,
+                *node.host.sharing_warnings(),
                 *node.fallback_warnings(),
             ],
             loading=self.model_placer.loading(),
@@ -580,7 +597,10 @@ class Member:
             self.refused_messages += 1
             return
         try:
-            self._step(lambda balancer, now: balancer.receive(peer.number, data, now))
+            if data[0] in self.message_handlers:
+                self.message_handlers[data[0]](peer, data)
+            else:
+                self._step(lambda balancer, now: balancer.receive(peer.number, data, now))
         except MessageError as error:
             self.refused_messages += 1
             self.misbehaved(peer.number, f"unreadable message: {error}")
@@ -617,6 +637,7 @@ class Member:
     def _peer_left(self, peer: Peer, reason: str) -> None:
         log.info("%s left: %s", peer.node_id, reason)
         self._peers.pop(peer.number, None)
+        self._on_left(peer)
         self._step(lambda balancer, now: balancer.remove_peer(peer.number, now))
 
     def _timer(self, now_ns: int, late_ns: int) -> int | None:

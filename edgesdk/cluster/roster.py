@@ -23,6 +23,7 @@ _FORMAT = 1
 class _RosterEntry(msgspec.Struct):
     node: str
     serial: str  # hex, of its latest certificate
+    address: tuple[str, int] | None = None
 
 
 class _RosterFile(msgspec.Struct):
@@ -50,7 +51,7 @@ class Roster:
 
     def note(self, peer: Peer) -> None:
         """Remembers *peer*. Never waits: the transport's thread calls it."""
-        entry = _RosterEntry(peer.node_id, f"{peer.serial:x}")
+        entry = _RosterEntry(peer.node_id, f"{peer.serial:x}", peer.address)
         if self._members.get(peer.number) != entry:
             self._members[peer.number] = entry
             threading.Thread(target=self._save, name="roster", daemon=True).start()
@@ -63,6 +64,11 @@ class Roster:
             for n, entry in entries
             if not self._revocations.revoked(int(entry.serial, 16))
         ]
+
+    def address_of(self, name: str) -> tuple[str, int] | None:
+        """Returns the last address of the node *name*, unless it is unknown or was removed."""
+        numbers = [number for number, node in self.members() if node == name]
+        return self._members[numbers[-1]].address if numbers else None
 
     def is_removed(self, name: str) -> bool:
         """Returns whether the node *name* was removed, and no other has joined under its name."""

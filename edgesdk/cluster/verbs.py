@@ -13,7 +13,13 @@ from edgesdk.cluster.pki.credentials import Credentials
 from edgesdk.cluster.roster import Roster
 from edgesdk.cluster.transport.endpoint import BOTH_ROLES, Handler, Peer
 from edgesdk.cluster.transport.server import Caller
+from edgesdk.support.node_requests import NodeRequest
 from edgesdk.support.verbs import Verb
+
+CONNECTED_PEERS = NodeRequest[None, list[tuple[str, str, int]]](
+    "history.members", list[tuple[str, str, int]], timeout_s=5.0, total_s=15.0
+)
+"""Asks a node for the name, host and port of each of its peers."""
 
 
 def handler_of(verb: Verb) -> Handler:
@@ -34,7 +40,7 @@ def handler_of(verb: Verb) -> Handler:
 def membership_verbs(roster: Roster, peers: Callable[[], Iterable[Peer]]) -> dict[str, Verb]:
     """Returns the verbs that list the connected *peers*, and every node that was ever seen."""
     return {
-        "history.members": Verb(
+        CONNECTED_PEERS.verb: Verb(
             lambda body: [(peer.node_id, *peer.address) for peer in peers()], for_nodes=True
         ),
         "roster": Verb(lambda body: roster.members()),

@@ -41,7 +41,7 @@ def join_paths(config: Config, directory: Path) -> Config:
         results=joined(config.results, "out"),
         cameras={n: replace(c, uri=_joined_source(c.uri, directory)) for n, c in cameras},
         apps={n: replace(a, app=joined_application(a.app, directory)) for n, a in apps},
-        cluster=joined(config.cluster, "bundle"),
+        cluster=joined(config.cluster, "bundle", "authority"),
         serve=joined(config.serve, "authority", "mqtt_ca"),
         history=joined(config.history, "path"),
         home_assistant=joined(config.home_assistant, "mqtt_ca"),

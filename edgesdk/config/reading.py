@@ -21,11 +21,12 @@ from edgesdk.support.toml.structs import read_struct
 log = logging.getLogger(__package__)
 
 
-def load_config(path: str | Path, *, again: bool = False) -> Config:
+def load_config(path: str | Path, *, again: bool = False, warns: bool = True) -> Config:
     """Reads the configuration file *path*; relative paths come back joined to its folder.
 
     again: this is a reload. An empty file is then taken for a failed or unfinished write, not for
-    a request to stop everything. Raises ConfigError with all errors, one per line.
+    a request to stop everything. *warns*: log settings that are probably mistakes. Raises
+    ConfigError with all errors, one per line.
     """
     file = Path(path)
     if again and file.is_fifo():
@@ -35,14 +36,16 @@ def load_config(path: str | Path, *, again: bool = False) -> Config:
         raise ConfigError(
             f"{path} is empty; to stop all cameras and applications, write: schema = 1"
         )
-    return parse_config(text, file=str(path), directory=file.parent)
+    return parse_config(text, file=str(path), directory=file.parent, warns=warns)
 
 
-def parse_config(text: str, *, file: str = "config", directory: Path | None = None) -> Config:
+def parse_config(
+    text: str, *, file: str = "config", directory: Path | None = None, warns: bool = True
+) -> Config:
     """Parses the configuration *text*; *file* is its name in messages.
 
-    Relative paths are joined to *directory*, or left as they are where it is None. Raises
-    ConfigError.
+    Relative paths are joined to *directory*, or left as they are where it is None. *warns* is as
+    for :func:`load_config`. Raises ConfigError.
     """
     text = text.replace("\r\n", "\n")
     config = read_struct(text, Config, file=file, dec_hook=read_value, check=check_config)
@@ -52,7 +55,7 @@ def parse_config(text: str, *, file: str = "config", directory: Path | None = No
         if app.params:
             params = located(app.params, file, ("apps", name, "params"), lines)
             config.apps[name] = msgspec.structs.replace(app, params=params)
-    for warning in config_warnings(config):
+    for warning in config_warnings(config) if warns else ():
         log.warning("%s: %s", file, warning)
     return config if directory is None else join_paths(config, directory)
 

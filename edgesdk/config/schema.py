@@ -73,6 +73,7 @@ HostName = Annotated[
 _HOST_NAMES = 'a list of host names, such as ["nvr.example.com"]'
 _BACKENDS = 'a list of backend names, such as ["openvino"]'
 _DEVICES = 'a list of devices, such as "zmq:tcp://mac.local:5555"'
+_NODE_NAMES = 'a list of node names, such as ["attic", "garage"]'
 _FRAMES = '"node", "site" or "cluster"'
 
 
@@ -196,6 +197,8 @@ class CameraConfig(msgspec.Struct, frozen=True, kw_only=True):
             Default: no recording.
         place: Its location, for an application's ``where`` query.
         title: Its display name in the web UI, such as ``"Front door"``. Default: its name.
+        nodes: The nodes of the cluster that share this RTSP or HTTP camera, such as
+            ``["attic", "garage"]``. One of them runs it at a time. Default: this node runs it.
     """
 
     uri: Annotated[
@@ -226,6 +229,9 @@ class CameraConfig(msgspec.Struct, frozen=True, kw_only=True):
     idle: Annotated[
         Literal["all", "keyframes"], Meta(description='"all" or "keyframes"'), OnReload.REOPENS
     ] = "all"
+    nodes: Annotated[
+        tuple[Name, ...], Meta(max_length=256, description=_NODE_NAMES), OnReload.AT_ONCE
+    ] = ()
 
 
 class HistoryConfig(msgspec.Struct, frozen=True, kw_only=True):
@@ -340,6 +346,8 @@ class ClusterConfig(msgspec.Struct, frozen=True, kw_only=True):
         discovery: Find peers by multicast DNS.
         client_rate: The requests per second that this node accepts from each client of the C
             library.
+        authority: Folder of the cluster's certificate authority, if this node holds it. The node
+            then renews certificates, and sends edits of shared cameras to the others.
     """
 
     bundle: Annotated[str, _text("a node bundle's path")]
@@ -351,6 +359,7 @@ class ClusterConfig(msgspec.Struct, frozen=True, kw_only=True):
     ] = ""
     discovery: Flag = True
     client_rate: Annotated[int, _integer_range(1, 100_000, "1 to 100000 requests per second")] = 100
+    authority: Folder | None = None
 
 
 FRIGATE_USER = 1000
@@ -370,8 +379,7 @@ class ServeConfig(msgspec.Struct, frozen=True, kw_only=True):
         mqtt: As in ``[home_assistant]``, which takes precedence. On a node with cameras, ``mqtt``
             and ``mqtt_ca`` alone start no pool.
         mqtt_ca: As in ``[home_assistant]``.
-        authority: Folder of the cluster's certificate authority, if this node may invite others
-            and renew their certificates.
+        authority: As in ``[cluster]``, which takes precedence.
         tiles: Split large images of HTTP clients into tiles.
         answer_limit: Time after which Frigate gets an empty response; by default ``"185ms"``. Set
             it about 15 ms below Frigate's ``request_timeout_ms``.
@@ -459,6 +467,13 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     history: HistoryConfig | None = None
     emulated: EmulatedConfig | None = None
     home_assistant: Annotated[HomeAssistantConfig | None, OnReload.AT_ONCE] = None
+
+    @property
+    def effective_authority(self) -> str | None:
+        """Returns the folder of the certificate authority, from ``[cluster]`` or ``[serve]``."""
+        if self.cluster is not None and self.cluster.authority is not None:
+            return self.cluster.authority
+        return None if self.serve is None else self.serve.authority
 
     @property
     def effective_home_assistant(self) -> HomeAssistantConfig | None:

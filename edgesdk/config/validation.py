@@ -80,6 +80,8 @@ def check_config(config: Config, errors: ErrorList) -> None:
         for key, uri in (("uri", camera.uri), ("substream", camera.substream)):
             if uri is not None and (wrong := _wrong_source(uri)):
                 errors.add(("cameras", name, key), f"cameras.{name}.{key}: {wrong}")
+        if camera.nodes:
+            _check_shared_camera(name, config, errors)
     for name, app in config.apps.items():
         try:
             parse_size(app.memory or "1GB")
@@ -95,6 +97,22 @@ def check_config(config: Config, errors: ErrorList) -> None:
     for index, backend in enumerate(config.node.backends):
         if backend in config.node.backends[:index]:
             errors.add_value(("node", "backends", index), backend, "each backend once")
+
+
+def _check_shared_camera(name: str, config: Config, errors: ErrorList) -> None:
+    from edgesdk.capture import parse_source
+
+    camera = config.cameras[name]
+    path = ("cameras", name, "nodes")
+    if config.cluster is None:
+        remedy = "run edgesdk invite --config FILE, or remove the key"
+        errors.add(path, f"cameras.{name}.nodes needs a [cluster] table: {remedy}")
+    if not _wrong_source(camera.uri) and not parse_source(camera.uri).is_network_camera:
+        reason = "other machines cannot open a local source; remove the key"
+        errors.add(path, f"cameras.{name}.nodes needs an RTSP or HTTP camera: {reason}")
+    for index, node in enumerate(camera.nodes):
+        if node in camera.nodes[:index]:
+            errors.add_value((*path, index), node, "each node once")
 
 
 def _check_web(web: WebConfig, errors: ErrorList) -> None:

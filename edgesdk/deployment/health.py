@@ -34,7 +34,8 @@ class FrameTotals(NamedTuple):
 
 
 def cameras_of(node: Node, app: str) -> list[str]:
-    return [camera for name, camera in node.spec.pairs if name == app]
+    standby = node.pipeline_manager.standby
+    return [camera for name, camera in node.spec.pairs if name == app and camera not in standby]
 
 
 def totals_of(node: Node, app: str) -> dict[str, FrameTotals]:

@@ -20,6 +20,7 @@ from edgesdk.cluster.models.sync import ModelSync
 from edgesdk.cluster.pki.credentials import Credentials
 from edgesdk.cluster.transport.client import Addressee
 from edgesdk.cluster.transport.endpoint import request
+from edgesdk.cluster.verbs import CONNECTED_PEERS
 from edgesdk.deployment.documents import CameraQuestion
 from edgesdk.deployment.records import Digest, RecordOrder, Release, SignedRecord, converted
 from edgesdk.deployment.store import DeploymentStore
@@ -60,9 +61,6 @@ class _Member(NamedTuple):
 # Nodes of release 0.2 refuse these requests.
 _RECORDS = NodeRequest[_RecordsRequest, _RecordsReply]("deploy.records", _RecordsReply, _TIMEOUT_S)
 _PROGRAM = NodeRequest[_Chunk, bytes]("deploy.program", bytes, _TIMEOUT_S)
-_MEMBERS = NodeRequest[None, list[tuple[str, str, int]]](
-    "history.members", list[tuple[str, str, int]], _TIMEOUT_S, total_s=15.0
-)
 # The peer may have to open its cameras.
 _CAMERAS = NodeRequest[CameraQuestion, list[CameraRow]]("cameras.list", list[CameraRow], 30.0)
 
@@ -138,7 +136,7 @@ class PeerExchange:
         members: dict[str, Addressee] = {peer.node_id: peer for peer in self.peers()}
         new: Sequence[Addressee] = list(members.values())
         while new and len(members) < _MAX_NODES:  # a node is connected to only some of the others
-            lists = self._ask_all(new, _MEMBERS, None)
+            lists = self._ask_all(new, CONNECTED_PEERS, None)
             reported = {
                 n: _Member(n, (host, port))
                 for member_list in lists.values()

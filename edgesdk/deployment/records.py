@@ -11,24 +11,18 @@ import hashlib
 import json
 from collections.abc import Iterable, Mapping
 from datetime import datetime
-from typing import Annotated, Any, Literal, TypeVar
+from typing import Annotated, Any, ClassVar, Literal, TypeVar
 
 import msgspec
-from cryptography import x509
-from cryptography.exceptions import InvalidSignature
-from cryptography.hazmat.primitives import hashes, serialization
-from cryptography.hazmat.primitives.asymmetric import ec
 from msgspec import Meta
 from msgspec.structs import replace
 
-from edgesdk.cluster.pki.credentials import Credentials, subject_of
+from edgesdk.cluster.pki.credentials import Credentials
+from edgesdk.cluster.pki.signatures import SignedPayload
 from edgesdk.config import Name
-from edgesdk.errors import BundleError, MalformedMessage, PeerError, ProgramError, UsageError
+from edgesdk.errors import MalformedMessage, ProgramError, UsageError
 from edgesdk.runtime.programs import MAX_ZIP_BYTES
 from edgesdk.support.model_references import PINNED
-
-# Separates these signatures from everything else that the key signs, such as TLS handshakes.
-_CONTEXT = b"edgesdk deployment record\0"
 
 NEEDS_PINS = "upgrade-edgesdk-to-use-pinned-models/"
 """Precedes the address of a release with custom models. Releases up to 0.3 ignore pins and
@@ -205,12 +199,10 @@ class DeploymentRecord(msgspec.Struct, frozen=True, kw_only=True):
         )
 
 
-class SignedRecord(msgspec.Struct, frozen=True):
-    """A record as JSON, with its signer's certificate in DER and ECDSA signature."""
+class SignedRecord(SignedPayload, frozen=True):
+    """A record as JSON, with its signature."""
 
-    payload: Annotated[bytes, Meta(max_length=512 << 10)]
-    certificate: Annotated[bytes, Meta(max_length=4096)]
-    signature: Annotated[bytes, Meta(max_length=256)]
+    SUBJECT: ClassVar[str] = "deployment record"
 
     def record(self) -> DeploymentRecord:
         """Decodes the record without verifying it. Raises MalformedMessage."""
@@ -227,19 +219,7 @@ class SignedRecord(msgspec.Struct, frozen=True):
     def verify(self, credentials: Credentials, now: datetime) -> DeploymentRecord:
         """Returns the record if an administrator of the cluster of *credentials* signed it, whose
         certificate is valid and not revoked at *now*. Raises MalformedMessage."""
-        try:
-            certificate = x509.load_der_x509_certificate(self.certificate)
-            credentials.check(certificate, now)
-            signer, key = subject_of(certificate), certificate.public_key()
-            if signer.role != "operator" or not isinstance(key, ec.EllipticCurvePublicKey):
-                raise ValueError(f"{signer.node_id} is not an administrator")
-            key.verify(self.signature, _CONTEXT + self.payload, ec.ECDSA(hashes.SHA256()))
-        except InvalidSignature:
-            raise MalformedMessage("the deployment record's signature is invalid") from None
-        except (ValueError, x509.InvalidVersion, BundleError, PeerError) as error:
-            raise MalformedMessage(
-                f"the signer of the deployment record is not trusted: {error}"
-            ) from None
+        self.check_signature(credentials, now)
         record = self.record()
         if record.cluster != credentials.fingerprint:
             raise MalformedMessage("the deployment record belongs to another cluster")
@@ -247,12 +227,7 @@ class SignedRecord(msgspec.Struct, frozen=True):
 
 
 def sign(record: DeploymentRecord, credentials: Credentials) -> SignedRecord:
-    payload = msgspec.json.encode(record)
-    return SignedRecord(
-        payload,
-        credentials.certificate.public_bytes(serialization.Encoding.DER),
-        credentials.key.sign(_CONTEXT + payload, ec.ECDSA(hashes.SHA256())),
-    )
+    return SignedRecord.signed_by(credentials, msgspec.json.encode(record))
 
 
 def converted(message: Any, kind: type[T]) -> T:

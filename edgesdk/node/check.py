@@ -15,7 +15,7 @@ from edgesdk.errors import ConfigError, EdgeError, UsageError
 from edgesdk.graph import compile_applications
 from edgesdk.models import ModelCard, ModelRegistry
 from edgesdk.node.history import with_cameras
-from edgesdk.node.member import node_credentials
+from edgesdk.node.member import entry_store_of, node_credentials
 from edgesdk.runtime.isolation.applications import ApplicationWorkers
 from edgesdk.runtime.models.session import ModelLoader
 from edgesdk.runtime.node_spec import cache_directory, node_name, resolve, state_directory
@@ -50,6 +50,8 @@ def check_node(config: str | Path | Config) -> ConfigReport:
         >>> report = edge.check_node("node.toml")
     """
     config = config if isinstance(config, Config) else load_config(config)
+    if (entries := entry_store_of(config)) is not None:
+        config = entries.merged_into(config)
     errors: list[str] = []
 
     @contextmanager
@@ -93,11 +95,12 @@ def check_node(config: str | Path | Config) -> ConfigReport:
     if config.cluster is not None:
         with checking("cluster.bundle"):
             node_credentials(config.cluster)
-    if config.serve is not None and config.serve.authority is not None:
+    if config.effective_authority is not None:
         from edgesdk.cluster.pki.authority import Authority
 
-        with checking("serve.authority"):
-            Authority(config.serve.authority)
+        table = "cluster" if config.cluster and config.cluster.authority else "serve"
+        with checking(f"{table}.authority"):
+            Authority(config.effective_authority)
     for key, folder in _folders(config):
         with checking(key):
             _check_writable(folder)

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 from edgesdk.config import Config, load_config, state_directory
 from edgesdk.errors import ConfigError, EdgeError, UsageError
 from edgesdk.node.history import chosen_cameras, with_cameras
+from edgesdk.node.member import entry_store_of
 from edgesdk.runtime.pipeline.ladders import measured_ns
 from edgesdk.runtime.pipeline_manager import ReloadableHistory
 from edgesdk.runtime.service import NodeService
@@ -22,6 +23,7 @@ if TYPE_CHECKING:
     from edgesdk.capture import CameraStatus
     from edgesdk.runtime import Node
     from edgesdk.runtime.agent import Agent
+    from edgesdk.sharing.entry_store import EntryStore
 
 log = logging.getLogger(__name__)
 
@@ -36,6 +38,7 @@ class ConfigSource:
 
     Attributes:
         probe: Finds the video properties that queries ask for. Its user closes it.
+        entries: The shared cameras that other nodes have sent, if the node starts in a cluster.
     """
 
     def __init__(self, config: str | Path | Config, node: Callable[[], Node | None]) -> None:
@@ -46,6 +49,7 @@ class ConfigSource:
         self._ladders_ns: object = None
         self._reloading = threading.Lock()
         self.probe = VideoProbe(self._open_camera)
+        self.entries: EntryStore | None = None
 
     @property
     def folder(self) -> Path | None:
@@ -57,6 +61,10 @@ class ConfigSource:
         config = self._source
         if not isinstance(config, Config):
             config = load_config(config, again=self._node() is not None)
+        if self._node() is None:
+            self.entries = entry_store_of(config)
+        if self.entries is not None and config.cluster is not None:
+            config = self.entries.merged_into(config)
         if (assistant := config.effective_home_assistant) is not None:
             # Raises for an unusable URL or CA file, while a reload can still be refused.
             MqttBroker(assistant.mqtt, assistant.mqtt_ca, user_of="MQTT broker", option="mqtt_ca")

@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from edgesdk.config import ClusterConfig, Config, NodeConfig
     from edgesdk.runtime.agent import Agent
     from edgesdk.runtime.service import NodeService
+    from edgesdk.sharing.entry_store import EntryStore
 
 log = logging.getLogger(__name__)
 
@@ -46,7 +47,7 @@ def member_of(
     from edgesdk.cluster.verbs import handler_of, invitation_verbs, membership_verbs
     from edgesdk.history.verbs import history_verbs
 
-    folder = None if config.serve is None else config.serve.authority
+    folder = config.effective_authority
     authority = None if folder is None else Path(folder)
     try:
         credentials = node_credentials(config.cluster, valid=False)
@@ -83,6 +84,10 @@ def member_of(
         for service in services():
             service.peer_joined(peer)
 
+    def left(peer: Peer) -> None:
+        for service in services():
+            service.peer_left(peer)
+
     member: Member = Member(
         config.cluster,
         credentials,
@@ -92,9 +97,20 @@ def member_of(
         authority=authority,
         roster=roster,
         on_joined=joined,
+        on_left=left,
     )
     member.certificates.copy_if_mounted(state_directory(config.node))
     return member
+
+
+def entry_store_of(config: Config) -> EntryStore | None:
+    """Returns the shared cameras that the node has received; None outside a cluster. Raises
+    ConfigError."""
+    if config.cluster is None:
+        return None
+    from edgesdk.sharing.entry_store import open_entry_store
+
+    return open_entry_store(config)
 
 
 def _replace_bundle(authority: Path, cluster: ClusterConfig, node: NodeConfig) -> bool:

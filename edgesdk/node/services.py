@@ -7,11 +7,13 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
+
+from msgspec.structs import replace
 
 from edgesdk.config import Config
 from edgesdk.errors import DamagedBundle, EdgeError
@@ -24,12 +26,14 @@ from edgesdk.node.result_buffer import ResultBuffer
 from edgesdk.node.web_listeners import WebListeners
 from edgesdk.runtime.agent import Agent
 from edgesdk.runtime.models.manager import Progress
+from edgesdk.runtime.node_spec import state_directory
 from edgesdk.runtime.service import NodeHost, NodeService
-from edgesdk.support.snapshot import MembershipView, PoolView
+from edgesdk.support.snapshot import MembershipView, PoolView, SharedCameraView
 
 if TYPE_CHECKING:
     from edgesdk.cluster.member import Member
     from edgesdk.runtime import Node
+    from edgesdk.sharing.service import CameraSharing
     from edgesdk.sinks import Sink
 
 log = logging.getLogger(__name__)
@@ -61,6 +65,7 @@ class NodeServices(NodeHost):
         self._buffers_results = buffer_results
         self.buffer: ResultBuffer | None = None
         self._member: Member | None = None
+        self._sharing: CameraSharing | None = None
         self._without_cluster = ""  # why a node with [cluster] is no member
         self._started: list[NodeService] = []
         self._lock = threading.RLock()  # for starting, reloading and closing the services
@@ -103,7 +108,21 @@ class NodeServices(NodeHost):
             self.web,
             ConfigRefresher(agent, self.source),
         ]
+        if member is not None:
+            services += self._create_sharing(member)  # last, so that it hands over first
         return services
+
+    def _create_sharing(self, member: Member) -> list[NodeService]:
+        from edgesdk.sharing.edits import SharedEdits
+        from edgesdk.sharing.entry_store import EntryStore
+        from edgesdk.sharing.service import CameraSharing
+
+        source, node = self.source, self.agent.node
+        if source.entries is None:  # the member has just replaced a damaged bundle
+            source.entries = EntryStore(state_directory(node.config.node), member.credentials)
+        edits = SharedEdits(self.agent, member, source.entries, partial(source.reloading, None))
+        self._sharing = CameraSharing(node, member, edits)
+        return [edits, self._sharing]
 
     def start(self, progress: Progress, cancel: threading.Event | None) -> None:
         """Starts the node, and then its services. Raises EdgeError; call :meth:`close` then."""
@@ -149,8 +168,15 @@ class NodeServices(NodeHost):
 
     def membership(self) -> MembershipView | None:
         if self._member is not None:
-            return self._member.view()
+            view = self._member.view()
+            return replace(view, warnings=(*view.warnings, *self.sharing_warnings()))
         return MembershipView(warnings=(self._without_cluster,)) if self._without_cluster else None
+
+    def shared_cameras(self) -> Mapping[str, SharedCameraView]:
+        return {} if self._sharing is None else self._sharing.reports.cameras
+
+    def sharing_warnings(self) -> tuple[str, ...]:
+        return () if self._sharing is None else self._sharing.warnings
 
     def publish_error(self) -> str:
         return self._home_assistant.problem()

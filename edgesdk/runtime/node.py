@@ -15,7 +15,7 @@ import atexit
 import threading
 import time
 import weakref
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -64,7 +64,7 @@ from edgesdk.runtime.pipeline.stages import StageClock
 from edgesdk.runtime.pipeline_manager import PipelineDiff, PipelineManager
 from edgesdk.runtime.plan_builder import PlanBuilder
 from edgesdk.runtime.privacy import CameraPrivacy
-from edgesdk.runtime.reload import Reloader
+from edgesdk.runtime.reload import PreparedPlan, Reloader
 from edgesdk.runtime.service import NodeHost
 from edgesdk.runtime.shm_cleanup import remove_stale
 from edgesdk.support.records import RunSummary, SinkStats
@@ -302,9 +302,13 @@ class Node(DeprecatedNodeMembers):
             self.ledger.journal = self.result_store.journal
             if cancel.is_set():
                 raise Cancelled("stopped before the first frame")
-            self.inference.operator_registry.add(self._plans.offered_plans(spec, plan))
+            offered_plans = self._plans.offered_plans(spec, plan)
+            operator_ids = self.inference.operator_registry.add(offered_plans)
             sinks = self.result_store.open_declared(plan)
             diff = self.pipeline_manager.prepare(spec, plan, models, sinks, {})
+            self._reloader.current = PreparedPlan(
+                models, sinks, self.result_store.shared_sinks, offered_plans, operator_ids, diff
+            )
             if member is not None:
                 member.attach()
             self._started_ns = time.monotonic_ns()
@@ -358,6 +362,14 @@ class Node(DeprecatedNodeMembers):
             finally:
                 self._workers.keep(self.spec.applications, lift=lift)
             return changes
+
+    def switch_cameras(self, opening: Collection[str], closing: Collection[str]) -> None:
+        """Opens and closes cameras that have ``nodes``, as their sharing with peers requires.
+
+        Nothing is compiled or loaded. It raises as :meth:`apply` does, and waits for that.
+        """
+        with self._applying:
+            self._reloader.switch_cameras(opening, closing)
 
     def wait(self, timeout: float | None = None) -> bool:
         """Waits until every camera has ended (or reached *frames*) and all results are emitted.

@@ -268,6 +268,7 @@ def warn_unapplied(config: Config, *, member: bool, history: bool) -> None:
         "[web]": config.web.has_ui or config.web.monitoring is not None,
         "[history]": config.history is not None and not history,
         **{f"cameras.{n}.keep": bool(c.keep) and not history for n, c in config.cameras.items()},
+        **{f"cameras.{name}.nodes": bool(c.nodes) for name, c in config.cameras.items()},
         **{f"apps.{name}.where": app.where is not None for name, app in config.apps.items()},
     }
     if ignored := [key for key, is_set in is_ignored.items() if is_set]:

@@ -23,7 +23,13 @@ from edgesdk.support.records import (
     map_images,
 )
 from edgesdk.support.redaction import redact
-from edgesdk.support.snapshot import CameraView, DeviceView, NodeSnapshot, OperatorView
+from edgesdk.support.snapshot import (
+    CameraView,
+    DeviceView,
+    NodeSnapshot,
+    OperatorView,
+    SharedCameraView,
+)
 
 if TYPE_CHECKING:
     from edgesdk.runtime.node import Node
@@ -134,13 +140,22 @@ def _camera(node: Node, camera: str) -> tuple[CameraFeed | None, CameraStatus, d
     """Returns the fields of *camera* that the snapshot and the summary share."""
     feed, status = node.feeds.get(camera), node.pipeline_manager.status(camera)
     error = feed.error if feed else ""
+    state: str = status.state.value
+    reason = status.reason or error or status.disk_error
+    shared = node.host.shared_cameras().get(camera, SharedCameraView())
+    if shared.problem:
+        state = "reconnecting" if camera in node.pipeline_manager.standby else state
+        reason = "; ".join(filter(None, (shared.problem, reason)))
+    elif camera in node.pipeline_manager.standby:
+        state = "standby"
+        reason = f"it runs on {shared.owner}" if shared.owner else None
     return (
         feed,
         status,
         {
-            "state": status.state.value,
+            "state": state,
             "uri": node.spec.sources[camera].redacted,
-            "reason": status.reason or error or status.disk_error,
+            "reason": reason,
             "frames": feed.frames if feed else status.frames,
             "restarts": status.restarts,
             "damaged": status.damaged,
@@ -161,6 +176,8 @@ def _camera_view(node: Node, camera: str) -> CameraView:
         codec=status.codec or None,
         dropped_full=status.dropped_full,
         watch=_watch_of(node, camera),
+        nodes=node.spec.cameras[camera].nodes,
+        owner=node.host.shared_cameras().get(camera, SharedCameraView()).owner,
     )
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -21,7 +21,7 @@ from edgesdk.runtime.accounting.totals import Total, TotalsStore
 from edgesdk.runtime.isolation.proxies import WorkerStep
 from edgesdk.runtime.models.session import KnownModel
 from edgesdk.runtime.node_spec import NodeSpec, state_directory, terms_on
-from edgesdk.runtime.pipeline.camera import CameraFeed, demand_of, slots_needed
+from edgesdk.runtime.pipeline.camera import CameraFeed, CameraLease, demand_of, slots_needed
 from edgesdk.runtime.pipeline.camera_pipeline import CameraPipeline, FrameHistory
 from edgesdk.runtime.pipeline.identities import NodeIdentities
 from edgesdk.runtime.pipeline.operator_lifetimes import OperatorLifetimes
@@ -65,7 +65,8 @@ class PipelineDiff:
 
     *pipelines* holds the new ones by camera; other cameras are unchanged. Cameras in *begin* are
     opened and those in *end* closed; a camera in both has a new source. *replaced* holds the
-    pipelines that receive no more frames, and *recorded* the folders of the recorded cameras.
+    pipelines that receive no more frames, *recorded* the folders of the recorded cameras, *shared*
+    the nodes of the cameras that are shared, and *standby* those of them that stay closed.
     """
 
     spec: NodeSpec
@@ -73,6 +74,8 @@ class PipelineDiff:
     begin: Sequence[str]
     end: Sequence[str]
     recorded: Mapping[str, str] = field(default_factory=dict)
+    shared: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
+    standby: frozenset[str] = frozenset()
     pipelines: dict[str, CameraPipeline] = field(default_factory=dict)
     replaced: list[CameraPipeline] = field(default_factory=list)
 
@@ -85,6 +88,12 @@ class PipelineManager:
     application and camera, includes removed ones, whose counts stay in the totals. Mutating methods
     run on the dispatcher, except :meth:`prepare`, :meth:`close_unused`, :meth:`hand_over` and
     :meth:`disconnect`.
+
+    Attributes:
+        shares_cameras: Set before the start. Cameras with ``nodes`` then stay closed until
+            :meth:`prepare` is told to open them, and are analysed only under their lease.
+        shared: The nodes of each such camera that this node would analyse or record.
+        standby: Those of them that are closed.
     """
 
     def __init__(
@@ -102,9 +111,13 @@ class PipelineManager:
         self.polled: Sequence[CameraFeed] = ()
         self.result_streams: Mapping[tuple[str, str], ResultStream] = {}
         self.clocks: Mapping[tuple[str, str], StageClock] = {}
+        self.shares_cameras = False
+        self.shared: Mapping[str, tuple[str, ...]] = {}
+        self.standby: frozenset[str] = frozenset()
+        self._leases: dict[str, CameraLease] = {}
         self.identities = NodeIdentities(inference.privacy)
         self.operators = OperatorLifetimes(inference.operator_runner)
-        self.totals = TotalsStore(state, self._show_reset)
+        self.totals = TotalsStore(state, self._show_total)
         self._inference = inference
         self._ledger = ledger
         self._store = store
@@ -126,29 +139,40 @@ class PipelineManager:
         models: Mapping[str, KnownModel],
         sinks: Sequence[Sink],
         states: States,
+        *,
+        opening: Collection[str] = (),
+        closing: Collection[str] = (),
     ) -> PipelineDiff:
         """Builds the pipelines of *plan* that are not yet running, without affecting the running
         ones.
 
         *models* is keyed by card digest, *sinks* are the plan's in order, and *states* are imported
-        into new operators. Raises AdmissionRefused or UsageError; :meth:`close_unused` then closes
-        the operators that it has constructed.
+        into new operators. Shared cameras stay open or closed, except those in *opening* and
+        *closing*. Raises AdmissionRefused or UsageError; :meth:`close_unused` then closes the
+        operators that it has constructed.
         """
         self._ledger.add(plan.outputs)
         feeds, running = self.feeds, self._running
-        stay = {c for c in feeds if c in plan.cameras and running and not spec.moved(running[0], c)}
         recorded = self._folders(spec)
+        open_cameras = {*self.open_cameras, *opening}.difference(closing)
+        in_use = (*plan.cameras, *recorded) if self.shares_cameras else ()
+        shared = {name: spec.cameras[name].nodes for name in in_use if spec.cameras[name].nodes}
+        standby = frozenset(shared.keys() - open_cameras)
+        analysed = [camera for camera in plan.cameras if camera not in standby]
+        stay = {c for c in feeds if c in analysed and running and not spec.moved(running[0], c)}
         # A worker's recording is configured when it starts.
         stay = {c for c in stay if recorded.get(c) == self._recorded.get(c)}
         diff = PipelineDiff(
             spec,
             plan,
-            begin=[camera for camera in plan.cameras if camera not in stay],
+            begin=[camera for camera in analysed if camera not in stay],
             end=[camera for camera in feeds if camera not in stay],
             recorded=recorded,
+            shared=shared,
+            standby=standby,
         )
         try:
-            for camera in plan.cameras:
+            for camera in analysed:
                 if camera not in stay or self._differs(camera, spec, plan):
                     graph = StageGraph(plan, camera, sinks=sinks)
                     live = spec.sources[camera].live
@@ -217,8 +241,18 @@ class PipelineManager:
             feeds[camera] = self._begin(diff, camera, awaiting.get(camera, 0))
         for camera in copied - (self._copied - to_restart):
             self._copied_as[camera] = self._capture(diff.spec, camera, copy=True) + 1
+        for camera, feed in feeds.items():
+            if camera not in diff.shared:
+                self._leases[camera] = CameraLease()
+            feed.lease = self.lease(camera)
         self.feeds, self._copied = feeds, copied
+        self.standby = diff.standby
+        self.shared = diff.shared
         self.polled = (*feeds.values(), *leaving)
+
+    def lease(self, camera: str) -> CameraLease:
+        """Returns the lease of the shared *camera*, which has expired at first. Any thread."""
+        return self._leases.setdefault(camera, CameraLease(until_ns=0))
 
     def _begin(self, diff: PipelineDiff, camera: str, waits_until_ns: int) -> CameraFeed:
         source, pipeline = diff.spec.sources[camera], diff.pipelines[camera]
@@ -266,6 +300,8 @@ class PipelineManager:
         history, before = self._inference.history, self._store.incarnations.get(camera, 0)
         if history is not None:  # the disk may hold incarnations that the journal lacks
             before = max(before, history.incarnation(camera), self._copied_as.get(camera, 0))
+        if camera in self._leases:
+            before = max(before, self._leases[camera].incarnation)
         configured = spec.cameras[camera].slots
         self._supervisor.add(
             camera,
@@ -295,6 +331,7 @@ class PipelineManager:
             for name, source in diff.spec.sources.items()
             if name in diff.recorded
             and name not in diff.plan.cameras
+            and name not in diff.standby
             and source.kind not in _UNCODED
         )
 
@@ -317,8 +354,15 @@ class PipelineManager:
         return len(self.feeds) + len(self._copied)
 
     @property
+    def open_cameras(self) -> frozenset[str]:
+        """Returns the cameras that are analysed or recorded. Any thread."""
+        return self._copied.union(self.feeds)
+
+    @property
     def ended(self) -> bool:
         """Returns whether the analysed cameras have ended; without any, the recorded ones."""
+        if self.standby and not self._finishing:
+            return False
         if self.feeds or self._finishing:
             feeds = self.feeds.values()
             is_paced = not self._finishing and any(feed.pipeline.lossless for feed in feeds)
@@ -381,7 +425,7 @@ class PipelineManager:
         for feed in self.polled:
             feed.pipeline.abandon()
 
-    def _show_reset(self, total: Total) -> None:
+    def _show_total(self, total: Total) -> None:
         """Updates the status, because a gate may hold all frames for long. Any thread."""
         stream = self.result_streams.get((total.name.app, total.name.camera))
         outputs = {} if stream is None else stream.last_outputs

@@ -33,6 +33,7 @@ _FOLDER_MARKS = {
 _STATE_ENTRIES = re.compile(
     r"history-owner|history(-clock)?\.json|assignment\.json|home-assistant\.json|web\.token"
     r"|(web|portal)\.sqlite.*|(roster|deployments)-[0-9a-f]{16}\.json|ledger|outbox|jobs|pool"
+    r"|site|agent-[0-9a-f]{16}\.pid"
 )
 _CAMERA_PASSWORD = re.compile(rb"""\buri\s*=\s*["']\w+://[^/\s"':]*:[^\s"']+@""")
 _CREDENTIAL_FILES = re.compile(r"\.env(\.(?!example|sample|template).*)?|\.netrc|web\.token")

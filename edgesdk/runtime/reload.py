@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -31,8 +31,8 @@ _POLL_S = 0.02
 
 
 @dataclass(frozen=True)
-class _Prepared:
-    """What the new configuration needs, ready but not in use yet."""
+class PreparedPlan:
+    """What a configuration needs in order to run."""
 
     models: dict[str, KnownModel]
     declared_sinks: list[Sink]
@@ -52,6 +52,9 @@ class Reloader:
     switch: puts prepared pipelines into use, given the cameras that await states.
     stopping: is set when the node stops.
     finished: is set while all cameras have ended.
+
+    Attributes:
+        current: What the node runs now. Its start sets it first.
     """
 
     def __init__(
@@ -68,6 +71,7 @@ class Reloader:
         self._stopping = stopping
         self._finished = finished
         self._first_config = node.config
+        self.current: PreparedPlan | None = None
         self._reloads = 0
         # By stream, the reload that started it.
         self._since: Pairs = dict.fromkeys(node.spec.pairs, 0)
@@ -94,7 +98,7 @@ class Reloader:
         operators, sinks = node.inference.operator_registry, node.result_store.sinks
         old_models, old_operator_ids = set(node.model_manager.models), operators.ids
         old_sinks = sinks.opened()
-        prepared: _Prepared | None = None
+        prepared: PreparedPlan | None = None
         try:
             prepared = self._prepare(spec, plan, progress, cancel, states)
             self._switch(prepared, since, awaiting, start_ns)
@@ -117,6 +121,31 @@ class Reloader:
             models_unloaded=sorted(unloaded),
         )
 
+    def switch_cameras(self, opening: Collection[str], closing: Collection[str]) -> None:
+        """Implements :meth:`Node.switch_cameras <edgesdk.runtime.Node.switch_cameras>`."""
+        current, pipelines = self.current, self._node.pipeline_manager
+        assert current is not None
+        plan = current.diff.plan
+        diff: PipelineDiff | None = None
+        try:
+            diff = pipelines.prepare(
+                current.diff.spec,
+                plan,
+                current.models,
+                current.declared_sinks,
+                {},
+                opening=opening,
+                closing=closing,
+            )
+            prepared = replace(current, diff=diff)
+            self._switch(prepared, self._since, {}, time.monotonic_ns())
+        except BaseException:
+            if diff is not None:
+                pipelines.disconnect(diff.pipelines.values())
+            pipelines.close_unused()
+            raise
+        self._release_unused(prepared, plan)
+
     def _prepare(
         self,
         spec: NodeSpec,
@@ -124,7 +153,7 @@ class Reloader:
         progress: Progress,
         cancel: threading.Event,
         states: States,
-    ) -> _Prepared:
+    ) -> PreparedPlan:
         node = self._node
         models = self._plans.load_models(spec, plan, progress, cancel)
         declared_sinks = node.result_store.open_declared(plan)
@@ -132,7 +161,7 @@ class Reloader:
         offered_plans = self._plans.offered_plans(spec, plan)
         operator_ids = node.inference.operator_registry.add(offered_plans)
         diff = node.pipeline_manager.prepare(spec, plan, models, declared_sinks, states)
-        return _Prepared(models, declared_sinks, shared_sinks, offered_plans, operator_ids, diff)
+        return PreparedPlan(models, declared_sinks, shared_sinks, offered_plans, operator_ids, diff)
 
     def _shared_sinks(self, before: NodeSpec, after: NodeSpec) -> list[Sink]:
         """Returns the sinks that receive the records of all applications from now on."""
@@ -146,7 +175,7 @@ class Reloader:
         return sinks
 
     def _switch(
-        self, prepared: _Prepared, since: Pairs, awaiting: Mapping[str, int], start_ns: int
+        self, prepared: PreparedPlan, since: Pairs, awaiting: Mapping[str, int], start_ns: int
     ) -> None:
         """Puts *prepared* into use on the dispatcher. Raises Cancelled and EdgeError."""
         node = self._node
@@ -158,6 +187,7 @@ class Reloader:
                 return
             self._finished.clear()  # there may be cameras again
             self._since = since
+            self.current = prepared
             # A result file without a successor stays until the frames in flight have finished.
             if prepared.diff.spec.out is not None:
                 node.result_store.shared_sinks = prepared.shared_sinks
@@ -172,7 +202,7 @@ class Reloader:
                 raise Cancelled("the node was stopped")
             raise EdgeError("the node's dispatcher does not respond")
 
-    def _release_unused(self, prepared: _Prepared, plan: ExecutionPlan) -> None:
+    def _release_unused(self, prepared: PreparedPlan, plan: ExecutionPlan) -> None:
         """Waits for the previous plan's frames, then closes its pipelines, sinks and operators."""
         node, diff = self._node, prepared.diff
         pipelines, store = node.pipeline_manager, node.result_store

@@ -10,7 +10,7 @@ if TYPE_CHECKING:
     from edgesdk.cluster.transport.endpoint import Peer
     from edgesdk.config import Config
     from edgesdk.sinks import Sink
-    from edgesdk.support.snapshot import MembershipView, PoolView
+    from edgesdk.support.snapshot import MembershipView, PoolView, SharedCameraView
     from edgesdk.support.verbs import Verb
 
 
@@ -42,6 +42,9 @@ class NodeService(ABC):
     def peer_joined(self, peer: Peer) -> None:  # noqa: B027
         """Is called on the transport's thread for each peer that connects. Must not block."""
 
+    def peer_left(self, peer: Peer) -> None:  # noqa: B027
+        """Is called in the same way for each peer that leaves, falls silent or is removed."""
+
 
 class NodeHost:
     """What a node needs from the layer above it. These are the answers for a node without services.
@@ -70,6 +73,14 @@ class NodeHost:
     def membership(self) -> MembershipView | None:
         """Returns the status of the node's membership, if it has ``[cluster]``."""
         return None
+
+    def shared_cameras(self) -> Mapping[str, SharedCameraView]:
+        """Returns who runs each camera that has ``nodes``."""
+        return {}
+
+    def sharing_warnings(self) -> tuple[str, ...]:
+        """Returns a warning for each shared camera that nobody runs, or whose entry is unusable."""
+        return ()
 
     def publish_error(self) -> str:
         """Returns why publishing to Home Assistant fails; empty if it does not."""

@@ -17,6 +17,7 @@ from collections import deque
 from pathlib import Path
 
 from edgesdk.errors import UsageError
+from edgesdk.support.redaction import split_url
 
 LISTEN_FORM = 'a loopback address and a port, such as "127.0.0.1:8080" or "[::1]:8080"'
 
@@ -70,6 +71,15 @@ def parse_member_listen(text: str) -> tuple[str, int]:
         return str(ipaddress.IPv4Address(host)), port
     except ValueError:
         raise UsageError(f"cannot listen on {text!r}: expected {MEMBER_LISTEN_FORM}") from None
+
+
+def is_loopback_url(url: str) -> bool:
+    """Returns whether the host in *url* means the machine that uses it."""
+    try:
+        host = split_url(url).hostname or ""
+        return host == "localhost" or ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        return False
 
 
 def free_port(count: int = 1) -> int:

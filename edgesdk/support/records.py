@@ -20,7 +20,7 @@ from edgesdk.support.redaction import redact
 
 SchemaVersion = Literal[1]
 FrameState = Literal["ok", "late", "dropped", "failed"]
-CameraState = Literal["connecting", "streaming", "stalled", "reconnecting", "ended"]
+CameraState = Literal["connecting", "streaming", "stalled", "reconnecting", "ended", "standby"]
 Evidence = Literal["real", "stand-in", "simulated"]
 SinkState = Literal["starting", "delivering", "retrying", "closed"]
 SlowCause = Literal["decoding", "overrun", "inference", "operators", "failures", "damage"]

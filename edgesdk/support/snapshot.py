@@ -49,7 +49,8 @@ class HistogramView(msgspec.Struct, frozen=True, kw_only=True):
 class CameraView(msgspec.Struct, frozen=True, kw_only=True):
     """Holds a camera's status. *uri* has no credentials; *reason* explains why it is
     not streaming. *title* is its display name, or empty. *watch* has name and ``params`` of the
-    configured ``watch`` application that runs on this camera only, if there is one.
+    configured ``watch`` application that runs on this camera only, if there is one. A camera that
+    is shared by *nodes* has the state ``standby`` here while another one, its *owner*, runs it.
     """
 
     state: CameraState
@@ -69,9 +70,18 @@ class CameraView(msgspec.Struct, frozen=True, kw_only=True):
     watch: tuple[str, dict[str, Any]] | None = None
     decode_errors: int = 0
     """Deprecated: equal to *damaged*."""
+    nodes: tuple[str, ...] = ()
+    owner: str = ""
 
     def __post_init__(self) -> None:
         msgspec.structs.force_setattr(self, "decode_errors", self.damaged)
+
+
+class SharedCameraView(msgspec.Struct, frozen=True):
+    """Names the node that runs a shared camera. *problem* explains why none does."""
+
+    owner: str = ""
+    problem: str = ""
 
 
 class DeviceView(msgspec.Struct, frozen=True, kw_only=True):

@@ -96,6 +96,16 @@ class JoinToken(NamedTuple):
         return cls(str(ipaddress.IPv4Address(host)), port, fingerprint, secret)
 
 
+def checked_token_host(address: str | None) -> str | None:
+    """Returns the value of ``--address`` as a token holds it. Raises UsageError."""
+    try:
+        return None if address is None else str(ipaddress.IPv4Address(address))
+    except ValueError:
+        raise UsageError(
+            f"--address {address}: expected an IPv4 address, such as 10.8.0.6"
+        ) from None
+
+
 class Invitations:
     """The issued secrets, each valid once and for ten minutes.
 

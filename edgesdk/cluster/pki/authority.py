@@ -51,6 +51,9 @@ from edgesdk.errors import BundleError, UsageError
 from edgesdk.support.locks import open_locked
 from edgesdk.support.stores import check_document
 
+SITE_FOLDER = "site"
+"""The folder in a node's state for shared cameras, and the keys of ``invite --config``."""
+
 REGISTRY_FORMAT = 1
 _MAX_REGISTRY_BYTES = 16 << 20
 _MAX_DAYS = 3650
@@ -419,12 +422,13 @@ def _encode(registry: Registry) -> bytes:
 
 def default_folder() -> Path:
     """Returns the default cluster directory: ``EDGESDK_CLUSTER``, the working directory if it has
-    a cluster, or else the CA of this machine's detector pool if there is one."""
+    a cluster, or else the CA of this machine's detector pool or of its shared cameras, if any."""
     if chosen := os.environ.get("EDGESDK_CLUSTER"):
         return Path(chosen)
     if Path("cluster.json").exists() or Path("operator.bundle").exists():
         return Path()
-    return pool_authority() if pool_authority().is_dir() else Path()
+    site_authority = pool_authority().parents[1] / SITE_FOLDER / "authority"
+    return next(filter(Path.is_dir, (pool_authority(), site_authority)), Path())
 
 
 def pool_authority() -> Path:

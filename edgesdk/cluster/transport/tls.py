@@ -139,6 +139,8 @@ _REFUSALS_OF_PEERS: dict[int, tuple[Cause, str]] = {
     23: ("removed", "the peer was removed from the cluster (revoked)"),
 }
 """Why this side refuses a peer's certificate, by OpenSSL's X509_V_ERR code."""
+SELF_REVOKED = "this node was removed (revoked)"
+"""Tells that refusal from this node's own refusal of a revoked peer, which has the same cause."""
 _OF_ANOTHER = {2, 7, 18, 19, 20, 21, 24, 26, 27, 28, 29, 30}
 _OTHER_CLUSTER: tuple[Cause, str] = (
     "another cluster",
@@ -157,7 +159,7 @@ _REFUSALS_BY_PEERS: dict[str, tuple[Cause, str]] = {
     ),
     "certificate revoked": (
         "removed",
-        "the peer rejected this node's certificate: this node was removed (revoked)",
+        f"the peer rejected this node's certificate: {SELF_REVOKED}",
     ),
     "certificate expired": (
         "expired",

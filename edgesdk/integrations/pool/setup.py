@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import errno
-import ipaddress
 import os
 import re
 import socket
@@ -352,7 +351,7 @@ def ask_for_token(authority: Path, address: str | None = None) -> str:
     address: the IPv4 address to put into the token, instead of this machine's address on the LAN.
     """
     from edgesdk.cluster.administration import local_address
-    from edgesdk.cluster.enrolment.join import JoinToken
+    from edgesdk.cluster.enrolment.join import JoinToken, checked_token_host
     from edgesdk.cluster.pki.credentials import Credentials
     from edgesdk.cluster.transport.endpoint import request
 
@@ -360,12 +359,7 @@ def ask_for_token(authority: Path, address: str | None = None) -> str:
         raise UsageError(
             "edgesdk serve is not running on this machine; run edgesdk invite where it is"
         )
-    try:
-        host = None if address is None else str(ipaddress.IPv4Address(address))
-    except ValueError:
-        raise UsageError(
-            f"--address {address}: expected an IPv4 address, such as 10.8.0.6"
-        ) from None
+    host = checked_token_host(address)
     operator = Credentials.load(authority / "operator.bundle")
     try:
         token = JoinToken.parse(str(request(operator, local_address(operator), "invite", None)))

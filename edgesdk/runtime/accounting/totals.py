@@ -36,6 +36,7 @@ _WRITE_INTERVAL_S = 1.0  # bounds both the wear of the disk and the counts that 
 _REQUEST_POLL_S = 2.0
 _RESET_WAIT_S = 10.0
 _RESET_POLL_S = 0.1
+_MAX_TOTALS = 20_000  # bounds what peers can add
 
 _Count = Annotated[int, msgspec.Meta(ge=0, lt=1 << 53)]
 
@@ -55,13 +56,20 @@ class TotalName(NamedTuple):
 class Total(msgspec.Struct, kw_only=True):
     """Holds the *counts* of one output by field, since the Unix time *since*.
 
-    *now* is the number of objects that were in its view or zone last.
+    *now* is the number of objects that were in its view or zone last. *resets* counts how often it
+    was set to 0.
     """
 
     name: TotalName
     since: Annotated[float, msgspec.Meta(ge=0, le=1e11)]
     counts: dict[str, _Count]
     now: _Count = 0
+    resets: _Count = 0
+
+    @property
+    def progress(self) -> tuple[int, int]:
+        """Returns a key that only increases, by which nodes compare their copies."""
+        return self.resets, sum(self.counts.values())
 
 
 class TotalSelection(msgspec.Struct, frozen=True):
@@ -88,13 +96,16 @@ class TotalsStore:
     """Holds the totals in memory, and saves changes on a thread of its own. Thread-safe.
 
     If the folder in *state* cannot be used, that is logged, and the totals last until the process
-    ends. *on_reset* receives each total that was reset, on that thread.
+    ends. *on_replaced* receives each total that was reset or merged, on any thread.
     """
 
-    def __init__(self, state: Path, on_reset: Callable[[Total], None] = lambda total: None) -> None:
+    def __init__(
+        self, state: Path, on_replaced: Callable[[Total], None] = lambda total: None
+    ) -> None:
         self._folder = state / _FOLDER
-        self._on_reset = on_reset
+        self._on_replaced = on_replaced
         self._lock = threading.Lock()
+        self._opening = threading.Lock()
         self._totals: dict[TotalName, Total] = {}
         self._is_open = False
         self._carried_out: set[Path] = set()
@@ -104,9 +115,12 @@ class TotalsStore:
 
     def open(self) -> None:
         """Reads the saved totals, and starts saving. It waits for the disk. Idempotent."""
-        if self._is_open:
-            return
-        self._is_open = True
+        with self._opening:
+            if not self._is_open:
+                self._is_open = True
+                self._open()
+
+    def _open(self) -> None:
         try:
             descriptor = self._take_ownership()
         except BlockingIOError:
@@ -118,7 +132,7 @@ class TotalsStore:
         except (OSError, UsageError) as error:
             log.warning("totals start at 0 and are not saved: %s", error)
         else:
-            saved = self._update(self._snapshot())  # resets that were requested meanwhile
+            saved = self._update(self.totals())  # resets that were requested meanwhile
             self._thread = threading.Thread(
                 target=self._run, args=(descriptor, saved), name="edge-totals", daemon=True
             )
@@ -144,10 +158,33 @@ class TotalsStore:
 
             before = {} if total is None else total.counts
             counts = {field: before.get(field, 0) + more for field, more in increments.items()}
-            since = time.time() if total is None else total.since
-            self._totals[name] = Total(name=name, since=since, counts=counts, now=now)
+            total = total or Total(name=name, since=time.time(), counts={})
+            self._totals[name] = msgspec.structs.replace(total, counts=counts, now=now)
         self._changed.set()
         return counts
+
+    def merge(self, total: Total, *, is_current: bool) -> None:
+        """Takes another node's *total* if that is ahead; also if it is level and *is_current*.
+
+        Totals are never added, because both nodes may have counted the same objects.
+        """
+        with self._lock:
+            own = self._totals.get(total.name)
+            if own is None:
+                is_taken = len(self._totals) < _MAX_TOTALS
+            else:
+                is_level = total.progress == own.progress
+                is_taken = total.progress > own.progress or (is_current and is_level)
+            if not is_taken or total == own:
+                return
+            self._totals[total.name] = total
+        self._changed.set()
+        self._on_replaced(total)
+
+    def totals(self) -> list[Total]:
+        """Returns all totals, which the caller must not change."""
+        with self._lock:
+            return list(self._totals.values())
 
     def _take_ownership(self) -> int:
         """Locks and reads the folder. Returns the lock's descriptor. Raises OSError, UsageError."""
@@ -182,10 +219,6 @@ class TotalsStore:
         finally:
             os.close(descriptor)
 
-    def _snapshot(self) -> list[Total]:
-        with self._lock:
-            return list(self._totals.values())
-
     def _update(self, saved: list[Total]) -> list[Total]:
         """Carries out resets, and writes the totals unless they equal the *saved* ones. Returns
         those that are on disk."""
@@ -196,7 +229,7 @@ class TotalsStore:
                     self._reset(selection)
             self._carried_out = set(requests)
 
-            totals = self._snapshot()
+            totals = self.totals()
             if totals != saved:
                 document = msgspec.json.encode(_Document(schema=1, totals=totals))
                 write_atomically(self._folder / _FILE, document, durable=True)
@@ -214,12 +247,12 @@ class TotalsStore:
 
         for total in totals:
             log.info("totals were reset: %s", total.name)
-            self._on_reset(total)
+            self._on_replaced(total)
 
 
 def _zeroed(total: Total) -> Total:
     zeros = dict.fromkeys(total.counts, 0)
-    return Total(name=total.name, since=time.time(), counts=zeros, now=total.now)
+    return msgspec.structs.replace(total, since=time.time(), counts=zeros, resets=total.resets + 1)
 
 
 def _requests(folder: Path) -> dict[Path, TotalSelection]:

@@ -8,6 +8,7 @@ import math
 import threading
 import time
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -50,16 +51,33 @@ _MAX_SLOTS = 64
 _DETAIL_WAIT_SHARE = 0.5
 
 
+@dataclass
+class CameraLease:
+    """Limits the frames that this node analyses of a camera that it shares with others.
+
+    Any thread may set it. Times are on CLOCK_MONOTONIC.
+
+    Attributes:
+        until_ns: Frames are skipped from then on, so a node that was frozen reports none.
+        after_ns: Frames captured until then are skipped, because another node has reported them.
+        incarnation: The latest incarnation of the camera on another node.
+    """
+
+    until_ns: float = math.inf
+    after_ns: int = 0
+    incarnation: int = 0
+
+
 class CameraFeed:
     """Reads one camera's frames from its ring into its pipeline, and reports lost frames.
 
     *incarnations_before* is added to the ring's epochs, so that incarnations keep increasing across
     restarts. *frames* limits the number of frames, and *max_held* the number whose pixels are held.
     Until *waits_until_ns*, frames are skipped and not counted, because operator state is being
-    transferred from another node (see :meth:`claim`). *frames_allowed* returns how many more frames
-    of a lossless source the consumers of results have room for. *on_replaced* receives the old and
-    the new stages before the first frame of a new pipeline. All methods except the properties and
-    :meth:`watch` run on the dispatcher.
+    transferred from another node (see :meth:`claim`). So are those outside its ``lease``.
+    *frames_allowed* returns how many more frames of a lossless source the consumers of results have
+    room for. *on_replaced* receives the old and the new stages before the first frame of a new
+    pipeline. All methods except the properties and :meth:`watch` run on the dispatcher.
     """
 
     def __init__(
@@ -86,6 +104,9 @@ class CameraFeed:
         self.incarnations = 0
         self.done = False
         self.error = ""
+        self.lease = CameraLease()
+        self.analysed_until_ns = 0
+        """The capture time of the newest frame that has entered the pipeline."""
         self.reader: RingReader | None = None
         """The reader of the camera's ring; None while the ring does not exist."""
         self.status = CameraStatus()
@@ -200,7 +221,7 @@ class CameraFeed:
         ):
             return
         assert self.reader is not None
-        waiting = now_ns < self._waits_until_ns
+        waiting = self._is_waiting(now_ns)
         if self.pipeline.graph.has_code and not self.pipeline.lossless:
             self._held_frames.is_shared_with_code = True
         room = min(_TAKE, self._held_frames.room())
@@ -223,7 +244,7 @@ class CameraFeed:
             with contextlib.suppress(UsageError):
                 self._supervisor.recheck(self.name)
         for frame in frames:
-            if waiting:
+            if waiting or 0 < frame.properties.capture_mono_ns <= self.lease.after_ns:
                 self._advance_to(frame, self._tag(frame))
             else:
                 self._take(frame)
@@ -256,6 +277,9 @@ class CameraFeed:
             self._decode_limit = limit
             with contextlib.suppress(UsageError):  # the supervisor is closing
                 self._supervisor.limit_decoding(self.name, limit)
+
+    def _is_waiting(self, now_ns: int) -> bool:
+        return not self._waits_until_ns <= now_ns < self.lease.until_ns
 
     def _report_stillness(self) -> None:
         """Lets the worker leave out frames in which it sees no change, while no gate would."""
@@ -381,6 +405,7 @@ class CameraFeed:
         if self._tagged and self._limit is not None and self.frames >= self._limit:
             return  # the limit was reached among the skipped frames
         self.frames += 1
+        self.analysed_until_ns = properties.capture_mono_ns
         if self._recorded is not None:
             info = FrameInfo(**self._recorded.identify(properties.capture_mono_ns))
         else:
@@ -475,7 +500,7 @@ class CameraFeed:
         is_settled = not status.shed or self.done
         if caught_up and is_settled and status.sequence > self._sequence:
             now_ns = time.monotonic_ns()
-            if now_ns >= self._waits_until_ns:
+            if not self._is_waiting(now_ns):
                 self._skip(status.sequence - self._sequence, status.shed, now_ns)
             self._sequence = status.sequence
 

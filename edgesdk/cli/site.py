@@ -1,0 +1,81 @@
+"""``edgesdk invite --config`` and ``join --config``: machines that share their cameras."""
+
+from __future__ import annotations
+
+import shlex
+from pathlib import Path
+
+from edgesdk.cli.agent import install_agent, run_agent
+from edgesdk.cli.init import free_web_address
+from edgesdk.cluster.enrolment.join import JoinToken, checked_token_host
+from edgesdk.config import load_config
+from edgesdk.errors import UsageError
+from edgesdk.node.host.first_config import first_config
+from edgesdk.node.host.service import check_installable
+from edgesdk.runtime.agent import Agent
+from edgesdk.sharing.invitation import open_invitation
+from edgesdk.sharing.setup import (
+    cameras_to_share,
+    create_cluster,
+    join_site,
+    reload_agent,
+    why_local,
+)
+
+
+def invite_with_config(file: Path, address: str | None, *, shares_cameras: bool) -> None:
+    """Prints the command with which another machine joins the node of *file*. Raises EdgeError."""
+    host = checked_token_host(address)
+    config = create_cluster(file)
+    cameras = cameras_to_share(config) if shares_cameras else []
+    token = open_invitation(
+        file, cameras, host, Path(config.effective_authority or "") / "invite.log"
+    )
+
+    if cameras:
+        broker = " and of the MQTT broker" if config.effective_home_assistant else ""
+        print(f"This invitation shares {', '.join(cameras)}.")
+        print(f"The other machine receives the passwords of these cameras{broker}.")
+        print("To share none, ignore this token, and run the command again with --no-cameras.")
+    else:
+        print("This invitation shares no cameras and no passwords.")
+    for name, camera in config.cameras.items():
+        if shares_cameras and name not in cameras:
+            print(f"{name} is not shared: {why_local(camera) or 'it has no nodes key'}.")
+    print("\nRun this on the other machine within 10 minutes:\n")
+    print(f"edgesdk join {token} --config node.toml")
+    if not reload_agent(file):
+        print(f"\nThis node is not running. Start it: edgesdk agent --config {_quoted(file)}")
+
+
+def join_with_config(token: str | None, file: Path, *, install: bool) -> None:
+    """Joins the cluster of *token*, if any, and runs the node of *file*. Raises EdgeError."""
+    if install:
+        check_installable()
+    if token is not None:
+        new_text = first_config(
+            [], file=_quoted(file), web=free_web_address(), keep="", mqtt=None, images=False
+        )
+        join_site(file, JoinToken.parse(token), new_text)
+    elif not file.exists() or load_config(file, warns=False).cluster is None:
+        raise UsageError(
+            f"{file} is in no cluster yet: run edgesdk invite --config FILE on the first machine, "
+            "and then the printed command here"
+        )
+
+    def greet(agent: Agent) -> None:
+        web = agent.node.config.web.listen
+        print(f"{agent.node.name} has joined; press Ctrl-C to stop.", flush=True)
+        if web is not None:
+            print(f"Open http://{web} for the live view and events.", flush=True)
+
+    if install:
+        install_agent(file)
+    elif reload_agent(file):
+        print(f"The running node of {file} has joined.")
+    else:
+        run_agent(file, started=greet)
+
+
+def _quoted(file: Path) -> str:
+    return shlex.quote(str(file))

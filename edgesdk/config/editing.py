@@ -1,0 +1,60 @@
+"""Changes a configuration file in place, and keeps its comments, layout and permissions."""
+
+from __future__ import annotations
+
+import codecs
+import os
+import stat
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+
+import tomlkit
+from tomlkit.exceptions import TOMLKitError
+
+from edgesdk.config.reading import load_config, parse_config
+from edgesdk.errors import ConfigError
+from edgesdk.support.files import write_atomically
+
+
+def check_editable(file: Path) -> None:
+    """Raises ConfigError unless *file* is a valid configuration that this process can replace."""
+    load_config(file, warns=False)
+    target = file.resolve()
+    is_writable = os.access(target, os.W_OK) and target.stat().st_mode & stat.S_IWUSR
+    if not (target.is_file() and is_writable and os.access(target.parent, os.W_OK)):
+        raise ConfigError(f"{file} or its folder is read-only; make both writable for this user")
+
+
+def edit_config(file: Path, change: Callable[[tomlkit.TOMLDocument], None]) -> None:
+    """Applies *change* to the document in *file*, and replaces the file atomically.
+
+    Raises ConfigError, also if the result would be invalid. The file is then unchanged.
+    """
+    check_editable(file)
+    try:
+        original = file.read_bytes()
+        document = tomlkit.parse(original.decode("utf-8-sig").replace("\r\n", "\n"))
+        change(document)
+    except (OSError, TOMLKitError) as error:
+        raise ConfigError(f"{file} cannot be edited: {error}") from None
+    text = tomlkit.dumps(document)
+    parse_config(text, file=str(file), warns=False)
+
+    if b"\r\n" in original:
+        text = text.replace("\n", "\r\n")
+    prefix = codecs.BOM_UTF8 if original.startswith(codecs.BOM_UTF8) else b""
+    replace_config(file, prefix + text.encode())
+
+
+def replace_config(file: Path, content: bytes) -> None:
+    """Gives *file* the *content*, with its owner and permissions. Raises ConfigError."""
+    target = file.resolve()  # a link stays a link
+    try:
+        status = target.stat()
+        write_atomically(target, content, mode=0o600, durable=True)
+        with suppress(PermissionError):
+            os.chown(target, status.st_uid, status.st_gid)
+        target.chmod(stat.S_IMODE(status.st_mode))
+    except OSError as error:
+        raise ConfigError(f"{file} cannot be written: {error.strerror}") from None

@@ -1,0 +1,318 @@
+"""Holds one node's roles for all shared cameras, and the claims of its peers. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Container, Mapping
+from dataclasses import dataclass, field, replace
+from typing import NamedTuple
+
+from edgesdk.sharing.claims import Announcement, Claim, ClaimState
+from edgesdk.sharing.ownership import (
+    CameraRole,
+    PeerClaim,
+    Situation,
+    next_role,
+    owners_among,
+    rank,
+)
+from edgesdk.sharing.spreading import CostRatios, MovableCamera, PeerLoad, choose_moves
+from edgesdk.support.snapshot import SharedCameraView
+from edgesdk.support.time_units import MILLISECOND, SECOND
+
+STEP_NS = 250 * MILLISECOND
+"""The longest interval between two calls of :meth:`Coordinator.step`."""
+ANNOUNCE_NS = SECOND
+EXPIRY_NS = 4 * SECOND
+LEASE_NS = EXPIRY_NS - ANNOUNCE_NS
+"""How long an owner may report results after a step. No peer takes over before that."""
+
+_STALL_NS = 3500 * MILLISECOND
+_MIN_LISTEN_NS = SECOND  # claims that were queued during a stall may be outdated
+_MAX_LISTEN_NS = 3 * SECOND
+_SPREAD_NS = 10 * SECOND
+_REST_NS = 300 * SECOND
+# Longer than an offer stands, so that several busy nodes do not all count on one idle node.
+_ONE_GIVER_NS = 5 * SECOND
+_MAX_CLAIMS = 4096
+
+
+class MeasuredCosts(NamedTuple):
+    """Holds a node's *load*, None until it is measured, and the *costs* of its cameras."""
+
+    load: float | None = None
+    costs: Mapping[str, float] = {}
+    cores: int = 1
+
+
+@dataclass(slots=True)
+class _Peer:
+    latest: Announcement
+    heard_ns: int
+    claims: dict[str, PeerClaim] = field(default_factory=dict)
+
+
+class Coordinator:
+    """Decides which shared cameras *node* opens, runs and hands over. Not thread-safe.
+
+    Attributes:
+        cameras: The listed nodes of each camera that this node could run.
+        roles: Its role for each of those that list it.
+    """
+
+    def __init__(self, node: str, now_ns: int) -> None:
+        self.node = node
+        self.cameras: Mapping[str, tuple[str, ...]] = {}
+        self.roles: dict[str, CameraRole] = {}
+        self.is_leaving = False
+        self._peers: dict[str, _Peer] = {}
+        self._ratios = CostRatios()
+        self._rests_until_ns: dict[str, int] = {}
+        self._stepped_ns = now_ns
+        self._spread_ns = now_ns
+        self._giver = ""
+        self._giver_until_ns = 0
+
+    def configure(
+        self, cameras: Mapping[str, tuple[str, ...]], open_cameras: Container[str], now_ns: int
+    ) -> None:
+        """Sets the shared *cameras*. One that is open when it becomes shared keeps running."""
+        if not self.cameras:
+            self._stepped_ns = now_ns
+        roles = {}
+        for camera, nodes in cameras.items():
+            if self.node in nodes:
+                was_local = camera in open_cameras and camera not in self.cameras
+                state = ClaimState.RUNNING if was_local else ClaimState.STANDBY
+                roles[camera] = self.roles.get(camera) or CameraRole(state, now_ns)
+        self.cameras = cameras
+        self.roles = roles
+
+    def receive(self, node: str, announcement: Announcement, now_ns: int) -> bool:
+        """Takes a message from the authenticated *node*. Returns whether it changed a claim."""
+        peer = self._peers.setdefault(node, _Peer(announcement, now_ns))
+        if announcement.sequence < peer.latest.sequence and now_ns - peer.heard_ns < EXPIRY_NS:
+            return False
+        peer.latest = announcement
+        peer.heard_ns = now_ns
+        if len(peer.claims) > _MAX_CLAIMS:
+            peer.claims.clear()
+
+        has_changed = False
+        for claim in announcement.claims:
+            before = peer.claims.get(claim.camera)
+            if before is None or (before.state, before.successor) != (claim.state, claim.successor):
+                has_changed = True
+            since_ns = now_ns - claim.age_ms * MILLISECOND
+            peer.claims[claim.camera] = PeerClaim(
+                claim.state, since_ns, now_ns, claim.successor, announcement.is_leaving
+            )
+            if claim.cost and self.lists(claim.camera, node):
+                self._ratios.note(claim.camera, node, claim.cost, now_ns)
+        return has_changed
+
+    def forget(self, node: str) -> None:
+        """Drops the claims of *node*, which has left or was revoked."""
+        self._peers.pop(node, None)
+
+    def lists(self, camera: str, node: str) -> bool:
+        """Returns whether this node's entry of *camera* lists *node*."""
+        return node in self.cameras.get(camera, ())
+
+    def runs(self, camera: str) -> bool:
+        return camera in self.roles and self.roles[camera].state is ClaimState.RUNNING
+
+    def stand_by(self, now_ns: int) -> None:
+        """Gives up all cameras, and listens as after a start."""
+        self.roles = dict.fromkeys(self.roles, CameraRole(ClaimState.STANDBY, now_ns))
+
+    def claims_on(self, camera: str, now_ns: int) -> dict[str, PeerClaim]:
+        """Returns the unexpired claims of the listed peers, by name."""
+        claims = {}
+        for node in self.cameras.get(camera, ()):
+            peer = self._peers.get(node)
+            claim = None if peer is None else peer.claims.get(camera)
+            if claim is not None and now_ns - claim.heard_ns < EXPIRY_NS:
+                claims[node] = claim
+        return claims
+
+    def step(self, streaming: Container[str], now_ns: int) -> None:
+        """Advances all roles. *streaming* holds the open cameras whose frames arrive."""
+        self._allow_for_delay(now_ns)
+        if now_ns >= self._giver_until_ns:
+            self._giver = ""
+
+        for camera, role in self.roles.items():
+            claims = self.claims_on(camera, now_ns)
+            situation = Situation(
+                self.node,
+                camera,
+                now_ns,
+                claims,
+                is_streaming=role.state.is_open and camera in streaming,
+                is_listening=self._is_listening(camera, claims, now_ns),
+                is_leaving=self.is_leaving,
+                giver=self._giver,
+            )
+            self.roles[camera] = next_role(role, situation)
+            if not role.state.is_open and self.roles[camera].state.is_open:
+                self._note_giver(claims, now_ns)
+        if self.is_leaving:
+            self._offer_all(now_ns)
+
+    def spread(self, measured: MeasuredCosts, now_ns: int) -> None:
+        """Offers cameras to less busy peers, if that is due."""
+        for camera, cost in measured.costs.items():
+            if cost and self.runs(camera):
+                self._ratios.note(camera, None, cost, now_ns)
+        is_offering = any(role.successor for role in self.roles.values())
+        if is_offering:
+            self._spread_ns = now_ns  # the new owners need time to measure
+        if is_offering or measured.load is None or now_ns - self._spread_ns < _SPREAD_NS:
+            return
+        self._spread_ns = now_ns
+
+        movable = {}
+        for camera, cost in measured.costs.items():
+            if self.runs(camera) and now_ns >= self._rests_until_ns.get(camera, 0):
+                takers = self._takers(camera, ClaimState.STANDBY, now_ns)
+                movable[camera] = MovableCamera(cost, takers)
+        moves = choose_moves(measured.load, movable, self._peer_loads(measured.cores))
+        for camera, successor in moves.items():
+            self._offer(camera, successor, now_ns)
+
+    def due_handovers(self, now_ns: int) -> dict[str, str]:
+        """Returns the successor of each camera for which it is ready."""
+        due = {}
+        for camera, role in self.roles.items():
+            if role.successor:
+                successor = self.claims_on(camera, now_ns).get(role.successor)
+                if successor is not None and successor.state is ClaimState.READY:
+                    due[camera] = role.successor
+        return due
+
+    def is_offered_by(self, camera: str, node: str, now_ns: int) -> bool:
+        """Returns whether *node* owns *camera*, and this node waits for its handover."""
+        role = self.roles.get(camera)
+        claim = owners_among(self.claims_on(camera, now_ns)).get(node)
+        is_ready = role is not None and role.state is ClaimState.READY
+        return is_ready and claim is not None and claim.successor == self.node
+
+    def took_over(self, camera: str, now_ns: int, *, rests: bool) -> None:
+        """Makes this node the owner. A camera that *rests* is not spread again for minutes."""
+        if camera in self.roles:
+            self.roles[camera] = CameraRole(ClaimState.RUNNING, now_ns)
+            self._rests_until_ns[camera] = now_ns + _REST_NS * rests
+
+    def handover_ended(self, camera: str, now_ns: int, *, has_succeeded: bool) -> None:
+        """Ends this node's offer of *camera*."""
+        if not self.runs(camera):
+            return
+        if not has_succeeded:
+            self.roles[camera] = replace(self.roles[camera], successor="")
+            self._rests_until_ns[camera] = now_ns + _REST_NS
+            return
+
+        # The successor's own claim may arrive later, and until then the camera has an owner.
+        successor = self._peers.get(self.roles[camera].successor)
+        if successor is not None:
+            successor.claims[camera] = PeerClaim(ClaimState.RUNNING, now_ns, now_ns)
+        self.roles[camera] = CameraRole(ClaimState.STANDBY, now_ns)
+
+    def own_claims(self, measured: MeasuredCosts, now_ns: int) -> list[Claim]:
+        """Returns this node's claims, without incarnations."""
+        claims = []
+        for camera, role in self.roles.items():
+            age_ms = (now_ns - role.since_ns) // MILLISECOND
+            cost = measured.costs.get(camera, 0.0) if self.runs(camera) else 0.0
+            claims.append(Claim(camera, role.state, age_ms, role.successor, cost))
+        return claims
+
+    def view(self, camera: str, now_ns: int) -> SharedCameraView:
+        """Returns who runs *camera*, or why nobody does once that is more than a failover."""
+        claims = self.claims_on(camera, now_ns)
+        owners = owners_among(claims)
+        if self.runs(camera):
+            return SharedCameraView(self.node)
+        if owners:
+            return SharedCameraView(min(owners, key=lambda node: owners[node].since_ns))
+
+        states = {node: claim.state for node, claim in claims.items()}
+        if camera in self.roles:
+            states[self.node] = self.roles[camera].state
+        if states and ClaimState.UNREACHABLE not in states.values():
+            return SharedCameraView()
+        return SharedCameraView(problem=_nobody_runs(self.cameras[camera], states))
+
+    def others_without_owner(self, now_ns: int) -> dict[str, str]:
+        """Returns why nobody runs each camera that only this node's peers share."""
+        states: dict[str, dict[str, ClaimState]] = {}
+        for node, peer in self._peers.items():
+            for camera, claim in peer.claims.items():
+                if camera not in self.cameras and now_ns - claim.heard_ns < EXPIRY_NS:
+                    states.setdefault(camera, {})[node] = claim.state
+
+        problems = {}
+        for camera, by_node in states.items():
+            claimed = set(by_node.values())
+            if ClaimState.UNREACHABLE in claimed and ClaimState.RUNNING not in claimed:
+                problems[camera] = _nobody_runs(sorted(by_node), by_node)
+        return problems
+
+    def _allow_for_delay(self, now_ns: int) -> None:
+        """Keeps this node from blaming its peers for its own stall."""
+        late_ns = now_ns - self._stepped_ns - STEP_NS
+        self._stepped_ns = now_ns
+        if late_ns > _STALL_NS:
+            self.stand_by(now_ns)  # a peer has taken over, and the buffered frames are old
+        elif late_ns > STEP_NS:
+            for peer in self._peers.values():
+                for camera, claim in peer.claims.items():
+                    heard_ns = min(now_ns, claim.heard_ns + late_ns)
+                    peer.claims[camera] = claim._replace(heard_ns=heard_ns)
+
+    def _is_listening(self, camera: str, claims: Collection[str], now_ns: int) -> bool:
+        """Returns whether the node has been a standby too briefly to know that nobody runs it."""
+        role = self.roles[camera]
+        has_heard_all = len(claims) == len(self.cameras[camera]) - 1
+        return now_ns - role.since_ns < (_MIN_LISTEN_NS if has_heard_all else _MAX_LISTEN_NS)
+
+    def _note_giver(self, claims: Mapping[str, PeerClaim], now_ns: int) -> None:
+        for node, claim in claims.items():
+            if claim.successor == self.node and not claim.is_leaving:
+                self._giver = node
+                self._giver_until_ns = now_ns + _ONE_GIVER_NS
+
+    def _takers(self, camera: str, state: ClaimState, now_ns: int) -> list[str]:
+        claims = self.claims_on(camera, now_ns).items()
+        return [node for node, claim in claims if claim.state is state and not claim.is_leaving]
+
+    def _peer_loads(self, cores: int) -> dict[str, PeerLoad]:
+        loads = {}
+        for node, peer in self._peers.items():
+            if peer.latest.load is not None:
+                ratio = self._ratios.of(node)
+                estimate = ratio or cores / peer.latest.cores
+                loads[node] = PeerLoad(peer.latest.load, estimate, is_measured=ratio is not None)
+        return loads
+
+    def _offer(self, camera: str, successor: str, now_ns: int) -> None:
+        self.roles[camera] = replace(self.roles[camera], successor=successor, offered_ns=now_ns)
+
+    def _offer_all(self, now_ns: int) -> None:
+        for camera, role in self.roles.items():
+            if self.runs(camera) and not role.successor:
+                takers = self._takers(camera, ClaimState.STANDBY, now_ns)
+                takers = takers or self._takers(camera, ClaimState.BACKOFF, now_ns)
+                if takers:
+                    ranks = {node: rank(camera, node) for node in takers}
+                    self._offer(camera, max(ranks, key=ranks.__getitem__), now_ns)
+
+
+def _nobody_runs(nodes: Collection[str], states: Mapping[str, ClaimState]) -> str:
+    reasons = []
+    for node in nodes:
+        if node not in states:
+            reasons.append(f"{node} is off or does not share it")
+        elif states[node] in (ClaimState.UNREACHABLE, ClaimState.BACKOFF):
+            reasons.append(f"{node} cannot reach it")
+    return f"no node runs it ({', '.join(reasons)})"

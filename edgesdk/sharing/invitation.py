@@ -1,0 +1,97 @@
+"""Serves one invitation from a process of its own, which outlives ``edgesdk invite``.
+
+The agent cannot do it: it may not be running, and as a service it may not write its file.
+"""
+
+from __future__ import annotations
+
+import logging
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Sequence
+from pathlib import Path
+
+from edgesdk.cluster.discovery import address_for_others, parse_address
+from edgesdk.cluster.enrolment.join import VALID_S, JoinServer
+from edgesdk.cluster.pki.authority import Authority
+from edgesdk.cluster.pki.credentials import Credentials
+from edgesdk.config import load_config
+from edgesdk.errors import EdgeError, JoinError
+from edgesdk.sharing.setup import share_cameras
+from edgesdk.support.child import python_command
+
+log = logging.getLogger(__name__)
+
+_TOKEN_PREFIX = "token "  # noqa: S105
+_REPLY_S = 3.0
+
+
+def open_invitation(file: Path, cameras: Sequence[str], host: str | None, log_file: Path) -> str:
+    """Returns a token for the cluster of *file*. The node that uses it is listed for *cameras*.
+
+    *host* is the address at which it reaches this machine; by default, the one on the LAN. Raises
+    JoinError.
+    """
+    program = f"from {__name__} import serve_invitation; serve_invitation(*sys.argv[1:])"
+    command = python_command(program, str(file.absolute()), host or "", *cameras)
+    try:
+        with log_file.open("ab") as errors:
+            process = subprocess.Popen(
+                command,
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.PIPE,
+                stderr=errors,
+                text=True,
+                start_new_session=True,
+            )
+    except OSError as error:
+        raise JoinError(f"{error.filename}: {error.strerror}") from None
+
+    assert process.stdout is not None
+    with process.stdout:
+        line = process.stdout.readline().strip()
+    if not line.startswith(_TOKEN_PREFIX):
+        process.wait()
+        raise JoinError(line or f"the invitation could not be opened; see {log_file}")
+    threading.Thread(target=process.wait, daemon=True).start()
+    return line.removeprefix(_TOKEN_PREFIX)
+
+
+def serve_invitation(file: str, host: str, *cameras: str) -> None:
+    """Prints a token or an error, and admits the node that presents the token in time."""
+    logging.basicConfig(level=logging.INFO, format="%(asctime)s %(message)s")
+    has_joined = threading.Event()
+
+    def admit(node: str) -> None:
+        try:
+            if cameras:
+                share_cameras(Path(file), cameras, credentials.node_id, node)
+        except EdgeError as error:
+            log.error("add %s to the nodes of %s by hand: %s", node, ", ".join(cameras), error)
+        has_joined.set()
+
+    try:
+        config = load_config(file, warns=False)
+        assert config.cluster is not None
+        assert config.effective_authority is not None
+        credentials = Credentials.load(config.cluster.bundle)
+        bind, port = parse_address(config.cluster.listen)
+        address = host or address_for_others(bind)
+        server = JoinServer(
+            Authority(config.effective_authority),
+            credentials,
+            host=lambda: address,
+            bind=bind,
+            port=port % 65535 + 1,
+            seeds=lambda: [f"{address}:{port}"],
+            joined=admit,
+        )
+        print(f"{_TOKEN_PREFIX}{server.invite()}", flush=True)
+    except (EdgeError, OSError) as error:
+        print(" ".join(str(error).split()), flush=True)
+        sys.exit(1)
+
+    if has_joined.wait(VALID_S):
+        time.sleep(_REPLY_S)  # the server sends its reply after `admit` has returned

@@ -1,0 +1,292 @@
+"""Runs a node's share of the cameras that have ``nodes``: claims, leases and handovers."""
+
+from __future__ import annotations
+
+import itertools
+import logging
+import threading
+import time
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from edgesdk.balance.messages import CLAIMS_KIND
+from edgesdk.capture import CameraState
+from edgesdk.errors import EdgeError, MalformedMessage, UsageError
+from edgesdk.runtime.accounting.totals import Total, TotalName
+from edgesdk.runtime.service import NodeService
+from edgesdk.sharing.claims import (
+    Announcement,
+    Claim,
+    ClaimState,
+    pack_announcement,
+    unpack_announcement,
+)
+from edgesdk.sharing.coordinator import ANNOUNCE_NS, LEASE_NS, STEP_NS, Coordinator
+from edgesdk.sharing.costs import CostMeter
+from edgesdk.sharing.handover import HANDOVER, Handover, export_camera, import_camera
+from edgesdk.sharing.neighbours import NeighbourDialer
+from edgesdk.sharing.reports import SharingReports
+from edgesdk.sharing.switcher import CameraSwitcher
+from edgesdk.support.time_units import SECOND
+from edgesdk.support.verbs import Verb
+
+if TYPE_CHECKING:
+    from edgesdk.cluster.member import Member
+    from edgesdk.cluster.transport.endpoint import Peer
+    from edgesdk.runtime import Node
+    from edgesdk.sharing.edits import SharedEdits
+
+log = logging.getLogger(__name__)
+
+_OPENING_STEP_S = 0.04  # a camera's first frame is noticed by polling
+_IDLE_STEP_S = 5.0
+# With the 2 s of the node's own stop, this leaves room within systemd's 15 s.
+_LEAVE_S = 8.0
+_STUCK_S = 5.0
+
+
+class CameraSharing(NodeService):
+    """Shares the cameras of *node* with the peers of *member*. Thread-safe.
+
+    *edits* distributes their entries. Construct it before the node starts, or they open at once.
+
+    Attributes:
+        reports: Who runs each camera, and what needs an administrator.
+    """
+
+    def __init__(self, node: Node, member: Member, edits: SharedEdits) -> None:
+        self._node = node
+        self._member = member
+        self._edits = edits
+        self._pipelines = node.pipeline_manager
+        self._lock = threading.Lock()
+        self._coordinator = Coordinator(member.credentials.node_id, time.monotonic_ns())
+        self._meter = CostMeter(node)
+        self._switcher = CameraSwitcher(node)
+        self._dialer = NeighbourDialer(member, self._listed_nodes)
+        self.reports = SharingReports(member)
+
+        self._in_handover: set[str] = set()
+        self._owners_progress: dict[TotalName, tuple[int, int]] = {}
+        self._announced: dict[str, tuple[ClaimState, str]] = {}
+        self._announced_ns = 0
+        self._sequences = itertools.count()
+        self._woken = threading.Event()
+        self._has_left = threading.Event()
+        self._is_closed = False
+        self._thread = threading.Thread(target=self._run, name="claims", daemon=True)
+
+        self._pipelines.shares_cameras = True
+        edits.on_revision = self._announce_soon
+        member.message_handlers[CLAIMS_KIND] = self._receive
+
+    @property
+    def warnings(self) -> tuple[str, ...]:
+        return *self.reports.warnings, *self._edits.warnings
+
+    def start(self) -> None:
+        self.reload()
+        self._switcher.start()
+        self._dialer.start()
+        self._thread.start()
+
+    def reload(self) -> None:
+        if self._pipelines.shared:
+            self._pipelines.totals.open()  # not on the thread of the claims: it waits for the disk
+        self._woken.set()
+
+    def close(self) -> None:
+        """Hands the running cameras over first, which takes a few seconds at most."""
+        if self._thread.is_alive():
+            with self._lock:
+                self._coordinator.is_leaving = True
+            self._announce_soon()
+            self._has_left.wait(_LEAVE_S)
+        self._is_closed = True
+        self._woken.set()
+        self._switcher.close()
+        self._dialer.close()
+
+    def verbs(self) -> Mapping[str, Verb]:
+        return {HANDOVER.verb: Verb(self._take_over, for_nodes=True, with_caller=True)}
+
+    def peer_joined(self, peer: Peer) -> None:
+        self._announce_soon()
+        self._dialer.hurry()
+
+    def peer_left(self, peer: Peer) -> None:
+        with self._lock:
+            self._coordinator.forget(peer.node_id)
+        self._woken.set()
+
+    def _announce_soon(self) -> None:
+        self._announced_ns = 0
+        self._woken.set()
+
+    def _listed_nodes(self) -> set[str]:
+        return {node for nodes in self._coordinator.cameras.values() for node in nodes}
+
+    def _receive(self, peer: Peer, message: bytes) -> None:
+        """Takes a peer's claims, on the transport's thread. Raises MessageError."""
+        announcement = unpack_announcement(message)
+        coordinator = self._coordinator
+        with self._lock:
+            now_ns = time.monotonic_ns()
+            if coordinator.receive(peer.node_id, announcement, now_ns):
+                self._woken.set()
+            for claim in announcement.claims:
+                if coordinator.lists(claim.camera, peer.node_id):
+                    lease = self._pipelines.lease(claim.camera)
+                    lease.incarnation = max(lease.incarnation, claim.incarnation)
+            for total in announcement.totals:
+                if coordinator.lists(total.name.camera, peer.node_id):
+                    is_owner = coordinator.view(total.name.camera, now_ns).owner == peer.node_id
+                    self._pipelines.totals.merge(total, is_current=is_owner)
+                    if is_owner and self._pipelines.totals.get(total.name) is not None:
+                        self._owners_progress[total.name] = total.progress
+        self._edits.note_revision(peer.node_id, announcement.revision)
+
+    def _run(self) -> None:
+        while not self._is_closed:
+            self._woken.clear()
+            try:
+                with self._lock:
+                    self._step(time.monotonic_ns())
+            except Exception:
+                log.exception("unexpected error while sharing cameras (a bug in edgesdk)")
+            self._woken.wait(self._step_interval_s())
+
+    def _step_interval_s(self) -> float | None:
+        if not self._coordinator.cameras:
+            return _IDLE_STEP_S if self._edits.revision or self.reports.warnings else None
+        states = {role.state for role in list(self._coordinator.roles.values())}
+        return _OPENING_STEP_S if ClaimState.OPENING in states else STEP_NS / SECOND
+
+    def _step(self, now_ns: int) -> None:
+        coordinator = self._coordinator
+        cameras = self._pipelines.shared
+        if cameras != coordinator.cameras:
+            coordinator.configure(cameras, self._pipelines.open_cameras, now_ns)
+            self._dialer.hurry()
+        is_revoked = bool(cameras) and self._member.is_revoked
+        if is_revoked:
+            coordinator.stand_by(now_ns)
+        if cameras:
+            self._meter.poll(now_ns)
+            coordinator.step(self._streaming_cameras(), now_ns)
+            coordinator.spread(self._meter.measured, now_ns)
+
+        self._apply_roles(now_ns)
+        self._announce(now_ns)
+        self.reports.update(coordinator, now_ns, is_revoked=is_revoked)
+        if coordinator.is_leaving and not self._has_offers():
+            self._has_left.set()
+
+    def _streaming_cameras(self) -> set[str]:
+        if self._node.seconds_silent > _STUCK_S:  # a stuck dispatcher analyses nothing
+            return set()
+        open_cameras = self._pipelines.open_cameras
+        return {c for c in open_cameras if self._pipelines.status(c).state is CameraState.STREAMING}
+
+    def _has_offers(self) -> bool:
+        return any(role.successor for role in self._coordinator.roles.values())
+
+    def _apply_roles(self, now_ns: int) -> None:
+        coordinator = self._coordinator
+        for camera, successor in coordinator.due_handovers(now_ns).items():
+            if camera not in self._in_handover:
+                self._in_handover.add(camera)
+                self._pipelines.lease(camera).until_ns = 0
+                arguments = camera, successor
+                threading.Thread(target=self._hand_over, args=arguments, daemon=True).start()
+
+        is_open = {}
+        for camera in coordinator.cameras:
+            role = coordinator.roles.get(camera)
+            is_open[camera] = role is not None and role.state.is_open
+            is_leased = coordinator.runs(camera) and camera not in self._in_handover
+            self._pipelines.lease(camera).until_ns = now_ns + LEASE_NS if is_leased else 0
+        self._switcher.request(is_open)
+
+    def _announce(self, now_ns: int) -> None:
+        """Sends all claims to all peers if that is due, and otherwise those that have changed."""
+        is_due = now_ns - self._announced_ns >= ANNOUNCE_NS - STEP_NS // 2
+        measured = self._meter.measured
+        claims = self._coordinator.own_claims(measured, now_ns)
+        announced_before = self._announced
+        self._announced = {claim.camera: (claim.state, claim.successor) for claim in claims}
+        if is_due:
+            self._announced_ns = now_ns
+        else:
+            claims = [
+                c for c in claims if announced_before.get(c.camera) != self._announced[c.camera]
+            ]
+        if not claims and not (is_due and self._edits.revision):
+            return
+
+        announcement = Announcement(
+            load=measured.load,
+            cores=measured.cores,
+            revision=self._edits.revision,
+            is_leaving=self._coordinator.is_leaving,
+            claims=[self._with_incarnation(claim) for claim in claims],
+            totals=self._totals_to_announce() if is_due else [],
+        )
+        for message in pack_announcement(announcement, self._sequences):
+            for peer in self._member.peers():
+                self._member.transport.send(peer.number, message)
+
+    def _with_incarnation(self, claim: Claim) -> Claim:
+        own = self._node.result_store.incarnations.get(claim.camera, 0)
+        latest = max(own, self._pipelines.lease(claim.camera).incarnation)
+        return msgspec.structs.replace(claim, incarnation=latest)
+
+    def _totals_to_announce(self) -> list[Total]:
+        """Returns the totals of the running cameras, and those that are ahead of their owner's."""
+        totals = []
+        for total in self._pipelines.totals.totals():
+            camera = total.name.camera
+            is_ahead = total.progress > self._owners_progress.get(total.name, (-1, 0))
+            if self._coordinator.runs(camera) or (camera in self._coordinator.roles and is_ahead):
+                totals.append(total)
+        return totals
+
+    def _hand_over(self, camera: str, successor: str) -> None:
+        has_succeeded = False
+        try:
+            handover = export_camera(self._node, camera, is_leaving=self._coordinator.is_leaving)
+            self._member.peer_requests.ask(successor, HANDOVER, handover)
+            has_succeeded = True
+        except EdgeError as error:
+            log.warning("camera %s could not be handed over to %s: %s", camera, successor, error)
+        finally:
+            with self._lock:
+                now_ns = time.monotonic_ns()
+                self._coordinator.handover_ended(camera, now_ns, has_succeeded=has_succeeded)
+                self._in_handover.discard(camera)
+            self._woken.set()
+
+    def _take_over(self, request: tuple[str, Any]) -> None:
+        """Answers a handover. Raises EdgeError unless it comes from the camera's owner."""
+        caller, body = request
+        try:
+            handover = msgspec.convert(body, Handover)
+        except msgspec.ValidationError as error:
+            raise MalformedMessage(f"malformed handover: {error}") from None
+        camera = handover.camera
+        with self._lock:
+            is_offered = self._coordinator.is_offered_by(camera, caller, time.monotonic_ns())
+            if not is_offered or camera in self._in_handover:
+                raise UsageError(f"this node expects no handover of camera {camera} from {caller}")
+            self._in_handover.add(camera)
+
+        try:
+            import_camera(self._node, handover)
+        finally:
+            with self._lock:
+                rests = not handover.is_leaving
+                self._coordinator.took_over(camera, time.monotonic_ns(), rests=rests)
+                self._in_handover.discard(camera)
+            self._woken.set()

@@ -1,0 +1,174 @@
+"""Turns a node's configuration file into that of a cluster: ``invite`` and ``join --config``."""
+
+from __future__ import annotations
+
+import os
+import socket
+from collections.abc import Sequence
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import tomlkit
+
+from edgesdk.capture import parse_source
+from edgesdk.cluster.enrolment.join import JoinToken, join_cluster
+from edgesdk.cluster.pki.authority import SITE_FOLDER, Authority
+from edgesdk.cluster.pki.credentials import Credentials
+from edgesdk.config import CameraConfig, ClusterConfig, Config, load_config, state_directory
+from edgesdk.config.editing import check_editable, edit_config
+from edgesdk.config.reload_signal import request_reload
+from edgesdk.errors import EdgeError, UsageError
+from edgesdk.runtime.node_spec import node_name
+from edgesdk.support.files import write_atomically
+from edgesdk.support.listen import is_loopback_url
+
+_DEFAULT_LISTEN = ClusterConfig(bundle="").listen
+_PORT_STEP = 10  # the port after a node's own is for joining
+_PORT_CHOICES = 10
+
+
+def create_cluster(file: Path) -> Config:
+    """Gives the node of *file* a cluster and its authority, unless it has them, and makes its
+    agent reload. Returns its configuration. Raises EdgeError."""
+    config = load_config(file)
+    if config.cluster is not None:
+        if config.effective_authority is None:
+            raise UsageError(
+                f"the node of {file} does not hold its cluster's authority; run edgesdk invite on "
+                "the first node, or set authority under [cluster] to that folder"
+            )
+        return config
+
+    _check_owner(file)
+    folder = _site_folder(config)
+    bundle = folder / "node.bundle"
+    authority = folder / "authority"
+    if bundle.exists() and not authority.exists():
+        raise UsageError(_has_joined_before(folder))
+    if not bundle.exists():
+        created = Authority.create(authority, socket.gethostname())
+        created.add(_member_name(config), out=bundle)
+
+    keys = {"bundle": str(bundle), "authority": str(authority)}
+    edit_config(file, partial(_add_cluster_table, keys))
+    reload_agent(file)
+    return load_config(file, warns=False)
+
+
+def join_site(file: Path, token: JoinToken, new_text: str) -> None:
+    """Joins the cluster of *token*, and adds it to *file*. If that does not exist, it is first
+    written with *new_text*. Raises EdgeError, and has then written nothing."""
+    is_new = not os.path.lexists(file)
+    config = Config() if is_new else load_config(file)
+    if config.cluster is not None:
+        raise UsageError(f"{file} is in a cluster already; start it with: edgesdk agent --config")
+    folder = _site_folder(config)
+    bundle = folder / "node.bundle"
+    if bundle.exists():
+        raise UsageError(_has_joined_before(folder))
+
+    # All that can fail comes before the token is used up.
+    try:
+        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+        if is_new:
+            write_atomically(file, new_text.encode(), mode=0o600, durable=True, replace=False)
+    except OSError as error:
+        raise UsageError(f"{error.filename} cannot be written: {error.strerror}") from None
+    try:
+        _check_owner(file)
+        seeds = join_cluster(token, _member_name(config), bundle)
+    except (EdgeError, KeyboardInterrupt):
+        if is_new:
+            file.unlink(missing_ok=True)
+        raise
+
+    def add_tables(document: tomlkit.TOMLDocument) -> None:
+        if is_new:  # the host name may have been taken
+            document["node"] = {"name": Credentials.read(bundle).node_id}
+        _add_cluster_table({"bundle": str(bundle), "seeds": seeds}, document)
+
+    edit_config(file, add_tables)
+
+
+def reload_agent(file: Path) -> bool:
+    """Makes the agent of *file* reload it. Returns whether one is running. Raises ConfigError."""
+    return request_reload(file, state_directory(load_config(file, warns=False).node))
+
+
+def cameras_to_share(config: Config) -> list[str]:
+    """Returns the cameras that an invitation shares: those with ``nodes``, or else all that can."""
+    shared = [name for name, camera in config.cameras.items() if camera.nodes]
+    return shared or [name for name, camera in config.cameras.items() if not why_local(camera)]
+
+
+def why_local(camera: CameraConfig) -> str:
+    """Returns why another machine should not run *camera*; empty if it can."""
+    if not parse_source(camera.uri).is_network_camera:
+        return "it is not an RTSP or HTTP camera"
+    if is_loopback_url(camera.uri) or is_loopback_url(camera.substream or ""):
+        return "its address means this machine"
+    if camera.frames != "cluster":
+        return f'it has frames = "{camera.frames}"'
+    return ""
+
+
+def share_cameras(file: Path, cameras: Sequence[str], inviter: str, node: str) -> None:
+    """Lists *node* for those *cameras* that *file* still has, and makes its agent reload. Raises
+    EdgeError."""
+
+    def add_node(document: tomlkit.TOMLDocument) -> None:
+        tables = document.get("cameras", {})
+        for name in cameras:
+            if name not in tables:
+                continue
+            if not tables[name].get("nodes"):
+                tables[name]["nodes"] = [inviter, node]
+            elif node not in tables[name]["nodes"]:
+                tables[name]["nodes"].append(node)
+
+    edit_config(file, add_node)
+    reload_agent(file)
+
+
+def _add_cluster_table(keys: dict[str, Any], document: tomlkit.TOMLDocument) -> None:
+    listen = _free_address()
+    document["cluster"] = keys if listen == _DEFAULT_LISTEN else keys | {"listen": listen}
+
+
+def _free_address() -> str:
+    """Returns the default of ``[cluster] listen``, or another port if that one is in use."""
+    host, _, first_port = _DEFAULT_LISTEN.rpartition(":")
+    for choice in range(_PORT_CHOICES):
+        port = int(first_port) + choice * _PORT_STEP
+        try:
+            socket.create_server((host, port)).close()
+        except OSError:
+            continue
+        else:
+            return f"{host}:{port}"
+    return _DEFAULT_LISTEN
+
+
+def _check_owner(file: Path) -> None:
+    check_editable(file)
+    if file.stat().st_uid != os.geteuid():
+        raise UsageError(
+            f"{file} belongs to another user, whose node could not read the keys that this command "
+            "writes; run it as that user, without sudo"
+        )
+
+
+def _site_folder(config: Config) -> Path:
+    return state_directory(config.node).absolute() / SITE_FOLDER
+
+
+def _member_name(config: Config) -> str:
+    return node_name(config.node).replace(".", "-")[:50]
+
+
+def _has_joined_before(folder: Path) -> str:
+    return (
+        f"this machine has the keys of a cluster in {folder}. To leave that cluster, delete the "
+        "folder; for a second node on this machine, set another state under [node]"
+    )
