@@ -14,6 +14,7 @@ from edgesdk.runtime.node_spec import node_name, state_directory
 if TYPE_CHECKING:
     from edgesdk.config import CameraConfig
     from edgesdk.runtime import Node
+    from edgesdk.support.snapshot import OwnerPeriod
 
 
 class CameraAccess:
@@ -65,6 +66,14 @@ class CameraAccess:
             return ""
         rule = f'stay on their {camera.frames} (frames = "{camera.frames}")'
         return f"The frames of {camera.title or folder} {rule}. {remedy}"
+
+    def shared_cameras(self) -> list[str]:
+        return [] if self._node is None else list(self._node.pipeline_manager.shared)
+
+    def duplicate_periods(self) -> list[OwnerPeriod]:
+        """Returns when the node ran a shared camera that another node ran too, and kept."""
+        periods = () if self._node is None else self._node.host.owner_periods()
+        return [period for period in periods if period.is_duplicate]
 
     def recipients(self, folder: Path) -> list[tuple[str, str, int]]:
         """Returns name, host and port of the peers that may have the video in a camera's *folder*;

@@ -5,7 +5,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from edgesdk.history.events.index import EventRow
 from edgesdk.history.operations import NodeEvents
+
+# The longest pause in a track whose camera is handed over, with the difference between two clocks.
+_HANDOVER_US = 3_000_000
 
 
 def merge_events(
@@ -21,8 +25,10 @@ def merge_events(
     for node, page in pages.items():
         for event in page.events:
             event.node = node  # a peer cannot speak for another
-            if after is None or event.position >= after:
+            if not _is_duplicate(event, pages):
                 events.append(event)
+    events = _with_tracks_joined(events, pages)
+    events = [event for event in events if after is None or event.position >= after]
     events.sort(key=lambda event: event.position, reverse=True)
     if len(events) > limit:
         del events[limit:]
@@ -33,14 +39,50 @@ def merge_events(
         "next": after and f"{after[0]}:{after[1]}",
         "labels": sorted({label for page in pages.values() for label in page.labels}),
         "zones": sorted({zone for page in pages.values() for zone in page.zones or ()}),
-        "cameras": [
-            {"node": node, "name": name, "title": title}
-            for node, page in pages.items()
-            for name, title in (page.cameras or {}).items()
-        ],
+        "cameras": _cameras(pages),
         "nodes": sorted(node for node, page in pages.items() if page.cameras is not None),
         "absent": absent,
         "notes": [
             f"{node}: {note[:500]}" for node, page in pages.items() for note in page.notes[:5]
         ],
     }
+
+
+def _is_duplicate(event: EventRow, pages: Mapping[str, NodeEvents]) -> bool:
+    """Returns whether another node, which has answered, ran the camera too and kept it."""
+    for period in pages[event.node].duplicates:
+        is_inside = period.start_ms <= event.start_us // 1000 <= period.end_ms
+        if is_inside and period.camera == event.camera and period.node in pages:
+            return event.camera in (pages[period.node].cameras or ())
+    return False
+
+
+def _with_tracks_joined(events: list[EventRow], pages: Mapping[str, NodeEvents]) -> list[EventRow]:
+    """Returns *events* with one for each track that a handover has split."""
+    joined = []
+    latest: dict[tuple[str, str, int], tuple[EventRow, str]] = {}  # with the node of its last part
+    for event in sorted(events, key=lambda event: event.position):
+        if event.kind != "track" or event.camera not in pages[event.node].shared:
+            joined.append(event)
+            continue
+
+        key = event.camera, event.app, event.track
+        first, node = latest.get(key, (event, event.node))
+        if node != event.node and abs(event.start_us - first.end_us) < _HANDOVER_US:
+            first.end_us = max(first.end_us, event.end_us)
+            first.zones = sorted({*first.zones, *event.zones})
+        else:
+            first = event
+            joined.append(event)
+        latest[key] = first, event.node
+    return joined
+
+
+def _cameras(pages: Mapping[str, NodeEvents]) -> list[dict[str, str]]:
+    """Lists the cameras of all nodes, and a shared one once."""
+    cameras: dict[tuple[str, str], dict[str, str]] = {}
+    for node, page in pages.items():
+        for name, title in (page.cameras or {}).items():
+            key = name, "" if name in page.shared else node
+            cameras.setdefault(key, {"node": node, "name": name, "title": title})
+    return list(cameras.values())

@@ -25,6 +25,7 @@ from edgesdk.history.events.index import (
 from edgesdk.history.events.summary import PEAK_US, Box, highest
 from edgesdk.history.frame_details import FrameDetails
 from edgesdk.history.store.archive import Archive
+from edgesdk.support.snapshot import OwnerPeriod
 from edgesdk.support.time_units import HOUR, SECOND
 
 if TYPE_CHECKING:
@@ -40,7 +41,7 @@ _Time = Annotated[float, msgspec.Meta(ge=0, le=1 << 42)]
 _Share = Annotated[float, msgspec.Meta(ge=0, le=1)]
 
 
-class _Body(msgspec.Struct, frozen=True, kw_only=True):
+class OperationBody(msgspec.Struct, frozen=True, kw_only=True):
     """Holds the arguments of all operations but ``events``. *at* is a time or a period's start."""
 
     camera: _Name = ""
@@ -69,6 +70,8 @@ class NodeEvents(msgspec.Struct):
 
     *cameras* maps the names of those with stored data to their titles. It is None if the node has
     no history. *zones* is None in the replies of releases that ignore the filter by zone.
+    *shared* names the cameras that have ``nodes``, and *duplicates* the periods in which the node
+    ran one at the same time as the node that kept it.
     """
 
     events: Annotated[list[EventRow], msgspec.Meta(max_length=MAX_EVENTS)] = []
@@ -77,6 +80,8 @@ class NodeEvents(msgspec.Struct):
     notes: list[str] = []
     cameras: dict[_Name, _Name] | None = None
     zones: list[_Name] | None = None
+    shared: list[_Name] = []
+    duplicates: list[OwnerPeriod] = []
 
 
 class HistoryOperations:
@@ -98,11 +103,12 @@ class HistoryOperations:
         None for this node's own UI.
         """
         frames = self._frames
-        of_camera: dict[str, Callable[[_Body], Any]] = {
+        of_camera: dict[str, Callable[[OperationBody], Any]] = {
             "image": lambda b: frames.image(b.camera, b.at_ns),
             "thumbnail": lambda b: frames.thumbnail(b.camera, b.at_ns, b.box),
             "moment": lambda b: frames.frame_outputs(b.camera, b.at_ns),
             "why": lambda b: frames.trace(b.camera, b.at_ns, b.place),
+            "locate": self._locate,
             "overlay": self._overlay,
             "playback": lambda b: self._clips.playback(b.camera, b.at_ns, b.codecs, seek=b.seek),
             "export": self._export,
@@ -112,7 +118,7 @@ class HistoryOperations:
             self._archive.check_version()
             if operation == "events":
                 return self._events(converted(body, EventQuery), caller)
-            request = converted(body, _Body)
+            request = converted(body, OperationBody)
             if operation == "timeline":
                 return self._timeline(request.at_ns, request.until_ns, caller)
             if operation not in of_camera:
@@ -155,7 +161,8 @@ class HistoryOperations:
                     events[index].video = "private" if is_private else "recorded"
         labels, zones = bounded_names(page.labels), bounded_names(page.zones)
         notes = list(dict.fromkeys(page.notes))[:5]
-        return NodeEvents(page.events, page.next, labels, notes, titles, zones)
+        shared, duplicates = self._access.shared_cameras(), self._access.duplicate_periods()
+        return NodeEvents(page.events, page.next, labels, notes, titles, zones, shared, duplicates)
 
     def _timeline(self, start_ns: int, end_ns: int, caller: str | None) -> Mapping[str, Any]:
         """Returns each camera's recorded periods, and its object counts per time step."""
@@ -188,13 +195,18 @@ class HistoryOperations:
             "complete": is_complete,
         }
 
-    def _overlay(self, body: _Body) -> Any:
+    def _locate(self, body: OperationBody) -> float | None:
+        """Returns the time at which a playback would begin."""
+        start_ns = self._archive.playback_start(body.camera, body.at_ns, seek=body.seek)
+        return None if start_ns is None else start_ns / 1e6
+
+    def _overlay(self, body: OperationBody) -> Any:
         with suppress(HistoryError):  # the video plays anyway, and the frame's note has the reason
             end_ns = min(body.until_ns, body.at_ns + _OVERLAY_NS)
             return self._frames.overlay(body.camera, body.at_ns, end_ns)
         return {}
 
-    def _export(self, body: _Body) -> Any:
+    def _export(self, body: OperationBody) -> Any:
         def overlay(start_ns: int, end_ns: int) -> Any:
             return self._frames.overlay(body.camera, start_ns, end_ns + SECOND)
 
@@ -205,10 +217,10 @@ class HistoryOperations:
 def checked_body(body: Any) -> Any:
     """Returns the arguments of an operation but ``events``, fit to be sent to a peer. Raises
     UsageError."""
-    return msgspec.to_builtins(converted(body, _Body))
+    return msgspec.to_builtins(converted(body, OperationBody))
 
 
-def converted(data: Any, kind: type[Any]) -> Any:
+def converted(data: Any, kind: Any) -> Any:
     """Returns untrusted *data* as the struct *kind*. Raises UsageError."""
     try:
         return msgspec.convert(data, kind, strict=False)

@@ -21,11 +21,12 @@ if TYPE_CHECKING:
     from edgesdk.graph.plan import ExecutionPlan
     from edgesdk.history.camera_access import CameraAccess
     from edgesdk.history.operations import HistoryOperations
+    from edgesdk.history.shared_recordings import SharedRecordings
     from edgesdk.history.store.archive import Archive
     from edgesdk.runtime import Node
 
 _VERB = "history.view"
-_TIMEOUTS = {"events": 6.0, "export": 300.0}
+_TIMEOUTS = {"events": 6.0, "export": 300.0, "locate": 3.0, "timeline": 8.0}
 _TIMEOUT_SECONDS = 30.0
 _NO_HISTORY = "this node stores no results; set path in a [history] table"
 _NO_ZONES = "its release cannot filter by zone; upgrade it"
@@ -55,6 +56,7 @@ class HistoryPage:
         self._peers: Any = node and getattr(node.inference.member, "peer_requests", None)
         self._lock = threading.Lock()
         self._loaded: tuple[CameraAccess, HistoryOperations | None] | None = None
+        self._shared_recordings: SharedRecordings | None = None
 
     @property
     def has_history(self) -> bool:
@@ -62,13 +64,35 @@ class HistoryPage:
         return self._root is not None
 
     def call(self, operation: str, body: Mapping[str, Any], node: str = "") -> Any:
-        """Runs *operation* on *node*, by default this one; ``events`` on all. ``csv`` returns
-        the chunks of a local query's result. Raises EdgeError."""
+        """Runs *operation* on *node*, by default this one; ``events`` on all, and that of a shared
+        camera wherever it was recorded. ``csv`` returns the chunks of a local query's result.
+        Raises EdgeError."""
         if operation == "events":
             return self._events(body)
         if operation == "csv":
             return self._csv(body["sql"])
-        if node in ("", self._load()[0].node):
+
+        access = self._load()[0]
+        node = node or access.node
+        shared = access.shared_cameras()
+        if operation == "timeline" and shared:
+            return self._shared().timeline(body, node)
+        if operation != "thumbnail" and body.get("camera") in shared:  # an event names its node
+            return self._shared().run(operation, body, node)
+        return self._ask(node, operation, body)
+
+    def _shared(self) -> SharedRecordings:
+        from edgesdk.history.shared_recordings import SharedRecordings
+
+        assert self._node is not None
+        name = self._load()[0].node
+        with self._lock:
+            if self._shared_recordings is None:
+                self._shared_recordings = SharedRecordings(self._node, name, self._ask)
+            return self._shared_recordings
+
+    def _ask(self, node: str, operation: str, body: Mapping[str, Any]) -> Any:
+        if node == self._load()[0].node:
             return self._run(operation, body, None)
         if self._peers is None:
             raise UsageError(f"there is no node {node[:80]!r}: this node is not in a cluster")
@@ -185,6 +209,7 @@ class HistoryPage:
         from edgesdk.history.cluster_events import merge_events
         from edgesdk.history.events.index import EventQuery
         from edgesdk.history.operations import NodeEvents, converted
+        from edgesdk.history.shared_periods import missing_periods
 
         query, own = converted(body, EventQuery), self._load()[0].node
         request = {"operation": "events", "body": msgspec.to_builtins(query)}
@@ -206,4 +231,8 @@ class HistoryPage:
                 absent[node] = _NO_ZONES
             else:
                 pages[node] = page
-        return merge_events(pages, absent, query.limit, own)
+
+        periods = () if self._node is None else self._node.host.owner_periods()
+        span = query.start_us / 1000, query.end_us / 1000
+        missing = missing_periods(periods, absent, query.camera, span)
+        return {**merge_events(pages, absent, query.limit, own), "missing": missing}

@@ -19,7 +19,7 @@ from edgesdk.support.verbs import Verb
 if TYPE_CHECKING:
     from edgesdk.cluster.member import Member
     from edgesdk.runtime import Node
-    from edgesdk.support.snapshot import HistogramView
+    from edgesdk.support.snapshot import HistogramView, PeerCameraView
 
 # Any number of open pages then cost the peers the same.
 _REUSE_S = 2.0
@@ -59,6 +59,7 @@ class ClusterOverview(NodeService):
         self._node = node
         self._member = member
         self._pool_latency = pool_latency
+        self.peer_cameras: PeerCameraView | None = None
         self._log = ActivityLog()
         self._diagnoses = CameraDiagnoses()
         self._recording, self._collecting = threading.Lock(), threading.Lock()
@@ -139,6 +140,8 @@ class ClusterOverview(NodeService):
         if start:
             if now.state == "streaming":  # many cameras allow only one or two connections
                 raise UsageError(f"camera {camera} is streaming, so it is not tested")
+            if now.state == "standby":
+                raise UsageError(f"camera {camera} runs on another node, so it is not tested")
             self._diagnoses.start(camera, configured.uri)
         return self._diagnoses.state(camera, configured.uri)
 

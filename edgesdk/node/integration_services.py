@@ -58,8 +58,9 @@ class PoolService(NodeService):
 class HomeAssistantService(NodeService):
     """Publishes the node of *agent* to Home Assistant, once a broker is configured."""
 
-    def __init__(self, agent: Agent) -> None:
+    def __init__(self, agent: Agent, member: Member | None) -> None:
         self._agent = agent
+        self._cluster = "" if member is None else member.credentials.fingerprint
         self._link = self._create_link()  # now, so that it sees the first results
 
     def start(self) -> None:
@@ -88,4 +89,4 @@ class HomeAssistantService(NodeService):
             return None
         from edgesdk.integrations.home_assistant.link import HomeAssistantLink
 
-        return HomeAssistantLink(node)
+        return HomeAssistantLink(node, self._cluster)

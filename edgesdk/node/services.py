@@ -28,7 +28,7 @@ from edgesdk.runtime.agent import Agent
 from edgesdk.runtime.models.manager import Progress
 from edgesdk.runtime.node_spec import state_directory
 from edgesdk.runtime.service import NodeHost, NodeService
-from edgesdk.support.snapshot import MembershipView, PoolView, SharedCameraView
+from edgesdk.support.snapshot import MembershipView, OwnerPeriod, PoolView, SharedCameraView
 
 if TYPE_CHECKING:
     from edgesdk.cluster.member import Member
@@ -89,7 +89,7 @@ class NodeServices(NodeHost):
         """Returns the services in the order in which they start. They close in reverse."""
         agent, node, member = self.agent, self.agent.node, self._member
         self._pool = PoolService(node, member)
-        self._home_assistant = HomeAssistantService(agent)
+        self._home_assistant = HomeAssistantService(agent, member)
         overview = ClusterOverview(node, member, self._pool.latency)
         self.web = WebListeners(node, overview)
 
@@ -97,8 +97,11 @@ class NodeServices(NodeHost):
         if member is not None:
             from edgesdk.deployment.service import DeploymentService
             from edgesdk.integrations.clients.server import ClientServer
+            from edgesdk.node.peer_cameras import PeerCameras
 
+            overview.peer_cameras = peer_cameras = PeerCameras(node, member)
             services += [
+                peer_cameras,
                 ClientServer(node, member),
                 DeploymentService(agent, member.credentials, member.peers, self.source.probe),
             ]
@@ -174,6 +177,9 @@ class NodeServices(NodeHost):
 
     def shared_cameras(self) -> Mapping[str, SharedCameraView]:
         return {} if self._sharing is None else self._sharing.reports.cameras
+
+    def owner_periods(self) -> Sequence[OwnerPeriod]:
+        return () if self._sharing is None else self._sharing.reports.owner_log.periods()
 
     def sharing_warnings(self) -> tuple[str, ...]:
         return () if self._sharing is None else self._sharing.warnings

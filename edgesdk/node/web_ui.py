@@ -57,7 +57,7 @@ class WebParts:
             return HttpServer(make_monitoring_app(node, access), address, exposed=True)
         from edgesdk.node.web.remote import make_remote_app
 
-        hub = PreviewHub(node)
+        hub = PreviewHub(node, self._cluster.peer_cameras)
         routes = node_routes(node, hub, self._history, self._cluster)
         app = make_remote_app(routes, self._accounts, access.token, web.behind)
         tls = None if web.behind else self.tls(web)

@@ -10,7 +10,7 @@ if TYPE_CHECKING:
     from edgesdk.cluster.transport.endpoint import Peer
     from edgesdk.config import Config
     from edgesdk.sinks import Sink
-    from edgesdk.support.snapshot import MembershipView, PoolView, SharedCameraView
+    from edgesdk.support.snapshot import MembershipView, OwnerPeriod, PoolView, SharedCameraView
     from edgesdk.support.verbs import Verb
 
 
@@ -77,6 +77,10 @@ class NodeHost:
     def shared_cameras(self) -> Mapping[str, SharedCameraView]:
         """Returns who runs each camera that has ``nodes``."""
         return {}
+
+    def owner_periods(self) -> Sequence[OwnerPeriod]:
+        """Returns who has run those cameras when."""
+        return ()
 
     def sharing_warnings(self) -> tuple[str, ...]:
         """Returns a warning for each shared camera that nobody runs, or whose entry is unusable."""

@@ -57,12 +57,15 @@ class Coordinator:
     Attributes:
         cameras: The listed nodes of each camera that this node could run.
         roles: Its role for each of those that list it.
+        duplicates: The cameras that it has yielded to another owner, with that one's name and the
+            time since when both ran it. Its user removes them.
     """
 
     def __init__(self, node: str, now_ns: int) -> None:
         self.node = node
         self.cameras: Mapping[str, tuple[str, ...]] = {}
         self.roles: dict[str, CameraRole] = {}
+        self.duplicates: list[tuple[str, str, int]] = []
         self.is_leaving = False
         self._peers: dict[str, _Peer] = {}
         self._ratios = CostRatios()
@@ -156,6 +159,9 @@ class Coordinator:
             self.roles[camera] = next_role(role, situation)
             if not role.state.is_open and self.roles[camera].state.is_open:
                 self._note_giver(claims, now_ns)
+            if role.state is ClaimState.RUNNING and not self.roles[camera].state.is_open:
+                for winner, claim in owners_among(claims).items():
+                    self.duplicates.append((camera, winner, max(role.since_ns, claim.since_ns)))
         if self.is_leaving:
             self._offer_all(now_ns)
 
@@ -232,7 +238,7 @@ class Coordinator:
         claims = self.claims_on(camera, now_ns)
         owners = owners_among(claims)
         if self.runs(camera):
-            return SharedCameraView(self.node)
+            return SharedCameraView(self.node, is_reporter=True)
         if owners:
             return SharedCameraView(min(owners, key=lambda node: owners[node].since_ns))
 
@@ -241,7 +247,8 @@ class Coordinator:
             states[self.node] = self.roles[camera].state
         if states and ClaimState.UNREACHABLE not in states.values():
             return SharedCameraView()
-        return SharedCameraView(problem=_nobody_runs(self.cameras[camera], states))
+        problem = _nobody_runs(self.cameras[camera], states)
+        return SharedCameraView(problem=problem, is_reporter=min(states, default="") == self.node)
 
     def others_without_owner(self, now_ns: int) -> dict[str, str]:
         """Returns why nobody runs each camera that only this node's peers share."""

@@ -76,6 +76,7 @@ def import_camera(node: Node, handover: Handover) -> None:
 
     feed = node.feeds.get(camera)
     if feed is not None:
+        feed.has_predecessor = True
         restore(feed.pipeline.graph, states_of(handover.states, now_ns))
         for stage in feed.pipeline.graph.stages.values():
             # A counter's own totals date from its last frame, and may have been reset since.

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Mapping
+from pathlib import Path
 from typing import TYPE_CHECKING
 
+from edgesdk.cluster.pki.authority import SITE_FOLDER
 from edgesdk.sharing.coordinator import Coordinator
+from edgesdk.sharing.owner_log import OwnerLog
 from edgesdk.support.snapshot import SharedCameraView
 from edgesdk.support.time_units import SECOND
 
@@ -23,10 +26,11 @@ _REVOKED = SharedCameraView(problem="this node was removed from the cluster, and
 class SharingReports:
     """Holds the latest view of the shared cameras of *member*, and logs its changes.
 
-    Any thread may read its attributes, which are replaced, never mutated.
+    *state* is the node's state folder. Any thread may read its attributes.
     """
 
-    def __init__(self, member: Member) -> None:
+    def __init__(self, member: Member, state: Path) -> None:
+        self.owner_log = OwnerLog(state / SITE_FOLDER / "owners.json")
         self.cameras: Mapping[str, SharedCameraView] = {}
         self.warnings: tuple[str, ...] = ()
         self._member = member
@@ -36,9 +40,7 @@ class SharingReports:
         views = {}
         for camera in coordinator.cameras:
             views[camera] = _REVOKED if is_revoked else coordinator.view(camera, now_ns)
-            owner = views[camera].owner
-            if owner and owner != self.cameras.get(camera, SharedCameraView()).owner:
-                log.info("camera %s runs on %s", camera, owner)
+        self._note_owners(coordinator, views, now_ns)
 
         problems = {camera: view.problem for camera, view in views.items() if view.problem}
         problems |= coordinator.others_without_owner(now_ns)
@@ -49,6 +51,23 @@ class SharingReports:
                 log.warning("%s", warning)
         self.cameras = views
         self.warnings = tuple(warnings)
+
+    def _note_owners(
+        self, coordinator: Coordinator, views: Mapping[str, SharedCameraView], now_ns: int
+    ) -> None:
+        while coordinator.duplicates:
+            camera, winner, since_ns = coordinator.duplicates.pop()
+            self.owner_log.note_duplicate(camera, winner, now_ns - since_ns)
+
+        nobody = SharedCameraView()
+        for camera in views.keys() | self.cameras.keys():
+            owner = views.get(camera, nobody).owner
+            if owner == self.cameras.get(camera, nobody).owner:
+                continue
+            role = coordinator.claims_on(camera, now_ns).get(owner) or coordinator.roles.get(camera)
+            self.owner_log.note_owner(camera, owner, 0 if role is None else now_ns - role.since_ns)
+            if owner:
+                log.info("camera %s runs on %s", camera, owner)
 
     def _unclaimed_warnings(self, coordinator: Coordinator, now_ns: int) -> list[str]:
         """Warns of listed nodes that are connected, but have claimed nothing for long."""

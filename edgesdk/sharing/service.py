@@ -13,6 +13,7 @@ import msgspec
 
 from edgesdk.balance.messages import CLAIMS_KIND
 from edgesdk.capture import CameraState
+from edgesdk.config import state_directory
 from edgesdk.errors import EdgeError, MalformedMessage, UsageError
 from edgesdk.runtime.accounting.totals import Total, TotalName
 from edgesdk.runtime.service import NodeService
@@ -66,7 +67,7 @@ class CameraSharing(NodeService):
         self._meter = CostMeter(node)
         self._switcher = CameraSwitcher(node)
         self._dialer = NeighbourDialer(member, self._listed_nodes)
-        self.reports = SharingReports(member)
+        self.reports = SharingReports(member, state_directory(node.config.node))
 
         self._in_handover: set[str] = set()
         self._owners_progress: dict[TotalName, tuple[int, int]] = {}
@@ -104,6 +105,7 @@ class CameraSharing(NodeService):
                 self._coordinator.is_leaving = True
             self._announce_soon()
             self._has_left.wait(_LEAVE_S)
+            self.reports.owner_log.save()
         self._is_closed = True
         self._woken.set()
         self._switcher.close()
@@ -178,9 +180,9 @@ class CameraSharing(NodeService):
             coordinator.step(self._streaming_cameras(), now_ns)
             coordinator.spread(self._meter.measured, now_ns)
 
+        self.reports.update(coordinator, now_ns, is_revoked=is_revoked)  # before cameras close
         self._apply_roles(now_ns)
         self._announce(now_ns)
-        self.reports.update(coordinator, now_ns, is_revoked=is_revoked)
         if coordinator.is_leaving and not self._has_offers():
             self._has_left.set()
 

@@ -9,12 +9,13 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Literal, Protocol
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Protocol
 
 import msgspec
 
 from edgesdk.support.records import (
     ApplicationSummary,
+    CameraFrames,
     CameraState,
     EmulatedTimes,
     Placed,
@@ -78,10 +79,27 @@ class CameraView(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class SharedCameraView(msgspec.Struct, frozen=True):
-    """Names the node that runs a shared camera. *problem* explains why none does."""
+    """Names the node that runs a shared camera. *problem* explains why none does.
+
+    One node *is_reporter* of the camera's state to others: its owner, if it has one.
+    """
 
     owner: str = ""
     problem: str = ""
+    is_reporter: bool = False
+
+
+class OwnerPeriod(msgspec.Struct, frozen=True, array_like=True):
+    """Holds a period, in UTC milliseconds, in which *node* ran a shared *camera*.
+
+    If it *is_duplicate*, this node ran the camera too, and then gave way.
+    """
+
+    camera: str
+    node: str
+    start_ms: int
+    end_ms: int
+    is_duplicate: bool = False
 
 
 class DeviceView(msgspec.Struct, frozen=True, kw_only=True):
@@ -322,6 +340,11 @@ class NodeSnapshot(msgspec.Struct, frozen=True, kw_only=True):
     fallbacks: tuple[str, ...] = ()
     publish_error: str = ""
 
+    def frames_of(self, camera: str) -> dict[str, CameraFrames]:
+        """Returns the counts and outputs of each application that has run on *camera*."""
+        applications = self.applications.items()
+        return {app: each.cameras[camera] for app, each in applications if camera in each.cameras}
+
     def slow_analyses(self) -> tuple[str, ...]:
         """Returns a warning, with its cause and remedy, for each application and camera that is
         analysed at well under its configured rate."""
@@ -427,11 +450,48 @@ class HistoryView(Protocol):
         ...
 
 
+class PreviewStyle(NamedTuple):
+    """large: use full-screen resolution. regions: draw the detectors' regions."""
+
+    large: bool = False
+    regions: bool = False
+
+
+class PeerImage(NamedTuple):
+    """Holds a JPEG that a peer has drawn. *capture_utc_ns* is None for a placeholder."""
+
+    jpeg: bytes
+    capture_utc_ns: int | None
+
+
+class PeerCameraView(Protocol):
+    """Defines the web UI's interface to the cameras that peers run. Thread-safe.
+
+    A camera's *key* is ``NAME@NODE``, or its name if this node shares it.
+    """
+
+    def cameras(self) -> Any:
+        """Returns their status, and the nodes that did not answer. It may take seconds."""
+
+    def preview_keys(self) -> list[str]:
+        """Returns the keys in the last result of :meth:`cameras`."""
+
+    def node_of(self, key: str) -> str:
+        """Returns the peer that runs the camera; empty if none does."""
+
+    def image(self, key: str, style: PreviewStyle) -> PeerImage | None:
+        """Returns the newest image that has arrived, and requests the next. Never blocks."""
+
+
 class ClusterView(Protocol):
     """Defines the cluster interface of the web UI. Thread-safe; calls may take seconds.
 
     Return values are JSON-compatible. An EdgeError's message is suitable for the user.
     """
+
+    @property
+    def peer_cameras(self) -> PeerCameraView | None:
+        """Returns the peers' cameras; None outside a cluster."""
 
     def activity(self) -> Any:
         """Returns the last hour of this node and its peers, and the nodes that did not answer."""

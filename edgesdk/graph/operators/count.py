@@ -59,6 +59,11 @@ class CountedBefore:
         if not self._frames:
             self._objects = objects
 
+    def expect_none(self) -> None:
+        """Exempts nothing from now on, because the counter knows its objects by their track ids."""
+        self._objects = 0
+        self._frames = max(1, self._frames)
+
     def remove_from(self, tracks: list[int], info: FrameInfo, context: TrackContext) -> list[int]:
         """Returns those of the next frame's new *tracks* that were not counted before."""
         if not self._frames:
@@ -105,6 +110,7 @@ class TrackCount:
         imported = read_state(state, _CountState)
         self._memory.restore([(*track, None) for track in imported.tracks], ahead_ns)
         self.totals = {"total": imported.total}
+        self.counted_before.expect_none()
 
     def step(
         self, tracks: Detections, info: FrameInfo, context: TrackContext = NO_CONTEXT
@@ -245,6 +251,7 @@ class ZoneCount:
         imported = read_state(state, _ZoneState)
         self._memory.restore(imported.tracks, ahead_ns)
         self.totals = {"total": imported.total}
+        self.counted_before.expect_none()
 
     def step(
         self, tracks: Detections, info: FrameInfo, context: TrackContext = NO_CONTEXT

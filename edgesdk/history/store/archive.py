@@ -141,6 +141,13 @@ class Archive:
             (max(a, start_ns), min(b, end_ns)) for a, b in merged if a < end_ns and b >= start_ns
         ]
 
+    def playback_start(self, camera: str, utc_ns: int, *, seek: bool) -> int | None:
+        """Returns the time of the first frame from *utc_ns* on or, with *seek*, of the nearest."""
+        if seek:
+            return self.nearest(camera, utc_ns)
+        later = self.indexes(camera, utc_ns, 1 << 62)
+        return next((int(rows["utc_ns"].min()) for _, rows in later), None)
+
     def indexes(
         self, camera: str, start_ns: int, end_ns: int
     ) -> Iterator[tuple[Hour, NDArray[np.void]]]:

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import av
 import numpy as np
 
-from edgesdk.capture.recording.files import video_name
+from edgesdk.capture.recording.files import FRAME_ROW, video_name
 from edgesdk.errors import CaptureError, HistoryError, UsageError
 from edgesdk.history.store.archive import Archive
 from edgesdk.history.video.clip_encoder import CLOCK, ClipEncoder
@@ -29,6 +29,7 @@ PLAYABLE = ("h264", "hevc", "av1", "vp9")
 """The codecs that ordinary players accept in MP4."""
 
 _GAP_US = 2_000_000
+_USUAL_STEP_US = 100_000
 _CONTEXT_NS = 60 * SECOND  # of the index around a clip, which may begin at an earlier key frame
 _MP4 = {"movflags": "faststart", "video_track_timescale": str(CLOCK.denominator)}
 
@@ -97,7 +98,7 @@ def find_segments(archive: Archive, camera: str, start_ns: int, end_ns: int) -> 
             if not len(part):
                 continue
             first, times = part[0], part["file_us"].astype(np.int64)
-            step_us = 1e6 / first["rate"] if 0.1 <= first["rate"] <= 1000 else 1e5
+            step_us = 1e6 / first["rate"] if 0.1 <= first["rate"] <= 1000 else _USUAL_STEP_US
             step_us = max(1, int(np.median(np.diff(times)) if len(times) > 1 else step_us))
             segments.append(
                 VideoSegment(
@@ -119,6 +120,29 @@ def find_segments(archive: Archive, camera: str, start_ns: int, end_ns: int) -> 
             f"{format_time(end_ns)}: {hint}"
         )
     return sorted(segments, key=lambda segment: segment.times.captured_us(segment.first_us))
+
+
+def segment_of_clip(file: Path, marks: Sequence[tuple[float, float]]) -> VideoSegment:
+    """Returns all of a clip that :func:`write_clip` wrote with these *marks*, as a part of another
+    one. Raises HistoryError."""
+    try:
+        with open_video(file) as (video, stream):
+            size = stream.codec_context.width, stream.codec_context.height
+            stamps = [packet.pts for packet in video.demux(stream) if packet.pts is not None]
+            file_us = np.sort([max(0, _microseconds(pts, stream.time_base)) for pts in stamps])
+    except (CaptureError, av.error.FFmpegError) as error:
+        raise HistoryError(f"a part of the clip cannot be read: {error}") from None
+    if not len(file_us):
+        raise HistoryError("a part of the clip has no frames")
+
+    # Without its gaps, which the clip has closed up already.
+    start_s, start_ms = marks[0]
+    rows = np.zeros(len(file_us), FRAME_ROW)
+    rows["file_us"] = file_us
+    rows["utc_ns"] = rows["mono_ns"] = 1000 * (file_us + round(start_ms * 1e3 - start_s * 1e6))
+    step_us = max(1, int(np.median(np.diff(file_us)))) if len(file_us) > 1 else _USUAL_STEP_US
+    first_us, end_us = int(file_us[0]), int(file_us[-1]) + step_us
+    return VideoSegment(file, FrameTimes(rows), first_us, end_us, step_us, size)
 
 
 def stream_format(segment: VideoSegment) -> tuple[str, int, int, bytes] | None:

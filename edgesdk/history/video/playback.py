@@ -25,7 +25,10 @@ _COPIED_US = 10_000_000  # a copy ends with the first segment that reaches this 
 # The first transcoded clip is short and small, so that playback starts soon.
 _FIRST_TRANSCODED_US, _TRANSCODED_US = 1_500_000, 4_000_000
 _FIRST_SIDE, _SIDE = 960, 1280
-_EXPORT_NS, _EXPORT_BYTES, _EXPORT_SECONDS = HOUR, 512 << 20, 240.0
+_EXPORT_NS = HOUR
+EXPORT_BYTES = 512 << 20
+_EXPORT_SECONDS = 240.0
+_EXPORT_NICE = 10
 _HELD_CLIPS, _HELD_BYTES, _HELD_SECONDS = 32, 768 << 20, 600.0
 _WAIT_SECONDS = 15.0
 _USE_COMMAND = "choose a shorter period, or run edgesdk export on the node"
@@ -45,73 +48,21 @@ class _OpenClip:
         return not all(map(os.path.exists, self._sources))
 
 
-class ClipStore:
-    """Cuts clips from *archive* into temporary files. Thread-safe.
+class HeldClips:
+    """Writes clips to temporary files. Thread-safe.
 
-    Only the first clip of a playback runs at normal priority.
     Clips expire ten minutes after their last use, and with their recordings. Methods raise
     UsageError and HistoryError.
     """
 
-    def __init__(self, archive: Archive) -> None:
-        self._archive = archive
-        self._players, self._exports = threading.Semaphore(2), threading.Semaphore(1)
+    def __init__(self) -> None:
         self._lock = threading.Lock()
         self._open_clips: dict[str, _OpenClip] = {}
         self._timer: threading.Timer | None = None
 
-    def playback(
-        self, camera: str, utc_ns: int, codecs: Sequence[str], *, seek: bool
-    ) -> dict[str, Any] | None:
-        """Returns a short clip without gaps, in one of *codecs* or in H.264; None at the end of the
-        recordings.
-
-        It begins at the first frame from *utc_ns* on or, with *seek*, at the nearest one.
-        ``next_ms`` is where the following clip begins.
-        """
-        if seek:
-            nearest_ns = self._archive.nearest(camera, utc_ns)
-        else:
-            later = self._archive.indexes(camera, utc_ns, 1 << 62)
-            nearest_ns = next((int(rows["utc_ns"].min()) for _, rows in later), None)
-        if nearest_ns is None:
-            return None
-        stretch = find_segments(self._archive, camera, nearest_ns, nearest_ns + _WINDOW_NS)
-        segments = _first_stretch(stretch, codecs, _FIRST_TRANSCODED_US if seek else _TRANSCODED_US)
-        if not self._players.acquire(timeout=_WAIT_SECONDS):
-            raise UsageError("the node is busy with other clips; try again")
-        try:
-            nice, side = (0, _FIRST_SIDE) if seek else (5, _SIDE)
-            clip = self._cut(camera, segments, nice, codecs=codecs, preview=side)
-        finally:
-            self._players.release()
-        # Just after the last frame, because the next may have arrived in the same burst.
-        last = segments[-1]
-        next_ms = last.times.last_captured_us(last.end_us - last.step_us // 2) / 1000 + 1
-        return {**clip, "start_ms": nearest_ns / 1e6, "next_ms": next_ms}
-
-    def export(
-        self, camera: str, start_ns: int, end_ns: int, overlay: Callable[[int, int], Any] | None
-    ) -> dict[str, Any]:
-        """Returns the clip of a period, as ``edgesdk export`` writes it."""
-        if not 0 < end_ns - start_ns <= _EXPORT_NS:
-            raise UsageError(f"a download must end after its start, within an hour; {_USE_COMMAND}")
-        segments = find_segments(self._archive, camera, start_ns, end_ns)
-        size = 0
-        for segment in segments:
-            with suppress(OSError):
-                size += segment.path.stat().st_size
-        if size > _EXPORT_BYTES:
-            raise UsageError(
-                f"that is {format_size(size)} of video, and downloads are limited to "
-                f"{format_size(_EXPORT_BYTES)}; {_USE_COMMAND}"
-            )
-        if not self._exports.acquire(blocking=False):
-            raise UsageError("the node is preparing another download; try again when it is done")
-        try:
-            return self._cut(camera, segments, 10, overlay=overlay)
-        finally:
-            self._exports.release()
+    def join(self, camera: str, segments: Sequence[VideoSegment]) -> dict[str, Any]:
+        """Returns one clip of *segments*, whose files the caller may then delete."""
+        return self._cut(camera, segments, _EXPORT_NICE, is_recording=False)
 
     def read(self, camera: str, clip: str, offset: int, length: int) -> dict[str, Any] | None:
         """Returns the ``size`` of a *clip* of *camera* and a part of its ``data``; None once it has
@@ -127,10 +78,16 @@ class ClipStore:
         return {"size": open_clip.size, "data": os.pread(open_clip.descriptor, length, offset)}
 
     def _cut(
-        self, camera: str, segments: Sequence[VideoSegment], nice: int, **options: Any
+        self,
+        camera: str,
+        segments: Sequence[VideoSegment],
+        nice: int,
+        *,
+        is_recording: bool = True,
+        **options: Any,
     ) -> dict[str, Any]:
         until = time.monotonic() + _EXPORT_SECONDS
-        sources = [segment.path for segment in segments if segment.path.exists()]
+        sources = [segment.path for segment in segments if is_recording and segment.path.exists()]
         try:
             with tempfile.NamedTemporaryFile(prefix="edgesdk-clip-") as temporary:
                 path = Path(temporary.name)
@@ -138,7 +95,7 @@ class ClipStore:
                 def check(share: float) -> None:
                     if not threading.main_thread().is_alive():  # the exit waits for this thread
                         raise HistoryError("the node is stopping")
-                    if time.monotonic() > until or path.stat().st_size > _EXPORT_BYTES:
+                    if time.monotonic() > until or path.stat().st_size > EXPORT_BYTES:
                         raise UsageError(f"this clip is too long to encode; {_USE_COMMAND}")
 
                 with ThreadPoolExecutor(1, "clip", _lower_priority, (nice,)) as thread:
@@ -173,6 +130,69 @@ class ClipStore:
                 self._timer = threading.Timer(_HELD_SECONDS / 10, self._expire)
                 self._timer.daemon = True
                 self._timer.start()
+
+
+class ClipStore(HeldClips):
+    """Cuts clips from *archive*. Only the first clip of a playback runs at normal priority."""
+
+    def __init__(self, archive: Archive) -> None:
+        super().__init__()
+        self._archive = archive
+        self._players, self._exports = threading.Semaphore(2), threading.Semaphore(1)
+
+    def playback(
+        self, camera: str, utc_ns: int, codecs: Sequence[str], *, seek: bool
+    ) -> dict[str, Any] | None:
+        """Returns a short clip without gaps, in one of *codecs* or in H.264; None at the end of the
+        recordings.
+
+        It begins at the first frame from *utc_ns* on or, with *seek*, at the nearest one.
+        ``next_ms`` is where the following clip begins.
+        """
+        nearest_ns = self._archive.playback_start(camera, utc_ns, seek=seek)
+        if nearest_ns is None:
+            return None
+        stretch = find_segments(self._archive, camera, nearest_ns, nearest_ns + _WINDOW_NS)
+        segments = _first_stretch(stretch, codecs, _FIRST_TRANSCODED_US if seek else _TRANSCODED_US)
+        if not self._players.acquire(timeout=_WAIT_SECONDS):
+            raise UsageError("the node is busy with other clips; try again")
+        try:
+            nice, side = (0, _FIRST_SIDE) if seek else (5, _SIDE)
+            clip = self._cut(camera, segments, nice, codecs=codecs, preview=side)
+        finally:
+            self._players.release()
+        # Just after the last frame, because the next may have arrived in the same burst.
+        last = segments[-1]
+        next_ms = last.times.last_captured_us(last.end_us - last.step_us // 2) / 1000 + 1
+        return {**clip, "start_ms": nearest_ns / 1e6, "next_ms": next_ms}
+
+    def export(
+        self, camera: str, start_ns: int, end_ns: int, overlay: Callable[[int, int], Any] | None
+    ) -> dict[str, Any]:
+        """Returns the clip of a period, as ``edgesdk export`` writes it."""
+        check_export(start_ns, end_ns)
+        segments = find_segments(self._archive, camera, start_ns, end_ns)
+        size = 0
+        for segment in segments:
+            with suppress(OSError):
+                size += segment.path.stat().st_size
+        if size > EXPORT_BYTES:
+            raise UsageError(
+                f"that is {format_size(size)} of video, and downloads are limited to "
+                f"{format_size(EXPORT_BYTES)}; {_USE_COMMAND}"
+            )
+        if not self._exports.acquire(blocking=False):
+            raise UsageError("the node is preparing another download; try again when it is done")
+        try:
+            return self._cut(camera, segments, _EXPORT_NICE, overlay=overlay)
+        finally:
+            self._exports.release()
+
+
+def check_export(start_ns: int, end_ns: int) -> None:
+    """Raises UsageError unless the period is short enough for a download."""
+    if not 0 < end_ns - start_ns <= _EXPORT_NS:
+        raise UsageError(f"a download must end after its start, within an hour; {_USE_COMMAND}")
 
 
 def _lower_priority(nice: int) -> None:

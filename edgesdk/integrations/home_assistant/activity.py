@@ -6,10 +6,11 @@ import logging
 import threading
 import time
 from collections import defaultdict, deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any
+from weakref import WeakSet
 
 import numpy as np
 from numpy.typing import NDArray
@@ -22,6 +23,7 @@ from edgesdk.values import Measurement
 
 if TYPE_CHECKING:
     from edgesdk.graph.frames import FrameView
+    from edgesdk.runtime.pipeline.camera import CameraFeed
     from edgesdk.runtime.pipeline.results import FrameResult, ResultOrigin
     from edgesdk.runtime.pipeline.stages import Stage
 
@@ -57,12 +59,18 @@ class ActivityTracker:
     """Collects results on the dispatcher, for the publisher's thread. Thread-safe.
 
     allows_image: returns whether the frames of a camera's events may be published.
+    feed_of: returns the feed of a shared camera, which is a new one whenever it has moved here.
     """
 
     def __init__(
-        self, allows_image: Callable[[str], bool], clock: Callable[[], float] = time.monotonic
+        self,
+        allows_image: Callable[[str], bool],
+        clock: Callable[[], float] = time.monotonic,
+        feed_of: Callable[[str], CameraFeed | None] = lambda camera: None,
     ) -> None:
         self._allows_image, self._clock = allows_image, clock
+        self._feed_of = feed_of
+        self._seen_feeds: WeakSet[CameraFeed] = WeakSet()
         self._lock = threading.Lock()
         self._objects: defaultdict[str, ObjectEvents] = defaultdict(ObjectEvents)
         self._events: deque[tuple[float, str, dict[str, Any]]] = deque(maxlen=_MAX_EVENTS)
@@ -103,17 +111,25 @@ class ActivityTracker:
                 if run.frames >= _FAILING_FRAMES and run.last_s - run.first_s >= _FAILING_S
             }
 
-    def take_events(self) -> tuple[dict[str, bytes], list[tuple[str, dict[str, Any]]]]:
-        """Returns each camera's newest JPEG and the recent events with their cameras, once."""
+    def take_events(
+        self, cameras: Container[str]
+    ) -> tuple[dict[str, bytes], list[tuple[str, dict[str, Any]]]]:
+        """Returns the newest JPEG of each of *cameras* and their recent events, once."""
         with self._lock:
-            images, self._images = self._images, {}
+            images = {name: self._images.pop(name) for name in [*self._images] if name in cameras}
             oldest_s = self._clock() - _EVENT_AGE_S
-            events = [(camera, event) for at_s, camera, event in self._events if at_s >= oldest_s]
+            recent = [entry for entry in self._events if entry[0] >= oldest_s]
+            events = [(camera, event) for _, camera, event in recent if camera in cameras]
             self._events.clear()
+            self._events.extend(entry for entry in recent if entry[1] not in cameras)
         return {camera: _jpeg(image) for camera, image in images.items()}, events
 
     def _take(self, stream: StreamName, origin: ResultOrigin, outputs: Mapping[str, Any]) -> None:
         app, camera = stream
+        feed = self._feed_of(camera)
+        if feed is not None and feed not in self._seen_feeds:
+            self._seen_feeds.add(feed)
+            self._objects[camera] = ObjectEvents(is_continued=feed.has_predecessor)
         events = self._objects[camera].update(app, origin, outputs)
         if events:
             view = origin.view if self._allows_image(camera) else None

@@ -6,8 +6,8 @@ import json
 import math
 import re
 import zlib
-from collections.abc import Collection, Mapping
-from dataclasses import dataclass, field
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
 from edgesdk.capture.status import NEXT_TRY
@@ -31,6 +31,7 @@ class NodeDetails:
         with_images: The cameras whose frames may be published.
         load: The utilisation of the node's devices, from 0 to 1.
         counting_since: The Unix time at which each stored total began, by its name in *numbers*.
+        without_owner: Why nobody runs a shared camera, by its name.
     """
 
     numbers: Mapping[str, tuple[StreamName, Quantity]] = field(default_factory=dict)
@@ -42,6 +43,27 @@ class NodeDetails:
     with_images: Collection[str] = ()
     load: float | None = None
     counting_since: Mapping[str, float] = field(default_factory=dict)
+    without_owner: Mapping[str, str] = field(default_factory=dict)
+
+    def of_camera(self, camera: str) -> NodeDetails:
+        """Returns what concerns the device of a shared *camera*."""
+        return replace(self._where(lambda name: name == camera), load=None, without_owner={})
+
+    def without(self, cameras: Collection[str]) -> NodeDetails:
+        """Returns what concerns the node's device, if *cameras* have devices of their own."""
+        return self._where(lambda name: name not in cameras)
+
+    def _where(self, includes: Callable[[str], bool]) -> NodeDetails:
+        numbers = self.numbers.items()
+        return replace(
+            self,
+            numbers={
+                name: (stream, kind) for name, (stream, kind) in numbers if includes(stream[1])
+            },
+            zones={zone: stream for zone, stream in self.zones.items() if includes(stream[1])},
+            recorded=set(filter(includes, self.recorded)),
+            with_images=set(filter(includes, self.with_images)),
+        )
 
     def is_custom(self, number: str) -> bool:
         return self.custom is None or any(number.startswith(f"{name} ") for name in self.custom)
@@ -77,6 +99,11 @@ _ENTITIES: dict[str, dict[str, Any]] = {
         "ic": "mdi:image-off-outline",
     },
 }
+
+
+def camera_device(cluster: str, camera: str) -> str:
+    """Returns the device id of a shared *camera*, given the fingerprint of its *cluster*."""
+    return f"edgesdk_{cluster[:8]}_{_key(camera)}"
 
 
 def state_topic(device: str) -> str:
@@ -283,10 +310,11 @@ def _alarms(
         cameras[camera] = cameras[camera] or _slow_analysis(now, stream)
     of_pool = [now.pool.blind] if now.pool is not None and now.pool.blind else []
     of_cameras = [f"{title_of(now, name)}: {reason}" for name, reason in cameras.items() if reason]
+    of_shared = [f"{title_of(now, name)}: {why}" for name, why in details.without_owner.items()]
     all_streams_fail = bool(problems) and all(problems.values())
     return {
         "blind": "; ".join(of_pool + of_cameras if all_streams_fail else of_pool),
-        "problem": "; ".join(of_pool + of_cameras),
+        "problem": "; ".join(of_pool + of_cameras + of_shared),
         "cameras": cameras,
     }
 

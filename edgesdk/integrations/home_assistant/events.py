@@ -23,9 +23,14 @@ class ObjectEvent(NamedTuple):
 
 
 class ObjectEvents:
-    """Remembers what has been reported for the tracks of one camera. Not thread-safe."""
+    """Remembers what has been reported for the tracks of one camera. Not thread-safe.
 
-    def __init__(self) -> None:
+    If the camera *is_continued* from another node, the first result's objects are known already.
+    """
+
+    def __init__(self, *, is_continued: bool = False) -> None:
+        self._is_continued = is_continued
+        self._started_apps: set[str] = set()
         self._reported: dict[Hashable, None] = {}  # the one seen longest ago comes first
 
     def update(
@@ -34,6 +39,8 @@ class ObjectEvents:
         """Returns the new events in a result of *app* with these *outputs*. Applications that
         share a tracker, and a zone or line of the same name, report each object once."""
         events = []
+        are_known = self._is_continued and app not in self._started_apps
+        self._started_apps.add(app)
         operators = {stage.index: stage.planned for stage in origin.stages}
         for output, index in origin.outputs.items():
             tracked = _tracked_inputs(index, operators, origin)
@@ -61,7 +68,9 @@ class ObjectEvents:
                     candidates.append(((*totals, direction), crossing["track_id"], details))
             for place, track, details in candidates:
                 # What a pan brings into view has not arrived.
-                is_suspended = origin.view_moves and details["event_type"] != "crossed"
+                is_suspended = (origin.view_moves or are_known) and details[
+                    "event_type"
+                ] != "crossed"
                 if self._is_new((tracker, place, track)) and not is_suspended:
                     events.append(_event(app, tracks, track, rows.get(track), details))
         return events

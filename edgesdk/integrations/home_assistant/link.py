@@ -15,6 +15,7 @@ from edgesdk.integrations.home_assistant.outputs import (
     planned_zones,
 )
 from edgesdk.integrations.home_assistant.publisher import HomeAssistant
+from edgesdk.integrations.home_assistant.shared_cameras import SharedCameraRoles
 from edgesdk.integrations.home_assistant.totals import TotalResets
 from edgesdk.runtime.accounting.totals import TotalName
 from edgesdk.runtime.node_spec import state_directory
@@ -22,19 +23,22 @@ from edgesdk.runtime.node_spec import state_directory
 if TYPE_CHECKING:
     from edgesdk.graph.plan import ExecutionPlan
     from edgesdk.runtime import Node
+    from edgesdk.runtime.pipeline.camera import CameraFeed
     from edgesdk.support.snapshot import NodeSnapshot
 
 
 class HomeAssistantLink:
     """Publishes *node* to the broker that its configuration names, if any. Not thread-safe.
 
-    Create it before the node starts, so that it sees the first results.
+    Create it before the node starts, so that it sees the first results. *cluster* is the
+    fingerprint of its cluster, if any.
     """
 
-    def __init__(self, node: Node) -> None:
+    def __init__(self, node: Node, cluster: str = "") -> None:
         self._node = node
+        self._cluster = cluster
         self._state = state_directory(node.config.node)
-        self._activity = ActivityTracker(node.publishes_images)
+        self._activity = ActivityTracker(node.publishes_images, feed_of=self._shared_feed)
         self._resets = TotalResets()  # outlives a publisher, as the counters do
         self._publisher: HomeAssistant | None = None
         self._broker: tuple[str, str | None] | None = None
@@ -58,6 +62,7 @@ class HomeAssistantLink:
                 details=self._details,
                 activity=self._activity,
                 resets=self._resets,
+                roles=self._roles,
             )
             publisher.start()
             self._publisher, self._broker = publisher, broker
@@ -73,6 +78,21 @@ class HomeAssistantLink:
         publisher = self._publisher
         return "" if publisher is None else publisher.problem()
 
+    def _shared_feed(self, camera: str) -> CameraFeed | None:
+        return (
+            self._node.feeds.get(camera) if camera in self._node.pipeline_manager.shared else None
+        )
+
+    def _roles(self) -> SharedCameraRoles:
+        node = self._node
+        views = node.host.shared_cameras()
+        return SharedCameraRoles(
+            self._cluster,
+            shared=node.pipeline_manager.shared.keys(),
+            reported=[camera for camera, view in views.items() if view.is_reporter],
+            is_editor=node.config.effective_authority is not None,
+        )
+
     def _snapshot(self) -> NodeSnapshot:
         # A node that has joined a pool shows that pool's status, which is another device's.
         return replace(self._node.snapshot(), pool=self._node.host.served_pool())
@@ -82,6 +102,7 @@ class HomeAssistantLink:
         plan, spec = node.plan, node.spec
         assert plan is not None
         zones = planned_zones(plan)
+        shared = node.host.shared_cameras()
         has_history = spec.config.history is not None
         return NodeDetails(
             numbers=planned_numbers(plan),
@@ -93,6 +114,7 @@ class HomeAssistantLink:
             with_images={camera for camera in plan.cameras if node.publishes_images(camera)},
             load=node.executor_pool.utilisation(),
             counting_since=self._counting_since(plan),
+            without_owner={name: view.problem for name, view in shared.items() if view.problem},
         )
 
     def _counting_since(self, plan: ExecutionPlan) -> dict[str, float]:

@@ -1,10 +1,7 @@
 """Publishes a node's status, counts and events to Home Assistant by MQTT discovery.
 
-One retained message describes the device and its entities, and one topic carries their values, so
-Home Assistant needs no configuration. If this process dies, the MQTT last will marks every entity
-as unavailable.
-
-https://www.home-assistant.io/integrations/mqtt/#device-discovery-payload
+It keeps the connection, and decides which device is the node's. If this process dies, the MQTT last
+will marks that device's entities as unavailable.
 """
 
 from __future__ import annotations
@@ -16,31 +13,31 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Collection
-from contextlib import suppress
-from dataclasses import dataclass, field
-from datetime import datetime, timezone
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from edgesdk import __version__
 from edgesdk.errors import SinkError
+from edgesdk.integrations.home_assistant.device import (
+    HEARTBEAT_S,
+    RETAINED_S,
+    BrokerSession,
+    DevicePublisher,
+)
 from edgesdk.integrations.home_assistant.entities import (
     NodeDetails,
     availability_topic,
-    components,
-    event_topic,
     home_assistant_state,
-    image_topic,
     state_topic,
-    stream_of,
     stream_outputs,
-    stream_problem,
-    title_of,
 )
 from edgesdk.integrations.home_assistant.identity import DeviceIdentity, StateSender
 from edgesdk.integrations.home_assistant.outputs import StreamName
+from edgesdk.integrations.home_assistant.shared_cameras import (
+    SharedCameraDevices,
+    SharedCameraRoles,
+)
 from edgesdk.integrations.home_assistant.totals import TotalResets
 from edgesdk.sinks.mqtt_broker import MqttBroker
 from edgesdk.support.redaction import redact_url
@@ -55,45 +52,9 @@ __all__ = ["HomeAssistant", "home_assistant_state"]
 
 log = logging.getLogger(__name__)
 
-_POLL_S, _HEARTBEAT_S = 0.2, 10.0
-_RETAINED_S = 1.0  # for the broker's retained messages to arrive
-_RIVAL_S = _HEARTBEAT_S + 2.0  # for a running node with the same id to publish
-_SUBSCRIBE_S = 3.0  # for Home Assistant to subscribe to announced entities: events are not retained
-# An event entity's state is a time in ms, and an automation runs only if the state changes.
-_EVENT_GAP_S = 0.02
+_POLL_S = 0.2
+_RIVAL_S = HEARTBEAT_S + 2.0  # for a running node with the same id to publish
 _STATUS = "homeassistant/status"
-_RATES = (
-    "load",
-    "detections",
-    "in_time",
-    "skipped",
-)  # change all the time: sent with the heartbeat
-
-
-class _Component(msgspec.Struct):
-    p: str
-    name: str | None = None
-
-
-class _Discovery(msgspec.Struct):
-    cmps: dict[str, _Component]
-
-
-@dataclass
-class _Session:
-    """What the broker holds for the device, as far as one connection has shown."""
-
-    start_s: float
-    is_publishing: bool = False
-    has_stale_state: bool = False
-    entities: dict[str, _Component] = field(default_factory=dict)
-    availability: dict[str, str] = field(default_factory=dict)
-    outputs: Collection[str] = ()  # of an earlier process
-    images: set[str] = field(default_factory=set)  # topics
-    announced: dict[str, Any] | None = None
-    announced_s: float = 0.0
-    state: dict[str, Any] | None = None
-    state_s: float = 0.0
 
 
 class HomeAssistant:
@@ -110,6 +71,7 @@ class HomeAssistant:
     details: returns what the snapshot lacks.
     activity: the source of events and images.
     resets: the restarts of totals, if an earlier publisher has reported the same counters.
+    roles: returns the shared cameras, which are not part of the node's device.
     """
 
     def __init__(
@@ -124,6 +86,7 @@ class HomeAssistant:
         details: Callable[[], NodeDetails] = NodeDetails,
         activity: ActivityTracker | None = None,
         resets: TotalResets | None = None,
+        roles: Callable[[], SharedCameraRoles] = SharedCameraRoles,
     ) -> None:
         self._broker = MqttBroker(url, authorities, user_of="MQTT broker", option="mqtt_ca")
         self._target = redact_url(url)
@@ -131,8 +94,9 @@ class HomeAssistant:
         self._streams = streams or (lambda: stream_outputs(snapshot()))
         self._details, self._activity, self._resets = details, activity, resets or TotalResets()
         self._identity = DeviceIdentity(node, state)
-        self._outputs: dict[str, StreamName] = {}  # those that have had a value, by name
-        self._session: _Session | None = None
+        self._roles = roles
+        self._device: DevicePublisher | None = None  # None until it has connected
+        self._camera_devices = SharedCameraDevices(activity)
         self._inbox: deque[MQTTMessage | None] = deque(maxlen=4096)  # None: a new connection
         self._problem = ""
         self._has_responded = False
@@ -160,14 +124,11 @@ class HomeAssistant:
         self._closing.set()
         if self._thread.is_alive():
             self._thread.join(1)
-        client, session = self._client, self._session
-        if client is not None and session is not None and session.is_publishing:
-            if delete_images:
-                self._announce(client, session, _without_images(session.announced or {}))
-                _delete_images(client, session, keep=())
-            with suppress(RuntimeError):  # not connected
-                topic = availability_topic(self._identity.id)
-                client.publish(topic, "offline", qos=1, retain=True).wait_for_publish(0.5)
+        client, device = self._client, self._device
+        if client is not None and device is not None:
+            reported = self._roles().reported
+            self._camera_devices.go_offline(client, reported, delete_images=delete_images)
+            device.go_offline(client, delete_images=delete_images)
         self._disconnect()
 
     def _connect(self) -> None:
@@ -194,7 +155,7 @@ class HomeAssistant:
         client.loop_start()
 
     def _disconnect(self) -> None:
-        client, self._client, self._session = self._client, None, None
+        client, self._client, self._device = self._client, None, None
         if client is not None:
             client.disconnect()
             client.loop_stop()
@@ -210,9 +171,6 @@ class HomeAssistant:
         self._problem = ""
         log.info("publishing to Home Assistant through %s", self._target)
         self._inbox.append(None)
-        device = self._identity.id
-        for topic in (_STATUS, f"homeassistant/device/{device}/+", f"edgesdk/{device}/#"):
-            client.subscribe(topic, qos=1)
 
     def _on_connect_failed(self, _client: Client, _data: Any) -> None:
         # paho passes no reason, but calls this while it handles the exception.
@@ -240,41 +198,44 @@ class HomeAssistant:
             try:
                 while self._inbox:
                     self._take(self._inbox.popleft())
-                client, session = self._client, self._session
-                if client and session and client.is_connected() and self._may_publish(session):
-                    self._publish(client, session)
+                client, device = self._client, self._device
+                if client and device and client.is_connected():
+                    self._publish(client, device)
             except Exception:  # noqa: PERF203
                 log.exception("cannot publish the status to Home Assistant")
-                self._closing.wait(_HEARTBEAT_S)
+                self._closing.wait(HEARTBEAT_S)
 
     def _take(self, message: MQTTMessage | None) -> None:
+        device = self._device
         if message is None:
-            self._session = _Session(time.monotonic())
+            self._begin_session()
+        elif device is None or not message.payload:
             return
-        session, topic, payload = self._session, message.topic, message.payload
-        if session is None or not payload:
-            return
-        if topic == _STATUS:
-            if payload == b"online":  # after a restart, it may have lost the discovery message
-                session.announced = session.state = None
-        elif topic == state_topic(self._identity.id):
-            self._take_state(session, message)
-        elif topic.endswith("/config"):
-            with suppress(msgspec.DecodeError):
-                announced = msgspec.json.decode(payload, type=_Discovery).cmps
-                # While publishing, this may be a rival's, whose entities must be removed again.
-                session.entities |= {
-                    key: component for key, component in announced.items() if component.name
-                }
-        elif topic.endswith("/image") and message.retain:
-            session.images.add(topic)
-        elif topic.endswith("/available"):
-            # Also corrects the late last will of a previous connection.
-            is_device = topic == availability_topic(self._identity.id)
-            if is_device or topic not in session.availability:
-                session.availability[topic] = payload.decode(errors="replace")
+        elif message.topic == _STATUS:
+            if message.payload == b"online":  # after a restart, it may have lost the discovery
+                device.repeat()
+                self._camera_devices.repeat()
+        elif message.topic == state_topic(device.device):
+            self._take_state(device, message)
+        elif f"/{device.device}/" in message.topic:
+            device.take(message)
+        else:
+            self._camera_devices.take(message)
 
-    def _take_state(self, session: _Session, message: MQTTMessage) -> None:
+    def _begin_session(self) -> None:
+        client, suffix = self._client, self._identity.suffix
+        if client is None:
+            return
+        if self._device is None:
+            name = f"edgesdk {self._node}" + (f" ({suffix})" if suffix else "")
+            self._device = DevicePublisher(self._identity.id, name, self._resets)
+        self._device.session = BrokerSession()
+        for topic_filter in (_STATUS, *self._device.topic_filters):
+            client.subscribe(topic_filter, qos=1)
+        self._camera_devices.connected(client)
+
+    def _take_state(self, device: DevicePublisher, message: MQTTMessage) -> None:
+        session = device.session
         verdict = self._identity.judge(
             bytes(message.payload),
             self._cameras(),
@@ -285,7 +246,7 @@ class HomeAssistant:
             session.has_stale_state = True
             session.outputs = json.loads(message.payload).get("outputs", ())
         elif verdict == "keep":  # the other node has overwritten this one's messages
-            session.announced = session.state = None
+            device.repeat()
         elif verdict == "yield":
             self._disconnect()  # cleanly, so that the last will does not affect the other node
             self._identity.take_unique_id()
@@ -297,109 +258,29 @@ class HomeAssistant:
             )
             self._connect()
 
-    def _may_publish(self, session: _Session) -> bool:
+    def _may_publish(self, session: BrokerSession) -> bool:
         """Returns whether the broker has had time to show that another node uses this id."""
         is_online = session.availability.get(availability_topic(self._identity.id)) == "online"
-        wait_s = _RIVAL_S if session.has_stale_state and is_online else _RETAINED_S
+        wait_s = _RIVAL_S if session.has_stale_state and is_online else RETAINED_S
         return session.is_publishing or time.monotonic() - session.start_s >= wait_s
 
     def _cameras(self) -> list[str]:
-        return sorted({camera for _, camera in self._streams()})
+        """Returns the cameras of the node's own device."""
+        return sorted({camera for _, camera in self._streams()}.difference(self._roles().shared))
 
-    def _publish(self, client: Client, session: _Session) -> None:
-        session.is_publishing = True
-        device, now, streams = self._identity.id, self._snapshot(), set(self._streams())
-        details, numbers = self._details(), stream_outputs(now)
-        state = home_assistant_state(now, streams, details)
-        outputs = self._output_entities(session, streams, numbers, details)
-        values = state["outputs"] = {name: state["outputs"].get(name) for name in outputs}
-        totals = {n: values[n] for n, (_, kind) in details.numbers.items() if kind == "total"}
-        resets = self._resets.update(totals, datetime.now(timezone.utc), details.counting_since)
-        state["resets"] = resets
-        self._announce(client, session, components(device, now, details, state, outputs, streams))
-        urgent = {key: value for key, value in state.items() if key not in _RATES}
-        if urgent != session.state or time.monotonic() - session.state_s >= _HEARTBEAT_S:
-            session.state, session.state_s = urgent, time.monotonic()
-            publisher = StateSender(self._identity.claim(), self._identity.session, self._cameras())
-            payload = json.dumps(state | {"publisher": msgspec.to_builtins(publisher)})
-            client.publish(state_topic(device), payload, qos=1, retain=True)
-        payloads = dict.fromkeys(session.availability, "")  # an empty message clears a topic
-        for stream in streams:
-            is_available = numbers.get(stream) and not stream_problem(now, details, stream)
-            payloads[availability_topic(device, stream)] = "online" if is_available else "offline"
-        payloads[availability_topic(device)] = "online"
-        for topic, value in payloads.items():
-            if session.availability.get(topic) != value:
-                client.publish(topic, value, qos=1, retain=True)
-        session.availability = payloads
-        image_topics = {camera: image_topic(device, camera) for camera in details.with_images}
-        _delete_images(client, session, keep=image_topics.values())
-        if self._activity is None or time.monotonic() - session.announced_s < _SUBSCRIBE_S:
+    def _publish(self, client: Client, device: DevicePublisher) -> None:
+        now, streams, details = self._snapshot(), set(self._streams()), self._details()
+        roles = self._roles()  # after the snapshot, which must not show a reported camera as closed
+        self._camera_devices.publish(client, now, streams, details, roles)
+        if not self._may_publish(device.session):
             return
-        # Images first, so that an automation finds the frame of its event. Both have QoS 0, which
-        # keeps them in order, and is not repeated after a lost connection.
-        images, events = self._activity.take_events()
-        for camera in images.keys() & image_topics.keys():
-            client.publish(image_topics[camera], images[camera], retain=True)
-            session.images.add(image_topics[camera])
-        for camera, attributes in events:
-            payload = json.dumps(attributes | {"camera": title_of(now, camera)})
-            client.publish(event_topic(device, camera), payload)
-            self._closing.wait(_EVENT_GAP_S)
 
-    def _output_entities(
-        self,
-        session: _Session,
-        streams: set[StreamName],
-        numbers: dict[StreamName, dict[str, float]],
-        details: NodeDetails,
-    ) -> dict[str, StreamName]:
-        """Returns the stream of each output entity. The numbers of a custom operator are unknown
-        until its first result, so those of a camera that is dead are taken over from the broker."""
-        for stream in streams:
-            self._outputs |= dict.fromkeys(numbers.get(stream, ()), stream)
-        inherited = {}
-        for name in session.outputs:
-            owner = stream_of(name, streams)
-            if owner is not None and not numbers.get(owner):
-                inherited[name] = owner
-        outputs = {}
-        for name, stream in (inherited | self._outputs).items():
-            if stream in streams and details.is_custom(name):
-                outputs[name] = stream
-        return outputs | {name: stream for name, (stream, _) in details.numbers.items()}
+        own_streams = {stream for stream in streams if stream[1] not in roles.shared}
+        device.publish(client, now, own_streams, details.without(roles.shared), self._sender)
+        if self._activity is not None:
+            cameras = {camera for _, camera in own_streams}
+            device.publish_events(client, now, self._activity, cameras, details.with_images)
 
-    def _announce(self, client: Client, session: _Session, current: dict[str, Any]) -> None:
-        if current == session.announced and session.entities.keys() <= current.keys():
-            return
-        device, suffix = self._identity.id, self._identity.suffix
-        name = f"edgesdk {self._node}" + (f" ({suffix})" if suffix else "")
-        # A component with only a platform removes the entity. A second message then omits it.
-        removed = {
-            key: {"p": component.p}
-            for key, component in session.entities.items()
-            if key not in current
-        }
-        for payload_components in [current | removed, current] if removed else [current]:
-            document = {
-                "dev": {"ids": [device], "name": name, "sw": __version__},
-                "o": {"name": "edgesdk", "sw": __version__},
-                "cmps": payload_components,
-                "stat_t": state_topic(device),
-            }
-            topic = f"homeassistant/device/{device}/config"
-            client.publish(topic, json.dumps(document), qos=1, retain=True)
-        session.announced, session.announced_s = current, time.monotonic()
-        session.entities = {
-            key: _Component(component["p"], component["name"]) for key, component in current.items()
-        }
-
-
-def _without_images(by_key: dict[str, Any]) -> dict[str, Any]:
-    return {key: component for key, component in by_key.items() if component["p"] != "image"}
-
-
-def _delete_images(client: Client, session: _Session, *, keep: Collection[str]) -> None:
-    for topic in session.images.difference(keep):
-        client.publish(topic, "", qos=1, retain=True)
-        session.images.remove(topic)
+    def _sender(self) -> dict[str, Any]:
+        sender = StateSender(self._identity.claim(), self._identity.session, self._cameras())
+        return {"publisher": msgspec.to_builtins(sender)}

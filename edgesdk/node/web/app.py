@@ -48,16 +48,12 @@ def node_routes(
         """Returns the state of each camera with its frame counts per application, and the state of
         the node's applications (``health``), inference devices and sinks. ``account`` names the
         client's account if it has signed in, and ``publish_error`` why Home Assistant is
-        unreachable.
+        unreachable. A camera that is shared by ``nodes`` names its ``owner``.
         """
         now = view.snapshot()
         cameras = {}
         for name, camera in now.cameras.items():
-            counts = {
-                app: app_summary.cameras.get(name) for app, app_summary in now.applications.items()
-            }
-            by_app = {app: count for app, count in counts.items() if count is not None}
-            cameras[name] = {"camera": camera, "applications": by_app}
+            cameras[name] = {"camera": camera, "applications": now.frames_of(name)}
         return json_response(
             {
                 "schema": 1,
@@ -95,7 +91,7 @@ def node_routes(
         *monitoring_routes(view),
         Route("/cameras", cameras),
         Route("/pool", pool),
-        *preview_routes(view, hub),
+        *preview_routes(hub),
         *(() if history is None else history_routes(history)),
         *(() if cluster is None else cluster_routes(cluster)),
     ]

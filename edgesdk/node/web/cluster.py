@@ -22,6 +22,15 @@ def cluster_routes(cluster: ClusterView) -> list[Route]:
         """
         return json_response(await run_in_threadpool(cluster.activity))
 
+    async def cameras(request: Request) -> Response:
+        """Returns the cameras that peers run: all that this node shares, and up to 64 others. Each
+        has its ``node``, its ``key`` for previews, and what ``/cameras`` has there. ``absent``
+        names the nodes that did not answer, with the reason.
+        """
+        if cluster.peer_cameras is None:
+            return json_response({"schema": 1, "cameras": [], "absent": {}})
+        return json_response(await run_in_threadpool(cluster.peer_cameras.cameras))
+
     async def diagnosis(request: Request) -> Response:
         """Returns the state of a camera's latest connection test: ``running``, and then the
         ``report`` of ``edgesdk doctor URI --json`` or an ``error``.
@@ -47,6 +56,7 @@ def cluster_routes(cluster: ClusterView) -> list[Route]:
 
     return [
         Route("/cluster/activity", activity),
+        Route("/cluster/cameras", cameras),
         Route("/cluster/{node}/{camera}/diagnosis", diagnosis),
         Route("/cluster/{node}/{camera}/diagnosis", diagnose, methods=["POST"]),
     ]

@@ -29,7 +29,8 @@ def history_routes(history: HistoryView) -> list[Route]:
     async def timeline(request: Request) -> Response:
         """Returns, for each camera, the periods that have video and the number of detections per
         time step. ``from=`` and ``to=`` are required, in milliseconds since the Unix epoch.
-        ``node=`` names a peer.
+        ``node=`` names a peer. A shared camera has the periods of all of its nodes, and in
+        ``missing`` those of nodes that do not answer.
         """
         start, end = time_ms(request, "from"), time_ms(request, "to")
         if start is None or end is None or start >= end:

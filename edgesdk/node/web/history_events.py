@@ -33,7 +33,7 @@ def event_routes(history: HistoryView) -> list[Route]:
         of an event's ``zones``), ``kind=`` (``track`` or ``crossing``), and ``from=`` and ``to=``
         in milliseconds since the Unix epoch. ``limit=`` is the page size, 50 by default. Until
         ``next`` is null, pass it as ``before=`` for the following page; a slow search returns short
-        pages.
+        pages. ``missing`` lists the periods in which an absent node ran a shared camera.
         """
         return json_response(await run_in_threadpool(history.call, "events", _query(request)))
 
@@ -101,6 +101,12 @@ def _rows(
         notes |= {
             f"node {node} is missing: {reason}": None for node, reason in page["absent"].items()
         }
+        for period in page["missing"]:
+            start, end = (
+                datetime.fromtimestamp(period[k] / 1000, time_zone) for k in ("from", "to")
+            )
+            times = f"from {start:%Y-%m-%d %H:%M:%S} to {end:%Y-%m-%d %H:%M:%S}"
+            notes[f"{period['camera']} {times} is on node {period['node']}"] = None
         notes |= dict.fromkeys(page["notes"])
         for event in page["events"][: _CSV_ROWS - count]:
             start = datetime.fromtimestamp(event.start_us // 1_000_000, time_zone)

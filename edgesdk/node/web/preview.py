@@ -19,7 +19,8 @@ from functools import partial
 from typing import NamedTuple
 
 from edgesdk.node.web.drawing import draw, placeholder
-from edgesdk.support.snapshot import NodeView, PreviewFrame
+from edgesdk.support.snapshot import NodeView, PeerCameraView, PeerImage, PreviewFrame
+from edgesdk.support.snapshot import PreviewStyle as PreviewStyle
 
 _log = logging.getLogger("edgesdk.node.web")
 
@@ -36,13 +37,6 @@ _SMALL, _LARGE = 960, 1920  # pixels wide, at most
 
 class TooManyViewers(Exception):
     pass
-
-
-class PreviewStyle(NamedTuple):
-    """large: use full-screen resolution. regions: draw the detectors' regions."""
-
-    large: bool = False
-    regions: bool = False
 
 
 class PreviewImage(NamedTuple):
@@ -64,10 +58,14 @@ class PreviewUpdate(NamedTuple):
 
 
 class PreviewHub:
-    """Opens the node's previews for as long as they have viewers."""
+    """Opens the node's previews for as long as they have viewers.
 
-    def __init__(self, view: NodeView) -> None:
+    With *peers*, it also shows the cameras that other nodes run, by their keys.
+    """
+
+    def __init__(self, view: NodeView, peers: PeerCameraView | None = None) -> None:
         self._view = view
+        self._peers = peers
         self._previews: dict[tuple[str, PreviewStyle], CameraPreview] = {}
         self._lingering: dict[CameraPreview, asyncio.TimerHandle] = {}
         self._stream_count = 0
@@ -75,6 +73,11 @@ class PreviewHub:
         self._numbers = itertools.count(1)
         # A cursor from before a restart must not hide this hub's images.
         self._cursor_prefix = f"{secrets.token_hex(4)}-"
+
+    def cameras(self) -> list[str]:
+        """Returns the cameras that have a preview."""
+        peer_keys = () if self._peers is None else self._peers.preview_keys()
+        return list(dict.fromkeys((*self._view.snapshot().cameras, *peer_keys)))
 
     def join_stream(self, camera: str, style: PreviewStyle) -> CameraPreview:
         """Adds the viewer of a stream. Raises TooManyViewers and KeyError."""
@@ -141,7 +144,7 @@ class PreviewHub:
         preview = self._previews.get((camera, style))
         if preview is None:
             preview = CameraPreview(
-                self._view, camera, style, self._drawing, self._numbers.__next__
+                self._view, self._peers, camera, style, self._drawing, self._numbers.__next__
             )
             self._previews[camera, style] = preview
         preview.viewers += 1
@@ -172,6 +175,7 @@ class CameraPreview:
     def __init__(
         self,
         view: NodeView,
+        peers: PeerCameraView | None,
         camera: str,
         style: PreviewStyle,
         drawing: ThreadPoolExecutor,
@@ -183,7 +187,10 @@ class CameraPreview:
         self.ended = False
         self.image: PreviewImage | None = None
         self._view = view
-        self._preview = view.preview(camera, small=not style.large)
+        self._peers = peers
+        is_foreign = peers is not None and "@" in camera and bool(peers.node_of(camera))
+        self._preview = None if is_foreign else view.preview(camera, small=not style.large)
+        self._peer_image: PeerImage | None = None
         self._drawing = drawing
         self._next_number = next_number
         self._refreshing = asyncio.Lock()
@@ -201,7 +208,11 @@ class CameraPreview:
                 return
             self._next_refresh_s = now_s + PERIOD_S
 
-            frame = self._preview.latest()
+            if self._peers is not None and self._peers.node_of(self.camera):
+                self._show_peer_image(self._peers.image(self.camera, self.style))
+                return
+
+            frame = None if self._preview is None else self._preview.latest()
             if frame is None:
                 await self._draw_state(now_s)
             elif self._drawn_frame is None or self._drawn_frame() is not frame:
@@ -212,7 +223,13 @@ class CameraPreview:
 
     def end(self) -> None:
         self.ended = True
-        self._preview.close()
+        if self._preview is not None:
+            self._preview.close()
+
+    def _show_peer_image(self, image: PeerImage | None) -> None:
+        if image is not None and image is not self._peer_image:
+            self._peer_image = image
+            self.image = PreviewImage(image.jpeg, self._next_number(), image.capture_utc_ns)
 
     async def _draw_state(self, now_s: float) -> None:
         if now_s < self._next_state_s:

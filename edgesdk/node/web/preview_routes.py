@@ -20,7 +20,6 @@ from edgesdk.node.web.preview import (
     TooManyViewers,
 )
 from edgesdk.support.records import encode
-from edgesdk.support.snapshot import NodeView
 from edgesdk.support.time_units import SECOND
 
 _REPEAT_S = 2.0
@@ -28,18 +27,19 @@ _STUCK_S = 10.0
 _MJPEG_BOUNDARY = b"edgesdk-picture"
 
 
-def preview_routes(view: NodeView, hub: PreviewHub) -> list[Route]:
+def preview_routes(hub: PreviewHub) -> list[Route]:
     """Returns ``/preview/NAME.KIND`` and ``/previews``."""
 
     async def preview(request: Request) -> Response:
         """Returns a live preview of a camera with its detections drawn in. ``kind`` is ``jpg`` for
         one image or ``mjpg`` for an MJPEG stream. ``size=large`` selects the larger size, and
         ``regions=1`` also draws the inference regions. The status is 404 for an unknown camera, and
-        503 before the first frame or when there are too many viewers.
+        503 before the first frame or when there are too many viewers. A camera that a peer runs
+        has the ``key`` that ``/cluster/cameras`` gives it.
         """
         name = request.path_params["name"]
         kind = request.path_params["kind"]
-        if name not in view.snapshot().cameras or kind not in ("mjpg", "jpg"):
+        if name not in hub.cameras() or kind not in ("mjpg", "jpg"):
             return PlainTextResponse(f"there is no camera {name!r}\n", 404)
 
         if kind == "mjpg":
@@ -62,7 +62,7 @@ def preview_routes(view: NodeView, hub: PreviewHub) -> list[Route]:
         ``regions=1`` apply as for a single preview.
         """
         camera = request.query_params.get("camera")
-        cameras = view.snapshot().cameras if camera is None else [camera]
+        cameras = hub.cameras() if camera is None else [camera]
         cursor = request.query_params.get("cursor", "")
         return _form_response(await hub.update(cameras, _style_of(request), cursor))
 

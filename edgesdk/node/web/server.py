@@ -47,6 +47,7 @@ class WebServer(PreviewServer):
         access: WebAccess | None = None,
         cluster: ClusterView | None = None,
     ) -> None:
-        hub, host = PreviewHub(view), parse_listen(listen)[0]
+        hub = PreviewHub(view, None if cluster is None else cluster.peer_cameras)
+        host = parse_listen(listen)[0]
         app = make_app(view, hub, host, past, access=access, cluster=cluster)
         super().__init__(app, listen, hub)

@@ -107,6 +107,8 @@ class CameraFeed:
         self.lease = CameraLease()
         self.analysed_until_ns = 0
         """The capture time of the newest frame that has entered the pipeline."""
+        self.has_predecessor = False
+        """Whether its operators continue from those of another node that shares the camera."""
         self.reader: RingReader | None = None
         """The reader of the camera's ring; None while the ring does not exist."""
         self.status = CameraStatus()

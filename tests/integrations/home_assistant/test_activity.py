@@ -72,7 +72,10 @@ def watched(tmp_path):
 
 
 def events_of(run, *attributes):
-    return [tuple(event[name] for name in attributes) for _, event in run.activity.take_events()[1]]
+    return [
+        tuple(event[name] for name in attributes)
+        for _, event in run.activity.take_events(["door"])[1]
+    ]
 
 
 @pytest.mark.parametrize("apps", [(porch,), (waiting,), (porch, waiting)])

@@ -10,7 +10,7 @@ from paho.mqtt import subscribe
 
 from edgesdk.config import parse_config
 from edgesdk.errors import ConfigError, UsageError
-from edgesdk.integrations.home_assistant import publisher
+from edgesdk.integrations.home_assistant import device as device_module
 from edgesdk.node import start_node
 from tests.integrations.home_assistant.mock_camera import (
     PORCH,
@@ -41,7 +41,7 @@ SERVE = '[serve]\nmqtt = "{broker}"\n'
 @pytest.fixture
 def config(site, tmp_path, monkeypatch):
     """Returns the configuration of a camera that shows one person, with further *tables*."""
-    monkeypatch.setattr(publisher, "_SUBSCRIBE_S", 0)
+    monkeypatch.setattr(device_module, "_SUBSCRIBE_S", 0)
     with closing(MockCamera()) as camera:
         camera.people = [PORCH]
         values = {"folder": tmp_path, "uri": camera.url, "model": write_detector(tmp_path)}

@@ -19,6 +19,7 @@ from paho.mqtt.client import Client
 from paho.mqtt.enums import CallbackAPIVersion
 
 from edgesdk.config import Config, NodeConfig, ServeConfig
+from edgesdk.integrations.home_assistant import device as device_module
 from edgesdk.integrations.home_assistant import publisher
 from edgesdk.integrations.home_assistant.publisher import HomeAssistant, home_assistant_state
 from edgesdk.node import start_node
@@ -227,7 +228,7 @@ DOOR, YARD = "edgesdk_pi: door people now", "edgesdk_pi: yard people now"
 
 @pytest.mark.slow
 def test_entities_follow_their_cameras(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(publisher, "_HEARTBEAT_S", LONGER_THAN_PATIENCE)
+    monkeypatch.setattr(device_module, "HEARTBEAT_S", LONGER_THAN_PATIENCE)
     counts: dict[str, int | None] = {"door": 0, "yard": 0}
     site.start("one", counts)
     site.shows({DOOR: 0, YARD: 0})
@@ -254,7 +255,7 @@ def test_a_restart_removes_a_deleted_camera_but_not_a_dead_one(site: Site) -> No
 def test_a_second_node_of_one_name_gets_its_own_device(
     site: Site, is_clone: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(publisher, "_HEARTBEAT_S", 0.2)
+    monkeypatch.setattr(device_module, "HEARTBEAT_S", 0.2)
     first = site.start("one", {"door": 1})
     site.shows({DOOR: 1})
     if is_clone:

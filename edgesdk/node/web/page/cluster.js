@@ -33,7 +33,7 @@ function showCameras() {
       part(".facts").textContent = isStreaming ? `${node} · ${number.format(camera.fps)} fps` : node;
       showState(part(".state"), camera.state);
       Object.assign(part(".reason"), { textContent: camera.reason, hidden: !camera.reason });
-      part(".diagnosis").hidden = isStreaming;
+      part(".diagnosis").hidden = isStreaming || camera.state === "standby";
     }
   }
   for (const [key, row] of cameraRows) {

@@ -30,6 +30,7 @@ export function clipForm(form) {
       if (clip.reencoded) facts.push(`re-encoded ${clip.reencoded}`);
       if (clip.gaps) facts.push("gaps in the recording are left out");
       if (clip.damaged) facts.push("damaged video is left out");
+      for (const node of new Set(clip.missing?.map((period) => period.node))) facts.push(`the video on ${node}, which is off, is left out`);
       status.textContent = `${name}: ${facts.join(", ")}`;
     } catch (error) {
       status.textContent = error.message;

@@ -2,9 +2,10 @@
 
 import { element, showNavigation } from "/common.js";
 import { EventPlayer } from "/event_player.js";
-import { MINUTE, address, cameraAddress, checkBeforeDownload, duration, getJson, inputTime, localTime, nameOf } from "/recordings.js";
+import { MINUTE, address, cameraAddress, checkBeforeDownload, duration, getJson, inputTime, localTime, missingText, nameOf } from "/recordings.js";
 import { loadThumbnail, pauseThumbnails } from "/thumbnails.js";
 
+const MAX_MISSING_NOTES = 10;
 const PAGE_SIZE = 48;
 const EMPTY = {
   history: ["No results are stored", 'Events come from stored results. Add a [history] table with a path to the configuration, and keep = "7d" to each camera that is to be recorded.'],
@@ -161,6 +162,7 @@ async function loadPage() {
       append(page);
       offerChoices(page);
       showNotes([...Object.entries(page.absent).map(([node, why]) => `Events of node ${node} are missing: ${why}.`), ...page.notes]);
+      showNotes(page.missing.slice(-MAX_MISSING_NOTES).map((period) => missingText(period)));
       next = page.next;
       wanted -= page.events.length;
       if (next) byId("searching").textContent = `Searching before ${localTime(Number.parseInt(next, 10) / 1000)}…`;

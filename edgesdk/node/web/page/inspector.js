@@ -151,14 +151,15 @@ export class Inspector {
 
   #hint() {
     const explains = this.#moment.explainable ? "Click an object to see what each operator did with it. " : "";
-    if (this.#source.node) return `${explains}To annotate this frame, open the web UI of ${this.#source.node}.`;
+    const node = this.#moment.node ?? this.#source.node;
+    if (node) return `${explains}To annotate this frame, open the web UI of ${node}.`;
     if (!this.#chosen) return `${explains}Select a box to mark it, or draw one around a missed object.`;
     return this.#chosen.text ?? "Enter the class of the missed object. Arrow keys move its box, and resize it with Shift.";
   }
 
   #drawTools(isMissing) {
     // Peers may read a node's history, but not write to it.
-    const isOwn = !this.#source.node;
+    const isOwn = !(this.#moment.node ?? this.#source.node);
     this.#part("#add").hidden = !isOwn || this.#chosen !== null;
     this.#part("#label").hidden = !isOwn || !isMissing;
     for (const verdict of ["right", "wrong", "missing"]) {

@@ -3,6 +3,7 @@
 import { element, readJson, showNavigation, showState } from "/common.js";
 import { diagnosisPanel } from "/diagnosis.js";
 import { showAllCameras, whenVisible } from "/live_images.js";
+import { followPeerCameras, withPeerCameras } from "/peer_cameras.js";
 import { show as showPool } from "/pool.js";
 import { open } from "/viewer.js";
 
@@ -28,7 +29,8 @@ function duration(seconds) {
 
 function newCard(name) {
   const card = copy("camera");
-  card.querySelector(".reason").after(diagnosisPanel(newest.node, name));
+  const [cameraName, node = newest.node] = name.split("@");
+  card.querySelector(".reason").after(diagnosisPanel(node, cameraName));
   card.querySelector(".picture").addEventListener("click", () => open(name, newest));
   grid.append(card);
   return card;
@@ -87,11 +89,12 @@ function showCamera(name, now) {
   const camera = now.camera;
   card.querySelector(".name").textContent = camera.title || name;
   card.querySelector("img").alt = `live view of ${camera.title || name}`;
-  card.querySelector(".diagnosis").hidden = camera.state === "streaming" || !camera.reason;
+  card.querySelector(".diagnosis").hidden = ["streaming", "standby"].includes(camera.state) || !camera.reason;
+  card.querySelector(".owner").textContent = now.node ? `on ${now.node}` : "";
   showState(card.querySelector(".state"), camera.state);
   const size = camera.width ? `${camera.width}×${camera.height} ${camera.codec || ""} · ` : "";
   const damaged = camera.damaged ? ` · ${number.format(camera.damaged)} damaged` : "";
-  card.querySelector(".facts").textContent = `${size}${number.format(camera.fps)} fps · ${number.format(camera.frames)} frames${damaged} · ${camera.uri}`;
+  card.querySelector(".facts").textContent = `${size}${number.format(camera.fps)} fps · ${number.format(camera.frames)} frames${damaged}${camera.uri ? ` · ${camera.uri}` : ""}`;
   const reason = card.querySelector(".reason");
   reason.hidden = !camera.reason;
   reason.textContent = camera.reason || "";
@@ -148,7 +151,7 @@ function nodeState(now, pool) {
 
 function show(now, pool) {
   showPool(now, pool);
-  newest = now;
+  newest = { ...now, cameras: withPeerCameras(now.cameras, now.node) };
   document.title = `${now.node} · edgesdk`;
   document.getElementById("node").textContent = now.node;
   document.getElementById("uptime").textContent = `up ${duration(now.seconds)} · edgesdk ${now.version}`;
@@ -156,14 +159,14 @@ function show(now, pool) {
   const [state, tone] = nodeState(now, pool);
   status.textContent = state;
   status.className = `pill ${tone}`;
-  for (const [name, camera] of Object.entries(now.cameras)) showCamera(name, camera);
+  for (const [name, camera] of Object.entries(newest.cameras)) showCamera(name, camera);
   for (const [name, card] of cards) {
-    if (!(name in now.cameras)) {
+    if (!(name in newest.cameras)) {
       card.remove();
       cards.delete(name);
     }
   }
-  if (wanted in now.cameras) open(wanted, now);
+  if (wanted in newest.cameras) open(wanted, newest);
   wanted = "";
   document.getElementById("none").hidden = cards.size > 0 || pool !== null;
   showProblems(now.devices, now.health);
@@ -174,6 +177,7 @@ async function poll() {
   await whenVisible();
   try {
     const [now, detection] = await Promise.all(["/cameras", "/pool"].map((path) => readJson(path)));
+    if (detection.membership) followPeerCameras();
     show(now, detection.pool);
     showWarnings([...(now.not_ready ?? []), ...(detection.membership?.warnings ?? []), ...(detection.fallbacks ?? [])]);
   } catch {

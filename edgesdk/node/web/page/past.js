@@ -3,10 +3,11 @@
 import { showNavigation } from "/common.js";
 import { Look } from "/look.js";
 import { queryForm } from "/query.js";
-import { HOUR, address, checkBeforeDownload, getJson, inputTime, localTime, showText } from "/recordings.js";
+import { HOUR, address, checkBeforeDownload, getJson, inputTime, localTime, missingText, showText } from "/recordings.js";
 import { Timelines } from "/timeline.js";
 
 const LOAD_DELAY_MS = 120; // while the user pans or zooms
+const MAX_MISSING_NOTES = 4;
 const REFRESH_MS = 15e3;
 const NO_RECORDINGS = 'No recordings yet. A camera is recorded if it has a retention period, such as keep = "7d".';
 
@@ -58,7 +59,8 @@ async function load() {
     if (mine !== request) return;
     timelines.update(node, found, start);
     const empty = Object.keys(found.cameras).length ? "" : NO_RECORDINGS;
-    showText(byId("note"), found.note || empty || (found.complete ? "" : "Reading older results…"));
+    const missing = Object.values(found.cameras).flatMap((row) => (row.missing ?? []).map((period) => missingText(period, row.title || period.camera)));
+    showText(byId("note"), found.note || empty || missing.slice(-MAX_MISSING_NOTES).join(" ") || (found.complete ? "" : "Reading older results…"));
     timer = setTimeout(refresh, found.complete ? REFRESH_MS : 0);
   } catch (error) {
     if (mine === request) showText(byId("note"), error.message);

@@ -50,6 +50,11 @@ export function duration(ms) {
   return `${Math.floor(seconds / 3600)} h ${Math.floor((seconds % 3600) / 60)} min`;
 }
 
+// Describes a period of a shared camera that is on a node which does not answer.
+export function missingText({ camera, node, from, to }, title = camera) {
+  return `${title} from ${localTime(from)} to ${localTime(to)} is on node ${node}, which is off.`;
+}
+
 // Shows text in target, or hides target if there is none.
 export function showText(target, text) {
   target.hidden = !text;

@@ -2,7 +2,7 @@
 
 import { svg } from "/chart.js";
 import { element } from "/common.js";
-import { HOUR, MINUTE, SECOND, localTime, nameOf } from "/recordings.js";
+import { HOUR, MINUTE, SECOND, localTime, missingText, nameOf } from "/recordings.js";
 
 const DAY = 24 * HOUR;
 const MARK_STEPS = [
@@ -100,7 +100,10 @@ export class Timelines {
     if (!found) return;
     const { source, data } = found;
     const empty = `${nameOf(source)} has no video in this time range. A camera is recorded if it has a retention period (keep).`;
-    this.#listener.picked(source, ms, data.refusal || (data.video.length ? "" : empty));
+    const gap = data.missing?.find(({ from, to }) => from <= ms && ms < to);
+    const isRecorded = data.video.some(([from, to]) => from <= ms && ms <= to);
+    const onAbsentNode = gap && !isRecorded ? missingText(gap, nameOf(source)) : "";
+    this.#listener.picked(source, ms, data.refusal || onAbsentNode || (data.video.length ? "" : empty));
   }
 
   #isVisible(ms) {
@@ -208,6 +211,12 @@ export class Timelines {
     const parts = lines.map(({ ms, isHour }) => (
       svg("line", { class: isHour ? "tick hour" : "tick", x1: this.#x(ms), x2: this.#x(ms), y1: 0, y2: 100 })
     ));
+    for (const period of data.missing ?? []) {
+      const shown = Math.max(1, width(period.to - period.from));
+      const bar = svg("rect", { class: "absent", x: this.#x(period.to) - shown, width: shown, y: 86, height: 14 });
+      bar.append(svg("title", {}, missingText(period, data.title || period.camera)));
+      parts.push(bar);
+    }
     for (const [from, to] of data.video) {
       const shown = Math.max(1, width(to - from));
       parts.push(svg("rect", { class: "video", x: this.#x(to) - shown, width: shown, y: 86, height: 14 }));

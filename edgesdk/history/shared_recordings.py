@@ -1,0 +1,241 @@
+"""Presents the recordings that several nodes have of a shared camera as those of one camera."""
+
+from __future__ import annotations
+
+import tempfile
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any
+
+import msgspec
+
+from edgesdk.errors import HistoryError, UsageError
+from edgesdk.history.operations import OperationBody, converted
+from edgesdk.history.shared_periods import (
+    Period,
+    RecordedPart,
+    missing_periods,
+    recorded_parts,
+    united,
+)
+from edgesdk.history.video.clips import segment_of_clip
+from edgesdk.history.video.playback import EXPORT_BYTES, HeldClips, check_export
+from edgesdk.support.node_requests import Replies, fan_out
+
+if TYPE_CHECKING:
+    from edgesdk.runtime import Node
+
+# No node's name has it, and a clip's id from one node has only hexadecimal digits.
+_CLIP_SEPARATOR = "~"
+_CHUNK_BYTES = 4 << 20
+
+AskNode = Callable[[str, str, Mapping[str, Any]], Any]
+"""Runs an operation with its body on the node of that name. Raises EdgeError."""
+
+
+class _Row(msgspec.Struct):
+    title: str = ""
+    video: list[Period] = []
+    found: list[tuple[int, int, int]] = []
+    refusal: str = ""
+
+
+class _Timeline(msgspec.Struct):
+    step_ms: float = 1.0
+    cameras: dict[str, _Row] = {}
+    complete: bool = True
+
+
+class _Clip(msgspec.Struct):
+    id: str
+    size: Annotated[int, msgspec.Meta(ge=0)]
+    marks: Annotated[list[tuple[float, float]], msgspec.Meta(min_length=1)]
+    reencoded: str = ""
+    gaps: int = 0
+    damaged: int = 0
+
+
+class _Chunk(msgspec.Struct):
+    data: bytes
+
+
+class SharedRecordings:
+    """Runs the web UI's operations on the shared cameras of *node*, named *name*. Thread-safe.
+
+    Methods raise EdgeError.
+    """
+
+    def __init__(self, node: Node, name: str, ask: AskNode) -> None:
+        self._node = node
+        self._name = name
+        self._ask = ask
+        self._joined_clips = HeldClips()
+
+    def timeline(self, body: Mapping[str, Any], node: str) -> dict[str, Any]:
+        """Returns the timeline of *node*, with the shared cameras' rows from all of their nodes.
+
+        Such a row also lists the periods that are ``missing`` because their node does not answer.
+        """
+        request: OperationBody = converted(body, OperationBody)
+        shared = self._node.pipeline_manager.shared
+        nodes = {holder for camera in shared for holder in self._holders(camera)}
+        replies = fan_out(lambda name: self._ask(name, "timeline", body), [node, *sorted(nodes)])
+        if node in replies.errors:
+            raise replies.errors[node]
+
+        timeline = dict(replies.answers[node])
+        timeline["cameras"] = dict(timeline["cameras"])
+        timelines = {name: converted(reply, _Timeline) for name, reply in replies.answers.items()}
+        for camera in shared:
+            holders = self._holders(camera)
+            rows = [
+                t.cameras[camera]
+                for n, t in timelines.items()
+                if n in holders and camera in t.cameras
+            ]
+            missing = self._missing(camera, replies, request)
+            if rows or missing:
+                title = self._node.spec.cameras[camera].title
+                timeline["cameras"][camera] = {
+                    **_merged_row(rows),
+                    "title": title,
+                    "missing": missing,
+                }
+                timeline["note"] = ""
+        timeline["step_ms"] = max(part.step_ms for part in timelines.values())
+        timeline["complete"] = all(part.complete for part in timelines.values())
+        return timeline
+
+    def run(self, operation: str, body: Mapping[str, Any], preferred: str) -> Any:
+        """Runs an operation of a shared camera on the node that has the requested time, which is
+        *preferred* if that has it too."""
+        request: OperationBody = converted(body, OperationBody)
+        if operation == "read":
+            return self._read(request, body, preferred)
+        if operation == "export":
+            return self._export(request, body, preferred)
+
+        node = self._locate(request, preferred)
+        reply = self._ask(node, operation, body)
+        if operation == "playback":
+            return _with_node_in_id(reply, node)
+        if operation == "moment" and isinstance(reply, Mapping):
+            return {**reply, "node": "" if node == self._name else node}
+        return reply
+
+    def _holders(self, camera: str) -> list[str]:
+        """Returns the nodes that may have recordings of *camera*, including former ones."""
+        former = (p.node for p in self._node.host.owner_periods() if p.camera == camera)
+        listed = self._node.pipeline_manager.shared.get(camera, ())
+        return list(dict.fromkeys((self._name, *listed, *former)))
+
+    def _missing(
+        self, camera: str, replies: Replies[str, Any], request: OperationBody
+    ) -> list[dict[str, Any]]:
+        periods = self._node.host.owner_periods()
+        return missing_periods(periods, replies.errors, camera, (request.at, request.until))
+
+    def _locate(self, request: OperationBody, preferred: str) -> str:
+        """Returns the node whose frame is nearest to the requested time."""
+        body = {"camera": request.camera, "at": request.at, "seek": request.seek}
+        nodes = [preferred, *self._holders(request.camera)]
+        replies = fan_out(
+            lambda node: converted(self._ask(node, "locate", body), float | None), nodes
+        )
+        distances = {
+            node: abs(time_ms - request.at)
+            for node, time_ms in replies.answers.items()
+            if time_ms is not None
+        }
+        return min(distances, key=distances.__getitem__, default=preferred)
+
+    def _read(self, request: OperationBody, body: Mapping[str, Any], preferred: str) -> Any:
+        node, separator, clip = request.clip.rpartition(_CLIP_SEPARATOR)
+        if separator and not node:
+            return self._joined_clips.read(request.camera, clip, request.offset, request.length)
+        return self._ask(node or preferred, "read", {**body, "clip": clip})
+
+    def _export(self, request: OperationBody, body: Mapping[str, Any], preferred: str) -> Any:
+        check_export(request.at_ns, request.until_ns)
+        camera = request.camera
+        span = {"at": request.at, "until": request.until}
+        replies = fan_out(
+            lambda node: converted(self._ask(node, "timeline", span), _Timeline),
+            self._holders(camera),
+        )
+        rows = {
+            node: timeline.cameras.get(camera, _Row()) for node, timeline in replies.answers.items()
+        }
+        parts = recorded_parts({node: row.video for node, row in rows.items()})
+        missing = self._missing(camera, replies, request)
+
+        if not parts and missing:
+            raise UsageError(f"the video of that period is on {missing[0]['node']}, which is off")
+        if len(parts) > 1:
+            parts[-1] = parts[-1]._replace(end_ms=request.until)
+            clip = _with_node_in_id(self._join(parts, body), "")
+        else:
+            node = parts[0].node if parts else preferred
+            clip = _with_node_in_id(self._ask(node, "export", body), node)
+        return clip and {**clip, "missing": missing}
+
+    def _join(self, parts: Sequence[RecordedPart], body: Mapping[str, Any]) -> dict[str, Any]:
+        """Has each node export its part, and makes one clip of these."""
+        camera = body["camera"]
+        clips: list[_Clip] = []
+        segments = []
+        try:
+            with tempfile.TemporaryDirectory(prefix="edgesdk-parts-") as folder:
+                for number, part in enumerate(parts):
+                    # The end is exclusive, and a recorded period ends at its last frame.
+                    span = {"at": part.start_ms, "until": max(part.end_ms, part.start_ms + 1)}
+                    clips.append(converted(self._ask(part.node, "export", {**body, **span}), _Clip))
+                    if sum(clip.size for clip in clips) > EXPORT_BYTES:
+                        raise UsageError(
+                            "that is too much video for a download; shorten the period"
+                        )
+                    file = Path(folder, f"{number}.mp4")
+                    self._download(part.node, camera, clips[-1], file)
+                    segments.append(segment_of_clip(file, clips[-1].marks))
+                joined = self._joined_clips.join(camera, segments)
+        except OSError as error:
+            raise HistoryError(f"the clip cannot be written: {error.strerror}") from None
+
+        reasons = [joined["reencoded"], *(clip.reencoded for clip in clips)]
+        joined["reencoded"] = next(filter(None, reasons), "")
+        joined["gaps"] += sum(clip.gaps for clip in clips)
+        joined["damaged"] += sum(clip.damaged for clip in clips)
+        return joined
+
+    def _download(self, node: str, camera: str, clip: _Clip, file: Path) -> None:
+        with file.open("wb") as output:
+            while output.tell() < clip.size:
+                body = {
+                    "camera": camera,
+                    "clip": clip.id,
+                    "offset": output.tell(),
+                    "length": _CHUNK_BYTES,
+                }
+                chunk = converted(self._ask(node, "read", body), _Chunk | None)
+                if chunk is None or not chunk.data:
+                    raise HistoryError(f"the part of the clip on {node} has expired; try again")
+                output.write(chunk.data)
+
+
+def _merged_row(rows: Sequence[_Row]) -> dict[str, Any]:
+    """Returns one timeline row for *rows*. A time step has the highest of their counts."""
+    peaks = sorted(peak for row in rows for peak in row.found)
+    highest_by_step = {peak[0]: peak for peak in peaks}
+    refusals = [row.refusal for row in rows]
+    return {
+        "video": united(period for row in rows for period in row.video),
+        "found": list(highest_by_step.values()),
+        "refusal": refusals[0] if refusals and all(refusals) else "",
+    }
+
+
+def _with_node_in_id(clip: Any, node: str) -> dict[str, Any] | None:
+    """Returns *clip* with an id that leads to *node*; to the joined clips if that is empty."""
+    if not isinstance(clip, Mapping):
+        return None
+    return {**clip, "id": f"{node}{_CLIP_SEPARATOR}{clip.get('id')}"}
