@@ -29,6 +29,7 @@ nav:
       - start/installation.md
       - start/quick-start.md
       - start/watch-cameras.md
+      - start/second-machine.md
       - start/hardware.md
       - start/concepts.md
   - NVRs:
@@ -65,6 +66,7 @@ nav:
   - Operation:
       - operation/sizing.md
       - operation/cluster.md
+      - operation/shared-cameras.md
       - operation/deployment.md
       - operation/camera-queries.md
       - operation/isolation.md

@@ -227,6 +227,7 @@ def request_from_peers(contract: Contract, folder: Path) -> None:
         wait_for(lambda: client.get("/pool").json()["membership"]["peers"], "peers", every=0.1)
         wait_for(lambda: client.get("/past/events?limit=1").json()["next"], "events", every=0.1)
         client.get("/cluster/activity")
+        client.get("/cluster/cameras")
         for node in ("south", "north"):  # south has no history
             client.params = httpx.QueryParams(node=node)
             request_recording(client, "door", START // 10**6)

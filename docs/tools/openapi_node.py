@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from types import NoneType
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Literal, TypedDict
 
 from msgspec import UNSET, Meta, Struct, UnsetType
 
@@ -13,6 +13,7 @@ from edgesdk.history.store.frame_annotations import Verdict
 from edgesdk.history.video.overlay import Overlay
 from edgesdk.node.cluster_view import ClusterActivity
 from edgesdk.node.diagnostics.camera_process import CameraDiagnosis
+from edgesdk.node.peer_cameras import PeerCameraList
 from edgesdk.support.records import CameraFrames, SinkStats
 from edgesdk.support.snapshot import ApplicationHealth, CameraView, DeviceView, PoolDocument
 
@@ -60,6 +61,9 @@ class RecordedCamera(Struct):
     title: str
 
 
+MissingPeriod = TypedDict("MissingPeriod", {"camera": str, "node": str, "from": float, "to": float})
+
+
 class EventPage(Struct):
     """`labels`, `zones` and `cameras` are filter choices. `nodes` are those with a history."""
 
@@ -72,6 +76,7 @@ class EventPage(Struct):
     nodes: list[str]
     absent: dict[str, str]
     notes: list[str]
+    missing: list[MissingPeriod]
 
 
 class ClipRequest(Struct):
@@ -100,6 +105,7 @@ class Clip(Struct):
     damaged: int
     start_ms: float | UnsetType = UNSET
     next_ms: float | UnsetType = UNSET
+    missing: list[MissingPeriod] | UnsetType = UNSET
 
 
 class CameraTimeline(Struct):
@@ -112,6 +118,7 @@ class CameraTimeline(Struct):
     video: list[tuple[int, int]]
     found: list[tuple[int, int, int]]
     refusal: str
+    missing: list[MissingPeriod] | UnsetType = UNSET
 
 
 class Timeline(Struct):
@@ -153,6 +160,7 @@ class FrameOutputs(Struct):
     verdicts: list[Verdict]
     note: str
     explainable: bool
+    node: Annotated[str, Meta(description="The peer that recorded it.")] | UnsetType = UNSET
 
 
 class NewAnnotation(Verdict, frozen=True, kw_only=True):
@@ -219,6 +227,7 @@ RESPONSES: dict[str, dict[int, Any]] = {
     "POST /past/query": {200: QueryRows},
     "POST /past/query.csv": {200: "text/csv"},
     "GET /cluster/activity": {200: ClusterActivity},
+    "GET /cluster/cameras": {200: PeerCameraList},
     "GET /cluster/{node}/{camera}/diagnosis": {200: CameraDiagnosis},
     "POST /cluster/{node}/{camera}/diagnosis": {200: CameraDiagnosis},
 }

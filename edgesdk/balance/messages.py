@@ -155,7 +155,7 @@ REFUSALS = {
 
 _OFFER, _ANSWER, _CANCEL, _STATE, _WATCH, _UNWATCH, _EXCHANGE = range(1, 8)
 CLAIMS_KIND = 8
-"""The kind of the messages about shared cameras, which :mod:`edgesdk.sharing.claims` defines."""
+"""The kind of the messages about shared cameras, which the balancer does not read."""
 
 _U32 = 0xFFFFFFFF
 

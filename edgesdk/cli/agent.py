@@ -258,7 +258,9 @@ def _modified_ns(file: Path) -> int:
 
 def _status(running: RunningNode) -> str:
     node = running.node
-    return f"{node.pipeline_manager.cameras} cameras, {len(node.model_manager.models)} models"
+    pipelines = node.pipeline_manager
+    standby = f" ({len(pipelines.standby)} more on standby)" if pipelines.standby else ""
+    return f"{pipelines.cameras} cameras{standby}, {len(node.model_manager.models)} models"
 
 
 aliases.forward_moved_names(__name__)

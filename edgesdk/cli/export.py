@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import sys
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from edgesdk.cli.options import ConfigFile, HistoryFolder
+
+if TYPE_CHECKING:
+    from edgesdk.config import Config
 
 
 def export(
@@ -47,7 +50,9 @@ def export(
             raise typer.Exit(130)
         show_progress("exporting", share)
 
-    span = find_span(run_settings(config), since, until, history)
+    settings = run_settings(config)
+    span = find_span(settings, since, until, history)
+    _warn_of_other_nodes(settings, camera, span.end_ns)
     with interrupts, progress_display(False) as show_progress:
         summary, warnings = export_clip(
             span, camera, out, boxes=boxes, overwrite=force, progress=progress
@@ -55,3 +60,19 @@ def export(
     for warning in warnings:
         print(f"warning: {warning}", file=sys.stderr)
     print(summary)
+
+
+def _warn_of_other_nodes(settings: Config, camera: str, end_ns: int) -> None:
+    """Warns if *camera* is shared, and has run on another node before *end_ns*."""
+    from edgesdk.config import state_directory
+    from edgesdk.node.sharing.owner_log import OwnerLog
+    from edgesdk.support.time_units import MILLISECOND
+
+    periods = OwnerLog(state_directory(settings.node)).periods()
+    nodes = {p.node for p in periods if p.camera == camera and p.start_ms * MILLISECOND < end_ns}
+    if nodes:
+        print(
+            f"warning: {camera} has also run on {', '.join(sorted(nodes))}, and this command "
+            "exports only this node's video; Download clip in the web UI joins all of it",
+            file=sys.stderr,
+        )

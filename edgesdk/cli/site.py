@@ -12,15 +12,15 @@ from edgesdk.config import load_config
 from edgesdk.errors import UsageError
 from edgesdk.node.host.first_config import first_config
 from edgesdk.node.host.service import check_installable
-from edgesdk.runtime.agent import Agent
-from edgesdk.sharing.invitation import open_invitation
-from edgesdk.sharing.setup import (
+from edgesdk.node.sharing.invitation import open_invitation
+from edgesdk.node.sharing.setup import (
     cameras_to_share,
     create_cluster,
     join_site,
     reload_agent,
     why_local,
 )
+from edgesdk.runtime.agent import Agent
 
 
 def invite_with_config(file: Path, address: str | None, *, shares_cameras: bool) -> None:

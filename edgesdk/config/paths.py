@@ -11,6 +11,9 @@ import msgspec
 
 from edgesdk.config.schema import Config, NodeConfig
 
+SITE_FOLDER = "site"
+"""The folder in a node's state for shared cameras, and the keys of ``invite --config``."""
+
 
 def state_directory(config: NodeConfig) -> Path:
     """Returns ``[node] state``, or ``$XDG_STATE_HOME/edgesdk``; does not create it."""

@@ -1,7 +1,4 @@
-"""The read-only requests of the web UI about one node's history, from that node or from a peer.
-
-A request is a body of plain data, which is validated here. Its times are UTC milliseconds.
-"""
+"""The read-only requests of the web UI about one node's history, from that node or from a peer."""
 
 from __future__ import annotations
 
@@ -22,8 +19,9 @@ from edgesdk.history.events.index import (
     Position,
     bounded_names,
 )
-from edgesdk.history.events.summary import PEAK_US, Box, highest
+from edgesdk.history.events.summary import PEAK_US, highest
 from edgesdk.history.frame_details import FrameDetails
+from edgesdk.history.operation_body import BoundedName, OperationBody, converted
 from edgesdk.history.store.archive import Archive
 from edgesdk.support.snapshot import OwnerPeriod
 from edgesdk.support.time_units import HOUR, SECOND
@@ -35,34 +33,6 @@ if TYPE_CHECKING:
 
 _STEPS = 240
 _OVERLAY_NS = 120 * SECOND
-
-_Name = Annotated[str, msgspec.Meta(max_length=1000)]
-_Time = Annotated[float, msgspec.Meta(ge=0, le=1 << 42)]
-_Share = Annotated[float, msgspec.Meta(ge=0, le=1)]
-
-
-class OperationBody(msgspec.Struct, frozen=True, kw_only=True):
-    """Holds the arguments of all operations but ``events``. *at* is a time or a period's start."""
-
-    camera: _Name = ""
-    at: _Time = 0.0
-    until: _Time = 0.0
-    box: Box | None = None
-    place: tuple[_Share, _Share] = (0.5, 0.5)
-    codecs: Annotated[tuple[_Name, ...], msgspec.Meta(max_length=8)] = ("h264",)
-    seek: bool = True
-    boxes: bool = False
-    clip: _Name = ""
-    offset: Annotated[int, msgspec.Meta(ge=0, le=1 << 40)] = 0
-    length: Annotated[int, msgspec.Meta(ge=0, le=4 << 20)] = 0
-
-    @property
-    def at_ns(self) -> int:
-        return round(self.at * 1000) * 1000
-
-    @property
-    def until_ns(self) -> int:
-        return round(self.until * 1000) * 1000
 
 
 class NodeEvents(msgspec.Struct):
@@ -76,11 +46,11 @@ class NodeEvents(msgspec.Struct):
 
     events: Annotated[list[EventRow], msgspec.Meta(max_length=MAX_EVENTS)] = []
     next: Position | None = None
-    labels: list[_Name] = []
+    labels: list[BoundedName] = []
     notes: list[str] = []
-    cameras: dict[_Name, _Name] | None = None
-    zones: list[_Name] | None = None
-    shared: list[_Name] = []
+    cameras: dict[BoundedName, BoundedName] | None = None
+    zones: list[BoundedName] | None = None
+    shared: list[BoundedName] = []
     duplicates: list[OwnerPeriod] = []
 
 
@@ -212,17 +182,3 @@ class HistoryOperations:
 
         span = body.at_ns, body.until_ns
         return self._clips.export(body.camera, *span, overlay if body.boxes else None)
-
-
-def checked_body(body: Any) -> Any:
-    """Returns the arguments of an operation but ``events``, fit to be sent to a peer. Raises
-    UsageError."""
-    return msgspec.to_builtins(converted(body, OperationBody))
-
-
-def converted(data: Any, kind: Any) -> Any:
-    """Returns untrusted *data* as the struct *kind*. Raises UsageError."""
-    try:
-        return msgspec.convert(data, kind, strict=False)
-    except msgspec.ValidationError as error:
-        raise UsageError(f"invalid request or response: {error}") from None

@@ -10,9 +10,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 import msgspec
 
 from edgesdk.errors import HistoryError, UsageError
-from edgesdk.history.operations import OperationBody, converted
+from edgesdk.history.operation_body import OperationBody, converted
 from edgesdk.history.shared_periods import (
-    Period,
     RecordedPart,
     missing_periods,
     recorded_parts,
@@ -35,7 +34,7 @@ AskNode = Callable[[str, str, Mapping[str, Any]], Any]
 
 class _Row(msgspec.Struct):
     title: str = ""
-    video: list[Period] = []
+    video: list[tuple[int, int]] = []
     found: list[tuple[int, int, int]] = []
     refusal: str = ""
 

@@ -96,14 +96,14 @@ class HistoryPage:
             return self._run(operation, body, None)
         if self._peers is None:
             raise UsageError(f"there is no node {node[:80]!r}: this node is not in a cluster")
-        from edgesdk.history.operations import checked_body
+        from edgesdk.history.operation_body import checked_body
 
         request = {"operation": operation, "body": checked_body(body)}
         return self._peers.ask(node, _view_request(operation), request)
 
     def answer_peer(self, caller: str, request: Any) -> Any:
         """Runs the operation that the node *caller* has requested. Raises EdgeError."""
-        from edgesdk.history.operations import converted
+        from edgesdk.history.operation_body import converted
 
         peer_request = converted(request, _PeerRequest)
         return self._run(peer_request.operation, peer_request.body, caller)
@@ -208,7 +208,8 @@ class HistoryPage:
     def _events(self, body: Mapping[str, Any]) -> Any:
         from edgesdk.history.cluster_events import merge_events
         from edgesdk.history.events.index import EventQuery
-        from edgesdk.history.operations import NodeEvents, converted
+        from edgesdk.history.operation_body import converted
+        from edgesdk.history.operations import NodeEvents
         from edgesdk.history.shared_periods import missing_periods
 
         query, own = converted(body, EventQuery), self._load()[0].node

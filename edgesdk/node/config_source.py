@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from edgesdk.config import Config, load_config, state_directory
-from edgesdk.errors import ConfigError, EdgeError, UsageError
+from edgesdk.errors import Cancelled, ConfigError, EdgeError, UsageError
 from edgesdk.node.history import chosen_cameras, with_cameras
 from edgesdk.node.member import entry_store_of
 from edgesdk.runtime.pipeline.ladders import measured_ns
@@ -21,14 +21,18 @@ from edgesdk.sinks.mqtt_broker import MqttBroker
 
 if TYPE_CHECKING:
     from edgesdk.capture import CameraStatus
+    from edgesdk.node.sharing.entry_store import EntryStore
     from edgesdk.runtime import Node
     from edgesdk.runtime.agent import Agent
-    from edgesdk.sharing.entry_store import EntryStore
 
 log = logging.getLogger(__name__)
 
 # Interval between checks for a changed camera query result or a new ladder.
 _REFRESH_S = 30.0
+
+
+class StartAgain(EdgeError):
+    """Reports a failed start that may succeed without the shared cameras, which are deferred."""
 
 
 class ConfigSource:
@@ -73,6 +77,22 @@ class ConfigSource:
         self._chosen = chosen_cameras(config, self._chosen, self.probe)
         self._ladders_ns = measured_ns(state_directory(config.node))
         return with_cameras(config, self._chosen)
+
+    @contextmanager
+    def starting(self) -> Iterator[None]:
+        """Raises StartAgain for an error in the block, if other nodes' entries may have caused it.
+
+        Only a node that runs can receive their correction.
+        """
+        try:
+            yield
+        except EdgeError as error:
+            entries = self.entries
+            is_editor = self._own.effective_authority is not None
+            if not entries or not entries.applied or is_editor or isinstance(error, Cancelled):
+                raise
+            entries.defer()
+            raise StartAgain(str(error)) from error
 
     @contextmanager
     def reloading(self, config: str | Path | Config | None) -> Iterator[None]:

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from edgesdk.config import Config
 from edgesdk.errors import UsageError
+from edgesdk.node.config_source import StartAgain
 from edgesdk.node.services import NodeServices
 from edgesdk.runtime.agent import Agent
 from edgesdk.runtime.models.manager import Progress, no_progress
@@ -72,24 +73,31 @@ def start_node(
     """
     if isinstance(apps, str) or not isinstance(apps, Sequence):
         raise UsageError(f"start_node: apps is {apps!r:.60}; expected a list of applications")
-    running = RunningNode(
-        Config() if config is None else config,
-        folder=folder,
-        buffer_results=buffer_results,
-        out=None if out is None else Path(out),
-        apps=apps,
-        cameras=cameras,
-        frames=frames,
-        standing=standing,
-    )
+
+    def start() -> RunningNode:
+        running = RunningNode(
+            Config() if config is None else config,
+            folder=folder,
+            buffer_results=buffer_results,
+            out=None if out is None else Path(out),
+            apps=apps,
+            cameras=cameras,
+            frames=frames,
+            standing=standing,
+        )
+        try:
+            if before_start is not None:
+                before_start(running.node)
+            running._services.start(progress, cancel)
+        except BaseException:
+            running.close()
+            raise
+        return running
+
     try:
-        if before_start is not None:
-            before_start(running.node)
-        running._services.start(progress, cancel)
-    except BaseException:
-        running.close()
-        raise
-    return running
+        return start()
+    except StartAgain:
+        return start()
 
 
 class RunningNode:
@@ -191,7 +199,10 @@ class RunningNode:
         return self.node.summary()
 
     def close(self) -> None:
-        """Finishes in-flight frames, flushes the sinks and stops, within about 2 s. Idempotent."""
+        """Finishes in-flight frames, flushes the sinks and stops, within about 2 s. Idempotent.
+
+        Handing shared cameras over to other nodes comes first, and takes up to 8 s more.
+        """
         self._stopping.set()
         try:
             self._services.close()

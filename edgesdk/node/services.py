@@ -32,8 +32,8 @@ from edgesdk.support.snapshot import MembershipView, OwnerPeriod, PoolView, Shar
 
 if TYPE_CHECKING:
     from edgesdk.cluster.member import Member
+    from edgesdk.node.sharing.service import CameraSharing
     from edgesdk.runtime import Node
-    from edgesdk.sharing.service import CameraSharing
     from edgesdk.sinks import Sink
 
 log = logging.getLogger(__name__)
@@ -70,7 +70,7 @@ class NodeServices(NodeHost):
         self._started: list[NodeService] = []
         self._lock = threading.RLock()  # for starting, reloading and closing the services
 
-        with ExitStack() as closing:  # closes the node
+        with self.source.starting(), ExitStack() as closing:  # closes the node
             self.agent: Agent = Agent(
                 self.source.read,
                 folder=folder or self.source.folder,
@@ -116,9 +116,9 @@ class NodeServices(NodeHost):
         return services
 
     def _create_sharing(self, member: Member) -> list[NodeService]:
-        from edgesdk.sharing.edits import SharedEdits
-        from edgesdk.sharing.entry_store import EntryStore
-        from edgesdk.sharing.service import CameraSharing
+        from edgesdk.node.sharing.edits import SharedEdits
+        from edgesdk.node.sharing.entry_store import EntryStore
+        from edgesdk.node.sharing.service import CameraSharing
 
         source, node = self.source, self.agent.node
         if source.entries is None:  # the member has just replaced a damaged bundle
@@ -129,7 +129,8 @@ class NodeServices(NodeHost):
 
     def start(self, progress: Progress, cancel: threading.Event | None) -> None:
         """Starts the node, and then its services. Raises EdgeError; call :meth:`close` then."""
-        self.agent.start(progress, cancel)
+        with self.source.starting():
+            self.agent.start(progress, cancel)
         self._running_node = self.agent.node
         with self._lock:
             for service in self._services:

@@ -10,7 +10,7 @@ groups:
         annotations:
           summary: "edgesdk on {{ $labels.instance }} does not respond. See its log."
       - alert: EdgesdkCameraDown
-        expr: edgesdk_camera_state{state="streaming"} == 0
+        expr: sum without (state) (edgesdk_camera_state{state=~"streaming|standby"}) == 0
         for: 2m
         labels: {severity: critical}
         annotations:

@@ -47,12 +47,10 @@ from edgesdk.cluster.pki.credentials import (
     subject_of,
     write_whole,
 )
+from edgesdk.config.paths import SITE_FOLDER
 from edgesdk.errors import BundleError, UsageError
 from edgesdk.support.locks import open_locked
 from edgesdk.support.stores import check_document
-
-SITE_FOLDER = "site"
-"""The folder in a node's state for shared cameras, and the keys of ``invite --config``."""
 
 REGISTRY_FORMAT = 1
 _MAX_REGISTRY_BYTES = 16 << 20

@@ -39,8 +39,9 @@ def monitoring_routes(view: NodeView) -> list[Route]:
     async def ready(request: Request) -> Response:
         """Readiness check. Returns status 200 if the node is ready to process frames, otherwise 503
         with the reasons in ``not_ready``. ``degraded`` names each application whose own code has a
-        problem, with the operator, and each camera that is analysed at well under its configured
-        rate. The node stays ready while it has other work that it can do.
+        problem, with the operator, each camera that is analysed at well under its configured rate,
+        and each shared camera that no node runs. The node stays ready while it has other work that
+        it can do.
         """
         now = view.snapshot()
         blind = now.pool.blind if now.pool is not None else ""
@@ -51,6 +52,9 @@ def monitoring_routes(view: NodeView) -> list[Route]:
             for app, app_health in health
             if app_health.state != "running"
         ]
+        for name, camera in now.cameras.items():
+            if camera.nodes and not camera.owner and camera.reason:
+                degraded.append(f"camera {name}: {camera.reason}")
         is_down = (
             bool(health)
             and now.pool is None

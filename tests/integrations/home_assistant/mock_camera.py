@@ -33,9 +33,9 @@ def people_in(jpeg):
 class MockCamera(http.server.ThreadingHTTPServer):
     """Shows a person in each cell of *people*, while it *is_on*."""
 
-    def __init__(self):
-        super().__init__(("127.0.0.1", 0), _Stream)
-        self.url = f"http://127.0.0.1:{self.server_port}/video"
+    def __init__(self, host="127.0.0.1"):
+        super().__init__((host, 0), _Stream)
+        self.url = f"http://{host}:{self.server_port}/video"
         self.people, self.is_on = [], True
         threading.Thread(target=self.serve_forever, daemon=True).start()
 

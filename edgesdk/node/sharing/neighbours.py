@@ -41,7 +41,7 @@ class NeighbourDialer:
         while not self._is_closed:
             self._due.clear()
             self._dial_absent_nodes()
-            self._due.wait(_INTERVAL_S)
+            self._due.wait(_INTERVAL_S if self._names() else None)
 
     def _dial_absent_nodes(self) -> None:
         member = self._member

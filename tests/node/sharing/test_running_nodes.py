@@ -17,7 +17,7 @@ from edgesdk.cluster.pki.credentials import Credentials
 from edgesdk.cluster.transport.endpoint import request
 from edgesdk.errors import PeerError
 from edgesdk.integrations.home_assistant import device
-from edgesdk.sharing import service
+from edgesdk.node.sharing import service
 from edgesdk.support.listen import free_port
 from tests.integrations.home_assistant.mock_camera import (
     PORCH,
@@ -233,6 +233,23 @@ def test_a_node_keeps_its_entry_if_it_cannot_apply_the_next(nodes):
     (nodes.folder / "b.toml").write_text(text)
     nodes.running["b"].reload()
     wait_for(lambda: nodes.view("b").title == "Gate" and not nodes.warnings("b"), "the edit")
+
+
+def test_a_node_starts_without_an_entry_that_has_become_unusable_and_takes_the_correction(nodes):
+    nodes.write("a", nodes.door(), is_editor=True)
+    nodes.write("b")
+    nodes.start("a")
+    nodes.start("b")
+    wait_for(lambda: list((nodes.folder / "b" / "site").glob("cameras-*")), "the stored entry")
+    nodes.running["b"].close()
+
+    (nodes.folder / "mock-people.toml").unlink()
+    nodes.start("b")
+    wait_for(lambda: "mock-people.toml" in nodes.warnings("b"), "the warning")
+    (nodes.folder / "moved").mkdir()
+    nodes.write("a", nodes.door(model=write_detector(nodes.folder / "moved")), is_editor=True)
+    nodes.running["a"].reload()
+    wait_for(lambda: nodes.view("b"), "the corrected entry")
 
 
 def test_a_revoked_owner_stops_and_a_dead_camera_is_reported_everywhere(nodes):

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
-from edgesdk.sharing.claims import ClaimState
+from edgesdk.node.sharing.claims import ClaimState
 from edgesdk.support.time_units import SECOND
 
 UNREACHABLE_NS = 8 * SECOND

@@ -1,4 +1,4 @@
-"""Remembers which node ran each shared camera when, as far as this node has seen it.
+"""Remembers which other node ran each shared camera when, as far as this node has seen it.
 
 Recordings stay where they were written, so the history uses this to name what is on a node that is
 off, and to leave out what two nodes reported at once.
@@ -14,6 +14,7 @@ from typing import Literal
 
 import msgspec
 
+from edgesdk.config.paths import SITE_FOLDER
 from edgesdk.support.files import write_atomically
 from edgesdk.support.snapshot import OwnerPeriod
 from edgesdk.support.stores import read_dispensable_document
@@ -31,16 +32,16 @@ class _File(msgspec.Struct, frozen=True):
 
 
 class OwnerLog:
-    """Holds the latest periods, and saves them in *file*. Thread-safe; only :meth:`save` waits.
+    """Holds the latest periods, and saves them in the node's folder *state*. Thread-safe.
 
-    Raises UsageError if the file has a newer format.
+    Only :meth:`save` waits. Raises UsageError if the file has a newer format.
     """
 
-    def __init__(self, file: Path) -> None:
-        self._file = file
+    def __init__(self, state: Path) -> None:
+        self._file = state / SITE_FOLDER / "owners.json"
         self._lock = threading.Lock()
         self._saving = threading.Lock()
-        saved = read_dispensable_document(file, _File, _FORMAT)
+        saved = read_dispensable_document(self._file, _File, _FORMAT)
         self._ended = [] if saved is None else saved.periods
         self._current: dict[str, OwnerPeriod] = {}
 
@@ -50,7 +51,7 @@ class OwnerLog:
             return [*self._ended, *map(_ending_now, self._current.values())]
 
     def note_owner(self, camera: str, node: str, age_ns: int) -> None:
-        """Records that *node* has run *camera* for *age_ns*; that nobody runs it if it is empty."""
+        """Records that *node* has run *camera* for *age_ns*; if that is empty, no peer does."""
         with self._lock:
             if camera in self._current:
                 self._append(_ending_now(self._current.pop(camera)))

@@ -15,9 +15,9 @@ import msgspec
 
 from edgesdk.cluster.pki.credentials import Credentials
 from edgesdk.errors import EdgeError, MalformedMessage, UsageError
+from edgesdk.node.sharing.entries import CameraIndex, SharedRevision, SignedIndex, digest_of
+from edgesdk.node.sharing.entry_store import EntryStore
 from edgesdk.runtime.service import NodeService
-from edgesdk.sharing.entries import CameraIndex, SharedRevision, SignedIndex, digest_of
-from edgesdk.sharing.entry_store import EntryStore
 from edgesdk.support.node_requests import NodeRequest
 from edgesdk.support.time_units import MILLISECOND
 from edgesdk.support.verbs import Verb
@@ -148,7 +148,7 @@ class SharedEdits(NodeService):
         latest = self._store.latest
         if latest is None and not any(camera.nodes for camera in config.cameras.values()):
             return
-        from edgesdk.sharing.editor import build_entries
+        from edgesdk.node.sharing.editor import build_entries
 
         administrator = Credentials.load(authority / "operator.bundle")
         cameras, blobs = build_entries(config, self._agent.node.spec.pairs, administrator)

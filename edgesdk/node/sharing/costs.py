@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from edgesdk.capture import CameraState
 from edgesdk.inference.host import cores, cpu_seconds, helpers
-from edgesdk.sharing.coordinator import MeasuredCosts
+from edgesdk.node.sharing.coordinator import MeasuredCosts
 from edgesdk.support.time_units import SECOND
 
 if TYPE_CHECKING:

@@ -7,9 +7,8 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from edgesdk.cluster.pki.authority import SITE_FOLDER
-from edgesdk.sharing.coordinator import Coordinator
-from edgesdk.sharing.owner_log import OwnerLog
+from edgesdk.node.sharing.coordinator import Coordinator
+from edgesdk.node.sharing.owner_log import OwnerLog
 from edgesdk.support.snapshot import SharedCameraView
 from edgesdk.support.time_units import SECOND
 
@@ -30,7 +29,7 @@ class SharingReports:
     """
 
     def __init__(self, member: Member, state: Path) -> None:
-        self.owner_log = OwnerLog(state / SITE_FOLDER / "owners.json")
+        self.owner_log = OwnerLog(state)
         self.cameras: Mapping[str, SharedCameraView] = {}
         self.warnings: tuple[str, ...] = ()
         self._member = member
@@ -64,8 +63,11 @@ class SharingReports:
             owner = views.get(camera, nobody).owner
             if owner == self.cameras.get(camera, nobody).owner:
                 continue
-            role = coordinator.claims_on(camera, now_ns).get(owner) or coordinator.roles.get(camera)
-            self.owner_log.note_owner(camera, owner, 0 if role is None else now_ns - role.since_ns)
+            claim = coordinator.claims_on(camera, now_ns).get(owner)
+            if claim is None:
+                self.owner_log.note_owner(camera, "", 0)
+            else:
+                self.owner_log.note_owner(camera, owner, now_ns - claim.since_ns)
             if owner:
                 log.info("camera %s runs on %s", camera, owner)
 

@@ -13,10 +13,11 @@ import tomlkit
 
 from edgesdk.capture import parse_source
 from edgesdk.cluster.enrolment.join import JoinToken, join_cluster
-from edgesdk.cluster.pki.authority import SITE_FOLDER, Authority
+from edgesdk.cluster.pki.authority import Authority
 from edgesdk.cluster.pki.credentials import Credentials
 from edgesdk.config import CameraConfig, ClusterConfig, Config, load_config, state_directory
 from edgesdk.config.editing import check_editable, edit_config
+from edgesdk.config.paths import SITE_FOLDER
 from edgesdk.config.reload_signal import request_reload
 from edgesdk.errors import EdgeError, UsageError
 from edgesdk.runtime.node_spec import node_name

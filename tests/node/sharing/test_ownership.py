@@ -4,11 +4,11 @@ import random
 
 import pytest
 
-from edgesdk.sharing.claims import Announcement, Claim, ClaimState
-from edgesdk.sharing.coordinator import Coordinator
-from edgesdk.sharing.ownership import rank
+from edgesdk.node.sharing.claims import Announcement, Claim, ClaimState
+from edgesdk.node.sharing.coordinator import Coordinator
+from edgesdk.node.sharing.ownership import rank
 from edgesdk.support.time_units import SECOND
-from tests.sharing.simulation import SimulatedSite, open_on, state_of
+from tests.node.sharing.simulation import SimulatedSite, open_on, state_of
 
 
 def settled_site(nodes="ab", seed=0):

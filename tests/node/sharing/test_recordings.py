@@ -58,12 +58,13 @@ def nodes(tmp_path):
         authority.add(name)
         ports = {"port": first_port + number, "seed": first_port, "camera_port": first_port + 2}
         configs.append(parse_config(NODE.format(name=name, **ports), directory=tmp_path))
-    with start_node(configs[0]) as a, start_node(configs[1]) as b:
-        with httpx.Client(base_url=b.url, timeout=PATIENCE) as client:
-            wait_for(
-                lambda: client.get("/past/events?to=0").json()["nodes"] == ["a", "b"], every=0.1
-            )
-            yield a, client
+    with (
+        start_node(configs[0]) as a,
+        start_node(configs[1]) as b,
+        httpx.Client(base_url=b.url, timeout=PATIENCE) as client,
+    ):
+        wait_for(lambda: client.get("/past/events?to=0").json()["nodes"] == ["a", "b"], every=0.1)
+        yield a, client
 
 
 def frames_of(client, clip):

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.sharing.simulation import SimulatedSite
+from tests.node.sharing.simulation import SimulatedSite
 
 
 def spread_site(costs, first, later, slowness=()):

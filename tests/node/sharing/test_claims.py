@@ -9,14 +9,14 @@ from hypothesis import strategies as st
 
 from edgesdk.balance import messages
 from edgesdk.errors import MessageError
-from edgesdk.runtime.accounting.totals import Total, TotalName, TotalsStore
-from edgesdk.sharing.claims import (
+from edgesdk.node.sharing.claims import (
     Announcement,
     Claim,
     ClaimState,
     pack_announcement,
     unpack_announcement,
 )
+from edgesdk.runtime.accounting.totals import Total, TotalName, TotalsStore
 
 NAME = TotalName("door", "watch", "line", "line_count")
 

@@ -1,11 +1,11 @@
-"""A simulated site: the coordinators that ship, with a network, cameras and failures around them."""
+"""A simulated site: the coordinators that ship, with a network, cameras and failures."""
 
 import heapq
 import itertools
 import random
 
-from edgesdk.sharing.claims import Announcement, ClaimState
-from edgesdk.sharing.coordinator import ANNOUNCE_NS, STEP_NS, Coordinator, MeasuredCosts
+from edgesdk.node.sharing.claims import Announcement, ClaimState
+from edgesdk.node.sharing.coordinator import ANNOUNCE_NS, STEP_NS, Coordinator, MeasuredCosts
 from edgesdk.support.time_units import MILLISECOND, SECOND
 
 MEASURE_NS = 8 * SECOND

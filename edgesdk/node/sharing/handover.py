@@ -28,7 +28,7 @@ _EXPORT_S = 1.0
 _POLL_S = 0.005
 
 
-class Handover(msgspec.Struct, frozen=True):
+class CameraHandover(msgspec.Struct, frozen=True):
     """Holds what the successor needs in order to continue with *camera*.
 
     Attributes:
@@ -43,14 +43,14 @@ class Handover(msgspec.Struct, frozen=True):
     is_leaving: bool = False
 
 
-HANDOVER = NodeRequest[Handover, None]("camera.handover", None, timeout_s=3.0)
+HANDOVER = NodeRequest[CameraHandover, None]("camera.handover", None, timeout_s=3.0)
 
 
-def export_camera(node: Node, camera: str, *, is_leaving: bool) -> Handover:
+def export_camera(node: Node, camera: str, *, is_leaving: bool) -> CameraHandover:
     """Finishes the frames of *camera* that are in flight on *node*, and returns its state."""
     feed = node.feeds.get(camera)
     if feed is None:  # it is only recorded
-        return Handover(camera, is_leaving=is_leaving)
+        return CameraHandover(camera, is_leaving=is_leaving)
     _finish_frames(node, feed)
 
     streams = [pair for pair in node.spec.pairs if pair[1] == camera]
@@ -61,10 +61,10 @@ def export_camera(node: Node, camera: str, *, is_leaving: bool) -> Handover:
 
     totals = [t for t in node.pipeline_manager.totals.totals() if t.name.camera == camera]
     age_ns = max(0, time.monotonic_ns() - feed.analysed_until_ns)
-    return Handover(camera, states, totals, age_ns, is_leaving)
+    return CameraHandover(camera, states, totals, age_ns, is_leaving)
 
 
-def import_camera(node: Node, handover: Handover) -> None:
+def import_camera(node: Node, handover: CameraHandover) -> None:
     """Gives the state in *handover* to the camera, which *node* has opened but not analysed."""
     now_ns = time.monotonic_ns()
     camera = handover.camera

@@ -6,8 +6,8 @@ from collections.abc import Collection, Container, Mapping
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
-from edgesdk.sharing.claims import Announcement, Claim, ClaimState
-from edgesdk.sharing.ownership import (
+from edgesdk.node.sharing.claims import Announcement, Claim, ClaimState
+from edgesdk.node.sharing.ownership import (
     CameraRole,
     PeerClaim,
     Situation,
@@ -15,7 +15,7 @@ from edgesdk.sharing.ownership import (
     owners_among,
     rank,
 )
-from edgesdk.sharing.spreading import CostRatios, MovableCamera, PeerLoad, choose_moves
+from edgesdk.node.sharing.spreading import CostRatios, MovableCamera, PeerLoad, choose_moves
 from edgesdk.support.snapshot import SharedCameraView
 from edgesdk.support.time_units import MILLISECOND, SECOND
 

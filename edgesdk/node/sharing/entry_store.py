@@ -9,13 +9,13 @@ from typing import Literal
 
 import msgspec
 
-from edgesdk.cluster.pki.authority import SITE_FOLDER
 from edgesdk.cluster.pki.credentials import Credentials
 from edgesdk.config import Config, state_directory
+from edgesdk.config.paths import SITE_FOLDER
 from edgesdk.errors import BundleError, ConfigError, MalformedMessage
+from edgesdk.node.sharing.entries import SharedRevision
+from edgesdk.node.sharing.overlay import merge_entries
 from edgesdk.runtime.programs import ProgramStore
-from edgesdk.sharing.entries import SharedRevision
-from edgesdk.sharing.overlay import merge_entries
 from edgesdk.support.files import write_atomically
 from edgesdk.support.stores import DamagedDocument, read_document
 
@@ -66,6 +66,15 @@ class EntryStore:
                 log.warning("%s", warning)
         self.warnings = warnings
         return config
+
+    def defer(self) -> None:
+        """Makes the applied revision pending, so that the node's next start does not depend on it.
+
+        Raises ConfigError.
+        """
+        self.pending = self.latest
+        self.applied = None
+        self.save()
 
     def save(self) -> None:
         """Writes both revisions, which hold passwords, for this user only. Raises ConfigError."""

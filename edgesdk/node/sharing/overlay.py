@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from edgesdk.config import ApplicationConfig, Config
 from edgesdk.errors import ConfigError, EdgeError
-from edgesdk.sharing.entries import CameraEntry, CameraIndex, SharedRevision, decode_entry
+from edgesdk.node.sharing.entries import CameraEntry, CameraIndex, SharedRevision, decode_entry
 
 _BUILT_IN = "edgesdk.programs:"
 

@@ -15,29 +15,29 @@ from edgesdk.balance.messages import CLAIMS_KIND
 from edgesdk.capture import CameraState
 from edgesdk.config import state_directory
 from edgesdk.errors import EdgeError, MalformedMessage, UsageError
-from edgesdk.runtime.accounting.totals import Total, TotalName
-from edgesdk.runtime.service import NodeService
-from edgesdk.sharing.claims import (
+from edgesdk.node.sharing.claims import (
     Announcement,
     Claim,
     ClaimState,
     pack_announcement,
     unpack_announcement,
 )
-from edgesdk.sharing.coordinator import ANNOUNCE_NS, LEASE_NS, STEP_NS, Coordinator
-from edgesdk.sharing.costs import CostMeter
-from edgesdk.sharing.handover import HANDOVER, Handover, export_camera, import_camera
-from edgesdk.sharing.neighbours import NeighbourDialer
-from edgesdk.sharing.reports import SharingReports
-from edgesdk.sharing.switcher import CameraSwitcher
+from edgesdk.node.sharing.coordinator import ANNOUNCE_NS, LEASE_NS, STEP_NS, Coordinator
+from edgesdk.node.sharing.costs import CostMeter
+from edgesdk.node.sharing.handover import HANDOVER, CameraHandover, export_camera, import_camera
+from edgesdk.node.sharing.neighbours import NeighbourDialer
+from edgesdk.node.sharing.reports import SharingReports
+from edgesdk.node.sharing.switcher import CameraSwitcher
+from edgesdk.runtime.accounting.totals import Total, TotalName
+from edgesdk.runtime.service import NodeService
 from edgesdk.support.time_units import SECOND
 from edgesdk.support.verbs import Verb
 
 if TYPE_CHECKING:
     from edgesdk.cluster.member import Member
     from edgesdk.cluster.transport.endpoint import Peer
+    from edgesdk.node.sharing.edits import SharedEdits
     from edgesdk.runtime import Node
-    from edgesdk.sharing.edits import SharedEdits
 
 log = logging.getLogger(__name__)
 
@@ -274,7 +274,7 @@ class CameraSharing(NodeService):
         """Answers a handover. Raises EdgeError unless it comes from the camera's owner."""
         caller, body = request
         try:
-            handover = msgspec.convert(body, Handover)
+            handover = msgspec.convert(body, CameraHandover)
         except msgspec.ValidationError as error:
             raise MalformedMessage(f"malformed handover: {error}") from None
         camera = handover.camera

@@ -1,0 +1,52 @@
+"""Validates the requests about a node's history, and the replies. Times are UTC milliseconds."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any
+
+import msgspec
+
+from edgesdk.errors import UsageError
+from edgesdk.history.events.summary import Box
+
+BoundedName = Annotated[str, msgspec.Meta(max_length=1000)]
+_Time = Annotated[float, msgspec.Meta(ge=0, le=1 << 42)]
+_Share = Annotated[float, msgspec.Meta(ge=0, le=1)]
+
+
+class OperationBody(msgspec.Struct, frozen=True, kw_only=True):
+    """Holds the arguments of all operations but ``events``. *at* is a time or a period's start."""
+
+    camera: BoundedName = ""
+    at: _Time = 0.0
+    until: _Time = 0.0
+    box: Box | None = None
+    place: tuple[_Share, _Share] = (0.5, 0.5)
+    codecs: Annotated[tuple[BoundedName, ...], msgspec.Meta(max_length=8)] = ("h264",)
+    seek: bool = True
+    boxes: bool = False
+    clip: BoundedName = ""
+    offset: Annotated[int, msgspec.Meta(ge=0, le=1 << 40)] = 0
+    length: Annotated[int, msgspec.Meta(ge=0, le=4 << 20)] = 0
+
+    @property
+    def at_ns(self) -> int:
+        return round(self.at * 1000) * 1000
+
+    @property
+    def until_ns(self) -> int:
+        return round(self.until * 1000) * 1000
+
+
+def checked_body(body: Any) -> Any:
+    """Returns the arguments of an operation but ``events``, fit to be sent to a peer. Raises
+    UsageError."""
+    return msgspec.to_builtins(converted(body, OperationBody))
+
+
+def converted(data: Any, kind: Any) -> Any:
+    """Returns untrusted *data* as the struct *kind*. Raises UsageError."""
+    try:
+        return msgspec.convert(data, kind, strict=False)
+    except msgspec.ValidationError as error:
+        raise UsageError(f"invalid request or response: {error}") from None

@@ -1,0 +1,142 @@
+"""The page "Add a second machine", as printed, on two machines of an emulated LAN."""
+
+import json
+import os
+import re
+import shlex
+import signal
+import subprocess
+import sys
+from contextlib import ExitStack, closing
+from pathlib import Path
+
+import psutil
+import pytest
+
+from edgesdk.cluster.enrolment import join
+from edgesdk.config import load_config
+from edgesdk.support.listen import free_port
+from tests.cluster.namespaces import Lan, needs_namespaces
+from tests.integrations.home_assistant.mock_camera import PORCH, STREET, MockCamera, write_detector
+from tests.waiting import PATIENCE, wait_for
+
+PAGE = Path(__file__).parents[3] / "docs/start/second-machine.md"
+INVITE, JOIN = re.findall(r"```sh\n(.*)\n```", PAGE.read_text(encoding="utf-8"))
+STATUS = (
+    "import urllib.request as r; print(r.urlopen('http://127.0.0.1:8080/cameras').read().decode())"
+)
+
+
+class Machine:
+    def __init__(self, lan, host, folder, stack):
+        self.lan = lan
+        self.host = host
+        self.folder = folder / str(host)
+        self.folder.mkdir()
+        self.stack = stack
+        path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
+        homes = {f"XDG_{kind}_HOME": str(self.folder / kind) for kind in ("STATE", "CACHE")}
+        self.options = {
+            "cwd": self.folder,
+            "env": os.environ | homes | {"PATH": path},
+            "text": True,
+        }
+
+    def run(self, line):
+        command = self.lan.inside(self.host, shlex.split(line))
+        return subprocess.run(command, capture_output=True, timeout=PATIENCE, **self.options)
+
+    def start(self, line):
+        log = self.stack.enter_context((self.folder / "log").open("a"))
+        command = self.lan.inside(self.host, shlex.split(line))
+        self.agent = psutil.Popen(command, stdout=log, stderr=log, **self.options)
+        self.stack.callback(self.agent.wait)
+        self.stack.callback(lambda agent=self.agent: agent.poll() is None and agent.kill())
+
+    def door(self):
+        """Returns the camera's state and the total of its objects, as the Live page gets them."""
+        assert self.agent.poll() is None, (self.folder / "log").read_text()
+        answer = self.run(shlex.join([sys.executable, "-I", "-S", "-c", STATUS])).stdout
+        door = json.loads(answer or "{}").get("cameras", {}).get("door", {})
+        outputs = door.get("applications", {}).get("door", {}).get("outputs", {})
+        return door.get("camera", {}) | outputs.get("objects", {})
+
+    def wait_until(self, **expected):
+        wait_for(lambda: expected.items() <= self.door().items(), f"{expected}", every=0.5)
+
+
+@pytest.mark.slow
+@needs_namespaces
+def test_two_commands_give_a_site_that_survives_a_frozen_machine(tmp_path):
+    with Lan(2) as lan, ExitStack() as stack:
+        camera = stack.enter_context(closing(lan.call(lambda: MockCamera(lan.address(254)))))
+        camera.people = [PORCH]
+        first, second = (Machine(lan, host, tmp_path, stack) for host in (1, 2))
+        first.run(f"edgesdk init --no-test --camera door={camera.url} --camera desk=synthetic:")
+        file = first.folder / "node.toml"
+        params = f'deadline = "60s"\nparams = {{ model = "{write_detector(tmp_path)}", '
+        file.write_text(file.read_text().replace("\nparams = { ", f"\n{params}"))
+        comments = re.findall("#.*", file.read_text())
+        first.start("edgesdk agent --config node.toml")
+        first.wait_until(total=1)
+
+        invitation = first.run(INVITE).stdout
+        assert "shares door.\nThe other machine receives the passwords" in invitation
+        assert "desk is not shared" in invitation
+        token = re.search(r"EDGE-\S+", invitation)[0]
+        assert JOIN.replace("TOKEN", token) in invitation
+        second.start(JOIN.replace("TOKEN", token))
+        second.wait_until(
+            state="standby", owner=wait_for(lambda: first.door().get("owner"), every=0.5)
+        )
+        assert re.findall("#.*", file.read_text()) == comments
+        assert file.stat().st_mode & 0o777 == 0o600
+        assert len(load_config(file).cameras["door"].nodes) == 2
+
+        file.write_text(file.read_text().replace('title = "Door"', 'title = "Gate"'))
+        first.agent.send_signal(signal.SIGHUP)
+        second.wait_until(title="Gate")
+        family = [first.agent, *first.agent.children(recursive=True)]
+        for process in family:
+            process.suspend()
+        try:
+            camera.people = [PORCH, STREET]
+            second.wait_until(state="streaming", total=2)
+        finally:
+            for process in family:
+                process.resume()
+        first.wait_until(state="standby")
+        second.agent.kill()
+        first.wait_until(state="streaming", total=2)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("arguments", "error"),
+    [
+        (["invite"], "add --config FILE for a node of edgesdk init"),
+        (["invite", "--no-cameras"], "needs --config"),
+        (["invite", "--config", "absent.toml"], "No such file"),
+        (["invite", "--config", "member.toml"], "does not hold its cluster's authority"),
+        (["invite", "--config", "locked.toml"], "read-only"),
+        (["join", "--config", "new.toml"], "in no cluster yet"),
+        (["join", "EDGE-1234", "--config", "new.toml"], "incomplete join token"),
+        (["join", "TOKEN", "--config", "new.toml"], "refused"),
+        (["join", "TOKEN", "--config", "member.toml"], "in a cluster already"),
+    ],
+)
+def test_a_mistake_is_named_and_changes_no_file(
+    in_process, tmp_path, monkeypatch, arguments, error
+):
+    monkeypatch.setattr(join, "browse", lambda *_: ([], []))
+    token = str(join.JoinToken("127.0.0.1", free_port(), bytes(10), bytes(10)))
+    texts = {"member.toml": 'cluster.bundle = "b"\n', "locked.toml": "schema = 1\n"}
+    for name, text in texts.items():
+        (tmp_path / name).write_text(text)
+    (tmp_path / "locked.toml").chmod(0o400)
+
+    code, _, errors = in_process(*(token if word == "TOKEN" else word for word in arguments))
+    assert code != 0
+    assert error in errors
+    assert {file.name: file.read_text() for file in tmp_path.glob("*.toml")} == texts
+    assert not list(tmp_path.rglob("*.bundle"))
