@@ -10,7 +10,7 @@ import gc
 import logging
 import sys
 import threading
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -145,13 +145,13 @@ def run_agent(
     manager = ServiceManager()
     started_nodes: list[RunningNode] = []
     ended: RunSummary | None = None
-    modified_ns = 0
+    modified_ns = _modified_ns(config)
+    has_started = False
+    pid_file = ExitStack()
 
     def start() -> None:
         from edgesdk.node import start_node
 
-        nonlocal modified_ns
-        modified_ns = _modified_ns(config)
         started_nodes.append(
             start_node(config, out=out, buffer_results=False, cancel=interrupts.requested)
         )
@@ -163,20 +163,23 @@ def run_agent(
             gc.freeze()
             gc.enable()
             log.info("%s is up: %s", running.node.name, _status(running))
-            with accepting_reloads(config, state_directory(running.node.config.node)):
+            if not has_started:
+                state = state_directory(running.node.config.node)
+                pid_file.enter_context(accepting_reloads(config, state))
                 if _modified_ns(config) != modified_ns:
                     interrupts.hung_up.set()  # an invitation could not signal a starting node
-                publish_status(running.url)
-                manager.ready()
-                started(running.agent)
-                must_restart = _supervise(running, manager, lease_s)
-            if not must_restart:
+            has_started = True
+            publish_status(running.url)
+            manager.ready()
+            started(running.agent)
+            if not _supervise(running, manager, lease_s):
                 if drain_s and interrupts.requested.is_set():
                     running.agent.lease.drain(drain_s, running.agent.has_assigned_work)
                 break
             log.info("restarting the node, so that it joins its cluster")
             started_nodes.pop().close()
     finally:
+        pid_file.close()
         manager.stopping()
         if started_nodes and not interrupts.left_behind:
             started_nodes[0].close()

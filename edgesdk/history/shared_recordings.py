@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import tempfile
 from collections.abc import Callable, Mapping, Sequence
+from functools import cached_property
+from itertools import pairwise
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -17,16 +19,16 @@ from edgesdk.history.shared_periods import (
     recorded_parts,
     united,
 )
-from edgesdk.history.video.clips import segment_of_clip
-from edgesdk.history.video.playback import EXPORT_BYTES, HeldClips, check_export
 from edgesdk.support.node_requests import Replies, fan_out
 
 if TYPE_CHECKING:
+    from edgesdk.history.video.playback import HeldClips
     from edgesdk.runtime import Node
 
 # No node's name has it, and a clip's id from one node has only hexadecimal digits.
 _CLIP_SEPARATOR = "~"
 _CHUNK_BYTES = 4 << 20
+_GAP_MS = 2000
 
 AskNode = Callable[[str, str, Mapping[str, Any]], Any]
 """Runs an operation with its body on the node of that name. Raises EdgeError."""
@@ -49,6 +51,7 @@ class _Clip(msgspec.Struct):
     id: str
     size: Annotated[int, msgspec.Meta(ge=0)]
     marks: Annotated[list[tuple[float, float]], msgspec.Meta(min_length=1)]
+    end_ms: float
     reencoded: str = ""
     gaps: int = 0
     damaged: int = 0
@@ -68,7 +71,12 @@ class SharedRecordings:
         self._node = node
         self._name = name
         self._ask = ask
-        self._joined_clips = HeldClips()
+
+    @cached_property
+    def _joined_clips(self) -> HeldClips:
+        from edgesdk.history.video.playback import HeldClips  # loads FFmpeg
+
+        return HeldClips()
 
     def timeline(self, body: Mapping[str, Any], node: str) -> dict[str, Any]:
         """Returns the timeline of *node*, with the shared cameras' rows from all of their nodes.
@@ -155,6 +163,8 @@ class SharedRecordings:
         return self._ask(node or preferred, "read", {**body, "clip": clip})
 
     def _export(self, request: OperationBody, body: Mapping[str, Any], preferred: str) -> Any:
+        from edgesdk.history.video.playback import check_export
+
         check_export(request.at_ns, request.until_ns)
         camera = request.camera
         span = {"at": request.at, "until": request.until}
@@ -180,6 +190,9 @@ class SharedRecordings:
 
     def _join(self, parts: Sequence[RecordedPart], body: Mapping[str, Any]) -> dict[str, Any]:
         """Has each node export its part, and makes one clip of these."""
+        from edgesdk.history.video.clips import segment_of_clip
+        from edgesdk.history.video.playback import EXPORT_BYTES
+
         camera = body["camera"]
         clips: list[_Clip] = []
         segments = []
@@ -199,12 +212,7 @@ class SharedRecordings:
                 joined = self._joined_clips.join(camera, segments)
         except OSError as error:
             raise HistoryError(f"the clip cannot be written: {error.strerror}") from None
-
-        reasons = [joined["reencoded"], *(clip.reencoded for clip in clips)]
-        joined["reencoded"] = next(filter(None, reasons), "")
-        joined["gaps"] += sum(clip.gaps for clip in clips)
-        joined["damaged"] += sum(clip.damaged for clip in clips)
-        return joined
+        return joined | _joined_facts(joined, clips)
 
     def _download(self, node: str, camera: str, clip: _Clip, file: Path) -> None:
         with file.open("wb") as output:
@@ -219,6 +227,22 @@ class SharedRecordings:
                 if chunk is None or not chunk.data:
                     raise HistoryError(f"the part of the clip on {node} has expired; try again")
                 output.write(chunk.data)
+
+
+def _joined_facts(joined: Mapping[str, Any], clips: Sequence[_Clip]) -> dict[str, Any]:
+    """Returns the facts that the clip *joined* of *clips* inherits from them."""
+    marks = []
+    for (offset_s, _), clip in zip(joined["marks"], clips, strict=False):
+        marks += [(offset_s + seconds, captured_ms) for seconds, captured_ms in clip.marks]
+    pauses_ms = [later.marks[0][1] - earlier.end_ms for earlier, later in pairwise(clips)]
+    reasons = [joined["reencoded"], *(clip.reencoded for clip in clips)]
+    return {
+        "marks": marks,
+        "end_ms": clips[-1].end_ms,
+        "gaps": sum(clip.gaps for clip in clips) + sum(pause > _GAP_MS for pause in pauses_ms),
+        "damaged": sum(clip.damaged for clip in clips),
+        "reencoded": next(filter(None, reasons), ""),
+    }
 
 
 def _merged_row(rows: Sequence[_Row]) -> dict[str, Any]:

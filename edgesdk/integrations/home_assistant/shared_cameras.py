@@ -111,7 +111,6 @@ class SharedCameraDevices:
                 _delete_device(client, camera_device(roles.cluster, camera), camera)
         self._shared = roles.shared
 
-        without_pool = replace(now, pool=None)
         for camera in roles.reported:
             if camera not in self._devices:
                 device_id = camera_device(roles.cluster, camera)
@@ -121,6 +120,7 @@ class SharedCameraDevices:
             device.name = title_of(now, camera)
             own_streams = {stream for stream in streams if stream[1] == camera}
             if device.session.is_publishing or _has_values(device, now, own_streams, details):
+                without_pool = replace(now, pool=None)
                 device.publish(client, without_pool, own_streams, details.of_camera(camera))
                 self._publish_events(client, now, camera, details)
 
