@@ -17,10 +17,14 @@ from edgesdk.support.locks import lock_descriptor, open_locked
 
 @contextmanager
 def accepting_reloads(config_file: Path, state: Path) -> Iterator[None]:
-    """Names this process, which must handle SIGHUP, as the agent of *config_file* during the block.
+    """Names this process as the agent of *config_file* during the block.
 
-    *state* is the node's state folder. If that cannot be written, nothing is named.
+    It does not if SIGHUP would end it, or if the node's folder *state* cannot be written.
     """
+    if signal.getsignal(signal.SIGHUP) is signal.SIG_DFL:
+        yield
+        return
+
     pid_file = _pid_file(config_file, state)
     with ExitStack() as closing:
         with suppress(OSError):

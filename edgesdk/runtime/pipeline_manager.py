@@ -158,6 +158,8 @@ class PipelineManager:
         in_use = (*plan.cameras, *recorded) if self.shares_cameras else ()
         shared = {name: spec.cameras[name].nodes for name in in_use if spec.cameras[name].nodes}
         standby = frozenset(shared.keys() - open_cameras)
+        if shared:
+            self.totals.open()  # a standby keeps a copy of the owner's
         analysed = [camera for camera in plan.cameras if camera not in standby]
         stay = {c for c in feeds if c in analysed and running and not spec.moved(running[0], c)}
         # A worker's recording is configured when it starts.

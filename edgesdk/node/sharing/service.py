@@ -88,15 +88,13 @@ class CameraSharing(NodeService):
         return *self.reports.warnings, *self._edits.warnings
 
     def start(self) -> None:
-        self.reload()
+        self._node.dispatcher.listeners.append(self._notice_new_cameras)
         self._switcher.start()
         self._dialer.start()
         self._thread.start()
 
     def reload(self) -> None:
-        if self._pipelines.shared:
-            self._pipelines.totals.open()  # not on the thread of the claims: it waits for the disk
-        self._woken.set()
+        """Does nothing: deployments change the cameras too, so it watches the pipelines."""
 
     def close(self) -> None:
         """Hands the running cameras over first, which takes a few seconds at most."""
@@ -122,6 +120,10 @@ class CameraSharing(NodeService):
         with self._lock:
             self._coordinator.forget(peer.node_id)
         self._woken.set()
+
+    def _notice_new_cameras(self) -> None:
+        if self._pipelines.shared and not self._coordinator.cameras:
+            self._woken.set()
 
     def _announce_soon(self) -> None:
         self._announced_ns = 0

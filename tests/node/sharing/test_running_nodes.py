@@ -18,6 +18,7 @@ from edgesdk.cluster.transport.endpoint import request
 from edgesdk.errors import PeerError
 from edgesdk.integrations.home_assistant import device
 from edgesdk.node.sharing import service
+from edgesdk.runtime.agent import DeployedApplication
 from edgesdk.support.listen import free_port
 from tests.integrations.home_assistant.mock_camera import (
     PORCH,
@@ -250,6 +251,17 @@ def test_a_node_starts_without_an_entry_that_has_become_unusable_and_takes_the_c
     nodes.write("a", nodes.door(model=write_detector(nodes.folder / "moved")), is_editor=True)
     nodes.running["a"].reload()
     wait_for(lambda: nodes.view("b"), "the corrected entry")
+
+
+def test_a_camera_opens_once_a_deployment_gives_it_an_application(nodes):
+    camera = nodes.door().partition("apps.")[0]
+    nodes.write("a", camera)
+    file = nodes.folder / "a.toml"
+    file.write_text(file.read_text().replace('cache = "cache"', 'cache = "cache", programs = true'))
+    nodes.start("a")
+    deployed = DeployedApplication("edgesdk.programs:motion_estimation", ("*",))
+    nodes.running["a"].agent.deploy("motion", deployed)
+    nodes.wait_for_owner("a", "a")
 
 
 def test_a_revoked_owner_stops_and_a_dead_camera_is_reported_everywhere(nodes):
