@@ -99,9 +99,9 @@ def test_the_image_of_an_event_is_from_the_main_stream():
     assert not node.asked
 
     activity.on_result(node.results["app"][0])
-    assert activity.take_events() == ({}, [])
+    assert activity.take_events(["c"]) == ({}, [])
     assert node.settle() == 1
-    images, events = activity.take_events()
+    images, events = activity.take_events(["c"])
     assert len(events) == 1
     bottom_row = cv2.imdecode(np.frombuffer(images["c"], np.uint8), cv2.IMREAD_GRAYSCALE)[-5]
     assert bottom_row.std() > 6
