@@ -19,6 +19,7 @@ from edgesdk import start_node
 from edgesdk.config import parse_config
 from edgesdk.node.web import WebServer
 from edgesdk.support.listen import free_port
+from edgesdk.support.snapshot import OwnerPeriod
 from tests.conftest import Cards
 from tests.fleet.portal.conftest import RunningPortal, demo_portal  # noqa: F401
 from tests.history.conftest import film, private_state  # noqa: F401
@@ -231,6 +232,11 @@ def request_from_peers(contract: Contract, folder: Path) -> None:
         for node in ("south", "north"):  # south has no history
             client.params = httpx.QueryParams(node=node)
             request_recording(client, "door", START // 10**6)
+
+        nodes.running["far"].close()
+        period = OwnerPeriod("yard", "far", START // 10**6, START // 10**6 + 1000)
+        nodes.nodes["south"].node.host.owner_periods = lambda: [period]
+        wait_for(lambda: client.get("/past/events").json()["missing"], "its period", every=0.1)
 
 
 @pytest.mark.slow
