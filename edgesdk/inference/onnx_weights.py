@@ -77,6 +77,8 @@ def _fields(file: BinaryIO, span: range) -> Iterator[tuple[int, int | range]]:
     while offset < span.stop:
         file.seek(offset)
         number, wire_type = divmod(_varint(file), 8)
+        if number == 0:  # or a file of zeros would be read two bytes at a time
+            raise ValueError("malformed field")
         if wire_type == _VARINT:
             integer = _varint(file)
             offset = file.tell()
