@@ -19,13 +19,13 @@ from typing import Annotated, Any, Literal, TypeVar, get_args, get_origin
 import msgspec
 
 from edgesdk.errors import ConfigError
-from edgesdk.support.redaction import redact, redact_url
+from edgesdk.support.redaction import HIDDEN, redact, redact_url
 from edgesdk.support.toml import TOMLDecodeError, loads
 from edgesdk.support.toml.places import DuplicateKey, KeyPath, deep_key_at, is_deep, line_of, locate
+from edgesdk.support.toml.syntax_errors import describe_syntax_error
 
 T = TypeVar("T", bound=msgspec.Struct)
 
-_SYNTAX_PLACE = re.compile(r"\s*\(at line (\d+), column \d+\)$")
 _INNER_PLACE = re.compile(r" - at `(?:key in )?\$(?P<path>[^`]*)`$")
 _INDEX = re.compile(r"\[(\d+)\]")
 _SURROGATE = re.compile(r"\\u[dD][89a-fA-F][0-9a-fA-F]{2}")
@@ -51,7 +51,10 @@ class ErrorList:
             self.raise_any()
 
     def add_value(self, path: KeyPath, value: object, expected: str) -> None:
-        self.add(path, f"{dotted(path)} = {format_value(value)}: expected {expected}")
+        # Any part of a notification's URL may be its secret.
+        is_secret = path[:1] == ("notifications",) and "://" in str(value)
+        shown = HIDDEN if is_secret else format_value(value)
+        self.add(path, f"{dotted(path)} = {shown}: expected {expected}")
 
     def raise_any(self) -> None:
         """Raises ConfigError with one line per error, if there are any."""
@@ -119,7 +122,7 @@ def _parse_document(
             _refuse_half_characters(document, file)
         return document, locate(text, "json")
     except TOMLDecodeError as error:
-        raise ConfigError(_syntax_error(file, str(error), text)) from None
+        raise ConfigError(describe_syntax_error(file, str(error), text)) from None
     except json.JSONDecodeError as error:
         raise ConfigError(f"{file}:{error.lineno}: not JSON: {error.msg.lower()}") from None
     except DuplicateKey as error:
@@ -186,20 +189,6 @@ def nearest(name: str, valid_names: Iterable[str]) -> str:
     if close:
         return f"did you mean {json.dumps(close[0])}?"
     return f"expected one of {', '.join(candidates)}" if candidates else "expected none"
-
-
-def _syntax_error(file: str, message: str, text: str) -> str:
-    place = _SYNTAX_PLACE.search(message)
-    if place is None:  # "(at end of document)"
-        detail = message.replace("(at end of document)", "at the end of the document")
-        return f"{file}:{text.count(chr(10)) + 1}: not TOML: {detail[:1].lower()}{detail[1:]}"
-    line = int(place[1])
-    detail = message[: place.start()]
-    lines = text.splitlines()
-    source = redact(lines[line - 1].strip())[:_SHOWN_CHARACTERS] if line <= len(lines) else ""
-    if detail.startswith("Cannot declare"):
-        return f"{file}:{line}: {source} is defined twice: expected each table once"
-    return f"{file}:{line}: not TOML: {detail[:1].lower()}{detail[1:]}, in: {source}"
 
 
 class _Builder:

@@ -1,0 +1,71 @@
+"""Words the parser's error for a TOML file, and names the pasted character behind it. Pure."""
+
+from __future__ import annotations
+
+import re
+import unicodedata
+
+from edgesdk.support.redaction import HIDDEN, redact
+
+_PLACE = re.compile(r"\s*\(at line (\d+), column (\d+)\)$")
+_SHOWN_CHARACTERS = 80
+# A notification's URL may have its secret in any part.
+_URL_VALUE = re.compile(r"(\burl\b.*?://).*")
+
+
+def describe_syntax_error(file: str, message: str, text: str) -> str:
+    """Returns one line for the parser's *message* about the *text* of *file*."""
+    lines = text.split("\n")
+    place = _PLACE.search(message)
+    number = len(lines) if place is None else int(place[1])
+    line = lines[number - 1]
+    source = redact(_URL_VALUE.sub(rf"\1{HIDDEN}", line.strip()))[:_SHOWN_CHARACTERS]
+    if message.startswith("Cannot declare"):
+        return f"{file}:{number}: {source} is defined twice: expected each table once"
+
+    column = len(line) if place is None else int(place[2]) - 1
+    detail = _pasted_character(line, column)
+    if detail:
+        return f"{file}:{number}: not TOML: {detail}, in: {source}"
+
+    detail = _PLACE.sub("", message[:1].lower() + message[1:])
+    if place is None:
+        detail = detail.replace("(at end of document)", "at the end of the document")
+        return f"{file}:{number}: not TOML: {detail}"
+    return f"{file}:{number}: not TOML: {detail}, in: {source}"
+
+
+def _pasted_character(line: str, error_column: int) -> str:
+    """Describes the character outside ASCII that has caused the error; empty if there is none."""
+    columns = [error_column]
+    if error_column >= len(line):  # a string that ends in a curly quote has no end for the parser
+        columns = [column for column in reversed(range(len(line))) if _is_quote(line[column])]
+
+    for column in columns:
+        character = line[column]
+        if not character.isascii():
+            name = unicodedata.name(character, "unnamed character").lower()
+            remedy = _remedy(character)
+            return f"column {column + 1} has U+{ord(character):04X} ({name}); {remedy}"
+    return ""
+
+
+def _is_quote(character: str) -> bool:
+    name = unicodedata.name(character, "")
+    return "QUOTATION MARK" in name or "PRIME" in name
+
+
+def _remedy(character: str) -> str:
+    category = unicodedata.category(character)
+    plain = unicodedata.normalize("NFKC", character)
+    if _is_quote(character):
+        return 'replace it with a straight quote (")'
+    if category.startswith("Z"):
+        return "replace it with a plain space"
+    if category.startswith("C"):
+        return "delete this invisible character"
+    if category == "Pd" or character == "\u2212":
+        return "replace it with a hyphen (-)"
+    if plain.isascii():
+        return f"replace it with {plain}"
+    return "put text with such characters in quotes"
