@@ -73,12 +73,28 @@ class OnvifStream:
 
 @dataclass(frozen=True, slots=True)
 class OnvifCamera:
-    """Describes a camera in its own words; *problem* is why it names no streams, if it does not."""
+    """Describes a camera in its own words; *problem* is why it names no streams, if it does not.
+
+    It *is_refused* if that is because of the credentials.
+    """
 
     make: str
     model: str
     streams: tuple[OnvifStream, ...]
     problem: str = ""
+    is_refused: bool = False
+
+    def channels(self) -> list[list[OnvifStream]]:
+        """Returns the streams of each video source, with its main stream first."""
+        by_channel: dict[str, list[OnvifStream]] = {}
+        for stream in self.streams:
+            by_channel.setdefault(stream.channel, []).append(stream)
+
+        for streams in by_channel.values():
+            # Media gives no size for H.265. Listed first, such a stream is the main one.
+            if streams[0].width:
+                streams.sort(key=lambda stream: stream.width * stream.height, reverse=True)
+        return list(by_channel.values())
 
 
 def ask_onvif(
@@ -90,10 +106,15 @@ def ask_onvif(
     Raises ValueError for an invalid URL.
     """
     parts = split_url(url)
-    host = f"[{parts.hostname}]" if ":" in (parts.hostname or "") else parts.hostname
     user, password = unquote(parts.username or ""), unquote(parts.password or "")
-    services = [f"http://{host}:{port}/onvif/device_service" for port in ports]
+    services = service_urls(parts.hostname or "", ports)
     return ask_onvif_service(services, user, password, timeout=timeout)
+
+
+def service_urls(host: str, ports: Iterable[int]) -> list[str]:
+    """Returns the standard URL of the device service at each of *ports*."""
+    place = f"[{host}]" if ":" in host else host
+    return [f"http://{place}:{port}/onvif/device_service" for port in ports]
 
 
 def ask_onvif_service(
@@ -118,7 +139,8 @@ def _describe_camera(device: _Service) -> OnvifCamera:
         make, model = _text(information, "Manufacturer"), _text(information, "Model")
         return OnvifCamera(make, model, tuple(_device_streams(device)))
     except _FAILURES as error:
-        return OnvifCamera(make, model, (), str(error) or type(error).__name__)
+        problem = str(error) or type(error).__name__
+        return OnvifCamera(make, model, (), problem, isinstance(error, _Refused))
 
 
 def _device_streams(device: _Service) -> list[OnvifStream]:
@@ -132,7 +154,7 @@ def _device_streams(device: _Service) -> list[OnvifStream]:
             except _FAILURES as error:  # noqa: PERF203
                 failures.append(error)
                 if isinstance(error, _Refused):
-                    break  # further attempts could lock the account
+                    raise  # further attempts could lock the account
     raise failures[0] if failures else ValueError("the device has no media service")
 
 

@@ -208,6 +208,11 @@ def parse_source(uri: str) -> Source:
                 "'_', '-'"
             )
         return _build(Kind.RING, path, text, options, {"timeout": _TIMEOUT})
+    if scheme == "rtspx":
+        raise UsageError(
+            "source rtspx://...: that is go2rtc's name for RTSP over TLS without a certificate "
+            "check, as UniFi Protect needs; write rtsps:// instead, which does the same here"
+        )
     if scheme and rest.startswith("//"):
         raise UsageError(f"source {scheme}://...: unknown scheme {scheme!r}; expected {_EXPECTED}")
     if _LOGIN.match(text):  # the error must not quote any of the text

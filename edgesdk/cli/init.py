@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import shlex
 import socket
-import sys
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Annotated, Literal
@@ -13,16 +12,14 @@ from typing import Annotated, Literal
 import msgspec
 from typer import Argument, Option
 
-from edgesdk.capture import parse_source
-from edgesdk.cli.doctor import show_camera
+from edgesdk.cli.init_cameras import CameraCollector
 from edgesdk.cli.options import Json, WebAddress
 from edgesdk.config import parse_config
 from edgesdk.errors import CaptureError, ConfigError, UsageError
-from edgesdk.node.diagnostics.camera import CameraDoctorDocument, diagnose_camera
-from edgesdk.node.host.first_config import NewCamera, first_config, new_camera
+from edgesdk.node.diagnostics.camera import CameraDoctorDocument
+from edgesdk.node.host.first_config import NewCamera, first_config
 from edgesdk.support.files import write_atomically
 from edgesdk.support.records import print_line
-from edgesdk.support.redaction import redact_url
 
 _WEB_PORTS = range(8080, 8100)
 
@@ -40,11 +37,31 @@ class FirstConfigDocument(msgspec.Struct, frozen=True, kw_only=True):
 def init(
     urls: Annotated[
         list[str] | None,
-        Argument(metavar="[URL]...", help="Camera URLs, or NAME=URL. Default: ask for them."),
+        Argument(metavar="[URL]...", help="Cameras, as for --camera. Default: ask for them."),
     ] = None,
     camera: Annotated[
         list[str] | None,
-        Option("--camera", metavar="NAME=URL", help="A camera's name or title, and its URL."),
+        Option(
+            "--camera",
+            metavar="NAME=URL",
+            help="A camera's name or title, and its address or the URL of its stream. Repeatable.",
+        ),
+    ] = None,
+    discover: Annotated[
+        bool,
+        Option("--discover", help="List the local network's ONVIF cameras, and ask which to add."),
+    ] = False,
+    user: Annotated[
+        str | None, Option("--user", metavar="NAME", help="The cameras' user name. Default: ask.")
+    ] = None,
+    password: Annotated[
+        str | None,
+        Option(
+            "--password",
+            metavar="TEXT",
+            envvar="EDGESDK_CAMERA_PASSWORD",
+            help="The cameras' password. Other local users can see it here. Default: ask.",
+        ),
     ] = None,
     config: Annotated[
         Path, Option("--config", metavar="FILE", help="The file to write. It must not exist.")
@@ -67,18 +84,22 @@ def init(
 ) -> None:
     """Test cameras, and write a configuration that detects people, records and serves the web UI.
 
-    It never overwrites a file. If a camera on the command line delivers no frames, it writes
-    nothing and exits with code 5.
+    Given only a camera's address, it finds the main stream and the sub-stream. It never overwrites
+    a file. If a camera on the command line delivers no frames, it writes nothing and exits with
+    code 5.
 
     \b
     Example:
+      edgesdk init --camera "Front door=192.168.1.20"
       edgesdk init --camera door=rtsp://user:password@192.168.1.20/stream1
-      edgesdk init
+      edgesdk init --discover
     """
     if os.path.lexists(config):
         raise _exists(config)
     if images and mqtt is None:
         raise UsageError("--images needs --mqtt with the address of Home Assistant's broker")
+    if discover and no_test:
+        raise UsageError("--discover connects to the cameras; leave --no-test out")
     listen = web or free_web_address()
 
     def compose(cameras: Sequence[NewCamera]) -> str:
@@ -95,71 +116,47 @@ def init(
         return text
 
     compose([NewCamera("NAME", "", "synthetic:")])  # check the options before any question or test
-    cameras: list[NewCamera] = []
-    for text in (*(urls or ()), *(camera or ())):
-        cameras.append(_read_camera(text, cameras, config))
-        compose(cameras[-1:])
-    tests = {new.name: None if no_test else _test(new, quiet=as_json) for new in cameras}
-    if failed := [f"{name} ({_cause(t)})" for name, t in tests.items() if t and not t.ready]:
-        raise CaptureError(
-            f"no frames from {', '.join(failed)}, so {config} was not written; correct the URL, or "
-            "add --no-test if the camera is offline"
-        )
+    cameras = CameraCollector(
+        config,
+        lambda camera: compose([camera]),
+        user=user,
+        password=password,
+        connects=not no_test,
+        is_quiet=as_json,
+    )
+    arguments = [*(urls or ()), *(camera or ())]
+    _add_arguments(cameras, arguments, config)
+    if discover:
+        cameras.discover()
+    if not cameras.cameras:
+        cameras.ask_for_cameras()
+    if not cameras.cameras:
+        raise UsageError("no camera was added; give its address, such as Door=192.168.1.20")
 
-    is_asking = not cameras
-    while is_asking and (answer := _ask(is_first=not cameras)):
-        try:
-            new = _read_camera(answer, cameras, config)
-            compose([new])
-            test = None if no_test else _test(new, quiet=as_json)
-            if test is not None and not test.ready:
-                raise CaptureError(f"no frames ({_cause(test)})")
-        except (UsageError, CaptureError) as error:  # noqa: PERF203
-            print(f"Not added: {error}", file=sys.stderr)
-        else:
-            cameras.append(new)
-            tests[new.name] = test
-    if not cameras:
-        raise UsageError("no camera was added; give a URL, such as rtsp://user:password@host/path")
-
-    _write(config, compose(cameras))
+    _write(config, compose(cameras.cameras))
     if as_json:
-        print_line(FirstConfigDocument(file=str(config), web=f"http://{listen}", cameras=tests))
+        web_url = f"http://{listen}"
+        print_line(FirstConfigDocument(file=str(config), web=web_url, cameras=cameras.tests))
         return
-    print(f"Wrote {config} for {', '.join(tests)}. Start the node:")
+    print(f"Wrote {config} for {', '.join(cameras.tests)}. Start the node:")
     print(f"  edgesdk agent --config {shlex.quote(str(config))}")
     print(f"Then open http://{listen} for the live view and events.")
 
 
-def _ask(*, is_first: bool) -> str:
-    question = "Camera URL, or NAME=URL" if is_first else "Another camera, or Enter to finish"
-    print(f"{question}: ", end="", file=sys.stderr, flush=True)
-    line = b"" if sys.stdin is None else sys.stdin.buffer.readline(16 << 10)
-    if not line or not sys.stdin.isatty():
-        print(file=sys.stderr)
-    return os.fsdecode(line).strip()
-
-
-def _read_camera(text: str, others: Sequence[NewCamera], config: Path) -> NewCamera:
-    """Raises UsageError for a name that is taken, or an invalid source."""
-    camera = new_camera(text, [other.name for other in others])
-    source = parse_source(camera.uri)
-    is_relative = camera.uri.startswith(source.location) and os.path.exists(source.location)
-    if is_relative and config.absolute().parent != Path.cwd():  # the file's folder is its base
-        return camera._replace(uri=os.path.join(os.getcwd(), camera.uri))
-    return camera
-
-
-def _test(camera: NewCamera, *, quiet: bool) -> CameraDoctorDocument:
-    print(f"Testing {camera.name}: {redact_url(camera.uri)}", file=sys.stderr, flush=True)
-    test = diagnose_camera(camera.uri)
-    if not quiet:
-        show_camera(test)
-    return test
-
-
-def _cause(test: CameraDoctorDocument) -> str:
-    return next((step.detail for step in test.steps if step.state == "broken"), "no frame arrived")
+def _add_arguments(cameras: CameraCollector, arguments: Sequence[str], config: Path) -> None:
+    """Tries every camera, so that one run reports all that fail. Raises EdgeError."""
+    cameras.check_arguments(arguments)
+    failures = []
+    for text in arguments:
+        try:
+            cameras.add(text)
+        except CaptureError as error:  # noqa: PERF203
+            failures.append(str(error))
+    if failures:
+        raise CaptureError(
+            f"{'; '.join(failures)}. {config} was not written; for a camera that is offline, give "
+            "its URL and add --no-test"
+        )
 
 
 def free_web_address() -> str:

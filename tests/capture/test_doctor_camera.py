@@ -11,6 +11,7 @@ import pytest
 from edgesdk.capture import onvif
 from edgesdk.cli.doctor import examine_camera
 from edgesdk.node.diagnostics.camera import CameraDoctorDocument
+from edgesdk.node.diagnostics.vendors import VendorPaths
 
 from .conftest import Server
 from .onvif_camera import onvif_camera
@@ -39,6 +40,7 @@ def states(document: CameraDoctorDocument) -> dict[str, str]:
 def no_onvif(monkeypatch: pytest.MonkeyPatch) -> None:
     """Of this machine's own servers none is asked."""
     monkeypatch.setattr(onvif.ask_onvif, "__kwdefaults__", {"timeout": 2.0, "ports": ()})
+    monkeypatch.setattr("edgesdk.node.diagnostics.camera.open_ports", lambda host, ports: [])
 
 
 @pytest.mark.slow
@@ -76,8 +78,8 @@ def test_where_the_path_is_wrong_the_addresses_of_known_makes_are_tried(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     shutil.copy(videos["h264"], tmp_path / "main.mp4")
-    known = {"Known": "/main.mp4", "Other": "/none.mp4"}
-    monkeypatch.setattr("edgesdk.node.diagnostics.camera.ADDRESSES", {"rtsp": known})
+    known = {"Known": VendorPaths("/main.mp4"), "Other": VendorPaths("/none.mp4")}
+    monkeypatch.setattr("edgesdk.node.diagnostics.vendors.PATHS", {"rtsp": known})
     rtsp.start()
     found = examine(f"rtsp://admin:s3cret@127.0.0.1:{rtsp.port}/wrong.mp4", capsys)
     assert states(found)["stream"] == "broken"

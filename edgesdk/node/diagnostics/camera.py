@@ -9,7 +9,10 @@ from typing import TYPE_CHECKING, Literal
 
 import msgspec
 
+from edgesdk.node.diagnostics import vendors
+from edgesdk.node.diagnostics.probing import StreamProbe, at_host, login_of, open_ports
 from edgesdk.support.records import Check, CheckState
+from edgesdk.support.redaction import split_url
 
 if TYPE_CHECKING:
     from edgesdk.capture import Source
@@ -17,40 +20,6 @@ if TYPE_CHECKING:
     from edgesdk.capture.onvif import OnvifCamera
 
 WATCH_SECONDS = 5.0
-TRY_SECONDS = "2s"
-# Main stream paths by manufacturer.
-ADDRESSES = {
-    "rtsp": {
-        "Hikvision, Annke, EZVIZ": "/Streaming/Channels/101",
-        "Dahua, Amcrest, Imou": "/cam/realmonitor?channel=1&subtype=0",
-        "Reolink": "/h264Preview_01_main",
-        "TP-Link Tapo, VIGI": "/stream1",
-        "Axis": "/axis-media/media.amp",
-        "Uniview": "/media/video1",
-        "Hanwha, Samsung": "/profile2/media.smp",
-        "Foscam": "/videoMain",
-        "Vivotek, D-Link": "/live.sdp",
-        "no-name cameras": "/11",
-        "others": "/live",
-    },
-    "http": {
-        "Hikvision": "/ISAPI/Streaming/channels/101/picture",
-        "Dahua, Amcrest": "/cgi-bin/snapshot.cgi",
-        "Axis": "/axis-cgi/mjpg/video.cgi",
-        "ESP32-CAM": ":81/stream",
-        "IP Webcam for Android": "/video",
-        "others": "/video.mjpg",
-    },
-}
-
-
-# Common ports by URL scheme.
-PORTS = {
-    "rtsp": (554, 8554, 10554),
-    "rtsps": (322, 443),
-    "http": (80, 8080, 81),
-    "https": (443, 8443),
-}
 
 
 class CameraDoctorDocument(msgspec.Struct, frozen=True, kw_only=True):
@@ -84,6 +53,8 @@ class _Examination:
         self._network = source.kind in (Kind.RTSP, Kind.HTTP)
         self._steps: list[Check] = []
         self._other_path = True  # whether a different URL path could help
+        self._other_ports: list[int] = []  # that are open, if the URL's port is wrong
+        self._probe = StreamProbe(login_of(source.location) if self._network else "")
 
     def run(self) -> CameraDoctorDocument:
         """Takes the steps in order, up to the first that fails."""
@@ -92,9 +63,11 @@ class _Examination:
         addresses: dict[str, str] = {}
         if self._network and not ready:
             onvif = self._ask_onvif()
-            if self._has_failed("stream") and self._other_path:
-                addresses = self._suggestions(onvif)
-                working = [address for address in addresses.values() if self._answers(address)]
+            addresses = self._at_other_ports(self._source.redacted)
+            working = self._try(self._at_other_ports(self._source.location), shown=addresses)
+            suggestions = self._suggestions(onvif)
+            addresses |= suggestions
+            working = working or self._try(suggestions, shown=suggestions)
         return CameraDoctorDocument(
             camera=self._source.redacted,
             ready=ready,
@@ -112,11 +85,9 @@ class _Examination:
 
     def _connect(self) -> bool:
         """Resolves the host and connects to the port."""
-        from edgesdk.support.redaction import split_url
-
         parts = split_url(self._source.location)
-        default_port = {"rtsp": 554, "rtsps": 322, "http": 80, "https": 443}[parts.scheme]
-        host, port = parts.hostname or "", parts.port or default_port
+        host = parts.hostname or ""
+        port = parts.port or vendors.PORTS[parts.scheme][0]
         try:
             address = str(socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0][4][0])
         except OSError as error:
@@ -130,18 +101,32 @@ class _Examination:
             detail = f"{host} answers, but nothing listens on port {port}"
             protocol = parts.scheme.upper()
             advice = f"enable {protocol} in the camera's settings, and check its port there"
-            if open_ports := [str(other) for other in PORTS[parts.scheme] if _listens(host, other)]:
-                advice = f"try port {' or '.join(open_ports)}, which is open; or {advice}"
-            return self._step("connection", "broken", detail, advice)
+            return self._step("connection", "broken", detail, self._port_advice(advice))
         except OSError as error:
             message = error.strerror or f"no answer within {self._source.timeout:g} s"
             advice = (
                 "check that the camera is on, in this network and not behind a firewall: ping "
                 + host
             )
-            return self._step("connection", "broken", f"{host}, port {port}: {message}", advice)
+            detail = f"{host}, port {port}: {message}"
+            return self._step("connection", "broken", detail, self._port_advice(advice))
         self._step("connection", "ok", f"port {port} is open")
         return not parts.scheme.endswith("s") or self._secure(host, port)
+
+    def _port_advice(self, otherwise: str) -> str:
+        """Looks for open ports in place of the URL's, and returns what to try."""
+        parts = split_url(self._source.location)
+        usual_ports = vendors.PORTS[parts.scheme]
+        own_port = parts.port or usual_ports[0]
+        candidates = [port for port in usual_ports if port != own_port]
+        self._other_ports = open_ports(parts.hostname or "", candidates)
+        if not self._other_ports:
+            return otherwise
+
+        advice = f"try port {' or '.join(map(str, self._other_ports))}, which is open"
+        if vendors.UNIFI_PORTS.get(parts.scheme) in self._other_ports:
+            advice += f" ({vendors.UNIFI_ADVICE})"
+        return f"{advice}; or {otherwise}"
 
     def _secure(self, host: str, port: int) -> bool:
         """Makes the TLS handshake, and verifies the certificate if the camera's reader will."""
@@ -217,7 +202,7 @@ class _Examination:
                 advice = "this is a web page; the stream has another path: see below"
             elif "answer in RTSP" in str(error):
                 self._other_path = False
-                advice = (
+                advice = self._port_advice(
                     "try another port: RTSP normally uses 554, or the port in the camera's settings"
                 )
             elif not self._network:
@@ -267,53 +252,42 @@ class _Examination:
             self._step("onvif", "ok", f"{product} reports {len(onvif_camera.streams)} streams")
         return onvif_camera
 
+    def _at_other_ports(self, url: str) -> dict[str, str]:
+        """Returns the path of *url*, if it has one, at each port that is open instead."""
+        parts = split_url(self._source.location)
+        path = "/" + url.partition("://")[2].partition("/")[2]
+        urls = {}
+        for port in self._other_ports if path != "/" else ():
+            urls[f"port {port}"] = vendors.origin(parts.scheme, parts.hostname or "", port) + path
+        return urls
+
     def _suggestions(self, onvif: OnvifCamera | None) -> dict[str, str]:
         """Lists URLs to try: those that the camera reports, or else the manufacturers' defaults."""
-        from edgesdk.support.redaction import split_url
-
-        if onvif is not None and onvif.streams:
-            return {
-                f"{stream.name} ({stream.codec}, {stream.width}x{stream.height})": stream.uri
-                for stream in onvif.streams
-            }
         parts = split_url(self._source.location)
-        place = parts.netloc.rpartition("@")[2]
-        paths_by_make = ADDRESSES["rtsp" if parts.scheme.startswith("rtsp") else "http"]
-        make = onvif.make if onvif is not None else ""
-        matching = {makes: path for makes, path in paths_by_make.items() if make and make in makes}
-        return {
-            makes: f"{parts.scheme}://{parts.hostname if path[0] == ':' else place}{path}"
-            for makes, path in (matching or paths_by_make).items()
-        }
+        host = parts.hostname or ""
+        ports = self._other_ports
+        if self._has_failed("stream") and self._other_path:
+            ports = [parts.port or vendors.PORTS[parts.scheme][0]]
 
-    def _answers(self, address: str) -> bool:
-        """Returns whether *address* delivers a frame with the user's credentials."""
-        from edgesdk.capture import parse_source
-        from edgesdk.capture.worker import open_reader
-        from edgesdk.errors import EdgeError
-        from edgesdk.support.redaction import split_url
+        urls = {}
+        if onvif is not None and onvif.streams and (ports or self._has_failed("connection")):
+            for stream in onvif.streams:
+                label = f"{stream.name} ({stream.codec}, {stream.width}x{stream.height})"
+                urls[label] = at_host(stream.uri, host)
+        elif ports:
+            make = "" if onvif is None else onvif.make
+            for makes, usual in vendors.usual_urls(parts.scheme, host, ports[0], make).items():
+                urls[makes] = usual.main
+        return urls
 
-        user, separator, _ = split_url(self._source.location).netloc.rpartition("@")
-        scheme, _, rest = address.partition("://")
-        mark = "&" if "?" in rest else "?"
-        try:
-            source = parse_source(
-                f"{scheme}://{user}{separator}{rest}{mark}edge.timeout={TRY_SECONDS}"
-            )
-            reader = open_reader(source, time.sleep)
-        except EdgeError:
-            return False
-        try:
-            return next(iter(reader), None) is not None
-        except EdgeError:
-            return False
-        finally:
-            reader.close()
+    def _try(self, urls: dict[str, str], shown: dict[str, str]) -> list[str]:
+        """Returns those of *urls* that deliver a frame with the user's credentials, as *shown*."""
+        working = []
+        for label, url in urls.items():
+            if self._probe.frame_size(url, is_guess=True) is not None:
+                working.append(shown[label])
 
-
-def _listens(host: str, port: int) -> bool:
-    try:
-        socket.create_connection((host, port), 0.5).close()
-    except OSError:
-        return False
-    return True
+        if self._probe.is_rejected and not self._has_failed("login"):
+            advice = "check the user name and password before you try again"
+            self._step("login", "broken", "rejected at another URL of the camera", advice)
+        return list(dict.fromkeys(working))

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from typing import NamedTuple
 
 import tomlkit
 
 from edgesdk.errors import UsageError
-from edgesdk.node.host.settings import possible_name
+from edgesdk.node.host.camera_arguments import name_for
 
 _NODE = """\
 # Start the node: edgesdk agent --config {file}
@@ -31,65 +31,69 @@ mqtt = {broker}
 images = {images}  # whether the frame of each camera's latest event is published to the broker
 """
 
+_NOTIFICATIONS = """
+# [notifications.phone]  # try it with: edgesdk notify phone --config {file}
+# url = "ntfys://ntfy.example.org/topic"
+# cooldown = "2m"
+"""
+
 _CAMERA = """
 [cameras.{key}]
 uri = {uri}
-title = {title}  # its name in the web UI and in Home Assistant
+{substream}title = {title}  # its name in the web UI and in Home Assistant
 keep = {keep}  # how long its video is kept; remove this line to record nothing
 
 [apps.{key}]
 app = "edgesdk.programs:watch"
 cameras = [{name}]
-# To count in a zone or across a line, open the camera in the web UI and draw it. For example:
+# To count in a zone or across a line, draw and save it in the web UI, or write it like this:
 # params = {{ classes = ["person", "car"], zones = {{ porch = [[0, 0.5], [0.6, 0.5], [0, 1]] }} }}
 params = {{ classes = ["person"] }}
 """
 
 
 class NewCamera(NamedTuple):
-    """Holds a camera's *name* in results, its display *title*, and its *uri* with credentials."""
+    """Holds a camera's *name* in results, its display *title*, and its URIs with credentials."""
 
     name: str
     title: str
     uri: str
+    substream: str = ""
 
 
-def new_camera(text: str, taken: Collection[str]) -> NewCamera:
-    """Reads ``URL`` or ``NAME=URL``, where NAME may be a title such as ``Front door``.
+def new_camera(title: str, others: Sequence[NewCamera], uri: str, substream: str = "") -> NewCamera:
+    """Returns a camera with a name of its own; without a *title*, a numbered one.
 
-    Raises UsageError if the name is among those *taken*.
+    Raises UsageError if one of the *others* has that title.
     """
-    # A URL has a colon, a slash or a question mark before its first equals sign.
-    named = re.fullmatch(r"([^=:/?]+)=(.*)", text.strip(), re.DOTALL)
-    title, uri = (named[1].strip(), named[2].strip()) if named else ("", text.strip())
-    if len(uri) > 1 and uri[0] == uri[-1] and uri[0] in "'\"":  # pasted at the prompt
-        uri = uri[1:-1]
-    if not any(character.isascii() and character.isalnum() for character in title):
-        number = len(taken) + 1
-        while f"camera{number}" in taken:
-            number += 1
-        return NewCamera(f"camera{number}", title or f"Camera {number}", uri)
-    name = possible_name(title)
-    if name != title:
-        name = name.lower()
-    if name in taken:
-        raise UsageError(f"two cameras have the name {name!r}; rename one")
-    return NewCamera(name, title[0].upper() + title[1:], uri)
+    name = name_for(title, [other.name for other in others])
+    if not title:
+        return NewCamera(name, name.replace("camera", "Camera "), uri, substream)
+
+    if any(other.title.casefold() == title.casefold() for other in others):
+        raise UsageError(f"two cameras have the name {title!r}; rename one")
+    if title == name and title.islower():
+        title = title.capitalize()
+    return NewCamera(name, title, uri, substream)
 
 
 def first_config(
     cameras: Sequence[NewCamera], *, file: str, web: str, keep: str, mqtt: str | None, images: bool
 ) -> str:
     """Returns the text of *file*. The other arguments are the values of the keys of their names."""
-    text = _NODE.format(file=" ".join(file.split()), web=_quoted(web))
+    file = " ".join(file.split())
+    text = _NODE.format(file=file, web=_quoted(web))
     broker = _quoted(mqtt or "mqtt://user:password@broker")
     home_assistant = _HOME_ASSISTANT.format(broker=broker, images=str(images).lower())
     text += home_assistant if mqtt else re.sub(r"(?m)^(?=.)", "# ", home_assistant)
+    text += _NOTIFICATIONS.format(file=file)
     for camera in cameras:
+        substream = f"substream = {_quoted(camera.substream)}  # saves CPU while nothing moves\n"
         text += _CAMERA.format(
             key=tomlkit.key(camera.name).as_string(),
             name=_quoted(camera.name),
             uri=_quoted(camera.uri),
+            substream=substream if camera.substream else "",
             title=_quoted(camera.title),
             keep=_quoted(keep),
         )

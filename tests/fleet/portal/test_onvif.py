@@ -13,6 +13,7 @@ from threading import Thread
 
 import pytest
 
+from edgesdk.capture import onvif_discovery
 from edgesdk.capture.onvif import ask_onvif, ask_onvif_service
 from edgesdk.errors import PortalError
 from edgesdk.fleet.portal.cameras import onvif
@@ -55,7 +56,7 @@ def test_a_camera_that_answers_is_listed_with_its_login(monkeypatch: pytest.Monk
             MATCH.format(port=port).encode(),
         ) as group,
     ):
-        monkeypatch.setattr(onvif, "_GROUP", group)
+        monkeypatch.setattr(onvif_discovery, "_GROUP", group)
         (camera,) = read_camera_list(onvif.onvif_list("me", "p@ss", seconds=0.5)).cameras
     assert camera.uri == "rtsp://me:p%40ss@192.0.2.1/main"
     assert (camera.width, camera.name) == (1920, "Hikvision DS-2CD 127.0.0.1")
@@ -67,7 +68,7 @@ def test_a_wrong_login_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
         onvif_camera("me", "p@ss", "rtsp://192.0.2.1/main") as port,
         device(MATCH.format(port=port).encode()) as group,
     ):
-        monkeypatch.setattr(onvif, "_GROUP", group)
+        monkeypatch.setattr(onvif_discovery, "_GROUP", group)
         with pytest.raises(PortalError, match=r"can be used.*password"):
             onvif.onvif_list("me", "wrong", seconds=0.5)
 
@@ -78,14 +79,14 @@ def test_a_device_without_an_address_is_reported(monkeypatch: pytest.MonkeyPatch
         onvif_camera("me", "p@ss", "rtsp://[::1/x") as port,
         device(MATCH.format(port=port).encode()) as group,
     ):
-        monkeypatch.setattr(onvif, "_GROUP", group)
+        monkeypatch.setattr(onvif_discovery, "_GROUP", group)
         with pytest.raises(PortalError, match=r"can be used.*invalid"):
             onvif.onvif_list("me", "p@ss", seconds=0.5)
 
 
 def test_a_silent_network_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     with device() as group:
-        monkeypatch.setattr(onvif, "_GROUP", group)
+        monkeypatch.setattr(onvif_discovery, "_GROUP", group)
         with pytest.raises(PortalError, match="no ONVIF camera"):
             onvif.onvif_list("", "", seconds=0.1)
 
@@ -151,7 +152,7 @@ def test_a_device_with_only_https_is_read(tmp_path):
 def test_all_advertised_ports_are_tried_on_the_sender_only():
     addresses = "https://10.0.0.5/d http://[fe80::1]:81/d ftp://x/ http://10.0.0.5:8000/onvif/d"
     answer = f'<XAddrs xmlns="discovery">{addresses}</XAddrs>'.encode()
-    assert onvif._services(answer, "10.0.0.5") == [
+    assert onvif_discovery._services(answer, "10.0.0.5") == [
         "http://10.0.0.5:8000/onvif/d",
         "http://10.0.0.5:81/d",
         "https://10.0.0.5:443/d",

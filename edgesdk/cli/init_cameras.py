@@ -1,0 +1,283 @@
+"""Collects the cameras of ``edgesdk init``: asks for them, finds and tests their streams."""
+
+from __future__ import annotations
+
+import getpass
+import os
+import re
+import sys
+from collections import deque
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING
+from urllib.parse import unquote, urlsplit
+
+from edgesdk.capture import onvif, parse_source
+from edgesdk.cli.doctor import show_camera
+from edgesdk.errors import CaptureError, UsageError
+from edgesdk.node.diagnostics.camera import CameraDoctorDocument, diagnose_camera
+from edgesdk.node.diagnostics.probing import login_of, with_login
+from edgesdk.node.diagnostics.stream_search import (
+    CameraAccount,
+    ChannelStreams,
+    LoginRejected,
+    find_streams,
+)
+from edgesdk.node.host.camera_arguments import CameraAddress, read_address, split_title
+from edgesdk.node.host.first_config import NewCamera, new_camera
+from edgesdk.support.redaction import redact_url, split_url
+
+if TYPE_CHECKING:
+    from edgesdk.capture.onvif_discovery import OnvifDevice
+
+_MAX_LINE_BYTES = 1 << 20
+_SHOWN_NAME_LENGTH = 60
+
+
+class Prompts:
+    """Asks questions on standard error, and reads the answers from a terminal or a pipe."""
+
+    def __init__(self) -> None:
+        self.is_terminal = sys.stdin is not None and sys.stdin.isatty()
+        self._lines: deque[str] = deque()
+
+    def ask(self, question: str) -> str:
+        """Returns the next line; empty at the end of the input."""
+        print(f"{question}: ", end="", file=sys.stderr, flush=True)
+        if not self._lines and sys.stdin is not None:
+            # A list from a spreadsheet may have a byte order mark, and any of three line ends.
+            lines = sys.stdin.buffer.readline(_MAX_LINE_BYTES).splitlines()
+            self._lines.extend(os.fsdecode(line).removeprefix("\ufeff") for line in lines)
+        if not self._lines or not self.is_terminal:
+            print(file=sys.stderr)
+        return self._lines.popleft() if self._lines else ""
+
+    def ask_account(self, host: str, user: str | None = None) -> CameraAccount:
+        """Asks for the password at *host*, and for the *user* unless that is known."""
+        if user is None:
+            user = self.ask(f"User name at {host}, or Enter for none").strip()
+            if not self.is_terminal and re.search("=|://", user):  # the next camera of a list
+                self._lines.appendleft(user)
+                user = ""
+        if not user:
+            return CameraAccount()
+
+        question = f"Password at {host}"
+        try:
+            password = getpass.getpass(f"{question}: ") if self.is_terminal else self.ask(question)
+        except EOFError:
+            password = ""
+        return CameraAccount(user, password)
+
+
+class CameraCollector:
+    """Holds the *cameras* that were added to the file *config*, and their *tests* by name.
+
+    *check* raises UsageError for a camera that a configuration cannot have. *user* and *password*
+    apply where an address or URL has none. With *is_quiet*, nothing goes to standard output.
+    """
+
+    def __init__(
+        self,
+        config: Path,
+        check: Callable[[NewCamera], object],
+        *,
+        user: str | None,
+        password: str | None,
+        connects: bool,
+        is_quiet: bool,
+    ) -> None:
+        self.cameras: list[NewCamera] = []
+        self.tests: dict[str, CameraDoctorDocument | None] = {}
+        self._config = config
+        self._check = check
+        self._user = user
+        self._password = password
+        self._connects = connects
+        self._is_quiet = is_quiet
+        self._prompts = Prompts()
+
+    def check_arguments(self, texts: Sequence[str]) -> None:
+        """Raises UsageError for an invalid camera, before any is contacted."""
+        cameras: list[NewCamera] = []
+        for text in texts:
+            title, source = split_title(text)
+            uri = source if self._address(source) is None else "synthetic:"
+            parse_source(uri)
+            cameras.append(new_camera(title, cameras, uri))
+            self._check(cameras[-1])
+
+    def add(self, text: str) -> None:
+        """Adds ``[TITLE=]SOURCE``. Raises UsageError, and CaptureError if it has no frames."""
+        title, source = split_title(text)
+        new_camera(title, self.cameras, source)  # a title that is taken needs no search
+        address = self._address(source)
+        if address is None:
+            self._add_url(title, source)
+            return
+
+        first, *others = self._search(address)
+        self._add_channel(title, first)
+        if others:
+            _say(f"{address.host} has further channels; add each by its URL:")
+            for channel in others:
+                _say(f"  {redact_url(channel.main)}")
+
+    def ask_for_cameras(self) -> None:
+        question = "Camera address or URL, or NAME=ADDRESS"
+        while answer := self._prompts.ask(question).strip():
+            try:
+                self.add(answer)
+            except (UsageError, CaptureError) as error:
+                _say(f"Not added: {error}")
+            if self.cameras:
+                question = "Another camera, or Enter to finish"
+
+    def discover(self) -> None:
+        """Lists the ONVIF devices of the local network, and adds those that the user chooses."""
+        from edgesdk.capture.onvif_discovery import discover_devices
+
+        _say("Searching the local network for ONVIF cameras")
+        devices = discover_devices()
+        if not devices:
+            _say("None answered. Enable ONVIF in the camera's settings, or give its address.")
+            return
+        for number, device in enumerate(devices, 1):
+            name = "".join(filter(str.isprintable, device.name))[:_SHOWN_NAME_LENGTH]
+            _say(f"{number:3}  {_host_of(device):15}  {name}".rstrip())
+
+        for device in self._choose(devices):
+            try:
+                self._add_device(device)
+            except (UsageError, CaptureError) as error:  # noqa: PERF203
+                _say(f"Not added: {error}")
+
+    def _choose(self, devices: Sequence[OnvifDevice]) -> list[OnvifDevice]:
+        by_number = {str(number): device for number, device in enumerate(devices, 1)}
+        while True:
+            answer = self._prompts.ask('Numbers of the cameras to add, or "all"')
+            words = answer.lower().replace(",", " ").split()
+            if words == ["all"]:
+                return list(devices)
+            if by_number.keys() >= set(words):
+                return [by_number[word] for word in dict.fromkeys(words)]
+            _say(f"Expected numbers from 1 to {len(devices)}, or Enter for none.")
+
+    def _add_device(self, device: OnvifDevice) -> None:
+        host = _host_of(device)
+        channels = self._search(CameraAddress(host), device.urls)
+        for number, channel in enumerate(channels, 1):
+            subject = host if len(channels) == 1 else f"channel {number} of {host}"
+            while True:
+                title = self._prompts.ask(f"Title for {subject}, such as Front door").strip()
+                try:
+                    self._add_channel(title, channel)
+                    break
+                except UsageError as error:
+                    if not title:
+                        raise
+                    _say(str(error))
+
+    def _address(self, source: str) -> CameraAddress | None:
+        address = read_address(source)
+        if address is None or self._connects:
+            return address
+        if address.is_certain:
+            raise UsageError(
+                f"{address.host} is an address, and --no-test prevents the search for its streams; "
+                "leave --no-test out, or give the URL, such as rtsp://user:password@host/path"
+            )
+        return None
+
+    def _search(self, address: CameraAddress, services: Sequence[str] = ()) -> list[ChannelStreams]:
+        """Finds the streams at *address*. At a terminal, it asks again for a rejected login."""
+        account = self._account(address.host, address.user, address.password)
+        rejected = set()
+        while True:
+            _say(f"Searching for streams at {address.host}")
+            try:
+                return find_streams(address.host, account, address.port, services)
+            except LoginRejected as error:
+                if not self._prompts.is_terminal:
+                    raise
+                _say(str(error))
+                rejected.add(account)
+                account = self._prompts.ask_account(address.host)
+                if not account.user or account in rejected:
+                    raise
+
+    def _account(self, host: str, user: str | None, password: str | None) -> CameraAccount:
+        if user is not None and password is not None:
+            return CameraAccount(user, password)
+        user = user or self._user
+        if user is not None and self._password is not None:
+            return CameraAccount(user, self._password)
+        return self._prompts.ask_account(host, user)
+
+    def _add_url(self, title: str, uri: str) -> None:
+        source = parse_source(uri)
+        is_relative = uri.startswith(source.location) and os.path.exists(source.location)
+        if is_relative and self._config.absolute().parent != Path.cwd():
+            uri = os.path.join(os.getcwd(), uri)  # in the file, its folder is the base
+        if source.is_network_camera and self._user and not split_url(uri).username:
+            account = self._account(split_url(uri).hostname or "", None, None)
+            uri = with_login(uri, account.in_url)
+
+        camera = self._checked(title, ChannelStreams(uri))
+        test = self._test(camera)
+        if test is not None and not test.ready and test.working:
+            self._add_channel(title, _replacement(uri, test))
+        else:
+            self._append(camera, test)
+
+    def _add_channel(self, title: str, channel: ChannelStreams) -> None:
+        camera = self._checked(title, channel)
+        _say(f"Main stream: {redact_url(channel.main)}")
+        _say(f"Sub-stream: {redact_url(channel.substream) or 'none found'}")
+        self._append(camera, self._test(camera))
+
+    def _checked(self, title: str, channel: ChannelStreams) -> NewCamera:
+        camera = new_camera(title, self.cameras, channel.main, channel.substream)
+        self._check(camera)
+        return camera
+
+    def _test(self, camera: NewCamera) -> CameraDoctorDocument | None:
+        if not self._connects:
+            return None
+        _say(f"Testing {camera.name}: {redact_url(camera.uri)}")
+        test = diagnose_camera(camera.uri)
+        if not self._is_quiet:
+            show_camera(test)
+        return test
+
+    def _append(self, camera: NewCamera, test: CameraDoctorDocument | None) -> None:
+        if test is not None and not test.ready:
+            causes = [step.detail for step in test.steps if step.state == "broken"]
+            cause = causes[0] if causes else "no frame arrived"
+            raise CaptureError(f"no frames from {camera.name} ({cause})")
+        self.cameras.append(camera)
+        self.tests[camera.name] = test
+
+
+def _replacement(uri: str, test: CameraDoctorDocument) -> ChannelStreams:
+    """Returns the streams to use in place of *uri*, whose *test* has found URLs that work."""
+    parts = split_url(uri)
+    working = split_url(test.working[0])
+    if working.path == split_url(test.camera).path:  # only the port is wrong
+        moved = parts._replace(netloc=working.netloc).geturl()
+        return ChannelStreams(with_login(moved, login_of(uri)))
+
+    account = CameraAccount(unquote(parts.username or ""), unquote(parts.password or ""))
+    services = onvif.service_urls(parts.hostname or "", onvif.PORTS)
+    channels = find_streams(parts.hostname or "", account, working.port, services)
+    if len(channels) > 1:
+        raise CaptureError(f"{parts.hostname} has several channels; use one of the URLs above")
+    return channels[0]
+
+
+def _host_of(device: OnvifDevice) -> str:
+    return urlsplit(device.urls[0]).hostname or ""
+
+
+def _say(text: str) -> None:
+    print(text, file=sys.stderr, flush=True)

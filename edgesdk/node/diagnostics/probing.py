@@ -1,0 +1,89 @@
+"""Tries a camera's ports and URLs, without repeating a password that it has rejected."""
+
+from __future__ import annotations
+
+import socket
+import time
+from collections.abc import Iterable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+
+from edgesdk.errors import EdgeError
+from edgesdk.support.redaction import split_url
+
+_CONNECT_S = 2.0
+_GUESS_TIMEOUT = "3s"  # some cameras ignore a request for an unknown path
+
+
+class StreamProbe:
+    """Opens streams with the *login* of a URL: ``USER:PASSWORD``, percent-encoded, or empty.
+
+    Attributes:
+        is_rejected: The camera has refused the login. Nothing is opened after that, because
+            cameras lock an account after a few failures.
+    """
+
+    def __init__(self, login: str) -> None:
+        self._login = login
+        self.is_rejected = False
+
+    def with_login(self, url: str) -> str:
+        return with_login(url, self._login)
+
+    def frame_size(self, url: str, *, is_guess: bool = False) -> tuple[int, int] | None:
+        """Returns the width and height of the first frame at *url*, which has no credentials; None
+        if it delivers none."""
+        from edgesdk.capture import parse_source
+        from edgesdk.capture.frames import CameraRefusal
+        from edgesdk.capture.worker import open_reader
+
+        if self.is_rejected:
+            return None
+        if is_guess:
+            url += f"{'&' if '?' in url else '?'}edge.timeout={_GUESS_TIMEOUT}"
+
+        try:
+            with closing(open_reader(parse_source(self.with_login(url)), time.sleep)) as reader:
+                for frame in reader:
+                    return frame.width, frame.height
+        except CameraRefusal as error:
+            self.is_rejected = error.status in (401, 403)
+        except EdgeError:
+            pass
+        return None
+
+
+def login_of(url: str) -> str:
+    return split_url(url).netloc.rpartition("@")[0]
+
+
+def with_login(url: str, login: str) -> str:
+    return url.replace("://", f"://{login}@", 1) if login else url
+
+
+def open_ports(host: str, ports: Iterable[int]) -> list[int]:
+    """Returns those of *ports* at which *host* accepts a connection, in their order."""
+
+    def is_open(port: int) -> bool:
+        try:
+            socket.create_connection((host, port), _CONNECT_S).close()
+        except OSError:
+            return False
+        return True
+
+    candidates = list(dict.fromkeys(ports))
+    with ThreadPoolExecutor(max(1, len(candidates))) as pool:
+        outcomes = list(pool.map(is_open, candidates))
+    return [port for port, outcome in zip(candidates, outcomes, strict=True) if outcome]
+
+
+def at_host(url: str, host: str) -> str:
+    """Returns the *url* that a device has reported, at the *host* under which it was reached.
+
+    Behind NAT its own address is unreachable, and the password must go to no other machine.
+    """
+    parts = split_url(url)
+    place = f"[{host}]" if ":" in host else host
+    if parts.port is not None:
+        place += f":{parts.port}"
+    return parts._replace(netloc=place).geturl()
