@@ -131,6 +131,15 @@ class ResultRecord(msgspec.Struct, frozen=True, kw_only=True):
             msgspec.structs.force_setattr(self, "id", record_id)
 
 
+class UnreliableRecord(ResultRecord, frozen=True, kw_only=True):
+    """A record from a time in which too few frames are analysed, or the whole view moves.
+
+    It is a class of its own so that all other records are written without the field.
+    """
+
+    counts_unreliable: bool = True
+
+
 class FrameCounts(msgspec.Struct, frozen=True, kw_only=True):
     """Counts the frames of one camera for one application.
 

@@ -17,16 +17,33 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 if TYPE_CHECKING:
     from edgesdk.graph.plan import PlannedOperator, Step
 
-__all__ = ["OPERATORS", "OperatorSpec", "kinds_counting", "numbers_of", "start", "version_of"]
+__all__ = [
+    "OPERATORS",
+    "OperatorSpec",
+    "kinds_counting",
+    "numbers_of",
+    "start",
+    "total_fields",
+    "version_of",
+]
 
 
 FieldType = Literal[
-    "int", "total", "float", "duration", "period", "text", "ids", "dwell_times", "crossings"
+    "int",
+    "total",
+    "float",
+    "duration",
+    "period",
+    "text",
+    "ids",
+    "dwell_times",
+    "crossings",
+    "entries",
 ]
 """The type of a measurement's field. The first four are measured numbers: a *total* only grows
 until its counter restarts, and a *duration* is in seconds. A *period*, in seconds, and a *text*
-are fixed. *ids* is a list of track ids, *dwell_times* has seconds by track, and *crossings* has
-the ``track_id``, ``label`` and ``direction`` of each."""
+are fixed. *ids* is a list of track ids, and *dwell_times* has seconds by track. *entries* has the
+``track_id`` and ``label`` of each, and *crossings* also its ``direction``."""
 
 Counted = Literal["tracks", "zone", "line"]
 """What a counter counts. Events, SQL and Home Assistant then expect these fields:
@@ -114,7 +131,7 @@ OPERATORS: Mapping[str, OperatorSpec] = {
     "zone_count": OperatorSpec(
         "count:ZoneCount",
         version=3,
-        fields={"now": "int", "total": "total", "inside": "ids"},
+        fields={"now": "int", "total": "total", "inside": "ids", "entries": "entries"},
         counts="zone",
     ),
 }
@@ -124,6 +141,12 @@ def numbers_of(kind: str) -> tuple[str, ...] | None:
     """Returns the numeric fields of the measurement *kind*; None unless it is a built-in one."""
     fields = OPERATORS[kind].fields if kind in OPERATORS else {}
     return tuple(name for name in fields if fields[name] in MEASURED_TYPES) or None
+
+
+def total_fields(kind: str) -> list[str]:
+    """Returns the fields that are totals, of the operator *kind*."""
+    fields = OPERATORS[kind].fields if kind in OPERATORS else {}
+    return [field for field, field_type in fields.items() if field_type == "total"]
 
 
 def kinds_counting(counted: Counted) -> tuple[str, ...]:

@@ -234,7 +234,8 @@ class _ZoneState(StateV2, frozen=True):
 
 class ZoneCount:
     """Counts the tracks that are inside a polygon (``now``) or have been (``total``). ``inside``
-    lists the ids of the former.
+    lists the ids of the former, and ``entries`` the track and class of each that it has counted in
+    this frame.
     """
 
     def __init__(self, *, polygon: Points, anchor: str, confirm: int) -> None:
@@ -273,10 +274,19 @@ class ZoneCount:
                 visit.counted = True
 
         entered = self.counted_before.remove_from(entered, info, context)
-        if not context.view_moves:
-            self.totals["total"] += len(entered)
+        entries = [] if context.view_moves else _entries(tracks, entered)
+        self.totals["total"] += len(entries)
         inside += self._zone.hidden(tracks, inside, context)
-        return Measurement("zone_count", {"now": len(inside), **self.totals, "inside": inside})
+        fields = {"now": len(inside), **self.totals, "inside": inside, "entries": entries}
+        return Measurement("zone_count", fields)
+
+
+def _entries(tracks: Detections, entered: list[int]) -> list[dict[str, Any]]:
+    if not entered:
+        return []
+    # A custom operator may have given no labels.
+    labels = dict(zip(track_ids(tracks), tracks.labels, strict=False))
+    return [{"track_id": track, "label": labels.get(track, "")} for track in entered]
 
 
 class _Stay(msgspec.Struct, array_like=True, forbid_unknown_fields=True):

@@ -69,6 +69,7 @@ _COLUMN_OF_FIELD: dict[FieldType, ColumnType] = {
     "ids": ListType("BIGINT"),
     "dwell_times": ListType(StructType({"track_id": "BIGINT", "seconds": "DOUBLE"})),
     "crossings": ListType(CROSSING),
+    "entries": ListType(StructType({"track_id": "BIGINT", "label": "VARCHAR"})),
 }
 # Declared, so that the columns exist after a quiet night, when every list was empty.
 _BUILT_IN_FIELDS: dict[str, dict[str, ColumnType]] = {

@@ -1,20 +1,26 @@
-"""Carries crossings over from frames that end without outputs."""
+"""Carries crossings and zone entries over from frames that end without outputs."""
 
 from __future__ import annotations
 
 from typing import Any
 
-from edgesdk.graph.operators import kinds_counting
+from edgesdk.graph.operators import OPERATORS
 from edgesdk.values import Measurement
 
-_LINE_KINDS = kinds_counting("line")
+_LIST_TYPES = "crossings", "entries"
+_LIST_FIELDS = {
+    kind: field
+    for kind, spec in OPERATORS.items()
+    for field, field_type in spec.fields.items()
+    if field_type in _LIST_TYPES
+}
 _MAX_KEPT = 1000  # per output
 
 _Values = dict[tuple[str, int], Any]
 
 
 class UnreportedCrossings:
-    """Holds the crossings of one application on one camera that no record has listed.
+    """Holds the crossings and entries of one application and camera that no record has listed.
 
     A frame is dropped or fails if any of its outputs does, although its counters have counted it.
     Its crossings then appear in the next record, so that all records together match the totals.
@@ -22,13 +28,14 @@ class UnreportedCrossings:
     """
 
     def __init__(self) -> None:
-        self._crossings: dict[str, list[dict[str, Any]]] = {}
+        self._crossings: dict[tuple[str, str], list[dict[str, Any]]] = {}
 
     def keep(self, values: _Values) -> None:
         """Takes the *values* of a frame whose record has no outputs."""
         for (name, _), value in values.items():
-            if _is_line_count(value) and value.fields["crossings"]:
-                self._crossings[name] = value.fields["crossings"][-_MAX_KEPT:]
+            field = _list_field(value)
+            if field and value.fields[field]:
+                self._crossings[name, field] = value.fields[field][-_MAX_KEPT:]
 
     def added_to(self, values: _Values) -> _Values:
         """Returns the *values* of a frame with the crossings kept for them, which it forgets."""
@@ -37,14 +44,17 @@ class UnreportedCrossings:
 
         completed = dict(values)
         for (name, index), value in values.items():
-            if name in self._crossings and _is_line_count(value):
-                crossings = self._crossings.pop(name) + value.fields["crossings"]
-                crossed = [crossing["track_id"] for crossing in crossings]
-                fields = {**value.fields, "crossed": crossed, "crossings": crossings}
+            field = _list_field(value)
+            if (name, field) in self._crossings:
+                counted = self._crossings.pop((name, field)) + value.fields[field]
+                fields = {**value.fields, field: counted}
+                if "crossed" in fields:
+                    fields["crossed"] = [crossing["track_id"] for crossing in counted]
                 completed[name, index] = Measurement(value.kind, fields)
         return completed
 
 
-def _is_line_count(value: Any) -> bool:
-    is_measurement = isinstance(value, Measurement) and value.kind in _LINE_KINDS
-    return is_measurement and "crossings" in value.fields
+def _list_field(value: Any) -> str:
+    """Returns the field in which *value* lists what it has counted; empty if it has none."""
+    field = _LIST_FIELDS.get(value.kind, "") if isinstance(value, Measurement) else ""
+    return field if field and field in value.fields else ""

@@ -13,6 +13,7 @@ import threading
 import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from datetime import date, datetime
 from pathlib import Path
 from typing import Annotated, Literal, NamedTuple
 
@@ -57,7 +58,8 @@ class Total(msgspec.Struct, kw_only=True):
     """Holds the *counts* of one output by field, since the Unix time *since*.
 
     *now* is the number of objects that were in its view or zone last. *resets* counts how often it
-    was set to 0.
+    was set to 0. *day_counts* are those of the local day that began at the Unix time *day*; a reset
+    leaves them.
     """
 
     name: TotalName
@@ -65,6 +67,12 @@ class Total(msgspec.Struct, kw_only=True):
     counts: dict[str, _Count]
     now: _Count = 0
     resets: _Count = 0
+    day: _Count = 0
+    day_counts: dict[str, _Count] = {}
+
+    def on_day(self, day: int) -> Mapping[str, int]:
+        """Returns the counts of the day that began at *day*, unless a later one has begun."""
+        return self.day_counts if day == self.day else {}
 
     @property
     def progress(self) -> tuple[int, int]:
@@ -149,8 +157,13 @@ class TotalsStore:
         """Returns the total *name*, which the caller must not change; None if it has not begun."""
         return self._totals.get(name)
 
-    def add(self, name: TotalName, increments: Mapping[str, int], now: int) -> Mapping[str, int]:
-        """Adds *increments*, by field, to the total *name*, notes *now*, and returns its counts."""
+    def add(
+        self, name: TotalName, increments: Mapping[str, int], now: int, at_s: float | None = None
+    ) -> Mapping[str, int]:
+        """Adds *increments*, by field, to the total *name*, notes *now*, and returns its counts.
+
+        With the Unix time *at_s*, they also count for that day.
+        """
         with self._lock:
             total = self._totals.get(name)
             if total is not None and total.now == now and not any(increments.values()):
@@ -159,6 +172,10 @@ class TotalsStore:
             before = {} if total is None else total.counts
             counts = {field: before.get(field, 0) + more for field, more in increments.items()}
             total = total or Total(name=name, since=time.time(), counts={})
+            if at_s is not None and any(increments.values()):
+                day = start_of_day(at_s)
+                day_counts = {f: total.on_day(day).get(f, 0) + n for f, n in increments.items()}
+                total = msgspec.structs.replace(total, day=day, day_counts=day_counts)
             self._totals[name] = msgspec.structs.replace(total, counts=counts, now=now)
         self._changed.set()
         return counts
@@ -248,6 +265,12 @@ class TotalsStore:
         for total in totals:
             log.info("totals were reset: %s", total.name)
             self._on_replaced(total)
+
+
+def start_of_day(unix_s: float) -> int:
+    """Returns the Unix time at which the local day of *unix_s* began."""
+    day = date.fromtimestamp(unix_s)
+    return round(datetime(day.year, day.month, day.day).timestamp())
 
 
 def _zeroed(total: Total) -> Total:

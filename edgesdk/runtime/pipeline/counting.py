@@ -12,6 +12,7 @@ from edgesdk.graph.operators.line_count import LineCount
 from edgesdk.graph.operators.track_context import NO_CONTEXT, TrackContext
 from edgesdk.graph.operators.view_motion import ViewMotion
 from edgesdk.runtime.accounting.totals import TotalName, TotalsStore
+from edgesdk.support.time_units import SECOND
 from edgesdk.values import Detections, Measurement
 
 if TYPE_CHECKING:
@@ -122,9 +123,10 @@ class Counting:
         measurement = counter.step(tracks, task.info, context)
         increments = {field: total - before[field] for field, total in counter.totals.items()}
         now = measurement.fields.get("now", 0)
-        self._totals.add(first_name, increments, now)
+        capture_s = task.info.capture_utc_ns / SECOND
+        self._totals.add(first_name, increments, now, capture_s)
         for name in other_names:
-            counts = self._totals.add(name, increments, now)
+            counts = self._totals.add(name, increments, now, capture_s)
             if counts != counter.totals:
                 fields = {**measurement.fields, **counts}
                 task.own_totals[name.app, name.output, stage.index] = Measurement(name.kind, fields)

@@ -46,6 +46,7 @@ from edgesdk.support.records import (
     ResultRecord,
     SinkStats,
     StageTimes,
+    UnreliableRecord,
     encode,
 )
 from edgesdk.values import Detections, Measurement, plain
@@ -288,6 +289,8 @@ class ResultStream:
         result_record = record(
             app, self.channel.camera, task.info, end, outputs, provenance, times, rungs
         )
+        if self.count_rates.problem:
+            result_record = UnreliableRecord(**msgspec.structs.asdict(result_record))
         if outputs is None:
             declared = [
                 (sink, result_record) for sink in dict.fromkeys(s for s, *_ in requested.sinks)
@@ -481,6 +484,7 @@ class ResultStore:
         sinks: All open sinks.
         shared_sinks: The sinks that receive the records of all applications.
         listeners: Called with every result. They must neither block nor raise.
+        service_sinks: Those among its sinks that a service fills. A reload leaves them open.
         journal: None if no result outlives the process.
         incarnations: Each camera's last incarnation, including earlier runs.
         jobs: On a standing node, stores results for the cluster's administrators.
@@ -494,6 +498,7 @@ class ResultStore:
         self.sinks = SinkSet(self._state, self._limits)
         self.shared_sinks = list(shared_sinks)
         self.listeners: list[Callable[[FrameResult], None]] = []
+        self.service_sinks: Sequence[Sink] = ()
         self.jobs: JobResults | None = None
         self.is_backed_up: Callable[[], bool] = lambda: False
         self.journal: Journal | None = None
