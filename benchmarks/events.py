@@ -1,6 +1,6 @@
-"""Time to the first page of events, and to the start of a clip, with a week of results.
+"""Time to the first page of events, to the start of a clip and to counts, with a week of results.
 
-usage: python benchmarks/events.py [--days 7] [--cameras 16] [--folder DIR]
+usage: python benchmarks/events.py [--days 7] [--cameras 16] [--folder DIR] [--year]
 
 The history is synthetic: cameras at 5 FPS, on each of which a track begins every 20 s and crosses
 a line. Each hour is written once, packed as a node packs it, and hard-linked for every camera, so
@@ -8,6 +8,8 @@ the files are in the page cache. A bicycle in the oldest hour is the rare event.
 hours have 1080p video at 25 FPS: H.265 on the second camera, H.264 on the others. The node is a
 real agent. It first starts without event caches, as after an upgrade. It then starts with them, and
 five minutes of results arrive that no cache has, which is the most that a running node lags.
+With --year, one day's files are linked into all earlier days, each with the cache of its counts
+that a node keeps, and only counts are measured, once the node has checked all hours.
 Needs DuckDB, Playwright and Chromium on the PATH. With --folder, the event caches are reused.
 """
 
@@ -24,6 +26,7 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from datetime import date, timedelta
 from pathlib import Path
 from typing import Any
 
@@ -31,19 +34,26 @@ import av
 import duckdb
 import httpx
 import numpy as np
+import psutil
 from playwright.sync_api import Page, sync_playwright
 
 from edgesdk.capture.recording.files import FRAME_ROW, FRAMES_FILE, hour_folder, video_name
+from edgesdk.history.counts.days import count_day, save_day
+from edgesdk.history.counts.logs import SlotCounts
+from edgesdk.history.events.cache import read_header
 from edgesdk.history.events.result_worker import refresh_hour
 from edgesdk.history.sql.packing import pack_hour
 from edgesdk.history.store.archive import Archive
 from edgesdk.support.records import CaptureTime, Provenance, ResultRecord, StageTimes, encode_line
-from edgesdk.support.time_units import HOUR, SECOND
+from edgesdk.support.time_units import DAY, HOUR, SECOND
 
 STEP_NS = SECOND // 5
 SEGMENT_FRAMES, VIDEO_FPS = 500, 25
 LATE_NS = 300 * SECOND
 RUNS = 5
+IDLE_PERCENT = 20
+COMPLETE_COUNTS = "body:not(:has(#notes p)) .counter"
+YEAR_DAYS = 364  # within the default retention
 MADE_BY = Provenance(
     operator="detect",
     id="5b20a39a" * 4,
@@ -180,6 +190,25 @@ def build_caches(cameras: list[Path]) -> None:
     print(f"building one camera's caches: {seconds:.1f} s of CPU, {size / 1e6:.1f} MB")
 
 
+def extend_to_a_year(camera: Path, days: int, end_ns: int) -> None:
+    """Repeats the last whole day before the camera's first one."""
+    template = hour_folder(camera, end_ns - DAY).parent
+    counted = count_day(str(template), lambda files: (read_header(files).counts, ""))
+    line = counted.counters["people"]["line"]
+    for days_ago in range(days + 1, YEAR_DAYS):
+        start_ns = (end_ns // DAY - days_ago) * DAY
+        folder = hour_folder(camera, start_ns).parent
+        if folder.exists():
+            continue
+        without_video = shutil.ignore_patterns("*.mp4", FRAMES_FILE, "counts.cache")
+        shutil.copytree(template, folder, copy_function=os.link, ignore=without_video)
+
+        day = count_day(str(folder), lambda _: ({}, ""))
+        analysed = [(start_ns // 1000, (start_ns + DAY) // 1000)]
+        day.counters["people"]["line"] = SlotCounts("line", line.counts, analysed, [])
+        save_day(str(folder), day)
+
+
 @contextmanager
 def agent(folder: Path, cameras: list[Path]) -> Iterator[str]:
     with socket.create_server(("127.0.0.1", 0)) as probe:
@@ -238,11 +267,27 @@ def measure(page: Page, url: str, cameras: list[Path]) -> None:
     report("click to playback, H.265 (transcoded)", lambda run: clip(page, h265, run))
 
 
+def measure_year(page: Page, url: str) -> None:
+    seconds = counts(page, url, YEAR_DAYS, "day")
+    print(f"{'counts of a year, while hours are checked':44} first {seconds:5.2f} s")
+    while psutil.cpu_percent(interval=2) > IDLE_PERCENT:
+        pass
+    report("counts of a week, by hour", lambda _: counts(page, url, 7, "hour"))
+    report("counts of a year, by day", lambda _: counts(page, url, YEAR_DAYS, "day"))
+
+
+def counts(page: Page, url: str, days: int, step: str) -> float:
+    """Returns the seconds until the page Counts shows the complete counts of the last *days*."""
+    first_day = date.today() - timedelta(days=days - 1)
+    return listed(page, f"{url}/counts?from={first_day}&step={step}", COMPLETE_COUNTS)
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--days", type=int, default=7)
     parser.add_argument("--cameras", type=int, default=16, choices=range(2, 65), metavar="N")
     parser.add_argument("--folder", type=Path, help="keep the history here, and reuse it")
+    parser.add_argument("--year", action="store_true", help="measure counts, with a year stored")
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as scratch, sync_playwright() as driver:
         folder = (options.folder or Path(scratch)).absolute()
@@ -256,12 +301,17 @@ def main() -> None:
                 seconds = listed(page, f"{url}/events")
                 print(f"{'first page of events, without any cache':44} first {seconds:5.2f} s")
             build_caches(cameras)
+        for camera in cameras if options.year else ():
+            extend_to_a_year(camera, options.days, end_ns)
         with agent(folder, cameras) as url:
             if is_new:
                 # The cameras share this file, so it ends with its hour.
                 next_hour_ns = end_ns - end_ns % HOUR + HOUR
                 append_results(cameras[0], end_ns, min(end_ns + LATE_NS, next_hour_ns))
-            measure(page, url, cameras)
+            if options.year:
+                measure_year(page, url)
+            else:
+                measure(page, url, cameras)
 
 
 if __name__ == "__main__":

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from datetime import datetime
 from functools import partial
+from ipaddress import ip_address
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -194,3 +195,20 @@ def _push_one(operator: Credentials, address: tuple[str, int], der: bytes) -> Pu
             return PushRow(address=where, node=client.subject.node_id, error="")
     except ClusterError as error:
         return PushRow(address=where, node="", error=str(error))
+
+
+def ask_own_node(bundle: str, listen: str, verb: str, body: Any, timeout_s: float) -> Any:
+    """Sends a request to this machine's node, with that node's *bundle* and *listen* address.
+
+    Returns the untrusted reply. Raises EdgeError.
+    """
+    from edgesdk.cluster.discovery import parse_address
+    from edgesdk.cluster.pki.credentials import Credentials
+    from edgesdk.cluster.transport.endpoint import request
+
+    credentials = Credentials.load(bundle)
+    host, port = parse_address(listen)
+    address = "127.0.0.1" if ip_address(host).is_unspecified else host, port
+    return request(
+        credentials, address, verb, body, timeout=timeout_s, expected=credentials.node_id
+    )

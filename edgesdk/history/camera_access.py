@@ -12,7 +12,7 @@ from edgesdk.history.store.ownership import FolderMark, read_mark, read_owner_id
 from edgesdk.runtime.node_spec import node_name, state_directory
 
 if TYPE_CHECKING:
-    from edgesdk.config import CameraConfig
+    from edgesdk.config import CameraConfig, Config
     from edgesdk.runtime import Node
     from edgesdk.support.snapshot import OwnerPeriod
 
@@ -21,14 +21,16 @@ class CameraAccess:
     """Applies the current configuration of *node* to the folders under *root*. Thread-safe.
 
     A *caller* is the name in a peer's certificate, empty for an administrator's, and None for the
-    node's own UI. ``node`` is the name by which its peers know it.
+    node's own UI. ``node`` is the name by which its peers know it. A command has no *node*, and
+    gives its *config* instead.
     """
 
-    def __init__(self, root: Path, node: Node | None) -> None:
+    def __init__(self, root: Path, node: Node | None, config: Config | None = None) -> None:
         self._root, self._node = root, node
+        self._config = config if node is None else node.config
         self._member: Any = node and node.inference.member
         credentials = getattr(self._member, "credentials", None)
-        own = "" if node is None else node_name(node.config.node)
+        own = "" if self._config is None else node_name(self._config.node)
         self.node: str = credentials.node_id if credentials else own
         self._owner = "" if node is None else read_owner_id(state_directory(node.config.node))
 
@@ -89,9 +91,9 @@ class CameraAccess:
         return {peer.node_id: peer.site for peer in getattr(self._member, "peers", list)()}
 
     def _camera(self, folder: str) -> CameraConfig | None:
-        return (
-            None if self._node is None else self._node.spec.cameras.get(self._camera_name(folder))
-        )
+        if self._node is not None:
+            return self._node.spec.cameras.get(self._camera_name(folder))
+        return None if self._config is None else self._config.cameras.get(folder)
 
     def _camera_name(self, folder: str) -> str:
         """Returns the camera that is recorded in *folder*; empty if that is another node's."""

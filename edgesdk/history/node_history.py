@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
@@ -43,7 +43,11 @@ from edgesdk.support.durations import DiskSpace, parse_space
 from edgesdk.support.files import is_disk_full
 from edgesdk.support.records import Provenance
 from edgesdk.support.stores import mark_folder
-from edgesdk.support.time_units import HOUR
+from edgesdk.support.time_units import DAY, HOUR
+
+if TYPE_CHECKING:
+    from edgesdk.history.video.keyframes import KeyframePreview
+    from edgesdk.support.snapshot import PreviewFrame
 
 log = logging.getLogger(__name__)
 
@@ -91,6 +95,7 @@ class LiveHistory(BlankHistory):
         self._writer = ValueWriter(self._folders.folder)
         self._incarnations: dict[str, int] = {}
         self._recorded: Mapping[str, str] = {}
+        self._keyframes: dict[str, KeyframePreview] = {}
         self._disk_query: threading.Thread | None = None
         self._packer = BackgroundPacker(clock)
         self._working: Child | None = None
@@ -192,6 +197,17 @@ class LiveHistory(BlankHistory):
     def record(self, camera: str) -> str:
         """Returns the folder in which *camera* is recorded; empty if it is not."""
         return self._recorded.get(camera, "")
+
+    def latest_keyframe(self, camera: str) -> PreviewFrame | None:
+        """Returns the newest recorded keyframe of *camera* that has been decoded. Any thread."""
+        from edgesdk.history.video.keyframes import KeyframePreview
+
+        folder = self.record(camera)
+        if not folder:
+            return None
+        if folder not in self._keyframes:
+            self._keyframes[folder] = KeyframePreview(Path(folder))
+        return self._keyframes[folder].latest()
 
     def incarnation(self, camera: str) -> int:
         """Returns the last incarnation of *camera* that was on the disk at :meth:`prepare`."""
@@ -298,7 +314,9 @@ class LiveHistory(BlankHistory):
         newest = sorted(hours, key=lambda hour: -hour.begins_ns)
         ended_ns = time.time_ns() - HOUR - _LATE_NS
         self._packer.start([hour.folder for hour in newest if hour.begins_ns < ended_ns])
-        self._refresher.start([str(hour.folder) for hour in newest])
+        settled_ns = (ended_ns - HOUR) // DAY * DAY  # all hours of earlier days are packed
+        days = dict.fromkeys(str(h.folder.parent) for h in newest if h.begins_ns < settled_ns)
+        self._refresher.start([str(hour.folder) for hour in newest], list(days))
         ended = self._working is None or not self._working.is_running
         if ended and self._recorded and self._clock() > self._work_at:
             self._work_at = self._clock() + _WORK_SECONDS

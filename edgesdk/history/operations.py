@@ -11,6 +11,7 @@ import msgspec
 import numpy as np
 
 from edgesdk.errors import CaptureError, HistoryError, UsageError
+from edgesdk.history.counts.node_counts import CountReader, CountRequest
 from edgesdk.history.events.index import (
     MAX_EVENTS,
     EventIndex,
@@ -32,6 +33,7 @@ if TYPE_CHECKING:
     from edgesdk.history.video.playback import ClipStore
 
 _STEPS = 240
+_COUNTING_S = 2.0  # a request that takes longer returns what it has
 _OVERLAY_NS = 120 * SECOND
 
 
@@ -62,6 +64,7 @@ class HistoryOperations:
     ) -> None:
         self._archive, self._access = archive, access
         self._index = EventIndex(archive, access.owns)
+        self._counts = CountReader(archive, self._index, access, plan)
         self._frames = FrameDetails(archive, plan)
         self._store: ClipStore | None = None
         self._lock = threading.Lock()
@@ -88,6 +91,8 @@ class HistoryOperations:
             self._archive.check_version()
             if operation == "events":
                 return self._events(converted(body, EventQuery), caller)
+            if operation == "counts":
+                return self._counts.read(converted(body, CountRequest), caller, _COUNTING_S)
             request = converted(body, OperationBody)
             if operation == "timeline":
                 return self._timeline(request.at_ns, request.until_ns, caller)

@@ -11,6 +11,7 @@ from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from edgesdk.errors import UsageError
 from edgesdk.support.verbs import Verb
 
 if TYPE_CHECKING:
@@ -21,7 +22,7 @@ if TYPE_CHECKING:
 
 # Large enough for one minute of recorded video that a peer sends for processing.
 _FILL_BYTES = 64 << 20
-_VIEW_BYTES = 16 << 10
+_VIEW_BYTES = 64 << 10  # the periods of a report of counts
 
 
 def history_verbs(config: Config, node: Callable[[], Node]) -> dict[str, Verb]:
@@ -62,6 +63,17 @@ def history_verbs(config: Config, node: Callable[[], Node]) -> dict[str, Verb]:
             local = page()
         return local.answer_peer(*request)
 
+    def counts(request: tuple[str, Any]) -> Any:
+        """Answers ``edgesdk counts`` on this node's machine, which has the node's certificate."""
+        from edgesdk.history.camera_access import CameraAccess
+
+        caller, body = request
+        if caller != CameraAccess(Path(), node()).node:
+            raise UsageError("only this node's own machine may ask for the counts of its site")
+        with filling:
+            local = page()
+        return local.call("counts", body)
+
     def recipients(request: tuple[str, Any]) -> Any:
         """Answers a command on this node's machine, which has the node's own certificate."""
         from edgesdk.history.camera_access import CameraAccess
@@ -72,6 +84,7 @@ def history_verbs(config: Config, node: Callable[[], Node]) -> dict[str, Verb]:
 
     return {
         "history.recipients": Verb(recipients, for_nodes=True, with_caller=True),
+        "history.counts": Verb(counts, for_nodes=True, with_caller=True),
         "history.view": Verb(view, for_nodes=True, max_bytes=_VIEW_BYTES, with_caller=True),
         "history.fill": Verb(fill, for_nodes=True, max_bytes=_FILL_BYTES),
         "history.query": Verb(query),

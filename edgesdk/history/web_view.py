@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import tempfile
 import threading
-from collections.abc import Callable, Iterator, Mapping
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -18,16 +19,20 @@ from edgesdk.errors import EdgeError, UsageError
 from edgesdk.support.node_requests import NodeRequest
 
 if TYPE_CHECKING:
+    from edgesdk.config import Config
     from edgesdk.graph.plan import ExecutionPlan
     from edgesdk.history.camera_access import CameraAccess
+    from edgesdk.history.counts.report import CountReport
     from edgesdk.history.operations import HistoryOperations
     from edgesdk.history.shared_recordings import SharedRecordings
     from edgesdk.history.store.archive import Archive
     from edgesdk.runtime import Node
+    from edgesdk.support.snapshot import OwnerPeriod
 
 _VERB = "history.view"
-_TIMEOUTS = {"events": 6.0, "export": 300.0, "locate": 3.0, "timeline": 8.0}
+_TIMEOUTS = {"counts": 10.0, "events": 6.0, "export": 300.0, "locate": 3.0, "timeline": 8.0}
 _TIMEOUT_SECONDS = 30.0
+_CSV_PATIENCE_S = 60.0
 _NO_HISTORY = "this node stores no results; set path in a [history] table"
 _NO_ZONES = "its release cannot filter by zone; upgrade it"
 
@@ -46,12 +51,19 @@ class HistoryPage:
     """Implements :class:`~edgesdk.support.snapshot.HistoryView` over the folder *root*, which is
     None for a node without a history. Thread-safe.
 
-    *plan* returns what the node runs now. *node* supplies camera settings and peers.
+    *plan* returns what the node runs now. *node* supplies camera settings and peers; without one,
+    *config* supplies the cameras' titles.
     """
 
     def __init__(
-        self, root: Path | None, plan: Callable[[], ExecutionPlan | None], node: Node | None = None
+        self,
+        root: Path | None,
+        plan: Callable[[], ExecutionPlan | None],
+        node: Node | None = None,
+        *,
+        config: Config | None = None,
     ) -> None:
+        self._config = config
         self._root, self._plan, self._node = root, plan, node
         self._peers: Any = node and getattr(node.inference.member, "peer_requests", None)
         self._lock = threading.Lock()
@@ -64,11 +76,15 @@ class HistoryPage:
         return self._root is not None
 
     def call(self, operation: str, body: Mapping[str, Any], node: str = "") -> Any:
-        """Runs *operation* on *node*, by default this one; ``events`` on all, and that of a shared
-        camera wherever it was recorded. ``csv`` returns the chunks of a local query's result.
-        Raises EdgeError."""
+        """Runs *operation* on *node*, by default this one; ``events`` and ``counts`` on all, and
+        that of a shared camera wherever it was recorded. ``csv`` returns the chunks of a local
+        query's result, and ``counts_csv`` those of the counts. Raises EdgeError."""
         if operation == "events":
             return self._events(body)
+        if operation == "counts":
+            return self._counts(body)
+        if operation == "counts_csv":
+            return self._counts_csv(body)
         if operation == "csv":
             return self._csv(body["sql"])
 
@@ -190,7 +206,7 @@ class HistoryPage:
 
         with self._lock:
             if self._loaded is None:
-                access = CameraAccess(self._root or Path(), self._node)
+                access = CameraAccess(self._root or Path(), self._node, self._config)
                 has_history = self.has_history
                 operations = (
                     HistoryOperations(self._archive(), self._plan, access) if has_history else None
@@ -203,7 +219,36 @@ class HistoryPage:
         if operations is not None:
             return operations.run(operation, body, caller)
         timeline = {"step_ms": 1, "cameras": {}, "note": _NO_HISTORY, "complete": True}
-        return {"events": {}, "timeline": timeline}.get(operation)
+        return {"counts": {}, "events": {}, "timeline": timeline}.get(operation)
+
+    def _ask_all(
+        self, operation: str, request: object, reply_type: Any
+    ) -> tuple[dict[str, Any], dict[str, str]]:
+        """Runs *operation* here and on all peers. Returns the replies, and the reason for each
+        node that gave none, by name."""
+        from edgesdk.history.operation_body import converted
+
+        body = msgspec.to_builtins(request)
+        own = self._load()[0].node
+        answers: dict[str, Any] = {}
+        absent: dict[str, str] = {}
+        with ThreadPoolExecutor(1, operation) as thread:
+            local = thread.submit(self._run, operation, body, None)
+            if self._peers is not None:
+                peer_request = {"operation": operation, "body": body}
+                answers, absent = self._peers.ask_all(_view_request(operation), peer_request)
+
+        replies = {}
+        for node in (own, *answers):
+            try:
+                answer = local.result() if node == own else answers[node]
+                replies[node] = converted(answer, reply_type)
+            except EdgeError as error:  # noqa: PERF203
+                absent[node] = str(error)
+        return replies, absent
+
+    def _owner_periods(self) -> Sequence[OwnerPeriod]:
+        return () if self._node is None else self._node.host.owner_periods()
 
     def _events(self, body: Mapping[str, Any]) -> Any:
         from edgesdk.history.cluster_events import merge_events
@@ -212,28 +257,40 @@ class HistoryPage:
         from edgesdk.history.operations import NodeEvents
         from edgesdk.history.shared_periods import missing_periods
 
-        query, own = converted(body, EventQuery), self._load()[0].node
-        request = {"operation": "events", "body": msgspec.to_builtins(query)}
-        answers: dict[str, Any] = {}
-        absent: dict[str, str] = {}
-        with ThreadPoolExecutor(1, "events") as thread:
-            local = thread.submit(self._run, "events", body, None)
-            if self._peers is not None:
-                answers, absent = self._peers.ask_all(_view_request("events"), request)
-        pages = {}
-        for node in (own, *answers):
-            try:
-                answer = local.result() if node == own else answers[node]
-                page = converted(answer, NodeEvents)
-            except EdgeError as error:
-                absent[node] = str(error)
-                continue
+        query = converted(body, EventQuery)
+        pages, absent = self._ask_all("events", query, NodeEvents)
+        for node, page in list(pages.items()):
             if query.zone and page.zones is None and page.cameras is not None:
                 absent[node] = _NO_ZONES
-            else:
-                pages[node] = page
+                del pages[node]
 
-        periods = () if self._node is None else self._node.host.owner_periods()
         span = query.start_us / 1000, query.end_us / 1000
-        missing = missing_periods(periods, absent, query.camera, span)
+        missing = missing_periods(self._owner_periods(), absent, query.camera, span)
+        own = self._load()[0].node
         return {**merge_events(pages, absent, query.limit, own), "missing": missing}
+
+    def _counts(self, body: Mapping[str, Any]) -> CountReport:
+        from edgesdk.history.counts.node_counts import CountRequest, NodeCounts
+        from edgesdk.history.counts.periods import CountQuery, report_periods
+        from edgesdk.history.counts.report import merge_counts
+        from edgesdk.history.operation_body import converted
+
+        query = converted(body, CountQuery)
+        now_s = time.time()
+        periods = report_periods(query, now_s)
+        request = CountRequest(periods.requested(), query.camera, query.name)
+        answers, absent = self._ask_all("counts", request, NodeCounts)
+
+        report = merge_counts(periods, answers, absent, self._owner_periods(), now_s)
+        if not report.counters and not self.has_history:
+            report.notes.append(_NO_HISTORY)
+        return report
+
+    def _counts_csv(self, body: Mapping[str, Any]) -> Iterator[bytes]:
+        from edgesdk.history.counts.report import report_csv
+
+        deadline_s = time.monotonic() + _CSV_PATIENCE_S
+        report = self._counts(body)
+        while not report.complete and time.monotonic() < deadline_s:
+            report = self._counts(body)  # each request continues where the last one stopped
+        return report_csv(report)

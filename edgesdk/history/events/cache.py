@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import zlib
+from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import BinaryIO, NamedTuple
@@ -16,8 +17,9 @@ import msgspec
 from msgspec.structs import replace
 
 from edgesdk.errors import HistoryError
+from edgesdk.history.counts.logs import CounterLog, SlotCounts, counter_logs, in_slots, joined_logs
 from edgesdk.history.events.result_columns import PackedResults, columns_of, decode_lines
-from edgesdk.history.events.summary import EventSummary, highest, joined, summarise
+from edgesdk.history.events.summary import EventSummary, ResultColumns, highest, joined, summarise
 from edgesdk.history.store.hour_files import EVENTS_SUFFIX, EVENTS_TAG
 from edgesdk.history.store.hour_folders import results_of
 from edgesdk.support.files import write_atomically
@@ -26,7 +28,7 @@ from edgesdk.support.locks import locked_folder
 OUTLINE_PEAK_US = 300_000_000
 """The resolution of the object counts in a header."""
 
-_TAG = EVENTS_TAG + b"2\n"
+_TAG = EVENTS_TAG + b"3\n"
 _CHUNK_BYTES = 2 << 20  # a chunk holds the GIL for milliseconds only
 _PART_BYTES = 64 << 20
 _UNREADABLE = OSError, ValueError, msgspec.DecodeError
@@ -53,7 +55,8 @@ class CacheHeader(msgspec.Struct, frozen=True):
 
     *read* counts the bytes of JSON lines that are included. The last of those lines begins at
     *last_line* and has the CRC-32 *check*. *outline* has only the tracks that may continue in
-    another hour, and coarse peaks. *error* is why the results could not be read.
+    another hour, and coarse peaks. *error* is why the results could not be read. *counts* has
+    those of each line and zone.
     """
 
     packed: tuple[tuple[str, int, int], ...] = ()
@@ -66,6 +69,7 @@ class CacheHeader(msgspec.Struct, frozen=True):
     tracks: int = 0
     outline: EventSummary = EventSummary()
     error: str = ""
+    counts: dict[str, SlotCounts] = {}
 
 
 class CachedEvents(NamedTuple):
@@ -73,9 +77,11 @@ class CachedEvents(NamedTuple):
 
     header: CacheHeader = CacheHeader()
     summary: EventSummary = EventSummary()
+    logs: Mapping[str, CounterLog] = {}
 
 
 _HEADER, _SUMMARY = msgspec.json.Decoder(CacheHeader), msgspec.json.Decoder(EventSummary)
+_LOGS = msgspec.json.Decoder(dict[str, CounterLog])
 
 
 def result_files(folder: str) -> list[ResultFiles]:
@@ -105,7 +111,8 @@ def read_cache(files: ResultFiles) -> CachedEvents | None:
     with suppress(*_UNREADABLE), open(files.path(EVENTS_SUFFIX), "rb") as stream:
         header = _header_in(stream)
         if header is not None and applies_to(header, files):
-            return CachedEvents(header, _SUMMARY.decode(stream.read(_PART_BYTES)))
+            summary = _SUMMARY.decode(stream.readline(_PART_BYTES))
+            return CachedEvents(header, summary, _LOGS.decode(stream.read(_PART_BYTES)))
     return None
 
 
@@ -133,7 +140,7 @@ def updated(files: ResultFiles, cached: CachedEvents | None) -> CachedEvents:
 
     Without *cached*, packed results load DuckDB. Raises UsageError if it is missing, and OSError.
     """
-    header, summary = cached or _of_packed(files)
+    header, summary, logs = cached or _of_packed(files)
     if header.read < files.lines:
         with open(files.path(".jsonl"), "rb") as stream:
             while header.read < files.lines:
@@ -143,7 +150,9 @@ def updated(files: ResultFiles, cached: CachedEvents | None) -> CachedEvents:
                 lines += [line for line in stream.readlines(_CHUNK_BYTES) if line[-1:] == b"\n"]
                 if len(lines) == 1:
                     break
-                summary = joined(summary, summarise(columns_of(decode_lines(lines))))
+                chunk = _summarised(header, columns_of(decode_lines(lines)))
+                summary = joined(summary, chunk.summary)
+                logs = joined_logs(logs, chunk.logs)
                 read = header.last_line + sum(map(len, lines))
                 check = zlib.crc32(lines[-1])
                 header = replace(header, read=read, last_line=read - len(lines[-1]), check=check)
@@ -156,8 +165,14 @@ def updated(files: ResultFiles, cached: CachedEvents | None) -> CachedEvents:
         crossings=crossings,
         tracks=len(summary.events) - crossings,
         outline=replace(summary, events=summary.open_tracks(), peaks=peaks),
+        counts={output: in_slots(log) for output, log in logs.items()},
     )
-    return CachedEvents(header, summary)
+    return CachedEvents(header, summary, logs)
+
+
+def _summarised(header: CacheHeader, columns: ResultColumns) -> CachedEvents:
+    summary = summarise(columns)
+    return CachedEvents(header, summary, counter_logs(columns, summary))
 
 
 def save_cache(files: ResultFiles, cached: CachedEvents) -> None:
@@ -182,8 +197,8 @@ def _of_packed(files: ResultFiles) -> CachedEvents:
     try:
         packed = [PackedResults(Path(files.folder, name)) for name, *_ in files.packed]
         if len(packed) == 1:
-            return CachedEvents(header, summarise(packed[0].columns()))
+            return _summarised(header, packed[0].columns())
         results = (result for packed_file in packed for result in packed_file.results())
-        return CachedEvents(header, summarise(columns_of(results)))
+        return _summarised(header, columns_of(results))
     except HistoryError as error:
         return CachedEvents(replace(header, error=str(error).partition("\n")[0][:500]))

@@ -16,6 +16,7 @@ import msgspec
 from msgspec.structs import replace
 
 from edgesdk.errors import HistoryError
+from edgesdk.history.counts.logs import HOUR_US, CounterLog
 from edgesdk.history.events.cache import (
     OUTLINE_PEAK_US,
     CachedEvents,
@@ -40,7 +41,6 @@ from edgesdk.history.events.summary import (
 )
 from edgesdk.history.store.archive import Archive
 
-HOUR_US = 3_600_000_000
 LATEST_US = 1 << 52
 MAX_EVENTS = 5000
 """The largest page."""
@@ -164,7 +164,7 @@ class EventIndex:
                 # Reading ahead pays only once the newest hour has not filled the page.
                 is_first = begins_us == next(iter(hours))
                 older = (f for hour_us, f in hours.items() if hour_us <= begins_us)
-                headers[files] = self._header(files, islice(older, 2 if is_first else _BATCH_HOURS))
+                headers[files] = self.header(files, islice(older, 2 if is_first else _BATCH_HOURS))
             # A track has the zones of all applications on its camera.
             with_zone = {files.folder for files in headers if query.zone in headers[files].zones}
             matches: list[tuple[ResultFiles, StoredEvent]] = []
@@ -196,7 +196,7 @@ class EventIndex:
                 return peaks_by_camera, False
             for files in _files_in(folders):
                 older = (f for hour_us, f in hours.items() if hour_us <= begins_us)
-                summary = self._header(files, islice(older, _BATCH_HOURS)).outline
+                summary = self.header(files, islice(older, _BATCH_HOURS)).outline
                 if summary.peaks and step_us < OUTLINE_PEAK_US:
                     summary = self._cached_events(files).summary
                 inside = [peak for peak in summary.peaks if start_us <= peak[0] < end_us]
@@ -304,7 +304,7 @@ class EventIndex:
             earlier_events = before.events if before.is_continued_by(header.outline) else []
         summary = header.outline
         if not only_open:
-            header, summary = self._cached_events(files)
+            header, summary, _ = self._cached_events(files)
         outline_at = cache(partial(self._outline, files))
         for event in summary.events:
             if query.selects(event) and not any(
@@ -318,10 +318,15 @@ class EventIndex:
             if files.app == current.app:
                 same_hour = self._archive.root.glob(f"*/{_hour_name(begins_us)}")
                 everywhere = ([str(folder)] for folder in same_hour)
-                return self._header(files, everywhere).outline
+                return self.header(files, everywhere).outline
         return EventSummary()
 
-    def _header(self, files: ResultFiles, upcoming: Iterable[list[str]] = ()) -> CacheHeader:
+    def counter_logs(self, files: ResultFiles) -> Mapping[str, CounterLog]:
+        """Returns the log of each line and zone in *files*."""
+        return self._cached_events(files).logs
+
+    def header(self, files: ResultFiles, upcoming: Iterable[list[str]] = ()) -> CacheHeader:
+        """Returns the current header of *files*. *upcoming* are folders that are needed next."""
         header = self._headers.get(files) or read_header(files)
         if header is None or header.read < files.lines or not applies_to(header, files):
             return self._cached_events(files, upcoming).header

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import cache
@@ -39,6 +40,7 @@ _Number = Annotated[int, msgspec.Meta(ge=-(1 << 62), le=1 << 62)]
 _TIMEOUT_S = 60.0
 _HEAD = ("incarnation", "sequence", "width", "height")
 _ZONE_KINDS = kinds_counting("zone")
+_COUNTED_ZONE = "zone_count"
 _ADDED_FIELDS = frozenset({"crossings"})  # absent from files of releases up to 0.4
 # Files of releases up to 0.3 do not record the kind of a column.
 _KIND_OF_FIELDS = {
@@ -65,6 +67,7 @@ class _Crossing(msgspec.Struct, gc=False):
 class StoredOutput(msgspec.Struct, gc=False):
     """Holds the fields of detections, ``count`` and ``line_count``; others have none of them."""
 
+    type: Any = None
     items: list[StoredItem] | None = None
     new: list[_Number] | None = None
     total: _Number = 0
@@ -79,9 +82,15 @@ class _DwellTime(msgspec.Struct, gc=False):
     seconds: float
 
 
+class _Entry(msgspec.Struct, gc=False):
+    track_id: _Number
+    label: str
+
+
 class _ZoneOutput(msgspec.Struct, gc=False):
     type: str
-    now: Annotated[int, msgspec.Meta(gt=0)]  # an empty zone identifies no track
+    now: _Number
+    entries: list[_Entry] | None = None
     total: int | None = None
     inside: list[_Number] | None = None
     tracks: list[_DwellTime] | None = None
@@ -103,6 +112,7 @@ class ResultLine(msgspec.Struct, gc=False):
     reason: str | None = None
     outputs: dict[str, msgspec.Raw] | None = None
     trackers: Sequence[TrackerOutputs] = ()
+    counts_unreliable: bool = False
 
     def decoded_outputs(self) -> Iterator[tuple[str, StoredOutput]]:
         """Yields the outputs by name, without those that custom operators gave another shape."""
@@ -135,6 +145,7 @@ def columns_of(results: Iterable[ResultLine]) -> ResultColumns:
     reports: list[ZoneReport] = []
     tracks: dict[str, list[tuple[int, StoredItem]]] = {}
     lines: dict[str, Column] = {}
+    totals: dict[str, Column] = defaultdict(lambda: np.full(len(ordered), -1, np.int64))
     for frame, result in enumerate(ordered):
         objects = counted = 0
         for name, output in result.decoded_outputs():
@@ -150,15 +161,25 @@ def columns_of(results: Iterable[ResultLine]) -> ResultColumns:
                 if name not in lines:
                     lines[name] = np.zeros((len(ordered), 2), np.int64)
                 lines[name][frame] = output.came_in, output.went_out
+                totals[name][frame] = output.came_in + output.went_out
                 mentions += _crossing_mentions(frame, name, output)
             elif output.items is None and result.outputs:
+                if output.type == _COUNTED_ZONE:
+                    totals[name][frame] = output.total
                 reports += _zone_reports(frame, name, result.outputs[name], result.trackers)
         head = result.incarnation, result.sequence, result.width, result.height
         frames.append((result.captured.utc_ns // 1000, *head, objects, counted % (1 << 62)))
     table = np.array(frames, np.int64).reshape(-1, 7).T
     sightings = {name: _sightings(rows) for name, rows in tracks.items() if rows}
-    columns = ResultColumns._make((*table, sightings, lines, mentions, ()))
-    return columns._replace(visits=zone_visits(columns, reports))
+    unreliable = [frame for frame, result in enumerate(ordered) if result.counts_unreliable]
+    return _with_visits((*table, sightings, lines, mentions, dict(totals), unreliable, reports))
+
+
+def _with_visits(fields: tuple[Any, ...]) -> ResultColumns:
+    """Returns the columns that have all *fields* but ``visits``."""
+    columns = ResultColumns(*fields)
+    occupied = [report for report in columns.zones if report.now > 0]
+    return columns._replace(visits=zone_visits(columns, occupied))
 
 
 def _crossing_mentions(frame: int, name: str, output: StoredOutput) -> list[Mention]:
@@ -178,13 +199,14 @@ def _zone_reports(
         zone = _ZONE.decode(data)
     except msgspec.DecodeError:
         return
-    if zone.type not in _ZONE_KINDS:
+    if zone.type not in _ZONE_KINDS or not (zone.now > 0 or zone.entries):
         return
     tracker = next((tracker for tracker in trackers if name in tracker.outputs), None)
     times = zone.tracks or []
     tracks = [time.track_id for time in times] if times else zone.inside
     seconds = [time.seconds for time in times]
-    yield ZoneReport(frame, name, tracker, zone.now, zone.total or 0, tracks, seconds)
+    entries = None if zone.entries is None else [(e.track_id, e.label) for e in zone.entries]
+    yield ZoneReport(frame, name, tracker, zone.now, zone.total or 0, tracks, seconds, entries)
 
 
 def _sightings(rows: Sequence[tuple[int, StoredItem]]) -> Sightings:
@@ -226,10 +248,12 @@ class PackedResults:
         for name, column_type in self._types.items():
             if zone_type := _zone_type(column_type):
                 self._zones[name] = converted(sql_name(name), zone_type, JSON)
-        self._trackers = "NULL"
+        other_fields = {}
         for name, stored_type, *_ in self._select("*", "LIMIT 0").description:
-            if name == OTHER_FIELDS and "trackers" in dict(stored_type.children):
-                self._trackers = f"{sql_name(OTHER_FIELDS)}.trackers"
+            for field, _ in stored_type.children if name == OTHER_FIELDS else ():
+                other_fields[field] = f"{sql_name(OTHER_FIELDS)}.{sql_name(field)}"
+        self._trackers = other_fields.get("trackers", "NULL")
+        self._is_unreliable = f"{other_fields.get('counts_unreliable', 'NULL')} IS NOT NULL"
         self._detections = self._columns_of_kinds(["detections"])
         self._counts = self._columns_of_kinds(kinds_counting("tracks"))
         self._lines = self._columns_of_kinds(kinds_counting("line"))
@@ -245,19 +269,19 @@ class PackedResults:
         """Yields the results from *start_ns* up to *end_ns*. Slower than :meth:`columns`."""
         names = [*self._detections, *self._counts, *self._lines, *self._irregular]
         values = {name: f"to_json({sql_name(name)})" for name in names} | self._zones
-        selected = ["epoch_us(time)", *_HEAD, "state", "reason", self._trackers, *values.values()]
+        selected = ["epoch_us(time)", *_HEAD, "state", "reason", self._trackers]
+        selected += [self._is_unreliable, *values.values()]
         span = f"WHERE epoch_us(time) >= {start_ns // 1000} AND epoch_us(time) * 1000 < {end_ns}"
         for row in self._select(", ".join(selected), span).fetchall():
             outputs = {
                 self._names[name]: msgspec.Raw(value)
-                for name, value in zip(values, row[8:], strict=True)
+                for name, value in zip(values, row[9:], strict=True)
                 if value
             }
             incarnation, sequence, width, height = (number or 0 for number in row[1:5])
             captured, trackers = _Captured(row[0] * 1000), _decode_trackers(row[7])
-            yield ResultLine(
-                captured, incarnation, sequence, width, height, row[5], row[6], outputs, trackers
-            )
+            head = captured, incarnation, sequence, width, height
+            yield ResultLine(*head, row[5], row[6], outputs, trackers, row[8])
 
     def columns(self) -> ResultColumns:
         """Returns the columns of all results that have outputs."""
@@ -290,8 +314,26 @@ class PackedResults:
         }
         tracks = {self._names[name]: self._sightings(name, frame_of) for name in self._detections}
         mentions = self._mentions(frame_of)
-        columns = ResultColumns._make((*table[:7], tracks, counts, mentions, ()))
-        return columns._replace(visits=zone_visits(columns, self._reports(frame_of)))
+        counter_totals, unreliable = self._counters(order)
+        reports = self._reports(frame_of)
+        return _with_visits(
+            (*table[:7], tracks, counts, mentions, counter_totals, unreliable, reports)
+        )
+
+    def _counters(self, order: Column) -> tuple[dict[str, Column], list[int]]:
+        """Returns ``totals`` and ``unreliable_frames``, given the row of each frame."""
+        totals = {name: f'{sql_name(name)}."in" + {sql_name(name)}."out"' for name in self._lines}
+        for name in self._zones:
+            zone_type = _zone_type(self._types[name])
+            if zone_type is not None and "total" in zone_type.fields:
+                totals[name] = f"TRY_CAST({sql_name(name)}.total AS BIGINT)"
+
+        expressions = [f"coalesce({total}, -1)" for total in totals.values()]
+        is_unreliable, *columns = self._arrays(self._is_unreliable, *expressions)
+        by_output = {}
+        for name, column in zip(totals, columns, strict=True):
+            by_output[self._names[name]] = column[order].astype(np.int64)
+        return by_output, np.flatnonzero(is_unreliable[order]).tolist()
 
     def _mentions(self, frame_of: Column) -> list[Mention]:
         mentions = []
@@ -315,6 +357,8 @@ class PackedResults:
         reports: list[ZoneReport] = []
         for column, value in self._zones.items():
             occupied = f"WHERE TRY_CAST({sql_name(column)}.now AS DOUBLE) > 0"
+            if "entries" in getattr(self._types[column], "fields", ()):  # of a dropped frame too
+                occupied += f" OR len({sql_name(column)}.entries::VARCHAR) > 2"
             rows = self._select(f"file_row_number, {value}, {self._trackers}", occupied).fetchall()
             for row, data, trackers in rows:
                 frame, name = int(frame_of[row]), self._names[column]

@@ -10,6 +10,7 @@ from contextlib import suppress
 import msgspec
 
 from edgesdk.errors import EdgeError, HistoryError
+from edgesdk.history.counts.logs import SlotCounts
 from edgesdk.history.events.cache import (
     CachedEvents,
     ResultFiles,
@@ -21,6 +22,7 @@ from edgesdk.history.events.cache import (
     updated,
 )
 from edgesdk.history.events.result_columns import ask_reader
+from edgesdk.history.store.hour_files import COUNTS_FILE
 from edgesdk.history.store.line_types import line_types
 from edgesdk.support.child import Child
 
@@ -35,6 +37,7 @@ class _Summarise(msgspec.Struct, tag=True):
 
 class _Refresh(msgspec.Struct, tag=True):
     folders: list[str]
+    days: list[str]
     parent: int
 
 
@@ -70,11 +73,23 @@ class CacheRefresher:
     def __init__(self) -> None:
         self._process: Child | None = None
         self._current: dict[str, int] = {}  # the modification times of folders that need nothing
+        self._uncounted: set[str] = set()  # tried already, so that a full disk starts no process
 
-    def start(self, folders: Sequence[str]) -> None:
-        """Starts on those hours' *folders* that need it, in order, unless it is still busy."""
+    def start(self, folders: Sequence[str], days: Sequence[str] = ()) -> None:
+        """Starts on those hours' *folders* that need it, in order, unless it is still busy.
+
+        It then caches the counts in those folders of *days* that have none.
+        """
         if self._process is not None and self._process.is_running:
             return
+        hours = self._hours_to_refresh(folders)
+        uncounted = [day for day in days if not os.path.lexists(f"{day}/{COUNTS_FILE}")]
+        if hours or not self._uncounted.issuperset(uncounted):
+            self._process = Child(f"{__name__}:_refresh", priority="low", share_stderr=True)
+            self._process.start(msgspec.json.encode(_Refresh(hours, uncounted, os.getpid())))
+        self._uncounted = set(uncounted)
+
+    def _hours_to_refresh(self, folders: Sequence[str]) -> list[str]:
         previous, self._current = self._current, {}
         for index, folder in enumerate(folders):
             with suppress(OSError):
@@ -82,27 +97,17 @@ class CacheRefresher:
                 changed_files = [] if previous.get(folder) == changed_ns else result_files(folder)
                 if any(map(_is_behind, changed_files)):
                     self._current = previous | self._current
-                    self._launch(
-                        [
-                            later
-                            for later in folders[index:]
-                            if later == folder or later not in previous
-                        ]
-                    )
-                    return
-                if not any(
-                    files.lines for files in changed_files
-                ):  # appending leaves a folder's time
+                    unchecked = [later for later in folders[index + 1 :] if later not in previous]
+                    return [folder, *unchecked]
+                # Appending leaves a folder's time as it is.
+                if not any(files.lines for files in changed_files):
                     self._current[folder] = changed_ns
+        return []
 
     def close(self) -> None:
         """Ends the subprocess."""
         if self._process is not None:
             self._process.kill(wait_s=0.2)
-
-    def _launch(self, folders: list[str]) -> None:
-        self._process = Child(f"{__name__}:_refresh", priority="low", share_stderr=True)
-        self._process.start(msgspec.json.encode(_Refresh(folders, os.getpid())))
 
 
 def _summarise(data: bytes) -> bytes:
@@ -122,8 +127,21 @@ def _summarise(data: bytes) -> bytes:
 
 
 def _refresh(data: bytes) -> None:
+    from edgesdk.history.counts.days import count_day, save_day
+
+    def read_hour(files: ResultFiles) -> tuple[dict[str, SlotCounts], str]:
+        header = read_header(files)
+        if header is None or header.read < files.lines or not applies_to(header, files):
+            header = updated(files, read_cache(files)).header
+        return header.counts, header.error
+
     request = msgspec.json.decode(data, type=_Refresh)
     for folder in request.folders:
         if os.getppid() != request.parent:
             return
         refresh_hour(folder)
+    for folder in request.days:
+        if os.getppid() != request.parent:
+            return
+        with suppress(EdgeError, OSError):  # a request for these counts reports it
+            save_day(folder, count_day(folder, read_hour))

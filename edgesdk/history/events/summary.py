@@ -8,12 +8,16 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any, NamedTuple
+from types import MappingProxyType
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
 import numpy as np
 from msgspec.structs import replace
 from numpy.typing import NDArray
+
+if TYPE_CHECKING:
+    from edgesdk.history.events.zones import ZoneReport
 
 PEAK_US = 5_000_000
 """The resolution of a summary's object counts."""
@@ -73,7 +77,8 @@ class ResultColumns(NamedTuple):
     """Holds results that have outputs, in the order of their capture times.
 
     *objects* is the most detections in any output of a frame, and *counted* the sum of its
-    counters' totals. *lines* has ``in`` and ``out`` of each line as ``[frames, 2]``.
+    counters' totals. *lines* has ``in`` and ``out`` of each line as ``[frames, 2]``. *totals* has
+    the total of each line and ``zone_count`` by frame, and -1 where the frame lacks that output.
     """
 
     utc_us: Column
@@ -86,6 +91,9 @@ class ResultColumns(NamedTuple):
     tracks: Mapping[str, Sightings]
     lines: Mapping[str, Column]
     mentions: list[Mention]
+    totals: Mapping[str, Column] = MappingProxyType({})
+    unreliable_frames: Sequence[int] = ()
+    zones: Sequence[ZoneReport] = ()
     visits: Sequence[ZoneVisits] = ()
 
 
@@ -363,7 +371,8 @@ def _split_tracks(
     return np.split(order, np.flatnonzero(hidden | is_other_track) + 1)
 
 
-def _row_of(sightings: Sightings, frame: int, track: int) -> int | None:
+def row_of(sightings: Sightings, frame: int, track: int) -> int | None:
+    """Returns the row of *track* in *frame*; None if it is not there."""
     first, end = np.searchsorted(sightings.frame, (frame, frame + 1))
     return next((row for row in range(first, end) if sightings.track[row] == track), None)
 
@@ -373,7 +382,7 @@ def _existing_event(
 ) -> int | None:
     """Returns the index of the event that already has the id, box and frame of *row*."""
     for other, event_of_row in earlier_outputs:
-        other_row = _row_of(other, sightings.frame[row], sightings.track[row])
+        other_row = row_of(other, sightings.frame[row], sightings.track[row])
         if other_row is not None and (other.box[other_row] == sightings.box[row]).all():
             return int(event_of_row[other_row])
     return None
@@ -432,7 +441,7 @@ def _counter_event(results: ResultColumns, runs: Column, mention: Mention) -> St
         event = replace(event, crossing=True, direction=direction, votes=votes)
         event = replace(event, before=_BEYOND_RESTART, after=_BEYOND_RESTART)  # never continued
     for _, sightings in sorted(results.tracks.items()):
-        row = _row_of(sightings, frame, mention.track)
+        row = row_of(sightings, frame, mention.track)
         if row is None:
             continue
         if not mention.crossed:

@@ -35,6 +35,8 @@ class ZoneReport(NamedTuple):
     """Holds the result of a ``zone_count`` or ``dwell`` output for a frame with tracks inside.
 
     *tracks* is None for the ``zone_count`` of an earlier release. Only ``dwell`` has *seconds*.
+    *entries* has the id and class of each track that was counted in the frame; it is None for
+    ``dwell``, and for releases up to 0.4.
     """
 
     frame: int
@@ -44,6 +46,7 @@ class ZoneReport(NamedTuple):
     total: int
     tracks: list[int] | None
     seconds: list[float]
+    entries: list[tuple[int, str]] | None = None
 
 
 def trackers_of(plan: ExecutionPlan, app: str, camera: str) -> list[TrackerOutputs]:

@@ -23,10 +23,10 @@ from edgesdk.history.store.archive import Archive, Hour
 from edgesdk.history.store.frame_annotations import VERDICTS_FILE, Verdict
 from edgesdk.history.store.hour_files import (
     HourFiles,
+    clean_up_hour,
     delete_files,
     hour_files,
     read_rows,
-    remove_if_empty,
     stored_result,
 )
 from edgesdk.history.store.ownership import FolderMark, read_mark
@@ -121,7 +121,7 @@ class _Eraser:
                 with suppress(FileNotFoundError), locked_folder(hour.folder):  # it may expire now
                     self._erase(hour, before)
                 if not self._dry_run:
-                    remove_if_empty(hour.folder)
+                    clean_up_hour(hour.folder)
         return self._erasure
 
     def _erase(self, hour: Hour, before: Hour | None) -> None:

@@ -19,7 +19,7 @@ from edgesdk.history.retention.clock import ClockRecord, RetentionClock
 from edgesdk.history.retention.deletion_log import log_deletion
 from edgesdk.history.retention.policy import Expiry, RetentionPlan, plan_retention
 from edgesdk.history.store.archive import Archive, Hour
-from edgesdk.history.store.hour_files import delete_files, hour_files, remove_if_empty
+from edgesdk.history.store.hour_files import clean_up_hour, delete_files, hour_files
 from edgesdk.history.store.ownership import MARK_FILE, CameraFolders, FolderMark
 from edgesdk.support.durations import format_period
 from edgesdk.support.files import write_atomically
@@ -177,7 +177,7 @@ class Housekeeper:
             content = "results" if results else "video" if contents.videos else "model outputs"
             span = hour.begins_ns, hour.begins_ns + HOUR
             log_deletion(hour.camera, content, span, size, rule, level)
-        remove_if_empty(hour.folder)
+        clean_up_hour(hour.folder)
         return bool(files)
 
     def _make_room(

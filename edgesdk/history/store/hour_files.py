@@ -27,6 +27,10 @@ from edgesdk.history.store.values import VALUES_FILE, is_value_store
 EVENTS_SUFFIX, EVENTS_TAG = ".events", b"edgesdk events "
 """The end of the name, and the first bytes, of a file of :mod:`~edgesdk.history.events.cache`."""
 
+COUNTS_FILE = "counts.cache"
+COUNTS_TAG = b"edgesdk counts "
+"""The name and the first bytes of a day's file of :mod:`~edgesdk.history.counts.days`."""
+
 _HEADER_BYTES = 1 << 16
 _LINE_BYTES = 1 << 24
 _PARQUET = b"PAR1"
@@ -140,8 +144,21 @@ def delete_files(files: Iterable[Path]) -> int:
     return size
 
 
-def remove_if_empty(hour: Path) -> None:
-    """Removes the folder of an *hour* and that of its day, if nothing is left in them."""
+def is_counts_file(file: Path) -> bool:
+    """Returns whether *file*, in a day's folder, holds the cached counts of edgesdk."""
+    with suppress(OSError):
+        if file.is_file() and not file.is_symlink():
+            with file.open("rb") as stream:
+                return stream.read(len(COUNTS_TAG)) == COUNTS_TAG
+    return False
+
+
+def clean_up_hour(hour: Path) -> None:
+    """Follows a deletion in an *hour*: removes its day's cached counts, and then the folders of the
+    hour and of the day, if nothing is left in them."""
+    with suppress(OSError):
+        if is_counts_file(hour.parent / COUNTS_FILE):
+            (hour.parent / COUNTS_FILE).unlink()
     with suppress(OSError):
         hour.rmdir()
         hour.parent.rmdir()

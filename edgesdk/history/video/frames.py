@@ -19,13 +19,17 @@ def pixels_of(camera: Path, row: np.void) -> NDArray[np.uint8]:
     """Returns the BGR pixels of the frame in *row* (SELECTED_ROW), from the folder *camera*. Raises
     CaptureError if it can no longer be read.
     """
+    path = camera / row["hour"].decode() / video_name(int(row["file_ms"]))
+    return pixels_in(path, int(row["file_us"]))
+
+
+def pixels_in(path: Path, target_us: int) -> NDArray[np.uint8]:
+    """Returns the BGR pixels of the frame at *target_us* of a video file. Raises CaptureError."""
     import av
 
     from edgesdk.history.video.open_gop import preceding_gop
 
-    path = camera / row["hour"].decode() / video_name(int(row["file_ms"]))
     av.logging.set_level(None)
-    target_us = int(row["file_us"])
     with open_video(path) as (container, stream):
         # The file has no index: packets are read from its start, and decoded from the last key
         # frame that is shown before the target.

@@ -1,0 +1,150 @@
+"""``edgesdk counts``: the counts of lines and zones, by hour or by day."""
+
+from __future__ import annotations
+
+import sys
+import time
+from collections.abc import Callable
+from datetime import datetime
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any
+
+import msgspec
+from typer import Option
+
+from edgesdk.cli.options import ConfigFile, HistoryFolder, Json
+from edgesdk.errors import EdgeError, UsageError
+from edgesdk.support.time_units import SECOND
+
+if TYPE_CHECKING:
+    from edgesdk.config import Config
+    from edgesdk.history.counts.report import CountFigures, CountReport
+
+_NODE_TIMEOUT_S = 30.0
+
+
+def counts(
+    first: Annotated[
+        str | None,
+        Option("--from", metavar="DAY", help='First day, such as "yesterday". Default: today.'),
+    ] = None,
+    last: Annotated[
+        str | None, Option("--to", metavar="DAY", help="Last day. Default: today.")
+    ] = None,
+    step: Annotated[
+        str | None,
+        Option("--by", metavar="hour|day", help="Default: by hour for up to two days."),
+    ] = None,
+    camera: Annotated[str, Option(metavar="NAME", help="Only this camera.")] = "",
+    name: Annotated[str, Option("--name", metavar="NAME", help="Only this line or zone.")] = "",
+    config: ConfigFile = None,
+    history: HistoryFolder = None,
+    as_csv: Annotated[bool, Option("--csv", help="Print CSV for spreadsheets.")] = False,
+    as_json: Json = False,
+) -> None:
+    """Show how many objects crossed each line and entered each zone, as the page Counts does.
+
+    \b
+    Example:
+      edgesdk counts --config node.toml
+      edgesdk counts --config node.toml --from 30d --csv
+    """
+    from edgesdk.history.counts.report import report_csv
+    from edgesdk.node.host.settings import run_settings
+    from edgesdk.support.records import print_line
+
+    if as_csv and as_json:
+        raise UsageError("--csv and --json exclude each other")
+    if step not in (None, "hour", "day"):
+        raise UsageError(f"--by {step}: expected hour or day")
+    query = {"from": _day(first), "to": _day(last), "step": step, "camera": camera, "name": name}
+
+    settings = run_settings(config)
+    report = None if history else _from_cluster(settings, query)
+    report = report or _from_folder(settings, history, query)
+    for node, reason in report.absent.items():
+        print(f"warning: the counts of node {node} are missing: {reason}", file=sys.stderr)
+    for note in report.notes:
+        print(f"warning: {note}", file=sys.stderr)
+
+    if as_json:
+        print_line({"command": "counts", **msgspec.to_builtins(report)})
+    elif as_csv:
+        sys.stdout.buffer.writelines(report_csv(report))
+    else:
+        _print_report(report)
+
+
+def _day(text: str | None) -> str | None:
+    from edgesdk.history.store.archive import parse_moment
+
+    if text is None:
+        return None
+    return datetime.fromtimestamp(parse_moment(text, time.time_ns()) // SECOND).date().isoformat()
+
+
+def _from_cluster(settings: Config, query: dict[str, Any]) -> CountReport | None:
+    """Asks this machine's node, which knows its peers. Returns None if there is none to ask."""
+    from edgesdk.history.counts.periods import CountQuery, report_periods
+    from edgesdk.history.counts.report import CountReport
+    from edgesdk.history.operation_body import converted
+    from edgesdk.history.store.location import read_note
+
+    report_periods(converted(query, CountQuery), time.time())  # the node's refusal would be hidden
+    note = read_note(settings) if settings.history is None else None
+    if settings.cluster is not None:
+        bundle, listen = settings.cluster.bundle, settings.cluster.listen
+    elif note is not None and note.bundle:
+        bundle, listen = note.bundle, note.listen
+    else:
+        return None
+
+    from edgesdk.cluster.administration import ask_own_node
+
+    def ask() -> Any:
+        reply = ask_own_node(bundle, listen, "history.counts", query, _NODE_TIMEOUT_S)
+        return converted(reply, CountReport)
+
+    try:
+        return _when_complete(ask)
+    except EdgeError as error:
+        print(f"warning: these are only this machine's counts: {error}", file=sys.stderr)
+        return None
+
+
+def _from_folder(settings: Config, folder: Path | None, query: dict[str, Any]) -> CountReport:
+    from edgesdk.history.store.location import history_root
+    from edgesdk.history.web_view import HistoryPage
+
+    page = HistoryPage(history_root(settings, folder), lambda: None, config=settings)
+    return _when_complete(lambda: page.call("counts", query))
+
+
+def _when_complete(ask: Callable[[], CountReport]) -> CountReport:
+    report = ask()
+    if not report.complete:
+        print("Reading stored results, which takes a while the first time", file=sys.stderr)
+    while not report.complete:
+        report = ask()
+    return report
+
+
+def _print_report(report: CountReport) -> None:
+    from edgesdk.cli.display import print_table
+
+    if not report.counters:
+        print("No line or zone has counts in these days. Draw one on the web UI's page Live.")
+    for counter in report.counters:
+        rows = []
+        for index, (start, _) in enumerate(report.periods):
+            label = start[:10] if report.step == "day" else start[:16].replace("T", " ")
+            rows.append(_row(label, counter.periods[index], counter.previous[index]))
+        rows.append(_row("total", counter.total, counter.previous_total))
+        print(f"{counter.title}: {counter.kind} {counter.name}")
+        print_table([report.time_zone, "in", "out", "in a week earlier", "status"], rows)
+        print()
+
+
+def _row(label: str, figures: CountFigures, previous: CountFigures) -> list[Any]:
+    numbers = figures.came_in, figures.went_out, previous.came_in
+    return [label, *("-" if n is None else n for n in numbers), ", ".join(figures.marks)]

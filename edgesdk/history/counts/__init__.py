@@ -1,0 +1,1 @@
+"""Adds up the stored crossings and zone entries by hour and by day."""

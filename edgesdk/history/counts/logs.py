@@ -1,0 +1,182 @@
+"""Lists what each line and zone has counted, and when it was analysed. Pure.
+
+Times are UTC microseconds, as in packed results.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Literal
+
+import msgspec
+import numpy as np
+
+from edgesdk.history.events.summary import Column, EventSummary, ResultColumns, row_of
+
+SLOT_US = 900_000_000
+"""The resolution of stored counts. All time zones differ from UTC by a multiple of it."""
+HOUR_US = 4 * SLOT_US
+LONGEST_PAUSE_US = 65_000_000
+"""Between two results of a still scene. ``watch`` analyses a frame every 10 s."""
+DIRECTIONS = ("in", "out")
+
+CounterKind = Literal["line", "zone"]
+TimeSpan = tuple[int, int]
+
+
+class CounterLog(msgspec.Struct, frozen=True, array_like=True):
+    """Holds the time, class and direction of each object that one output has *counted*.
+
+    An entry into a zone has the direction ``in``. It is empty where an old result leaves it open.
+    """
+
+    kind: CounterKind
+    counted: list[tuple[int, str, str]]
+    analysed: list[TimeSpan]
+    unreliable: list[TimeSpan]
+
+
+class SlotCounts(msgspec.Struct, frozen=True, array_like=True):
+    """Holds the counts of one output in an hour or a day of UTC.
+
+    *counts* has, by class, ``in`` and ``out`` of the first slot, then of the second, and so on.
+    """
+
+    kind: CounterKind
+    counts: dict[str, list[int]]
+    analysed: list[TimeSpan]
+    unreliable: list[TimeSpan]
+
+
+def counter_logs(results: ResultColumns, summary: EventSummary) -> dict[str, CounterLog]:
+    """Returns the log of each line and zone in *results*, whose events are in *summary*."""
+    logs = {}
+    for output, totals in results.totals.items():
+        frames = np.flatnonzero(totals >= 0)
+        if not len(frames):
+            continue
+
+        is_continued = _is_continued(results, frames)
+        analysed = _spans(results.utc_us[frames], is_continued)
+        is_unreliable = is_continued & np.isin(frames[1:], results.unreliable_frames)
+        spans = _spans(results.utc_us[frames], is_unreliable)
+        unreliable = [(start, end) for start, end in spans if start < end]
+        if output in results.lines:
+            logs[output] = CounterLog("line", _crossings(summary, output), analysed, unreliable)
+        else:
+            logs[output] = CounterLog("zone", _entries(results, output), analysed, unreliable)
+    return logs
+
+
+def _is_continued(results: ResultColumns, frames: Column) -> Column:
+    """Returns whether the camera was analysed without a break between each two *frames*."""
+    is_same_connection = np.diff(results.incarnation[frames]) == 0
+    is_same_process = np.diff(results.sequence[frames]) >= 0
+    is_near = np.diff(results.utc_us[frames]) <= LONGEST_PAUSE_US
+    return np.asarray(is_same_connection & is_same_process & is_near)
+
+
+def _spans(times_us: Column, is_linked: Column) -> list[TimeSpan]:
+    """Returns the runs of *times_us* in which each one *is_linked* to the next."""
+    breaks = np.flatnonzero(~is_linked)
+    starts = times_us[np.r_[0, breaks + 1]].tolist()
+    ends = times_us[np.r_[breaks, len(times_us) - 1]].tolist()
+    return list(zip(starts, ends, strict=True))
+
+
+def _crossings(summary: EventSummary, output: str) -> list[tuple[int, str, str]]:
+    crossings = []
+    for event in summary.events:
+        if event.crossing and event.outputs[0] == output:
+            crossings.append((event.start_us, event.label, event.direction))
+    return crossings
+
+
+def _entries(results: ResultColumns, output: str) -> list[tuple[int, str, str]]:
+    totals = results.totals[output]
+    frames = np.flatnonzero(totals >= 0)
+    growth = np.zeros(len(totals), np.int64)
+    growth[frames[1:]] = np.maximum(np.diff(totals[frames]), 0) * _is_continued(results, frames)
+
+    labels = {}  # by time and track, because a crash may leave a result twice
+    for report in results.zones:
+        if report.output != output:
+            continue
+        time_us = int(results.utc_us[report.frame])
+        for track, label in report.entries or ():
+            labels[time_us, track] = label
+        if report.entries is None and growth[report.frame]:
+            # Releases up to 0.4 have only the total. The newest tracks inside give the classes.
+            tracks = sorted(report.tracks or range(-report.now, 0), reverse=True)
+            for track in tracks[: growth[report.frame]]:
+                labels[time_us, track] = _label_of(results, report.frame, track)
+    return [(time_us, label, "in") for (time_us, _), label in labels.items()]
+
+
+def _label_of(results: ResultColumns, frame: int, track: int) -> str:
+    for sightings in results.tracks.values():
+        row = row_of(sightings, frame, track)
+        if row is not None:
+            return str(sightings.labels[sightings.label[row]])
+    return ""
+
+
+def joined_logs(
+    early: Mapping[str, CounterLog], late: Mapping[str, CounterLog]
+) -> dict[str, CounterLog]:
+    """Returns the logs of two consecutive periods, which may share one frame."""
+    logs = {**early, **late}
+    for output in early.keys() & late.keys():
+        first = early[output]
+        second = late[output]
+        known_times = {time_us for time_us, _, _ in first.counted}
+        counted = first.counted + [item for item in second.counted if item[0] not in known_times]
+        analysed = joined_spans(first.analysed, second.analysed)
+        unreliable = joined_spans(first.unreliable, second.unreliable, max_pause_us=0)
+        logs[output] = CounterLog(second.kind, counted, analysed, unreliable)
+    return logs
+
+
+def joined_spans(
+    early: Sequence[TimeSpan], late: Sequence[TimeSpan], max_pause_us: int = LONGEST_PAUSE_US
+) -> list[TimeSpan]:
+    """Returns the spans of two consecutive periods, with the two at their border as one."""
+    if not early or not late or late[0][0] - early[-1][1] > max_pause_us:
+        return [*early, *late]
+    return [*early[:-1], (early[-1][0], max(early[-1][1], late[0][1])), *late[1:]]
+
+
+def in_slots(log: CounterLog) -> SlotCounts:
+    """Returns the counts of the *log* of one hour."""
+    counts: dict[str, list[int]] = {}
+    unreliable = list(log.unreliable)
+    for time_us, label, direction in log.counted:
+        if direction not in DIRECTIONS:
+            unreliable.append((time_us, time_us + 1))
+            continue
+        slots = counts.setdefault(label, [0] * (HOUR_US // SLOT_US * len(DIRECTIONS)))
+        slot = time_us % HOUR_US // SLOT_US
+        slots[slot * len(DIRECTIONS) + DIRECTIONS.index(direction)] += 1
+    return SlotCounts(log.kind, counts, log.analysed, sorted(unreliable))
+
+
+def without(log: CounterLog, excluded: Iterable[TimeSpan]) -> CounterLog:
+    """Returns *log* as if nothing had been analysed in the *excluded* spans."""
+    for start_us, end_us in excluded:
+        log = CounterLog(
+            log.kind,
+            [item for item in log.counted if not start_us <= item[0] <= end_us],
+            _outside(log.analysed, start_us, end_us),
+            _outside(log.unreliable, start_us, end_us),
+        )
+    return log
+
+
+def _outside(spans: Iterable[TimeSpan], start_us: int, end_us: int) -> list[TimeSpan]:
+    parts = []
+    for first_us, last_us in spans:
+        if first_us < start_us:
+            parts.append((first_us, min(last_us, start_us)))
+        if last_us > end_us:
+            parts.append((max(first_us, end_us), last_us))
+    return parts

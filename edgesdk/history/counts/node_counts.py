@@ -1,0 +1,296 @@
+"""Adds up the counts in one node's history, for any periods that begin and end with a slot."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import partial
+from typing import TYPE_CHECKING, Annotated
+
+import msgspec
+import numpy as np
+from msgspec import Meta
+
+from edgesdk.graph.operators import total_fields
+from edgesdk.history.counts.days import DayCounts, count_day, read_days, save_day
+from edgesdk.history.counts.logs import (
+    DIRECTIONS,
+    LONGEST_PAUSE_US,
+    SLOT_US,
+    CounterKind,
+    SlotCounts,
+    TimeSpan,
+    in_slots,
+    joined_spans,
+    without,
+)
+from edgesdk.history.events.cache import ResultFiles
+from edgesdk.history.events.summary import Column
+from edgesdk.history.store.hour_folders import days_of, hours_of
+from edgesdk.support.time_units import DAY, MICROSECOND
+
+if TYPE_CHECKING:
+    from edgesdk.graph.plan import ExecutionPlan
+    from edgesdk.history.camera_access import CameraAccess
+    from edgesdk.history.events.index import EventIndex
+    from edgesdk.history.store.archive import Archive
+
+MAX_PERIODS = 4000
+SECOND_US = 1_000_000
+
+_DAY_US = DAY // MICROSECOND
+_SLOTS_PER_DAY = _DAY_US // SLOT_US
+_DAYS_IN_MEMORY = 2000
+
+_Text = Annotated[str, Meta(max_length=1000)]
+_UnixTime = Annotated[int, Meta(ge=0, lt=1 << 33)]
+_Number = Annotated[int, Meta(ge=0, lt=1 << 53)]
+
+
+class CountRequest(msgspec.Struct, frozen=True):
+    """Asks for the counts in *periods*, in Unix seconds, of one *camera* and *name* or of all."""
+
+    periods: Annotated[list[tuple[_UnixTime, _UnixTime]], Meta(max_length=MAX_PERIODS)]
+    camera: _Text = ""
+    name: _Text = ""
+
+
+class NodeCounter(msgspec.Struct, frozen=True, kw_only=True):
+    """Holds one line's or zone's figures, with one item for each period of the request.
+
+    *counts* has ``in`` and ``out`` by class. A period is *pending* while its results are unread.
+    """
+
+    camera: _Text
+    title: _Text
+    is_shared: bool
+    app: _Text
+    name: _Text
+    kind: CounterKind
+    counts: dict[_Text, list[tuple[_Number, _Number]]]
+    analysed_us: list[_Number]
+    unreliable_us: list[_Number]
+    pending: list[bool]
+
+
+class NodeCounts(msgspec.Struct, frozen=True):
+    """Holds one node's answer. It is not *complete* if time ran out; *notes* name damaged files."""
+
+    counters: list[NodeCounter] = []
+    complete: bool = True
+    notes: list[_Text] = []
+
+
+@dataclass
+class _Series:
+    """Collects one output's days. *counts* has ``[days, slots, directions]`` by class."""
+
+    kind: CounterKind
+    counts: dict[str, Column] = field(default_factory=dict)
+    analysed: list[TimeSpan] = field(default_factory=list)
+    unreliable: list[TimeSpan] = field(default_factory=list)
+
+
+class _OutOfTime(Exception):
+    pass
+
+
+class CountReader:
+    """Reads the counts of *archive* through its caches. Thread-safe.
+
+    *plan* returns what the node runs now, whose lines and zones are listed even without results.
+    """
+
+    def __init__(
+        self,
+        archive: Archive,
+        index: EventIndex,
+        access: CameraAccess,
+        plan: Callable[[], ExecutionPlan | None],
+    ) -> None:
+        self._archive = archive
+        self._index = index
+        self._access = access
+        self._plan = plan
+        self._lock = threading.Lock()
+        self._unsaved: dict[str, DayCounts] = {}
+
+    def read(self, request: CountRequest, caller: str | None, seconds: float) -> NodeCounts:
+        """Returns the counts, and spends about *seconds* on those that are not cached.
+
+        *caller* is as for :class:`CameraAccess`. Raises HistoryError.
+        """
+        periods_us = np.array(request.periods, np.int64).reshape(-1, 2) * SECOND_US
+        planned = _planned_counters(self._plan())
+        cameras = dict.fromkeys([*self._archive.cameras(), *planned])
+        if request.camera:
+            cameras = {camera: None for camera in cameras if camera == request.camera}
+        titles = self._access.titles(cameras, caller)
+        shared = self._access.shared_cameras()
+
+        folders = {camera: self._day_folders(camera, periods_us) for camera in titles}
+        cached = read_days([folder for days in folders.values() for folder in days.values()])
+        deadline_s = time.monotonic() + seconds
+
+        counters = []
+        notes = []
+        is_complete = True
+        for camera, title in titles.items():
+            days = dict(self._days(camera, folders[camera], cached, deadline_s))
+            for day in filter(None, days.values()):
+                notes += day.errors
+            is_complete &= all(days.values())
+
+            for (app, name), series in _series_of(days, planned.get(camera, {})).items():
+                if request.name in ("", name):
+                    counter = partial(NodeCounter, camera=camera, title=title, app=app, name=name)
+                    counters.append(
+                        _summed(counter, series, days, periods_us, is_shared=camera in shared)
+                    )
+        return NodeCounts(counters, is_complete, list(dict.fromkeys(notes))[:5])
+
+    def _day_folders(self, camera: str, periods_us: Column) -> dict[int, str]:
+        """Returns the folder of each day that the periods need, by its start, newest first."""
+        # The neighbouring day shows whether the first and last seconds of a period were analysed.
+        starts_us = periods_us[:, 0] - LONGEST_PAUSE_US
+        ends_us = periods_us[:, 1] + LONGEST_PAUSE_US
+        folders = {}
+        for day_ns, folder in sorted(days_of(str(self._archive.root / camera)), reverse=True):
+            day_us = day_ns // MICROSECOND
+            if ((starts_us < day_us + _DAY_US) & (ends_us > day_us)).any():
+                folders[day_us] = folder
+        return folders
+
+    def _days(
+        self,
+        camera: str,
+        folders: Mapping[int, str],
+        cached: Mapping[str, DayCounts | None],
+        deadline_s: float,
+    ) -> Iterator[tuple[int, DayCounts | None]]:
+        """Yields the start and the counts of each day; None if there is no time to read them."""
+        duplicates = []
+        for period in self._access.duplicate_periods():
+            if period.camera == camera:
+                duplicates.append((period.start_ms * 1000, period.end_ms * 1000))
+
+        for day_us, folder in folders.items():
+            excluded = [s for s in duplicates if s[0] < day_us + _DAY_US and s[1] >= day_us]
+            day = None if excluded else cached[folder]
+            with suppress(_OutOfTime):
+                day = day or self._day(camera, day_us * MICROSECOND, folder, excluded, deadline_s)
+            yield day_us, day
+
+    def _day(
+        self, camera: str, day_ns: int, folder: str, excluded: list[TimeSpan], deadline_s: float
+    ) -> DayCounts:
+        """Adds up a day without the *excluded* spans, which another node has counted too."""
+        key = f"{folder} {excluded}"
+        day = self._unsaved.get(key)
+        if day is not None and day.is_current(folder):
+            return day
+
+        def read_hour(files: ResultFiles) -> tuple[Mapping[str, SlotCounts], str]:
+            if time.monotonic() > deadline_s:
+                raise _OutOfTime
+            header = self._index.header(files, ([hour] for _, hour in hours_of(0, folder)))
+            if not excluded:
+                return header.counts, header.error
+            logs = self._index.counter_logs(files)
+            return {n: in_slots(without(log, excluded)) for n, log in logs.items()}, header.error
+
+        day = count_day(folder, read_hour)
+        may_save = not excluded and day_ns + DAY < time.time_ns() and self._access.owns(camera)
+        if not (may_save and save_day(folder, day)):
+            self._remember(key, day)
+        return day
+
+    def _remember(self, key: str, day: DayCounts) -> None:
+        with self._lock:
+            self._unsaved.pop(key, None)
+            self._unsaved[key] = day
+            if len(self._unsaved) > _DAYS_IN_MEMORY:
+                del self._unsaved[next(iter(self._unsaved))]
+
+
+def _planned_counters(plan: ExecutionPlan | None) -> dict[str, dict[tuple[str, str], CounterKind]]:
+    """Returns the kind of each line and zone, by camera, and by application and output."""
+    counters: dict[str, dict[tuple[str, str], CounterKind]] = {}
+    for (app, camera), outputs in {}.items() if plan is None else plan.outputs.items():
+        for output, index in outputs.items():
+            assert plan is not None
+            operator = plan.operators[index]
+            if operator.counts in ("line", "zone") and total_fields(operator.kind):
+                counters.setdefault(camera, {})[app, output] = operator.counts
+    return counters
+
+
+def _series_of(
+    days: Mapping[int, DayCounts | None], planned: Mapping[tuple[str, str], CounterKind]
+) -> dict[tuple[str, str], _Series]:
+    """Returns the series of a camera's *days*, which are by their start, in that order."""
+    series = {key: _Series(kind) for key, kind in planned.items()}
+    shape = len(days), _SLOTS_PER_DAY * len(DIRECTIONS)
+    for row, day_us in enumerate(sorted(days)):
+        day = days[day_us]
+        for app, outputs in {}.items() if day is None else day.counters.items():
+            for name, counted in outputs.items():
+                one = series.setdefault((app, name), _Series(counted.kind))
+                one.analysed[-1:] = joined_spans(one.analysed[-1:], counted.analysed)
+                one.unreliable += counted.unreliable
+                for label, slots in counted.counts.items():
+                    if label not in one.counts:
+                        one.counts[label] = np.zeros(shape, np.int64)
+                    one.counts[label][row] = slots
+    return series
+
+
+def _summed(
+    counter: Callable[..., NodeCounter],
+    series: _Series,
+    days: Mapping[int, DayCounts | None],
+    periods_us: Column,
+    *,
+    is_shared: bool,
+) -> NodeCounter:
+    day_starts_us = np.array(sorted(days), np.int64)
+    slot_starts_us = (day_starts_us[:, None] + np.arange(_SLOTS_PER_DAY) * SLOT_US).ravel()
+    first_slots, end_slots = np.searchsorted(slot_starts_us, periods_us).T
+
+    counts = {}
+    for label, table in series.counts.items():
+        before_slot = np.zeros((len(slot_starts_us) + 1, len(DIRECTIONS)), np.int64)
+        np.cumsum(table.reshape(-1, len(DIRECTIONS)), axis=0, out=before_slot[1:])
+        sums = before_slot[end_slots] - before_slot[first_slots]
+        if sums.any():
+            counts[label] = sums.tolist()
+
+    # The next result of a still scene is not due yet.
+    now_us = time.time_ns() // MICROSECOND
+    analysed = joined_spans(series.analysed, [(now_us, now_us)])
+    unread = [(day_us, day_us + _DAY_US) for day_us in sorted(days) if days[day_us] is None]
+    return counter(
+        is_shared=is_shared,
+        kind=series.kind,
+        counts=counts,
+        analysed_us=overlaps(analysed, periods_us).tolist(),
+        unreliable_us=overlaps(series.unreliable, periods_us).tolist(),
+        pending=(overlaps(unread, periods_us) > 0).tolist(),
+    )
+
+
+def overlaps(spans: Sequence[TimeSpan], periods: Column) -> Column:
+    """Returns the length of *spans* in each of the *periods*, which are ``[n, 2]``."""
+    ordered = np.array(sorted(spans) or [(0, 0)], np.int64)
+    starts = ordered[:, 0]
+    ends = np.maximum.accumulate(ordered[:, 1])
+    starts[1:] = np.maximum(starts[1:], ends[:-1])  # spans may overlap
+    lengths = ends - starts
+
+    last = np.maximum(np.searchsorted(starts, periods, "right") - 1, 0)
+    in_last = np.clip(periods - starts[last], 0, lengths[last])
+    before = np.cumsum(lengths)[last] - lengths[last] + in_last
+    return np.asarray(np.maximum(before[:, 1] - before[:, 0], 0))

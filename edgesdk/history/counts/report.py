@@ -1,0 +1,237 @@
+"""Merges the nodes' counts into the report that the page, the API and the command show. Pure."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence, Sized
+from datetime import date, datetime
+from typing import TYPE_CHECKING, Literal
+
+import msgspec
+import numpy as np
+
+from edgesdk.history.counts.logs import CounterKind
+from edgesdk.history.counts.node_counts import SECOND_US, NodeCounter, NodeCounts, overlaps
+from edgesdk.history.counts.periods import ReportPeriods, with_offset
+from edgesdk.support.spreadsheet import csv_chunks
+
+if TYPE_CHECKING:
+    from edgesdk.support.snapshot import OwnerPeriod
+
+CountMark = Literal["not analysed", "partly analysed", "unreliable", "node off", "pending"]
+
+_TOLERATED_GAP_S = 15  # a restart, and the pause between two results of a still scene
+_CSV_COLUMNS = ("start", "end", "camera", "name", "class", "in", "out", "status")
+
+
+class CountFigures(msgspec.Struct, kw_only=True):
+    """Holds the counts of one period, in all and by class.
+
+    ``in`` and ``out`` are null if nothing is known, and ``out`` is null for a zone. *marks* is
+    empty if the counts are complete and reliable.
+    """
+
+    came_in: int | None = msgspec.field(name="in")
+    went_out: int | None = msgspec.field(name="out")
+    classes: dict[str, tuple[int, int]]
+    marks: list[CountMark]
+    missing_seconds: int
+    unreliable_seconds: int
+
+
+class CounterReport(msgspec.Struct, kw_only=True):
+    """Holds the figures of one line or zone. *node* is empty for a shared camera.
+
+    *periods* has one item per period of the report, and *total* their sum. *previous* and
+    *previous_total* are of the same times a week earlier.
+    """
+
+    node: str
+    camera: str
+    title: str
+    app: str
+    name: str
+    kind: CounterKind
+    today: CountFigures
+    total: CountFigures
+    previous_total: CountFigures
+    periods: list[CountFigures]
+    previous: list[CountFigures]
+
+
+class CountReport(msgspec.Struct, kw_only=True):
+    """Holds the counts of a site. *periods* has the start and end of each hour or day.
+
+    It is not *complete* while results are still being read; ask again. *absent* names the nodes
+    that did not answer, with the reason.
+    """
+
+    schema: Literal[1] = 1
+    time_zone: str
+    today: date
+    first: date = msgspec.field(name="from")
+    last: date = msgspec.field(name="to")
+    step: Literal["hour", "day"]
+    periods: list[tuple[str, str]]
+    counters: list[CounterReport]
+    complete: bool
+    absent: dict[str, str]
+    notes: list[str]
+
+
+def merge_counts(
+    periods: ReportPeriods,
+    answers: Mapping[str, NodeCounts],
+    absent: Mapping[str, str],
+    owners: Sequence[OwnerPeriod],
+    now_s: float,
+) -> CountReport:
+    """Returns the report of the nodes' *answers*. *owners* says who ran the shared cameras when."""
+    requested = periods.requested()
+    elapsed_us = np.minimum(np.array(requested), int(now_s)) * SECOND_US
+
+    parts: dict[tuple[str, str, str, str], list[NodeCounter]] = {}
+    notes = []
+    for node, answer in answers.items():
+        notes += [f"{node}: {note}" for note in answer.notes[:5]]
+        for part in answer.counters:
+            if _has_length(part, len(requested)):
+                key = part.camera, "" if part.is_shared else node, part.app, part.name
+                parts.setdefault(key, []).append(part)
+
+    counters = []
+    for (camera, node, app, name), of_nodes in sorted(parts.items()):
+        elsewhere = []
+        for period in owners:
+            if period.camera == camera and period.node in absent and not node:
+                elsewhere.append((period.start_ms * 1000, period.end_ms * 1000))
+        lengths_us = (elapsed_us[:, 1] - elapsed_us[:, 0]).tolist()
+        is_elsewhere = (overlaps(elsewhere, elapsed_us) > 0).tolist()
+        today, total, previous_total, *steps = _figures(of_nodes, lengths_us, is_elsewhere)
+        counters.append(
+            CounterReport(
+                node=node,
+                camera=camera,
+                title=of_nodes[0].title or camera,
+                app=app,
+                name=name,
+                kind=of_nodes[0].kind,
+                today=today,
+                total=total,
+                previous_total=previous_total,
+                periods=steps[: len(periods.steps)],
+                previous=steps[len(periods.steps) :],
+            )
+        )
+    _distinguish(counters)
+
+    now = datetime.fromtimestamp(now_s).astimezone()
+    return CountReport(
+        time_zone=now.tzname() or "",
+        today=now.date(),
+        first=periods.first,
+        last=periods.last,
+        step=periods.step,
+        periods=[(with_offset(start), with_offset(end)) for start, end in periods.steps],
+        counters=counters,
+        complete=all(answer.complete for answer in answers.values()),
+        absent=dict(absent),
+        notes=notes,
+    )
+
+
+def _has_length(part: NodeCounter, length: int) -> bool:
+    columns: tuple[Sized, ...] = (
+        part.analysed_us,
+        part.unreliable_us,
+        part.pending,
+        *part.counts.values(),
+    )
+    return all(len(column) == length for column in columns)
+
+
+def _figures(
+    parts: Sequence[NodeCounter], lengths_us: Sequence[int], is_elsewhere: Sequence[bool]
+) -> list[CountFigures]:
+    """Returns the sum of *parts* for each period. It *is_elsewhere* if an absent node had some."""
+    analysed_us = np.sum([part.analysed_us for part in parts], axis=0).tolist()
+    unreliable_us = np.sum([part.unreliable_us for part in parts], axis=0).tolist()
+    is_pending = np.any([part.pending for part in parts], axis=0).tolist()
+    counts = {}
+    for label in sorted({label for part in parts for label in part.counts}):
+        tables = [part.counts[label] for part in parts if label in part.counts]
+        counts[label] = np.sum(tables, axis=0).tolist()
+
+    figures = []
+    for index, length_us in enumerate(lengths_us):
+        classes = {}
+        came_in = 0
+        went_out = 0
+        for label, table in counts.items():
+            inward, outward = table[index]
+            if inward or outward:
+                classes[label] = inward, outward
+                came_in += inward
+                went_out += outward
+
+        missing_s = max(0, length_us - analysed_us[index]) // SECOND_US
+        is_known = bool(analysed_us[index] or classes) and not is_pending[index]
+        marks: list[CountMark] = []
+        if is_pending[index]:
+            marks.append("pending")
+        elif not is_known or missing_s > _TOLERATED_GAP_S:
+            lack: CountMark = "partly analysed" if is_known else "not analysed"
+            marks.append("node off" if is_elsewhere[index] else lack)
+        if unreliable_us[index]:
+            marks.append("unreliable")
+
+        figures.append(
+            CountFigures(
+                came_in=came_in if is_known else None,
+                went_out=went_out if is_known and parts[0].kind == "line" else None,
+                classes=classes if is_known else {},
+                marks=marks,
+                missing_seconds=missing_s,
+                unreliable_seconds=-(-unreliable_us[index] // SECOND_US),
+            )
+        )
+    return figures
+
+
+def _distinguish(counters: Sequence[CounterReport]) -> None:
+    """Extends the titles and names that would otherwise occur twice."""
+    cameras = {(counter.title, counter.camera, counter.node) for counter in counters}
+    title_uses = Counter(title for title, _, _ in cameras)
+    name_uses = Counter((counter.camera, counter.node, counter.name) for counter in counters)
+    for counter in counters:
+        if title_uses[counter.title] > 1:
+            counter.title += f" ({'@'.join(filter(None, (counter.camera, counter.node)))})"
+        if name_uses[counter.camera, counter.node, counter.name] > 1:
+            counter.name = f"{counter.app}.{counter.name}"
+
+
+def report_csv(report: CountReport) -> Iterator[bytes]:
+    """Yields the file in chunks. It has a row for every period, counter and class."""
+    return csv_chunks(_CSV_COLUMNS, _rows(report))
+
+
+def _rows(report: CountReport) -> Iterator[tuple[object, ...]]:
+    for index, (start, end) in enumerate(report.periods):
+        for counter in report.counters:
+            figures = counter.periods[index]
+            for label in counter.total.classes or _other_classes(counter):
+                inward, outward = figures.classes.get(label, (0, 0))
+                yield (
+                    *(start, end, counter.title, counter.name, label),
+                    None if figures.came_in is None else inward,
+                    None if figures.went_out is None else outward,
+                    "; ".join(figures.marks),
+                )
+    for node, reason in report.absent.items():
+        yield (f"Incomplete: node {node} is missing: {reason}",)
+
+
+def _other_classes(counter: CounterReport) -> list[str]:
+    """Returns the classes for the rows of a counter whose total is 0 or unknown."""
+    known = (counter.today, counter.previous_total, *counter.periods)
+    return sorted({label for figures in known for label in figures.classes}) or [""]
