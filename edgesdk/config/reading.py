@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 
 from edgesdk.config.paths import join_paths
-from edgesdk.config.schema import Config, Duration, ListenAddress
+from edgesdk.config.schema import Config, Delay, Duration, ListenAddress
 from edgesdk.config.validation import check_config, config_warnings
 from edgesdk.errors import ConfigError, UsageError
 from edgesdk.support.durations import DURATION_FORM, format_duration, parse_duration
@@ -90,13 +90,13 @@ def without_defaults(value: Any) -> Any:
 
 def read_value(kind: type[Any], value: Any) -> Any:
     """Converts a value to *kind*, as msgspec's ``dec_hook``. Raises ValueError."""
-    if kind is Duration:
+    if kind in (Duration, Delay):
         if not isinstance(value, str):
             raise ValueError(f"expected {DURATION_FORM}")
         nanoseconds = parse_duration(value)
-        if nanoseconds == 0:
+        if nanoseconds == 0 and kind is Duration:
             raise ValueError(f"expected {DURATION_FORM}, above zero")
-        return Duration(nanoseconds)
+        return kind(nanoseconds)
     if kind is ListenAddress:
         try:
             parse_listen(str(value))

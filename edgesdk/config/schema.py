@@ -12,12 +12,16 @@ import msgspec
 from msgspec import Meta
 
 from edgesdk.config.reload_effects import OnReload
-from edgesdk.support.durations import SIZE_FORM, SPACE_FORM
+from edgesdk.support.durations import HOURS_FORM, SIZE_FORM, SPACE_FORM
 from edgesdk.support.listen import OPEN_LISTEN_FORM
 
 
 class Duration(int):
     """A duration in nanoseconds, written in the file as a string such as ``"500ms"``."""
+
+
+class Delay(Duration):
+    """A duration that may be zero."""
 
 
 class ListenAddress(str):
@@ -74,6 +78,11 @@ _HOST_NAMES = 'a list of host names, such as ["nvr.example.com"]'
 _BACKENDS = 'a list of backend names, such as ["openvino"]'
 _DEVICES = 'a list of devices, such as "zmq:tcp://mac.local:5555"'
 _NODE_NAMES = 'a list of node names, such as ["attic", "garage"]'
+_CAMERAS = 'a list of camera names, such as ["door"]'
+_Names = Annotated[
+    tuple[Annotated[str, _text("a name", 200)], ...],
+    Meta(description='a list of names, such as ["porch"]'),
+]
 _FRAMES = '"node", "site" or "cluster"'
 
 
@@ -289,7 +298,7 @@ class ApplicationConfig(msgspec.Struct, frozen=True, kw_only=True):
     ]
     cameras: Annotated[
         tuple[Name, ...] | None,
-        Meta(description='a list of camera names, such as ["door"]'),
+        Meta(description=_CAMERAS),
         OnReload.STARTS_OR_STOPS,
     ] = None
     where: Annotated[
@@ -421,6 +430,45 @@ class HomeAssistantConfig(msgspec.Struct, frozen=True, kw_only=True):
     images: Annotated[Flag, OnReload.AT_ONCE] = False
 
 
+class NotificationConfig(msgspec.Struct, frozen=True, kw_only=True):
+    """One rule for notifications. Without ``zones``, ``lines`` and ``directions``, it reports each
+    object that appears.
+
+    Attributes:
+        url: An Apprise URL, such as ``"ntfys://ntfy.example.org/topic"``, or an ``http(s)`` URL
+            that receives JSON.
+        cameras: Names of its cameras. Default: all.
+        classes: Report only objects of these classes. Default: all.
+        zones: Report objects that enter these zones.
+        lines: Report objects that cross these lines.
+        directions: Report crossings only in these directions: ``"in"``, ``"out"``.
+        hours: Report only in these local hours, such as ``"22:00-06:00"``. Default: always.
+        after: How long an object must be tracked first, by default 1 s, or a problem must last, by
+            default 30 s.
+        cooldown: After a notification, report nothing else of that camera for this long.
+        image: Attach the event's frame, unless the camera's ``frames`` setting restricts it.
+        problems: Report cameras and applications that fail and recover, instead of objects.
+    """
+
+    url: Annotated[str, OnReload.AT_ONCE]
+    cameras: Annotated[tuple[Name, ...] | None, Meta(description=_CAMERAS), OnReload.AT_ONCE] = None
+    classes: Annotated[_Names, OnReload.AT_ONCE] = ()
+    zones: Annotated[_Names, OnReload.AT_ONCE] = ()
+    lines: Annotated[_Names, OnReload.AT_ONCE] = ()
+    directions: Annotated[
+        tuple[Literal["in", "out"], ...], Meta(description='["in"] or ["out"]'), OnReload.AT_ONCE
+    ] = ()
+    hours: Annotated[Annotated[str, _text(HOURS_FORM, 100)] | None, OnReload.AT_ONCE] = None
+    after: Annotated[Delay | None, OnReload.AT_ONCE] = None
+    cooldown: Annotated[Delay | None, OnReload.AT_ONCE] = None
+    image: Annotated[Flag, OnReload.AT_ONCE] = True
+    problems: Annotated[Flag, OnReload.AT_ONCE] = False
+
+    def covers(self, camera: str) -> bool:
+        """Returns whether the rule applies to *camera*."""
+        return self.cameras is None or camera in self.cameras
+
+
 class EmulatedModel(msgspec.Struct, frozen=True, kw_only=True):
     """Service times of one model. A batch of b takes base * (overlap + (1 - overlap) * b).
 
@@ -467,6 +515,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     history: HistoryConfig | None = None
     emulated: EmulatedConfig | None = None
     home_assistant: Annotated[HomeAssistantConfig | None, OnReload.AT_ONCE] = None
+    notifications: Annotated[dict[Name, NotificationConfig], OnReload.AT_ONCE] = {}
 
     @property
     def effective_authority(self) -> str | None:

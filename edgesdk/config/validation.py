@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 
 from edgesdk.config.schema import Config, HomeAssistantConfig, ResultsConfig, WebConfig
@@ -10,6 +11,7 @@ from edgesdk.support.durations import (
     SIZE_FORM,
     SPACE_FORM,
     format_duration,
+    parse_hours,
     parse_size,
     parse_space,
 )
@@ -87,16 +89,40 @@ def check_config(config: Config, errors: ErrorList) -> None:
             parse_size(app.memory or "1GB")
         except ValueError:
             errors.add_value(("apps", name, "memory"), app.memory, SIZE_FORM)
-        for index, pattern in enumerate(app.cameras or ()):
-            path = ("apps", name, "cameras", index)
-            if pattern not in config.cameras:
-                suggestion = nearest(pattern, config.cameras)
-                errors.add_value(path, pattern, f"the name of a [cameras.NAME] table; {suggestion}")
-            elif pattern in (app.cameras or ())[:index]:
-                errors.add_value(path, pattern, "each camera once")
+        _check_camera_names(("apps", name, "cameras"), app.cameras or (), config, errors)
+    for name in config.notifications:
+        _check_notification(name, config, errors)
     for index, backend in enumerate(config.node.backends):
         if backend in config.node.backends[:index]:
             errors.add_value(("node", "backends", index), backend, "each backend once")
+
+
+def _check_camera_names(
+    path: KeyPath, names: tuple[str, ...], config: Config, errors: ErrorList
+) -> None:
+    for index, name in enumerate(names):
+        if name not in config.cameras:
+            expected = f"the name of a [cameras.NAME] table; {nearest(name, config.cameras)}"
+            errors.add_value((*path, index), name, expected)
+        elif name in names[:index]:
+            errors.add_value((*path, index), name, "each camera once")
+
+
+def _check_notification(name: str, config: Config, errors: ErrorList) -> None:
+    rule = config.notifications[name]
+    path = ("notifications", name)
+    if not re.match(r"[A-Za-z][A-Za-z0-9+.-]*://\S", rule.url):
+        expected = 'a URL such as "ntfys://ntfy.example.org/topic"'
+        errors.add((*path, "url"), f"notifications.{name}.url: expected {expected}")
+    _check_camera_names((*path, "cameras"), rule.cameras or (), config, errors)
+    try:
+        parse_hours(rule.hours or "0-24")
+    except ValueError as error:
+        errors.add_value((*path, "hours"), rule.hours, str(error).removeprefix("expected "))
+    for key in ("classes", "zones", "lines", "directions") if rule.problems else ():
+        if getattr(rule, key):
+            message = f"notifications.{name}.{key} selects objects, so it excludes problems = true"
+            errors.add((*path, key), f"{message}; write two rules")
 
 
 def _check_shared_camera(name: str, config: Config, errors: ErrorList) -> None:

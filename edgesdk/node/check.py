@@ -15,6 +15,7 @@ from edgesdk.errors import ConfigError, EdgeError, UsageError
 from edgesdk.graph import compile_applications
 from edgesdk.models import ModelCard, ModelRegistry
 from edgesdk.node.history import with_cameras
+from edgesdk.node.integration_services import check_notifications
 from edgesdk.node.member import entry_store_of, node_credentials
 from edgesdk.runtime.isolation.applications import ApplicationWorkers
 from edgesdk.runtime.models.session import ModelLoader
@@ -92,6 +93,10 @@ def check_node(config: str | Path | Config) -> ConfigReport:
                 card.check_file((present or card.variants)[0])
             elif has_source and not (config.cluster and loader.obstacle(card, assume_files=True)):
                 downloads.append(name)
+    try:
+        check_notifications(config)
+    except ConfigError as error:
+        errors.append(str(error))
     if config.cluster is not None:
         with checking("cluster.bundle"):
             node_credentials(config.cluster)

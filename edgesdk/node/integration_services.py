@@ -1,4 +1,4 @@
-"""Runs the detector pool and the link to Home Assistant, on a node that is configured for them."""
+"""Runs the detector pool, the link to Home Assistant and notifications, if they are configured."""
 
 from __future__ import annotations
 
@@ -9,7 +9,9 @@ from edgesdk.runtime.service import NodeService
 
 if TYPE_CHECKING:
     from edgesdk.cluster.member import Member
+    from edgesdk.config import Config
     from edgesdk.integrations.home_assistant.link import HomeAssistantLink
+    from edgesdk.integrations.notifications.notifier import Notifier
     from edgesdk.integrations.servers import IntegrationServers
     from edgesdk.runtime import Node
     from edgesdk.runtime.agent import Agent
@@ -90,3 +92,39 @@ class HomeAssistantService(NodeService):
         from edgesdk.integrations.home_assistant.link import HomeAssistantLink
 
         return HomeAssistantLink(node, self._cluster)
+
+
+class NotificationService(NodeService):
+    """Sends the notifications of *agent*, once it has a rule. A trial run sends none."""
+
+    def __init__(self, agent: Agent) -> None:
+        self._agent = agent
+        self._notifier = self._create_notifier()  # now, so that it sees the first results
+
+    def start(self) -> None:
+        self._notifier = self._notifier or self._create_notifier()
+        if self._notifier is not None:
+            self._notifier.update()
+
+    def reload(self) -> None:
+        self.start()
+
+    def close(self) -> None:
+        if self._notifier is not None:
+            self._notifier.close()
+
+    def _create_notifier(self) -> Notifier | None:
+        if not self._agent.node.config.notifications or not self._agent.standing:
+            return None
+        from edgesdk.integrations.notifications.notifier import Notifier
+
+        return Notifier(self._agent.node)
+
+
+def check_notifications(config: Config) -> None:
+    """Raises ConfigError for a rule whose URL cannot be used. It contacts no service."""
+    if config.notifications:
+        from edgesdk.integrations.notifications.delivery import NotificationWriter
+
+        for name, rule in config.notifications.items():
+            NotificationWriter(name, rule.url)

@@ -265,6 +265,7 @@ def warn_unapplied(config: Config, *, member: bool, history: bool) -> None:
         "[cluster]": config.cluster is not None and not member,
         "[serve]": config.serve is not None,
         "[home_assistant]": config.home_assistant is not None,
+        "[notifications]": bool(config.notifications),
         "[web]": config.web.has_ui or config.web.monitoring is not None,
         "[history]": config.history is not None and not history,
         **{f"cameras.{n}.keep": bool(c.keep) and not history for n, c in config.cameras.items()},

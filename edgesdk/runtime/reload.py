@@ -223,7 +223,8 @@ class Reloader:
         pipelines.close_unused(diff.pipelines.values())
         pipelines.hand_over(diff)
         node.executor_pool.weigh(plan)
-        unused = set(store.sinks.opened()) - {*prepared.shared_sinks, *prepared.declared_sinks}
+        used = {*prepared.shared_sinks, *prepared.declared_sinks, *store.service_sinks}
+        unused = set(store.sinks.opened()) - used
         if unused:
             store.sinks.close_some(unused, _CLOSE_SINKS_S)
             node.dispatcher.call(lambda: store.forget(unused), _SWITCH_S)

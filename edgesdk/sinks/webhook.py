@@ -50,7 +50,7 @@ class WebhookSink(Sink):
         name: str | None = None,
         limits: OutboxLimits | None = None,
     ) -> None:
-        writer = _WebhookWriter(url, batch, dict(headers or {}))
+        writer = WebhookWriter(url, batch, dict(headers or {}))
         super().__init__(
             name or f"webhook:{writer.target}",
             writer,
@@ -58,7 +58,9 @@ class WebhookSink(Sink):
         )
 
 
-class _WebhookWriter(RecordWriter):
+class WebhookWriter(RecordWriter):
+    """Does the requests of a :class:`WebhookSink`, which describes the arguments."""
+
     kind = "webhook"
 
     def __init__(self, url: str, batch: int, headers: dict[str, str]) -> None:

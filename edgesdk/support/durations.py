@@ -17,6 +17,7 @@ from edgesdk.support.time_units import DAY, SECOND
 DURATION_FORM = 'a duration such as "500ms", "1.5s" or "2m"'
 SIZE_FORM = 'a size such as "500MB" or "50GB"'
 SPACE_FORM = 'a percentage below 100 such as "5%", or a size such as "50GB"'
+HOURS_FORM = 'hours of the day such as "22:00-06:00", or "08:00-12:00, 14:00-18:00"'
 TIME_FORM = (
     'a time such as "2026-12-17 15:26", "yesterday 15:26" or "now", or a time ago such as "7d"'
 )
@@ -92,6 +93,22 @@ def format_period(nanoseconds: int) -> str:
     """Formats a long duration, in days where that is exact: ``"30d"``."""
     days, rest = divmod(nanoseconds, DAY)
     return f"{days}d" if days and not rest else format_duration(nanoseconds)
+
+
+def parse_hours(text: str) -> list[tuple[int, int]]:
+    """Converts ``"22:00-06:00"`` to the start and end of each range, in minutes of the day."""
+    clock = r"([01]?[0-9]|2[0-3]|24(?!:(?!00)))(?::([0-5][0-9]))?"
+    ranges = []
+    for part in _normalise_spaces(text).split(","):
+        match = re.fullmatch(rf" ?{clock} ?[-\u2013] ?{clock} ?", part)
+        if match is None:
+            raise ValueError(f"expected {HOURS_FORM}")
+        start = int(match[1]) * 60 + int(match[2] or 0)
+        end = int(match[3]) * 60 + int(match[4] or 0)
+        if start == end:
+            raise ValueError(f"expected {HOURS_FORM}, that end later than they begin")
+        ranges.append((start, end))
+    return ranges
 
 
 def parse_size(text: str) -> int:

@@ -40,6 +40,7 @@ FIRST = {
     "emulated": {"name": "a", "models": {"detector": {"base": "1ms"}}},
 }
 BROKER = {"home_assistant": {"mqtt": "mqtts://a"}}
+RULE = {"notifications": {"phone": {"url": "http://a"}}}
 # By key: another value, and what the first configuration needs for that value to be valid.
 OTHER = {
     "node.name": "b",
@@ -116,8 +117,19 @@ OTHER = {
     "home_assistant.mqtt": ("mqtts://b", BROKER),
     "home_assistant.mqtt_ca": ("b.pem", BROKER),
     "home_assistant.images": (True, BROKER),
+    "notifications.phone.url": ("http://b", RULE),
+    "notifications.phone.cameras": (["door"], RULE),
+    "notifications.phone.classes": (["car"], RULE),
+    "notifications.phone.zones": (["b"], RULE),
+    "notifications.phone.lines": (["b"], RULE),
+    "notifications.phone.directions": (["in"], RULE),
+    "notifications.phone.hours": ("22-6", RULE),
+    "notifications.phone.after": ("0s", RULE),
+    "notifications.phone.cooldown": ("2m", RULE),
+    "notifications.phone.image": (False, RULE),
+    "notifications.phone.problems": (True, RULE),
 }
-ENTRY_NAMES = {"cameras": "door", "apps": "site", "models": "detector"}
+ENTRY_NAMES = {"cameras": "door", "apps": "site", "models": "detector", "notifications": "phone"}
 
 
 def struct_in(kind):

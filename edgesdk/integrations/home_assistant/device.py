@@ -29,11 +29,10 @@ from edgesdk.integrations.home_assistant.entities import (
     state_topic,
     stream_of,
     stream_outputs,
-    stream_problem,
     title_of,
 )
-from edgesdk.integrations.home_assistant.outputs import StreamName
 from edgesdk.integrations.home_assistant.totals import TotalResets
+from edgesdk.integrations.problems import StreamName, stream_problem
 
 if TYPE_CHECKING:
     from paho.mqtt.client import Client, MQTTMessage
@@ -143,7 +142,8 @@ class DevicePublisher:
             client.publish(state_topic(self.device), payload, qos=1, retain=True)
 
         is_available = {
-            s: bool(numbers.get(s)) and not stream_problem(now, details, s) for s in streams
+            s: bool(numbers.get(s)) and not stream_problem(now, details.failures, s)
+            for s in streams
         }
         self._publish_availability(client, is_available)
         self._delete_images(client, keep=[image_topic(self.device, c) for c in details.with_images])

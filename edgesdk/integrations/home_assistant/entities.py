@@ -10,9 +10,9 @@ from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
-from edgesdk.capture.status import NEXT_TRY
-from edgesdk.integrations.home_assistant.events import EVENT_TYPES
-from edgesdk.integrations.home_assistant.outputs import Quantity, StreamName, output_name
+from edgesdk.integrations.home_assistant.outputs import Quantity, output_name
+from edgesdk.integrations.object_events import EVENT_TYPES
+from edgesdk.integrations.problems import StreamName, camera_problems, stream_problem
 
 if TYPE_CHECKING:
     from edgesdk.support.snapshot import NodeSnapshot, PoolView
@@ -31,6 +31,7 @@ class NodeDetails:
         with_images: The cameras whose frames may be published.
         load: The utilisation of the node's devices, from 0 to 1.
         counting_since: The Unix time at which each stored total began, by its name in *numbers*.
+        today: The values of those *numbers* that count since midnight.
         without_owner: Why nobody runs a shared camera, by its name.
     """
 
@@ -43,6 +44,7 @@ class NodeDetails:
     with_images: Collection[str] = ()
     load: float | None = None
     counting_since: Mapping[str, float] = field(default_factory=dict)
+    today: Mapping[str, int] = field(default_factory=dict)
     without_owner: Mapping[str, str] = field(default_factory=dict)
 
     def of_camera(self, camera: str) -> NodeDetails:
@@ -54,12 +56,14 @@ class NodeDetails:
         return self._where(lambda name: name not in cameras)
 
     def _where(self, includes: Callable[[str], bool]) -> NodeDetails:
-        numbers = self.numbers.items()
+        numbers = {}
+        for name, (stream, kind) in self.numbers.items():
+            if includes(stream[1]):
+                numbers[name] = stream, kind
         return replace(
             self,
-            numbers={
-                name: (stream, kind) for name, (stream, kind) in numbers if includes(stream[1])
-            },
+            numbers=numbers,
+            today={name: count for name, count in self.today.items() if name in numbers},
             zones={zone: stream for zone, stream in self.zones.items() if includes(stream[1])},
             recorded=set(filter(includes, self.recorded)),
             with_images=set(filter(includes, self.with_images)),
@@ -227,36 +231,6 @@ def stream_of(name: str, streams: Collection[StreamName]) -> StreamName | None:
     return max(matching, key=lambda stream: len(stream[0] + stream[1]), default=None)
 
 
-def stream_problem(now: NodeSnapshot, details: NodeDetails, stream: StreamName) -> str:
-    """Returns why the stream's outputs are not current, or an empty string."""
-    app, camera = stream
-    if problem := _camera_problem(now, camera):
-        return problem
-    health = now.health.get(app)
-    if health is not None and health.is_faulty:
-        return f"application {app} is {health}"
-    return f"application {app}: {details.failures[stream]}" if stream in details.failures else ""
-
-
-def _slow_analysis(now: NodeSnapshot, stream: StreamName) -> str:
-    """Returns why the stream is analysed too slowly, or an empty string. Its outputs stay valid."""
-    app, camera = stream
-    summary = now.applications.get(app)
-    frames = None if summary is None else summary.cameras.get(camera)
-    if frames is None or frames.slow is None:
-        return ""
-    return f"application {app}: {frames.slow}"
-
-
-def _camera_problem(now: NodeSnapshot, camera: str) -> str:
-    view = now.cameras.get(camera)
-    if view is None or view.state == "streaming":
-        return ""
-    # Without the part that changes with each attempt, which Home Assistant would record.
-    reason = (view.reason or "").partition(NEXT_TRY)[0]
-    return f"{view.state} ({reason})" if reason else view.state
-
-
 def stream_outputs(now: NodeSnapshot) -> dict[StreamName, dict[str, float]]:
     """Returns the numbers in each stream's last outputs, by names such as ``door people now``."""
     by_stream: dict[StreamName, dict[str, float]] = {}
@@ -278,13 +252,18 @@ def home_assistant_state(
     ``outputs``. The values of a stream that has a problem are None."""
     details, numbers = details or NodeDetails(), stream_outputs(now)
     problems = {
-        stream: stream_problem(now, details, stream)
+        stream: stream_problem(now, details.failures, stream)
         for stream in sorted(numbers if streams is None else streams)
     }
     outputs = {}
     for stream, problem in problems.items():
         for name, number in numbers.get(stream, {}).items():
             outputs[name] = None if problem else number
+    for name, count in details.today.items():
+        stream, _ = details.numbers[name]
+        if stream in problems:
+            outputs[name] = None if problems[stream] else count
+
     state: dict[str, Any] = {}
     if now.pool is not None:
         state |= _pool_state(now.pool)
@@ -302,12 +281,7 @@ def _alarms(
 ) -> dict[str, Any]:
     """Returns the reason for each alarm. The pool and the cameras fail independently, so neither
     may hide the other's outage."""
-    cameras = {camera: _camera_problem(now, camera) for camera in sorted(details.recorded)}
-    for (_, camera), problem in problems.items():
-        cameras[camera] = cameras.get(camera) or problem
-    for stream in problems:
-        _, camera = stream
-        cameras[camera] = cameras[camera] or _slow_analysis(now, stream)
+    cameras = camera_problems(now, problems, details.recorded, details.failures)
     of_pool = [now.pool.blind] if now.pool is not None and now.pool.blind else []
     of_cameras = [f"{title_of(now, name)}: {reason}" for name, reason in cameras.items() if reason]
     of_shared = [f"{title_of(now, name)}: {why}" for name, why in details.without_owner.items()]

@@ -2,6 +2,9 @@
 
 A device's id is ``edgesdk_NAME``. Every state message names its publisher, so a node notices when
 another one uses its id. The later of the two adds a random suffix, and both store their ids.
+
+A node whose host has a new name keeps its id, as a restored backup must. If it is a clone instead,
+it gives that id back as soon as it meets the original.
 """
 
 from __future__ import annotations
@@ -27,11 +30,13 @@ class StateSender(msgspec.Struct, frozen=True):
 
     since: the Unix time at which its installation first used the id.
     session: differs between processes, including those of a cloned installation.
+    is_renamed: it has the id from a time when its host had another name.
     """
 
     since: float
     session: str
     cameras: list[str] = []
+    is_renamed: bool = False
 
 
 class _State(msgspec.Struct):
@@ -52,10 +57,11 @@ class _ClaimsFile(msgspec.Struct):
 class DeviceIdentity:
     """The device id of the node *name*, stored in the folder *state* if given. Not thread-safe.
 
+    *is_host_name*: the user has not chosen *name*.
     Raises UsageError if the stored file has a newer format.
     """
 
-    def __init__(self, name: str, state: Path | None) -> None:
+    def __init__(self, name: str, state: Path | None, *, is_host_name: bool = False) -> None:
         self._base = "edgesdk_" + re.sub(r"[^a-zA-Z0-9_-]", "_", name)
         self._file = None if state is None else state / "home-assistant.json"
         self._stored = _ClaimsFile()
@@ -63,19 +69,29 @@ class DeviceIdentity:
             saved = read_dispensable_document(self._file, _ClaimsFile, self._stored.schema)
             self._stored = saved or self._stored
         claim = self._stored.devices.get(self._base)
+        if claim is None and is_host_name:  # the claim that was used last comes last
+            claim = next(reversed(self._stored.devices.values()), None)
         self.id = self._base if claim is None else claim.id
         self._since = None if claim is None else claim.since
         self.session = secrets.token_hex(6)
 
     @property
+    def is_renamed(self) -> bool:
+        return re.fullmatch(rf"{self._base}(_[0-9a-f]{{6}})?", self.id) is None
+
+    @property
     def suffix(self) -> str:
-        return self.id.removeprefix(self._base).lstrip("_")
+        return "" if self.is_renamed else self.id.removeprefix(self._base).lstrip("_")
 
     def claim(self) -> float:
         """Stores the id as this installation's, and returns since when it is."""
         if self._since is None:
             self._since = round(time.time(), 3)
-            self._stored.devices[self._base] = _Claim(self.id, self._since)
+        claim = _Claim(self.id, self._since)
+        devices = self._stored.devices
+        if next(reversed(devices.items()), None) != (self._base, claim):
+            devices.pop(self._base, None)
+            devices[self._base] = claim
             try:
                 if self._file is not None:
                     write_atomically(self._file, msgspec.json.encode(self._stored), durable=True)
@@ -83,9 +99,10 @@ class DeviceIdentity:
                 log.warning("%s cannot be written: %s", self._file, error.strerror)
         return self._since
 
-    def take_unique_id(self) -> None:
-        """Switches to an id that no other node has."""
-        self.id, self._since = f"{self._base}_{secrets.token_hex(3)}", None
+    def take_other_id(self) -> None:
+        """Switches to the id of its present name, or else to one that no other node has."""
+        self.id = self._base if self.is_renamed else f"{self._base}_{secrets.token_hex(3)}"
+        self._since = None
 
     def judge(
         self, payload: bytes, cameras: Collection[str], *, retained: bool, publishing: bool
@@ -111,12 +128,12 @@ class DeviceIdentity:
             return "stale" if retained and (is_alike or self._since is not None) else "yield"
         if other.session == self.session:
             return "own"
-        if self._since is None:
-            # The same cameras suggest this node, after it lost its state folder.
-            is_alike = sorted(cameras) == other.cameras or not set(cameras).isdisjoint(
-                other.cameras
-            )
+        # The same cameras suggest this node, after it lost its state folder or was restored.
+        is_alike = sorted(cameras) == other.cameras or not set(cameras).isdisjoint(other.cameras)
+        if self._since is None or (self.is_renamed and not other.is_renamed):
             return "stale" if retained and is_alike else "yield"
+        if other.is_renamed and not self.is_renamed:
+            return "stale" if retained else "keep"
         if other.since != self._since:
             return "yield" if other.since < self._since else "keep"
         if retained:

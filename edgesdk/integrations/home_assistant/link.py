@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import time
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from edgesdk.graph.operators import total_fields
 from edgesdk.integrations.home_assistant.activity import ActivityTracker
 from edgesdk.integrations.home_assistant.entities import NodeDetails
 from edgesdk.integrations.home_assistant.outputs import (
+    Quantity,
     custom_outputs,
     output_name,
     planned_numbers,
@@ -17,7 +20,8 @@ from edgesdk.integrations.home_assistant.outputs import (
 from edgesdk.integrations.home_assistant.publisher import HomeAssistant
 from edgesdk.integrations.home_assistant.shared_cameras import SharedCameraRoles
 from edgesdk.integrations.home_assistant.totals import TotalResets
-from edgesdk.runtime.accounting.totals import TotalName
+from edgesdk.integrations.problems import StreamName
+from edgesdk.runtime.accounting.totals import TotalName, start_of_day
 from edgesdk.runtime.node_spec import state_directory
 
 if TYPE_CHECKING:
@@ -58,6 +62,7 @@ class HomeAssistantLink:
                 self._snapshot,
                 authorities=config.mqtt_ca,
                 state=self._state,
+                is_host_name=node.config.node.name is None,
                 streams=lambda: node.spec.pairs,
                 details=self._details,
                 activity=self._activity,
@@ -104,8 +109,9 @@ class HomeAssistantLink:
         zones = planned_zones(plan)
         shared = node.host.shared_cameras()
         has_history = spec.config.history is not None
+        totals = self._totals(plan)
         return NodeDetails(
-            numbers=planned_numbers(plan),
+            numbers={**planned_numbers(plan), **totals.numbers},
             custom=custom_outputs(plan),
             zones=zones,
             occupied={zone for zone in zones if self._activity.is_occupied(zone)},
@@ -113,17 +119,27 @@ class HomeAssistantLink:
             recorded={name for name, camera in spec.cameras.items() if has_history and camera.keep},
             with_images={camera for camera in plan.cameras if node.publishes_images(camera)},
             load=node.executor_pool.utilisation(),
-            counting_since=self._counting_since(plan),
+            counting_since=totals.counting_since,
+            today=totals.today,
             without_owner={name: view.problem for name, view in shared.items() if view.problem},
         )
 
-    def _counting_since(self, plan: ExecutionPlan) -> dict[str, float]:
-        times: dict[str, float] = {}
+    def _totals(self, plan: ExecutionPlan) -> NodeDetails:
+        """Returns since when each total has counted, and its sensor for today."""
+        day_start = start_of_day(time.time())
+        numbers: dict[str, tuple[StreamName, Quantity]] = {}
+        counting_since: dict[str, float] = {}
+        today = {}
         for (app, camera), outputs in plan.outputs.items():
             for output, index in outputs.items():
                 name = TotalName(camera, app, output, plan.operators[index].kind)
                 total = self._node.pipeline_manager.totals.get(name)
-                if total is not None:
-                    prefix = output_name((app, camera), output)
-                    times |= {f"{prefix} {field}": total.since for field in total.counts}
-        return times
+                prefix = output_name((app, camera), output)
+                for field in total_fields(name.kind):
+                    sensor = f"{prefix} today" if field == "total" else f"{prefix} {field} today"
+                    numbers[sensor] = (app, camera), "total"
+                    counting_since[sensor] = day_start
+                    today[sensor] = 0 if total is None else total.on_day(day_start).get(field, 0)
+                    if total is not None:
+                        counting_since[f"{prefix} {field}"] = total.since
+        return NodeDetails(numbers=numbers, counting_since=counting_since, today=today)

@@ -5,12 +5,10 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Literal
 
 from edgesdk.graph.operators import OPERATORS, FieldType
+from edgesdk.integrations.problems import StreamName
 
 if TYPE_CHECKING:
     from edgesdk.graph.plan import ExecutionPlan, PlannedOperator
-
-StreamName = tuple[str, str]
-"""An application, and a camera that it runs on."""
 
 Quantity = Literal["number", "total", "duration", "speed"]
 """A total only grows until its counter restarts. Durations are in s, and speeds in m/s."""

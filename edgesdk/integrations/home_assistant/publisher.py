@@ -33,12 +33,12 @@ from edgesdk.integrations.home_assistant.entities import (
     stream_outputs,
 )
 from edgesdk.integrations.home_assistant.identity import DeviceIdentity, StateSender
-from edgesdk.integrations.home_assistant.outputs import StreamName
 from edgesdk.integrations.home_assistant.shared_cameras import (
     SharedCameraDevices,
     SharedCameraRoles,
 )
 from edgesdk.integrations.home_assistant.totals import TotalResets
+from edgesdk.integrations.problems import StreamName
 from edgesdk.sinks.mqtt_broker import MqttBroker
 from edgesdk.support.redaction import redact_url
 
@@ -67,6 +67,7 @@ class HomeAssistant:
     snapshot: returns the node's current state.
     authorities: the PEM file of a private CA.
     state: the folder that stores the device's id.
+    is_host_name: *node* is only the host's name, so the device stays the same when that changes.
     streams: returns the configured streams. Default: all in the snapshot, which keeps removed ones.
     details: returns what the snapshot lacks.
     activity: the source of events and images.
@@ -82,6 +83,7 @@ class HomeAssistant:
         *,
         authorities: str | Path | None = None,
         state: Path | None = None,
+        is_host_name: bool = False,
         streams: Callable[[], Collection[StreamName]] | None = None,
         details: Callable[[], NodeDetails] = NodeDetails,
         activity: ActivityTracker | None = None,
@@ -93,7 +95,7 @@ class HomeAssistant:
         self._node, self._snapshot = node, snapshot
         self._streams = streams or (lambda: stream_outputs(snapshot()))
         self._details, self._activity, self._resets = details, activity, resets or TotalResets()
-        self._identity = DeviceIdentity(node, state)
+        self._identity = DeviceIdentity(node, state, is_host_name=is_host_name)
         self._roles = roles
         self._device: DevicePublisher | None = None  # None until it has connected
         self._camera_devices = SharedCameraDevices(activity)
@@ -249,11 +251,12 @@ class HomeAssistant:
             device.repeat()
         elif verdict == "yield":
             self._disconnect()  # cleanly, so that the last will does not affect the other node
-            self._identity.take_unique_id()
+            taken_id = self._identity.id
+            self._identity.take_other_id()
             log.warning(
-                "another node with the same name, %s, uses this MQTT broker, so this one is the "
-                "device %s in Home Assistant; set [node] name to choose a name",
-                self._node,
+                "another node with the same name or id, %s, uses this MQTT broker, so this one is "
+                "the device %s in Home Assistant; set [node] name to choose a name",
+                taken_id,
                 self._identity.id,
             )
             self._connect()
@@ -282,5 +285,8 @@ class HomeAssistant:
             device.publish_events(client, now, self._activity, cameras, details.with_images)
 
     def _sender(self) -> dict[str, Any]:
-        sender = StateSender(self._identity.claim(), self._identity.session, self._cameras())
+        identity = self._identity
+        sender = StateSender(
+            identity.claim(), identity.session, self._cameras(), identity.is_renamed
+        )
         return {"publisher": msgspec.to_builtins(sender)}

@@ -28,11 +28,10 @@ from edgesdk.integrations.home_assistant.entities import (
     image_topic,
     state_topic,
     stream_outputs,
-    stream_problem,
     title_of,
 )
-from edgesdk.integrations.home_assistant.outputs import StreamName
 from edgesdk.integrations.home_assistant.totals import TotalResets
+from edgesdk.integrations.problems import StreamName, stream_problem
 
 if TYPE_CHECKING:
     from paho.mqtt.client import Client, MQTTMessage
@@ -144,7 +143,7 @@ def _has_values(
     waited_s = time.monotonic() - device.session.start_s
     numbers = stream_outputs(now)
     is_known = all(
-        numbers.get(stream) or stream_problem(now, details, stream) for stream in streams
+        numbers.get(stream) or stream_problem(now, details.failures, stream) for stream in streams
     )
     return waited_s >= (RETAINED_S if is_known else HEARTBEAT_S)
 

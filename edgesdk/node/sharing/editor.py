@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from edgesdk.cluster.pki.credentials import Credentials, key_pem
-from edgesdk.config import ApplicationConfig, Config, HomeAssistantConfig
+from edgesdk.config import ApplicationConfig, Config, HomeAssistantConfig, NotificationConfig
 from edgesdk.deployment.packing import ParamsChoice, pack_application
 from edgesdk.deployment.records import encode_params
 from edgesdk.errors import ProgramError
@@ -43,6 +43,7 @@ def build_entries(
             apps={app: apps[app] for app in app_names},
             home_assistant=_portable_broker(config.effective_home_assistant),
             is_published=config.effective_home_assistant is not None,
+            notifications=_rules_for(name, config),
             salt=hmac.digest(key_pem(administrator.key), name.encode(), "sha256"),
         )
         encoded = encode_entry(entry)
@@ -66,6 +67,11 @@ def _portable_application(name: str, app: ApplicationConfig) -> tuple[Applicatio
             f"{MAX_PROGRAM_BYTES >> 20} MB travel with a camera; install it with edgesdk deploy"
         )
     return replace(portable, app=program.address), program.data
+
+
+def _rules_for(camera: str, config: Config) -> dict[str, NotificationConfig]:
+    rules = config.notifications.items()
+    return {name: replace(rule, cameras=None) for name, rule in rules if rule.covers(camera)}
 
 
 def _portable_broker(assistant: HomeAssistantConfig | None) -> HomeAssistantConfig | None:

@@ -19,6 +19,7 @@ from edgesdk.config import (
     CameraConfig,
     HomeAssistantConfig,
     Name,
+    NotificationConfig,
     read_value,
 )
 from edgesdk.config.reading import without_defaults
@@ -33,6 +34,7 @@ class CameraEntry(msgspec.Struct, frozen=True, kw_only=True):
         apps: Its applications, without ``cameras``. One from a file has the address of its program.
         home_assistant: The editor's broker, if other machines can use that table.
         is_published: The editor publishes to Home Assistant.
+        notifications: The rules that cover it, without ``cameras``.
         salt: Keeps those who see the entry's digest from guessing a password.
     """
 
@@ -40,6 +42,7 @@ class CameraEntry(msgspec.Struct, frozen=True, kw_only=True):
     apps: dict[Name, ApplicationConfig] = {}
     home_assistant: HomeAssistantConfig | None = None
     is_published: bool = False
+    notifications: dict[Name, NotificationConfig] = {}
     salt: bytes = b""
 
 

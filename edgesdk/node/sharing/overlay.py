@@ -7,9 +7,10 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from edgesdk.config import ApplicationConfig, Config
+from edgesdk.config import ApplicationConfig, Config, NotificationConfig
 from edgesdk.errors import ConfigError, EdgeError
 from edgesdk.node.sharing.entries import CameraEntry, CameraIndex, SharedRevision, decode_entry
+from edgesdk.support.listen import is_loopback_url
 
 _BUILT_IN = "edgesdk.programs:"
 
@@ -40,7 +41,13 @@ def merge_entries(
         except EdgeError as error:  # noqa: PERF203
             merger.warnings.append(f"camera {name} of {index.editor} is not used here: {error}")
 
-    config = replace(own, cameras=merger.cameras, apps=merger.apps, home_assistant=merger.broker)
+    config = replace(
+        own,
+        cameras=merger.cameras,
+        apps=merger.apps,
+        home_assistant=merger.broker,
+        notifications=merger.rules,
+    )
     return MergedConfig(config, list(dict.fromkeys(merger.warnings)))
 
 
@@ -49,6 +56,7 @@ class _Merger:
         self.cameras = dict(own.cameras)
         self.apps = dict(own.apps)
         self.broker = own.home_assistant
+        self.rules = dict(own.notifications)
         self.warnings: list[str] = []
         self._own = own
         self._index = index
@@ -67,6 +75,8 @@ class _Merger:
         self.cameras[name] = entry.camera
         for app, config in apps.items():
             self._add_application(app, config, name)
+        for rule_name, rule in entry.notifications.items():
+            self._add_rule(rule_name, rule, name)
 
         if self._own.effective_home_assistant is None:
             self.broker = entry.home_assistant
@@ -108,6 +118,23 @@ class _Merger:
             self._warn_of_local_edit(f"apps.{name}")
         self.apps[name] = replace(app, cameras=(*earlier_cameras, camera), where=None)
         self._merged_apps.add(name)
+
+    def _add_rule(self, name: str, rule: NotificationConfig, camera: str) -> None:
+        """Adds *camera* to the editor's rule *name*, unless a local one of that name covers it."""
+        local = self._own.notifications.get(name)
+        if local is not None and local.covers(camera):
+            return
+        if is_loopback_url(rule.url):
+            self.warnings.append(
+                f"[notifications.{name}] sends nothing while a shared camera runs here, because "
+                f"its url is local to {self._index.editor}; use that machine's network address"
+            )
+            return
+
+        if local is not None:
+            name = f"{name}.{self._index.editor}"
+        earlier_cameras = self.rules[name].cameras if name in self.rules else None
+        self.rules[name] = replace(rule, cameras=(*(earlier_cameras or ()), camera))
 
     def _local_cameras(self, app: ApplicationConfig) -> tuple[str, ...]:
         """Returns the cameras of the node's own *app* that the editor does not share."""

@@ -153,8 +153,8 @@ class Site:
         client.loop_start()
         wait_for(lambda: subscribed, "the broker")
 
-    def start(self, home: str, counts: dict[str, int | None]) -> HomeAssistant:
-        """Starts a node named pi. *counts* has each camera's people, or None while it is dead."""
+    def start(self, home: str, counts: dict[str, int | None], host: str = "pi") -> HomeAssistant:
+        """Starts a node on *host*. *counts* has each camera's people, or None while it is dead."""
         last: dict[str, dict[str, Any]] = {}
 
         def snapshot() -> NodeSnapshot:
@@ -175,9 +175,10 @@ class Site:
 
         made = HomeAssistant(
             self.url,
-            "pi",
+            host,
             snapshot,
             state=self.folder / home,
+            is_host_name=True,
             streams=lambda: [("people", camera) for camera in list(counts)],
         )
         made.start()
@@ -288,3 +289,23 @@ def test_an_upgraded_node_keeps_the_ids_of_the_earlier_release(site: Site) -> No
     site.start("one", {"door": 1})
     wait_for(lambda: site.entities()[DOOR] == 1, "the upgraded device")
     assert json.loads(dict(site.log)[config])["cmps"][key]["uniq_id"] == entity["uniq_id"]
+
+
+@pytest.mark.slow
+def test_a_restored_backup_keeps_the_device_until_the_original_returns(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(device_module, "HEARTBEAT_S", 0.2)
+    original = site.start("one", {"door": 1})
+    site.shows({DOOR: 1})
+    original.close()
+    shutil.copytree(site.folder / "one", site.folder / "two")
+    for count in (2, 3):
+        restored = site.start("two", {"door": count}, host="mini")
+        site.shows({DOOR: count})
+        restored.close()
+
+    site.start("two", {"door": 4}, host="mini")
+    site.shows({DOOR: 4})
+    site.start("one", {"door": 5})
+    site.shows({DOOR: 5, "edgesdk_mini: door people now": 4})

@@ -182,7 +182,7 @@ def test_the_crossing_of_a_failed_frame_is_in_the_next_record(yard):
 
 
 def last_reset(node):
-    since = HomeAssistantLink(node)._counting_since(node.plan)
+    since = HomeAssistantLink(node)._totals(node.plan).counting_since
     return TotalResets().update({"door yard gate in": 1}, datetime.now(timezone.utc), since)
 
 

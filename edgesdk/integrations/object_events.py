@@ -1,18 +1,25 @@
-"""Turns the results of one camera into events: one for each object, not for each frame. No I/O."""
+"""Turns results into events: one for each object, not for each frame. No I/O."""
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Mapping
+import weakref
+from collections import defaultdict
+from collections.abc import Callable, Hashable, Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from edgesdk.values import Detections
 
 if TYPE_CHECKING:
     from edgesdk.graph.plan import PlannedOperator
+    from edgesdk.runtime.pipeline.camera import CameraFeed
     from edgesdk.runtime.pipeline.results import ResultOrigin
+    from edgesdk.runtime.pipeline.stages import Stage
 
 EVENT_TYPES = ("appeared", "entered", "crossed")
 _MAX_REMEMBERED = 10_000
+
+TrackKey = tuple[Hashable, int]
+"""A tracker, and one of its ids."""
 
 
 class ObjectEvent(NamedTuple):
@@ -20,6 +27,29 @@ class ObjectEvent(NamedTuple):
 
     attributes: dict[str, Any]
     box: list[float] | None
+    track: TrackKey
+
+
+class NodeObjectEvents:
+    """Remembers what has been reported for each camera. Not thread-safe.
+
+    *feed_of* returns a camera's feed, which is a new one whenever the camera has moved here.
+    """
+
+    def __init__(self, feed_of: Callable[[str], CameraFeed | None]) -> None:
+        self._feed_of = feed_of
+        self._seen_feeds: weakref.WeakSet[CameraFeed] = weakref.WeakSet()
+        self._cameras: defaultdict[str, ObjectEvents] = defaultdict(ObjectEvents)
+
+    def update(
+        self, app: str, camera: str, origin: ResultOrigin, outputs: Mapping[str, Any]
+    ) -> list[ObjectEvent]:
+        """Returns the new events in a result; see :meth:`ObjectEvents.update`."""
+        feed = self._feed_of(camera)
+        if feed is not None and feed not in self._seen_feeds:
+            self._seen_feeds.add(feed)
+            self._cameras[camera] = ObjectEvents(is_continued=feed.has_predecessor)
+        return self._cameras[camera].update(app, origin, outputs)
 
 
 class ObjectEvents:
@@ -41,12 +71,14 @@ class ObjectEvents:
         events = []
         are_known = self._is_continued and app not in self._started_apps
         self._started_apps.add(app)
-        operators = {stage.index: stage.planned for stage in origin.stages}
+        stages = {stage.index: stage for stage in origin.stages}
+        operators = {index: stage.planned for index, stage in stages.items()}
         for output, index in origin.outputs.items():
             tracked = _tracked_inputs(index, operators, origin)
             if not tracked:
                 continue
-            operator, tracker = operators[index], operators[tracked[-1]].key
+            operator = operators[index]
+            tracker = _identity(stages[tracked[-1]])
             tracks, value = origin.values[tracked[0]], origin.values[index]
             rows = {track: row for row, track in enumerate(tracks.track_ids.tolist())}
             candidates: list[tuple[Hashable, int, dict[str, Any]]] = []
@@ -72,7 +104,7 @@ class ObjectEvents:
                     "event_type"
                 ] != "crossed"
                 if self._is_new((tracker, place, track)) and not is_suspended:
-                    events.append(_event(app, tracks, track, rows.get(track), details))
+                    events.append(_event(app, tracks, (tracker, track), rows.get(track), details))
         return events
 
     def _is_new(self, key: Hashable) -> bool:
@@ -81,6 +113,31 @@ class ObjectEvents:
         if len(self._reported) > _MAX_REMEMBERED:
             del self._reported[next(iter(self._reported))]
         return is_new
+
+
+def _identity(tracker: Stage) -> Hashable:
+    """Returns what tells the ids of *tracker* from all others.
+
+    That is its state: after a reload, a tracker with equal settings may count from 1 again.
+    """
+    try:
+        reference = weakref.ref(tracker.step)
+        hash(reference)
+    except TypeError:  # a custom operator's state may allow neither
+        return tracker.planned.key
+    return reference
+
+
+def track_boxes(origin: ResultOrigin) -> dict[TrackKey, list[float]]:
+    """Returns the box of each track in a frame."""
+    boxes = {}
+    for stage in origin.stages:
+        tracks = origin.values.get(stage.index)
+        if isinstance(tracks, Detections) and tracks.track_ids is not None:
+            tracker = _identity(stage)
+            for track, box in zip(tracks.track_ids.tolist(), tracks.boxes.tolist(), strict=True):
+                boxes[tracker, track] = box
+    return boxes
 
 
 def tracks_inside(fields: Any) -> list[int]:
@@ -105,7 +162,7 @@ def _tracked_inputs(
 
 
 def _event(
-    app: str, tracks: Detections, track: int, row: int | None, details: dict[str, Any]
+    app: str, tracks: Detections, track: TrackKey, row: int | None, details: dict[str, Any]
 ) -> ObjectEvent:
     # Every event has every attribute, so that templates need no guards.
     attributes = {
@@ -113,8 +170,8 @@ def _event(
         "zone": None,
         "line": None,
         "direction": None,
-        "track_id": track,
+        "track_id": track[1],
         "application": app,
     }
     box = None if row is None else tracks.boxes[row].tolist()
-    return ObjectEvent(attributes | details, box)
+    return ObjectEvent(attributes | details, box, track)

@@ -1,0 +1,1 @@
+"""Sends notifications of events and problems to phones, mailboxes and web servers."""

@@ -1,0 +1,65 @@
+"""Defines a notification, and words it. Pure."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Mapping, Sequence
+from datetime import datetime
+from typing import Any, Literal
+
+import msgspec
+
+_LISTED_EARLIER = 5
+
+
+class Notification(msgspec.Struct, frozen=True, kw_only=True):
+    """Holds one message, as a web server receives it. *title* is the camera's, or the node's name.
+
+    *time* is local, with its UTC offset. *earlier* counts the notifications that it stands for
+    besides its own.
+    """
+
+    id: str = msgspec.field(default_factory=lambda: secrets.token_hex(16))
+    rule: str
+    node: str
+    time: datetime
+    event: Literal["appeared", "entered", "crossed", "problem", "resolved", "test"]
+    camera: str | None = None
+    title: str
+    message: str
+    label: str | None = msgspec.field(default=None, name="class")
+    zone: str | None = None
+    line: str | None = None
+    direction: str | None = None
+    track_id: int | None = None
+    earlier: int = 0
+    jpeg: bytes | None = None
+
+
+def local_time(unix_s: float) -> datetime:
+    return datetime.fromtimestamp(int(unix_s)).astimezone()
+
+
+def event_message(attributes: Mapping[str, Any], time: datetime) -> str:
+    """Returns a sentence for the *attributes* of an object's event."""
+    subject = (attributes["class"] or "object").capitalize()
+    action = "detected"
+    if attributes["event_type"] == "entered":
+        action = f"entered {attributes['zone']}"
+    elif attributes["event_type"] == "crossed":
+        action = f"crossed {attributes['line']} ({attributes['direction']})"
+    return f"{subject} {action} at {time:%H:%M:%S}"
+
+
+def summary_of(backlog: Sequence[Notification]) -> Notification:
+    """Returns the newest of *backlog*, which then also lists the latest ones before it."""
+    *earlier, newest = backlog
+    if not earlier:
+        return newest
+
+    lines = [newest.message, f"{len(earlier)} earlier since {earlier[0].time:%Y-%m-%d %H:%M}:"]
+    for notification in reversed(earlier[-_LISTED_EARLIER:]):
+        lines.append(f"{notification.title}: {notification.message}")
+    if len(earlier) > _LISTED_EARLIER:
+        lines.append(f"and {len(earlier) - _LISTED_EARLIER} more")
+    return msgspec.structs.replace(newest, message="\n".join(lines), earlier=len(earlier))

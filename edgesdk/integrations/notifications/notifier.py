@@ -1,0 +1,228 @@
+"""Applies the ``[notifications]`` of a running node to its results and its status."""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections import defaultdict, deque
+from collections.abc import Mapping
+from functools import partial
+from typing import TYPE_CHECKING
+
+import msgspec
+import numpy as np
+from numpy.typing import NDArray
+
+from edgesdk.errors import ConfigError
+from edgesdk.integrations.event_images import as_jpeg, marked_copy, when_detailed
+from edgesdk.integrations.notifications.delivery import BACKLOG, NotificationWriter
+from edgesdk.integrations.notifications.message import Notification, event_message, local_time
+from edgesdk.integrations.notifications.rules import (
+    Cooldowns,
+    EventDelay,
+    ProblemWatch,
+    Rules,
+    is_within_hours,
+)
+from edgesdk.integrations.object_events import NodeObjectEvents, ObjectEvent, track_boxes
+from edgesdk.integrations.problems import FailureTracker, StreamName, camera_problems
+from edgesdk.sinks import Sink
+from edgesdk.sinks.outbox import Outbox
+from edgesdk.support.log import ThrottledLogger
+from edgesdk.support.time_units import SECOND
+
+if TYPE_CHECKING:
+    from edgesdk.graph.frames import FrameView
+    from edgesdk.runtime import Node
+    from edgesdk.runtime.pipeline.results import FrameResult, ResultOrigin
+
+log = logging.getLogger(__name__)
+_seldom = ThrottledLogger(log)
+
+_CHECK_S = 2.0
+_CLOSE_S = 0.2
+_MAX_UNENCODED = 64
+_POOL = ""  # in place of a camera's name
+
+
+class Notifier:
+    """Sends the notifications of *node*, with one sink per rule.
+
+    Create it before the node starts, so that it sees the first results. The dispatcher only copies
+    an image; this class's thread encodes it, and each sink's thread sends. Not thread-safe.
+    """
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._sinks: Mapping[str, tuple[str, Sink]] = {}  # by rule, with the URL
+        self._events = NodeObjectEvents(lambda camera: node.feeds.get(camera))
+        self._delays: defaultdict[StreamName, EventDelay] = defaultdict(EventDelay)
+        self._cooldowns = Cooldowns()
+        self._failures = FailureTracker()
+        self._problems = ProblemWatch()
+        self._unencoded: deque[tuple[Notification, NDArray[np.uint8] | None]]
+        self._unencoded = deque(maxlen=_MAX_UNENCODED)
+        self._wake = threading.Event()
+        self._is_closed = False
+        self._thread = threading.Thread(target=self._run, name="notifications", daemon=True)
+        node.result_store.listeners.append(self._on_result)
+
+    def update(self) -> None:
+        """Applies the configured rules. A rule keeps its backlog unless its URL has changed."""
+        rules = self._node.config.notifications
+        sink_set = self._node.result_store.sinks
+        sinks = {}
+        for name, (url, sink) in self._sinks.items():
+            if name in rules and rules[name].url == url:
+                sinks[name] = url, sink
+            else:
+                sink_set.close_some([sink], _CLOSE_S)
+
+        for name in rules.keys() - sinks.keys():
+            try:
+                writer = NotificationWriter(name, rules[name].url)
+            except ConfigError as error:  # it came with a shared camera
+                log.error("nothing is sent from this node: %s", error)
+                continue
+            sink = Sink(f"notifications.{name}", writer, Outbox(BACKLOG))
+            sink_set.add(sink)
+            sinks[name] = rules[name].url, sink
+        self._sinks = sinks
+        self._node.result_store.service_sinks = [sink for _, sink in sinks.values()]
+
+        self._warn_of_unknown_outputs(rules)
+        self._wake.set()
+        if self._thread.ident is None:
+            self._thread.start()
+
+    def close(self) -> None:
+        """Stops. The node closes the sinks."""
+        self._is_closed = True
+        self._wake.set()
+
+    def _warn_of_unknown_outputs(self, rules: Rules) -> None:
+        plan = self._node.plan
+        for name, rule in rules.items():
+            known = set()
+            for (_, camera), outputs in {}.items() if plan is None else plan.outputs.items():
+                known |= set(outputs if rule.covers(camera) else ())
+            for output in sorted({*rule.zones, *rule.lines} - known):
+                log.warning(
+                    "notifications.%s: none of its cameras has a zone or line %r", name, output
+                )
+
+    def _on_result(self, result: FrameResult) -> None:
+        try:
+            self._failures.note(result, time.monotonic())
+            if result.origin is not None:
+                self._take(result, result.origin)
+        except Exception as error:  # a custom operator's tracks must not stop the dispatcher
+            message = f"cannot notify of the events of camera {result.record.camera}"
+            _seldom.warn(message, error, time.monotonic_ns())
+
+    def _take(self, result: FrameResult, origin: ResultOrigin) -> None:
+        record = result.record
+        camera = record.camera
+        rules = {n: r for n, r in self._node.config.notifications.items() if r.covers(camera)}
+        events = self._events.update(record.app, camera, origin, result.values or {})
+        delay = self._delays[record.app, camera]
+
+        for name, event in delay.update(
+            rules, events, track_boxes(origin), record.captured.mono_ns
+        ):
+            rule = rules[name]
+            unix_s = record.captured.utc_ns / SECOND
+            if not is_within_hours(rule, local_time(unix_s)):
+                continue
+            if not self._cooldowns.admit(name, rule, camera, time.monotonic_ns()):
+                continue
+            has_image = rule.image and self._node.privacy.allows(camera, None)
+            view = origin.view if has_image else None
+            notification = self._of_event(name, camera, event, unix_s)
+            when_detailed(view, partial(self._queue, notification, view, event.box))
+
+    def _of_event(self, rule: str, camera: str, event: ObjectEvent, unix_s: float) -> Notification:
+        attributes = event.attributes
+        return Notification(
+            rule=rule,
+            node=self._node.name,
+            time=local_time(unix_s),
+            event=attributes["event_type"],
+            camera=camera,
+            title=self._title(camera),
+            message=event_message(attributes, local_time(unix_s)),
+            label=attributes["class"],
+            zone=attributes["zone"],
+            line=attributes["line"],
+            direction=attributes["direction"],
+            track_id=attributes["track_id"],
+        )
+
+    def _title(self, camera: str) -> str:
+        config = self._node.spec.cameras.get(camera)
+        return (config is not None and config.title.strip()) or camera or self._node.name
+
+    def _queue(
+        self, notification: Notification, view: FrameView | None, box: list[float] | None
+    ) -> None:
+        self._unencoded.append((notification, None if view is None else marked_copy(view, [box])))
+        self._wake.set()
+
+    def _run(self) -> None:
+        while not self._is_closed:
+            rules = self._node.config.notifications
+            watches_problems = any(rule.problems for rule in rules.values())
+            self._wake.wait(_CHECK_S if watches_problems else None)
+            self._wake.clear()
+            try:
+                while self._unencoded:
+                    self._send(*self._unencoded.popleft())
+                if watches_problems and not self._is_closed:
+                    self._check_problems(rules)
+            except Exception as error:
+                _seldom.warn("cannot prepare a notification", error, time.monotonic_ns())
+
+    def _send(self, notification: Notification, image: NDArray[np.uint8] | None = None) -> None:
+        if image is not None:
+            notification = msgspec.structs.replace(notification, jpeg=as_jpeg(image))
+        sinks = self._sinks
+        if notification.rule in sinks:
+            _, sink = sinks[notification.rule]
+            sink.outbox.put(notification.id, "", msgspec.json.encode(notification))
+
+    def _check_problems(self, rules: Rules) -> None:
+        now = local_time(time.time())
+        for change in self._problems.update(rules, self._reasons(), time.monotonic_ns(), now):
+            message = f"Problem at {now:%H:%M}: {change.reason}"
+            notification = Notification(
+                rule=change.rule,
+                node=self._node.name,
+                time=now,
+                event="problem" if change.reason else "resolved",
+                camera=change.camera or None,
+                title=self._title(change.camera),
+                message=message if change.reason else f"Working again at {now:%H:%M}",
+            )
+            self._send(notification)
+
+    def _reasons(self) -> dict[str, str]:
+        """Returns the problem of each camera that this node reports on, and that of its pool."""
+        node = self._node
+        now = node.snapshot()
+        spec = node.spec
+        has_history = spec.config.history is not None
+        recorded = [name for name, camera in spec.cameras.items() if has_history and camera.keep]
+        problems = camera_problems(now, spec.pairs, recorded, self._failures.failures())
+        for camera in recorded:
+            problems[camera] = (
+                problems[camera] or node.pipeline_manager.status(camera).disk_error or ""
+            )
+
+        for camera, view in node.host.shared_cameras().items():
+            if not view.is_reporter:
+                problems.pop(camera, None)
+        pool = node.host.served_pool()
+        if pool is not None:
+            problems[_POOL] = pool.blind or ""
+        return problems
