@@ -7,6 +7,7 @@ import json
 import re
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
+from datetime import date, timedelta
 from pathlib import Path
 from typing import Any
 
@@ -25,7 +26,9 @@ from tests.fleet.portal.conftest import RunningPortal, demo_portal  # noqa: F401
 from tests.history.conftest import film, private_state  # noqa: F401
 from tests.history.test_web_view import page  # noqa: F401
 from tests.history.web_nodes import START, WebNodes, store_visit
+from tests.integrations.home_assistant.mock_camera import MockCamera
 from tests.integrations.test_codeproject import jpeg
+from tests.node.shop import write_shop
 from tests.node.web.conftest import SLOW, SceneNode
 from tests.waiting import PATIENCE, wait_for
 
@@ -153,6 +156,7 @@ def test_node_responses(page: Any, pool_node: tuple[str, str], tmp_path: Path) -
         request_previews(contract)
         request_history(contract.client(page[0].base_url), page[1])
         request_from_peers(contract, tmp_path)
+        request_edit(contract, tmp_path)
         contract.assert_covered()
 
 
@@ -229,6 +233,8 @@ def request_from_peers(contract: Contract, folder: Path) -> None:
         wait_for(lambda: client.get("/past/events?limit=1").json()["next"], "events", every=0.1)
         client.get("/cluster/activity")
         client.get("/cluster/cameras")
+        for name in ("counts", "counts.csv"):
+            client.get(f"/past/{name}", params={"from": date.today() - timedelta(days=2)})
         for node in ("south", "north"):  # south has no history
             client.params = httpx.QueryParams(node=node)
             request_recording(client, "door", START // 10**6)
@@ -237,6 +243,14 @@ def request_from_peers(contract: Contract, folder: Path) -> None:
         period = OwnerPeriod("yard", "far", START // 10**6, START // 10**6 + 1000)
         nodes.nodes["south"].node.host.owner_periods = lambda: [period]
         wait_for(lambda: client.get("/past/events").json()["missing"], "its period", every=0.1)
+
+
+def request_edit(contract: Contract, folder: Path) -> None:
+    with closing(MockCamera()) as camera, start_node(write_shop(folder, camera)) as node:
+        client = contract.client(node.url)
+        revision = client.get("/cameras/door/watch").json()["revision"]
+        edit = {"revision": revision, "params": {"score": 0.6}}
+        client.put("/cameras/door/watch", json=edit).raise_for_status()
 
 
 @pytest.mark.slow

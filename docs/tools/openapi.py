@@ -42,7 +42,7 @@ def documents() -> dict[str, Any]:
     )
     node["security"] = [{}, {"token": []}]
     for method, path, handler in _routes(
-        make_app(unused, unused, "127.0.0.1", unused, cluster=unused)
+        make_app(unused, unused, "127.0.0.1", unused, cluster=unused, editor=unused)
     ):
         if handler.__name__ != "page":
             _add(node, method, path, handler)

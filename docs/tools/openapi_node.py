@@ -7,6 +7,8 @@ from typing import Annotated, Any, Literal, TypedDict
 
 from msgspec import UNSET, Meta, Struct, UnsetType
 
+from edgesdk.config.watch_settings import WatchEdit, WatchSettings
+from edgesdk.history.counts.report import CountReport
 from edgesdk.history.events.index import EventRow
 from edgesdk.history.sql.tables import QueryResult
 from edgesdk.history.store.frame_annotations import Verdict
@@ -196,6 +198,7 @@ class Empty(Struct, forbid_unknown_fields=True):
 
 ERRORS = {"default": "text/plain"}
 REQUESTS: dict[str, Any] = {
+    "PUT /cameras/{camera}/watch": WatchEdit,
     "POST /past/clips": ClipRequest,
     "POST /past/why": TraceRequest,
     "POST /past/verdicts": NewAnnotation,
@@ -209,6 +212,10 @@ RESPONSES: dict[str, dict[int, Any]] = {
     "GET /healthz": {200: Liveness},
     "GET /readyz": {200: Readiness, 503: Readiness},
     "GET /cameras": {200: NodeStatus},
+    "GET /cameras/{camera}/watch": {200: WatchSettings},
+    "PUT /cameras/{camera}/watch": {200: WatchSettings},
+    "GET /past/counts": {200: CountReport},
+    "GET /past/counts.csv": {200: "text/csv"},
     "GET /pool": {200: PoolDocument},
     "GET /preview/{name}.{kind}": {200: ["image/jpeg", "multipart/x-mixed-replace"]},
     "GET /previews": {200: "multipart/form-data"},

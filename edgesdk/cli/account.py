@@ -19,6 +19,13 @@ def account_command(
     remove: Annotated[
         bool, typer.Option("--remove", help="Delete the account and end its sessions.")
     ] = False,
+    edit: Annotated[
+        bool | None,
+        typer.Option(
+            "--edit/--no-edit",
+            help="Let the account save zones, lines and classes in the web UI, or stop that.",
+        ),
+    ] = None,
     config: ConfigFile = None,
     state: Annotated[
         Path | None, typer.Option("--state", metavar="DIR", help="The node's state directory.")
@@ -27,26 +34,36 @@ def account_command(
     """Let someone sign in to this node's web UI from another computer.
 
     Creates the account if necessary, and prints a single-use link that sets its password. The node
-    must have been started with remote = "0.0.0.0:8443" under [web].
+    must have been started with remote = "0.0.0.0:8443" under [web]. For an existing account, --edit
+    and --no-edit change only that right.
 
     \b
     Example:
       edgesdk account anna --config node.toml
+      edgesdk account anna --edit --config node.toml
     """
     from edgesdk.node.host.settings import run_settings
     from edgesdk.node.web.node_accounts import existing_accounts
     from edgesdk.runtime.node_spec import state_directory
 
-    if remove and name is None:
-        raise UsageError("--remove needs the account's NAME")
+    if name is None and (remove or edit is not None):
+        raise UsageError("--remove, --edit and --no-edit need the account's NAME")
     accounts = existing_accounts(state_directory(run_settings(config, state).node))
     if name is None:
-        print("\n".join(accounts.names()) or "no accounts; create one with: edgesdk account NAME")
+        rights = accounts.rights()
+        for account_name, may_edit in rights.items():
+            print(f"{account_name} (may edit)" if may_edit else account_name)
+        if not rights:
+            print("no accounts; create one with: edgesdk account NAME")
     elif remove:
         accounts.remove(name)
         print(f"removed {name}")
+    elif edit is not None and accounts.allow_edits(name, edit):
+        print(f"{name} may edit" if edit else f"{name} may not edit")
     else:
         url, fingerprint = accounts.advertised()
         print(f"set the password of {name} (single-use link): {url}/login#{accounts.add(name)}")
+        if edit:
+            accounts.allow_edits(name, edit)
         if fingerprint:
             print(f"the browser will warn of a self-signed certificate with SHA-256 {fingerprint}")

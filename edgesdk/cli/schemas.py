@@ -177,7 +177,8 @@ def _output() -> dict[str, Any]:
 
 
 def _custom_type(kind: type[Any]) -> dict[str, Any]:
-    forms = {"Duration": DURATION_FORM, "Latency": DURATION_FORM, "ListenAddress": LISTEN_FORM}
+    forms = dict.fromkeys(("Delay", "Duration", "Latency"), DURATION_FORM)
+    forms["ListenAddress"] = LISTEN_FORM
     if kind.__name__ in forms:
         return {"type": "string", "description": forms[kind.__name__]}
     if kind is object:

@@ -26,10 +26,15 @@ def check_editable(file: Path) -> None:
         raise ConfigError(f"{file} or its folder is read-only; make both writable for this user")
 
 
-def edit_config(file: Path, change: Callable[[tomlkit.TOMLDocument], None]) -> None:
+def edit_config(
+    file: Path,
+    change: Callable[[tomlkit.TOMLDocument], None],
+    check: Callable[[str], None] = lambda text: None,
+) -> None:
     """Applies *change* to the document in *file*, and replaces the file atomically.
 
-    Raises ConfigError, also if the result would be invalid. The file is then unchanged.
+    *check* receives the new text first, and may raise. Raises ConfigError, also if the result would
+    be invalid. The file is then unchanged.
     """
     check_editable(file)
     try:
@@ -40,6 +45,7 @@ def edit_config(file: Path, change: Callable[[tomlkit.TOMLDocument], None]) -> N
         raise ConfigError(f"{file} cannot be edited: {error}") from None
     text = tomlkit.dumps(document)
     parse_config(text, file=str(file), warns=False)
+    check(text)
 
     if b"\r\n" in original:
         text = text.replace("\n", "\r\n")

@@ -5,13 +5,14 @@ from __future__ import annotations
 import logging
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from edgesdk.config import Config, load_config, state_directory
 from edgesdk.errors import Cancelled, ConfigError, EdgeError, UsageError
 from edgesdk.node.history import chosen_cameras, with_cameras
+from edgesdk.node.integration_services import check_notifications
 from edgesdk.node.member import entry_store_of
 from edgesdk.runtime.pipeline.ladders import measured_ns
 from edgesdk.runtime.pipeline_manager import ReloadableHistory
@@ -29,6 +30,7 @@ log = logging.getLogger(__name__)
 
 # Interval between checks for a changed camera query result or a new ladder.
 _REFRESH_S = 30.0
+_MAX_FILE_BYTES = 2 << 20  # more than a valid configuration may have
 
 
 class StartAgain(EdgeError):
@@ -43,6 +45,7 @@ class ConfigSource:
     Attributes:
         probe: Finds the video properties that queries ask for. Its user closes it.
         entries: The shared cameras that other nodes have sent, if the node starts in a cluster.
+        applied_content: The bytes of the file that are in force; None if it is not a regular one.
     """
 
     def __init__(self, config: str | Path | Config, node: Callable[[], Node | None]) -> None:
@@ -54,6 +57,25 @@ class ConfigSource:
         self._reloading = threading.Lock()
         self.probe = VideoProbe(self._open_camera)
         self.entries: EntryStore | None = None
+        self.applied_content: bytes | None = None
+        self._read_content: bytes | None = None
+
+    @property
+    def file(self) -> Path | None:
+        """Returns the file; None for an object."""
+        return self._source if isinstance(self._source, Path) else None
+
+    def content(self) -> bytes | None:
+        """Returns the bytes that are in the file now; None unless it is a readable, regular one."""
+        with suppress(OSError):
+            if self.file is not None and self.file.is_file():
+                with self.file.open("rb") as stream:
+                    return stream.read(_MAX_FILE_BYTES)
+        return None
+
+    def mark_applied(self) -> None:
+        """Notes that the node runs what :meth:`read` returned last."""
+        self.applied_content = self._read_content
 
     @property
     def folder(self) -> Path | None:
@@ -62,9 +84,11 @@ class ConfigSource:
 
     def read(self) -> Config:
         """Returns the configuration as it is now. Raises EdgeError."""
+        self._read_content = self.content()
         config = self._source
         if not isinstance(config, Config):
             config = load_config(config, again=self._node() is not None)
+        check_notifications(config)
         if self._node() is None:
             self.entries = entry_store_of(config)
         if self.entries is not None and config.cluster is not None:

@@ -34,9 +34,7 @@ def enlist_peers(
         return []
     assert isinstance(history, ReplayHistory)
     assert plan is not None
-    from ipaddress import ip_address
-
-    from edgesdk.cluster.discovery import parse_address
+    from edgesdk.cluster.administration import ask_own_node
     from edgesdk.cluster.pki.credentials import Credentials
     from edgesdk.cluster.transport.endpoint import request
     from edgesdk.errors import EdgeError, UsageError
@@ -44,17 +42,13 @@ def enlist_peers(
 
     try:
         credentials = Credentials.load(note.bundle)
-        host, port = parse_address(note.listen)
-        own = ("127.0.0.1" if ip_address(host).is_unspecified else host), port
     except EdgeError:
         return []
 
     def recipients(camera: str) -> list[Any]:
-        folder, name = str(history.folder(camera).absolute()), credentials.node_id
+        folder = str(history.folder(camera).absolute())
         try:
-            return list(
-                request(credentials, own, "history.recipients", folder, timeout=2, expected=name)
-            )
+            return list(ask_own_node(note.bundle, note.listen, "history.recipients", folder, 2))
         except EdgeError:
             return []  # the node is not running, so the setting is unknown
 

@@ -20,9 +20,10 @@ from edgesdk.errors import DamagedBundle, EdgeError
 from edgesdk.node.cluster_view import ClusterOverview
 from edgesdk.node.config_source import ConfigRefresher, ConfigSource
 from edgesdk.node.history import history_of
-from edgesdk.node.integration_services import HomeAssistantService, PoolService
+from edgesdk.node.integration_services import HomeAssistantService, NotificationService, PoolService
 from edgesdk.node.member import member_of
 from edgesdk.node.result_buffer import ResultBuffer
+from edgesdk.node.watch_editor import WatchEditor
 from edgesdk.node.web_listeners import WebListeners
 from edgesdk.runtime.agent import Agent
 from edgesdk.runtime.models.manager import Progress
@@ -91,7 +92,8 @@ class NodeServices(NodeHost):
         self._pool = PoolService(node, member)
         self._home_assistant = HomeAssistantService(agent, member)
         overview = ClusterOverview(node, member, self._pool.latency)
-        self.web = WebListeners(node, overview)
+        editor = WatchEditor(agent, self.source, member)
+        self.web = WebListeners(node, overview, editor)
 
         services: list[NodeService] = [self._pool]  # first, because an NVR is waiting
         if member is not None:
@@ -107,7 +109,9 @@ class NodeServices(NodeHost):
             ]
         services += [
             self._home_assistant,  # after the deployments, or it would remove their entities
+            NotificationService(agent),
             overview,
+            editor,
             self.web,
             ConfigRefresher(agent, self.source),
         ]
@@ -132,12 +136,14 @@ class NodeServices(NodeHost):
         with self.source.starting():
             self.agent.start(progress, cancel)
         self._running_node = self.agent.node
+        self.source.mark_applied()
         with self._lock:
             for service in self._services:
                 service.start()
                 self._started.append(service)
 
     def reloaded(self) -> None:
+        self.source.mark_applied()
         with self._lock:
             for service in self._started:
                 try:

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from edgesdk.config import WebConfig
     from edgesdk.node.web_ui import WebParts
     from edgesdk.runtime import Node
-    from edgesdk.support.snapshot import ClusterView
+    from edgesdk.support.snapshot import ClusterView, WatchEditing
     from edgesdk.support.web.server import HttpServer
 
 log = logging.getLogger(__name__)
@@ -33,8 +33,9 @@ class WebListeners(NodeService):
 
     outlives_node = True  # it reports on the node until that has stopped
 
-    def __init__(self, node: Node, cluster: ClusterView) -> None:
+    def __init__(self, node: Node, cluster: ClusterView, editor: WatchEditing) -> None:
         self._node, self._cluster = node, cluster
+        self._editor = editor
         self._parts: WebParts | None = None
         self._running: dict[str, tuple[WebConfig, HttpServer]] = {}
 
@@ -78,7 +79,7 @@ class WebListeners(NodeService):
         if self._parts is None:
             from edgesdk.node.web_ui import WebParts  # needs the extra "web"
 
-            self._parts = WebParts(self._node, self._cluster)
+            self._parts = WebParts(self._node, self._cluster, self._editor)
         if before is not None and _settings(key, before) == _settings(key, web):
             if key == "remote" and not web.behind:
                 self._parts.tls(web)  # the certificate may have been renewed

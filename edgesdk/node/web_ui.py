@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from edgesdk.config import WebConfig
     from edgesdk.node.web.node_accounts import NodeAccounts
     from edgesdk.runtime import Node
-    from edgesdk.support.snapshot import ClusterView, HistoryView
+    from edgesdk.support.snapshot import ClusterView, HistoryView, WatchEditing
 
 _log = logging.getLogger("edgesdk.node.web")
 
@@ -41,8 +41,9 @@ def web_server(node: Node, listen: str) -> WebServer:
 class WebParts:
     """What the servers of one node share. Methods raise EdgeError."""
 
-    def __init__(self, node: Node, cluster: ClusterView) -> None:
+    def __init__(self, node: Node, cluster: ClusterView, editor: WatchEditing) -> None:
         self._node, self._cluster = node, cluster
+        self._editor = editor
         self._state = state_directory(node.config.node)
         self._tls: ssl.SSLContext | None = None
         self._fingerprint = ""
@@ -52,13 +53,20 @@ class WebParts:
         node, address = self._node, getattr(web, key)
         access = _access(node)
         if key == "listen":
-            return WebServer(node, address, self._history, access=access, cluster=self._cluster)
+            return WebServer(
+                node,
+                address,
+                self._history,
+                access=access,
+                cluster=self._cluster,
+                editor=self._editor,
+            )
         if key == "monitoring":
             return HttpServer(make_monitoring_app(node, access), address, exposed=True)
         from edgesdk.node.web.remote import make_remote_app
 
         hub = PreviewHub(node, self._cluster.peer_cameras)
-        routes = node_routes(node, hub, self._history, self._cluster)
+        routes = node_routes(node, hub, self._history, self._cluster, self._editor)
         app = make_remote_app(routes, self._accounts, access.token, web.behind)
         tls = None if web.behind else self.tls(web)
         return PreviewServer(app, address, hub, exposed=True, tls=tls, proxied=tls is None)

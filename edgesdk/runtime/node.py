@@ -16,6 +16,7 @@ import threading
 import time
 import weakref
 from collections.abc import Callable, Collection, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -90,8 +91,8 @@ class Node(DeprecatedNodeMembers):
     """Runs applications on cameras until the streams end or :meth:`stop` is called.
 
     This is the lower layer of :func:`edgesdk.start_node`. It does not apply ``[cluster]``,
-    ``[serve]``, ``[web]``, ``[history]``, ``[home_assistant]``, ``keep`` or ``where``, and warns if
-    they are set.
+    ``[serve]``, ``[web]``, ``[history]``, ``[home_assistant]``, ``[notifications]``, ``keep`` or
+    ``where``, and warns if they are set.
 
     Use it as a context manager, or call :meth:`start` and :meth:`stop`. Methods may be called from
     any thread. The constructor raises UsageError (GraphError, ConfigError). :meth:`start` also
@@ -464,7 +465,8 @@ class Node(DeprecatedNodeMembers):
         """
         if camera not in self.spec.cameras:
             raise KeyError(camera)
-        return self.previews.open(camera, small=small)
+        recorded_frame = partial(self.pipeline_manager.recorded_frame, camera)
+        return self.previews.open(camera, small=small, recorded_frame=recorded_frame)
 
     def observe(self, observer: Observer, *, every_frame: bool = False) -> None:
         """Calls *observer* with each passed frame, its pixels and its results. With *every_frame*,
@@ -480,6 +482,11 @@ class Node(DeprecatedNodeMembers):
         """Returns whether the frames of *camera*'s events go to Home Assistant."""
         assistant = self.config.home_assistant
         return assistant is not None and assistant.images and self.privacy.allows(camera, None)
+
+    def _needs_event_images(self, camera: str) -> bool:
+        rules = self.config.notifications.values()
+        is_attached = any(r.image and not r.problems and r.covers(camera) for r in rules)
+        return self.publishes_images(camera) or (is_attached and self.privacy.allows(camera, None))
 
     def report(self, outcomes: Sequence[Outcome]) -> None:
         """Accepts the *outcomes* of requests that the cluster member routed."""
@@ -572,7 +579,7 @@ class Node(DeprecatedNodeMembers):
     def _keep_pixels(self, camera: str, keep: bool, full_frames: bool) -> None:
         feed = self.feeds.get(camera)
         if feed is not None:
-            is_observed = bool(self.inference.observers) or self.publishes_images(camera)
+            is_observed = bool(self.inference.observers) or self._needs_event_images(camera)
             feed.pipeline.keep_pixels = keep or is_observed
             feed.watch(
                 keep or self.inference.observes_every_frame,

@@ -175,14 +175,14 @@ def _camera_view(node: Node, camera: str) -> CameraView:
         height=status.height,
         codec=status.codec or None,
         dropped_full=status.dropped_full,
-        watch=_watch_of(node, camera),
+        watch=watch_of(node, camera),
         nodes=node.spec.cameras[camera].nodes,
         owner=node.host.shared_cameras().get(camera, SharedCameraView()).owner,
     )
 
 
-def _watch_of(node: Node, camera: str) -> tuple[str, dict[str, Any]] | None:
-    """Returns what the web UI needs to add a drawn zone to the camera's configuration."""
+def watch_of(node: Node, camera: str) -> tuple[str, dict[str, Any]] | None:
+    """Returns the name and parameters of the configured ``watch`` that runs on *camera* alone."""
     for placement in node.spec.placements:
         name = placement.application.name
         entry = node.config.apps.get(name)

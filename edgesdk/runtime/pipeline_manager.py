@@ -33,6 +33,7 @@ from edgesdk.sinks import Sink
 
 if TYPE_CHECKING:
     from edgesdk.runtime.inference_service import InferenceService
+    from edgesdk.support.snapshot import PreviewFrame
 
 # A standing node's rings have spare slots for applications that are added later.
 _SPARE_SLOTS = 4
@@ -50,13 +51,14 @@ class ReloadableHistory(FrameHistory, Protocol):
 
     ``prepare`` may wait for the disk, and returns the folder of each camera that is to be recorded.
     ``apply`` puts them in force, on the dispatcher. ``wants_retry``: a folder that was unavailable
-    is there now, and a reload would start its recording.
+    is there now, and a reload would start its recording. ``latest_keyframe`` never blocks.
     """
 
     @property
     def wants_retry(self) -> bool: ...
     def prepare(self, config: Config, cameras: Iterable[str]) -> Mapping[str, str]: ...
     def apply(self, config: Config, folders: Mapping[str, str]) -> None: ...
+    def latest_keyframe(self, camera: str) -> PreviewFrame | None: ...
 
 
 @dataclass(frozen=True, eq=False)
@@ -349,6 +351,13 @@ class PipelineManager:
         with suppress(UsageError):  # the supervisor has closed
             self._last_status[camera] = self._supervisor.status(camera)
         return self._last_status.get(camera, CameraStatus())
+
+    def recorded_frame(self, camera: str) -> PreviewFrame | None:
+        """Returns the latest keyframe of *camera* if it is only recorded. Any thread."""
+        history = self._inference.history
+        if camera in self._copied and isinstance(history, ReloadableHistory):
+            return history.latest_keyframe(camera)
+        return None
 
     @property
     def cameras(self) -> int:

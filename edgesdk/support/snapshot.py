@@ -451,10 +451,12 @@ class HistoryView(Protocol):
 
 
 class PreviewStyle(NamedTuple):
-    """large: use full-screen resolution. regions: draw the detectors' regions."""
+    """large: use full-screen resolution. regions: draw the detectors' regions. shapes: draw the
+    lines and zones."""
 
     large: bool = False
     regions: bool = False
+    shapes: bool = True
 
 
 class PeerImage(NamedTuple):
@@ -498,6 +500,22 @@ class ClusterView(Protocol):
 
     def diagnosis(self, node: str, camera: str, *, start: bool) -> Any:
         """Returns the state of a camera's connection test; *start* begins a new one."""
+
+
+class WatchEditing(Protocol):
+    """Defines how the web UI edits a camera's ``watch``. Thread-safe; calls may take a minute.
+
+    Return values are JSON-compatible. An EdgeError's message is suitable for the user.
+    """
+
+    def settings(self, camera: str) -> Any:
+        """Returns the editable parameters, their revision, and why they cannot be saved."""
+
+    def save(self, camera: str, request: bytes, account: str) -> Any:
+        """Applies the JSON *request* of *account*, and returns the new settings.
+
+        Raises UsageError if it is invalid, and another EdgeError if it cannot be saved now.
+        """
 
 
 class NodeView(Protocol):

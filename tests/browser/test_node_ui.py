@@ -101,6 +101,7 @@ def test_the_live_page_shows_video_titles_and_a_diagnosis(signed_in):
     page.get_by_role("button", name="Draw a line").click()
     for x in (40, 200):
         page.locator("#viewer svg").click(position={"x": x, "y": 60})
+    page.get_by_text("Show as text").evaluate("summary => { summary.parentElement.open = true }")
     expect(page.locator("#viewer output")).to_contain_text("line_count(line=[(")
     page.locator("#viewer").get_by_label("Name").fill('the "gate"')
     (table,) = loads(page.locator("#viewer pre").inner_text())["apps"].values()

@@ -107,6 +107,9 @@ def service_unit(command: str, file: Path, config: Config) -> str:
     folders = [state_directory(config.node), cache_directory(config.node), *shared]
     folders += [] if config.history is None else [Path(config.history.path)]
     folders += [] if config.results.out is None else [Path(config.results.out).parent]
+    config_folder = file.resolve().parent
+    if command == "agent" and config.web.has_ui and os.access(config_folder, os.W_OK):
+        folders.append(config_folder)  # the web UI replaces the file atomically
     try:
         for folder in folders:
             folder.mkdir(parents=True, exist_ok=True)

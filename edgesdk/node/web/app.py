@@ -10,12 +10,13 @@ from starlette.types import ASGIApp
 
 from edgesdk.node.web.access import AccessGuard, WebAccess
 from edgesdk.node.web.cluster import cluster_routes
+from edgesdk.node.web.editing import editing_routes
 from edgesdk.node.web.history import history_routes
 from edgesdk.node.web.monitoring import monitoring_routes
 from edgesdk.node.web.preview import PreviewHub
 from edgesdk.node.web.preview_routes import preview_routes
 from edgesdk.node.web.routing import application, json_response, page_routes
-from edgesdk.support.snapshot import ClusterView, HistoryView, NodeView, PoolDocument
+from edgesdk.support.snapshot import ClusterView, HistoryView, NodeView, PoolDocument, WatchEditing
 from edgesdk.support.web.guard import HostGuard
 
 
@@ -27,6 +28,7 @@ def make_app(
     *,
     access: WebAccess | None = None,
     cluster: ClusterView | None = None,
+    editor: WatchEditing | None = None,
 ) -> ASGIApp:
     """Creates the ASGI application that serves *view* and the recordings in *history*.
 
@@ -36,11 +38,15 @@ def make_app(
         Middleware(HostGuard, names=[host]),
         Middleware(AccessGuard, access=access or WebAccess()),
     ]
-    return application(node_routes(view, hub, history, cluster), guards)
+    return application(node_routes(view, hub, history, cluster, editor), guards)
 
 
 def node_routes(
-    view: NodeView, hub: PreviewHub, history: HistoryView | None, cluster: ClusterView | None
+    view: NodeView,
+    hub: PreviewHub,
+    history: HistoryView | None,
+    cluster: ClusterView | None,
+    editor: WatchEditing | None = None,
 ) -> list[Route]:
     """Returns the routes of the web UI, which the caller must guard."""
 
@@ -91,6 +97,7 @@ def node_routes(
         *monitoring_routes(view),
         Route("/cameras", cameras),
         Route("/pool", pool),
+        *(() if editor is None else editing_routes(editor)),
         *preview_routes(hub),
         *(() if history is None else history_routes(history)),
         *(() if cluster is None else cluster_routes(cluster)),

@@ -11,6 +11,7 @@ from starlette.responses import PlainTextResponse, Response
 from starlette.routing import Route
 
 from edgesdk.node.web.history_clips import clip_routes
+from edgesdk.node.web.history_counts import count_routes
 from edgesdk.node.web.history_events import event_routes
 from edgesdk.node.web.history_requests import ask_node, csv_download, posted, reporting, time_ms
 from edgesdk.node.web.routing import json_response
@@ -104,6 +105,7 @@ def history_routes(history: HistoryView) -> list[Route]:
 
     return [
         *event_routes(history),
+        *count_routes(history),
         *clip_routes(history),
         Route("/past/timeline", timeline),
         Route("/past/{camera}/{at:int}.jpg", image),

@@ -23,14 +23,14 @@ CREATE TABLE session (
     expires REAL NOT NULL);
 CREATE TABLE setting (name TEXT PRIMARY KEY, value TEXT NOT NULL);
 """,
+    "ALTER TABLE user ADD COLUMN may_edit INTEGER NOT NULL DEFAULT 0;",
 )
 
 
 class NodeAccounts(Passwords):
     """Opens or creates the accounts of the node whose state directory is *state*.
 
-    All accounts have the same rights. Changes apply at once, also from another process. Raises
-    PortalError.
+    Changes apply at once, also from another process. Raises PortalError.
     """
 
     def __init__(self, state: Path) -> None:
@@ -42,6 +42,16 @@ class NodeAccounts(Passwords):
         check_name(name)
         self._database.read.execute("INSERT OR IGNORE INTO user (name) VALUES (?)", [name])
         return self.invite_named(name)
+
+    def rights(self) -> dict[str, bool]:
+        """Returns whether each account may edit, by its name."""
+        rows = self._database.read.execute("SELECT name, may_edit FROM user ORDER BY 1")
+        return {name: bool(may_edit) for name, may_edit in rows}
+
+    def allow_edits(self, name: str, may_edit: bool) -> bool:
+        """Gives the account the right to edit, or takes it away. Returns whether it exists."""
+        query = "UPDATE user SET may_edit = ? WHERE name = ?"
+        return self._database.read.execute(query, [may_edit, name]).rowcount > 0
 
     def remove(self, name: str) -> None:
         """Deletes the account and ends its sessions."""

@@ -15,6 +15,7 @@ import weakref
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
 
@@ -218,6 +219,8 @@ class CameraPreview:
             elif self._drawn_frame is None or self._drawn_frame() is not frame:
                 self._drawn_frame = weakref.ref(frame)
                 width = _LARGE if self.style.large else _SMALL
+                if not self.style.shapes:
+                    frame = replace(frame, shapes=())
                 render = partial(draw, frame, width, regions=self.style.regions)
                 await self._show(render, frame.capture_utc_ns)
 

@@ -59,7 +59,7 @@ def preview_routes(hub: PreviewHub) -> list[Route]:
         ``cameras``, each with its ``name`` and the ``age`` of its image in seconds (null for a
         placeholder). The JPEG of each is in the field named by its position in that list. With
         ``cursor=CURSOR`` of the previous response, unchanged JPEGs are left out. ``size=large`` and
-        ``regions=1`` apply as for a single preview.
+        ``regions=1`` apply as for a single preview. ``shapes=0`` leaves out the lines and zones.
         """
         camera = request.query_params.get("camera")
         cameras = hub.cameras() if camera is None else [camera]
@@ -71,7 +71,11 @@ def preview_routes(hub: PreviewHub) -> list[Route]:
 
 def _style_of(request: Request) -> PreviewStyle:
     query = request.query_params
-    return PreviewStyle(large=query.get("size") == "large", regions=query.get("regions") == "1")
+    return PreviewStyle(
+        large=query.get("size") == "large",
+        regions=query.get("regions") == "1",
+        shapes=query.get("shapes") != "0",
+    )
 
 
 def _form_response(update: PreviewUpdate) -> Response:

@@ -13,6 +13,7 @@ from starlette.routing import Route
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from edgesdk.errors import PortalError
+from edgesdk.node.web.editing import MAY_EDIT
 from edgesdk.node.web.routing import application, json_response
 from edgesdk.support.web.guard import HostGuard
 from edgesdk.support.web.passwords import Passwords
@@ -61,6 +62,7 @@ class _SessionGuard:
 
     async def _refusal(self, request: HTTPConnection) -> Response | None:
         scope = request.scope
+        scope[MAY_EDIT] = False  # also with the token, which monitoring systems may hold
         if scope["path"] in _PUBLIC or is_token(bearer_token(request), self._token):
             return None
         secret = session_secret(request, _COOKIE)
@@ -77,4 +79,5 @@ class _SessionGuard:
         except PortalError as error:
             return PlainTextResponse(f"{error}\n", error.status)
         scope["user"] = user["name"]
+        scope[MAY_EDIT] = bool(user["may_edit"])
         return None

@@ -12,7 +12,7 @@ from edgesdk.node.web.access import WebAccess
 from edgesdk.node.web.app import make_app
 from edgesdk.node.web.preview import PreviewHub
 from edgesdk.support.listen import parse_listen
-from edgesdk.support.snapshot import ClusterView, HistoryView, NodeView
+from edgesdk.support.snapshot import ClusterView, HistoryView, NodeView, WatchEditing
 from edgesdk.support.web.server import HttpServer
 
 
@@ -36,6 +36,7 @@ class WebServer(PreviewServer):
 
     *access* decides which clients are admitted. The default is this process's user and root.
     Previews are rendered on demand from the latest frame, so they never block the node.
+    Without an *editor*, nothing can be saved.
     """
 
     def __init__(
@@ -46,8 +47,9 @@ class WebServer(PreviewServer):
         *,
         access: WebAccess | None = None,
         cluster: ClusterView | None = None,
+        editor: WatchEditing | None = None,
     ) -> None:
         hub = PreviewHub(view, None if cluster is None else cluster.peer_cameras)
         host = parse_listen(listen)[0]
-        app = make_app(view, hub, host, past, access=access, cluster=cluster)
+        app = make_app(view, hub, host, past, access=access, cluster=cluster, editor=editor)
         super().__init__(app, listen, hub)

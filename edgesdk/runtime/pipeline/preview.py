@@ -42,7 +42,8 @@ class _LatestResults:
 
 class LivePreview:
     """Builds the preview of one camera; *close* is called with it when it ends. One that
-    *is_small* shows a sub-stream's frames at about their own size.
+    *is_small* shows a sub-stream's frames at about their own size. *recorded_frame* returns
+    the frame to show instead while the camera is not decoded.
 
     An application's boxes remain until its next result, since skipped, held and dropped frames add
     no information. Time steps back only once, when results become frequent enough to be shown on
@@ -50,11 +51,16 @@ class LivePreview:
     """
 
     def __init__(
-        self, close: Callable[[LivePreview], None] = lambda preview: None, *, is_small: bool = False
+        self,
+        close: Callable[[LivePreview], None] = lambda preview: None,
+        *,
+        is_small: bool = False,
+        recorded_frame: Callable[[], PreviewFrame | None] = lambda: None,
     ) -> None:
         self.is_small = is_small
         self.frame: PreviewFrame | None = None
         self._close = close
+        self._recorded_frame = recorded_frame
         self._latest: dict[str, _LatestResults] = {}
         self._result_ns = -_RESULTS_EVERY_NS
         self._in_step = False
@@ -62,7 +68,7 @@ class LivePreview:
 
     def latest(self) -> PreviewFrame | None:
         self._is_fetched = True
-        return self.frame
+        return self._recorded_frame() or self.frame
 
     def close(self) -> None:
         self._close(self)
@@ -143,9 +149,16 @@ class Previews:
         self._lock = threading.Lock()
         self._previews: dict[str, set[LivePreview]] = {}
 
-    def open(self, camera: str, *, small: bool = False) -> LivePreview:
-        """Opens a preview of *camera*."""
-        preview = LivePreview(partial(self._forget, camera), is_small=small)
+    def open(
+        self,
+        camera: str,
+        *,
+        small: bool = False,
+        recorded_frame: Callable[[], PreviewFrame | None] = lambda: None,
+    ) -> LivePreview:
+        """Opens a preview of *camera*; see :class:`LivePreview`."""
+        close = partial(self._forget, camera)
+        preview = LivePreview(close, is_small=small, recorded_frame=recorded_frame)
         with self._lock:
             self._previews.setdefault(camera, set()).add(preview)
             self._announce(camera)

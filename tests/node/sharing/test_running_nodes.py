@@ -288,3 +288,26 @@ def test_a_revoked_owner_stops_and_a_dead_camera_is_reported_everywhere(nodes):
     nodes.camera.is_on = False
     for name in "bc":
         wait_for(lambda name=name: "camera door: no node runs it" in nodes.warnings(name))
+
+
+def test_a_save_on_any_listed_node_reaches_all_with_the_notification_rules(nodes):
+    rule = 'notifications.phone.url = "http://phone.invalid/"\nnotifications.phone.zones = ["x"]\n'
+    nodes.write("a", nodes.door() + rule, is_editor=True)
+    for name in "bc":
+        nodes.write(name)
+    for name in "abc":
+        nodes.start(name)
+    wait_for(lambda: nodes.view("b"), "the entry")
+    assert nodes.running["b"].node.config.notifications["phone"].cameras == ("door",)
+
+    revision = nodes.get("b", "/cameras/door/watch").json()["revision"]
+    edit = {"revision": revision, "params": {"lines": {"gate": [[0.5, 0], [0.5, 1]]}}}
+    with pytest.raises(PeerError, match="does not share"):
+        nodes.ask("c", "a", "camera.watch", {"camera": "door", "edit": edit})
+    url = f"{nodes.running['b'].url}/cameras/door/watch"
+    httpx.put(url, json=edit, timeout=PATIENCE).raise_for_status()
+    assert "gate" in (nodes.folder / "a.toml").read_text()
+    wait_for(lambda: "gate" in nodes.view("b").watch[1].get("lines", ()), "the edit")
+
+    nodes.running["a"].close()
+    assert "on node a" in nodes.get("b", "/cameras/door/watch").json()["refusal"]

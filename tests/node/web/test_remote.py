@@ -173,5 +173,5 @@ def test_wrong_settings_name_the_remedy(tmp_path, web, words):
 def test_accounts_need_a_node_and_a_known_format(tmp_path, in_process):
     code, _, errors = in_process("account", "anna", "--state", "state")
     assert (code, "start the node with remote" in errors) == (2, True)
-    NodeAccounts(tmp_path)._database.read.execute("PRAGMA user_version = 2")
-    assert "format version 2" in in_process("account", "--state", tmp_path)[2]
+    NodeAccounts(tmp_path)._database.read.execute("PRAGMA user_version = 3")
+    assert "format version 3" in in_process("account", "--state", tmp_path)[2]

@@ -53,11 +53,3 @@ def test_the_arrow_of_a_line_points_to_its_right():
     assert middle == [0.5, 0.5]
     assert tip[0] < 0.5
     assert tip[1] == pytest.approx(0.5)
-
-
-def test_a_third_click_begins_another_line_but_adds_a_corner_to_a_zone():
-    two = "[[0, 0], [1, 1]]"
-    assert script(f"[withPoint('line', {two}, [0.5, 0]), withPoint('zone', {two}, [0.5, 0])]") == [
-        [[0.5, 0]],
-        [[0, 0], [1, 1], [0.5, 0]],
-    ]

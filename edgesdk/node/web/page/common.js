@@ -1,7 +1,7 @@
 // What all pages of the node's web UI share: requests, navigation and small DOM helpers.
 
 const TIMEOUT_MS = 10000;
-const PAGES = [["/", "Live"], ["/events", "Events"], ["/past", "Recordings"], ["/cluster", "Cluster"]];
+const PAGES = [["/", "Live"], ["/counts", "Counts"], ["/events", "Events"], ["/past", "Recordings"], ["/cluster", "Cluster"]];
 const TONES = { streaming: "good", delivering: "good", stalled: "warn", reconnecting: "warn", retrying: "warn", failed: "bad" };
 
 export function element(tag, className, text) {

@@ -55,9 +55,10 @@ export function showAllCameras(imageOf) {
  * @param {string} camera
  * @param {HTMLImageElement} image
  * @param {boolean} drawsRegions
+ * @param {boolean} drawsShapes
  */
-export function openCamera(camera, image, drawsRegions) {
-  const query = { camera, size: "large", regions: drawsRegions ? "1" : "0" };
+export function openCamera(camera, image, drawsRegions, drawsShapes) {
+  const query = { camera, size: "large", regions: drawsRegions ? "1" : "0", shapes: drawsShapes ? "1" : "0" };
   foreground = { query, imageOf: () => image };
   restart();
 }

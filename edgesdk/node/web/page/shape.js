@@ -15,11 +15,6 @@ export function drawnAt(x, y, box, reach = 0.015) {
   return pointAt(x, y, box).map(atBorder);
 }
 
-/** The points after a click: a line begins anew after its second one, a zone gets a corner. */
-export function withPoint(kind, points, point) {
-  return kind === "line" && points.length === 2 ? [point] : [...points, point];
-}
-
 /** The index of the point within reach of another, or -1; reach is a fraction of the image width. */
 export function nearest(points, [x, y], aspect, reach = 0.02) {
   const distances = points.map(([px, py]) => Math.hypot(px - x, (py - y) / aspect));
@@ -65,20 +60,6 @@ export function freeName(stem, names) {
   let name = stem;
   for (let number = 2; names.includes(name); number += 1) name = `${stem}${number}`;
   return name;
-}
-
-/** Why watch would reject the name for a shape of this kind; empty if it is fine. */
-export function nameProblem(kind, name, params) {
-  const other = kind === "line" ? "zone" : "line";
-  if (name === "") return `Enter a name for the ${kind}.`;
-  if (name === "tracks" || name === "objects") return `The name ${name} is reserved. Enter another.`;
-  return Object.hasOwn(params[`${other}s`] ?? {}, name) ? `A ${other} has this name. Enter another.` : "";
-}
-
-/** The params of watch with the shape added, or in place of one with its name. */
-export function withShape(params, kind, name, points) {
-  const rounded = points.map((point) => point.map((value) => Number(value.toFixed(3))));
-  return { ...params, [`${kind}s`]: { ...params[`${kind}s`], [name]: rounded } };
 }
 
 /** The table of node.toml that runs watch with these params on the camera. */

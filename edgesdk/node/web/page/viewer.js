@@ -1,208 +1,301 @@
-// One camera, large, and lines and zones drawn over it by mouse, finger or keyboard.
+// One camera, large, with the editor of its lines, zones, ignored areas, classes and score.
 
+import { element, readJson } from "/common.js";
 import { closeCamera, openCamera } from "/live_images.js";
-import { arrow, code, drawnAt, freeName, least, nameProblem, nearest, pointAt, watchTable, withPoint, withShape } from "/shape.js";
+import { code, freeName, watchTable } from "/shape.js";
+import { ShapeBoard } from "/shape_board.js";
+import { changedParams, draftOf, isComplete, isCounter, isLine, nounOf, problemOf, withChanges } from "/watch_draft.js";
 
-const viewer = document.getElementById("viewer");
-const image = viewer.querySelector("img");
-const board = viewer.querySelector("svg");
-const frame = viewer.querySelector(".frame");
-const hint = viewer.querySelector(".hint");
-const output = viewer.querySelector("output");
-const tools = [...viewer.querySelectorAll("[data-kind]")];
-const [turn, undo, snippets] = ["turn", "undo", "snippets"].map((name) => viewer.querySelector(`.${name}`));
-const nameInput = viewer.querySelector("input");
-const toml = viewer.querySelector("pre");
-const copyButtons = [...viewer.querySelectorAll(".copy")];
+/** @typedef {import("/watch_draft.js").Params} Params */
+/** @typedef {import("/watch_draft.js").Shape} Shape */
 
-const hints = {
+/**
+ * @typedef {object} Session The editing of one camera. It outlives the dialog while it has changes.
+ * @property {string} camera
+ * @property {string} app
+ * @property {boolean} hasWatch Whether the node runs that application.
+ * @property {Params} params As saved.
+ * @property {string} revision
+ * @property {string} refusal Why the node cannot save.
+ * @property {string} outcome Of the last attempt to save.
+ * @property {boolean} isSaving
+ * @property {import("/watch_draft.js").Draft} draft
+ */
+
+const SAVE_TIMEOUT_MS = 180000; // a new class may need another model
+/** @type {Record<string, string>} */
+const DRAWING_HINTS = {
   line: "Drag to draw the counting line. The arrow shows the direction that counts as in.",
-  zone: "Click the corners of the zone. Drag one to move it.",
+  zone: "Click or tap the corners of the zone, on the ground. Then choose Done.",
+  area: "Click or tap the corners of the area to ignore. Then choose Done.",
 };
-const steps = { ArrowLeft: [-1, 0], ArrowRight: [1, 0], ArrowUp: [0, -1], ArrowDown: [0, 1] };
 
-let aspect = 16 / 9;
-let cameraName = "";
-let watch = null; // the camera's application: its name, its params, and whether the node runs it
-let copiedParams = null;
-let kind = "";
-let points = [];
-let cursor = null; // where the keyboard is
-let dragged = -1;
+const viewer = /** @type {HTMLDialogElement} */ (document.getElementById("viewer"));
+const part = (/** @type {string} */ selector) => /** @type {HTMLElement} */ (viewer.querySelector(selector));
+const button = (/** @type {string} */ name) => /** @type {HTMLButtonElement} */ (part(`button.${name}`));
+const input = (/** @type {string} */ name) => /** @type {HTMLInputElement} */ (part(`[name=${name}]`));
+const image = /** @type {HTMLImageElement} */ (part("img"));
+const snippets = /** @type {HTMLDetailsElement} */ (part("details"));
+const boardElement = /** @type {SVGSVGElement} */ (viewer.querySelector("svg"));
+const tools = [...viewer.querySelectorAll("[data-key]")];
+const board = new ShapeBoard(boardElement, onEdit);
 
-function svg(tag, className, attributes) {
-  const made = document.createElementNS(board.namespaceURI, tag);
-  made.setAttribute("class", className);
-  for (const [name, value] of Object.entries(attributes)) made.setAttribute(name, value);
-  return made;
-}
+/** @type {Map<string, Session>} */
+const sessions = new Map();
+/** @type {Session} */
+let session;
+let imageStyle = "";
 
-/** A white line on a wider dark one, visible on any background. */
-function stroke(tag, className, attributes) {
-  return ["under", "over"].map((layer) => svg(tag, `${className} ${layer}`, attributes));
-}
+const changes = () => changedParams(session.draft, session.params);
+const hasChanges = () => Object.keys(changes()).length > 0;
+const watchPath = (/** @type {Session} */ { camera }) => `/cameras/${encodeURIComponent(camera)}/watch`;
 
-function show() {
-  const place = ([x, y]) => [x * 1000 * aspect, y * 1000];
-  const path = (some) => some.map((point) => place(point).join(",")).join(" ");
-  const parts = [];
-  if (points.length > 1) {
-    parts.push(...stroke(kind === "line" ? "polyline" : "polygon", "shape", { points: path(points) }));
-  }
-  if (kind === "line" && points.length === 2) {
-    parts.push(...stroke("polyline", "arrow", { points: path(arrow(points, aspect)), "marker-end": "url(#tip)" }));
-  }
-  for (const point of points) {
-    const [cx, cy] = place(point);
-    parts.push(svg("circle", "corner", { cx, cy, r: 9 }));
-  }
-  if (cursor) {
-    const [x, y] = place(cursor);
-    parts.push(...stroke("path", "cursor", { d: `M${x - 24},${y}h48M${x},${y - 24}v48` }));
-  }
-  board.querySelector("g").replaceChildren(...parts);
-  board.classList.toggle("drawing", kind !== "");
-  board.tabIndex = kind ? 0 : -1;
-  for (const tool of tools) tool.setAttribute("aria-pressed", String(tool.dataset.kind === kind));
-  const text = code(kind, points);
-  if (output.value !== text) output.value = text;
-  hint.textContent = hints[kind] || "";
-  hint.hidden = text !== "" || !kind;
-  snippets.hidden = nameInput.parentElement.hidden = text === "";
-  if (text) showToml();
-  turn.hidden = kind !== "line" || text === "";
-  undo.hidden = points.length === 0;
-  for (const button of copyButtons) button.textContent = "Copy";
-}
-
-function showToml() {
-  const name = nameInput.value.trim();
-  const problem = nameProblem(kind, name, watch.params);
-  const action = watch.exists ? "In node.toml, replace these lines" : "Add these lines to node.toml";
-  viewer.querySelector(".how").textContent = problem || `${action}, then reload or restart the node.`;
-  toml.hidden = toml.nextElementSibling.hidden = problem !== "";
-  toml.textContent = watchTable(watch.app, cameraName, withShape(watch.params, kind, name, points));
-}
-
-function choose(tool) {
-  kind = kind === tool.dataset.kind ? "" : tool.dataset.kind;
-  points = [];
-  cursor = null;
-  // The next shape is offered together with the copied one, so that several need only one reload.
-  if (copiedParams) watch = { ...watch, exists: true, params: copiedParams };
-  nameInput.value = freeName(kind, Object.keys({ ...watch.params.zones, ...watch.params.lines }));
-  show();
-}
-
-const pointOf = (event) => drawnAt(event.clientX, event.clientY, board.getBoundingClientRect());
-
-board.addEventListener("pointerdown", (event) => {
-  if (!kind || event.button !== 0) return;
-  cursor = null;
-  const point = pointOf(event);
-  dragged = nearest(points, point, aspect);
-  if (dragged < 0) {
-    points = withPoint(kind, points, point);
-    dragged = points.length - 1;
-  }
-  board.setPointerCapture(event.pointerId);
-  show();
-});
-
-board.addEventListener("pointermove", (event) => {
-  if (dragged < 0) return;
-  const point = pointOf(event);
-  // A line is drawn in one go: its second end follows as soon as the pointer leaves the first.
-  if (kind === "line" && points.length === 1) {
-    if (nearest(points, point, aspect) === 0) return;
-    points = [...points, point];
-    dragged = 1;
-  }
-  points = points.map((old, index) => (index === dragged ? point : old));
-  show();
-});
-
-for (const end of ["pointerup", "pointercancel"]) {
-  board.addEventListener(end, () => { dragged = -1; });
-}
-
-board.addEventListener("keydown", (event) => {
-  if (!kind) return;
-  if (event.key in steps) {
-    const size = event.shiftKey ? 0.05 : 0.01;
-    const [x, y] = cursor || [0.5, 0.5];
-    const [right, down] = steps[event.key];
-    cursor = pointAt(x + right * size, y + down * size, { left: 0, top: 0, width: 1, height: 1 });
-  } else if (event.key === "Enter" || event.key === " ") {
-    cursor = cursor || [0.5, 0.5];
-    points = withPoint(kind, points, cursor);
-  } else if (event.key === "Backspace" || event.key === "Delete") {
-    points = points.slice(0, -1);
-  } else {
-    return;
-  }
-  event.preventDefault();
-  show();
-});
-
-board.addEventListener("focus", () => {
-  if (kind && board.matches(":focus-visible")) {
-    cursor = cursor || [0.5, 0.5];
-    show();
-  }
-});
-
-for (const tool of tools) tool.addEventListener("click", () => choose(tool));
-turn.addEventListener("click", () => { points = [...points].reverse(); show(); });
-undo.addEventListener("click", () => {
-  points = points.length > least[kind] ? points.slice(0, -1) : [];
-  show();
-});
-nameInput.addEventListener("input", show);
-for (const button of copyButtons) {
-  button.addEventListener("click", async () => {
-    const snippet = button.previousElementSibling;
-    if (snippet === toml) copiedParams = withShape(watch.params, kind, nameInput.value.trim(), points);
-    try {
-      await navigator.clipboard.writeText(snippet.textContent);
-      button.textContent = "Copied";
-    } catch { // not allowed: leave it selected, to be copied by hand
-      getSelection().selectAllChildren(snippet);
-    }
-  });
-}
-const regions = viewer.querySelector(".regions");
-const showsRegions = () => regions.getAttribute("aria-pressed") === "true";
-regions.addEventListener("click", () => {
-  regions.setAttribute("aria-pressed", String(!showsRegions()));
-  openCamera(cameraName, image, showsRegions());
-});
-viewer.querySelector(".close").addEventListener("click", () => viewer.close());
-viewer.addEventListener("click", (event) => { if (event.target === viewer) viewer.close(); });
-viewer.addEventListener("close", () => {
-  closeCamera(image);
-  history.replaceState(null, "", location.pathname);
-});
-
-/** Opens the live view of a camera, given the response of `/cameras`. */
+/**
+ * Opens the live view of a camera.
+ * @param {string} name
+ * @param {{cameras: Record<string, any>}} status The response of /cameras.
+ */
 export function open(name, status) {
   if (viewer.open) return;
   const { camera } = status.cameras[name];
   const apps = Object.values(status.cameras).flatMap((entry) => Object.keys(entry.applications));
-  const [app, params] = camera.watch ?? [freeName(name, apps), { classes: ["person"] }];
-  cameraName = name;
-  copiedParams = null;
-  watch = { app, params, exists: Boolean(camera.watch) };
-  aspect = camera.width && camera.height ? camera.width / camera.height : 16 / 9;
-  frame.style.setProperty("--aspect", aspect);
-  board.setAttribute("viewBox", `0 0 ${1000 * aspect} 1000`);
-  viewer.querySelector("h2").textContent = camera.title || name;
+  const [cameraName, node] = name.split("@");
+  const [app, params] = camera.watch ?? [freeName(cameraName, apps), { classes: ["person"] }];
+  const refusal = node ? `this camera belongs to node ${node}; use the web UI there` : "";
+  const fresh = { camera: name, app, hasWatch: Boolean(camera.watch), params, revision: "", refusal };
+  session = sessions.get(name) ?? { ...fresh, outcome: "", isSaving: false, draft: draftOf(params) };
+
+  const aspect = camera.width && camera.height ? camera.width / camera.height : 16 / 9;
+  part(".frame").style.setProperty("--aspect", String(aspect));
+  part("h2").textContent = camera.title || name;
   image.alt = `live view of ${camera.title || name}`;
-  openCamera(name, image, showsRegions());
-  kind = "";
-  points = [];
-  cursor = null;
-  show();
+  snippets.open = false;
   history.replaceState(null, "", `#camera=${encodeURIComponent(name)}`);
   viewer.showModal();
+  showDraft();
+  if (!node && !sessions.has(name)) loadSettings(session);
 }
+
+/**
+ * Reads the revision, and the parameters as the node that would save them has them.
+ * @param {Session} target
+ */
+async function loadSettings(target) {
+  try {
+    const settings = await readJson(watchPath(target));
+    target.refusal = settings.refusal;
+    if (settings.app) adopt(target, settings);
+  } catch (error) {
+    target.refusal = /** @type {Error} */ (error).message;
+  }
+  if (target === session) show();
+}
+
+/**
+ * Takes the node's settings. The draft starts again from them if they are not those that it knows.
+ * @param {Session} target
+ * @param {{app: string, params: Params, revision: string}} settings
+ */
+function adopt(target, settings) {
+  const differences = changedParams(draftOf(settings.params), target.params);
+  target.params = withChanges(target.params, differences);
+  target.app = settings.app;
+  target.revision = settings.revision;
+  if (Object.keys(differences).length > 0) {
+    target.draft = draftOf(target.params);
+    if (target === session) showDraft();
+  }
+}
+
+async function save() {
+  const target = session;
+  board.select(null);
+  target.isSaving = true;
+  const body = JSON.stringify({ revision: target.revision, params: changes() });
+  show();
+  try {
+    const headers = { "Content-Type": "application/json" };
+    const signal = AbortSignal.timeout(SAVE_TIMEOUT_MS);
+    const settings = await readJson(watchPath(target), { method: "PUT", headers, body, signal });
+    adopt(target, settings);
+    sessions.delete(target.camera);
+    target.refusal = settings.refusal;
+    target.outcome = ["Saved.", ...settings.warnings].join(" ");
+  } catch (error) {
+    target.outcome = `Not saved: ${/** @type {Error} */ (error).message}`;
+    snippets.open = true;
+  }
+  target.isSaving = false;
+  show();
+}
+
+function discard() {
+  session.draft = draftOf(session.params);
+  session.outcome = "";
+  showDraft();
+  if (!session.camera.includes("@")) loadSettings(session);
+}
+
+function onEdit() {
+  if (hasChanges()) session.outcome = "";
+  show();
+}
+
+/** Fills in all controls from a new draft. */
+function showDraft() {
+  board.select(null);
+  board.shapes = session.draft.shapes;
+  input("classes").value = session.draft.classes;
+  input("score").value = session.draft.score;
+  show();
+}
+
+function show() {
+  if (!viewer.open) return;
+  const isEditing = board.selected !== null || hasChanges();
+  showImage(isEditing);
+  board.labelsCounters = isEditing;
+  board.render();
+  showShapeList();
+  showSelection(board.selected);
+  showSaving();
+  showSnippets(board.selected);
+  for (const tool of tools) {
+    const isActive = board.isDrawing && tool.getAttribute("data-key") === board.selected?.key;
+    tool.setAttribute("aria-pressed", String(isActive));
+  }
+  for (const selector of [".frame", ".editor"]) part(selector).inert = session.isSaving;
+}
+
+/**
+ * The node draws the saved shapes with their counts, which would be in the way of edited ones.
+ * @param {boolean} isEditing
+ */
+function showImage(isEditing) {
+  const drawsRegions = button("regions").getAttribute("aria-pressed") === "true";
+  const style = `${session.camera} ${drawsRegions} ${isEditing}`;
+  if (style !== imageStyle) openCamera(session.camera, image, drawsRegions, !isEditing);
+  imageStyle = style;
+}
+
+function showShapeList() {
+  const list = part(".shapes");
+  // Buttons are reused, so that the keyboard's focus stays.
+  while (list.children.length > board.shapes.length) list.lastElementChild?.remove();
+  for (const [index, shape] of board.shapes.entries()) {
+    const chip = list.children[index] ?? list.appendChild(element("button"));
+    chip.className = shape.key;
+    chip.textContent = shape.name.trim() || nounOf(shape);
+    chip.setAttribute("aria-pressed", String(shape === board.selected));
+  }
+}
+
+/** @param {Shape | null} shape */
+function showSelection(shape) {
+  part(".selection").hidden = shape === null;
+  if (shape === null) {
+    part(".hint").textContent = board.shapes.length > 0 ? "Select a shape to move, rename or delete it." : "";
+    return;
+  }
+
+  part(".hint").textContent = board.isDrawing ? DRAWING_HINTS[nounOf(shape)] : "Drag a corner, or the whole shape.";
+  if (input("name").value !== shape.name) input("name").value = shape.name;
+  input("motion").checked = shape.key === "ignore_motion";
+  part(".motion").hidden = isCounter(shape);
+  button("turn").hidden = !isLine(shape) || !isComplete(shape);
+  button("undo").hidden = !board.isDrawing || shape.points.length === 0;
+}
+
+function showSaving() {
+  const problem = problemOf(session.draft);
+  const isChanged = hasChanges();
+  let message = session.outcome || (isChanged ? "Unsaved changes." : "");
+  if (isChanged && session.refusal && !session.outcome) {
+    message = `Cannot be saved here: ${session.refusal}.`;
+    snippets.open = true;
+  }
+  if (problem && !board.isDrawing) message = problem;
+  part(".outcome").textContent = session.isSaving ? "Saving…" : message;
+  button("save").disabled = !isChanged || problem !== "" || session.revision === "";
+  button("discard").disabled = !isChanged;
+}
+
+/** @param {Shape | null} shape */
+function showSnippets(shape) {
+  const action = session.hasWatch ? "In node.toml, replace these lines" : "Add these lines to node.toml";
+  part(".how").textContent = `${action}, then reload or restart the node.`;
+  part("pre").textContent = watchTable(session.app, session.camera.split("@")[0], withChanges(session.params, changes()));
+
+  const python = shape && isCounter(shape) ? code(nounOf(shape), shape.points) : "";
+  part("output").textContent = python;
+  for (const line of viewer.querySelectorAll(".python")) line.toggleAttribute("hidden", python === "");
+  for (const copyButton of viewer.querySelectorAll(".copy")) copyButton.textContent = "Copy";
+}
+
+/**
+ * Registers an action, after which everything is shown again.
+ * @param {Element} target
+ * @param {string} eventType
+ * @param {(event: Event) => void} action
+ */
+function on(target, eventType, action) {
+  target.addEventListener(eventType, (event) => {
+    action(event);
+    onEdit();
+  });
+}
+
+for (const tool of tools) {
+  on(tool, "click", () => {
+    const wasActive = tool.getAttribute("aria-pressed") === "true";
+    board.select(null);
+    if (wasActive || session.isSaving) return;
+    const shape = /** @type {Shape} */ ({ key: tool.getAttribute("data-key"), name: "", points: [] });
+    shape.name = freeName(nounOf(shape), board.shapes.map((other) => other.name));
+    board.beginDrawing(shape);
+    boardElement.focus({ preventScroll: true });
+  });
+}
+on(part(".shapes"), "click", (event) => {
+  const shape = board.shapes[[...part(".shapes").children].indexOf(/** @type {Element} */ (event.target))];
+  if (shape && shape !== board.selected) board.select(shape);
+});
+on(input("name"), "input", () => Object.assign(board.selected ?? {}, { name: input("name").value }));
+on(input("motion"), "change", () => Object.assign(board.selected ?? {}, { key: input("motion").checked ? "ignore_motion" : "ignore" }));
+on(input("classes"), "input", () => Object.assign(session.draft, { classes: input("classes").value }));
+on(input("score"), "input", () => Object.assign(session.draft, { score: input("score").value }));
+on(button("turn"), "click", () => board.selected?.points.reverse());
+on(button("undo"), "click", () => board.selected?.points.pop());
+on(button("delete"), "click", () => board.remove());
+on(button("done"), "click", () => board.select(null));
+on(button("regions"), "click", () => {
+  const wasPressed = button("regions").getAttribute("aria-pressed") === "true";
+  button("regions").setAttribute("aria-pressed", String(!wasPressed));
+});
+button("save").addEventListener("click", save);
+button("discard").addEventListener("click", discard);
+button("close").addEventListener("click", () => viewer.close());
+
+for (const copyButton of viewer.querySelectorAll(".copy")) {
+  copyButton.addEventListener("click", async () => {
+    const snippet = /** @type {Element} */ (copyButton.previousElementSibling);
+    try {
+      await navigator.clipboard.writeText(snippet.textContent ?? "");
+      copyButton.textContent = "Copied";
+    } catch {
+      getSelection()?.selectAllChildren(snippet); // the browser does not allow it, so the user copies
+    }
+  });
+}
+
+viewer.addEventListener("pointerdown", (event) => {
+  if (event.target === viewer) viewer.close();
+});
+viewer.addEventListener("close", () => {
+  board.select(null);
+  if (hasChanges()) sessions.set(session.camera, session);
+  else sessions.delete(session.camera);
+  imageStyle = "";
+  closeCamera(image);
+  history.replaceState(null, "", location.pathname);
+});

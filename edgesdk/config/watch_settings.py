@@ -1,0 +1,128 @@
+"""Defines the parameters of ``watch`` that the web UI may change, and writes them into TOML."""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from collections.abc import Mapping, MutableMapping
+from typing import Annotated, Any
+
+import msgspec
+import tomlkit
+from msgspec import UNSET, Meta, UnsetType
+from tomlkit.items import InlineTable
+
+from edgesdk.errors import ConfigError, UsageError
+from edgesdk.support.model_references import is_path
+from edgesdk.support.toml import loads
+
+_MAX_SHAPES = 64  # of each kind
+_MAX_POINTS = 200
+_MAX_CLASSES = 100
+_SHAPE_KEYS = ("zones", "lines", "ignore", "ignore_motion")
+_EDITABLE_KEYS = ("classes", "score", *_SHAPE_KEYS)
+# Classes become part of a model's reference, so none may make that look like a path or an address.
+_CLASS_NAME = re.compile(r"\w[\w '&().+-]*")
+
+_Name = Annotated[str, Meta(pattern=r"^[^\x00-\x1f\x7f]{1,64}\Z")]
+_Fraction = Annotated[float, Meta(ge=0, le=1)]
+_Points = Annotated[list[tuple[_Fraction, _Fraction]], Meta(min_length=2, max_length=_MAX_POINTS)]
+_Shapes = Annotated[dict[_Name, _Points], Meta(max_length=_MAX_SHAPES)]
+
+
+class WatchParams(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """Holds new values of parameters. One that is left out stays as it is. A *score* of null
+    selects the model's."""
+
+    classes: Annotated[list[_Name], Meta(min_length=1, max_length=_MAX_CLASSES)] | UnsetType = UNSET
+    score: Annotated[float, Meta(gt=0, le=1)] | UnsetType | None = UNSET
+    zones: _Shapes | UnsetType = UNSET
+    lines: _Shapes | UnsetType = UNSET
+    ignore: _Shapes | UnsetType = UNSET
+    ignore_motion: _Shapes | UnsetType = UNSET
+
+
+class WatchEdit(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """Requests new *params*, unless the camera's have changed since their *revision* was read."""
+
+    revision: Annotated[str, Meta(max_length=64)]
+    params: WatchParams
+
+
+class WatchSettings(msgspec.Struct, frozen=True, kw_only=True):
+    """Holds the editable *params* of a camera's application *app*, which is empty if it has none.
+
+    *refusal* explains why they cannot be saved. *warnings* are about the last edit.
+    """
+
+    app: str = ""
+    params: dict[str, Any] = {}
+    revision: str = ""
+    refusal: str = ""
+    warnings: list[str] = []
+
+
+def settings_of(app: str, params: Mapping[str, Any]) -> WatchSettings:
+    editable = {key: params[key] for key in _EDITABLE_KEYS if key in params}
+    revision = hashlib.sha256(repr((app, editable)).encode()).hexdigest()[:16]
+    return WatchSettings(app=app, params=editable, revision=revision)
+
+
+def edited_params(params: Mapping[str, Any], edit: WatchParams) -> dict[str, Any]:
+    """Returns *params* with the values of *edit*. Raises UsageError."""
+    for name in () if edit.classes is UNSET else edit.classes:
+        is_plain = _CLASS_NAME.fullmatch(name) is not None and not is_path(name.partition("@")[0])
+        if not is_plain and name not in params.get("classes", ()):
+            raise UsageError(f"{name!r} is not a class; expected a name such as person or car")
+
+    edited = dict(params)
+    for key, value in msgspec.json.decode(msgspec.json.encode(edit)).items():
+        if value:
+            edited[key] = value
+        elif edited.get(key):
+            del edited[key]
+    return edited
+
+
+def write_params(document: Any, app: str, params: Mapping[str, Any]) -> None:
+    """Makes *params* those of ``[apps.APP]`` in the tomlkit *document*. Values that stay the same
+    keep their form and their comments."""
+    _update(document["apps"][app], "params", params)
+
+
+def _update(parent: Any, key: str, value: Any) -> None:
+    old = parent.get(key)
+    if old is not None and _plain(old) == value:
+        return
+    if not isinstance(value, Mapping):
+        parent[key] = value
+    elif isinstance(old, MutableMapping) and not isinstance(old, InlineTable):
+        # Additions come first, because a table that is only implied ends with its last key.
+        for inner_key, inner_value in value.items():
+            _update(old, inner_key, inner_value)
+        for inner_key in old.keys() - value.keys():
+            del old[inner_key]
+    else:
+        parent[key] = tomlkit.value(_inline(value))
+
+
+def _plain(item: Any) -> Any:
+    return item.unwrap() if hasattr(item, "unwrap") else item
+
+
+def _inline(value: Any) -> str:
+    """Returns *value* as TOML on one line."""
+    if not isinstance(value, Mapping):
+        return str(tomlkit.item(value).as_string())
+    entries = [f"{tomlkit.key(key).as_string()} = {_inline(item)}" for key, item in value.items()]
+    return f"{{ {', '.join(entries)} }}" if entries else "{}"
+
+
+def check_only_params_differ(before: str, after: str, app: str, params: Mapping[str, Any]) -> None:
+    """Raises ConfigError unless the TOML *after* is *before* with these *params* for *app*."""
+    expected = loads(before)
+    expected["apps"][app]["params"] = params
+    actual = loads(after)
+    actual["apps"][app].setdefault("params", {})
+    if actual != expected:
+        raise ConfigError(f"the layout of [apps.{app}] prevents an automatic edit")

@@ -1,0 +1,209 @@
+"""Saves the web UI's edits of ``watch`` in the configuration file, and reloads the node.
+
+The settings of a shared camera are in the file of the cluster's editor, so requests go there.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping
+from functools import partial
+from typing import TYPE_CHECKING, Annotated, Any
+
+import msgspec
+from msgspec.structs import replace
+
+from edgesdk.config.editing import check_editable, edit_config, replace_config
+from edgesdk.config.watch_settings import (
+    WatchEdit,
+    WatchSettings,
+    check_only_params_differ,
+    edited_params,
+    settings_of,
+    write_params,
+)
+from edgesdk.errors import ConfigError, EdgeError, UsageError
+from edgesdk.runtime.loader import load_application
+from edgesdk.runtime.node_views import watch_of
+from edgesdk.runtime.service import NodeService
+from edgesdk.support.node_requests import LONG_REQUEST_S, NodeRequest
+from edgesdk.support.verbs import Verb
+
+if TYPE_CHECKING:
+    from edgesdk.cluster.member import Member
+    from edgesdk.node.config_source import ConfigSource
+    from edgesdk.runtime.agent import Agent
+
+log = logging.getLogger(__name__)
+
+_PEER_REQUEST_BYTES = 256 << 10
+
+
+class _PeerRequest(msgspec.Struct, frozen=True):
+    """Asks for the settings of *camera*, after applying the *edit* of *account*, if any."""
+
+    camera: Annotated[str, msgspec.Meta(max_length=64)]
+    edit: WatchEdit | None = None
+    account: Annotated[str, msgspec.Meta(pattern=r"^[^\x00-\x1f]{0,100}\Z")] = ""
+
+
+_READ = NodeRequest[_PeerRequest, WatchSettings]("camera.watch", WatchSettings, timeout_s=5.0)
+_SAVE = NodeRequest[_PeerRequest, WatchSettings](_READ.verb, WatchSettings, LONG_REQUEST_S)
+
+
+class WatchEditor(NodeService):
+    """Implements :class:`~edgesdk.support.snapshot.WatchEditing` for *agent*. Thread-safe."""
+
+    def __init__(self, agent: Agent, source: ConfigSource, member: Member | None) -> None:
+        self._agent = agent
+        self._source = source
+        self._member = member
+
+    def start(self) -> None:
+        """Does nothing: it works on demand."""
+
+    def reload(self) -> None:
+        """Does nothing: it has no settings."""
+
+    def close(self) -> None:
+        """Does nothing: it holds no resources."""
+
+    def verbs(self) -> Mapping[str, Verb]:
+        verb = Verb(
+            self._answer_peer, for_nodes=True, max_bytes=_PEER_REQUEST_BYTES, with_caller=True
+        )
+        return {_READ.verb: verb}
+
+    def settings(self, camera: str) -> WatchSettings:
+        if not self._is_edited_elsewhere(camera):
+            return self._own_settings(camera)
+        try:
+            return self._ask_editor(_READ, _PeerRequest(camera))
+        except EdgeError as error:
+            return replace(self._own_settings(camera), refusal=str(error))
+
+    def save(self, camera: str, request: bytes, account: str) -> WatchSettings:
+        try:
+            edit = msgspec.json.decode(request, type=WatchEdit)
+        except (msgspec.MsgspecError, ValueError, RecursionError) as error:
+            raise UsageError(f"invalid request: {error}") from None
+        if not self._is_edited_elsewhere(camera):
+            return self._save(camera, edit, account)
+
+        settings = self._ask_editor(_SAVE, _PeerRequest(camera, edit, account))
+        log.info("%s edited the shared camera %s", account, camera)
+        return settings
+
+    def _is_edited_elsewhere(self, camera: str) -> bool:
+        """Raises UsageError for an unknown camera."""
+        config = self._agent.node.config
+        if camera not in config.cameras:
+            raise UsageError(f"this node has no camera {camera[:80]!r}; use its own node's web UI")
+        return bool(config.cameras[camera].nodes) and config.effective_authority is None
+
+    def _ask_editor(
+        self, request: NodeRequest[_PeerRequest, WatchSettings], body: _PeerRequest
+    ) -> WatchSettings:
+        entries = self._source.entries
+        if self._member is None or entries is None or entries.latest is None:
+            raise EdgeError(
+                "the camera is shared, and no node passes edits on: set [cluster] authority on one "
+                "node, or edit the file of each"
+            )
+        editor = entries.latest.signed.index().editor
+        try:
+            return self._member.peer_requests.ask(editor, request, body)
+        except EdgeError as error:
+            raise EdgeError(f"the camera's settings are on node {editor}: {error}") from None
+
+    def _answer_peer(self, request: tuple[str, Any]) -> WatchSettings:
+        caller, body = request
+        try:
+            asked = msgspec.convert(body, _PeerRequest)
+        except msgspec.ValidationError as error:
+            raise UsageError(f"invalid request: {error}") from None
+
+        config = self._agent.node.config
+        camera = config.cameras.get(asked.camera)
+        if camera is None or caller not in camera.nodes or config.effective_authority is None:
+            raise UsageError(f"this node does not share such a camera with {caller or 'you'}")
+        if asked.edit is None:
+            return self._own_settings(asked.camera)
+        return self._save(asked.camera, asked.edit, f"{asked.account} on node {caller}")
+
+    def _own_settings(self, camera: str) -> WatchSettings:
+        watch = watch_of(self._agent.node, camera)
+        if watch is None:
+            return WatchSettings(refusal="no watch application runs on this camera alone")
+        return replace(settings_of(*watch), refusal=self._file_refusal())
+
+    def _file_refusal(self) -> str:
+        """Returns why the file cannot be edited; empty if it can."""
+        source = self._source
+        if source.file is None or source.applied_content is None or not self._agent.standing:
+            return "this node does not run as an agent of a configuration file"
+        if source.content() != source.applied_content:
+            return f"{source.file} has changed on disk; reload or restart the node first"
+        try:
+            check_editable(source.file)
+        except ConfigError as error:
+            return str(error)
+        return ""
+
+    def _save(self, camera: str, edit: WatchEdit, account: str) -> WatchSettings:
+        with self._source.reloading(None):
+            settings = self._own_settings(camera)
+            if settings.refusal:
+                raise EdgeError(settings.refusal)
+            if settings.revision != edit.revision:
+                raise EdgeError("the camera's settings have changed since you opened them")
+
+            entry = self._agent.node.config.apps[settings.app]
+            before = dict(entry.params or {})
+            after = edited_params(before, edit.params)
+            changed_keys = [key for key in before | after if before.get(key) != after.get(key)]
+            if not changed_keys:
+                return settings
+            load_application(entry.app).with_params(**after).build()
+
+            self._write_and_reload(settings.app, after, account)
+            log.info("%s edited camera %s: %s", account, camera, ", ".join(changed_keys))
+            warnings = self._orphaned_rules(camera, before, after)
+            return replace(self._own_settings(camera), warnings=warnings)
+
+    def _write_and_reload(self, app: str, params: Mapping[str, Any], account: str) -> None:
+        file = self._source.file
+        original = self._source.applied_content
+        assert file is not None
+        assert original is not None
+
+        def check(text: str) -> None:
+            check_only_params_differ(original.decode("utf-8-sig"), text, app, params)
+
+        try:
+            edit_config(file, partial(write_params, app=app, params=params), check)
+        except ConfigError as error:
+            raise EdgeError(str(error)) from None
+
+        written = self._source.content()
+        try:
+            self._agent.reload(keep_quarantine=True)
+        except BaseException as error:
+            if self._source.content() == written:  # a reload is long enough for another edit
+                replace_config(file, original)
+            if not isinstance(error, EdgeError):
+                raise
+            log.warning("the edit of %s was undone, because it cannot run: %s", account, error)
+            raise EdgeError(f"the node cannot run it, so {file} was restored: {error}") from None
+
+    def _orphaned_rules(
+        self, camera: str, before: Mapping[str, Any], after: Mapping[str, Any]
+    ) -> list[str]:
+        """Returns a warning for each zone or line that is gone, and that a notification names."""
+        warnings = []
+        for rule_name, rule in self._agent.node.config.notifications.items():
+            for key, names in (("zones", rule.zones), ("lines", rule.lines)):
+                for name in names if rule.covers(camera) else ():
+                    if name in before.get(key, {}) and name not in after.get(key, {}):
+                        warnings.append(f"[notifications.{rule_name}] still names {name!r}.")
+        return warnings

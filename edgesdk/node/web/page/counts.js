@@ -1,0 +1,257 @@
+// The page Counts: totals and charts of every line and zone, for the days that the URL names.
+//
+// Times are shown as the node writes them, in the site's time zone and not in the browser's.
+
+import { svg } from "/chart.js";
+import { element, readJson, showNavigation } from "/common.js";
+import { drawCounts } from "/counts_chart.js";
+import { whenVisible } from "/live_images.js";
+
+/** @typedef {import("/counts_chart.js").Figures} Figures */
+
+/**
+ * @typedef {object} Counter
+ * @property {string} camera
+ * @property {string} title
+ * @property {string} name
+ * @property {"line" | "zone"} kind
+ * @property {Figures} today
+ * @property {Figures} total
+ * @property {Figures} previous_total
+ * @property {Figures[]} periods
+ * @property {Figures[]} previous
+ */
+
+/**
+ * @typedef {object} Report A response of /past/counts.
+ * @property {string} time_zone
+ * @property {string} today
+ * @property {string} from
+ * @property {string} to
+ * @property {"hour" | "day"} step
+ * @property {[string, string][]} periods
+ * @property {Counter[]} counters
+ * @property {boolean} complete
+ * @property {Record<string, string>} absent
+ * @property {string[]} notes
+ */
+
+const REFRESH_MS = 10000;
+const LONG_REFRESH_MS = 120000;
+const LONG_REPORT_PERIODS = 48;
+const PENDING_REFRESH_MS = 500;
+const TIMEOUT_MS = 60000;
+const DAY_MS = 86400000;
+const FIELD_NAMES = ["from", "to", "step", "camera"];
+
+const byId = (/** @type {string} */ id) => /** @type {HTMLElement} */ (document.getElementById(id));
+const form = /** @type {HTMLFormElement} */ (byId("range"));
+const field = (/** @type {string} */ name) => /** @type {HTMLSelectElement} */ (form.elements.namedItem(name));
+const dayButtons = [...form.querySelectorAll("[data-days]")];
+const dayFormat = new Intl.DateTimeFormat("en", { month: "short", day: "numeric", timeZone: "UTC" });
+const longDayFormat = new Intl.DateTimeFormat("en", { dateStyle: "full", timeZone: "UTC" });
+
+let query = new URLSearchParams(location.search);
+/** @type {Report | null} */
+let report = null;
+let requestNumber = 0;
+let timer = 0;
+
+const dateOf = (/** @type {string} */ time) => new Date(time.slice(0, 10));
+const clockOf = (/** @type {string} */ time) => time.slice(11, 16);
+const countText = (/** @type {number | null} */ count) => (count === null ? "–" : count.toLocaleString("en"));
+
+/** @param {number} seconds */
+function durationText(seconds) {
+  if (seconds < 120) return `${seconds} s`;
+  if (seconds < 7200) return `${Math.round(seconds / 60)} min`;
+  return seconds < 172800 ? `${Math.round(seconds / 3600)} h` : `${Number((seconds / 86400).toFixed(1))} days`;
+}
+
+/**
+ * Returns why figures are unknown or in doubt; empty if they are not.
+ * @param {Figures} figures
+ */
+function marksText(figures) {
+  /** @type {Record<string, string>} */
+  const texts = {
+    "partly analysed": `not analysed for ${durationText(figures.missing_seconds)}`,
+    unreliable: `unreliable for ${durationText(figures.unreliable_seconds)}`,
+    "node off": "counts are on a node that is off",
+    pending: "still being read",
+  };
+  return figures.marks.map((mark) => texts[mark] ?? mark).join(", ");
+}
+
+/**
+ * @param {Counter} counter
+ * @param {Figures} figures
+ */
+function figuresText(counter, figures) {
+  const directions = (/** @type {(number | null)[]} */ [inward, outward]) =>
+    counter.kind === "line" ? `${countText(inward)} in, ${countText(outward)} out` : `${countText(inward)} entered`;
+  const classes = Object.entries(figures.classes);
+  const details = classes.length > 1 ? classes.map(([name, counts]) => `${name || "unknown"}: ${directions(counts)}`) : [];
+  const notes = [...details, marksText(figures)].filter(Boolean).join("; ");
+  if (figures.in === null) return notes;
+  return directions([figures.in, figures.out]) + (notes && ` (${notes})`);
+}
+
+/**
+ * @param {string} number
+ * @param {string} caption
+ */
+function figure(number, caption) {
+  const box = element("div");
+  box.append(element("b", "", number), element("span", "", caption));
+  return box;
+}
+
+/**
+ * @param {Counter} counter
+ * @param {Report} shown
+ */
+function totalsOf(counter, shown) {
+  const totals = element("div", "outputs");
+  /** @type {[Figures, string][]} */
+  const groups = [[counter.today, "today"]];
+  if (shown.from !== shown.today) groups.push([counter.total, "this period"]);
+  for (const [figures, caption] of groups) {
+    totals.append(figure(countText(figures.in), `${counter.kind === "line" ? "in" : "entered"} ${caption}`));
+    if (counter.kind === "line") totals.append(figure(countText(figures.out), `out ${caption}`));
+  }
+
+  const { total, previous_total: earlier } = counter;
+  if (total.in !== null && earlier.in) {
+    const percent = Math.round((100 * (total.in - earlier.in)) / earlier.in);
+    totals.append(figure(`${percent > 0 ? "+" : ""}${percent} %`.replace("-", "−"), "on a week earlier"));
+  }
+  return totals;
+}
+
+/**
+ * Returns a counter's card, and the function that draws its chart once the card is on the page.
+ * @param {Counter} counter
+ * @param {Report} shown
+ * @param {string[]} labels
+ * @returns {[HTMLElement, () => void]}
+ */
+function cardOf(counter, shown, labels) {
+  const heading = element("h2", "", `${counter.title}: ${counter.name} `);
+  heading.append(element("span", "", counter.kind));
+  const doubts = marksText(counter.total);
+  const comparison = (/** @type {Figures} */ figures, /** @type {Figures} */ earlier) =>
+    `${figuresText(counter, figures)}. A week earlier: ${figuresText(counter, earlier)}.`;
+  const summary = `${shown.from === shown.today ? "Today" : "This period"}: ${comparison(counter.total, counter.previous_total)}`;
+  const reading = element("p", "reading quiet", summary);
+  const chart = svg("svg", { role: "img", tabindex: 0, "aria-label": summary });
+  chart.addEventListener("pointerleave", (/** @type {PointerEvent} */ event) => {
+    if (event.pointerType === "mouse") reading.textContent = summary;
+  });
+
+  const showPeriod = (/** @type {number} */ index) => {
+    const [start, end] = shown.periods[index];
+    const hours = shown.step === "hour" ? `, ${clockOf(start)}–${clockOf(end)}` : "";
+    reading.textContent = `${longDayFormat.format(dateOf(start))}${hours}: ${comparison(counter.periods[index], counter.previous[index])}`;
+  };
+  const card = element("article", "counter");
+  card.append(heading, totalsOf(counter, shown), element("p", "unreliable", doubts && `${doubts[0].toUpperCase()}${doubts.slice(1)}.`), chart, reading);
+  return [card, () => drawCounts(chart, counter, labels, showPeriod)];
+}
+
+function showCounters() {
+  if (report === null) return;
+  const shown = report;
+  const labels = shown.periods.map(([start]) => {
+    const isClock = shown.step === "hour" && shown.from === shown.to;
+    return isClock ? clockOf(start) : dayFormat.format(dateOf(start));
+  });
+  const cards = shown.counters.map((counter) => cardOf(counter, shown, labels));
+  byId("counters").replaceChildren(...cards.map(([card]) => card));
+  for (const [, drawChart] of cards) drawChart();
+
+  byId("key").hidden = cards.length === 0;
+  byId("empty").hidden = cards.length > 0 || !shown.complete;
+  byId("zone").textContent = `Time zone: ${shown.time_zone}`;
+}
+
+/** @param {Report} shown */
+function showFilters(shown) {
+  const cameras = field("camera");
+  const selectedCamera = query.get("camera") ?? "";
+  for (const { camera, title } of [...shown.counters, { camera: selectedCamera, title: selectedCamera }]) {
+    if (![...cameras.options].some((option) => option.value === camera)) cameras.add(new Option(title, camera));
+  }
+  /** @type {Record<string, string>} */
+  const values = { from: shown.from, to: shown.to, step: shown.step, camera: selectedCamera };
+  for (const name of FIELD_NAMES) {
+    if (field(name) !== document.activeElement) field(name).value = values[name];
+  }
+
+  const dayCount = (dateOf(shown.to).getTime() - dateOf(shown.from).getTime()) / DAY_MS + 1;
+  for (const button of dayButtons) {
+    const isShown = shown.to === shown.today && Number(button.getAttribute("data-days")) === dayCount;
+    button.setAttribute("aria-pressed", String(isShown));
+  }
+}
+
+/** @param {string[]} notes */
+function showNotes(notes) {
+  byId("notes").replaceChildren(...notes.map((note) => element("p", "advice", note)));
+}
+
+async function refresh() {
+  clearTimeout(timer);
+  requestNumber += 1;
+  const ownNumber = requestNumber;
+  let pauseMs = REFRESH_MS;
+  try {
+    await whenVisible();
+    /** @type {Report} */
+    const response = await readJson(`/past/counts?${query}`, { signal: AbortSignal.timeout(TIMEOUT_MS) });
+    if (ownNumber !== requestNumber) return;
+
+    report = response;
+    showFilters(response);
+    showCounters();
+    const absent = Object.entries(response.absent).map(([node, reason]) => `The counts of node ${node} are missing: ${reason}`);
+    const pending = response.complete ? [] : ["Stored results are being read. The charts fill in gradually."];
+    showNotes([...pending, ...absent, ...response.notes]);
+    if (response.periods.length > LONG_REPORT_PERIODS) pauseMs = LONG_REFRESH_MS;
+    if (!response.complete) pauseMs = PENDING_REFRESH_MS;
+  } catch (error) {
+    if (ownNumber !== requestNumber) return;
+    byId("counters").replaceChildren(); // old figures must not pass for those of the new period
+    showNotes([/** @type {Error} */ (error).message]);
+  }
+  byId("counters").removeAttribute("aria-busy");
+  timer = setTimeout(refresh, pauseMs);
+}
+
+/** @param {Record<string, string>} values Parameters to set; an empty one is removed. */
+function change(values) {
+  const entries = Object.entries({ ...Object.fromEntries(query), ...values });
+  query = new URLSearchParams(entries.filter(([, value]) => value));
+  history.replaceState(null, "", `${location.pathname}?${query}`.replace(/\?$/, ""));
+  byId("csv").setAttribute("href", `/past/counts.csv?${query}`);
+  refresh();
+}
+
+for (const button of dayButtons) {
+  button.addEventListener("click", () => {
+    const daysBack = Number(button.getAttribute("data-days")) - 1;
+    const today = report === null ? new Date() : dateOf(report.today);
+    const firstDay = new Date(today.getTime() - daysBack * DAY_MS).toISOString().slice(0, 10);
+    change({ from: daysBack ? firstDay : "", to: "", step: "" });
+  });
+}
+form.addEventListener("change", (event) => {
+  const { name, value } = /** @type {HTMLInputElement} */ (event.target);
+  const isDate = name === "from" || name === "to";
+  change(isDate ? { from: field("from").value, to: field("to").value, step: "" } : { [name]: value });
+});
+form.addEventListener("submit", (event) => event.preventDefault());
+addEventListener("resize", showCounters);
+
+showNavigation();
+change({});

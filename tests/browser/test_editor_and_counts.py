@@ -1,0 +1,124 @@
+"""Editing a camera on the page Live, and the page Counts, with a mouse and with a finger."""
+
+import csv
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+from playwright.sync_api import expect
+
+from edgesdk import start_node
+from edgesdk.support.toml import loads
+from tests.browser.conftest import assert_fits
+from tests.integrations.home_assistant.mock_camera import PORCH, MockCamera
+from tests.node.shop import PORCH_ZONE, write_shop
+
+
+@pytest.fixture
+def shop(tmp_path):
+    with closing(MockCamera()) as camera:
+        camera.people = [PORCH]
+        file = write_shop(tmp_path, camera, PORCH_ZONE)
+        with start_node(file) as node:
+            yield file, node.url
+
+
+def drag(page, *points):
+    """Presses at the first point of the image, and releases at the last."""
+    box = page.locator("#viewer svg").bounding_box()
+    places = [(box["x"] + x * box["width"], box["y"] + y * box["height"]) for x, y in points]
+    if not page.evaluate("navigator.maxTouchPoints"):
+        page.mouse.move(*places[0])
+        page.mouse.down()
+        page.mouse.move(*places[-1], steps=3)
+        page.mouse.up()
+        return
+
+    device = page.context.new_cdp_session(page)
+    for number, (x, y) in enumerate(places):
+        touch = {"type": "touchMove" if number else "touchStart", "touchPoints": [{"x": x, "y": y}]}
+        device.send("Input.dispatchTouchEvent", touch)
+    device.send("Input.dispatchTouchEvent", {"type": "touchEnd", "touchPoints": []})
+
+
+def press(page, name):
+    page.locator("#viewer").get_by_role("button", name=name, exact=True).click()
+
+
+def save(page, file):
+    press(page, "Save")
+    expect(page.locator(".outcome")).to_have_text("Saved.")
+    return loads(file.read_text())["apps"]["door"]["params"]
+
+
+def near(*points):
+    return [pytest.approx(point, abs=0.01) for point in points]
+
+
+def test_shapes_are_drawn_moved_renamed_and_deleted(page, shop):
+    file, url = shop
+    page.goto(f"{url}/#camera=door")
+    press(page, "Draw a line")
+    drag(page, (0.8, 0.2), (0.8, 0.9))
+    press(page, "Reverse")
+    page.get_by_label("Name").fill("porch")
+    expect(page.locator(".outcome")).to_contain_text("used twice")
+    page.get_by_label("Name").fill("<b>In/Out</b>")
+    press(page, "Ignore an area")
+    for corner in ((0.1, 0.1), (0.5, 0.1), (0.5, 0.3)):
+        drag(page, corner)
+    page.get_by_label("Ignore only motion").check()
+    page.get_by_label("Score").fill("0,6")
+    assert_fits(page)
+    params = save(page, file)
+    assert params["lines"] == {"<b>In/Out</b>": near((0.8, 0.9), (0.8, 0.2))}
+    assert params["ignore_motion"] == {"area": near((0.1, 0.1), (0.5, 0.1), (0.5, 0.3))}
+    assert params["score"] == 0.6
+
+    drag(page, (0.8, 0.4), (0.7, 0.4))
+    drag(page, (0.7, 0.2), (0.9, 0.1))
+    press(page, "porch")
+    page.get_by_label("Name").fill("till")
+    press(page, "area")
+    press(page, "Delete")
+    params = save(page, file)
+    assert params["lines"] == {"<b>In/Out</b>": near((0.7, 0.9), (0.9, 0.1))}
+    assert list(params["zones"]) == ["till"]
+    assert "ignore_motion" not in params
+
+
+def test_a_refused_edit_is_offered_as_text_and_survives_closing(tabs, shop):
+    file, url = shop
+    tabs.allow("409")
+    page = tabs.open()
+    page.goto(f"{url}/#camera=door")
+    page.get_by_label("Classes").fill("person, dog")
+    expect(page.get_by_role("button", name="Save")).to_be_enabled()
+    file.write_text(f"{file.read_text()}# by hand\n")
+    press(page, "Save")
+    expect(page.locator(".outcome")).to_contain_text("has changed on disk")
+    params = loads(page.locator("#viewer pre").inner_text())["apps"]["door"]["params"]
+    assert (params["classes"], list(params["zones"])) == (["person", "dog"], ["porch"])
+
+    press(page, "Close")
+    page.get_by_role("button", name="live view of").click()
+    expect(page.get_by_label("Classes")).to_have_value("person, dog")
+    press(page, "Discard")
+    expect(page.get_by_label("Classes")).to_have_value("person")
+
+
+def test_counts_show_today_and_download_it(page, shop):
+    page.goto(shop[1])
+    expect(page.locator(".outputs div", has_text="porch total")).to_contain_text("1")
+    page.get_by_role("link", name="Counts").click()
+    card = page.locator(".counter", has_text="=Door: porch")
+    expect(card.locator(".outputs div", has_text="entered today").locator("b")).to_have_text("1")
+    expect(card.locator(".reading")).to_contain_text("A week earlier: not analysed")
+    assert_fits(page)
+
+    page.get_by_role("button", name="7 days").click()
+    expect(page.get_by_label("By")).to_have_value("day")
+    with page.expect_download() as download:
+        page.get_by_role("link", name="Download CSV").click()
+    rows = list(csv.DictReader(Path(download.value.path()).read_text("utf-8-sig").splitlines()))
+    assert [row["in"] for row in rows] == [""] * 6 + ["1"]

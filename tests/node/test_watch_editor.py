@@ -1,0 +1,160 @@
+"""Edits of ``watch`` through the web UI's routes, and the file that results."""
+
+import logging
+import sqlite3
+from contextlib import closing
+
+import httpx
+import pytest
+import tomlkit
+
+from edgesdk import start_node
+from edgesdk.config.watch_settings import check_only_params_differ, write_params
+from edgesdk.node.web import node_accounts
+from edgesdk.node.web.node_accounts import NodeAccounts
+from edgesdk.support.toml import loads
+from tests.integrations.home_assistant.mock_camera import MockCamera
+from tests.node.shop import PORCH_ZONE, write_shop
+from tests.waiting import PATIENCE
+
+PATH = "/cameras/door/watch"
+LINE = [[0.5, 0.0], [0.5, 1.0]]
+AREA = [[0.0, 0.0], [1.0, 0.0], [1.0, 1.0]]
+APP = '[apps.door]\napp = "a:b"  # first\n'
+SHAPES = "kept = [[0, 0], [1, 0], [1, 1]]  # second\n{prefix}gone = [[0, 0], [1, 0], [0, 1]]\n"
+LAYOUTS = {
+    "none": APP + "\n# second\n[web]\n",
+    "inline": APP + "params = { score = 0.5, zones = { gone = [[0, 0]] } }  # second\n",
+    "dotted": APP + "params.score = 0.5\nparams.zones." + SHAPES.format(prefix="params.zones."),
+    "table": APP + "[apps.door.params]\nscore = 0.5\nzones." + SHAPES.format(prefix="zones."),
+    "nested": APP + "[apps.door.params.zones]\n" + SHAPES.format(prefix="") + "[web]\n",
+    "apart": APP + "[web]\n[apps.door.params.zones]\n" + SHAPES.format(prefix=""),
+    "flat": 'apps.door.app = "a:b"  # first\nschema = 1  # second\napps.door.params.score = 0.5\n',
+    "all inline": 'apps = { door = { app = "a:b", params = { score = 0.5 } } }  # first # second\n',
+}
+ODD_NAME = 'Вход "1" ] # \\'
+
+
+@pytest.mark.parametrize("layout", LAYOUTS)
+@pytest.mark.parametrize("zones", [{"kept": AREA, ODD_NAME: AREA}, {"kept": AREA}, None])
+def test_any_layout_gets_the_parameters_and_keeps_its_comments(layout, zones):
+    params = {"classes": ["car"], "lines": {ODD_NAME: LINE}} | ({"zones": zones} if zones else {})
+    document = tomlkit.parse(LAYOUTS[layout])
+    write_params(document, "door", params)
+
+    text = tomlkit.dumps(document)
+    assert loads(text)["apps"]["door"]["params"] == params
+    check_only_params_differ(LAYOUTS[layout], text, "door", params)
+    assert "# first" in text
+    assert "# second" in text or not zones
+
+
+class Shop:
+    def __init__(self, file, node, client):
+        self.file = file
+        self.node = node
+        self.client = client
+
+    def save(self, params, client=None, **options):
+        client = client or self.client
+        revision = client.get(PATH).json()["revision"]
+        return client.put(PATH, json={"revision": revision, "params": params}, **options)
+
+
+@pytest.fixture
+def shop(tmp_path):
+    rule = '[notifications.phone]\nurl = "http://127.0.0.1:9"\nzones = ["porch"]\n'
+    with closing(MockCamera()) as camera:
+        file = write_shop(tmp_path, camera, PORCH_ZONE, rule, web='remote = "127.0.0.1:0"')
+        file.chmod(0o640)
+        with start_node(file) as node, httpx.Client(base_url=node.url, timeout=PATIENCE) as client:
+            yield Shop(file, node, client)
+
+
+@pytest.mark.slow
+def test_a_save_changes_one_line_and_applies_it(shop, caplog):
+    before = shop.file.read_text().splitlines()
+    stale_revision = shop.client.get(PATH).json()["revision"]
+    with caplog.at_level(logging.INFO, "edgesdk.node.watch_editor"):
+        saved = shop.save({"lines": {"In/Out": LINE}, "zones": {}, "score": 0.6}).json()
+
+    assert saved["params"] == {"lines": {"In/Out": LINE}, "score": 0.6}
+    assert saved["warnings"] == ["[notifications.phone] still names 'porch'."]
+    assert set(shop.node.node.plan.outputs["door", "door"]) == {"tracks", "objects", "In/Out"}
+    (changed,) = set(shop.file.read_text().splitlines()) - set(before)
+    assert changed.endswith("# mine")
+    assert shop.file.stat().st_mode & 0o777 == 0o640
+    assert "the local user edited camera door: zones, score, lines" in caplog.text
+
+    late = shop.client.put(PATH, json={"revision": stale_revision, "params": {"score": 0.7}})
+    assert late.status_code == 409
+    assert "score" not in shop.save({"score": None}).json()["params"]
+
+
+@pytest.mark.slow
+def test_nothing_else_can_be_changed(shop):
+    before = shop.file.read_bytes()
+    for params in (
+        {"model": "other"},
+        {"classes": ["/etc/model.onnx"]},
+        {"classes": ["model.onnx"]},
+        {"classes": []},
+        {"score": 2},
+        {"lines": {"porch": LINE}},
+        {"lines": {"tracks": LINE}},
+        {"lines": {"a": AREA}},
+        {"lines": {"a": [LINE[0]] * 2}},
+        {"zones": {"a\nb": AREA}},
+        {"zones": {str(number): AREA for number in range(65)}},
+    ):
+        assert shop.save(params).status_code == 400, params
+    assert shop.save({"zones": {"a": AREA * 9000}}).status_code == 413
+    assert shop.save({"score": 0.6}, headers={"Origin": "http://other.invalid"}).status_code == 403
+    assert shop.client.put(PATH, content="{}").status_code == 415
+    assert shop.client.get("/cameras/unknown/watch").status_code == 404
+    assert shop.file.read_bytes() == before
+
+
+@pytest.mark.slow
+def test_the_file_stays_if_it_cannot_be_edited_or_the_reload_fails(shop):
+    before = shop.file.read_text()
+    failed = shop.save({"classes": ["unicorn"]})
+    assert (failed.status_code, shop.file.read_text()) == (409, before)
+    assert "was restored" in failed.text
+
+    shop.file.chmod(0o440)
+    assert "read-only" in shop.client.get(PATH).json()["refusal"]
+    assert shop.save({"score": 0.6}).status_code == 409
+
+    shop.file.chmod(0o640)
+    shop.file.write_text(f"{before}# by hand\n")
+    assert "changed on disk" in shop.save({"score": 0.6}).text
+    shop.node.reload()
+    assert shop.save({"score": 0.6}).is_success
+    assert shop.file.read_text().endswith("# by hand\n")
+
+
+@pytest.mark.slow
+def test_only_an_account_with_the_right_may_save(shop, caplog):
+    state = shop.file.parent / "state"
+    accounts = NodeAccounts(state)
+    with httpx.Client(base_url=shop.node.remote_url, timeout=PATIENCE, verify=False) as remote:
+        token = {"Authorization": f"Bearer {(state / 'web.token').read_text().strip()}"}
+        assert remote.put(PATH, json={}, headers=token).status_code == 403
+
+        invitation = {"invitation": accounts.add("anna"), "password": "correct horse"}
+        remote.post("/api/invitation", json=invitation).raise_for_status()
+        assert "--edit" in remote.get(PATH).json()["refusal"]
+        assert shop.save({"score": 0.6}, remote).status_code == 403
+
+        accounts.allow_edits("anna", True)
+        with caplog.at_level(logging.INFO, "edgesdk.node.watch_editor"):
+            assert shop.save({"score": 0.6}, remote).is_success
+    assert "account anna edited camera door: score" in caplog.text
+
+
+def test_the_accounts_of_earlier_releases_may_not_edit(tmp_path):
+    with closing(sqlite3.connect(tmp_path / node_accounts.ACCOUNTS_FILE)) as database:
+        insert = "INSERT INTO user (name) VALUES ('anna'); PRAGMA user_version = 1;"
+        database.executescript(node_accounts._SCHEMA[0] + insert)
+    assert NodeAccounts(tmp_path).rights() == {"anna": False}
