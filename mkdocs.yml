@@ -29,6 +29,8 @@ nav:
       - start/installation.md
       - start/quick-start.md
       - start/watch-cameras.md
+      - start/counts.md
+      - start/notifications.md
       - start/second-machine.md
       - start/hardware.md
       - start/concepts.md

@@ -17,6 +17,7 @@ from edgesdk.cli.options import Json, WebAddress
 from edgesdk.config import parse_config
 from edgesdk.errors import CaptureError, ConfigError, UsageError
 from edgesdk.node.diagnostics.camera import CameraDoctorDocument
+from edgesdk.node.diagnostics.stream_search import LoginRejected
 from edgesdk.node.host.first_config import NewCamera, first_config
 from edgesdk.support.files import write_atomically
 from edgesdk.support.records import print_line
@@ -151,12 +152,14 @@ def _add_arguments(cameras: CameraCollector, arguments: Sequence[str], config: P
         try:
             cameras.add(text)
         except CaptureError as error:  # noqa: PERF203
-            failures.append(str(error))
-    if failures:
-        raise CaptureError(
-            f"{'; '.join(failures)}. {config} was not written; for a camera that is offline, give "
-            "its URL and add --no-test"
-        )
+            failures.append(error)
+    if not failures:
+        return
+
+    message = f"{'; '.join(map(str, failures))}. {config} was not written"
+    if not all(isinstance(failure, LoginRejected) for failure in failures):
+        message += "; for a camera that is offline, give its URL and add --no-test"
+    raise CaptureError(message)
 
 
 def free_web_address() -> str:

@@ -36,6 +36,8 @@ def invite_with_config(file: Path, address: str | None, *, shares_cameras: bool)
         broker = " and of the MQTT broker" if config.effective_home_assistant else ""
         print(f"This invitation shares {', '.join(cameras)}.")
         print(f"The other machine receives the passwords of these cameras{broker}.")
+        if config.notifications:
+            print("It also receives the URLs of their notifications.")
         print("To share none, ignore this token, and run the command again with --no-cameras.")
     else:
         print("This invitation shares no cameras and no passwords.")

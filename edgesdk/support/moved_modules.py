@@ -195,6 +195,7 @@ MOVED_MODULES: dict[str, str | tuple[str, ...]] = {
     "integrations.frigate_socket": "integrations.frigate.unix_socket",
     "integrations.frigate_variants": "integrations.frigate.variants",
     "integrations.home_assistant": "integrations.home_assistant.publisher",
+    "integrations.home_assistant.events": "integrations.object_events",
     "integrations.home_assistant_entities": "integrations.home_assistant.entities",
     "integrations.home_assistant_identity": "integrations.home_assistant.identity",
     "integrations.http_models": ("integrations.codeproject",),

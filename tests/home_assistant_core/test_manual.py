@@ -107,6 +107,14 @@ class Home:
         self.config.write_text(text)
         self.agent.send_signal(signal.SIGHUP)
 
+    def save_zones(self, *names):
+        """Sends what the web UI's button Save does."""
+        url = "http://127.0.0.1:8080/cameras/front-door/watch"
+        wait_for(lambda: not httpx.get(url).json()["refusal"], "the last reload")
+        zones = dict.fromkeys(names, ((0.1, 0.5), (0.6, 0.5), (0.6, 1), (0.1, 1)))
+        edit = {"revision": httpx.get(url).json()["revision"], "params": {"zones": zones}}
+        httpx.put(url, json=edit, timeout=PATIENCE).raise_for_status()
+
     def entity(self, name):
         """Returns the state and attributes of an entity such as ``sensor.load``, or nothing."""
         domain, _, name = name.partition(".")
@@ -163,7 +171,7 @@ def test_a_camera_that_never_connects_is_a_problem(home):
 
 
 def test_a_person_on_the_porch_is_notified_with_the_frame(home):
-    home.reload(r"(?m)^params = .*\n", printed("toml")[0])
+    home.save_zones("porch")
     home.expect("binary_sensor.front_door_porch_occupancy", state="off", device_class="occupancy")
     home.door.people = [STREET]
     home.expect("event.front_door_event", event_type="appeared", camera="Front door")
@@ -209,6 +217,7 @@ def test_any_text_can_name_a_zone(home):
 def test_statistics_count_on_after_the_restart(home):
     """One person came before the restart and one after it. Neither is counted twice."""
     home.expect("sensor.front_door_porch_total", state="2")
+    home.expect("sensor.front_door_porch_today", state_class="total")
     response = home.http.post("/api/services/test/sums?return_response", json={})
     assert response.json()["service_response"]["sensor.edgesdk_nvr_front_door_porch_total"] == 2
 
@@ -222,6 +231,14 @@ def test_restarts_repeat_no_event(home):
     home.door.people = [PORCH, STREET]
     home.expect("event.front_door_event", event_type="appeared")
     assert len(home.notifications("Front door")) == 2
+
+
+def test_only_new_entities_begin_with_the_area(home):
+    home.http.post("/api/services/test/move_to_hall", json={}).raise_for_status()
+    home.save_zones("porch", "till")
+    new_entity = "/api/states/sensor.hall_edgesdk_nvr_front_door_till_today"
+    wait_for(lambda: home.http.get(new_entity).is_success, "the new zone's entity")
+    assert home.entity("event.front_door_event")
 
 
 def test_detection_is_unavailable_without_any_camera(home):
