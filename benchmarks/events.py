@@ -40,7 +40,7 @@ from playwright.sync_api import Page, sync_playwright
 from edgesdk.capture.recording.files import FRAME_ROW, FRAMES_FILE, hour_folder, video_name
 from edgesdk.history.counts.days import count_day, save_day
 from edgesdk.history.counts.logs import SlotCounts
-from edgesdk.history.events.cache import read_header
+from edgesdk.history.events.cache import read_cache, updated
 from edgesdk.history.events.result_worker import refresh_hour
 from edgesdk.history.sql.packing import pack_hour
 from edgesdk.history.store.archive import Archive
@@ -193,7 +193,9 @@ def build_caches(cameras: list[Path]) -> None:
 def extend_to_a_year(camera: Path, days: int, end_ns: int) -> None:
     """Repeats the last whole day before the camera's first one."""
     template = hour_folder(camera, end_ns - DAY).parent
-    counted = count_day(str(template), lambda files: (read_header(files).counts, ""))
+    counted = count_day(
+        str(template), lambda files: (updated(files, read_cache(files)).header.counts, "")
+    )
     line = counted.counters["people"]["line"]
     for days_ago in range(days + 1, YEAR_DAYS):
         start_ns = (end_ns // DAY - days_ago) * DAY
