@@ -25,7 +25,13 @@ from contextlib import nullcontext, suppress
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
-from edgesdk.cluster.interfaces import lan_rank, local_interfaces
+from edgesdk.cluster.interfaces import (
+    choose_for_multicast,
+    is_virtual,
+    lan_rank,
+    local_interfaces,
+    membership_limit,
+)
 from edgesdk.cluster.pki.credentials import NODE_ID, Credentials
 from edgesdk.errors import UsageError
 
@@ -40,6 +46,10 @@ _MAX_PENDING = 256
 _POLL_SECONDS = 1.0
 _REMIND_POLLS = 15
 _LINK_AND_ADDRESS_EVENTS = 0x1 | 0x10  # rtnetlink(7): RTMGRP_LINK and RTMGRP_IPV4_IFADDR
+_OMITTED = (
+    "discovery uses %d of this machine's %d addresses, and none of %s. Nodes and clients there "
+    "need seeds, unless [cluster] listen names their address"
+)
 
 
 Address = tuple[str, int]
@@ -143,13 +153,20 @@ class Discovery:
         """Restarts if the machine's addresses are not those *used*; returns those used now."""
         try:
             networks = local_networks()
+            usable = local_interfaces(addresses_to_use(self._listen, networks))
         except OSError as error:
             log.warning("discovery cannot read this machine's addresses: %s", error)
             return used
         numbers = {str(network.ip): number for network, number in networks.items()}
-        current = tuple((a, numbers.get(a, 0)) for a in addresses_to_use(self._listen, networks))
+        chosen, omitted = choose_for_multicast(usable, membership_limit())
+        current = tuple((address, numbers.get(address, 0)) for address in sorted(chosen))
         if current == used:
             return used
+
+        if omitted:
+            level = logging.INFO if all(map(is_virtual, omitted)) else logging.WARNING
+            names = ", ".join(sorted({interface.name for interface in omitted}))
+            log.log(level, _OMITTED, len(chosen), len(usable), names)
         self._stop()
         addresses = tuple(address for address, _ in current)
         try:

@@ -26,6 +26,8 @@ _VIRTUAL = re.compile(
     r"docker|br-[0-9a-f]{12}$|podman|cni|flannel|cali|kube|virbr|lxc|lxd|incus|vmnet|vboxnet|veth"
     r"|hassio|tun|tap|wg|tailscale|zt|nordlynx|proton"
 )
+_DEFAULT_MEMBERSHIPS = 20
+_MAX_WITH_VIRTUAL = 16  # nodes, and clients of release 0.4, keep only so many of a node's addresses
 # Fields of Linux's struct tcp_info: the flags, the bytes acknowledged and the delivery rate.
 _TCP_INFO = struct.Struct("=7x B 112x Q 32x Q")
 _APP_LIMITED = 1
@@ -57,12 +59,41 @@ def lan_rank(interface: LocalAddress) -> tuple[bool, ...]:
     return (
         address.is_loopback,
         bool(interface.flags & _POINT_TO_POINT),
-        _VIRTUAL.match(interface.name) is not None,
+        is_virtual(interface),
         address.is_link_local,
         not interface.flags & _RUNNING,
         not interface.is_default,
         not address.is_private,
     )
+
+
+def is_virtual(interface: LocalAddress) -> bool:
+    """Returns whether its name is that of a VPN, or of a bridge for containers or guests."""
+    return _VIRTUAL.match(interface.name) is not None
+
+
+def membership_limit() -> int:
+    """Returns on how many interfaces Linux lets one socket join a multicast group."""
+    with suppress(OSError, ValueError):
+        return int(Path("/proc/sys/net/ipv4/igmp_max_memberships").read_text())
+    return _DEFAULT_MEMBERSHIPS
+
+
+def choose_for_multicast(
+    interfaces: Iterable[LocalAddress], limit: int
+) -> tuple[list[str], list[LocalAddress]]:
+    """Returns at most *limit* addresses, those of the LAN first, and the interfaces left out."""
+    chosen: list[str] = []
+    omitted = []
+    for interface in sorted(interfaces, key=lambda one: (lan_rank(one), one.address)):
+        room = min(limit, _MAX_WITH_VIRTUAL) if is_virtual(interface) else limit
+        if interface.address in chosen:
+            continue
+        if len(chosen) < room:
+            chosen.append(interface.address)
+        else:
+            omitted.append(interface)
+    return chosen, omitted
 
 
 def local_interfaces(addresses: Collection[str]) -> list[LocalAddress]:

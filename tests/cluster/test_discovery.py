@@ -22,6 +22,7 @@ from edgesdk.cluster.discovery import (
     nearest_first,
     read_txt,
 )
+from edgesdk.cluster.interfaces import LocalAddress, choose_for_multicast
 from edgesdk.cluster.pki.authority import Authority
 from edgesdk.cluster.pki.credentials import Credentials
 from tests.cluster.namespaces import Lan, needs_namespaces
@@ -191,3 +192,15 @@ def test_a_node_whose_address_or_link_changes_is_found_again(cluster):
         third = look(3)
         while json.loads(third.readline())[0] != lan.address(1):
             continue
+
+
+def test_the_lan_comes_before_the_bridges_of_a_docker_host():
+    bridges = [LocalAddress(f"172.{n}.0.1", f"br-{n:012x}", 0x40, False) for n in range(17, 32)] * 2
+    bridges += [LocalAddress(f"10.0.{n}.1", f"docker{n}", 0x40, False) for n in range(15)]
+    vlans = [LocalAddress(f"192.168.{n}.2", f"eth0.{n}", 0x40, n == 9) for n in range(22)]
+
+    chosen, omitted = choose_for_multicast([*bridges, vlans[7]], 20)
+    assert (chosen[0], len(set(chosen))) == ("192.168.7.2", 16)
+    assert {interface.address for interface in omitted}.isdisjoint(chosen)
+    chosen, omitted = choose_for_multicast(vlans, 20)
+    assert (chosen[0], len(chosen), len(omitted)) == ("192.168.9.2", 20, 2)

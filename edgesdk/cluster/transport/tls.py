@@ -58,6 +58,8 @@ def server_context(credentials: Credentials) -> ssl.SSLContext:
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.num_tickets = 0  # every connection is checked afresh
+    # A camera without AES instructions prefers ChaCha20, and has far less CPU time than the node.
+    context.options &= ~ssl.OP_CIPHER_SERVER_PREFERENCE
     return _configure_context(context, credentials)
 
 
