@@ -5,12 +5,15 @@ set_property(DIRECTORY APPEND PROPERTY CMAKE_CONFIGURE_DEPENDS include/edgesdk/e
 project(libedgesdk VERSION ${edge_version} LANGUAGES C)
 
 # libedgesdk stands alone: C11, libc and pthread, nothing else.
-include(GNUInstallDirs)
+include(CheckCSourceCompiles)
+include(CheckLinkerFlag)
 include(CMakePackageConfigHelpers)
+include(GNUInstallDirs)
 
 option(EDGE_BUILD_TESTS "Build the C tests" ON)
 option(EDGE_BUILD_BENCH "Build the C benchmarks" OFF)
 option(EDGE_BUILD_FUZZ "Build the libFuzzer targets (clang)" OFF)
+option(EDGE_WERROR "Treat warnings as errors" OFF)
 set(EDGE_CLIENT "" CACHE STRING "Also build libedgesdk_client, with this TLS library: openssl or mbedtls")
 option(EDGE_CLIENT_STATIC_TLS "Link the client with the static version of its TLS library" OFF)
 set(EDGE_SANITIZE "" CACHE STRING "Sanitizers, as -fsanitize takes them: address,undefined or thread")
@@ -26,6 +29,7 @@ function(edge_install_pkg_config name)
     set(PROJECT_VERSION \"${PROJECT_VERSION}\")
     set(CMAKE_INSTALL_LIBDIR \"${CMAKE_INSTALL_LIBDIR}\")
     set(CMAKE_INSTALL_INCLUDEDIR \"${CMAKE_INSTALL_INCLUDEDIR}\")
+    set(ring_flags \"${ring_flags}\")
     set(private_libraries \"${ARGN}\")
     string(REPLACE \";\" \" \" private_libraries \"\${private_libraries}\")
     configure_file(\"${PROJECT_SOURCE_DIR}/cmake/${name}.pc.in\"
@@ -36,10 +40,24 @@ endfunction()
 find_package(Threads REQUIRED)
 file(GLOB edge_sources CONFIGURE_DEPENDS ${CMAKE_CURRENT_SOURCE_DIR}/src/*.c)
 
+# Rings need lock-free 64-bit atomics, which MIPS32 and ARMv5 lack. The rest builds there.
+check_c_source_compiles([[
+  #include <stdatomic.h>
+  _Static_assert(ATOMIC_LLONG_LOCK_FREE == 2, "");
+  int main(void) { return 0; }]] EDGE_HAS_RING)
+if(NOT EDGE_HAS_RING AND NOT DEFINED SKBUILD)
+  message(STATUS "This CPU has no lock-free 64-bit atomics: building without rings")
+  list(FILTER edge_sources EXCLUDE REGEX "/(bell|futex|results|ring_[a-z]+|shm)\\.c$")
+  set(ring_flags -DEDGE_WITHOUT_RING)
+endif()
+
 # -std=c11, not gnu11; no contraction of floats, so that every machine computes the same.
 add_library(edge_options INTERFACE)
 target_compile_options(edge_options INTERFACE
-  -std=c11 -Wall -Wextra -Wpedantic -Werror -ffp-contract=off -fvisibility=hidden)
+  -std=c11 -Wall -Wextra -Wpedantic -ffp-contract=off -fvisibility=hidden)
+if(EDGE_WERROR)
+  target_compile_options(edge_options INTERFACE -Werror)
+endif()
 target_compile_definitions(edge_options INTERFACE
   _GNU_SOURCE _FILE_OFFSET_BITS=64 EDGE_WEAKEN=${EDGE_WEAKEN})
 if(EDGE_SANITIZE)
@@ -62,6 +80,7 @@ foreach(target edgesdk_static edgesdk_shared)
     $<BUILD_INTERFACE:${CMAKE_CURRENT_SOURCE_DIR}/include>
     $<INSTALL_INTERFACE:${CMAKE_INSTALL_INCLUDEDIR}>)
   target_link_libraries(${target} PUBLIC Threads::Threads)
+  target_compile_definitions(${target} INTERFACE ${ring_flags})
   if(EDGE_SANITIZE)
     target_link_options(${target} PUBLIC -fsanitize=${EDGE_SANITIZE})
   endif()
@@ -71,13 +90,20 @@ set_target_properties(edgesdk_shared PROPERTIES
   VERSION ${PROJECT_VERSION} SOVERSION 0 LINK_DEPENDS ${symbol_map})
 target_link_options(edgesdk_shared PRIVATE
   -Wl,--version-script=${symbol_map} -Wl,--no-undefined)
+if(NOT EDGE_HAS_RING) # LLD rejects a map that names absent functions
+  check_linker_flag(C -Wl,--undefined-version has_undefined_version)
+  if(has_undefined_version)
+    target_link_options(edgesdk_shared PRIVATE -Wl,--undefined-version)
+  endif()
+endif()
 
-# Built only for targets that link it, so a build of the library alone skips it.
-add_subdirectory(kernels EXCLUDE_FROM_ALL)
+add_subdirectory(kernels)
 
 if(EDGE_BUILD_TESTS)
   enable_testing()
-  add_subdirectory(tests)
+  if(EDGE_HAS_RING)
+    add_subdirectory(tests)
+  endif()
 endif()
 if(EDGE_CLIENT)
   add_subdirectory(client)
@@ -91,9 +117,10 @@ endif()
 
 # As part of the Python package only the extension module is installed.
 if(NOT DEFINED SKBUILD)
-  install(TARGETS edgesdk_static edgesdk_shared EXPORT edgesdk-targets
+  install(TARGETS edgesdk_static edgesdk_shared edgesdk_tracker EXPORT edgesdk-targets
     LIBRARY DESTINATION ${CMAKE_INSTALL_LIBDIR} ARCHIVE DESTINATION ${CMAKE_INSTALL_LIBDIR})
   install(DIRECTORY include/edgesdk DESTINATION ${CMAKE_INSTALL_INCLUDEDIR})
+  install(FILES kernels/include/edgesdk/tracker.h DESTINATION ${CMAKE_INSTALL_INCLUDEDIR}/edgesdk)
   install(EXPORT edgesdk-targets NAMESPACE edgesdk::
     DESTINATION ${CMAKE_INSTALL_LIBDIR}/cmake/edgesdk)
   configure_package_config_file(cmake/edgesdk-config.cmake.in
@@ -106,4 +133,5 @@ if(NOT DEFINED SKBUILD)
     ${CMAKE_CURRENT_BINARY_DIR}/edgesdk-config-version.cmake
     DESTINATION ${CMAKE_INSTALL_LIBDIR}/cmake/edgesdk)
   edge_install_pkg_config(edgesdk)
+  edge_install_pkg_config(edgesdk-tracker)
 endif()

@@ -10,12 +10,15 @@
 #   check.sh client [V...] libedgesdk_client and its programs in $BUILD/client-V, and their tests. V:
 #                          openssl, mbedtls (both ASan + UBSan), tsan, small (Mbed TLS, static),
 #                          aarch64, armhf (both static). Downloads the TLS libraries into $BUILD
+#   check.sh cameras       the same for further variants: mipsel, mips and armv5 (Mbed TLS, under
+#                          qemu), uclibc (with Linux 3.10's headers), openssl4 and mbedtls4. Needs
+#                          Debian's cross compilers for these, and uclibc-source
 #   check.sh spin          the models, and that they notice each weakened ordering site
 #   check.sh mutants       each ordering site weakened: a test or a model has to notice
 #   check.sh fuzz [S]      each fuzzer for S seconds (default 20; the kernels' for 2/5 of that, the
 #                          client's for 1/5), two at a time
 #   check.sh soak          the tests with their full counts
-#   check.sh all           everything but soak
+#   check.sh all           everything but cameras and soak
 #
 # BUILD is where to build (default native/build-check); TESTS limits ctest (a regular expression).
 set -eu
@@ -27,7 +30,7 @@ clang=${CLANG:-$(command -v clang || command -v clang-14)}
 tested() {
     name=$1
     shift
-    cmake -S "$native" -B "$build/$name" "$@" >/dev/null
+    cmake -S "$native" -B "$build/$name" -DEDGE_WERROR=ON "$@" >/dev/null
     cmake --build "$build/$name" --parallel "$(nproc)" | grep -iE 'warning|error' || true
     cmake --build "$build/$name" >/dev/null
     echo "== $name"
@@ -54,11 +57,73 @@ cross() {
     done
 }
 
-fetch_mbedtls() (
+# NAME SPECIFICATION: installs a package of conda-forge in $build/NAME.
+fetch_conda() (
     flock 9
-    [ -f "$build/mbedtls/lib/libmbedtls.a" ] ||
-        micromamba create -q -y -p "$build/mbedtls" -c conda-forge 'mbedtls=3.6'
-) 9>"$build/mbedtls.lock"
+    [ -d "$build/$1/conda-meta" ] || micromamba create -q -y -p "$build/$1" -c conda-forge "$2"
+) 9>"$build/$1.lock"
+
+# Unpacks the source of Debian 13's Mbed TLS, which has no binary for these CPUs.
+fetch_mbedtls_source() (
+    flock 9
+    [ ! -d "$build/mbedtls-source" ] || exit 0
+    mkdir -p "$build/apt/lists/partial"
+    cd "$build/apt"
+    touch status
+    # shellcheck disable=SC2016
+    mirror=$(apt-get indextargets --format '$(REPO_URI)' 'Origin: Debian' 'Label: Debian' | head -n 1)
+    echo "deb-src [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] $mirror trixie main" >list
+    set -- -qq -o Dir::State::Lists="$PWD/lists" -o Dir::State::status="$PWD/status" \
+        -o Dir::Cache="$PWD" -o Dir::Etc::SourceList="$PWD/list" -o Dir::Etc::SourceParts=- \
+        -o APT::Sandbox::User="$(id -un)"
+    apt-get "$@" update
+    apt-get "$@" source --download-only mbedtls
+    mkdir source
+    tar -xf mbedtls_*.orig.tar.bz2 --strip-components 1 -C source
+    mv source ../mbedtls-source
+    rm -r "$build/apt"
+) 9>"$build/mbedtls-source.lock"
+
+# FOLDER OPTION...: builds Mbed TLS with these options of CMake, and installs it in FOLDER.
+build_mbedtls() {
+    prefix=$1
+    shift
+    [ ! -f "$prefix/lib/libmbedtls.a" ] || return 0
+    fetch_mbedtls_source
+    cmake -S "$build/mbedtls-source" -B "$prefix/build" -DCMAKE_INSTALL_PREFIX="$prefix" \
+        -DCMAKE_INSTALL_LIBDIR=lib -DCMAKE_BUILD_TYPE=MinSizeRel -DENABLE_TESTING=OFF \
+        -DENABLE_PROGRAMS=OFF -DGEN_FILES=OFF -DMBEDTLS_FATAL_WARNINGS=OFF \
+        -DCMAKE_POSITION_INDEPENDENT_CODE=ON "$@"
+    cmake --build "$prefix/build" --target install
+}
+
+# Builds uClibc-ng for this machine with the headers of Linux 3.10, and a compiler that uses both.
+build_uclibc() (
+    root=$build/uclibc
+    [ ! -f "$root/cc" ] || exit 0
+    fetch_conda linux-3.10 kernel-headers_linux-64=3.10.0
+    headers=$(echo "$build"/linux-3.10/*-conda-linux-gnu/sysroot/usr/include)
+    rm -rf "$root"
+    mkdir -p "$root/source"
+    tar -xf /usr/src/uClibc-ng-*.tar.xz --strip-components 1 -C "$root/source"
+    cd "$root/source"
+    make ARCH=x86_64 defconfig
+    cat >>.config <<END
+KERNEL_HEADERS="$headers"
+RUNTIME_PREFIX="/"
+DEVEL_PREFIX="/usr/"
+END
+    printf '%s=y\n' UCLIBC_HAS_THREADS_NATIVE UCLIBC_HAS_WCHAR UCLIBC_USE_NETLINK DO_C99_MATH \
+        UCLIBC_SUPPORT_AI_ADDRCONFIG UCLIBC_HAS_RESOLVER_SUPPORT UCLIBC_SUSV3_LEGACY >>.config
+    make olddefconfig
+    make PREFIX="$root" install
+    cat >"$root/cc" <<END
+#!/bin/sh
+exec gcc -nostdinc -isystem "$root/usr/include" -isystem "$headers" \\
+    -isystem "$(gcc -print-file-name=include)" -B"$root/usr/lib" -L"$root/usr/lib" "\$@"
+END
+    chmod +x "$root/cc"
+)
 
 # Unpacks Debian's OpenSSL for ARM, with package lists of its own: the machine's stay as they are.
 fetch_openssl() (
@@ -87,12 +152,12 @@ client_variant() {
     openssl) set -- -DEDGE_CLIENT=openssl -DEDGE_SANITIZE=address,undefined ;;
     tsan) set -- -DEDGE_CLIENT=openssl -DEDGE_SANITIZE=thread ;;
     mbedtls)
-        fetch_mbedtls
+        fetch_conda mbedtls mbedtls=3.6
         set -- -DEDGE_CLIENT=mbedtls -DCMAKE_PREFIX_PATH="$build/mbedtls" \
             -DEDGE_SANITIZE=address,undefined
         ;;
     small)
-        fetch_mbedtls
+        fetch_conda mbedtls mbedtls=3.6
         set -- -DEDGE_CLIENT=mbedtls -DCMAKE_PREFIX_PATH="$build/mbedtls" \
             -DEDGE_CLIENT_STATIC_TLS=ON -DCMAKE_BUILD_TYPE=MinSizeRel -DCMAKE_EXE_LINKER_FLAGS=-s
         ;;
@@ -105,9 +170,26 @@ client_variant() {
             -DOPENSSL_INCLUDE_DIR="$usr/include" -DOPENSSL_SSL_LIBRARY="$usr/lib/$triplet/libssl.a" \
             -DOPENSSL_CRYPTO_LIBRARY="$usr/lib/$triplet/libcrypto.a"
         ;;
+    openssl4 | mbedtls4)
+        fetch_conda "$1" "${1%4}=4"
+        set -- -DEDGE_CLIENT="${1%4}" -DCMAKE_PREFIX_PATH="$build/$1" -DEDGE_SANITIZE=address,undefined
+        ;;
+    mipsel | mips | armv5 | uclibc)
+        tls=$build/mbedtls-$1
+        if [ "$1" = uclibc ]; then
+            build_uclibc
+            set -- -DCMAKE_C_COMPILER="$build/uclibc/cc"
+        else
+            set -- -DCMAKE_TOOLCHAIN_FILE="$native/cmake/$1-linux.cmake"
+        fi
+        set -- "$@" -DCMAKE_EXE_LINKER_FLAGS='-static -s'
+        build_mbedtls "$tls" "$@"
+        set -- "$@" -DEDGE_CLIENT=mbedtls -DCMAKE_PREFIX_PATH="$tls" -DCMAKE_STAGING_PREFIX="$tls" \
+            -DCMAKE_BUILD_TYPE=MinSizeRel
+        ;;
     *) echo "check.sh client: unknown variant $1" && exit 2 ;;
     esac
-    cmake -S "$native" -B "$folder" -DCMAKE_C_FLAGS_RELWITHDEBINFO='-O1 -g1' "$@"
+    cmake -S "$native" -B "$folder" -DEDGE_WERROR=ON -DCMAKE_C_FLAGS_RELWITHDEBINFO='-O1 -g1' "$@"
     cmake --build "$folder" --parallel "$(nproc)" --target edge_client_programs
     cd "$folder/client/tests"
     ctest --output-on-failure --no-tests=error --parallel 2 -R "${TESTS:-.}"
@@ -158,7 +240,7 @@ client() {
 fuzz() {
     seconds=${1:-20}
     cmake -S "$native" -B "$build/fuzz" -DCMAKE_C_COMPILER="$clang" -DEDGE_BUILD_FUZZ=ON \
-        -DEDGE_BUILD_TESTS=OFF >/dev/null
+        -DEDGE_BUILD_TESTS=OFF -DEDGE_WERROR=ON >/dev/null
     cmake --build "$build/fuzz" --parallel "$(nproc)" >/dev/null
     # shellcheck disable=SC2046
     in_pairs fuzzer $(cd "$native/fuzz" && printf '%s\n' *_fuzz.c | sed 's/_fuzz\.c$//' | sort -r)
@@ -171,6 +253,7 @@ compilers | sanitizers | cross) "$check" ;;
 spin) "$native/model/run.sh" ;;
 mutants) python3 "$native/tests/mutants.py" "$@" ;;
 client | fuzz) "$check" "$@" ;;
+cameras) client uclibc mipsel mips armv5 openssl4 mbedtls4 ;;
 soak) EDGE_SOAK=1 tested soak -DCMAKE_BUILD_TYPE=RelWithDebInfo ;;
 all)
     compilers

@@ -29,6 +29,11 @@ set_target_properties(edgesdk_client_shared PROPERTIES
   VERSION ${PROJECT_VERSION} SOVERSION 0 LINK_DEPENDS ${client_map})
 target_link_options(edgesdk_client_shared PRIVATE
   -Wl,--version-script=${client_map} -Wl,--no-undefined)
+# In a private prefix, it finds libedgesdk beside itself, and the TLS library where it was built.
+if(NOT CMAKE_CROSSCOMPILING AND NOT DEFINED CMAKE_INSTALL_RPATH)
+  set_target_properties(edgesdk_client_shared PROPERTIES
+    INSTALL_RPATH "$ORIGIN" INSTALL_RPATH_USE_LINK_PATH ON)
+endif()
 
 install(TARGETS edgesdk_client_static edgesdk_client_shared EXPORT edgesdk-targets
   LIBRARY DESTINATION ${CMAKE_INSTALL_LIBDIR} ARCHIVE DESTINATION ${CMAKE_INSTALL_LIBDIR})
@@ -48,13 +53,9 @@ endfunction()
 set(examples ${PROJECT_SOURCE_DIR}/../examples/firmware)
 if(EXISTS ${examples}) # native/ may have been copied alone
   edge_client_program(edge_detect ${examples}/detect.c)
-  set(tracker assignment.c association.c filter.c place.c similarity.c tracker.c)
-  list(TRANSFORM tracker PREPEND ../kernels/src/)
-  edge_client_program(edge_camera
-    ${examples}/camera.c ${examples}/capture.c ${examples}/offload.c ${tracker})
+  edge_client_program(edge_camera ${examples}/camera.c ${examples}/capture.c ${examples}/offload.c)
   target_compile_definitions(edge_camera PRIVATE WITH_CLIENT)
-  target_include_directories(edge_camera PRIVATE ../kernels/include)
-  target_link_libraries(edge_camera PRIVATE m)
+  target_link_libraries(edge_camera PRIVATE edgesdk_tracker)
 endif()
 edge_client_program(client_load tests/load.c)
 

@@ -1,7 +1,22 @@
-/* For any stream from a node: counts are bounded, and an accepted answer's items can be read. */
+/* For any stream from a node: counts are bounded, and accepted items and values can be read. */
 #include "../client/src/wire.h"
 
 #include <stdlib.h>
+
+static void check_measurements(struct reader *from)
+{
+    static edge_measurements record;
+    edge_wire_measurements(from, &record);
+    if (from->failed || record.items_count > EDGE_MEASUREMENT_ITEMS ||
+        strlen(record.application) >= EDGE_RESULT_TEXT) {
+        abort();
+    }
+    for (uint32_t i = 0; i < record.items_count; i++) {
+        if (strlen(record.items[i].name) > 63 || strchr(record.items[i].text, '\n')) {
+            abort();
+        }
+    }
+}
 
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
 {
@@ -18,6 +33,9 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
             if (message.rest.failed || strlen(item.label) > 63) {
                 abort();
             }
+        }
+        if (message.kind == WIRE_MEASUREMENTS) {
+            check_measurements(&message.rest);
         }
         data += used;
     }

@@ -214,19 +214,6 @@ int edge_measurements_take(edge_results_reader *reader, edge_measurements *measu
     return take(reader, RING_KIND_MEASUREMENTS, measurements, n);
 }
 
-const edge_value *edge_measurements_find(const edge_measurements *measurements, const char *name)
-{
-    if (measurements == NULL || name == NULL) {
-        return NULL;
-    }
-    for (uint32_t i = 0; i < measurements->items_count && i < EDGE_MEASUREMENT_ITEMS; i++) {
-        if (strncmp(measurements->items[i].name, name, EDGE_MEASUREMENT_TEXT) == 0) {
-            return &measurements->items[i];
-        }
-    }
-    return NULL;
-}
-
 int edge_results_wait(edge_results_reader *reader, edge_ns timeout)
 {
     return edge_ring_wait(ring_of_reader(reader), timeout);

@@ -3,7 +3,9 @@
 #define FIRST_BACKOFF (100 * MS)
 #define LONGEST_BACKOFF (3 * SECOND)
 #define SPREAD (20 * MS) /* or all clients would choose the nodes that respond first */
-#define ANNOUNCED_FAILURES_MAX 3
+/* Queries become rare, so an announced address is kept through an outage of about ten minutes. */
+#define LONGEST_ANNOUNCED_BACKOFF (25 * SECOND)
+#define ANNOUNCED_FAILURES_MAX 40
 
 /* An address that keeps failing is worth no more than a new announcement, unless it is a seed. */
 static uint32_t worth(const struct address *address)
@@ -31,6 +33,9 @@ void edge_addresses_add(struct addresses *table, struct endpoint endpoint,
         struct address *entry = &table->entries[(start + i) % ADDRESSES_MAX];
         if (entry->origin != ADDRESS_UNUSED && entry->endpoint.ip == endpoint.ip &&
             entry->endpoint.port == endpoint.port) {
+            if (entry->origin == ADDRESS_ANNOUNCED) {
+                entry->retry_at = MIN(entry->retry_at, now + FIRST_BACKOFF); /* it may be back */
+            }
             entry->origin = MAX(entry->origin, origin);
             return;
         }
@@ -69,11 +74,13 @@ struct address *edge_addresses_take(struct addresses *table, const char *const *
 
 void edge_addresses_release(struct addresses *table, struct address *address, edge_ns now)
 {
-    edge_ns backoff = MIN(FIRST_BACKOFF << MIN(address->failures, 8), LONGEST_BACKOFF);
+    edge_ns longest =
+        address->origin == ADDRESS_ANNOUNCED ? LONGEST_ANNOUNCED_BACKOFF : LONGEST_BACKOFF;
+    edge_ns backoff = MIN(FIRST_BACKOFF << MIN(address->failures, 8), longest);
     address->retry_at = now + backoff / 2 + random_below(&table->random, backoff / 2);
     address->is_in_use = false;
     address->failures = MIN(address->failures + 1, 1000);
     if (address->origin == ADDRESS_ANNOUNCED && address->failures >= ANNOUNCED_FAILURES_MAX) {
-        address->origin = ADDRESS_UNUSED; /* a live node answers the next query */
+        address->origin = ADDRESS_UNUSED;
     }
 }

@@ -1,4 +1,4 @@
-/* client.c - the functions of client.h, which run on the caller's threads. */
+/* client.c - the functions of client.h other than submit(), which run on the caller's threads. */
 #include "state.h"
 
 #include <errno.h>
@@ -100,7 +100,9 @@ static edge_client *allocate(uint32_t slots_count, uint32_t nodes, uint32_t imag
     client->nodes_wanted = nodes;
     client->process = getpid();
     client->wake_fd = client->answers_fd = -1;
-    client->discovery.mdns_fd = client->discovery.resolver_fd = -1;
+    for (int i = 0; i < DISCOVERY_FDS; i++) {
+        client->discovery.fds[i] = -1;
+    }
     pthread_mutex_init(&client->lock, NULL);
     return client;
 }
@@ -111,6 +113,8 @@ static int start(edge_client *client, const edge_client_config *config)
     /* Cameras of one model that boot together differ at least in the clock's nanoseconds. */
     client->addresses.random = monotonic_ns() ^ (uint64_t)client->process << 32;
     strcpy(client->info.message, "no node is connected yet");
+    client->last_id =
+        monotonic_ns(); /* or a camera would take a new process's frames for repeats */
     int error = edge_discovery_open(&client->discovery, config, &client->addresses, &bad_seed);
     if (bad_seed) {
         return explain(config, error,
@@ -170,96 +174,20 @@ int edge_client_open(edge_client **out, const edge_client_config *config)
     return 0;
 }
 
-static int check_handle(const edge_client *client)
+int edge_check_handle(const edge_client *client)
 {
     return !client ? -EINVAL : client->process != getpid() ? -EDGE_E_FORKED : 0;
 }
 
-/* Returns the size of the image without padding, or 0 if a field is invalid. */
-static uint64_t checked_size(const edge_request *request)
-{
-    if (!request || !request->model || !request->model[0] || strnlen(request->model, 256) > 255 ||
-        !request->jpeg == !request->nv12 || !(request->threshold >= 0 && request->threshold <= 1)) {
-        return 0;
-    }
-    if (request->jpeg) {
-        return request->size;
-    }
-    uint64_t width = request->width, height = request->height, rows = height / 2 * 3;
-    uint64_t stride = request->stride ? request->stride : width;
-    bool is_valid = (width | height) <= UINT16_MAX && (width | height) % 2 == 0 &&
-                    stride >= width && stride * rows <= SIZE_MAX / 2 &&
-                    (request->size == 0 || request->size + stride - width >= stride * rows) &&
-                    request->colour_space <= EDGE_COLOUR_SRGB &&
-                    request->colour_range <= EDGE_RANGE_FULL;
-    return is_valid ? width * rows : 0;
-}
-
-static void fill(struct slot *slot, const edge_request *request, uint8_t *buffer)
-{
-    struct wire_request *wire = &slot->request;
-    strcpy(wire->model, request->model);
-    wire->threshold = request->threshold;
-    wire->limit =
-        (uint16_t)MIN(request->limit ? request->limit : UINT32_MAX, EDGE_CLIENT_ITEMS_MAX);
-    wire->format = request->jpeg ? EDGE_FORMAT_JPEG : EDGE_FORMAT_NV12;
-    if (request->jpeg) {
-        memcpy(buffer, request->jpeg, request->size);
-        return;
-    }
-    wire->width = (uint16_t)request->width;
-    wire->height = (uint16_t)request->height;
-    wire->colour_space = (uint8_t)request->colour_space;
-    wire->colour_range = (uint8_t)request->colour_range;
-    size_t width = request->width, stride = request->stride ? request->stride : width;
-    for (size_t row = 0; row < request->height / 2 * 3; row++) {
-        memcpy(buffer + row * width, (const uint8_t *)request->nv12 + row * stride, width);
-    }
-}
-
-int edge_client_submit(edge_client *client, const edge_request *request)
-{
-    int error = check_handle(client);
-    uint64_t size = checked_size(request);
-    if (error < 0 || size == 0 || size > client->image_bytes) {
-        return error < 0 ? error : size == 0 ? -EINVAL : -EMSGSIZE;
-    }
-    pthread_mutex_lock(&client->lock);
-    struct slot *slot = client->free_slots;
-    if (!slot) {
-        pthread_mutex_unlock(&client->lock);
-        return -EAGAIN;
-    }
-    client->free_slots = slot->next;
-    /* One is free, since each slot and each connection holds at most one. */
-    uint32_t buffer = 0;
-    while (client->buffer_holds[buffer] > 0) {
-        buffer++;
-    }
-    client->buffer_holds[buffer] = 1;
-    client->info.slots_used++;
-    uint64_t id = ++client->info.submitted;
-    pthread_mutex_unlock(&client->lock);
-
-    edge_ns now = monotonic_ns();
-    edge_ns deadline = request->deadline_ns ? request->deadline_ns : now + SECOND;
-    *slot = (struct slot){.request = {.id = id, .image_bytes = (uint32_t)size},
-                          .buffer = buffer,
-                          .submitted_at = now,
-                          .deadline = MIN(deadline, now + LONGEST_BUDGET),
-                          .answer.tag = request->tag,
-                          .items = slot->items};
-    fill(slot, request, client->buffers + buffer * client->buffer_bytes);
-    pthread_mutex_lock(&client->lock);
-    edge_queue_push(&client->submitted, slot);
-    pthread_mutex_unlock(&client->lock);
-    eventfd_write(client->wake_fd, 1);
-    return 0;
-}
-
 int edge_client_take(edge_client *client, edge_answer *answers, uint32_t n)
 {
-    int count = answers ? check_handle(client) : -EINVAL;
+    return edge_client_take_with(client, answers, NULL, n);
+}
+
+int edge_client_take_with(edge_client *client, edge_answer *answers, edge_answer_details *details,
+                          uint32_t n)
+{
+    int count = answers ? edge_check_handle(client) : -EINVAL;
     if (count < 0) {
         return count;
     }
@@ -270,6 +198,9 @@ int edge_client_take(edge_client *client, edge_answer *answers, uint32_t n)
         answers[count] = slot->answer;
         answers[count].items = memcpy(items, slot->items, slot->answer.count * sizeof *items);
         items += slot->answer.count;
+        if (details) {
+            details[count] = slot->details;
+        }
         slot->next = client->free_slots;
         client->free_slots = slot;
         client->info.slots_used--;
@@ -281,9 +212,26 @@ int edge_client_take(edge_client *client, edge_answer *answers, uint32_t n)
     return count;
 }
 
+int edge_client_take_measurements(edge_client *client, edge_measurements *measurements, uint32_t n)
+{
+    int count = measurements ? edge_check_handle(client) : -EINVAL;
+    if (count < 0) {
+        return count;
+    }
+    pthread_mutex_lock(&client->lock);
+    while ((uint32_t)count < n && client->measurements_taken < client->measurements_added) {
+        uint64_t index = client->measurements_taken++ % EDGE_CLIENT_MEASUREMENTS_MAX;
+        const edge_measurements *record = &client->measurements[index];
+        size_t size = offsetof(edge_measurements, items) + record->items_count * sizeof(edge_value);
+        memcpy(&measurements[count++], record, size);
+    }
+    pthread_mutex_unlock(&client->lock);
+    return count;
+}
+
 int edge_client_fd(edge_client *client)
 {
-    int error = check_handle(client);
+    int error = edge_check_handle(client);
     return error < 0 ? error : client->answers_fd;
 }
 
@@ -297,7 +245,7 @@ int edge_client_wait(edge_client *client, edge_ns timeout)
 
 int edge_client_get_info(edge_client *client, edge_client_info *info)
 {
-    int error = info ? check_handle(client) : -EINVAL;
+    int error = info ? edge_check_handle(client) : -EINVAL;
     if (error == 0) {
         pthread_mutex_lock(&client->lock);
         *info = client->info;
@@ -306,16 +254,32 @@ int edge_client_get_info(edge_client *client, edge_client_info *info)
     return error;
 }
 
+int edge_client_get_uplink(edge_client *client, edge_client_uplink *uplink)
+{
+    int error = uplink ? edge_check_handle(client) : -EINVAL;
+    if (error == 0) {
+        pthread_mutex_lock(&client->lock);
+        *uplink = client->uplink_info;
+        uint32_t image_bytes = MAX(client->last_image_bytes, 1);
+        pthread_mutex_unlock(&client->lock);
+        uplink->frames_per_second = (float)uplink->bytes_per_second / (float)image_bytes;
+    }
+    return error;
+}
+
 const char *edge_status_name(uint32_t status)
 {
-    static const char names[][9] = {"ok",       "busy",    "late",    "limited",
-                                    "no_model", "loading", "invalid", "failed"};
-    return status == EDGE_STATUS_NO_NODE ? "no_node" : names[MIN(status, EDGE_STATUS_FAILED)];
+    static const char names[][10] = {"ok",      "busy",    "late",   "limited",  "no_model",
+                                     "loading", "invalid", "failed", "no_camera"};
+    if (status == EDGE_STATUS_NO_NODE) {
+        return "no_node";
+    }
+    return names[status <= EDGE_STATUS_NO_CAMERA ? status : EDGE_STATUS_FAILED];
 }
 
 void edge_client_close(edge_client *client)
 {
-    if (check_handle(client) < 0) {
+    if (edge_check_handle(client) < 0) {
         return;
     }
     if (client->has_thread) {

@@ -15,6 +15,8 @@
 #define HOST_CHARACTERS "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789.-_"
 #define MDNS_GROUP 0xe00000fbu /* 224.0.0.251 */
 #define MDNS_PORT 5353
+#define INTERFACES_MAX 20 /* on which Linux lets a socket join a group */
+#define QUERY_JITTER (100 * MS)
 
 /* Also the resolver's message, in which an ip of 0 means that the name has no address. */
 struct seed {
@@ -51,6 +53,12 @@ static uint32_t ip_of(const struct sockaddr *address)
     return ntohl(ipv4.sin_addr.s_addr);
 }
 
+static struct sockaddr_in group_address(void)
+{
+    return (struct sockaddr_in){
+        .sin_family = AF_INET, .sin_port = htons(MDNS_PORT), .sin_addr = {htonl(MDNS_GROUP)}};
+}
+
 static void *resolve(void *argument)
 {
     struct resolver *resolver = argument;
@@ -84,7 +92,7 @@ static int start_resolver(struct discovery *discovery, const struct resolver *na
     if (socketpair(AF_UNIX, SOCK_SEQPACKET | SOCK_CLOEXEC, 0, fds) < 0) {
         return -errno;
     }
-    discovery->resolver_fd = fds[0];
+    discovery->fds[RESOLVER_FD] = fds[0];
     struct resolver *resolver = malloc(sizeof *resolver);
     pthread_t thread;
     int error = -ENOMEM;
@@ -121,6 +129,25 @@ static bool parse_seed(const char *text, struct seed *seed)
            port > 0 && port <= UINT16_MAX;
 }
 
+/* Returns a socket for multicast responses and announcements, which are all that a repeater passes
+ * on, or -1 if the camera's own responder does not share the port. */
+static int open_group_socket(void)
+{
+    int fd = socket(AF_INET, SOCK_DGRAM | SOCK_NONBLOCK | SOCK_CLOEXEC, 0);
+    if (fd < 0) {
+        return -1;
+    }
+    setsockopt(fd, SOL_SOCKET, SO_REUSEADDR, &(int){1}, sizeof(int));
+
+    /* Bound to the group, it cannot take unicast packets away from that responder. */
+    struct sockaddr_in group = group_address();
+    if (bind(fd, (struct sockaddr *)&group, sizeof group) < 0) {
+        close(fd);
+        return -1;
+    }
+    return fd;
+}
+
 int edge_discovery_open(struct discovery *discovery, const edge_client_config *config,
                         struct addresses *table, const char **bad_seed)
 {
@@ -139,22 +166,22 @@ int edge_discovery_open(struct discovery *discovery, const edge_client_config *c
     }
     *bad_seed = NULL;
     if (!config->no_discovery) {
-        /* Queries from a port other than 5353 are answered by unicast: no group is joined. */
-        discovery->mdns_fd = socket(AF_INET, SOCK_DGRAM | SOCK_NONBLOCK | SOCK_CLOEXEC, 0);
-        if (discovery->mdns_fd < 0) {
+        /* Queries from a port other than 5353 are answered by unicast, and at once. */
+        discovery->fds[QUERY_FD] = socket(AF_INET, SOCK_DGRAM | SOCK_NONBLOCK | SOCK_CLOEXEC, 0);
+        if (discovery->fds[QUERY_FD] < 0) {
             return -errno;
         }
+        discovery->fds[GROUP_FD] = open_group_socket();
     }
     return names.count > 0 ? start_resolver(discovery, &names) : 0;
 }
 
 void edge_discovery_close(struct discovery *discovery)
 {
-    if (discovery->mdns_fd >= 0) {
-        close(discovery->mdns_fd);
-    }
-    if (discovery->resolver_fd >= 0) {
-        close(discovery->resolver_fd);
+    for (int i = 0; i < DISCOVERY_FDS; i++) {
+        if (discovery->fds[i] >= 0) {
+            close(discovery->fds[i]);
+        }
     }
 }
 
@@ -164,8 +191,7 @@ static void send_query(int fd, uint32_t source, uint16_t id)
     uint8_t query[MDNS_QUERY_BYTES];
     edge_mdns_query(query, id);
     struct in_pktinfo from = {.ipi_spec_dst = {htonl(source)}};
-    struct sockaddr_in group = {
-        .sin_family = AF_INET, .sin_port = htons(MDNS_PORT), .sin_addr = {htonl(MDNS_GROUP)}};
+    struct sockaddr_in group = group_address();
     _Alignas(struct cmsghdr) uint8_t control[CMSG_SPACE(sizeof from)] = {0};
     struct cmsghdr header = {
         .cmsg_len = CMSG_LEN(sizeof from), .cmsg_level = IPPROTO_IP, .cmsg_type = IP_PKTINFO};
@@ -180,42 +206,91 @@ static void send_query(int fd, uint32_t source, uint16_t id)
     sendmsg(fd, &message, 0);
 }
 
+/* Lists the camera's addresses that can send multicast, and returns their number. */
+static uint32_t list_interfaces(uint32_t ips[INTERFACES_MAX])
+{
+    struct ifaddrs *interfaces;
+    if (getifaddrs(&interfaces) < 0) {
+        return 0;
+    }
+    uint32_t count = 0;
+    for (struct ifaddrs *entry = interfaces; entry; entry = entry->ifa_next) {
+        bool is_ipv4 = entry->ifa_addr && entry->ifa_addr->sa_family == AF_INET;
+        bool is_running = entry->ifa_flags & IFF_RUNNING;
+        bool has_multicast = entry->ifa_flags & (IFF_MULTICAST | IFF_LOOPBACK);
+        if (is_ipv4 && is_running && has_multicast && count < INTERFACES_MAX) {
+            ips[count++] = ip_of(entry->ifa_addr);
+        }
+    }
+    freeifaddrs(interfaces);
+    return count;
+}
+
+/* A camera may start before its network does, or move to another. */
+static void notice_new_interfaces(struct discovery *discovery, edge_ns now, edge_ns *wake)
+{
+    if (!is_due(discovery->interfaces_checked_at + SECOND, now, wake)) {
+        return;
+    }
+    discovery->interfaces_checked_at = now;
+    *wake = MIN(*wake, now + SECOND);
+
+    uint32_t ips[INTERFACES_MAX];
+    uint32_t count = list_interfaces(ips);
+    uint32_t hash = 0;
+    for (uint32_t i = 0; i < count; i++) {
+        hash = hash * 131 + ips[i];
+    }
+    discovery->should_restart |= hash != discovery->interfaces_hash;
+    discovery->interfaces_hash = hash;
+}
+
+static void query_all_interfaces(struct discovery *discovery, uint64_t *random)
+{
+    uint32_t ips[INTERFACES_MAX];
+    uint32_t count = list_interfaces(ips);
+    for (uint32_t i = 0; i < count; i++) {
+        /* This fails, harmlessly, for an interface that has joined before. */
+        struct ip_mreq membership = {{htonl(MDNS_GROUP)}, {htonl(ips[i])}};
+        setsockopt(discovery->fds[GROUP_FD], IPPROTO_IP, IP_ADD_MEMBERSHIP, &membership,
+                   sizeof membership);
+        /* Responders ignore a packet that equals the previous one, even from another client. */
+        send_query(discovery->fds[QUERY_FD], ips[i], (uint16_t)random_below(random, UINT16_MAX));
+    }
+}
+
 void edge_discovery_query(struct discovery *discovery, bool is_connected, uint64_t *random,
                           edge_ns now, edge_ns *wake)
 {
-    /* A connected node reports its peers, so further queries only find nodes that it cannot. */
-    edge_ns longest = is_connected ? 60 * SECOND : 3 * SECOND;
-    if (discovery->mdns_fd < 0 ||
-        !is_due(discovery->queried_at + MIN(discovery->pause, longest), now, wake)) {
+    if (discovery->fds[QUERY_FD] < 0) {
         return;
     }
-    discovery->queried_at = now;
-    discovery->pause =
-        MIN(2 * discovery->pause + 200 * MS + random_below(random, 100 * MS), longest);
-    *wake = MIN(*wake, now + discovery->pause);
-    /* Listed each time, since a camera may start before its network does. */
-    struct ifaddrs *interfaces;
-    if (getifaddrs(&interfaces) < 0) {
+    if (!is_connected) {
+        discovery->should_restart |= discovery->was_connected;
+        notice_new_interfaces(discovery, now, wake);
+    }
+    discovery->was_connected = is_connected;
+
+    edge_ns pause = discovery->should_restart ? edge_mdns_pause(0, 0) : discovery->pause;
+    if (discovery->queried_at != 0 && !is_due(discovery->queried_at + pause, now, wake)) {
         return;
     }
-    for (struct ifaddrs *entry = interfaces; entry; entry = entry->ifa_next) {
-        if (!entry->ifa_addr || entry->ifa_addr->sa_family != AF_INET ||
-            !(entry->ifa_flags & IFF_UP) || !(entry->ifa_flags & (IFF_MULTICAST | IFF_LOOPBACK))) {
-            continue;
-        }
-        /* Responders ignore a packet that equals the previous one, even from another client. */
-        send_query(discovery->mdns_fd, ip_of(entry->ifa_addr),
-                   (uint16_t)random_below(random, UINT16_MAX));
-    }
-    freeifaddrs(interfaces);
+    query_all_interfaces(discovery, random);
+
+    edge_ns sent_at = monotonic_ns();
+    bool is_first = discovery->should_restart || discovery->queried_at == 0;
+    edge_ns previous = is_first ? 0 : sent_at - discovery->queried_at;
+    discovery->pause = edge_mdns_pause(previous, random_below(random, QUERY_JITTER));
+    discovery->queried_at = sent_at;
+    discovery->should_restart = false;
+    *wake = MIN(*wake, sent_at + discovery->pause);
 }
 
-void edge_discovery_receive(struct discovery *discovery, struct addresses *table,
-                            const char *cluster, edge_ns now)
+static void receive_seeds(struct discovery *discovery, struct addresses *table, edge_ns now)
 {
+    int fd = discovery->fds[RESOLVER_FD];
     struct seed seed;
-    while (discovery->resolver_fd >= 0 &&
-           recv(discovery->resolver_fd, &seed, sizeof seed, MSG_DONTWAIT) == sizeof seed) {
+    while (fd >= 0 && recv(fd, &seed, sizeof seed, MSG_DONTWAIT) == sizeof seed) {
         if (seed.endpoint.ip == 0) {
             snprintf(discovery->unresolved, sizeof discovery->unresolved, "%.127s", seed.host);
             continue;
@@ -226,12 +301,17 @@ void edge_discovery_receive(struct discovery *discovery, struct addresses *table
         /* Not as a seed, which is never replaced: over the years a name has many addresses. */
         edge_addresses_add(table, seed.endpoint, ADDRESS_MEMBER, INADDR_LOOPBACK, now);
     }
+}
+
+static void receive_responses(struct discovery *discovery, int fd, struct addresses *table,
+                              const char *cluster, edge_ns now)
+{
     /* A few at a time, so that a flood cannot delay requests. */
-    for (int i = 0; i < 16 && discovery->mdns_fd >= 0; i++) {
+    for (int i = 0; i < 16 && fd >= 0; i++) {
         uint8_t packet[9000];
         struct sockaddr from;
         socklen_t from_size = sizeof from;
-        ssize_t size = recvfrom(discovery->mdns_fd, packet, sizeof packet, 0, &from, &from_size);
+        ssize_t size = recvfrom(fd, packet, sizeof packet, 0, &from, &from_size);
         if (size < 0) {
             break;
         }
@@ -242,4 +322,12 @@ void edge_discovery_receive(struct discovery *discovery, struct addresses *table
             edge_addresses_add(table, response.nodes[k], ADDRESS_ANNOUNCED, sender, now);
         }
     }
+}
+
+void edge_discovery_receive(struct discovery *discovery, struct addresses *table,
+                            const char *cluster, edge_ns now)
+{
+    receive_seeds(discovery, table, now);
+    receive_responses(discovery, discovery->fds[QUERY_FD], table, cluster, now);
+    receive_responses(discovery, discovery->fds[GROUP_FD], table, cluster, now);
 }

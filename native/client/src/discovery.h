@@ -6,9 +6,15 @@
 
 #include <pthread.h>
 
+enum { QUERY_FD, GROUP_FD, RESOLVER_FD, DISCOVERY_FDS };
+
 struct discovery {
-    int mdns_fd, resolver_fd; /* -1 if unused */
+    int fds[DISCOVERY_FDS]; /* -1 if unused */
     edge_ns queried_at, pause;
+    edge_ns interfaces_checked_at;
+    uint32_t interfaces_hash;
+    bool was_connected;
+    bool should_restart; /* the series of queries */
     bool saw_other_cluster;
     char unresolved[128]; /* a seed whose name has no address, or empty */
 };
@@ -18,11 +24,12 @@ int edge_discovery_open(struct discovery *discovery, const edge_client_config *c
                         struct addresses *table, const char **bad_seed);
 void edge_discovery_close(struct discovery *discovery);
 
-/* Sends queries if they are due, and lowers *wake to the time of the next. */
+/* Sends queries if they are due, and lowers *wake to the time of the next. They become rarer, and
+ * start anew when the camera's addresses change or its last connection ends. */
 void edge_discovery_query(struct discovery *discovery, bool is_connected, uint64_t *random,
                           edge_ns now, edge_ns *wake);
 
-/* Reads what has arrived on either descriptor. */
+/* Reads what has arrived on any descriptor. */
 void edge_discovery_receive(struct discovery *discovery, struct addresses *table,
                             const char *cluster, edge_ns now);
 

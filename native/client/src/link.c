@@ -10,6 +10,7 @@
 
 #define CONNECT_TIMEOUT (1500 * MS) /* allows for one lost SYN */
 #define WELCOME_TIMEOUT (10 * SECOND)
+#define LONGEST_PING_DELAY (2 * SECOND)
 #define RECORDS_PER_TURN 8 /* then deadlines and other connections get their turn */
 
 enum rank { UNREACHABLE = 1, INCOMPATIBLE, REFUSED };
@@ -93,8 +94,6 @@ void edge_link_open(edge_client *client, struct link *link, struct address *addr
         return;
     }
     setsockopt(fd, IPPROTO_TCP, TCP_NODELAY, &(int){1}, sizeof(int));
-    /* What the kernel has queued cannot be withdrawn at its deadline, and delays pings. */
-    setsockopt(fd, IPPROTO_TCP, TCP_NOTSENT_LOWAT, &(int){16 << 10}, sizeof(int));
 }
 
 static void leave_if_revoked(edge_client *client, struct link *link)
@@ -117,6 +116,7 @@ static void on_welcome(edge_client *client, struct link *link, const struct wire
     }
     link->state = LINK_READY;
     link->image_bytes_max = message->welcome.image_bytes;
+    link->takes_options = message->welcome.takes_options;
     node_of(client, link)->capacity = MIN(message->welcome.in_flight, ATTEMPTS_MAX);
     client->problem.rank = 0;
 }
@@ -145,6 +145,7 @@ static void on_answer(edge_client *client, struct link *link, struct wire_messag
         strcmp(slot->answer.node, link->address->node) == 0) {
         message->answer.tag = slot->answer.tag;
         slot->answer = message->answer;
+        slot->details = message->details;
         memcpy(slot->answer.node, link->address->node, sizeof slot->answer.node);
         if (status != EDGE_STATUS_OK && slot->answer.message[0] == 0) {
             strcpy(slot->answer.message, edge_status_name(status));
@@ -159,6 +160,17 @@ static void on_answer(edge_client *client, struct link *link, struct wire_messag
     }
 }
 
+static void on_measurements(edge_client *client, struct wire_message *message)
+{
+    pthread_mutex_lock(&client->lock);
+    uint64_t index = client->measurements_added++ % EDGE_CLIENT_MEASUREMENTS_MAX;
+    edge_wire_measurements(&message->rest, &client->measurements[index]);
+    if (client->measurements_added - client->measurements_taken > EDGE_CLIENT_MEASUREMENTS_MAX) {
+        client->measurements_taken++;
+    }
+    pthread_mutex_unlock(&client->lock);
+}
+
 /* May close the link. */
 static void on_message(edge_client *client, struct link *link, struct wire_message *message)
 {
@@ -169,6 +181,8 @@ static void on_message(edge_client *client, struct link *link, struct wire_messa
         }
     } else if (message->kind == WIRE_ANSWER) {
         on_answer(client, link, message, now);
+    } else if (message->kind == WIRE_MEASUREMENTS) {
+        on_measurements(client, message);
     } else if (message->kind == WIRE_PONG) {
         edge_route_pong(node_of(client, link), now);
     } else if (message->kind == WIRE_NODES) {
@@ -238,14 +252,51 @@ void edge_link_receive(edge_client *client, struct link *link)
     }
 }
 
+static uint64_t delivered_bytes(const struct link *link)
+{
+    int queued = 0;
+    if (link->delivered < link->stream.sent) {
+        ioctl(link->stream.fd, TIOCOUTQ, &queued);
+    }
+    return MAX(link->delivered, link->stream.sent - MIN(link->stream.sent, (uint64_t)queued));
+}
+
+uint64_t edge_link_observe(edge_client *client, struct link *link)
+{
+    uint64_t before = link->delivered;
+    link->delivered = delivered_bytes(link);
+
+    link->backlog = link->stream.sent - link->delivered;
+    link->backlog += link->output_end - link->output_at;
+    link->backlog += link->image_end - link->image_at;
+    for (uint32_t i = 0; i < node_of(client, link)->in_flight; i++) {
+        if (!link->attempts[i].is_started) {
+            link->backlog += link->attempts[i].slot->request.image_bytes;
+        }
+    }
+    return link->delivered - before;
+}
+
+/* Returns the shortest budget of the requests that wait for this node, or NEVER. While it occupies
+ * the uplink, they all do. */
+static edge_ns shortest_budget(edge_client *client, const struct link *link)
+{
+    uint32_t node_bit = 1u << (link - client->links);
+    edge_ns budget = NEVER;
+    for (const struct slot *slot = client->open.first; slot; slot = slot->next) {
+        if (slot->route.pending & node_bit || link->backlog >= UPLINK_BUSY_BYTES) {
+            budget = MIN(budget, slot->deadline - slot->submitted_at);
+        }
+    }
+    return budget;
+}
+
 /* Returns whether the node's kernel has received more of the bytes that precede the ping. Later
  * bytes do not count, since the kernel of a frozen node acknowledges them too. */
 static bool upload_advanced(struct link *link)
 {
-    int queued = 0;
-    ioctl(link->stream.fd, TIOCOUTQ, &queued);
     uint64_t before = link->acknowledged;
-    link->acknowledged = MIN(link->stream.sent - (uint64_t)queued, link->ping_offset);
+    link->acknowledged = MIN(delivered_bytes(link), link->ping_offset);
     return link->acknowledged > before;
 }
 
@@ -260,18 +311,13 @@ void edge_link_watch(edge_client *client, struct link *link, edge_ns now, edge_n
         return;
     }
     struct route_node *node = node_of(client, link);
-    edge_ns budget = NEVER;
-    for (uint32_t i = 0; i < node->in_flight; i++) {
-        const struct slot *slot = link->attempts[i].slot;
-        budget = slot ? MIN(budget, slot->deadline - slot->submitted_at) : budget;
-    }
     if (node->awaits_pong && link->acknowledged < link->ping_offset) {
         if (upload_advanced(link)) {
             edge_route_alive(node, now);
         }
         *wake = MIN(*wake, now + (node->is_silent ? 100 : 5) * MS); /* no event reports this */
     }
-    enum route_action action = edge_route_watch(node, budget, now, wake);
+    enum route_action action = edge_route_watch(node, shortest_budget(client, link), now, wake);
     bool lost_a_request =
         node->in_flight > 0 && now > link->attempts[0].assigned_at + 2 * LONGEST_BUDGET;
     if (action == ROUTE_DISCONNECT || lost_a_request) {
@@ -280,23 +326,29 @@ void edge_link_watch(edge_client *client, struct link *link, edge_ns now, edge_n
         link->needs_ping = true;
         link->ping_offset = UINT64_MAX;
         upload_advanced(link);
+        uint64_t others = client->uplink.backlog - MIN(client->uplink.backlog, link->backlog);
+        node->ping_delay = MIN(edge_uplink_time(&client->uplink, others, now), LONGEST_PING_DELAY);
     }
 }
 
-/* The oldest request, unless it has waited for a quarter of its budget: then a newer one. If the
- * uplink is too slow for all requests, strict order would make every one of them late. */
-static struct attempt *next_to_write(edge_client *client, struct link *link, edge_ns now)
+static struct attempt *next_to_write(edge_client *client, struct link *link)
 {
-    struct attempt *next = NULL;
     for (uint32_t i = 0; i < node_of(client, link)->in_flight; i++) {
         if (!link->attempts[i].is_started) {
-            next = &link->attempts[i];
-            if (now - next->assigned_at < (next->slot->deadline - next->slot->submitted_at) / 4) {
-                break;
-            }
+            return &link->attempts[i];
         }
     }
-    return next;
+    return NULL;
+}
+
+static size_t write_header(struct link *link, const struct slot *slot)
+{
+    edge_ns now = monotonic_ns();
+    edge_ns budget = slot->deadline - MIN(now, slot->deadline);
+    if (link->takes_options) {
+        return edge_wire_request_with_options(link->output, &slot->request, budget, now);
+    }
+    return edge_wire_request(link->output, &slot->request, budget);
 }
 
 /* Puts the next record into link->output. Returns false if there is nothing to write. */
@@ -310,15 +362,13 @@ static bool fill_output(edge_client *client, struct link *link)
             link->output_end = edge_wire_ping(link->output);
             return true;
         }
-        edge_ns now = monotonic_ns();
-        struct attempt *next = next_to_write(client, link, now);
+        struct attempt *next = next_to_write(client, link);
         if (!next) {
             return false;
         }
         const struct slot *slot = next->slot;
-        edge_ns budget = slot->deadline - MIN(now, slot->deadline);
         next->is_started = true;
-        link->output_end = edge_wire_request(link->output, &slot->request, budget);
+        link->output_end = write_header(link, slot);
         link->buffer = slot->buffer;
         link->image_at = 0;
         link->image_end = slot->request.image_bytes;

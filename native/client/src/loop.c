@@ -1,5 +1,4 @@
-/* loop.c - the background thread: maintains connections, assigns requests and enforces deadlines.
- */
+/* loop.c - the background thread: maintains the connections, and waits for their events. */
 #include "state.h"
 
 #include <poll.h>
@@ -8,7 +7,7 @@
 
 #define SLOW_CONNECTION (500 * MS) /* after this, another address is tried as well */
 
-static uint32_t count_connected(const edge_client *client)
+uint32_t edge_links_connected(const edge_client *client)
 {
     uint32_t count = 0;
     for (int i = 0; i < ROUTE_NODES; i++) {
@@ -17,7 +16,7 @@ static uint32_t count_connected(const edge_client *client)
     return count;
 }
 
-static void explain_no_node(const edge_client *client, char to[EDGE_CLIENT_MESSAGE_BYTES])
+void edge_explain_no_node(const edge_client *client, char to[EDGE_CLIENT_MESSAGE_BYTES])
 {
     const char *format = "no node was found: check that one is running on this LAN, or give a seed";
     const char *detail = "";
@@ -38,7 +37,7 @@ static void explain_no_node(const edge_client *client, char to[EDGE_CLIENT_MESSA
     snprintf(to, EDGE_CLIENT_MESSAGE_BYTES, format, detail);
 }
 
-static void close_slowest_idle(edge_client *client, edge_ns now)
+void edge_links_close_slowest_idle(edge_client *client, edge_ns now)
 {
     struct link *slowest = NULL;
     for (struct link *link = client->links; link < client->links + ROUTE_NODES; link++) {
@@ -86,79 +85,24 @@ static void maintain_links(edge_client *client, edge_ns now, edge_ns *wake)
         }
     }
     if (responsive > client->nodes_wanted) {
-        close_slowest_idle(client, now);
+        edge_links_close_slowest_idle(client, now);
     }
     edge_discovery_query(&client->discovery, connected_count > 0, &client->addresses.random, now,
                          wake);
 }
 
-static void expire(edge_client *client, struct slot *slot, edge_ns now)
-{
-    edge_answer *answer = &slot->answer;
-    bool was_refused = answer->status != EDGE_STATUS_OK;
-    if (!was_refused || (slot->route.pending && answer->status != EDGE_STATUS_LOADING)) {
-        *answer = (edge_answer){.tag = answer->tag, .status = EDGE_STATUS_LATE};
-        if (slot->deadline <= slot->submitted_at) {
-            strcpy(answer->message, "the deadline had passed when the request was submitted: "
-                                    "deadline_ns is a time of CLOCK_MONOTONIC, not a duration");
-        } else if (count_connected(client) == 0) {
-            answer->status = EDGE_STATUS_NO_NODE;
-            explain_no_node(client, answer->message);
-        } else if (slot->route.pending) {
-            snprintf(
-                answer->message, sizeof answer->message,
-                "%s did not answer by the deadline: it is overloaded, or the network is too slow",
-                client->links[__builtin_ctz(slot->route.pending)].address->node);
-        } else {
-            strcpy(answer->message, "every connected node was silent or full until the deadline");
-        }
-    }
-    edge_slot_end(client, slot, now);
-}
-
-static void assign(edge_client *client, struct slot *slot, edge_ns now, edge_ns *wake)
-{
-    for (int i = 0; i < ROUTE_NODES; i++) {
-        const struct link *link = &client->links[i];
-        if (link->state == LINK_READY && slot->request.image_bytes > link->image_bytes_max) {
-            slot->route.refused |= 1u << i;
-            slot->answer.status = EDGE_STATUS_INVALID;
-            snprintf(slot->answer.message, sizeof slot->answer.message,
-                     "the image has %u bytes, but %s accepts at most %u", slot->request.image_bytes,
-                     link->address->node, link->image_bytes_max);
-        }
-    }
-    int chosen = edge_route_next(&client->route, &slot->route, now, wake);
-    if (chosen >= 0) {
-        uint32_t ahead = client->route.nodes[chosen].in_flight - 1;
-        client->links[chosen].attempts[ahead] =
-            (struct attempt){slot, slot->request.id, now, ahead, false};
-        slot->attempts++;
-        *wake = now; /* its node is watched from the next turn on */
-    } else if (chosen == ROUTE_GIVE_UP) {
-        /* In a larger cluster, a node to which there is no connection may have the model. */
-        bool should_rotate = slot->answer.status == EDGE_STATUS_NO_MODEL &&
-                             count_connected(client) >= client->nodes_wanted &&
-                             now >= client->rotated_at + 2 * SECOND;
-        edge_slot_end(client, slot, now);
-        if (should_rotate) {
-            client->rotated_at = *wake = now;
-            close_slowest_idle(client, now);
-        }
-    }
-}
-
 /* Publishes the state, and accepts the submitted requests. Returns false to end the thread. */
 static bool exchange(edge_client *client)
 {
-    uint32_t connected = count_connected(client);
+    uint32_t connected = edge_links_connected(client);
     char message[EDGE_CLIENT_MESSAGE_BYTES] = "";
     if (connected == 0) {
-        explain_no_node(client, message);
+        edge_explain_no_node(client, message);
     }
     pthread_mutex_lock(&client->lock);
     client->info.nodes = connected;
     memcpy(client->info.message, message, sizeof message);
+    client->uplink_info.bytes_per_second = edge_uplink_rate(&client->uplink);
     while (client->submitted.first) {
         struct slot *slot = client->submitted.first;
         edge_queue_remove(&client->submitted, slot);
@@ -171,26 +115,30 @@ static bool exchange(edge_client *client)
 
 static void transfer(edge_client *client, edge_ns wake)
 {
-    struct pollfd fds[3 + ROUTE_NODES] = {{client->wake_fd, POLLIN, 0},
-                                          {client->discovery.mdns_fd, POLLIN, 0},
-                                          {client->discovery.resolver_fd, POLLIN, 0}};
+    struct pollfd fds[1 + DISCOVERY_FDS + ROUTE_NODES] = {{client->wake_fd, POLLIN, 0}};
+    struct pollfd *discovery_fds = fds + 1;
+    struct pollfd *link_fds = discovery_fds + DISCOVERY_FDS;
+    for (int i = 0; i < DISCOVERY_FDS; i++) {
+        discovery_fds[i] = (struct pollfd){client->discovery.fds[i], POLLIN, 0};
+    }
     for (int i = 0; i < ROUTE_NODES; i++) {
         struct link *link = &client->links[i];
         bool was_ready = link->state == LINK_READY;
         bool has_output = was_ready ? edge_link_send(client, link) : link->stream.is_blocked;
-        fds[3 + i].fd = link->state == LINK_UNUSED ? -1 : link->stream.fd;
-        fds[3 + i].events = has_output ? POLLIN | POLLOUT : POLLIN;
+        link_fds[i].fd = link->state == LINK_UNUSED ? -1 : link->stream.fd;
+        link_fds[i].events = has_output ? POLLIN | POLLOUT : POLLIN;
         if (link->has_more_input || (was_ready && link->state == LINK_UNUSED)) {
             wake = 0;
         }
     }
     edge_ns now = monotonic_ns();
     struct timespec timeout = as_timespec(wake - MIN(wake, now));
-    ppoll(fds, 3 + ROUTE_NODES, &timeout, NULL);
+    ppoll(fds, sizeof fds / sizeof *fds, &timeout, NULL);
     if (fds[0].revents) {
         eventfd_read(client->wake_fd, &(eventfd_t){0});
     }
-    if (fds[1].revents || fds[2].revents) {
+    if (discovery_fds[QUERY_FD].revents || discovery_fds[GROUP_FD].revents ||
+        discovery_fds[RESOLVER_FD].revents) {
         edge_discovery_receive(&client->discovery, &client->addresses, client->identity.cluster,
                                monotonic_ns());
     }
@@ -199,7 +147,7 @@ static void transfer(edge_client *client, edge_ns wake)
     bool shook_hands = false;
     for (int i = 0; i < ROUTE_NODES && !shook_hands; i++) {
         struct link *link = &client->links[i];
-        if (fds[3 + i].revents && link->state != LINK_UNUSED && link->state < LINK_GREETING) {
+        if (link_fds[i].revents && link->state != LINK_UNUSED && link->state < LINK_GREETING) {
             edge_link_receive(client, link);
             shook_hands = true;
         }
@@ -207,7 +155,7 @@ static void transfer(edge_client *client, edge_ns wake)
     for (int i = 0; i < ROUTE_NODES; i++) {
         struct link *link = &client->links[i];
         if (link->state >= LINK_GREETING &&
-            (shook_hands || link->has_more_input || fds[3 + i].revents & ~POLLOUT)) {
+            (shook_hands || link->has_more_input || link_fds[i].revents & ~POLLOUT)) {
             edge_link_receive(client, link);
         }
     }
@@ -218,18 +166,12 @@ void *edge_client_run(void *argument)
     edge_client *client = argument;
     while (exchange(client)) {
         edge_ns now = monotonic_ns(), wake = NEVER;
-        uint32_t connected = count_connected(client);
+        uint32_t connected = edge_links_connected(client);
         edge_ns problem_at = client->problem.at;
         maintain_links(client, now, &wake);
-        for (struct slot *slot = client->open.first, *next; slot; slot = next) {
-            next = slot->next;
-            if (is_due(slot->deadline, now, &wake)) {
-                expire(client, slot, now);
-            } else {
-                assign(client, slot, now, &wake);
-            }
-        }
-        bool has_news = connected != count_connected(client) || problem_at != client->problem.at;
+        edge_dispatch(client, now, &wake);
+        bool has_news =
+            connected != edge_links_connected(client) || problem_at != client->problem.at;
         transfer(client, has_news ? now : wake);
     }
     for (struct link *link = client->links; link < client->links + ROUTE_NODES; link++) {

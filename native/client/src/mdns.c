@@ -1,6 +1,10 @@
 #include "mdns.h"
 
-enum { TYPE_A = 1, TYPE_TXT = 16, TYPE_SRV = 33, RECORDS_MAX = 64, LABELS_MAX = 128 };
+enum { TYPE_A = 1, TYPE_TXT = 16, TYPE_SRV = 33, RECORDS_MAX = 128, LABELS_MAX = 128 };
+
+/* Section 5.2: a second at first, then at least twice the previous pause, up to an hour. */
+#define FIRST_PAUSE SECOND
+#define LONGEST_PAUSE (3600 * SECOND)
 
 struct record {
     uint32_t name; /* a hash: a collision only adds an address, and addresses are mere hints */
@@ -17,6 +21,11 @@ void edge_mdns_query(uint8_t to[MDNS_QUERY_BYTES], uint16_t id)
     memcpy(to, query, MDNS_QUERY_BYTES);
     to[0] = (uint8_t)(id >> 8);
     to[1] = (uint8_t)id;
+}
+
+edge_ns edge_mdns_pause(edge_ns previous, edge_ns jitter)
+{
+    return previous == 0 ? FIRST_PAUSE + jitter : MIN(2 * previous + jitter, LONGEST_PAUSE);
 }
 
 /* Returns a hash of the name, ignoring case. The step limit ends loops of compression pointers. */
@@ -97,14 +106,54 @@ static size_t read_records(struct reader packet, struct record *records)
     return count;
 }
 
+/* Returns the name of the host that offers `service`. */
+static uint32_t host_of(uint32_t service, const struct record *records, size_t count,
+                        struct reader packet)
+{
+    for (size_t i = 0; i < count; i++) {
+        if (records[i].type == TYPE_SRV && records[i].name == service) {
+            struct reader target = records[i].data;
+            read_bytes(&target, 6); /* priority, weight and port */
+            return read_name(&target, packet);
+        }
+    }
+    return service;
+}
+
+/* Adds the sender, and the addresses of `host` unless the sender is one of them: a host may have
+ * dozens that lead nowhere from here. A sender that is not among them may be a repeater. */
+static void add_node(struct mdns_response *response, struct endpoint sender, uint32_t host,
+                     const struct record *records, size_t count)
+{
+    response->nodes[response->count++] = sender;
+    uint32_t with_sender = response->count;
+
+    for (size_t i = 0; i < count; i++) {
+        struct reader data = records[i].data;
+        if (records[i].type != TYPE_A || records[i].name != host || data.left != 4) {
+            continue;
+        }
+        uint32_t ip = (uint32_t)read_number(&data, 4);
+        if (ip == sender.ip) {
+            response->count = with_sender;
+            return;
+        }
+        if (response->count < MDNS_NODES_MAX) {
+            response->nodes[response->count++] = (struct endpoint){ip, sender.port};
+        }
+    }
+}
+
 struct mdns_response edge_mdns_parse(const uint8_t *data, size_t size, uint32_t sender,
                                      const char *cluster)
 {
     struct mdns_response response = {0};
     struct reader packet = {data, size, false};
     struct record records[RECORDS_MAX];
-    const struct record *end = records + read_records(packet, records);
-    for (const struct record *txt = records; txt < end; txt++) {
+    size_t count = read_records(packet, records);
+
+    for (size_t i = 0; i < count && response.count < MDNS_NODES_MAX; i++) {
+        const struct record *txt = &records[i];
         struct reader value = txt_value(txt->data, "cl=");
         uint16_t port = parse_port(txt_value(txt->data, "cp="));
         if (txt->type != TYPE_TXT || value.failed || port == 0) {
@@ -114,24 +163,8 @@ struct mdns_response edge_mdns_parse(const uint8_t *data, size_t size, uint32_t 
             response.has_other_cluster = true;
             continue;
         }
-        uint32_t host = txt->name, before = response.count;
-        for (const struct record *srv = records; srv < end; srv++) {
-            if (srv->type == TYPE_SRV && srv->name == txt->name) {
-                struct reader target = srv->data;
-                read_bytes(&target, 6); /* priority, weight and port */
-                host = read_name(&target, packet);
-            }
-        }
-        for (const struct record *a = records; a < end && response.count < MDNS_NODES_MAX; a++) {
-            struct reader ip = a->data;
-            if (a->type == TYPE_A && a->name == host && ip.left == 4) {
-                response.nodes[response.count++] =
-                    (struct endpoint){(uint32_t)read_number(&ip, 4), port};
-            }
-        }
-        if (response.count == before && before < MDNS_NODES_MAX) {
-            response.nodes[response.count++] = (struct endpoint){sender, port};
-        }
+        uint32_t host = host_of(txt->name, records, count, packet);
+        add_node(&response, (struct endpoint){sender, port}, host, records, count);
     }
     return response;
 }

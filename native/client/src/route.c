@@ -20,7 +20,7 @@ static int choose(struct route *route, uint32_t candidates, bool may_probe, edge
     const struct route_node *nodes = route->nodes;
     int best = ROUTE_WAIT, stalest = ROUTE_WAIT;
     for (int i = 0; i < ROUTE_NODES; i++) {
-        if (!(candidates >> i & 1) || nodes[i].in_flight >= nodes[i].capacity) {
+        if (!(candidates >> i & 1)) {
             continue;
         }
         if (best < 0 || expected_latency(&nodes[i]) < expected_latency(&nodes[best])) {
@@ -31,14 +31,26 @@ static int choose(struct route *route, uint32_t candidates, bool may_probe, edge
             stalest = i;
         }
     }
-    if (best >= 0 && may_probe && ++route->since_probe >= PROBE_SHARE && stalest >= 0) {
+    if (may_probe && ++route->since_probe >= PROBE_SHARE && stalest >= 0) {
         route->since_probe = 0;
         return stalest;
     }
     return best;
 }
 
-int edge_route_next(struct route *route, struct route_request *request, edge_ns now, edge_ns *wake)
+/* Returns the nodes that respond, have room, and have not refused the request. */
+static uint32_t candidates_for(const struct route *route, const struct route_request *request)
+{
+    uint32_t candidates = 0;
+    for (int i = 0; i < ROUTE_NODES; i++) {
+        const struct route_node *node = &route->nodes[i];
+        candidates |= (uint32_t)(node->in_flight < node->capacity && !node->is_silent) << i;
+    }
+    return candidates & ~request->refused;
+}
+
+int edge_route_check(const struct route *route, struct route_request *request, edge_ns now,
+                     edge_ns *wake)
 {
     uint32_t connected = 0, responsive = 0;
     for (int i = 0; i < ROUTE_NODES; i++) {
@@ -55,16 +67,24 @@ int edge_route_next(struct route *route, struct route_request *request, edge_ns 
     if (connected && !((connected | route->expected) & ~request->refused) && !request->loading) {
         return ROUTE_GIVE_UP;
     }
-    bool is_first = !request->pending && !request->refused;
-    int chosen = choose(route, responsive & ~request->refused, is_first, now);
-    if (chosen >= 0) {
-        struct route_node *node = &route->nodes[chosen];
-        if (node->in_flight++ == 0 && !node->awaits_pong) {
-            node->alive_at = now; /* an idle node had no reason to send anything */
-        }
-        node->used_at = now;
-        request->pending |= 1u << chosen;
+    return candidates_for(route, request) ? ROUTE_READY : ROUTE_WAIT;
+}
+
+int edge_route_next(struct route *route, struct route_request *request, edge_ns now, edge_ns *wake)
+{
+    int verdict = edge_route_check(route, request, now, wake);
+    if (verdict != ROUTE_READY) {
+        return verdict;
     }
+
+    bool is_first = !request->pending && !request->refused;
+    int chosen = choose(route, candidates_for(route, request), is_first, now);
+    struct route_node *node = &route->nodes[chosen];
+    if (node->in_flight++ == 0 && !node->awaits_pong) {
+        node->alive_at = now; /* an idle node had no reason to send anything */
+    }
+    node->used_at = now;
+    request->pending |= 1u << chosen;
     return chosen;
 }
 
@@ -120,6 +140,9 @@ void edge_route_pong(struct route_node *node, edge_ns now)
         edge_ns error = MAX(sample, node->round_trip) - MIN(sample, node->round_trip);
         node->deviation = (3 * node->deviation + error) / 4;
         node->round_trip = node->round_trip ? (7 * node->round_trip + sample) / 8 : sample;
+        if (node->least_round_trip == 0 || now - node->pinged_at < node->least_round_trip) {
+            node->least_round_trip = now - node->pinged_at;
+        }
     }
     node->awaits_pong = false;
 }
@@ -143,7 +166,7 @@ enum route_action edge_route_watch(struct route_node *node, edge_ns budget, edge
     }
     /* Jitter may extend the wait only so far that another node still has time. */
     edge_ns patience = interval + 2 * node->round_trip + MIN(4 * node->deviation, 2 * interval);
-    edge_ns since = MAX(node->pinged_at, node->alive_at);
+    edge_ns since = MAX(node->pinged_at + node->ping_delay, node->alive_at);
     node->is_silent |= is_due(since + patience, now, wake);
     return is_due(since + DISCONNECT_AFTER, now, wake) ? ROUTE_DISCONNECT : ROUTE_NOTHING;
 }

@@ -15,6 +15,8 @@ struct route_node {
     edge_ns service; /* smoothed latency per request in flight; 0 until the first answer */
     edge_ns used_at, measured_at;
     edge_ns round_trip, deviation; /* of pings, smoothed */
+    edge_ns least_round_trip;
+    edge_ns ping_delay; /* for which the last ping may queue behind uploads to other nodes */
     edge_ns alive_at, pinged_at;
     bool awaits_pong;
     bool is_silent; /* a pong is overdue */
@@ -33,10 +35,15 @@ struct route_request {
     edge_ns retry_at, pause;
 };
 
-enum { ROUTE_WAIT = -1, ROUTE_GIVE_UP = -2 };
+enum { ROUTE_READY = 0, ROUTE_WAIT = -1, ROUTE_GIVE_UP = -2 };
 
-/* Returns the node for a further attempt, and counts that attempt as in flight; or one of the
- * above. Lowers *wake to the time at which the decision changes by itself. */
+/* Returns ROUTE_READY if a further attempt is due and a node could take it. Lowers *wake to the
+ * time at which the decision changes by itself. */
+int edge_route_check(const struct route *route, struct route_request *request, edge_ns now,
+                     edge_ns *wake);
+
+/* Like check(), but returns the node instead of ROUTE_READY, and counts the attempt as in flight.
+ */
 int edge_route_next(struct route *route, struct route_request *request, edge_ns now, edge_ns *wake);
 
 /* Records a node's answer. Returns whether that ends the request. */

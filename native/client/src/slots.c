@@ -55,6 +55,7 @@ void edge_slot_end(edge_client *client, struct slot *slot, edge_ns now)
     client->info.succeeded += slot->answer.status == EDGE_STATUS_OK;
     client->info.failed += slot->answer.status != EDGE_STATUS_OK;
     client->info.repeated += slot->attempts > 0 ? slot->attempts - 1 : 0;
+    client->uplink_info.unsent = client->unsent;
     if (!client->ended.first) {
         eventfd_write(client->answers_fd, 1);
     }

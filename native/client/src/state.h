@@ -1,11 +1,13 @@
-/* state.h - the client's state. client.c is the caller's side. On the background thread, loop.c
- * decides what to do, link.c runs one connection, and slots.c hands requests over. */
+/* state.h - the client's state. client.c and submit.c are the caller's side. On the background
+ * thread, loop.c maintains the connections, link.c runs one of them, dispatch.c chooses what to
+ * send, and slots.c hands requests over. */
 #ifndef EDGE_CLIENT_STATE_H
 #define EDGE_CLIENT_STATE_H
 
 #include "discovery.h"
 #include "route.h"
 #include "tls.h"
+#include "uplink.h"
 #include "wire.h"
 
 #define LONGEST_BUDGET (60 * SECOND)
@@ -19,6 +21,7 @@ struct slot {
     edge_ns submitted_at, deadline;
     struct route_request route;
     edge_answer answer; /* the latest refusal, until the request ends */
+    edge_answer_details details;
     edge_item *items;
 };
 
@@ -42,6 +45,9 @@ struct link {
     struct tls_stream stream;
     edge_ns opened_at;
     uint32_t image_bytes_max;
+    bool takes_options;
+    uint64_t delivered;  /* bytes that the node's kernel has received */
+    uint64_t backlog;    /* bytes of its attempts that it has not */
     bool has_more_input; /* possibly inside the TLS library, where poll() cannot see it */
     bool needs_ping;
     uint64_t ping_offset;  /* bytes sent before the last ping; UINT64_MAX until it is written */
@@ -73,11 +79,17 @@ struct edge_client {
     struct queue submitted, ended;
     uint8_t buffer_holds[EDGE_CLIENT_SLOTS_MAX + ROUTE_NODES];
     edge_client_info info;
+    edge_client_uplink uplink_info;
+    uint64_t last_id;
+    uint32_t last_image_bytes;
+    uint64_t measurements_added, measurements_taken; /* index `measurements`, modulo its length */
     bool is_closing;
 
     /* The thread's own. */
     struct queue open;
     struct route route;
+    struct uplink uplink;
+    uint64_t unsent;
     struct addresses addresses;
     struct discovery discovery;
     edge_ns rotated_at;
@@ -88,12 +100,18 @@ struct edge_client {
     } problem; /* the most informative of the recent connection failures */
     struct tls_identity identity;
     struct link links[ROUTE_NODES];
+
+    /* Guarded by `lock`. */
+    edge_measurements measurements[EDGE_CLIENT_MEASUREMENTS_MAX];
 };
 
 static inline struct route_node *node_of(edge_client *client, const struct link *link)
 {
     return &client->route.nodes[link - client->links];
 }
+
+/* client.c */
+int edge_check_handle(const edge_client *client); /* returns 0 or an error of client.h */
 
 /* slots.c */
 void edge_queue_push(struct queue *queue, struct slot *slot);
@@ -109,7 +127,16 @@ void edge_link_receive(edge_client *client, struct link *link);
 void edge_link_watch(edge_client *client, struct link *link, edge_ns now, edge_ns *wake);
 bool edge_link_send(edge_client *client, struct link *link); /* true: there is more to write */
 
+/* Updates link->backlog, and returns the bytes that were delivered since the last call. */
+uint64_t edge_link_observe(edge_client *client, struct link *link);
+
+/* dispatch.c */
+void edge_dispatch(edge_client *client, edge_ns now, edge_ns *wake);
+
 /* loop.c */
+uint32_t edge_links_connected(const edge_client *client);
+void edge_links_close_slowest_idle(edge_client *client, edge_ns now);
+void edge_explain_no_node(const edge_client *client, char to[EDGE_CLIENT_MESSAGE_BYTES]);
 void *edge_client_run(void *client);
 
 #endif

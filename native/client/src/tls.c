@@ -1,7 +1,32 @@
 #include "tls.h"
 
 #include <errno.h>
+#include <pthread.h>
 #include <sys/socket.h>
+
+static pthread_mutex_t library_lock = PTHREAD_MUTEX_INITIALIZER;
+static pthread_once_t fork_handlers_once = PTHREAD_ONCE_INIT;
+
+static void lock_library(void)
+{
+    pthread_mutex_lock(&library_lock);
+}
+
+static void register_fork_handlers(void)
+{
+    pthread_atfork(lock_library, edge_tls_unlock, edge_tls_unlock);
+}
+
+void edge_tls_lock(void)
+{
+    pthread_once(&fork_handlers_once, register_fork_handlers);
+    lock_library();
+}
+
+void edge_tls_unlock(void)
+{
+    pthread_mutex_unlock(&library_lock);
+}
 
 struct serial edge_tls_serial(const uint8_t *bytes, size_t size)
 {

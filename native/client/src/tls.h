@@ -1,5 +1,8 @@
 /* tls.h - mutual TLS 1.3 on a non-blocking socket. tls_openssl.c or tls_mbedtls.c implements the
- * library's part, and tls.c the part that they share. No function checks a date. */
+ * library's part, and tls.c the part that they share. No function checks a date.
+ *
+ * Both prefer ChaCha20, which is several times faster than AES on a CPU without AES instructions.
+ */
 #ifndef EDGE_CLIENT_TLS_H
 #define EDGE_CLIENT_TLS_H
 
@@ -54,6 +57,11 @@ void edge_tls_end(struct tls_stream *stream);
 int edge_tls_handshake(struct tls_stream *stream);
 int edge_tls_read(struct tls_stream *stream, uint8_t *to, size_t size);
 int edge_tls_write(struct tls_stream *stream, const uint8_t *data, size_t size);
+
+/* Serialises the use of the TLS library, and makes fork() wait for the end of a use: a child could
+ * never take a lock that was held at that moment, in the library or here. */
+void edge_tls_lock(void);
+void edge_tls_unlock(void);
 
 /* In tls.c. The socket functions return bytes, 0 if they would block, or TLS_CLOSED. */
 struct serial edge_tls_serial(const uint8_t *bytes, size_t size);

@@ -1,11 +1,11 @@
-/* tls_mbedtls.c - tls.h with Mbed TLS 3.6. */
+/* tls_mbedtls.c - tls.h with Mbed TLS 3.6 or 4. PSA's key store and random generator are global,
+ * and most builds do not lock them. */
 #include "tls.h"
 
 #include <mbedtls/net_sockets.h>
 #include <mbedtls/oid.h>
 #include <mbedtls/psa_util.h>
 #include <mbedtls/ssl.h>
-#include <pthread.h>
 #include <stdlib.h>
 
 #define DATE_FLAGS                                                                                 \
@@ -22,8 +22,9 @@ struct tls_session {
     mbedtls_ssl_context ssl;
 };
 
-/* PSA's key store and random generator are global, and most builds of Mbed TLS do not lock them. */
-static pthread_mutex_t library_lock = PTHREAD_MUTEX_INITIALIZER;
+static const int ciphersuites[] = {MBEDTLS_TLS1_3_CHACHA20_POLY1305_SHA256,
+                                   MBEDTLS_TLS1_3_AES_128_GCM_SHA256,
+                                   MBEDTLS_TLS1_3_AES_256_GCM_SHA384, 0};
 
 static int socket_send(void *stream, const unsigned char *data, size_t size)
 {
@@ -86,14 +87,28 @@ static bool add_list(struct tls_identity *identity, const uint8_t *data, size_t 
 
 bool edge_tls_add_revocations(struct tls_identity *identity, const uint8_t *list, size_t size)
 {
-    pthread_mutex_lock(&library_lock);
+    edge_tls_lock();
     bool is_valid = add_list(identity, list, size, false);
-    pthread_mutex_unlock(&library_lock);
+    edge_tls_unlock();
     return is_valid;
 }
 
 /* Mbed TLS takes PEM with its terminator. */
 #define PEM(text) (const uint8_t *)(text), strlen(text) + 1
+
+/* Returns whether `pem` holds the key of the context's certificate. */
+static bool load_key(struct tls_context *context, const char *pem)
+{
+    mbedtls_pk_context *key = &context->key;
+#if MBEDTLS_VERSION_MAJOR >= 4 /* which always uses PSA's random generator */
+    return mbedtls_pk_parse_key(key, PEM(pem), NULL, 0) == 0 &&
+           mbedtls_pk_check_pair(&context->certificate.pk, key) == 0;
+#else
+    mbedtls_ssl_conf_rng(&context->config, mbedtls_psa_get_random, NULL);
+    return mbedtls_pk_parse_key(key, PEM(pem), NULL, 0, mbedtls_psa_get_random, NULL) == 0 &&
+           mbedtls_pk_check_pair(&context->certificate.pk, key, mbedtls_psa_get_random, NULL) == 0;
+#endif
+}
 
 static const char *load(struct tls_identity *identity, const struct bundle *bundle)
 {
@@ -116,13 +131,11 @@ static const char *load(struct tls_identity *identity, const struct bundle *bund
         !is_signed(context, NULL)) {
         return "certificate";
     }
-    if (mbedtls_pk_parse_key(&context->key, PEM(bundle->key), NULL, 0, mbedtls_psa_get_random,
-                             NULL) != 0 ||
-        mbedtls_pk_check_pair(&certificate->pk, &context->key, mbedtls_psa_get_random, NULL) != 0 ||
+    if (!load_key(context, bundle->key) ||
         mbedtls_ssl_conf_own_cert(config, certificate, &context->key) != 0) {
         return "key";
     }
-    mbedtls_ssl_conf_rng(config, mbedtls_psa_get_random, NULL);
+    mbedtls_ssl_conf_ciphersuites(config, ciphersuites);
     mbedtls_ssl_conf_min_tls_version(config, MBEDTLS_SSL_VERSION_TLS1_3);
     mbedtls_ssl_conf_authmode(config, MBEDTLS_SSL_VERIFY_REQUIRED);
     mbedtls_ssl_conf_ca_chain(config, &context->authority, NULL);
@@ -136,9 +149,9 @@ static const char *load(struct tls_identity *identity, const struct bundle *bund
 const char *edge_tls_load(struct tls_identity *identity, const struct bundle *bundle)
 {
     identity->context = calloc(1, sizeof *identity->context);
-    pthread_mutex_lock(&library_lock);
+    edge_tls_lock();
     const char *unusable = identity->context ? load(identity, bundle) : "TLS configuration";
-    pthread_mutex_unlock(&library_lock);
+    edge_tls_unlock();
     return unusable;
 }
 
@@ -146,12 +159,12 @@ const char *edge_tls_load(struct tls_identity *identity, const struct bundle *bu
 void edge_tls_unload(struct tls_identity *identity)
 {
     if (identity->context) {
-        pthread_mutex_lock(&library_lock);
+        edge_tls_lock();
         mbedtls_ssl_config_free(&identity->context->config);
         mbedtls_x509_crt_free(&identity->context->certificate);
         mbedtls_x509_crt_free(&identity->context->authority);
         mbedtls_pk_free(&identity->context->key);
-        pthread_mutex_unlock(&library_lock);
+        edge_tls_unlock();
         free(identity->context);
     }
 }
@@ -163,22 +176,22 @@ bool edge_tls_begin(struct tls_stream *stream, struct tls_identity *identity)
         return false;
     }
     mbedtls_ssl_context *ssl = &stream->session->ssl;
-    pthread_mutex_lock(&library_lock);
+    edge_tls_lock();
     mbedtls_ssl_init(ssl);
     mbedtls_ssl_set_bio(ssl, stream, socket_send, socket_receive, NULL);
     /* Any node of the cluster will do, so there is no host name to verify. */
     bool is_ready = mbedtls_ssl_setup(ssl, &identity->context->config) == 0 &&
                     mbedtls_ssl_set_hostname(ssl, NULL) == 0;
-    pthread_mutex_unlock(&library_lock);
+    edge_tls_unlock();
     return is_ready;
 }
 
 void edge_tls_end(struct tls_stream *stream)
 {
     if (stream->session) {
-        pthread_mutex_lock(&library_lock);
+        edge_tls_lock();
         mbedtls_ssl_free(&stream->session->ssl);
-        pthread_mutex_unlock(&library_lock);
+        edge_tls_unlock();
         free(stream->session);
         stream->session = NULL;
     }
@@ -196,7 +209,7 @@ static int translate(const struct tls_stream *stream, int result)
         return TLS_CLOSED;
     case MBEDTLS_ERR_X509_CERT_VERIFY_FAILED:
         return TLS_OTHER_CLUSTER;
-    case MBEDTLS_ERR_SSL_FATAL_ALERT_MESSAGE: /* 3.6 has no accessor for the alert */
+    case MBEDTLS_ERR_SSL_FATAL_ALERT_MESSAGE: /* before 4.1, the alert has no accessor */
         return edge_tls_alert_error(stream->session->ssl.MBEDTLS_PRIVATE(in_msg)[1]);
     default:
         return result < 0 ? TLS_PROTOCOL : result;
@@ -205,9 +218,9 @@ static int translate(const struct tls_stream *stream, int result)
 
 int edge_tls_handshake(struct tls_stream *stream)
 {
-    pthread_mutex_lock(&library_lock);
+    edge_tls_lock();
     int result = mbedtls_ssl_handshake(&stream->session->ssl);
-    pthread_mutex_unlock(&library_lock);
+    edge_tls_unlock();
     if (result != 0) {
         return translate(stream, result);
     }
@@ -222,16 +235,16 @@ int edge_tls_handshake(struct tls_stream *stream)
 
 int edge_tls_read(struct tls_stream *stream, uint8_t *to, size_t size)
 {
-    pthread_mutex_lock(&library_lock);
+    edge_tls_lock();
     int result = mbedtls_ssl_read(&stream->session->ssl, to, size);
-    pthread_mutex_unlock(&library_lock);
+    edge_tls_unlock();
     return translate(stream, result);
 }
 
 int edge_tls_write(struct tls_stream *stream, const uint8_t *data, size_t size)
 {
-    pthread_mutex_lock(&library_lock);
+    edge_tls_lock();
     int result = mbedtls_ssl_write(&stream->session->ssl, data, size);
-    pthread_mutex_unlock(&library_lock);
+    edge_tls_unlock();
     return translate(stream, result);
 }

@@ -6,6 +6,8 @@
 #include <openssl/ssl.h>
 #include <stdlib.h>
 
+#define CIPHERSUITES "TLS_CHACHA20_POLY1305_SHA256:TLS_AES_128_GCM_SHA256:TLS_AES_256_GCM_SHA384"
+
 struct tls_context {
     SSL_CTX *ssl;
     X509 *authority;
@@ -46,8 +48,9 @@ static struct serial serial_of(const ASN1_INTEGER *number)
 /* Leaves `to` unchanged if the field is absent or too long. */
 static void subject_field(X509 *certificate, int field, char *to, size_t capacity)
 {
-    X509_NAME *name = X509_get_subject_name(certificate);
-    X509_NAME_ENTRY *entry = X509_NAME_get_entry(name, X509_NAME_get_index_by_NID(name, field, -1));
+    /* The name is const in OpenSSL 4, and must not be in 1.1.1. */
+    int index = X509_NAME_get_index_by_NID(X509_get_subject_name(certificate), field, -1);
+    const X509_NAME_ENTRY *entry = X509_NAME_get_entry(X509_get_subject_name(certificate), index);
     const ASN1_STRING *value = entry ? X509_NAME_ENTRY_get_data(entry) : NULL;
     if (value && (size_t)ASN1_STRING_length(value) < capacity) {
         memcpy(to, ASN1_STRING_get0_data(value), (size_t)ASN1_STRING_length(value));
@@ -70,7 +73,10 @@ static bool add_list(struct tls_identity *identity, X509_CRL *list)
 
 bool edge_tls_add_revocations(struct tls_identity *identity, const uint8_t *list, size_t size)
 {
-    return add_list(identity, d2i_X509_CRL(NULL, &list, (long)size));
+    edge_tls_lock();
+    bool is_valid = add_list(identity, d2i_X509_CRL(NULL, &list, (long)size));
+    edge_tls_unlock();
+    return is_valid;
 }
 
 static bool configure(struct tls_context *context)
@@ -84,13 +90,14 @@ static bool configure(struct tls_context *context)
     BIO_meth_set_read(context->socket, bio_read);
     BIO_meth_set_ctrl(context->socket, bio_control);
     SSL_CTX_set_verify(context->ssl, SSL_VERIFY_PEER, NULL);
+    SSL_CTX_set_ciphersuites(context->ssl, CIPHERSUITES); /* if it fails, the defaults remain */
     /* The node has its own copy of the CA certificate, which may be newer than ours. */
     SSL_CTX_set_mode(context->ssl, SSL_MODE_NO_AUTO_CHAIN);
     X509_VERIFY_PARAM_set_flags(SSL_CTX_get0_param(context->ssl), X509_V_FLAG_NO_CHECK_TIME);
     return SSL_CTX_set_min_proto_version(context->ssl, TLS1_3_VERSION) == 1;
 }
 
-const char *edge_tls_load(struct tls_identity *identity, const struct bundle *bundle)
+static const char *load(struct tls_identity *identity, const struct bundle *bundle)
 {
     struct tls_context *context = identity->context = calloc(1, sizeof *context);
     if (!context || !configure(context)) {
@@ -129,18 +136,29 @@ const char *edge_tls_load(struct tls_identity *identity, const struct bundle *bu
     return unusable;
 }
 
+const char *edge_tls_load(struct tls_identity *identity, const struct bundle *bundle)
+{
+    edge_tls_lock();
+    const char *unusable = load(identity, bundle);
+    edge_tls_unlock();
+    return unusable;
+}
+
 void edge_tls_unload(struct tls_identity *identity)
 {
     if (identity->context) {
+        edge_tls_lock();
         SSL_CTX_free(identity->context->ssl);
         X509_free(identity->context->authority);
         BIO_meth_free(identity->context->socket);
+        edge_tls_unlock();
         free(identity->context);
     }
 }
 
 bool edge_tls_begin(struct tls_stream *stream, struct tls_identity *identity)
 {
+    edge_tls_lock();
     SSL *ssl = SSL_new(identity->context->ssl);
     BIO *bio = ssl ? BIO_new(identity->context->socket) : NULL;
     stream->session = (struct tls_session *)ssl;
@@ -149,14 +167,17 @@ bool edge_tls_begin(struct tls_stream *stream, struct tls_identity *identity)
         BIO_set_init(bio, 1);
         SSL_set_bio(ssl, bio, bio);
     }
+    edge_tls_unlock();
     return bio != NULL;
 }
 
 void edge_tls_end(struct tls_stream *stream)
 {
+    edge_tls_lock();
     SSL_free((SSL *)stream->session);
     stream->session = NULL;
     ERR_clear_error();
+    edge_tls_unlock();
 }
 
 static int translate(SSL *ssl, int result)
@@ -176,7 +197,7 @@ static int translate(SSL *ssl, int result)
     return alert > 0 && alert < 256 ? edge_tls_alert_error(alert) : TLS_PROTOCOL;
 }
 
-int edge_tls_handshake(struct tls_stream *stream)
+static int handshake(struct tls_stream *stream)
 {
     SSL *ssl = (SSL *)stream->session;
     int result = translate(ssl, SSL_connect(ssl));
@@ -193,14 +214,28 @@ int edge_tls_handshake(struct tls_stream *stream)
     return strcmp(role, "node") == 0 ? 1 : TLS_NOT_A_NODE;
 }
 
+int edge_tls_handshake(struct tls_stream *stream)
+{
+    edge_tls_lock();
+    int result = handshake(stream);
+    edge_tls_unlock();
+    return result;
+}
+
 int edge_tls_read(struct tls_stream *stream, uint8_t *to, size_t size)
 {
     SSL *ssl = (SSL *)stream->session;
-    return translate(ssl, SSL_read(ssl, to, (int)size));
+    edge_tls_lock();
+    int result = translate(ssl, SSL_read(ssl, to, (int)size));
+    edge_tls_unlock();
+    return result;
 }
 
 int edge_tls_write(struct tls_stream *stream, const uint8_t *data, size_t size)
 {
     SSL *ssl = (SSL *)stream->session;
-    return translate(ssl, SSL_write(ssl, data, (int)size));
+    edge_tls_lock();
+    int result = translate(ssl, SSL_write(ssl, data, (int)size));
+    edge_tls_unlock();
+    return result;
 }

@@ -3,6 +3,8 @@
 #include <errno.h>
 #include <math.h>
 
+enum { FEATURE_OPTIONS = 1, SIZE_BYTES = 4 };
+
 /* Callers print these strings, so a node must not be able to inject lines or escape sequences. */
 static void read_text(struct reader *from, char *to, size_t capacity)
 {
@@ -39,7 +41,7 @@ static void read_answer(struct reader *from, struct wire_message *message)
     edge_answer *answer = &message->answer;
     message->id = read_number(from, 8);
     uint32_t status = (uint32_t)read_number(from, 1);
-    answer->status = MIN(status, EDGE_STATUS_FAILED);
+    answer->status = status <= EDGE_STATUS_NO_CAMERA ? status : EDGE_STATUS_FAILED;
     answer->node_ns = read_number(from, 4) * 1000;
     read_text(from, answer->message, sizeof answer->message);
     answer->total = (uint32_t)read_number(from, 2);
@@ -49,6 +51,38 @@ static void read_answer(struct reader *from, struct wire_message *message)
     for (uint32_t i = 0; i < answer->count; i++) {
         edge_item item;
         edge_wire_item(from, &item);
+    }
+    if (status == EDGE_STATUS_OK && answer->count == count && from->left >= SIZE_BYTES) {
+        message->details.width = (uint32_t)read_number(from, 2);
+        message->details.height = (uint32_t)read_number(from, 2);
+    }
+}
+
+static void read_value(struct reader *from, edge_value *value)
+{
+    *value = (edge_value){0};
+    read_text(from, value->name, sizeof value->name);
+    value->type = (uint32_t)read_number(from, 1);
+    value->truncated = read_number(from, 1) != 0;
+    value->integer = (int64_t)read_number(from, 8);
+    uint64_t bits = read_number(from, 8);
+    memcpy(&value->number, &bits, sizeof bits);
+    read_text(from, value->text, sizeof value->text);
+}
+
+void edge_wire_measurements(struct reader *from, edge_measurements *record)
+{
+    record->frame_sequence = read_number(from, 8);
+    record->capture_mono_ns = read_number(from, 8);
+    record->frame_epoch = (uint32_t)read_number(from, 4);
+    record->state = (uint32_t)read_number(from, 1);
+    read_text(from, record->application, sizeof record->application);
+    read_text(from, record->camera, sizeof record->camera);
+    record->count = (uint32_t)read_number(from, 4);
+    uint32_t items_count = (uint32_t)read_number(from, 1);
+    record->items_count = MIN(items_count, EDGE_MEASUREMENT_ITEMS);
+    for (uint32_t i = 0; i < record->items_count; i++) {
+        read_value(from, &record->items[i]);
     }
 }
 
@@ -71,6 +105,7 @@ int edge_wire_parse(const uint8_t *data, size_t size, struct wire_message *messa
         message->welcome.image_bytes = (uint32_t)read_number(&body, 4);
         read_text(&body, message->welcome.node, sizeof message->welcome.node);
         body.failed |= message->welcome.in_flight == 0 || message->welcome.node[0] == 0;
+        message->welcome.takes_options = body.left > 0 && read_number(&body, 1) & FEATURE_OPTIONS;
     } else if (message->kind == WIRE_NODES) {
         uint32_t count = (uint32_t)read_number(&body, 1);
         message->peers_count = MIN(count, WIRE_PEERS_MAX);
@@ -80,6 +115,9 @@ int edge_wire_parse(const uint8_t *data, size_t size, struct wire_message *messa
         }
     } else if (message->kind == WIRE_ANSWER) {
         read_answer(&body, message);
+    } else if (message->kind == WIRE_MEASUREMENTS) {
+        edge_measurements record;
+        edge_wire_measurements(&body, &record);
     }
     return body.failed ? -EBADMSG : (int)length + 4;
 }
@@ -97,12 +135,18 @@ size_t edge_wire_ping(uint8_t *to)
     return (size_t)(put(put(to, 1, 4), WIRE_PING, 1) - to);
 }
 
-size_t edge_wire_request(uint8_t *to, const struct wire_request *request, edge_ns budget)
+bool edge_wire_needs_options(const struct wire_request *request)
+{
+    return request->model[0] == 0 || request->has_tiles || request->rectangles_count > 0;
+}
+
+/* Writes the fields of a request at `at`, and the length of the message that starts at `to`. */
+static size_t finish_request(uint8_t *to, uint8_t *at, const struct wire_request *request,
+                             edge_ns budget)
 {
     uint32_t threshold;
     memcpy(&threshold, &request->threshold, sizeof threshold);
     size_t model_bytes = strlen(request->model);
-    uint8_t *at = put(to + 4, WIRE_REQUEST, 1);
     at = put(at, request->id, 8);
     at = put(at, MAX(budget / 1000, 1), 4);
     at = put(at, request->format, 1);
@@ -114,7 +158,33 @@ size_t edge_wire_request(uint8_t *to, const struct wire_request *request, edge_n
     at = put(at, threshold, 4);
     at = put(at, model_bytes, 1);
     memcpy(at, request->model, model_bytes);
+
     size_t size = (size_t)(at - to) + model_bytes;
     put(to, size - 4 + request->image_bytes, 4);
     return size;
+}
+
+size_t edge_wire_request(uint8_t *to, const struct wire_request *request, edge_ns budget)
+{
+    return finish_request(to, put(to + 4, WIRE_REQUEST, 1), request, budget);
+}
+
+size_t edge_wire_request_with_options(uint8_t *to, const struct wire_request *request,
+                                      edge_ns budget, edge_ns now)
+{
+    uint8_t *length = put(to + 4, WIRE_REQUEST_WITH_OPTIONS, 1);
+    uint8_t *options = length + 2;
+    edge_ns age = now - MIN(now, request->captured_at);
+    uint8_t *at = put(options, request->captured_at, 8);
+    at = put(at, MIN(age / 1000, UINT32_MAX), 4);
+    at = put(at, request->has_tiles, 1);
+    at = put(at, request->rectangles_count, 1);
+    for (uint32_t i = 0; i < request->rectangles_count; i++) {
+        at = put(at, request->rectangles[i].x1, 2);
+        at = put(at, request->rectangles[i].y1, 2);
+        at = put(at, request->rectangles[i].x2, 2);
+        at = put(at, request->rectangles[i].y2, 2);
+    }
+    put(length, (uint64_t)(at - options), 2);
+    return finish_request(to, at, request, budget);
 }

@@ -6,6 +6,7 @@
 
 #define WIRE_MESSAGE_MAX 65536
 #define WIRE_PEERS_MAX 32
+#define WIRE_HEADER_MAX 1024
 
 enum wire_kind {
     WIRE_WELCOME = 1,
@@ -14,7 +15,13 @@ enum wire_kind {
     WIRE_PING,
     WIRE_PONG,
     WIRE_REQUEST,
-    WIRE_ANSWER
+    WIRE_ANSWER,
+    WIRE_REQUEST_WITH_OPTIONS,
+    WIRE_MEASUREMENTS
+};
+
+struct wire_rectangle {
+    uint16_t x1, y1, x2, y2;
 };
 
 struct wire_request {
@@ -23,20 +30,26 @@ struct wire_request {
     uint16_t width, height, limit;
     uint8_t format, colour_space, colour_range;
     float threshold;
-    char model[256];
+    char model[256]; /* empty for a frame that is only for the client's camera */
+    edge_ns captured_at;
+    bool has_tiles;
+    uint8_t rectangles_count;
+    struct wire_rectangle rectangles[EDGE_CLIENT_RECTANGLES_MAX];
 };
 
 struct wire_message {
     uint8_t kind;
-    struct reader rest; /* revocations: the list. answer: its items, already validated */
+    struct reader rest; /* the revocation list; or the items or measurements, already validated */
     struct {
         uint32_t in_flight, image_bytes;
         char node[64];
+        bool takes_options;
     } welcome;
     uint32_t peers_count;
     struct endpoint peers[WIRE_PEERS_MAX];
     uint64_t id;
     edge_answer answer; /* without tag, latency, node and items */
+    edge_answer_details details;
 };
 
 /* Parses the first message of a stream. Returns its size, 0 if it is incomplete, or -EBADMSG. */
@@ -45,8 +58,16 @@ int edge_wire_parse(const uint8_t *data, size_t size, struct wire_message *messa
 /* Decodes the next item of an answer. */
 void edge_wire_item(struct reader *from, edge_item *item);
 
-/* Each writes a message, up to its image, and returns its size: less than 512 bytes. */
+/* Decodes a record. Leaves the values beyond its items_count unchanged. */
+void edge_wire_measurements(struct reader *from, edge_measurements *record);
+
+/* Returns whether only a node that takes options can serve the request. */
+bool edge_wire_needs_options(const struct wire_request *request);
+
+/* Each writes a message, up to its image, and returns its size: at most WIRE_HEADER_MAX. */
 size_t edge_wire_ping(uint8_t *to);
 size_t edge_wire_request(uint8_t *to, const struct wire_request *request, edge_ns budget);
+size_t edge_wire_request_with_options(uint8_t *to, const struct wire_request *request,
+                                      edge_ns budget, edge_ns now);
 
 #endif

@@ -8,7 +8,7 @@ function(edge_client_test name)
 endfunction()
 
 # These have no TLS library: client_test.c implements tls.h as plain TCP.
-foreach(name client_parsers_test client_route_test client_test)
+foreach(name client_parsers_test client_route_test client_uplink_test client_test)
   edge_client_test(${name})
   target_link_libraries(${name} PRIVATE edgesdk_static)
   target_include_directories(${name} PRIVATE ../include)
@@ -16,6 +16,7 @@ endforeach()
 target_link_libraries(client_test PRIVATE edge_client_objects)
 target_link_libraries(client_parsers_test PRIVATE edgesdk_client_static)
 target_link_libraries(client_route_test PRIVATE edgesdk_client_static)
+target_link_libraries(client_uplink_test PRIVATE edgesdk_client_static)
 
 # Needs the programs openssl and python3.
 set(pki ${CMAKE_CURRENT_BINARY_DIR}/pki)

@@ -134,7 +134,8 @@ static void test_bogus_addresses_do_not_crowd_out_nodes(void)
         }
         if (address) {
             edge_addresses_release(&table, address, now);
-            CHECK(address->retry_at > now && address->retry_at <= now + 3 * SECOND);
+            edge_ns longest = address->origin >= ADDRESS_MEMBER ? 3 * SECOND : 25 * SECOND;
+            CHECK(address->retry_at > now && address->retry_at <= now + longest);
         }
     }
     CHECK(tries[0] > 30 && tries[1] > 5 && tries[2] > 3);

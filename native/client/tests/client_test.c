@@ -128,6 +128,56 @@ static void test_results_and_slots(void)
     CHECK(strstr(expect(3, EDGE_STATUS_LATE).message, "CLOCK_MONOTONIC"));
 }
 
+static void test_options(void)
+{
+    connect_a(0);
+    edge_request request = {
+        .model = "m", .nv12 = "ab.cd", .width = 2, .height = 2, .stride = 3, .size = 5};
+    request.deadline_ns = UINT64_MAX;
+    edge_rectangle box = {0, 0, 1, 1};
+    const edge_request_options invalid[] = {
+        {.chroma = "ef", .chroma_stride = 1},
+        {.chroma = "ef", .reserved[8] = 1},
+        {.chroma = "ef", .rectangles_count = 1},
+        {.chroma = "ef", .rectangles = &box, .rectangles_count = EDGE_CLIENT_RECTANGLES_MAX + 1},
+        {.chroma = "ef", .rectangles = &box, .rectangles_count = 1, .tiles = 1},
+        {.chroma = NULL}};
+    for (size_t i = 0; i < sizeof invalid / sizeof *invalid; i++) {
+        CHECK_EQ(edge_client_submit_with(client, &request, &invalid[i]), -EINVAL);
+    }
+
+    edge_request_options options = {.chroma = "ef"};
+    CHECK_EQ(edge_client_submit_with(client, &request, &options), 0);
+    serve(&a, EDGE_STATUS_OK);
+    CHECK(a.image_bytes == 6 && memcmp(a.image, "abcdef", 6) == 0);
+    edge_answer answer;
+    edge_answer_details details = {.width = 1};
+    CHECK_EQ(edge_client_wait(client, LONG), 1);
+    CHECK_EQ(edge_client_take_with(client, &answer, &details, 1), 1);
+    CHECK(answer.status == EDGE_STATUS_OK && details.width == 0);
+
+    options.tiles = 1; /* which this node would ignore */
+    CHECK_EQ(edge_client_submit_with(client, &request, &options), 0);
+    CHECK(strstr(expect(0, EDGE_STATUS_INVALID).message, "upgrade"));
+}
+
+static void test_the_newest_measurements_are_kept(void)
+{
+    connect_a(0);
+    enum { SENT = EDGE_CLIENT_MEASUREMENTS_MAX + 3 };
+    for (uint8_t sequence = 1; sequence <= SENT; sequence++) {
+        mock_measurements(&a, sequence);
+    }
+    CHECK_EQ(submit(1, "j", 1, LONG), 0);
+    serve(&a, EDGE_STATUS_OK);
+    expect(1, EDGE_STATUS_OK);
+
+    static edge_measurements records[SENT];
+    CHECK_EQ(edge_client_take_measurements(client, records, SENT), EDGE_CLIENT_MEASUREMENTS_MAX);
+    CHECK(records[0].frame_sequence == 4 && records[SENT - 4].frame_sequence == SENT);
+    CHECK_EQ(edge_client_take_measurements(client, records, SENT), 0);
+}
+
 static void test_reconnection(void)
 {
     char name[32];
@@ -282,6 +332,8 @@ int main(void)
     void (*tests[])(void) = {test_fork,
                              test_invalid_arguments,
                              test_results_and_slots,
+                             test_options,
+                             test_the_newest_measurements_are_kept,
                              test_reconnection,
                              test_a_busy_node,
                              test_a_frozen_node,

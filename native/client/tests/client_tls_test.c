@@ -7,6 +7,7 @@
 #include <poll.h>
 #include <pthread.h>
 #include <spawn.h>
+#include <stdatomic.h>
 #include <sys/socket.h>
 #include <sys/wait.h>
 
@@ -135,11 +136,43 @@ static void test_revocation(void)
     free(identity);
 }
 
+static atomic_bool has_forked_enough;
+
+static void *keep_loading(void *unused)
+{
+    while (!has_forked_enough) {
+        struct tls_identity *identity = load();
+        edge_tls_unload(identity);
+        free(identity);
+        usleep(100); /* a mutex is not fair */
+    }
+    return unused;
+}
+
+/* A child that inherits a held lock hangs, and the test times out. */
+static void test_fork_while_the_library_is_in_use(void)
+{
+    pthread_t thread;
+    CHECK_EQ(pthread_create(&thread, NULL, keep_loading, NULL), 0);
+    for (int i = 0; i < 10; i++) {
+        int status;
+        pid_t child = fork();
+        if (child == 0) {
+            edge_tls_lock();
+            _exit(0);
+        }
+        CHECK(waitpid(child, &status, 0) == child && status == 0);
+    }
+    has_forked_enough = true;
+    pthread_join(thread, NULL);
+}
+
 int main(int argc, char **argv)
 {
     CHECK(argc == 3 && chdir(argv[1]) == 0);
     peer_script = argv[2];
     test_bundles();
+    test_fork_while_the_library_is_in_use();
     pthread_t thread; /* two clients in one process */
     CHECK_EQ(pthread_create(&thread, NULL, test_verification, NULL), 0);
     test_revocation();

@@ -88,7 +88,8 @@ static void mock_send(struct mock *mock, uint8_t kind, const void *fields, uint8
     send(mock->fd, message, size + 5u, MSG_NOSIGNAL);
 }
 
-/* Accepts the next connection as the node `name`, which takes images of up to 8 MiB. */
+/* Accepts the next connection as the node `name` of release 0.4, which takes images of up to 8 MiB.
+ */
 static void mock_welcome(struct mock *mock, char name)
 {
     close(mock->fd);
@@ -133,6 +134,12 @@ static void mock_answer(struct mock *mock, uint8_t status)
     uint8_t fields[43] = {[8] = status, [12] = 7, 1, 'm', 0, 1, 0, 1, [41] = 1, 'x'};
     memcpy(fields, mock->id, 8);
     mock_send(mock, WIRE_ANSWER, fields, sizeof fields);
+}
+
+/* Sends a record without values. */
+static void mock_measurements(struct mock *mock, uint8_t sequence)
+{
+    mock_send(mock, WIRE_MEASUREMENTS, (uint8_t[28]){[7] = sequence}, 28);
 }
 
 static void mock_close(struct mock *mock)

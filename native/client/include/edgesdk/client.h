@@ -5,6 +5,12 @@
  * node fails, freezes or has no time, the request is repeated on another one. Every request that
  * submit() accepts ends exactly once, by its deadline, as an answer from take().
  *
+ * Images are sent one at a time. If the uplink is too slow for all of them, the newest that can
+ * still arrive is sent next, and those that cannot end unsent, with EDGE_STATUS_LATE.
+ *
+ * If a node has a camera with the URI "client:NAME", every image of the client NAME is also a frame
+ * of that camera, and take_measurements() returns what its applications measure.
+ *
  * Memory: open() reserves (slots + nodes + 2) x image_bytes of address space for images. A page
  * becomes resident when it is first used, and the same buffers are reused whenever possible. After
  * open(), only the TLS library and libc allocate memory, a bounded amount per connection.
@@ -15,6 +21,7 @@
  * library must be built with MBEDTLS_THREADING_C.
  *
  * fork(): every call on an inherited handle returns -EDGE_E_FORKED, and close() does nothing.
+ * The child may open a new client. fork() waits for a running call of the TLS library to return.
  *
  * The library never reads the date, and writes no files. Errors are negative, as in edgesdk.h. A
  * NULL pointer returns -EINVAL unless stated otherwise.
@@ -22,6 +29,7 @@
 #ifndef EDGESDK_CLIENT_H
 #define EDGESDK_CLIENT_H
 
+#include <edgesdk/results.h>
 #include <edgesdk/ring.h>
 
 #ifdef __cplusplus
@@ -32,6 +40,8 @@ extern "C" {
 #define EDGE_CLIENT_NODES_MAX 8
 #define EDGE_CLIENT_SEEDS_MAX 16
 #define EDGE_CLIENT_ITEMS_MAX 256
+#define EDGE_CLIENT_RECTANGLES_MAX 64
+#define EDGE_CLIENT_MEASUREMENTS_MAX 8
 #define EDGE_CLIENT_MESSAGE_BYTES 256
 
 /* Only `bundle` is required. Zero selects the default for the other fields. */
@@ -63,16 +73,37 @@ typedef struct edge_request {
     float threshold;       /* the lowest score to return, up to 1; 0 means the model's default */
 } edge_request;
 
+/* In the image's pixels. The part that lies outside the image is ignored. */
+typedef struct edge_rectangle {
+    uint32_t x, y, width, height;
+} edge_rectangle;
+
+/* Further fields of a request. Zero selects the default.
+ *
+ * A node shrinks an image to the model's input, which loses small objects. With regions, which are
+ * either `tiles` or `rectangles`, it detects in parts of the image, at one inference each. */
+typedef struct edge_request_options {
+    edge_ns capture_ns;               /* a time of CLOCK_MONOTONIC; 0 means now */
+    const edge_rectangle *rectangles; /* where to detect, such as where something has moved */
+    const void *chroma; /* NV12: height / 2 rows, if they do not directly follow those of the luma
+                           plane. `nv12` and `size` then describe only the luma plane */
+    uint32_t chroma_stride;    /* bytes per row at `chroma`; 0 means `stride` */
+    uint32_t rectangles_count; /* at most EDGE_CLIENT_RECTANGLES_MAX */
+    uint32_t tiles;            /* 1: detect in overlapping tiles that cover the image */
+    uint32_t reserved[9];      /* must be 0 */
+} edge_request_options;
+
 enum edge_status {
-    EDGE_STATUS_OK = 0,       /* the model ran; it may have detected nothing */
-    EDGE_STATUS_BUSY = 1,     /* no node had time before the deadline */
-    EDGE_STATUS_LATE = 2,     /* the deadline passed */
-    EDGE_STATUS_LIMITED = 3,  /* this client exceeds its rate limit */
-    EDGE_STATUS_NO_MODEL = 4, /* no connected node has the model */
-    EDGE_STATUS_LOADING = 5,  /* the model was still being loaded at the deadline */
-    EDGE_STATUS_INVALID = 6,  /* the node rejected the image or a field */
-    EDGE_STATUS_FAILED = 7,   /* inference failed */
-    EDGE_STATUS_NO_NODE = 256 /* no node was connected at the deadline */
+    EDGE_STATUS_OK = 0,        /* the model ran; it may have detected nothing */
+    EDGE_STATUS_BUSY = 1,      /* no node had time before the deadline */
+    EDGE_STATUS_LATE = 2,      /* the deadline passed, or the image could not arrive by then */
+    EDGE_STATUS_LIMITED = 3,   /* this client exceeds its rate limit */
+    EDGE_STATUS_NO_MODEL = 4,  /* no connected node has the model */
+    EDGE_STATUS_LOADING = 5,   /* the model was still being loaded at the deadline */
+    EDGE_STATUS_INVALID = 6,   /* the node rejected the image or a field */
+    EDGE_STATUS_FAILED = 7,    /* inference failed */
+    EDGE_STATUS_NO_CAMERA = 8, /* the request has no model, and no node runs its client's camera */
+    EDGE_STATUS_NO_NODE = 256  /* no node was connected at the deadline */
 };
 
 /* A detection, or a classifier's result, whose box covers the image. */
@@ -96,6 +127,13 @@ typedef struct edge_answer {
     char message[EDGE_CLIENT_MESSAGE_BYTES]; /* why there are no results; empty on success */
 } edge_answer;
 
+/* Further fields of an answer. */
+typedef struct edge_answer_details {
+    uint32_t width, height; /* of the image to which the items refer; 0 unless the status is
+                               EDGE_STATUS_OK, and from a node of release 0.4 */
+    uint32_t reserved[6];
+} edge_answer_details;
+
 typedef struct edge_client edge_client;
 
 /* Reads the bundle and starts the client. It does not wait for a node: requests do, until their
@@ -117,9 +155,29 @@ EDGE_API int edge_client_open(edge_client **out, const edge_client_config *confi
  * an invalid field, or a model of more than 255 bytes. */
 EDGE_API int edge_client_submit(edge_client *client, const edge_request *request);
 
+/* Like submit(), with `options`, which are copied too and may be NULL.
+ *
+ * The request's `model` may be NULL. The image is then only a frame of this client's camera, and
+ * its answer has no items: EDGE_STATUS_OK says that the camera has received it. */
+EDGE_API int edge_client_submit_with(edge_client *client, const edge_request *request,
+                                     const edge_request_options *options);
+
 /* Takes up to `n` answers, in the order in which their requests ended, and frees their slots. Does
  * not block. Returns the number of answers, or 0 if there are none yet. */
 EDGE_API int edge_client_take(edge_client *client, edge_answer *answers, uint32_t n);
+
+/* Like take(), and stores the details of each answer in `details`, unless that is NULL. */
+EDGE_API int edge_client_take_with(edge_client *client, edge_answer *answers,
+                                   edge_answer_details *details, uint32_t n);
+
+/* Copies up to `n` unseen records of this client's camera, oldest first, and returns their number.
+ * Does not block, and wait() and fd() ignore them: call it for each frame. The client keeps the
+ * newest EDGE_CLIENT_MEASUREMENTS_MAX. Read them with edge_measurements_find().
+ *
+ * A record's capture_mono_ns is the `capture_ns` of its image, or else the time of its submit().
+ * Its frame_sequence and frame_epoch are the sequence and incarnation in the node's results. */
+EDGE_API int edge_client_take_measurements(edge_client *client, edge_measurements *measurements,
+                                           uint32_t n);
 
 /* Blocks until take() can return an answer, or until `timeout` expires (UINT64_MAX: no timeout).
  * Returns 1 if an answer is available, and 0 on timeout or on a signal. */
@@ -142,8 +200,20 @@ typedef struct edge_client_info {
 /* Reports the state of the client. Does not block. */
 EDGE_API int edge_client_get_info(edge_client *client, edge_client_info *info);
 
-/* Returns "ok", "busy", "late", "limited", "no_model", "loading", "invalid", "failed" or "no_node",
- * in static storage. */
+/* The rate is that of the latest uploads, including their encryption. It is 0 until images of more
+ * than a few kilobytes have been sent, and a lower bound where one takes only milliseconds. */
+typedef struct edge_client_uplink {
+    uint64_t bytes_per_second;
+    uint64_t unsent;         /* requests that ended without being sent, for lack of bandwidth */
+    float frames_per_second; /* the rate, in images of the size that was last submitted */
+    uint32_t reserved[7];
+} edge_client_uplink;
+
+/* Reports what the uplink can sustain. Does not block. */
+EDGE_API int edge_client_get_uplink(edge_client *client, edge_client_uplink *uplink);
+
+/* Returns "ok", "busy", "late", "limited", "no_model", "loading", "invalid", "failed", "no_camera"
+ * or "no_node", in static storage. */
 EDGE_API const char *edge_status_name(uint32_t status);
 
 /* Closes a client without waiting for the network. NULL is allowed. Open requests and answers that

@@ -1,13 +1,19 @@
-/* tracker.h - one step of the tracker, which edgesdk/graph/operators/bytetrack.py describes.
+/* tracker.h - one step of the tracker, which edgesdk/graph/operators/bytetrack.py describes. Link
+ * libedgesdk_tracker. It is static only, because a release may change these structures.
  *
- * The conventions of image.h apply. The caller owns the tracks, and steps a tracker from one thread
- * at a time. Boxes are x1, y1, x2, y2 in pixels, and times are nanoseconds.
+ * No function allocates memory or keeps a pointer. The caller owns the tracks, and steps a tracker
+ * from one thread at a time. Scratch memory is aligned to 8 bytes. Boxes are x1, y1, x2, y2 in
+ * pixels, and times are nanoseconds.
  */
 #ifndef EDGESDK_TRACKER_H
 #define EDGESDK_TRACKER_H
 
 #include <stddef.h>
 #include <stdint.h>
+
+#ifdef __cplusplus
+extern "C" {
+#endif
 
 /* cffi: begin */
 #define EDGE_TRACKER_MAX 1048576 /* tracks plus detections */
@@ -88,4 +94,7 @@ void edge_tracker_export(const edge_tracker *tracker, edge_filter *filters);
 void edge_tracker_import(edge_tracker *tracker);
 /* cffi: end */
 
+#ifdef __cplusplus
+}
+#endif
 #endif
