@@ -1,14 +1,14 @@
 /* A camera's firmware app: publishes NV12 frames in a ring, and reads the agent's results.
  *
- *   camera NAME [-d /dev/video0] [-s 640x480] [-r FPS] [-n FRAMES]
- *   camera -b BUNDLE [-m MODEL] [-a HOST:PORT] [-d ...]
+ *   camera NAME [-d /dev/video0 | -f FRAMES.nv12] [-s 640x480] [-r FPS] [-n FRAMES]
+ *   camera -b BUNDLE [-m MODEL [-t] | -c] [-a HOST:PORT] [-d ...]
  *
- * Without a device it draws a bright square moving over grey. The frame is drawn, or read
- * from the driver's buffer, directly into the ring's slot, and reaches the agent without a
- * copy. Results come back in the same loop, in ring NAME.results. Either side may be stopped,
- * killed or upgraded while the other runs.
+ * Without a device or file it draws a bright square moving over grey. The frame is copied once,
+ * into the ring's slot, where the agent reads it. Results come back in the same loop, in ring
+ * NAME.results. Either side may be stopped, killed or upgraded while the other runs.
  *
  * With -b, the camera runs no agent: offload.c sends the frames to a cluster and counts people.
+ * With -c, the cluster's applications count, and the camera prints their measurements.
  */
 #include "capture.h"
 #include "offload.h"
@@ -33,17 +33,18 @@ static void stop(int signal)
     stopped = 1;
 }
 
+static int fail(const char *action, int error)
+{
+    fprintf(stderr, "camera: %s: %s\n", action, edge_strerror(error));
+    return 1;
+}
+
+#ifndef EDGE_WITHOUT_RING
 static uint64_t now_ns(clockid_t clock)
 {
     struct timespec t;
     clock_gettime(clock, &t);
     return (uint64_t)t.tv_sec * 1000000000u + (uint64_t)t.tv_nsec;
-}
-
-static int fail(const char *action, int error)
-{
-    fprintf(stderr, "camera: %s: %s\n", action, edge_strerror(error));
-    return 1;
 }
 
 /* Prints the results since the last call. Opens the results ring once it exists. */
@@ -72,64 +73,16 @@ static void print_results(edge_results_reader **results, const char *name)
     fflush(stdout);
 }
 
-int main(int argc, char **argv)
+/* Returns the exit code. */
+static int publish(const char *name, struct capture *capture, unsigned rate, uint64_t frames)
 {
-    const char *device = NULL;
-    unsigned width = 640, height = 480, rate = 25;
-    uint64_t frames = UINT64_MAX;
-    struct offload offload = {.model = "detect, has class person", .stopped = &stopped};
-    int option;
-    while ((option = getopt(argc, argv, "d:s:r:n:b:m:a:")) != -1) {
-        if (option == 'd')
-            device = optarg;
-        else if (option == 's' && sscanf(optarg, "%ux%u", &width, &height) == 2)
-            continue;
-        else if (option == 'r')
-            rate = (unsigned)strtoul(optarg, NULL, 10);
-        else if (option == 'n')
-            frames = strtoull(optarg, NULL, 10);
-        else if (option == 'b')
-            offload.bundle = optarg;
-        else if (option == 'm')
-            offload.model = optarg;
-        else if (option == 'a')
-            offload.seed = optarg;
-        else
-            break;
-    }
-    if (option != -1 || optind + !offload.bundle != argc || rate == 0 || width % 2 || height % 2 ||
-        width < 64 || height < 64) {
-        fprintf(stderr, "usage: camera NAME [-d DEVICE] [-s WxH, even] [-r FPS] [-n FRAMES]\n"
-                        "       camera -b BUNDLE [-m MODEL] [-a HOST:PORT] [-d, -s, -r, -n]\n");
-        return 2;
-    }
-    const char *name = argv[optind];
-    struct sigaction action = {.sa_handler = stop};
-    sigaction(SIGINT, &action, NULL);
-    sigaction(SIGTERM, &action, NULL);
-
-    struct capture capture;
-    int error = capture_open(&capture, device, width, height);
-    if (error < 0)
-        return fail(device, error);
-    if (offload.bundle) {
-#ifdef WITH_CLIENT
-        int code = offload_run(&offload, &capture, rate, frames);
-#else
-        int code = 2;
-        fprintf(stderr, "camera: -b needs the client library: build with `make CLIENT=1`\n");
-#endif
-        capture_close(&capture);
-        return code;
-    }
-    uint64_t bytes = (uint64_t)capture.stride * capture.height * 3 / 2;
+    uint64_t bytes = (uint64_t)capture->stride * capture->height * 3 / 2;
     edge_ring_config config = {.slot_bytes = bytes, .slots = 6};
     edge_ring_writer *ring;
-    error = edge_ring_create(&ring, name, &config);
-    if (error < 0) {
-        capture_close(&capture);
+    int error = edge_ring_create(&ring, name, &config);
+    if (error < 0)
         return fail(name, error);
-    }
+
     edge_results_reader *results = NULL;
     uint64_t due = now_ns(CLOCK_MONOTONIC);
     while (!stopped && frames > 0) {
@@ -139,14 +92,17 @@ int main(int argc, char **argv)
             continue;
         if (error < 0)
             break;
-        if (capture_frame(&capture, frame.data) < 0) {
+        int capture_error = capture_frame(capture, frame.data);
+        if (capture_error < 0) {
             edge_ring_abort(ring, &frame);
+            if (capture_error == -ENODATA)
+                break;
         } else {
             frame.capture_mono_ns = now_ns(CLOCK_MONOTONIC);
             frame.capture_utc_ns = now_ns(CLOCK_REALTIME);
-            frame.width = capture.width;
-            frame.height = capture.height;
-            frame.stride = capture.stride;
+            frame.width = capture->width;
+            frame.height = capture->height;
+            frame.stride = capture->stride;
             frame.format = EDGE_FORMAT_NV12;
             frame.colour_space = EDGE_COLOUR_BT601;
             frame.colour_range = EDGE_RANGE_LIMITED;
@@ -165,6 +121,76 @@ int main(int argc, char **argv)
     edge_results_reader_close(results);
     edge_ring_end(ring);
     edge_ring_writer_close(ring, 0); /* the next process (e.g. an upgrade) continues the ring */
-    capture_close(&capture);
     return error < 0 ? fail(name, error) : 0;
+}
+#endif
+
+static int run(const char *name, const struct offload *offload, struct capture *capture,
+               unsigned rate, uint64_t frames)
+{
+#ifdef WITH_CLIENT
+    if (offload->bundle)
+        return offload_run(offload, capture, rate, frames);
+#endif
+#ifndef EDGE_WITHOUT_RING
+    if (name)
+        return publish(name, capture, rate, frames);
+#endif
+    (void)offload, (void)capture, (void)rate, (void)frames;
+    fprintf(stderr, name ? "camera: this CPU cannot have a frame ring: use -b BUNDLE\n"
+                         : "camera: -b needs the client library: build with `make CLIENT=1`\n");
+    return 2;
+}
+
+int main(int argc, char **argv)
+{
+    const char *device = NULL, *file = NULL;
+    unsigned width = 640, height = 480, rate = 25;
+    uint64_t frames = UINT64_MAX;
+    struct offload offload = {.model = "detect, has class person", .stopped = &stopped};
+    int option;
+    while ((option = getopt(argc, argv, "d:f:s:r:n:b:m:tca:")) != -1) {
+        if (option == 'd')
+            device = optarg;
+        else if (option == 'f')
+            file = optarg;
+        else if (option == 's' && sscanf(optarg, "%ux%u", &width, &height) == 2)
+            continue;
+        else if (option == 'r')
+            rate = (unsigned)strtoul(optarg, NULL, 10);
+        else if (option == 'n')
+            frames = strtoull(optarg, NULL, 10);
+        else if (option == 'b')
+            offload.bundle = optarg;
+        else if (option == 'm')
+            offload.model = optarg;
+        else if (option == 't')
+            offload.tiles = true;
+        else if (option == 'c')
+            offload.model = NULL;
+        else if (option == 'a')
+            offload.seed = optarg;
+        else
+            break;
+    }
+    if (option != -1 || optind + !offload.bundle != argc || rate == 0 || width % 2 || height % 2 ||
+        width < 64 || height < 64 || width > 16384 || height > 16384 || (device && file)) {
+        fprintf(
+            stderr,
+            "usage: camera NAME [-d DEVICE | -f FILE] [-s WxH, even] [-r FPS] [-n FRAMES]\n"
+            "       camera -b BUNDLE [-m MODEL [-t] | -c] [-a HOST:PORT] [-d, -f, -s, -r, -n]\n");
+        return 2;
+    }
+    struct sigaction action = {.sa_handler = stop};
+    sigaction(SIGINT, &action, NULL);
+    sigaction(SIGTERM, &action, NULL);
+
+    struct capture capture;
+    int error = file ? capture_open_file(&capture, file, width, height)
+                     : capture_open(&capture, device, width, height);
+    if (error < 0)
+        return fail(file ? file : device ? device : "the scene", error);
+    int code = run(argv[optind], &offload, &capture, rate, frames);
+    capture_close(&capture);
+    return code;
 }

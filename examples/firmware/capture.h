@@ -1,27 +1,50 @@
-/* The frame source: a V4L2 device or a synthetic scene. All sizes in pixels and bytes. */
+/* The frame source: a V4L2 device, a file or a synthetic scene. All sizes in pixels and bytes. */
 #ifndef CAPTURE_H
 #define CAPTURE_H
 
 #include <stddef.h>
 #include <stdint.h>
+#include <stdio.h>
+
+enum { CAPTURE_BUFFERS = 4, CAPTURE_PLANES = 2 };
+
+/* An NV12 frame as hardware delivers it: each plane may be padded, and lie anywhere. */
+struct planes {
+    const uint8_t *luma, *chroma;
+    unsigned luma_stride, chroma_stride;
+};
 
 struct capture {
-    unsigned width, height, stride;
-    int device; /* -1: the drawn scene */
-    unsigned count;
+    unsigned width, height, stride, chroma_stride;
+
+    int device;    /* -1 without one */
+    unsigned type; /* enum v4l2_buf_type */
+    unsigned count, planes_count;
+    unsigned taken; /* the index of the buffer that capture_next() has returned */
     struct {
         void *start;
         size_t length;
-    } buffers[4];
-    uint64_t drawn; /* frames drawn so far */
+    } buffers[CAPTURE_BUFFERS][CAPTURE_PLANES];
+
+    FILE *file;      /* NULL without one */
+    uint8_t *pixels; /* of the file or the scene */
+    uint64_t drawn;  /* frames drawn so far */
 };
 
 /* Opens `path` as an NV12 V4L2 device, or the scene if it is NULL. 0 or -errno. The driver may
  * change the size: read it back from `capture`. */
 int capture_open(struct capture *capture, const char *path, unsigned width, unsigned height);
 
-/* Writes the next NV12 frame (capture->stride bytes per row) to `to`. Blocks. Returns 0 or
- * -errno (-EAGAIN: none within a second). */
+/* Opens a file or pipe of NV12 frames without padding. 0 or -errno. */
+int capture_open_file(struct capture *capture, const char *path, unsigned width, unsigned height);
+
+/* Waits for the next frame, which stays valid until capture_release(). Returns 0 or -errno:
+ * -EAGAIN if there is none within a second, and -ENODATA at the end of a file. */
+int capture_next(struct capture *capture, struct planes *frame);
+int capture_release(struct capture *capture);
+
+/* Copies the next frame to `to`, with capture->stride bytes per row. Returns like capture_next().
+ */
 int capture_frame(struct capture *capture, void *to);
 
 void capture_close(struct capture *capture);

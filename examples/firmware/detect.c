@@ -1,6 +1,6 @@
 /* Detects objects in JPEG files with a cluster, and prints FILE LABEL SCORE X1 Y1 X2 Y2 for each.
  *
- *   edge_detect BUNDLE MODEL [--seed HOST:PORT] IMAGE.jpg...
+ *   edge_detect BUNDLE MODEL [--seed HOST:PORT] [--regions tiles | X,Y,W,H]... IMAGE.jpg...
  *
  * Exits with code 1 if a file failed, and with code 2 if the arguments or the bundle are invalid.
  */
@@ -34,6 +34,9 @@ static struct job {
     uint32_t count;
 } jobs[WINDOW];
 static edge_item items[WINDOW][EDGE_CLIENT_ITEMS_MAX];
+
+static edge_rectangle rectangles[EDGE_CLIENT_RECTANGLES_MAX];
+static edge_request_options options = {.rectangles = rectangles};
 
 static edge_client *client;
 static size_t bytes_in_flight;
@@ -69,7 +72,8 @@ static void submit(struct job *job, const char *model)
                                 .size = job->bytes,
                                 .deadline_ns = now_ns() + BUDGET,
                                 .tag = (uint64_t)(job - jobs)};
-        int error = jpeg == MAP_FAILED ? -errno : edge_client_submit(client, &request);
+        int error =
+            jpeg == MAP_FAILED ? -errno : edge_client_submit_with(client, &request, &options);
         if (jpeg != MAP_FAILED)
             munmap(jpeg, job->bytes);
         if (error < 0) {
@@ -149,6 +153,22 @@ static bool detect(const char *model, char **paths, int count)
     return succeeded;
 }
 
+/* Adds "tiles" or "X,Y,W,H" to the options. Returns false if it is neither, or if both are given.
+ */
+static bool add_regions(const char *text)
+{
+    edge_rectangle box;
+    char rest;
+    if (strcmp(text, "tiles") == 0)
+        options.tiles = 1;
+    else if (options.rectangles_count < EDGE_CLIENT_RECTANGLES_MAX && !strchr(text, '-') &&
+             sscanf(text, "%u,%u,%u,%u%c", &box.x, &box.y, &box.width, &box.height, &rest) == 4)
+        rectangles[options.rectangles_count++] = box;
+    else
+        return false;
+    return !options.tiles || options.rectangles_count == 0;
+}
+
 int main(int argc, char **argv)
 {
     char message[EDGE_CLIENT_MESSAGE_BYTES];
@@ -161,13 +181,16 @@ int main(int argc, char **argv)
         if (!strcmp(argv[i], "--seed") && i + 1 < argc &&
             config.seeds_count < EDGE_CLIENT_SEEDS_MAX)
             seeds[config.seeds_count++] = argv[++i];
+        else if (!strcmp(argv[i], "--regions") && i + 1 < argc)
+            is_valid &= add_regions(argv[++i]);
         else if (strncmp(argv[i], "--", 2) == 0)
             is_valid = false;
         else
             argv[count++] = argv[i];
     }
     if (!is_valid || count < 3 || !argv[1][0] || strlen(argv[1]) > 255) {
-        fprintf(stderr, "usage: edge_detect BUNDLE MODEL [--seed HOST:PORT] IMAGE.jpg...\n");
+        fprintf(stderr, "usage: edge_detect BUNDLE MODEL [--seed HOST:PORT] "
+                        "[--regions tiles | X,Y,W,H]... IMAGE.jpg...\n");
         return 2;
     }
     config.bundle = argv[0];

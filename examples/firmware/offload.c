@@ -7,12 +7,12 @@
 #include <inttypes.h>
 #include <stdbool.h>
 #include <stdio.h>
-#include <stdlib.h>
 #include <string.h>
 #include <time.h>
 
 #define SECOND UINT64_C(1000000000)
 #define BUDGET (SECOND / 2)
+#define CAMERA_BUDGET SECOND /* for the upload alone, which nothing on the camera waits for */
 enum { WINDOW = 8, PEOPLE_MAX = 64, TRACKS_MAX = 256 };
 
 /* Answers arrive in any order, but the tracker needs frames in capture order. They wait here. */
@@ -20,6 +20,7 @@ struct frame {
     uint64_t number;
     edge_ns captured;
     bool has_ended;
+    edge_answer_details details;
     edge_answer answer; /* its items are invalid after the next take, so the people are copied */
     uint32_t count;
     double boxes[PEOPLE_MAX][4], scores[PEOPLE_MAX];
@@ -59,18 +60,52 @@ static int track(const struct frame *frame)
                                .count = frame->count < room ? frame->count : room,
                                .boxes = frame->boxes[0],
                                .scores = frame->scores,
-                               .labels = labels};
+                               .labels = labels,
+                               .width = frame->details.width,
+                               .height = frame->details.height};
     previous = frame->captured;
-    analysed++;
     return edge_tracker_step(&tracker, &step, ids, scratch, sizeof scratch);
 }
 
-static void collect(edge_client *client)
+static void print_measurements(edge_client *client)
+{
+    static edge_measurements record;
+    while (edge_client_take_measurements(client, &record, 1) == 1) {
+        printf("app=%s", record.application);
+        for (uint32_t i = 0; i < record.items_count; i++) {
+            const edge_value *value = &record.items[i];
+            if (value->type == EDGE_VALUE_INTEGER || value->type == EDGE_VALUE_BOOLEAN)
+                printf(" %s=%" PRId64, value->name, value->integer);
+            else if (value->type == EDGE_VALUE_NUMBER)
+                printf(" %s=%g", value->name, value->number);
+        }
+        printf("\n");
+    }
+}
+
+static void report(const struct offload *offload, const struct frame *frame)
+{
+    printf("frame=%" PRIu64 " ", frame->number);
+    if (frame->answer.status != EDGE_STATUS_OK) { /* not an empty frame: the tracker skips it */
+        printf("%s: %s\n", edge_status_name(frame->answer.status), frame->answer.message);
+        return;
+    }
+    if (offload->model) {
+        int people = track(frame);
+        printf("people=%d total=%" PRId64 " ", people, tracker.last_id);
+    }
+    printf("node=%s\n", frame->answer.node);
+    analysed++;
+}
+
+static void collect(edge_client *client, const struct offload *offload)
 {
     edge_answer answer;
-    while (edge_client_take(client, &answer, 1) == 1) {
+    edge_answer_details details;
+    while (edge_client_take_with(client, &answer, &details, 1) == 1) {
         struct frame *frame = &window[answer.tag % WINDOW];
         frame->answer = answer;
+        frame->details = details;
         frame->has_ended = true;
         for (uint32_t i = 0; i < answer.count && frame->count < PEOPLE_MAX; i++) {
             const edge_item *item = &answer.items[i];
@@ -81,36 +116,33 @@ static void collect(edge_client *client)
             }
         }
     }
-    for (; reported < submitted && window[reported % WINDOW].has_ended; reported++) {
-        const struct frame *frame = &window[reported % WINDOW];
-        if (frame->answer.status == EDGE_STATUS_OK) {
-            int people = track(frame);
-            printf("frame=%" PRIu64 " people=%d total=%" PRId64 " node=%s\n", frame->number, people,
-                   tracker.last_id, frame->answer.node);
-        } else { /* not an empty frame: the tracker must not see it */
-            printf("frame=%" PRIu64 " %s: %s\n", frame->number,
-                   edge_status_name(frame->answer.status), frame->answer.message);
-        }
-    }
+    for (; reported < submitted && window[reported % WINDOW].has_ended; reported++)
+        report(offload, &window[reported % WINDOW]);
+    print_measurements(client);
     fflush(stdout);
 }
 
-static int submit(edge_client *client, const char *model, const struct capture *capture,
-                  const void *pixels, uint64_t number)
+static int submit(edge_client *client, const struct offload *offload, const struct capture *capture,
+                  const struct planes *planes, uint64_t number)
 {
     struct frame *frame = &window[submitted % WINDOW];
     *frame = (struct frame){.number = number, .captured = now_ns()};
-    edge_request request = {.model = model,
-                            .nv12 = pixels,
+    edge_ns budget = offload->model ? BUDGET : CAMERA_BUDGET;
+    edge_request request = {.model = offload->model,
+                            .nv12 = planes->luma,
                             .width = capture->width,
                             .height = capture->height,
-                            .stride = capture->stride,
+                            .stride = planes->luma_stride,
                             .colour_space = EDGE_COLOUR_BT601,
                             .colour_range = EDGE_RANGE_LIMITED,
                             .threshold = (float)tracker.low,
-                            .deadline_ns = frame->captured + BUDGET,
+                            .deadline_ns = frame->captured + budget,
                             .tag = submitted};
-    int error = edge_client_submit(client, &request);
+    edge_request_options options = {.capture_ns = frame->captured,
+                                    .chroma = planes->chroma,
+                                    .chroma_stride = planes->chroma_stride,
+                                    .tiles = offload->tiles};
+    int error = edge_client_submit_with(client, &request, &options);
     submitted += error == 0;
     return error;
 }
@@ -130,29 +162,41 @@ int offload_run(const struct offload *offload, struct capture *capture, unsigned
         fprintf(stderr, "camera: %s\n", message);
         return 1;
     }
-    void *pixels = malloc((size_t)capture->stride * capture->height * 3 / 2);
-    int error = pixels ? 0 : -ENOMEM;
+
+    int error = 0;
     uint64_t number = 0;
     edge_ns due = now_ns();
     while (error == 0 && !*offload->stopped && number < frames) {
-        if (capture_frame(capture, pixels) == 0) {
+        struct planes planes;
+        int capture_error = capture_next(capture, &planes);
+        if (capture_error == -ENODATA)
+            break;
+        if (capture_error == 0) {
             number++;
             if (submitted - reported < WINDOW) /* otherwise the cluster is behind: skip a frame */
-                error = submit(client, offload->model, capture, pixels, number);
+                error = submit(client, offload, capture, &planes, number);
+            capture_release(capture);
         }
         due += SECOND / rate;
-        for (edge_ns now; (now = now_ns()) < due && !*offload->stopped; collect(client))
+        for (edge_ns now; (now = now_ns()) < due && !*offload->stopped; collect(client, offload))
             edge_client_wait(client, due - now);
-        collect(client);
+        collect(client, offload);
     }
-    for (; reported < submitted; collect(client))
+    for (; reported < submitted; collect(client, offload))
         edge_client_wait(client, UINT64_MAX);
+
     if (error < 0)
-        fprintf(stderr, "camera: cannot submit a frame for \"%s\": %s\n", offload->model,
+        fprintf(stderr, "camera: cannot submit a frame: %s; check the model's name and the size\n",
                 edge_strerror(error));
-    printf("frames=%" PRIu64 " analysed=%" PRIu64 " skipped=%" PRIu64 " total=%" PRId64 "\n",
-           number, analysed, number - submitted, tracker.last_id);
-    free(pixels);
+    edge_client_uplink uplink;
+    if (edge_client_get_uplink(client, &uplink) == 0 && uplink.unsent > 0)
+        fprintf(stderr, "camera: the uplink sustains %.1f frames per second: lower -r or -s\n",
+                uplink.frames_per_second);
+    printf("frames=%" PRIu64 " analysed=%" PRIu64 " skipped=%" PRIu64, number, analysed,
+           number - submitted);
+    if (offload->model)
+        printf(" total=%" PRId64, tracker.last_id);
+    printf("\n");
     edge_client_close(client);
     return error < 0 || analysed == 0;
 }

@@ -222,3 +222,15 @@ def test_the_app_for_arm_runs_against_a_reader_on_this_machine(
     wait_for(take, "10 frames from the emulated app")
     reader.close()
     assert app.end() == 0
+
+
+@pytest.mark.parametrize("api", ["single", "nv12", "nv12m"])
+def test_capture_reads_padded_planes_through_either_v4l2_api(tmp_path: Path, api: str) -> None:
+    need("cc")
+    example = ROOT / "examples" / "firmware"
+    program = tmp_path / "mock_v4l2"
+    command = ["cc", "-D_GNU_SOURCE", "-Wl,--wrap=ioctl", f"-I{example}", "-o", program]
+    sources = [example / "capture.c", Path(__file__).with_name("mock_v4l2.c")]
+    subprocess.run([*command, *sources], check=True)
+    (tmp_path / "video0").touch()
+    assert subprocess.check_output([program, tmp_path / "video0", api]) == b"YYYY..YYYY..CCCC..\n"

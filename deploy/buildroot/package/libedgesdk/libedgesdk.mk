@@ -1,0 +1,35 @@
+################################################################################
+#
+# libedgesdk
+#
+################################################################################
+
+# The source is the checkout that holds this file, of which it needs little.
+LIBEDGESDK_SITE = $(BR2_EXTERNAL_EDGESDK_PATH)/../..
+LIBEDGESDK_SITE_METHOD = local
+LIBEDGESDK_OVERRIDE_SRCDIR_RSYNC_EXCLUSIONS = \
+	--exclude='/native/build*' --include=/native --include=/examples \
+	--include=/LICENSE --exclude='/*'
+LIBEDGESDK_SUBDIR = native
+LIBEDGESDK_LICENSE = Apache-2.0
+LIBEDGESDK_LICENSE_FILES = LICENSE
+LIBEDGESDK_INSTALL_STAGING = YES
+LIBEDGESDK_CONF_OPTS = -DEDGE_BUILD_TESTS=OFF
+
+ifeq ($(BR2_PACKAGE_MBEDTLS),y)
+LIBEDGESDK_DEPENDENCIES += mbedtls
+LIBEDGESDK_CONF_OPTS += -DEDGE_CLIENT=mbedtls
+else
+LIBEDGESDK_DEPENDENCIES += openssl
+LIBEDGESDK_CONF_OPTS += -DEDGE_CLIENT=openssl
+endif
+
+ifeq ($(BR2_PACKAGE_LIBEDGESDK_EXAMPLES),y)
+define LIBEDGESDK_INSTALL_EXAMPLES
+	$(INSTALL) -D -m 0755 -t $(TARGET_DIR)/usr/bin \
+		$(LIBEDGESDK_BUILDDIR)/edge_detect $(LIBEDGESDK_BUILDDIR)/edge_camera
+endef
+LIBEDGESDK_POST_INSTALL_TARGET_HOOKS += LIBEDGESDK_INSTALL_EXAMPLES
+endif
+
+$(eval $(cmake-package))
