@@ -1,12 +1,15 @@
 """What one recorded 1080p camera costs with ``watch``, still and busy, beside ffmpeg.
 
-usage: python benchmarks/camera_cost.py VTEST.AVI [--model yolox-nano] [--seconds 30]
+usage: python benchmarks/camera_cost.py VTEST.AVI [--model yolox-nano] [--seconds 30] [--client BUILD]
 
 The busy scene is ten seconds of the video, and the still one its background. Each is sent over RTSP
 as H.264 with sensor noise: a 1080p main stream of 4 Mbit/s and a 640x360 sub-stream. The peer is a
 usual NVR's pair of ffmpeg processes, which copy the main stream and decode the sub-stream; it
 detects nothing. A still camera's cost is the difference between nodes with three cameras and with
 one, per camera; a busy one's is that of its whole node. It needs ``ffmpeg`` and an idle machine.
+
+With --client, a CMake build with the C client, it instead compares still RTSP cameras with
+``client:`` cameras that are connected and silent. Their cost is the difference between six and one.
 """
 
 from __future__ import annotations
@@ -65,15 +68,41 @@ def ffmpeg(bench: Bench, uri: str, *output: str) -> Program:
     return bench.start(*command, output=progress)
 
 
-def watch(bench: Bench, model: str, camera: dict[str, str], count: int) -> Program:
-    """Starts a node that records and watches *count* cameras with the keys of *camera*."""
+def watch(bench: Bench, model: str, cameras: list[dict[str, str]], **tables: Any) -> Program:
+    """Starts a node that records and watches *cameras*, which are given by their keys."""
     return bench.agent(
         "edgesdk.programs:watch",
         [],
-        cameras={f"camera{number}": {"keep": "1d", **camera} for number in range(count)},
+        cameras={f"camera{number}": {"keep": "1d", **keys} for number, keys in enumerate(cameras)},
         apps={"watch": {"app": "edgesdk.programs:watch", "params": {"model": model}}},
         history={"path": tempfile.mkdtemp(dir=bench.folder)},
+        **tables,
     )
+
+
+def watch_silent_clients(bench: Bench, model: str, build: Path, image: Path, count: int) -> Program:
+    """Starts a node with *count* cameras whose clients send *image* once, and then rest."""
+    [cluster] = bench.cluster(1)
+    clients = [f"client{count}-{number}" for number in range(count)]
+    node = watch(bench, model, [{"uri": f"client:{name}"} for name in clients], cluster=cluster)
+    for name in clients:
+        command = [str(build / "client_load"), bench.client_bundle(name), model, str(image)]
+        command += ["--no-discovery", "--seed", cluster["listen"], "--deadline-ms", "60000"]
+        bench.start(*command, "--rate", "0.001", "--seconds", "2000")
+    return node
+
+
+def measure_clients(bench: Bench, model: str, build: Path, background: Any) -> None:
+    uris = serve_scene(bench, "still", [background] * 4 * FPS)
+    image = bench.folder / "still.jpg"
+    cv2.imwrite(str(image), cv2.resize(background, STREAMS["main"][0]))
+
+    rtsp_camera = {"uri": uris["main"], "substream": uris["sub"]}
+    nodes = [watch_silent_clients(bench, model, build, image, count) for count in (6, 1)]
+    nodes += [watch(bench, model, [rtsp_camera] * count) for count in (3, 1)]
+    six, one, three_rtsp, one_rtsp = bench.measure(*nodes, settling_s=SETTLING_S)
+    print(f"silent client: {100 * (six.cores - one.cores) / 5:.2f} % of a core")
+    print(f"still RTSP camera: {100 * (three_rtsp.cores - one_rtsp.cores) / 2:.2f} % of a core")
 
 
 def measure(bench: Bench, model: str, scene: str, uris: dict[str, str]) -> None:
@@ -83,7 +112,7 @@ def measure(bench: Bench, model: str, scene: str, uris: dict[str, str]) -> None:
     counts = (3, 1) if scene == "still" else (1,)
 
     for name, keys in settings.items():
-        nodes = [watch(bench, model, {"uri": uris["main"], **keys}, count) for count in counts]
+        nodes = [watch(bench, model, [{"uri": uris["main"], **keys}] * count) for count in counts]
         segments = str(bench.folder / "nvr%d.mp4")
         copier = ffmpeg(bench, uris["main"], "-c", "copy", "-f", "segment", segments)
         decoder = ffmpeg(bench, uris["sub"], "-vf", "fps=5", "-f", "rawvideo", os.devnull)
@@ -105,6 +134,7 @@ def main() -> None:
     parser.add_argument("video", type=Path)
     parser.add_argument("--model", default="yolox-nano")
     parser.add_argument("--seconds", type=float, default=30.0, help="length of each measurement")
+    parser.add_argument("--client", type=Path, metavar="BUILD")
     arguments = parser.parse_args()
     if not shutil.which("ffmpeg"):
         parser.error("the peer needs ffmpeg; install it")
@@ -123,6 +153,9 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
         bench = Bench(Path(folder), arguments.seconds, stack)
         del os.environ["EDGESDK_MODEL_MIRROR"]  # a named model may be downloaded
+        if arguments.client is not None:
+            measure_clients(bench, model, arguments.client.resolve(), background)
+            return
         for scene, scene_images in scenes.items():
             measure(bench, model, scene, serve_scene(bench, scene, scene_images))
 

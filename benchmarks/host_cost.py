@@ -165,6 +165,9 @@ class Bench:
             for index, address in enumerate(addresses)
         ]
 
+    def client_bundle(self, name: str) -> str:
+        return str(self._authority.add(name, role="client").bundle)
+
     def measure(self, *programs: Program, settling_s: float = 4) -> list[Usage]:
         """Measures *programs* together, once each has produced a frame, and stops them."""
         pool_benchmark.wait(lambda: all(program.frames() for program in programs))

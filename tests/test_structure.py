@@ -45,7 +45,7 @@ ALLOWED = {
     "runtime": RUNTIME
     | {"balance", "graph.identity", "runtime.isolation", "runtime.scripts", "sinks"},
     "cluster": RUNTIME - {"capture"} | {"balance", "graph.identity"},
-    "history": RUNTIME | {"runtime.isolation", "sinks"},
+    "history": RUNTIME | {"runtime.isolation", "sinks", "support.web"},
     "integrations": RUNTIME | {"cluster", "sinks", "support.web"},
     "deployment": RUNTIME | {"cluster", "history"},
     "node.sharing": RUNTIME | {"balance", "cluster", "deployment"},

@@ -102,37 +102,54 @@ class JpegCheck:
     FFmpeg's decoder reports truncated data but accepts overwritten data. This check costs a third
     of the decoding time. Every image passes if simplejpeg is not installed, as does an image above
     *max_pixels*, which is never decoded.
+
+    A fault that most of the camera's images have is taken for its habit. If it *is_strict*, that
+    applies only to surplus data, and never to missing data.
     """
 
-    def __init__(self, max_pixels: int) -> None:
+    def __init__(self, max_pixels: int, *, is_strict: bool = False) -> None:
         self._max_pixels = max_pixels
+        self._is_strict = is_strict
         self._padded_excess = 0  # images with extraneous data, minus those without
 
     def is_whole(self, data: bytes) -> bool:
-        is_exact = _is_exact(data, self._max_pixels)
+        surplus = _surplus_bytes(data, self._max_pixels)
+        if surplus is None and self._is_strict:
+            return False
+
+        is_exact = surplus is not None and _is_padding(data, surplus)
         self._padded_excess += -1 if is_exact else 1
         # Some cameras append hundreds of vendor bytes to every image, which browsers accept.
         return is_exact or self._padded_excess > _MAX_PADDED_EXCESS
 
 
-def _is_exact(data: bytes, max_pixels: int) -> bool:
-    """Returns whether the entropy-coded data has exactly the length that the image needs."""
+def _surplus_bytes(data: bytes, max_pixels: int) -> int | None:
+    """Returns by how much the entropy-coded data is longer than the image needs; None if it is too
+    short or corrupt."""
     try:
         simplejpeg = importlib.import_module("simplejpeg")
     except ImportError:
-        return True
+        return 0
     try:
         header = read_header(data)
-        if header.width * header.height > max_pixels:
-            return True
-        # Decode at the smallest scale, since only the entropy decoding matters.
-        simplejpeg.decode_jpeg(data, "GRAY", min_height=1, min_width=1, strict=True)
+        if header.width * header.height <= max_pixels:
+            # Decode at the smallest scale, since only the entropy decoding matters.
+            simplejpeg.decode_jpeg(data, "GRAY", min_height=1, min_width=1, strict=True)
     except DamagedJpeg:
-        return False
+        return None
     except ValueError as error:
         match = re.match(r"Corrupt JPEG data: (?:(\d+) extraneous)?", str(error))
-        return match is None or 0 < int(match[1] or 0) <= _FILLED_MAX
-    return True
+        if match is not None:
+            return int(match[1]) if match[1] else None
+    return 0
+
+
+def _is_padding(data: bytes, surplus: int) -> bool:
+    """Returns whether the *surplus* bytes are few, or are the zeros before the end marker. Zeros
+    that the decoder has used up stand in for missing data."""
+    before_end = data[: data.rfind(_END)]
+    zeros = len(before_end) - len(before_end.rstrip(b"\0"))
+    return surplus <= _FILLED_MAX or abs(surplus - zeros) <= _FILLED_MAX
 
 
 class JpegSplitter:

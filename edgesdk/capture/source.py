@@ -22,12 +22,13 @@ __all__ = ["Kind", "Source", "parse_source"]
 RAW_FORMATS = {".264": "h264", ".h264": "h264", ".265": "hevc", ".h265": "hevc"}
 
 _RING_NAME = re.compile(r"[a-z0-9._-]{1,63}")
+_CLIENT_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 _SCHEME = re.compile(r"([a-zA-Z][a-zA-Z0-9+.-]*):")
 _LOGIN = re.compile(r"([^/]*//)?[^/@\s]+:[^@]*@[\w.-]")
 _OPTIONS = re.compile(r"[a-z_]+=[^&]*(&[a-z_]+=[^&]*)*")
 _EXPECTED = (
-    "a file, rtsp://, rtsps://, http://, https://, v4l2:/dev/video0, gst:PIPELINE, ring:NAME "
-    "or synthetic:"
+    "a file, rtsp://, rtsps://, http://, https://, v4l2:/dev/video0, gst:PIPELINE, ring:NAME, "
+    "client:NAME or synthetic:"
 )
 
 
@@ -45,6 +46,8 @@ class Kind(str, Enum):
     """Frames recorded by this node. Created by :mod:`edgesdk.history`; it has no URI form."""
     PIPE = "pipe"
     """Arrays and images that :func:`edgesdk.run` writes to a FIFO."""
+    CLIENT = "client"
+    """Frames that a client of the C library sends to any node of the cluster."""
 
 
 class Source(msgspec.Struct, frozen=True, kw_only=True):
@@ -97,6 +100,10 @@ class Source(msgspec.Struct, frozen=True, kw_only=True):
     """The same camera at a lower resolution. Only a node's worker uses it."""
     idle: bool = False
     """Whether a node's worker decodes only keyframes while nothing moves."""
+    inlet: str = ""
+    """For a client, the ring in which the supervisor passes its frames to the worker."""
+    inlet_sequence: int = 0
+    """The last frame in that ring that a previous worker may have read."""
 
     @property
     def live(self) -> bool:
@@ -107,6 +114,11 @@ class Source(msgspec.Struct, frozen=True, kw_only=True):
     def is_network_camera(self) -> bool:
         """Whether it delivers encoded video that can be buffered: RTSP or HTTP."""
         return self.kind in (Kind.RTSP, Kind.HTTP)
+
+    @property
+    def is_shareable(self) -> bool:
+        """Whether another node of the cluster could run it too."""
+        return self.is_network_camera or self.kind is Kind.CLIENT
 
     @property
     def lossless(self) -> bool:
@@ -208,6 +220,13 @@ def parse_source(uri: str) -> Source:
                 "'_', '-'"
             )
         return _build(Kind.RING, path, text, options, {"timeout": _TIMEOUT})
+    if scheme == "client":
+        if not _CLIENT_NAME.fullmatch(path):
+            raise UsageError(
+                f"source {redact(text, credentials(text))!r}: expected the name of a client's "
+                "bundle, such as client:door"
+            )
+        return _build(Kind.CLIENT, path, text, options, {})
     if scheme == "rtspx":
         raise UsageError(
             "source rtspx://...: that is go2rtc's name for RTSP over TLS without a certificate "

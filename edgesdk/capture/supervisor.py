@@ -9,12 +9,13 @@ import random
 import selectors
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Container, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
 import msgspec
 
+from edgesdk.capture.client.inlet import FrameInlet
 from edgesdk.capture.demand import (
     DecodeLimit,
     DetailRequest,
@@ -60,7 +61,7 @@ class _Camera:
     *base* is the ring's sequence number before this camera's first frame, or None until that frame.
     *before* is the status when the current worker started, because each worker counts from zero.
     *problem* is the last logged problem, which is logged again at *next_problem_log_at*.
-    *problem_logged* is true if recovery should be logged.
+    *problem_logged* is true if recovery should be logged. *reported* is the worker's last report.
     """
 
     name: str
@@ -87,6 +88,8 @@ class _Camera:
     sent: FrameDemand | None = None
     origin_ns: int = 0
     listener: Callable[[], object] | None = None
+    inlet: FrameInlet | None = None
+    reported: CameraStatus | None = None
 
     @property
     def ended(self) -> bool:
@@ -120,9 +123,13 @@ class CaptureSupervisor:
     then read exactly once, and none is lost before the reader exists. A file played at its own
     frame rate waits up to a second for its first frame to be acknowledged, so that its start is not
     missed. Live sources never wait, and acknowledging their frames has no cost.
+
+    Attributes:
+        inlets: Take the frames of the ``client:`` sources, by camera. Replaced, never mutated.
     """
 
     def __init__(self, *, on_state: Callable[[str, CameraStatus], None] | None = None) -> None:
+        self.inlets: Mapping[str, FrameInlet] = {}
         self._on_state = on_state
         self._lock = threading.Lock()
         self._cameras: dict[str, _Camera] = {}
@@ -186,6 +193,9 @@ class CaptureSupervisor:
             if name in self._cameras:
                 raise UsageError(f"camera {name!r} already exists")
             self._cameras[name] = camera
+            if source.kind is Kind.CLIENT:
+                camera.inlet = FrameInlet(source.location, f"{ring}.in")
+                self.inlets = {**self.inlets, name: camera.inlet}
             if self._thread.ident is None:
                 self._thread.start()
         self._call(lambda: self._begin(camera))
@@ -249,6 +259,20 @@ class CaptureSupervisor:
         if (monitor := self._get(name).watch) is not None:
             self._call(monitor.hurry)
 
+    def set_connected_clients(self, clients: Container[str]) -> None:
+        """Reports which *clients* are connected, which is their cameras' state. Never blocks."""
+        for inlet in self.inlets.values():
+            if inlet.is_connected != (inlet.client in clients):
+                inlet.is_connected = inlet.client in clients
+                self._call(self._show_connections)
+
+    def _show_connections(self) -> None:
+        with self._lock:
+            cameras = list(self._cameras.values())
+        for camera in cameras:
+            if camera.inlet is not None and camera.reported is not None:
+                self._take(camera, camera.reported)
+
     def _change_demand(self, camera: _Camera, **changes: Any) -> bool:
         """Applies *changes* to the demand of *camera*, and returns whether it differs now."""
         with self._lock:
@@ -291,6 +315,8 @@ class CaptureSupervisor:
         with self._lock:
             if self._cameras.pop(name, None) is None:
                 return
+            if name in self.inlets:
+                self.inlets = {key: inlet for key, inlet in self.inlets.items() if key != name}
         self._call(order)
         done.wait(timeout)
 
@@ -395,6 +421,17 @@ class CaptureSupervisor:
         if source.decode == "auto" and camera.status.restarts:
             # A hardware decoder's driver may have crashed the worker.
             source = msgspec.structs.replace(source, decode="software")
+        if camera.inlet is not None:
+            try:
+                camera.inlet.open()
+            except RingError as error:
+                self._retry(camera, str(error))
+                return
+            read_before = camera.inlet.sequence if camera.status.restarts else 0
+            source = msgspec.structs.replace(
+                source, inlet=camera.inlet.ring, inlet_sequence=read_before
+            )
+
         camera.sent = camera.demand
         try:
             worker = WorkerProcess(
@@ -434,6 +471,10 @@ class CaptureSupervisor:
             self._handle_exit(camera, worker)
 
     def _take(self, camera: _Camera, reported: CameraStatus) -> None:
+        camera.reported = reported
+        if camera.inlet is not None:
+            reported = camera.inlet.status(reported)
+
         before = camera.status
         camera.origin_ns = reported.origin_ns or camera.origin_ns
         if reported.frames and (camera.base is None or reported.sequence < before.sequence):
@@ -471,6 +512,7 @@ class CaptureSupervisor:
             self._selector.unregister(worker.stderr)
         cause = worker.reap()
         camera.worker = None
+        camera.reported = None
         status = camera.changed(pid=0, fps=0.0)
         progressed = status.frames > camera.before.frames
         camera.before = status
@@ -569,6 +611,8 @@ class CaptureSupervisor:
                 log.warning("camera %s: recording stopped; %d frames were lost", camera.name, lost)
             if camera.watch is None:
                 _remove_orphans(camera)
+            if camera.inlet is not None:
+                camera.inlet.close()
 
 
 def _log_recording_problem(camera: _Camera, now: float) -> None:

@@ -133,6 +133,10 @@ def open_reader(
         from edgesdk.capture.readers.pipe import PipeReader
 
         return PipeReader(source, sleep)
+    if source.kind is Kind.CLIENT:
+        from edgesdk.capture.client.reader import ClientReader
+
+        return ClientReader(source, sleep, recorder)
     no_images_error: CaptureError | None = None
     if source.kind is Kind.HTTP:
         from edgesdk.capture.readers.http import HlsPlaylist, HttpReader, NotJpeg

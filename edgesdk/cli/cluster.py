@@ -135,7 +135,7 @@ def add(
     client: Annotated[
         bool,
         typer.Option(
-            "--client", help="Issue a bundle for camera firmware, which can only request inference."
+            "--client", help="Issue a bundle for camera firmware, which can only send its frames."
         ),
     ] = False,
 ) -> None:

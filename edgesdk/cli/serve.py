@@ -323,7 +323,7 @@ def invite_command(
         typer.Option(
             "--client",
             metavar="NAME",
-            help="Write NAME.bundle for camera firmware, which can only request inference, "
+            help="Write NAME.bundle for camera firmware, which can only send its frames, "
             "instead of printing a token.",
         ),
     ] = None,

@@ -206,7 +206,7 @@ class CameraConfig(msgspec.Struct, frozen=True, kw_only=True):
             Default: no recording.
         place: Its location, for an application's ``where`` query.
         title: Its display name in the web UI, such as ``"Front door"``. Default: its name.
-        nodes: The nodes of the cluster that share this RTSP or HTTP camera, such as
+        nodes: The nodes of the cluster that share this RTSP, HTTP or client camera, such as
             ``["attic", "garage"]``. One of them runs it at a time. Default: this node runs it.
     """
 

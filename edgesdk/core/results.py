@@ -21,13 +21,13 @@ from edgesdk.values import Detections
 
 __all__ = ["Result", "ResultReader", "ResultWriter"]
 
-_STATES = {
+STATE_NUMBERS = {
     "ok": lib.EDGE_RESULT_OK,
     "late": lib.EDGE_RESULT_LATE,
     "dropped": lib.EDGE_RESULT_DROPPED,
     "failed": lib.EDGE_RESULT_FAILED,
 }
-_STATE_NAMES = {number: name for name, number in _STATES.items()}
+_STATE_NAMES = {number: name for name, number in STATE_NUMBERS.items()}
 _FRAME_FIELDS = "frame_sequence", "capture_mono_ns", "frame_epoch", "state", "application", "camera"
 
 
@@ -89,7 +89,7 @@ class ResultWriter:
         record.frame_sequence = sequence
         record.frame_epoch = epoch
         record.capture_mono_ns = capture_mono_ns
-        record.state = _STATES[state]
+        record.state = STATE_NUMBERS[state]
         record.count = len(detected)
         record.items_count = min(len(detected), lib.EDGE_RESULT_ITEMS)
         record.measure[0], record.measure[1] = map(_clamp, measure)
@@ -117,13 +117,9 @@ class ResultWriter:
         record = ffi.new("edge_measurements *")
         for field in _FRAME_FIELDS:
             setattr(record, field, getattr(self._record, field))
-        for path, value in _flatten(measurements):
-            record.count += 1
-            name = path.encode(errors="replace")
-            fits = len(name) < lib.EDGE_MEASUREMENT_TEXT and b"\0" not in name
-            if fits and record.items_count < lib.EDGE_MEASUREMENT_ITEMS:
-                record.items[record.items_count] = {"name": name, **_value_fields(value)}
-                record.items_count += 1
+        record.count, items = measurement_items(measurements)
+        record.items_count = len(items)
+        record.items[0 : len(items)] = items
         check(lib.edge_measurements_publish(self._measurements_writer, record), subject)
 
     def close(self, unlink: bool = True) -> None:
@@ -198,6 +194,19 @@ def _text(text: str, size: int = lib.EDGE_RESULT_TEXT) -> bytes:
 
 def _clamp(number: float) -> int:
     return int(max(-(2**63), min(2**63 - 1, number)))
+
+
+def measurement_items(measurements: Mapping[str, Any]) -> tuple[int, list[dict[str, Any]]]:
+    """Returns the number of nested values, and the ``edge_value`` fields of each one that fits."""
+    count = 0
+    items: list[dict[str, Any]] = []
+    for path, value in _flatten(measurements):
+        count += 1
+        name = path.encode(errors="replace")
+        fits = len(name) < lib.EDGE_MEASUREMENT_TEXT and b"\0" not in name
+        if fits and len(items) < lib.EDGE_MEASUREMENT_ITEMS:
+            items.append({"name": name, **_value_fields(value)})
+    return count, items
 
 
 def _flatten(values: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:

@@ -8,6 +8,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from edgesdk.errors import HistoryError
+from edgesdk.history.counts.logs import TimeSpan
+from edgesdk.history.counts.silences import CounterName, read_silences
 from edgesdk.history.store.ownership import FolderMark, read_mark, read_owner_id
 from edgesdk.runtime.node_spec import node_name, state_directory
 
@@ -76,6 +78,13 @@ class CameraAccess:
         """Returns when the node ran a shared camera that another node ran too, and kept."""
         periods = () if self._node is None else self._node.host.owner_periods()
         return [period for period in periods if period.is_duplicate]
+
+    def silences(self, folder: str, period: TimeSpan) -> dict[CounterName, list[TimeSpan]]:
+        """Returns when the camera of *folder* was silent in *period*. Raises EdgeError."""
+        if self._config is None:
+            return {}
+        camera = folder if self._node is None else self._camera_name(folder)
+        return read_silences(state_directory(self._config.node), camera, period)
 
     def recipients(self, folder: Path) -> list[tuple[str, str, int]]:
         """Returns name, host and port of the peers that may have the video in a camera's *folder*;

@@ -18,7 +18,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from edgesdk.errors import EdgeError
-from edgesdk.graph.regions import Layout, merge
+from edgesdk.graph.regions import Layout, Region, merge
 from edgesdk.integrations.pool.devices import explain_failure, with_remedy
 from edgesdk.runtime.accounting.latency import LatencyHistogram
 from edgesdk.runtime.execution.request import MAX_GROUP, ImageRegion, Outcome, Request, Terms
@@ -234,6 +234,7 @@ class DetectionService:
         done: Callable[[Answer], object],
         score: float | None = None,
         tiles: bool = False,
+        regions: Callable[[Layout], Sequence[Region]] | None = None,
     ) -> None:
         """Detects objects in *image* with the model *card*, which was passed to :meth:`load`.
 
@@ -243,6 +244,7 @@ class DetectionService:
         must not block.
         score: the minimum confidence; the card's by default.
         tiles: split a large image into overlapping tiles.
+        regions: chooses other parts of the image instead. What it raises, this call raises.
         """
         start_ns = time.monotonic_ns()
         with self._lock:
@@ -268,8 +270,8 @@ class DetectionService:
                 client, client, frozenset((client,)), self._weight, card.digest, interactive=True
             ),
         )
-        if tiles and isinstance(image, ImageRegion) and card.backbone is None:
-            requests = TiledRequest(request, image, card.input_size).parts
+        if (tiles or regions) and isinstance(image, ImageRegion) and card.backbone is None:
+            requests = TiledRequest(request, image, card.input_size, regions or Layout.tiles).parts
         else:
             requests = [request]
         for part in requests:
@@ -279,6 +281,11 @@ class DetectionService:
         """Returns *image* at the input size of *card*, so that it waits in less memory."""
         model = self._models.get(card.digest)
         return image if model is None else model.shrink([image])[0]
+
+    def count_answer(self, client: str) -> None:
+        """Counts a request that has succeeded without :meth:`detect`."""
+        with self._lock:
+            self._counts(client).answered += 1
 
     def refuse(self, client: str, reason: str) -> None:
         """Counts a request that was rejected before :meth:`detect`, such as ``malformed``."""
@@ -343,15 +350,22 @@ class TiledRequest:
     """Splits *request* into ``parts``: frame groups of tiles of *image*, which may run on different
     nodes.
 
-    *model_size* is the width and height of the model's input. ``request.done`` is called once, with
-    the merged detections or with the outcome of the first part that fails. Thread-safe.
+    *model_size* is the width and height of the model's input, and *choose* places the tiles.
+    ``request.done`` is called once, with the merged detections or with the outcome of the first
+    part that fails. Thread-safe.
     """
 
-    def __init__(self, request: Request, image: ImageRegion, model_size: tuple[int, int]) -> None:
+    def __init__(
+        self,
+        request: Request,
+        image: ImageRegion,
+        model_size: tuple[int, int],
+        choose: Callable[[Layout], Sequence[Region]] = Layout.tiles,
+    ) -> None:
         self._request = request
         height, width = image.image.shape[:2]
         self._layout = Layout((0, 0, width, height), model_size)
-        self._regions = self._layout.tiles()
+        self._regions = choose(self._layout)
         self._lock = threading.Lock()
         self._outcomes: dict[int, Outcome] = {}
         self._failed = False

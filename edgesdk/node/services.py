@@ -107,6 +107,10 @@ class NodeServices(NodeHost):
                 ClientServer(node, member),
                 DeploymentService(agent, member.credentials, member.peers, self.source.probe),
             ]
+        if member is not None and node.config.history is not None:
+            from edgesdk.node.silence_recorder import SilenceRecorder
+
+            services.append(SilenceRecorder(node))
         services += [
             self._home_assistant,  # after the deployments, or it would remove their entities
             NotificationService(agent),

@@ -12,7 +12,7 @@ from typing import Any, Literal
 
 import msgspec
 
-from edgesdk.capture import Source, parse_source
+from edgesdk.capture import Kind, Source, parse_source
 from edgesdk.config import CameraConfig, Config, NodeConfig
 from edgesdk.config import state_directory as state_directory
 from edgesdk.config.changes import restart_needed, settings_changed
@@ -250,6 +250,12 @@ def resolve(
     """
     full_config = with_sources(config, cameras or {})
     sources = {name: _source_of(name, camera, config.node) for name, camera in full_config.items()}
+    for name, source in sources.items():
+        if source.kind is Kind.CLIENT and config.cluster is None:
+            raise UsageError(
+                f"camera {name}: {source.redacted} needs an agent with a [cluster] table; run "
+                f"edgesdk invite --config FILE --client {source.location}"
+            )
     if out is None and config.results.out is not None:
         out = Path(config.results.out)
     placements = _applications(apps, config, full_config, standing, workers)

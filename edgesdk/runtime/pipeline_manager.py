@@ -198,6 +198,7 @@ class PipelineManager:
                         lossless=spec.sources[camera].lossless,
                         queue=spec.cameras[camera].queue,
                         totals=self.totals if live and self._standing else None,
+                        may_pause=spec.sources[camera].kind is Kind.CLIENT,
                     )
         except BaseException:
             self.disconnect(diff.pipelines.values())

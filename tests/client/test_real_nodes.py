@@ -1,6 +1,7 @@
 """Every build of the C client, against three agents on a LAN of network namespaces.
 
-Run `native/check.sh client` first. Its builds are in $BUILD, by default native/build-check.
+Run `native/check.sh client` first. Its builds are in $BUILD, by default native/build-check. After
+`native/check.sh cameras` instead, test those builds with `-k camera_build` and CAMERA_BUILDS=1.
 """
 
 import os
@@ -12,6 +13,7 @@ import subprocess
 import time
 from pathlib import Path
 
+import numpy as np
 import pytest
 
 from edgesdk.cluster.pki.authority import Authority
@@ -24,11 +26,29 @@ pytestmark = needs_namespaces
 
 ROOT = Path(__file__).parents[2]
 BUILDS = Path(os.environ.get("BUILD", ROOT / "native" / "build-check")).absolute()
-EMULATORS = {"aarch64": ["qemu-aarch64-static"], "armhf": ["qemu-arm-static"]}
+EMULATORS = {
+    "aarch64": ["qemu-aarch64-static"],
+    "armhf": ["qemu-arm-static"],
+    "armv5": ["qemu-arm-static", "-cpu", "arm926"],
+    "mipsel": ["qemu-mipsel-static"],
+    "mips": ["qemu-mips-static"],
+}
+CAMERA_BUILDS = ["armhf"]
+if os.environ.get("CAMERA_BUILDS"):
+    CAMERA_BUILDS = ["mipsel", "mips", "armv5", "uclibc", "openssl4", "mbedtls4"]
 SANITIZED = ["openssl", "mbedtls", "tsan"]
 CAMERA_HOST = 4
 PERSON = "detect, has class person"
 YEAR_S = 365 * 86400
+CLIENT_CAMERA = """
+[cameras.lobby]
+uri = "client:lobby"
+[apps.lobby]
+app = "edgesdk.programs:watch"
+cameras = ["lobby"]
+deadline = "60s"
+params = {{ model = "{card}", zones = {{ everywhere = [[0, 0], [1, 0], [1, 1], [0, 1]] }} }}
+"""
 
 
 class Camera:
@@ -37,6 +57,7 @@ class Camera:
     def __init__(self, cluster, lan):
         self.cluster, self.lan, self.folder = cluster, lan, cluster.folder
         self.bundle = cluster.authority.add("door", role="client").bundle
+        self.lobby = cluster.authority.add("lobby", role="client").bundle
         for column in range(4):
             (self.folder / f"{column}.jpg").write_bytes(jpeg_of(one_bright_cell(1, column)))
         (self.folder / "frame.nv12").write_bytes(nv12_of(one_bright_cell(1, 2)))
@@ -93,12 +114,13 @@ def camera(cards, tmp_path_factory):
     shutil.copy(Path(cards.cells).with_suffix(".onnx"), folder)
     with Lan(CAMERA_HOST) as lan, Cluster(folder, str(card), lan=lan) as cluster:
         for name in ("one", "two", "three"):
-            cluster.add(name, fps=1, service_ms=10, discovery=True)
+            more = CLIENT_CAMERA.format(card=card) if name == "two" else ""
+            cluster.add(name, fps=1, service_ms=10, discovery=True, more=more)
         cluster.start()
         yield Camera(cluster, lan)
 
 
-@pytest.mark.parametrize("build", [*SANITIZED, "small", *EMULATORS])
+@pytest.mark.parametrize("build", [*SANITIZED, "small", "aarch64"])
 def test_detect_discovers_the_cluster_and_prints_boxes_in_file_order(camera, build):
     columns = [3, 0, 2, 1] * 3
     code, rows, errors = camera.detect(build, *(f"{column}.jpg" for column in columns))
@@ -107,6 +129,35 @@ def test_detect_discovers_the_cluster_and_prints_boxes_in_file_order(camera, bui
     for row, column in zip(rows, columns, strict=True):
         expected = [1, 160 * column, 120, 160 * column + 160, 240]
         assert list(map(float, row[2:])) == pytest.approx(expected, abs=0.1)
+
+
+@pytest.mark.parametrize("build", CAMERA_BUILDS)
+def test_a_camera_build_discovers_the_cluster_and_detects(camera, build):
+    test_detect_discovers_the_cluster_and_prints_boxes_in_file_order(camera, build)
+
+
+@pytest.mark.parametrize("build", CAMERA_BUILDS)
+def test_a_camera_build_counts_people_with_the_application_of_a_node(camera, build):
+    os.mkfifo(frames := camera.folder / f"{build}.nv12")
+    repeat = f"while cat frame.nv12; do :; done >{frames}"
+    with (
+        subprocess.Popen(["sh", "-c", repeat], cwd=camera.folder),
+        camera.start(
+            build, "edge_camera", "-b", camera.lobby, "-c", "-f", frames, "-r", 2
+        ) as process,
+    ):
+        wait_for(lambda: "everywhere.now=1" in process.stdout.readline(), every=0)
+        process.kill()
+
+
+@pytest.mark.parametrize("regions", ["tiles", "1500,700,300,300"])
+def test_regions_find_a_small_object(camera, regions):
+    image = np.zeros((2160, 3840, 3), np.uint8)
+    image[700:1000, 1500:1800] = 255
+    (camera.folder / "large.jpg").write_bytes(jpeg_of(image))
+    assert camera.detect("mbedtls", "large.jpg") == (0, [], "")
+    code, rows, errors = camera.detect("mbedtls", "--regions", regions, "large.jpg")
+    assert (code, errors, {row[1] for row in rows}) == (0, "", {"person"})
 
 
 @pytest.mark.parametrize("build", ["openssl", "mbedtls", "armhf"])
@@ -158,6 +209,14 @@ def test_the_example_of_the_manual_detects(camera):
         return subprocess.run(command, check=False, **options).stdout
 
     assert wait_for(output) == b"person 1.00\n"
+
+
+def test_the_example_for_a_client_camera_compiles():
+    page = (ROOT / "docs/applications/client-cameras.md").read_text()
+    [snippet] = re.findall(r"^```c\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)
+    command = ["cc", "-Wall", "-Werror", "-fsyntax-only", "-xc", "-"]
+    command += [f"-I{ROOT}/native/include", f"-I{ROOT}/native/client/include"]
+    assert subprocess.run(command, input=snippet, text=True, check=False).returncode == 0
 
 
 def test_an_unknown_model_is_an_error(camera):

@@ -12,7 +12,6 @@ import threading
 import time
 from collections.abc import Callable, Generator, Iterator, Mapping
 from functools import cached_property, partial
-from typing import TYPE_CHECKING, cast
 from urllib.parse import unquote
 
 import httpx
@@ -21,22 +20,19 @@ from edgesdk.capture.authentication import CameraLogin, challenges
 from edgesdk.capture.frames import (
     CameraRefusal,
     DecodedFrame,
-    FrameConverter,
     Silent,
     write_nothing,
 )
-from edgesdk.capture.jpeg import DamagedJpeg, JpegCheck, JpegSplitter, read_header
+from edgesdk.capture.jpeg import JpegSplitter
 from edgesdk.capture.policies.arrivals import ReceivedPacket
 from edgesdk.capture.private_network import connect_checked, refuse_private
+from edgesdk.capture.readers.images import ImageDecoder, still_image_codec
 from edgesdk.capture.readers.receiver import Receiver
 from edgesdk.capture.recording.recorder import Recorder
 from edgesdk.capture.source import Source
 from edgesdk.capture.tls import camera_tls_context, untrusted_certificate
 from edgesdk.errors import CaptureError
 from edgesdk.support.redaction import split_url
-
-if TYPE_CHECKING:
-    from av import VideoCodecContext, VideoFrame
 
 __all__ = ["CameraClient", "HlsPlaylist", "HttpReader", "NotJpeg", "http_error"]
 
@@ -57,9 +53,6 @@ _ANSWERS = {
 }
 _NO_LOGIN = "authentication is required (401); add a user name and password to the URL"
 
-
-# Signatures and decoders of non-JPEG images, which are supported only as snapshots.
-_STILLS = ((b"\x89PNG\r\n", "png"), (b"RIFF....WEBP", "webp"), (b"BM....\0\0\0\0", "bmp"))
 
 # If no JPEG starts within this many bytes, the response is another video format.
 _SEARCHED_BYTES = 1 << 14
@@ -343,22 +336,16 @@ class HttpReader:
         *,
         defer: Callable[[], bool] = lambda: False,
     ) -> None:
-        self.codec = "mjpeg"
         self.damaged = 0
         self._source = source
         self._recorder = recorder
         self._sleep = sleep
         self._bytes_max = max(SMALLEST_LIMIT, source.max_pixels * BYTES_PER_PIXEL_MAX)
-        self._converter = FrameConverter()
-        self._decoder = _decoder(source, self.codec)
-        self._jpegs = JpegCheck(source.max_pixels)
+        self._decoder = ImageDecoder(source)
         self._defer = defer
         self._snapshots = False
         self._is_stream = False
         self._receiver: Receiver[bytes] | None = None
-        # The size of the last decoded image, as encoded and as displayed.
-        self._coded_size = (0, 0)
-        self._size = (0, 0)
         self._garbage = 0
         self._client = CameraClient(
             source.location, timeout=source.timeout, verify=source.verify, private=source.private
@@ -371,12 +358,18 @@ class HttpReader:
             self.close()
             raise
 
+    @property
+    def codec(self) -> str:
+        return self._decoder.codec
+
     def __iter__(self) -> Iterator[DecodedFrame]:
         for image in self._received_images():
             # A stream's frames are recorded without decoding, at the size of the last decoded one.
-            can_wait = self._is_stream and self._size != (0, 0)
+            can_wait = self._is_stream and self._decoder.size != (0, 0)
             if can_wait and (image.is_skipped or self._defer()):
-                frame = DecodedFrame(*self._size, write_nothing, is_skipped=image.is_skipped)
+                frame = DecodedFrame(
+                    *self._decoder.size, write_nothing, is_skipped=image.is_skipped
+                )
                 frame.load = partial(self._load, image.data)
             elif (loaded := self._load(image.data)) is not None:
                 frame = loaded
@@ -386,7 +379,7 @@ class HttpReader:
             if self._recorder is not None:
                 age_ns = time.monotonic_ns() - image.arrived_ns
                 frame.recorded = self._recorder.write_image(
-                    image.data, self.codec, self._coded_size, age_ns
+                    image.data, self.codec, self._decoder.coded_size, age_ns
                 )
             frame.taken_ns = image.arrived_ns
             frame.delay_ns = image.delay_ns
@@ -404,14 +397,16 @@ class HttpReader:
 
     def _load(self, data: bytes) -> DecodedFrame | None:
         """Decodes an image, or returns None if it is damaged."""
-        decoded = self._decode(data)
-        if decoded is None:
-            return None
-        video_frame, qp = decoded
-        frame = self._converter.wrap(video_frame, qp=qp)
-        self._coded_size = video_frame.width, video_frame.height
-        self._size = frame.width, frame.height
-        return frame
+        frame = self._decoder.decode(data)
+        if frame is not None:
+            self._garbage = 0
+            return frame
+
+        self.damaged += 1
+        self._garbage += 1
+        if self._garbage >= MAX_GARBAGE_IMAGES:
+            raise self._error(f"{MAX_GARBAGE_IMAGES} consecutive frames were damaged or truncated")
+        return None
 
     def _read_images(self) -> Generator[ReceivedPacket[bytes], None, None]:
         """Yields each image with the time at which it was fully received."""
@@ -459,7 +454,7 @@ class HttpReader:
             for chunk in response.iter_bytes():  # some compress, asked or not
                 if not searched and chunk.startswith(PLAYLIST_SIGNATURE):
                     raise HlsPlaylist("the response is an HLS playlist; expected JPEGs")
-                if still_image or (not image_count and _still_image_decoder(chunk)):
+                if still_image or (not image_count and still_image_codec(chunk)):
                     still_image += chunk
                     if len(still_image) > self._bytes_max:
                         raise CaptureError(f"an image is larger than {self._bytes_max} bytes")
@@ -498,30 +493,6 @@ class HttpReader:
             )
             raise self._error(NotJpeg(message))
 
-    def _decode(self, data: bytes) -> tuple[VideoFrame, int] | None:
-        """Returns the frame and its mean quantisation (-1 if none), or None if it is damaged."""
-        import av
-
-        codec, qp = _still_image_decoder(data) or "mjpeg", -1
-        if codec != self.codec:
-            self.codec, self._decoder = codec, _decoder(self._source, codec)
-        with contextlib.suppress(av.error.FFmpegError, DamagedJpeg):
-            if codec == "mjpeg":
-                header = read_header(data)
-                self._source.refuse_bomb(header.width, header.height)
-                qp = header.qp
-            packet = av.Packet(data)
-            packet.is_keyframe = True  # otherwise a PNG is added to the previous one
-            frames = self._decoder.decode(packet)
-            if frames and (codec != "mjpeg" or self._jpegs.is_whole(data)):
-                self._garbage = 0
-                return frames[-1], qp
-        self.damaged += 1
-        self._garbage += 1
-        if self._garbage >= MAX_GARBAGE_IMAGES:
-            raise self._error(f"{MAX_GARBAGE_IMAGES} consecutive frames were damaged or truncated")
-        return None
-
     def _error(self, problem: object) -> CaptureError:
         text = f"{self._source.redacted}: {self._source.conceal(str(problem))}"
         if isinstance(problem, CameraRefusal):
@@ -530,7 +501,7 @@ class HttpReader:
 
     def close(self) -> None:
         """Closes the connection and frees the decoder. Idempotent."""
-        self._converter.close()
+        self._decoder.close()
         if self._receiver is None:
             self._disconnect()
         else:
@@ -539,18 +510,3 @@ class HttpReader:
     def _disconnect(self) -> None:
         self._images.close()
         self._client.close()
-
-
-def _still_image_decoder(data: bytes) -> str:
-    """Returns the decoder for a non-JPEG image by its signature, if there is one."""
-    return next((codec for begin, codec in _STILLS if re.match(begin, data, re.DOTALL)), "")
-
-
-def _decoder(source: Source, codec: str) -> VideoCodecContext:
-    import av
-
-    context = cast("VideoCodecContext", av.CodecContext.create(codec, "r"))
-    context.thread_count = 1
-    # Without "explode", a truncated image is silently completed from the previous one.
-    context.options = {"max_pixels": str(source.max_pixels), "err_detect": "crccheck+explode"}
-    return context

@@ -14,6 +14,7 @@ import msgspec
 import numpy as np
 from msgspec import Meta
 
+from edgesdk.errors import EdgeError
 from edgesdk.graph.operators import total_fields
 from edgesdk.history.counts.days import DayCounts, count_day, read_days, save_day
 from edgesdk.history.counts.logs import (
@@ -92,6 +93,7 @@ class _Series:
     counts: dict[str, Column] = field(default_factory=dict)
     analysed: list[TimeSpan] = field(default_factory=list)
     unreliable: list[TimeSpan] = field(default_factory=list)
+    silent: list[TimeSpan] = field(default_factory=list)
 
 
 class _OutOfTime(Exception):
@@ -124,7 +126,8 @@ class CountReader:
         *caller* is as for :class:`CameraAccess`. Raises HistoryError.
         """
         periods_us = np.array(request.periods, np.int64).reshape(-1, 2) * SECOND_US
-        planned = _planned_counters(self._plan())
+        whole_period = int(periods_us.min(initial=1 << 62)), int(periods_us.max(initial=0))
+        planned = planned_counters(self._plan())
         cameras = dict.fromkeys([*self._archive.cameras(), *planned])
         if request.camera:
             cameras = {camera: None for camera in cameras if camera == request.camera}
@@ -144,7 +147,14 @@ class CountReader:
                 notes += day.errors
             is_complete &= all(days.values())
 
+            silences = {}
+            try:
+                silences = self._access.silences(camera, whole_period)
+            except EdgeError as error:
+                notes.append(str(error))
+
             for (app, name), series in _series_of(days, planned.get(camera, {})).items():
+                series.silent = silences.get((app, name), [])
                 if request.name in ("", name):
                     counter = partial(NodeCounter, camera=camera, title=title, app=app, name=name)
                     counters.append(
@@ -216,7 +226,7 @@ class CountReader:
                 del self._unsaved[next(iter(self._unsaved))]
 
 
-def _planned_counters(plan: ExecutionPlan | None) -> dict[str, dict[tuple[str, str], CounterKind]]:
+def planned_counters(plan: ExecutionPlan | None) -> dict[str, dict[tuple[str, str], CounterKind]]:
     """Returns the kind of each line and zone, by camera, and by application and output."""
     counters: dict[str, dict[tuple[str, str], CounterKind]] = {}
     for (app, camera), outputs in {}.items() if plan is None else plan.outputs.items():
@@ -271,6 +281,7 @@ def _summed(
     # The next result of a still scene is not due yet.
     now_us = time.time_ns() // MICROSECOND
     analysed = joined_spans(series.analysed, [(now_us, now_us)])
+    analysed += [(min(start, now_us), min(end, now_us)) for start, end in series.silent]
     unread = [(day_us, day_us + _DAY_US) for day_us in sorted(days) if days[day_us] is None]
     return counter(
         is_shared=is_shared,

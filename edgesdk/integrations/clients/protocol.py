@@ -4,18 +4,25 @@ from __future__ import annotations
 
 import ipaddress
 import struct
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from enum import IntEnum
-from typing import NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
+from edgesdk.core.results import STATE_NUMBERS, measurement_items
 from edgesdk.errors import MalformedMessage
+
+if TYPE_CHECKING:
+    from edgesdk.support.records import ResultRecord
 
 VERSION = 1
 MAX_IN_FLIGHT = 32
 """Requests per connection."""
 MAX_IMAGE_BYTES = 16 << 20
+MAX_MESSAGE_BYTES = 1 << 16
+"""Of any message other than a request."""
 MAX_RESULTS = 256
+MAX_RECTANGLES = 64
 MAX_NODES = 32
 MAX_REVOCATIONS_BYTES = 48 << 10
 MAX_BUDGET_US = 60_000_000
@@ -24,12 +31,21 @@ PREFIX = struct.Struct("!IB")
 """A message's length, which includes its kind, and the kind."""
 REQUEST = struct.Struct("!QIBBBHHHfB")
 """A request's fields up to the length of its model."""
+OPTIONS_LENGTH = struct.Struct("!H")
+_OPTIONS = struct.Struct("!QI?B")
+_RECTANGLE = struct.Struct("!4H")
+_TAKES_OPTIONS = b"\x01"  # the welcome's features
 _WELCOME = struct.Struct("!HHI")
 _ADDRESS = struct.Struct("!4sH")
 _ANSWER = struct.Struct("!QBI")
 _COUNTS = struct.Struct("!HH")
 _RESULT = struct.Struct("!5fH")
+_SIZE = struct.Struct("!HH")
+_FRAME = struct.Struct("!QQIB")
+_VALUE_COUNTS = struct.Struct("!IB")
+_VALUE = struct.Struct("!B?qd")
 _LABEL_BYTES = 63
+_NAME_BYTES = 31
 _U16, _U32 = 0xFFFF, 0xFFFFFFFF
 
 
@@ -41,6 +57,8 @@ class MessageKind(IntEnum):
     PONG = 5
     REQUEST = 6
     ANSWER = 7
+    REQUEST_WITH_OPTIONS = 8
+    MEASUREMENTS = 9
 
 
 class Status(IntEnum):
@@ -52,6 +70,7 @@ class Status(IntEnum):
     LOADING = 5
     INVALID = 6
     FAILED = 7
+    NO_CAMERA = 8
 
 
 class Refusal(Exception):
@@ -85,6 +104,33 @@ class RequestFields:
         return cls(*REQUEST.unpack(data))
 
 
+@dataclass(frozen=True, slots=True)
+class RequestOptions:
+    """The options of a request. *capture_ns* is on the client's clock, and *age_us* before the
+    request's first bytes. *rectangles* are x1, y1, x2, y2 in pixels. Not validated."""
+
+    capture_ns: int = 0
+    age_us: int = 0
+    has_tiles: bool = False
+    rectangles: Sequence[tuple[int, int, int, int]] = ()
+
+    @property
+    def has_regions(self) -> bool:
+        return self.has_tiles or bool(self.rectangles)
+
+    @classmethod
+    def unpack(cls, data: bytes) -> RequestOptions:
+        """Ignores what later versions append. Raises MalformedMessage."""
+        if len(data) < _OPTIONS.size:
+            raise MalformedMessage(f"options of {len(data)} bytes are shorter than their fields")
+        capture_ns, age_us, has_tiles, count = _OPTIONS.unpack_from(data)
+        end = _OPTIONS.size + count * _RECTANGLE.size
+        if count > MAX_RECTANGLES or end > len(data):
+            raise MalformedMessage(f"options of {len(data)} bytes announce {count} rectangles")
+        rectangles = list(_RECTANGLE.iter_unpack(data[_OPTIONS.size : end]))
+        return cls(capture_ns, age_us, has_tiles, rectangles)
+
+
 class AnswerItem(NamedTuple):
     """A detection or a class. *box* is x1, y1, x2, y2 in pixels."""
 
@@ -100,7 +146,7 @@ def pack_message(kind: MessageKind, fields: bytes = b"") -> bytes:
 
 def pack_welcome(node_id: str) -> bytes:
     limits = _WELCOME.pack(VERSION, MAX_IN_FLIGHT, MAX_IMAGE_BYTES)
-    return pack_message(MessageKind.WELCOME, limits + _text(node_id))
+    return pack_message(MessageKind.WELCOME, limits + _text(node_id) + _TAKES_OPTIONS)
 
 
 def pack_nodes(addresses: Sequence[tuple[ipaddress.IPv4Address, int]]) -> bytes:
@@ -114,8 +160,9 @@ def pack_answer(
     elapsed_ns: int,
     message: str = "",
     results: Sequence[AnswerItem] = (),
+    size: tuple[int, int] = (0, 0),
 ) -> bytes:
-    """Packs the best of *results*, as many as *request* asks for."""
+    """Packs the best of *results*, as many as *request* asks for, and the image's *size*."""
     best = sorted(results, key=lambda result: -result.score)[: min(request.limit, MAX_RESULTS)]
     parts = [
         _ANSWER.pack(request.id, status, min(elapsed_ns // 1000, _U32)),
@@ -125,7 +172,28 @@ def pack_answer(
     for result in best:
         parts.append(_RESULT.pack(result.score, *result.box, min(max(result.label_id, 0), _U16)))
         parts.append(_text(result.label, _LABEL_BYTES))
+    parts.append(_SIZE.pack(*size))
     return pack_message(MessageKind.ANSWER, b"".join(parts))
+
+
+def pack_measurements(
+    record: ResultRecord, client_capture_ns: int, measurements: Mapping[str, Any]
+) -> bytes:
+    """Returns the fields of the message with the *measurements* of a frame's *record*."""
+    count, items = measurement_items(measurements)
+    state = STATE_NUMBERS[record.state]
+    parts = [
+        _FRAME.pack(record.sequence, client_capture_ns, record.incarnation & _U32, state),
+        _text(record.app, _NAME_BYTES),
+        _text(record.camera, _NAME_BYTES),
+        _VALUE_COUNTS.pack(min(count, _U32), len(items)),
+    ]
+    for item in items:
+        numbers = item.get("integer", 0), item.get("number", 0)
+        parts.append(_text(item["name"].decode()))
+        parts.append(_VALUE.pack(item["type"], item.get("truncated", False), *numbers))
+        parts.append(_text(item.get("text", b"").decode()))
+    return b"".join(parts)
 
 
 def _text(text: str, limit: int = 255) -> bytes:

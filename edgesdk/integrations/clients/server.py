@@ -1,4 +1,4 @@
-"""Serves the connections of clients, which can request inference and nothing else."""
+"""Serves the connections of clients, which can request inference and feed their own cameras."""
 
 from __future__ import annotations
 
@@ -7,16 +7,23 @@ import math
 import os
 import threading
 import time
-from collections import Counter, deque
+from collections import Counter, defaultdict, deque
+from collections.abc import Mapping
+from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from edgesdk.capture.client.inlet import ClientFrame
+from edgesdk.capture.jpeg import JpegCheck
+from edgesdk.core.ring import PixelFormat
 from edgesdk.core.yuv import YuvImage
 from edgesdk.errors import EdgeError
+from edgesdk.graph.regions.layout import Box
+from edgesdk.integrations.clients import images
+from edgesdk.integrations.clients.cameras import ClientCameras
 from edgesdk.integrations.clients.client_queue import ClientQueue
-from edgesdk.integrations.clients.images import decode_image
 from edgesdk.integrations.clients.models import ClientModels
 from edgesdk.integrations.clients.protocol import AnswerItem, Refusal, Status
 from edgesdk.integrations.clients.quota import ClientQuota, connection_to_evict
@@ -25,12 +32,15 @@ from edgesdk.integrations.detection import Answer, DetectionService
 from edgesdk.runtime.execution.request import ImageRegion
 from edgesdk.runtime.service import NodeService
 from edgesdk.support.snapshot import ClientView
+from edgesdk.support.verbs import Verb
 from edgesdk.values import Classification, Detections
 
 if TYPE_CHECKING:
     from edgesdk.cluster.member import Member
     from edgesdk.cluster.transport.connection import SecureConnection
+    from edgesdk.cluster.transport.endpoint import Peer
     from edgesdk.models import ModelCard
+    from edgesdk.models.preprocess import ResizedImage
     from edgesdk.runtime import Node
 
 log = logging.getLogger(__name__)
@@ -56,6 +66,8 @@ class ClientServer(NodeService):
         self._lock = threading.Lock()
         self._sessions: list[ClientSession] = []
         self._queues: dict[str, ClientQueue] = {}
+        self._cameras = ClientCameras(node, member, self._sessions.copy)
+        self._jpeg_checks: defaultdict[str, JpegCheck] = defaultdict(images.new_jpeg_check)
         self._answer_times: dict[str, deque[float]] = {}
         # Bounds the memory of decoded images. With two, no client can occupy all.
         self._decoding = threading.Semaphore(max(2, os.cpu_count() or 1))
@@ -65,6 +77,7 @@ class ClientServer(NodeService):
         self._member.credentials.revocations.subscribe(self._on_revocations)
         self._member.transport.serve_client = self._serve
         self._member.clients = self.view
+        self._cameras.start()
 
     def reload(self) -> None:
         """Does nothing: ``client_rate`` needs a restart."""
@@ -73,10 +86,20 @@ class ClientServer(NodeService):
         """Ends all connections, so that the clients repeat their requests elsewhere."""
         self._member.credentials.revocations.unsubscribe(self._on_revocations)
         self._models.close()
+        self._cameras.close()
         with self._lock:
             self._closed, sessions = True, list(self._sessions)
         for session in sessions:
             session.abort()
+
+    def verbs(self) -> Mapping[str, Verb]:
+        return self._cameras.verbs()
+
+    def peer_joined(self, peer: Peer) -> None:
+        self._cameras.connections_changed()
+
+    def peer_left(self, peer: Peer) -> None:
+        self._cameras.peer_left(peer)
 
     def view(self) -> tuple[ClientView, ...]:
         """Returns the clients that are connected, or have sent a request in the last hour."""
@@ -104,6 +127,7 @@ class ClientServer(NodeService):
             evicted = None if excess is None else self._sessions[excess]
             if evicted is not None or self._closed:
                 (evicted or session).abort()
+        self._cameras.connections_changed()
         try:
             session.run()
         finally:
@@ -111,6 +135,7 @@ class ClientServer(NodeService):
                 self._sessions.remove(session)
                 if all(other.client != session.client for other in self._sessions):
                     self._queues.pop(session.client).close()
+            self._cameras.connections_changed()
 
     def _on_revocations(self) -> None:
         with self._lock:
@@ -131,13 +156,21 @@ class ClientServer(NodeService):
         reason = refusal.status.name.lower().replace("_", " ")
         self._detection.refuse(_PREFIX + request.client, reason)
 
-    def submit(self, request: ClientRequest, image: bytearray) -> None:
+    def submit(self, request: ClientRequest, image: bytes) -> None:
+        # The camera must not wait for the inference of this request, or of earlier ones.
+        if not request.is_only_for_camera and self._cameras.has_camera(request.client):
+            with suppress(Refusal):  # the answer reports it
+                self._cameras.feed(_frame_of(request, image))
+
         with self._lock:
             queue = self._queues[request.client]
         queue.submit(partial(self._run, queue, request, image))
 
-    def _run(self, queue: ClientQueue, request: ClientRequest, image: bytearray) -> None:
+    def _run(self, queue: ClientQueue, request: ClientRequest, image: bytes) -> None:
         try:
+            if request.is_only_for_camera:
+                self._feed_camera(request, image)
+                return
             card = self._await_turn(queue, request)
             try:
                 self._infer(queue, request, card, image)
@@ -151,12 +184,33 @@ class ClientServer(NodeService):
                 log.exception("a request of the client %s failed", request.client)
             request.session.refuse(request, Refusal(Status.FAILED, f"the request failed: {error}"))
 
+    def _feed_camera(self, request: ClientRequest, image: bytes) -> None:
+        """Answers a request that is only for the client's camera. Raises Refusal."""
+        client = request.client
+        if not self._cameras.has_camera(client):
+            message = (
+                f'no node runs a camera with uri = "client:{client}"; add one, or name a model'
+            )
+            raise Refusal(Status.NO_CAMERA, message)
+        with self._decoding:
+            images.check_whole(request.header, image, self._jpeg_checks[client])
+
+        frame = _frame_of(request, image)
+        if not self._cameras.feed(frame):
+            raise Refusal(Status.LATE, "the camera has a newer frame already, or no room for this")
+        self._detection.count_answer(_PREFIX + client)
+        with self._lock:
+            self._recent_answers(client).append(time.monotonic())
+        request.session.answer(request, Status.OK, size=(frame.width, frame.height))
+
     def _await_turn(self, queue: ClientQueue, request: ClientRequest) -> ModelCard:
         """Returns the model of *request* once it may run. Raises Refusal."""
         threshold = request.header.threshold
         if not 0 <= threshold <= 1:
             raise Refusal(Status.INVALID, f"the threshold is {threshold:g}; expected 0 to 1")
         card = self._models.card(request.model, request.client)
+        if request.options.has_regions and card.task != "detect":
+            raise Refusal(Status.INVALID, f"regions need a detector, but {card.name} classifies")
         # The other half of its time remains for running it, here or on another node.
         if queue.take_turn((request.arrived_ns + request.deadline_ns) // 2):
             return card
@@ -165,14 +219,19 @@ class ClientServer(NodeService):
         raise Refusal(Status.BUSY, "the client's earlier requests are still running")
 
     def _infer(
-        self, queue: ClientQueue, request: ClientRequest, card: ModelCard, data: bytearray
+        self, queue: ClientQueue, request: ClientRequest, card: ModelCard, data: bytes
     ) -> None:
         with self._decoding:
             if not request.session.is_open or time.monotonic_ns() >= request.deadline_ns:
                 raise Refusal(Status.LATE, "the deadline passed before the image was decoded")
-            pixels = decode_image(request.header, data)
-            region = ImageRegion(pixels, "BGR")
-            image = region if isinstance(pixels, YuvImage) else self._detection.shrink(card, region)
+            images.check_whole(request.header, data, self._jpeg_checks[request.client])
+            pixels = images.decode_image(request.header, data)
+            image: ImageRegion | ResizedImage = ImageRegion(pixels, "BGR")
+            regions = None
+            if request.options.has_regions:
+                regions = partial(images.choose_regions, request.options)
+            elif not isinstance(pixels, YuvImage):
+                image = self._detection.shrink(card, ImageRegion(pixels, "BGR"))
         area = 0, 0, pixels.shape[1], pixels.shape[0]
 
         def done(answer: Answer) -> None:
@@ -186,9 +245,10 @@ class ClientServer(NodeService):
             deadline_ns=request.deadline_ns,
             done=done,
             score=request.header.threshold or None,
+            regions=regions,
         )
 
-    def _on_answer(self, request: ClientRequest, area: tuple[int, ...], answer: Answer) -> None:
+    def _on_answer(self, request: ClientRequest, area: Box, answer: Answer) -> None:
         if answer.detections is None:
             status = _STATUS_OF_REASON.get(answer.reason, Status.FAILED)
             request.session.answer(request, status, answer.message)
@@ -198,7 +258,7 @@ class ClientServer(NodeService):
         results = _results(answer.detections, area)
         above = [result for result in results if result.score >= request.header.threshold]
         if all(math.isfinite(number) for item in above for number in (item.score, *item.box)):
-            request.session.answer(request, Status.OK, results=above)
+            request.session.answer(request, Status.OK, results=above, size=area[2:])
         else:
             request.session.answer(request, Status.FAILED, "the model's output is not finite")
 
@@ -210,7 +270,25 @@ class ClientServer(NodeService):
         return times
 
 
-def _results(value: Detections | Classification, area: tuple[int, ...]) -> list[AnswerItem]:
+def _frame_of(request: ClientRequest, image: bytes) -> ClientFrame:
+    """Raises Refusal if the image's header or size is invalid."""
+    width, height = images.stated_size(request.header, image)
+    return ClientFrame(
+        client=request.client,
+        request_id=request.header.id,
+        format=PixelFormat(request.header.format),
+        data=image,
+        capture_ns=request.capture_ns,
+        deadline_ns=request.deadline_ns,
+        client_capture_ns=request.options.capture_ns,
+        width=width,
+        height=height,
+        colour_space=request.header.colour_space,
+        colour_range=request.header.colour_range,
+    )
+
+
+def _results(value: Detections | Classification, area: Box) -> list[AnswerItem]:
     """Lists the detections, or the classes with the image's *area* as their box."""
     if isinstance(value, Classification):
         boxes = [area] * len(value.labels)

@@ -21,6 +21,7 @@ from edgesdk.integrations.clients.protocol import (
     MessageKind,
     Refusal,
     RequestFields,
+    RequestOptions,
     Status,
 )
 
@@ -31,9 +32,10 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 _SILENCE_S = 30.0
+_UNRESPONSIVE_S = 12.0  # a client sends a ping at least every 10 s
 _UPKEEP_S = 1.0
 _MAX_UNSENT_BYTES = 1 << 20
-_MAX_UNKNOWN_BYTES = 1 << 16
+_REQUESTS = (MessageKind.REQUEST, MessageKind.REQUEST_WITH_OPTIONS)
 _OVERHEAD_A_SECOND = 1000
 
 
@@ -41,7 +43,7 @@ class RequestHandler(Protocol):
     def admit(self, request: ClientRequest) -> None:
         """Reserves the memory of *request* before its image is read. Raises Refusal."""
 
-    def submit(self, request: ClientRequest, image: bytearray) -> None:
+    def submit(self, request: ClientRequest, image: bytes) -> None:
         """Runs *request* on another thread, and ends it."""
 
     def release(self, request: ClientRequest) -> None:
@@ -52,7 +54,10 @@ class RequestHandler(Protocol):
 
 @dataclass(eq=False, slots=True)
 class ClientRequest:
-    """A request that has not been answered. Times are ``time.monotonic_ns()`` values."""
+    """A request that has not been answered. Times are ``time.monotonic_ns()`` values.
+
+    One that *is_only_for_camera* has no model.
+    """
 
     session: ClientSession
     client: str
@@ -61,6 +66,9 @@ class ClientRequest:
     image_bytes: int
     deadline_ns: int
     arrived_ns: int
+    capture_ns: int
+    options: RequestOptions
+    is_only_for_camera: bool
 
 
 class ClientSession:
@@ -78,7 +86,13 @@ class ClientSession:
         self._is_welcomed = False
         self._announced_nodes = b""
         self._next_upkeep_s = 0.0
+        self._heard_s = time.monotonic()
         self._overhead = TokenBucket(_OVERHEAD_A_SECOND, _OVERHEAD_A_SECOND, time.monotonic_ns())
+
+    @property
+    def is_responsive(self) -> bool:
+        """Whether the client has sent anything lately. One that lost power closes no connection."""
+        return self.is_open and time.monotonic() - self._heard_s < _UNRESPONSIVE_S
 
     def run(self) -> None:
         """Serves the connection on the calling thread until it ends, and closes it."""
@@ -107,16 +121,22 @@ class ClientSession:
         elif self._is_welcomed and len(revocations.der) <= protocol.MAX_REVOCATIONS_BYTES:
             self._send(protocol.pack_message(MessageKind.REVOCATIONS, revocations.der))
 
+    def send_measurements(self, fields: bytes) -> None:
+        """Never blocks."""
+        if self._is_welcomed:
+            self._send(protocol.pack_message(MessageKind.MEASUREMENTS, fields))
+
     def answer(
         self,
         request: ClientRequest,
         status: Status,
         message: str = "",
         results: Sequence[AnswerItem] = (),
+        size: tuple[int, int] = (0, 0),
     ) -> None:
         self._release(request)
         elapsed_ns = time.monotonic_ns() - request.arrived_ns
-        self._send(protocol.pack_answer(request.header, status, elapsed_ns, message, results))
+        self._send(protocol.pack_answer(request.header, status, elapsed_ns, message, results, size))
 
     def refuse(self, request: ClientRequest, refusal: Refusal) -> None:
         self._handler.count_refusal(request, refusal)
@@ -156,20 +176,38 @@ class ClientSession:
     def _read_message(self) -> None:
         prefix = self._stream.read(protocol.PREFIX.size, time.monotonic() + _SILENCE_S)
         length, kind = protocol.PREFIX.unpack(prefix)
-        deadline_s = time.monotonic() + _SILENCE_S
-        if length < 1 or (kind != MessageKind.REQUEST and length > _MAX_UNKNOWN_BYTES):
+        self._heard_s = time.monotonic()
+        deadline_s = self._heard_s + _SILENCE_S
+        if length < 1 or (kind not in _REQUESTS and length > protocol.MAX_MESSAGE_BYTES):
             raise MalformedMessage(f"a message of kind {kind} has {length} bytes")
         if kind == MessageKind.REQUEST:
-            self._read_request(length - 1, deadline_s)
+            self._read_request(length - 1, None, deadline_s)
+            return
+        if kind == MessageKind.REQUEST_WITH_OPTIONS:
+            options, remaining_bytes = self._read_options(length - 1, deadline_s)
+            self._read_request(remaining_bytes, options, deadline_s)
             return
         self._stream.discard(length - 1, deadline_s)
         if kind == MessageKind.PING:
             self._send(protocol.pack_message(MessageKind.PONG))
         self._throttle()
 
-    def _read_request(self, size: int, deadline_s: float) -> None:
+    def _read_options(self, size: int, deadline_s: float) -> tuple[RequestOptions, int]:
+        """Reads the start of a request of *size* bytes. Also returns how many are left."""
+        length = protocol.OPTIONS_LENGTH
+        if size < length.size:
+            raise MalformedMessage(f"a request of {size} bytes has no options")
+        [options_bytes] = length.unpack(self._stream.read(length.size, deadline_s))
+        remaining_bytes = size - length.size - options_bytes
+        if remaining_bytes < 0:
+            raise MalformedMessage(f"a request of {size} bytes is shorter than its options")
+        return RequestOptions.unpack(self._stream.read(options_bytes, deadline_s)), remaining_bytes
+
+    def _read_request(self, size: int, options: RequestOptions | None, deadline_s: float) -> None:
         fields = self._stream.read(min(size, protocol.REQUEST.size), deadline_s)
         header, now_ns = RequestFields.unpack(fields, size), time.monotonic_ns()
+        is_only_for_camera = options is not None and not header.model_bytes
+        options = options or RequestOptions()
         request = ClientRequest(
             self,
             self.client,
@@ -178,6 +216,9 @@ class ClientSession:
             image_bytes=size - len(fields) - header.model_bytes,
             deadline_ns=now_ns + 1000 * min(header.budget_us, protocol.MAX_BUDGET_US),
             arrived_ns=now_ns,
+            capture_ns=now_ns - 1000 * min(options.age_us, protocol.MAX_BUDGET_US),
+            options=options,
+            is_only_for_camera=is_only_for_camera,
         )
         try:
             self._admit(request)
@@ -194,7 +235,8 @@ class ClientSession:
             self._release(request)
             raise
         request.arrived_ns = time.monotonic_ns()
-        self._handler.submit(request, image)
+        self._heard_s = time.monotonic()
+        self._handler.submit(request, bytes(image))
 
     def _admit(self, request: ClientRequest) -> None:
         if request.image_bytes > protocol.MAX_IMAGE_BYTES:

@@ -164,6 +164,11 @@ class _Examination:
         def error_text(error: Exception) -> str:
             return source.conceal(str(error)).removeprefix(f"{source.redacted}: ")
 
+        if source.kind is Kind.CLIENT:
+            detail = "not tested, because a client sends its frames only to running nodes"
+            self._step("stream", "limited", detail, "start the agent, and see edgesdk top")
+            return True
+
         reader: Reader | None = None
         try:
             reader = open_reader(source, time.sleep)

@@ -16,6 +16,7 @@ log = logging.getLogger(__name__)
 _VIEW_MOVES = "the whole view moves, so counting is suspended"
 _LOG_INTERVAL_NS = 600_000_000_000  # a camera on patrol pans all day
 _WINDOW_NS = 5_000_000_000
+_PAUSE_NS = 3_000_000_000
 _EXPIRY_NS = 60_000_000_000  # of a problem that nothing confirms, as behind a closed gate
 
 
@@ -74,12 +75,14 @@ class CountRates:
         self._windows[counter.id].was_held = True
         self._moving_ns = None
 
-    def offer(self, counter: PlannedOperator, info: FrameInfo) -> None:
-        """Records a frame on its way to *counter*. :meth:`finish` must follow."""
+    def offer(self, counter: PlannedOperator, info: FrameInfo, *, may_pause: bool = False) -> None:
+        """Records a frame on its way to *counter*. :meth:`finish` must follow. A camera that
+        *may_pause* sends nothing while nothing moves."""
         span_ns = self._advance(counter, info)
         window = self._windows[counter.id]
         needed_fps = OPERATORS[counter.kind].needed_fps(counter.params)
-        if window.was_held and needed_fps:
+        was_still = window.was_held or (may_pause and span_ns > _PAUSE_NS)
+        if was_still and needed_fps:
             # A worker may leave out most frames of a still scene, which says nothing of the rate.
             span_ns = min(span_ns, round(1e9 / needed_fps))
         window.spans_ns.append(span_ns)

@@ -72,7 +72,8 @@ class CameraPipeline:
 
     *ports* has an entry for each stage that an executor runs: every inference and, in a cluster,
     every stateless custom operator. *result_streams* is keyed by application. *queue* is the
-    camera's queue length. With *totals*, its counters continue from those.
+    camera's queue length. With *totals*, its counters continue from those. A camera that
+    *may_pause* sends nothing while nothing moves.
     """
 
     def __init__(
@@ -86,6 +87,7 @@ class CameraPipeline:
         lossless: bool = False,
         queue: int = 1,
         totals: TotalsStore | None = None,
+        may_pause: bool = False,
     ) -> None:
         self.graph = graph
         self.result_streams = result_streams
@@ -96,6 +98,7 @@ class CameraPipeline:
         self.ladders = RungChoice(graph)
         self.backlog = OperatorBacklog(graph, queue)
         self._longest_deadline_ns = max(graph.deadlines_ns.values())
+        self._may_pause = may_pause
         self._clocks = clocks
         self._services = services
         self._latencies = StageLatencies()
@@ -243,7 +246,7 @@ class CameraPipeline:
             if stage.stateful:
                 self._order[stage.index].expect(key, deadline)
         for counter, rates in self._count_rates(stages):
-            rates.offer(counter, info)
+            rates.offer(counter, info, may_pause=self._may_pause)
         self._advance(task)
 
     def _count_rates(self, stages: Sequence[Stage]) -> list[tuple[PlannedOperator, CountRates]]:

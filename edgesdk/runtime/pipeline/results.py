@@ -418,11 +418,6 @@ class ResultsRing:
         if self._writer is None:
             return
         record, values = result.record, result.values or {}
-        measurements = {
-            name: _json(value)
-            for name, value in values.items()
-            if isinstance(value, (Measurement, int, float, str))
-        }
         try:
             self._writer.publish(
                 record.sequence,
@@ -433,7 +428,7 @@ class ResultsRing:
                 measure=_measure(values),
                 application=record.app,
                 camera=self._camera,
-                measurements=measurements,
+                measurements=measurements_of(result),
             )
         except RingFull as error:
             log.debug("camera %s: a result was not sent to its firmware: %s", self._camera, error)
@@ -456,6 +451,15 @@ class ResultsRing:
             if not self._failure_logged:
                 log.warning("camera %s: %s; its firmware receives no results", self._camera, error)
             self._failure_logged = True
+
+
+def measurements_of(result: FrameResult) -> dict[str, Any]:
+    """Returns the outputs that firmware receives by name, as JSON values."""
+    return {
+        name: _json(value)
+        for name, value in (result.values or {}).items()
+        if isinstance(value, (Measurement, int, float, str))
+    }
 
 
 def _detections(values: Mapping[str, Any]) -> Detections | None:

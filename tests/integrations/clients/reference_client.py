@@ -12,8 +12,19 @@ import numpy as np
 from tests.waiting import PATIENCE
 
 WELCOME, REVOCATIONS, NODES, PING, PONG, REQUEST, ANSWER = range(1, 8)
+REQUEST_WITH_OPTIONS, MEASUREMENTS = 8, 9
 NV12, JPEG = 4, 6
-STATUSES = ("ok", "busy", "late", "limited", "no model", "loading", "invalid", "failed")
+STATUSES = (
+    "ok",
+    "busy",
+    "late",
+    "limited",
+    "no model",
+    "loading",
+    "invalid",
+    "failed",
+    "no camera",
+)
 
 
 @dataclass
@@ -23,6 +34,33 @@ class Answer:
     message: str
     total: int
     results: list  # label, score, box
+    size: tuple
+
+
+@dataclass
+class Measurements:
+    capture_ns: int
+    application: str
+    camera: str
+    values: dict  # the integer of each name
+
+
+class Fields(io.BytesIO):
+    def take(self, layout):
+        return struct.unpack(layout, self.read(struct.calcsize(layout)))
+
+    def text(self):
+        return self.read(self.take("B")[0]).decode()
+
+
+def read_measurements(fields):
+    _, capture_ns, _, _ = fields.take("!QQIB")
+    record = Measurements(capture_ns, fields.text(), fields.text(), {})
+    for _ in range(fields.take("!IB")[1]):
+        name = fields.text()
+        record.values[name] = fields.take("!BBqd")[2]
+        fields.text()
+    return record
 
 
 def one_bright_cell(row, column, width=640, height=480):
@@ -43,6 +81,12 @@ def nv12_of(image):
     return luma.tobytes() + chroma.reshape(2, -1).T.tobytes()
 
 
+def pack_options(capture_ns=1, tiles=False, rectangles=()):
+    fields = struct.pack("!QIBB", capture_ns, 0, tiles, len(rectangles))
+    fields += b"".join(struct.pack("!4H", *box) for box in rectangles)
+    return struct.pack("!H", len(fields)) + fields
+
+
 class ReferenceClient:
     def __init__(self, bundle, address):
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -52,6 +96,7 @@ class ReferenceClient:
         self.socket = context.wrap_socket(socket.create_connection(address, PATIENCE))
         self._reader = self.socket.makefile("rb")
         self._next_id = 1
+        self.measurements = []
 
     def __enter__(self):
         return self
@@ -70,33 +115,41 @@ class ReferenceClient:
             fields = self._reader.read(length - 1)
             if received_kind == kind:
                 return fields
+            if received_kind == MEASUREMENTS:
+                self.measurements.append(read_measurements(Fields(fields)))
         raise ConnectionResetError("the node closed the connection")
 
     def submit(
-        self, model, image, *, form=JPEG, size=(0, 0), budget_s=60, limit=100, threshold=0.5
+        self,
+        model,
+        image,
+        *,
+        form=JPEG,
+        size=(0, 0),
+        budget_s=60,
+        limit=100,
+        threshold=0.5,
+        **options,
     ):
         self._next_id += 1
         name = model if isinstance(model, bytes) else model.encode()
         fields = self._next_id, round(budget_s * 1e6), form, 0, 0, *size, limit, threshold
-        self.send(REQUEST, struct.pack("!QIBBBHHHfB", *fields, len(name)) + name + image)
+        request = struct.pack("!QIBBBHHHfB", *fields, len(name)) + name + image
+        if options:
+            self.send(REQUEST_WITH_OPTIONS, pack_options(**options) + request)
+        else:
+            self.send(REQUEST, request)
         return self._next_id
 
     def answer(self):
-        fields = io.BytesIO(self.receive(ANSWER))
-
-        def take(layout):
-            return struct.unpack(layout, fields.read(struct.calcsize(layout)))
-
-        def text():
-            return fields.read(take("B")[0]).decode()
-
-        request_id, status, _ = take("!QBI")
-        message, (total, count) = text(), take("!HH")
+        fields = Fields(self.receive(ANSWER))
+        request_id, status, _ = fields.take("!QBI")
+        message, (total, count) = fields.text(), fields.take("!HH")
         results = []
         for _ in range(count):
-            score, *box, _ = take("!5fH")
-            results.append((text(), score, box))
-        return Answer(request_id, STATUSES[status], message, total, results)
+            score, *box, _ = fields.take("!5fH")
+            results.append((fields.text(), score, box))
+        return Answer(request_id, STATUSES[status], message, total, results, fields.take("!HH"))
 
     def ask(self, model, image, **options):
         self.submit(model, image, **options)

@@ -1,40 +1,35 @@
 """A real node serves a client that follows the protocol page."""
 
-import contextlib
 import io
-import json
 import socket
 import ssl
 import struct
 from collections import Counter
-from pathlib import Path
 
 import httpx
 import numpy as np
 import pytest
 from rich.console import Console
 
-import edgesdk as edge
 from edgesdk.cli.member_table import members_table
-from edgesdk.cluster.pki.authority import Authority
 from edgesdk.cluster.pki.credentials import Credentials
 from edgesdk.cluster.transport.endpoint import request
 from edgesdk.integrations.detection import DetectionService
-from edgesdk.models import ModelRegistry
-from edgesdk.support.listen import free_port
 from tests.integrations.clients.reference_client import (
+    JPEG,
     NODES,
     NV12,
     PING,
     PONG,
     REQUEST,
+    REQUEST_WITH_OPTIONS,
     REVOCATIONS,
     WELCOME,
-    ReferenceClient,
     jpeg_of,
     nv12_of,
     one_bright_cell,
 )
+from tests.integrations.clients.site import Site
 from tests.waiting import wait_for
 
 pytestmark = pytest.mark.slow
@@ -42,36 +37,6 @@ pytestmark = pytest.mark.slow
 IMAGE = one_bright_cell(1, 2)
 BOX = [320, 120, 480, 240]
 JPEG_IMAGE = jpeg_of(IMAGE)
-
-
-class Site:
-    """A cluster of nodes in this process."""
-
-    def __init__(self, folder):
-        self.folder, self.authority = folder, Authority.create(folder / "ca")
-        self.closing = contextlib.ExitStack()
-        self.nodes, self.addresses = {}, {}
-
-    def start(self, name, cards=(), more=""):
-        folder = self.folder / name
-        folder.mkdir()
-        for card in cards:
-            ModelRegistry(folder / "cache").add(Path(card))
-        seeds = [f"{host}:{port}" for host, port in self.addresses.values()]
-        self.addresses[name] = "127.0.0.1", free_port()
-        (folder / "node.toml").write_text(
-            f'[node]\nname = "{name}"\nstate = "state"\ncache = "cache"\n'
-            '[web]\nlisten = "127.0.0.1:0"\n'
-            f'[cluster]\nbundle = "{self.authority.add(name).bundle}"\ndiscovery = false\n'
-            f'listen = "127.0.0.1:{self.addresses[name][1]}"\nseeds = {json.dumps(seeds)}\n{more}'
-        )
-        self.nodes[name] = self.closing.enter_context(edge.start_node(folder / "node.toml"))
-
-    def client(self, name, node="hall"):
-        bundle = self.authority.folder / f"{name}.bundle"
-        if not bundle.exists():
-            self.authority.add(name, role="client")
-        return ReferenceClient(bundle, self.addresses[node])
 
 
 @pytest.fixture(scope="module")
@@ -145,8 +110,9 @@ WITH_THUMBNAIL = b"\xff\xd8\xff\xe2" + struct.pack("!H", 2 + len(THUMBNAIL)) + T
         (JPEG_IMAGE, {"form": 1}, "the format is 1"),
         (JPEG_IMAGE, {"threshold": float("nan")}, "threshold"),
         (bytes((16 << 20) + 1), {}, "the limit is 16 MiB"),
+        (JPEG_IMAGE, {"rectangles": [(640, 0, 700, 10), (5, 5, 5, 9)]}, "640x480"),
     ],
-    ids=range(11),
+    ids=range(12),
 )
 def test_an_invalid_request_gets_a_reason_and_the_connection_goes_on(
     client, image, options, reason
@@ -155,6 +121,40 @@ def test_an_invalid_request_gets_a_reason_and_the_connection_goes_on(
     assert (answer.status, answer.results) == ("invalid", [])
     assert reason in answer.message
     assert served(client, "cells", JPEG_IMAGE).status == "ok"
+
+
+def test_missing_data_is_invalid_however_often_it_comes_and_padding_is_not(client):
+    whole = jpeg_of(np.random.default_rng(0).integers(0, 256, (240, 320, 3), np.uint8))
+    end = whole[-2:]
+    part = len(whole) // 5
+    zero_filled = whole[: 4 * part] + bytes(len(whole)) + end
+    for image in [whole[:part] + end, whole[:part] + whole[-part:]] * 4 + [zero_filled]:
+        answer = served(client, "cells", image)
+        assert (answer.status, "truncated" in answer.message) == ("invalid", True)
+    for image in (whole + bytes(500), whole[:-2] + bytes(16) + end, whole[:-2] + bytes(900) + end):
+        assert served(client, "cells", image).status == "ok"
+
+
+@pytest.mark.parametrize("form", [JPEG, NV12])
+@pytest.mark.parametrize("regions", [{"tiles": True}, {"rectangles": [(1500, 700, 1800, 1000)]}])
+def test_regions_find_what_the_shrunken_image_loses(client, regions, form):
+    image = np.zeros((2160, 3840, 3), np.uint8)
+    image[700:1000, 1500:1800] = 255
+    data = jpeg_of(image) if form == JPEG else nv12_of(image)
+    options = {"form": form, "size": (3840, 2160) if form == NV12 else (0, 0)}
+    assert served(client, "cells", data, **options).results == []
+
+    answer = served(client, "cells", data, **options, **regions)
+    assert answer.size == (3840, 2160)
+    assert answer.results
+    for _, _, (x1, y1, x2, y2) in answer.results:
+        assert 1500 < (x1 + x2) / 2 < 1800
+        assert 700 < (y1 + y2) / 2 < 1000
+
+
+def test_a_classifier_takes_no_regions(client):
+    answer = served(client, "colours", JPEG_IMAGE, tiles=True)
+    assert (answer.status, "need a detector" in answer.message) == ("invalid", True)
 
 
 def test_a_client_cannot_name_files_addresses_or_sizes(client, cards):
@@ -235,7 +235,7 @@ def test_the_rate_limit_covers_all_connections_of_one_client_only(site):
 
 
 def test_a_node_introduces_itself_and_its_peers(site, client):
-    assert client.receive(WELCOME).endswith(b"\x04hall")
+    assert client.receive(WELCOME).endswith(b"\x04hall\x01")
     attic = b"\x01" + socket.inet_aton("127.0.0.1") + struct.pack("!H", site.addresses["attic"][1])
     assert client.receive(NODES) == attic
     client.send(200, b"of a later version")
@@ -248,6 +248,9 @@ def test_a_node_introduces_itself_and_its_peers(site, client):
     [
         struct.pack("!IB", 3, REQUEST) + b"ab",
         struct.pack("!IB", 0, PING),
+        struct.pack("!IB", 1, REQUEST_WITH_OPTIONS),
+        struct.pack("!IBH", 5, REQUEST_WITH_OPTIONS, 3) + b"ab",
+        struct.pack("!IBH13xB", 17, REQUEST_WITH_OPTIONS, 14, 1),
         # The hello of a peer that wants to make calls.
         b"\x00\x06\x95\x01\x02\x01\x01\x00",
     ],

@@ -52,6 +52,16 @@ def test_the_rare_frames_of_a_still_scene_are_not_a_low_rate():
     assert play(CountRates(), LINE, ("h" * 9 + "a") * 50, fps=1) == ""
 
 
+@pytest.mark.parametrize(("may_pause", "is_reliable"), [(True, True), (False, False)])
+def test_the_silence_between_motion_events_is_not_a_low_rate(may_pause, is_reliable):
+    rates = CountRates()
+    for number in range(100):
+        now_ns = round((number // 10 * 60 + number % 10 / 5) * 1e9)
+        rates.offer(LINE, FrameInfo(number, 1, now_ns, now_ns, 640, 480), may_pause=may_pause)
+        rates.finish(LINE, analysed=True)
+    assert (rates.unreliable_ns == 0) == is_reliable
+
+
 @pytest.mark.parametrize("later", ["a" * 110, "h" * 700], ids=["recovered", "still scene"])
 def test_the_problem_ends_and_its_duration_stays(later):
     rates = CountRates()

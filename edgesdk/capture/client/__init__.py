@@ -1,0 +1,1 @@
+"""Cameras whose frames a client of the C library sends: ``client:NAME``."""

@@ -1,0 +1,161 @@
+"""Passes a client's frames from the agent to its camera's worker, through a ring."""
+
+from __future__ import annotations
+
+import threading
+import time
+import zlib
+from collections import OrderedDict
+from contextlib import suppress
+from typing import Annotated
+
+import msgspec
+import numpy as np
+from msgspec import Meta
+
+from edgesdk.capture.status import CameraState, CameraStatus
+from edgesdk.core.ring import ColourRange, ColourSpace, FrameProperties, PixelFormat, RingWriter
+from edgesdk.errors import RingError
+from edgesdk.support.time_units import SECOND
+
+__all__ = ["ClientFrame", "FrameInlet"]
+
+_MIN_SLOT_BYTES = 1 << 18
+_REMEMBERED_FRAMES = 256
+# After this long without a frame, the rate of the last ones is not the camera's any more.
+_PAUSE_NS = 3 * SECOND
+_SPACES = {int(space): space for space in ColourSpace}
+_RANGES = {int(levels): levels for levels in ColourRange}
+
+_Byte = Annotated[int, Meta(ge=0, lt=1 << 8)]
+_Side = Annotated[int, Meta(ge=0, lt=1 << 16)]
+_Unsigned = Annotated[int, Meta(ge=0)]
+_Time = Annotated[int, Meta(gt=-(1 << 62), lt=1 << 62)]
+
+
+class ClientFrame(msgspec.Struct, frozen=True, kw_only=True):
+    """Holds a JPEG, or NV12 without padding, from *client*.
+
+    Attributes:
+        request_id: The same if the client repeats the request, which it may until *deadline_ns*.
+        capture_ns: On this node's monotonic clock, like *deadline_ns*.
+        client_capture_ns: The same moment on the client's clock; 0 if it has not said.
+    """
+
+    client: str
+    request_id: _Unsigned
+    format: PixelFormat
+    data: bytes
+    capture_ns: _Time
+    deadline_ns: _Time
+    client_capture_ns: _Unsigned = 0
+    width: _Side = 0
+    height: _Side = 0
+    colour_space: _Byte = 0
+    colour_range: _Byte = 0
+
+    def shifted(self, by_ns: int) -> ClientFrame:
+        """Returns the frame with its times on another clock."""
+        return msgspec.structs.replace(
+            self, capture_ns=self.capture_ns + by_ns, deadline_ns=self.deadline_ns + by_ns
+        )
+
+
+class FrameInlet:
+    """Writes the frames of *client* to the ring *ring*, once each and in order. Thread-safe.
+
+    Attributes:
+        is_connected: Whether the client has a connection to any node. Set by the supervisor.
+    """
+
+    def __init__(self, client: str, ring: str) -> None:
+        self.client = client
+        self.ring = ring
+        self.is_connected = False
+        self.sequence = 0
+        """The ring's number of the newest frame."""
+        self._lock = threading.Lock()
+        self._writer: RingWriter | None = None
+        self._error = ""
+        self._was_connected = False
+        self._newest_capture_ns = 0
+        self._deadlines_ns: OrderedDict[tuple[int, int], int] = OrderedDict()  # by id and checksum
+        self._client_times_ns: OrderedDict[int, int] = OrderedDict()  # by capture time
+
+    def open(self) -> None:
+        """Creates the ring, unless it exists. Raises RingError."""
+        with self._lock:
+            if self._writer is None:
+                self._writer = RingWriter(self.ring, slot_bytes=_MIN_SLOT_BYTES)
+
+    def close(self) -> None:
+        with self._lock:
+            writer, self._writer = self._writer, None
+            if writer is not None:
+                with suppress(RingError):
+                    writer.close()
+
+    def put(self, frame: ClientFrame) -> bool:
+        """Returns whether the camera has *frame* now, possibly from an earlier attempt. It has not
+        if a newer one has overtaken it, or if the ring is unusable. Never waits for the worker."""
+        key = frame.request_id, zlib.crc32(frame.data)
+        with self._lock:
+            if time.monotonic_ns() < self._deadlines_ns.get(key, 0):
+                return True
+            if self._writer is None or frame.capture_ns <= self._newest_capture_ns:
+                return False
+            try:
+                self.sequence = _write(self._writer, frame)
+            except RingError as error:
+                self._error = f"its frames are lost: {error}"
+                return False
+
+            self._error = ""
+            self._newest_capture_ns = frame.capture_ns
+            self._deadlines_ns[key] = frame.deadline_ns
+            self._client_times_ns[frame.capture_ns] = frame.client_capture_ns
+            for table in (self._deadlines_ns, self._client_times_ns):
+                if len(table) > _REMEMBERED_FRAMES:
+                    table.popitem(last=False)
+            return True
+
+    def client_time_ns(self, capture_ns: int) -> int:
+        """Returns the ``client_capture_ns`` of a recent frame, or 0. Never blocks."""
+        return self._client_times_ns.get(capture_ns, 0)
+
+    def status(self, reported: CameraStatus) -> CameraStatus:
+        """Returns the worker's *reported* status with the state of the client's connection."""
+        if reported.state not in (CameraState.CONNECTING, CameraState.STREAMING):
+            return reported
+
+        self._was_connected |= self.is_connected
+        if not self.is_connected:
+            state = CameraState.RECONNECTING if self._was_connected else CameraState.CONNECTING
+            reason = f"the client {self.client} is connected to no node"
+            return msgspec.structs.replace(reported, state=state, reason=reason, fps=0.0)
+
+        is_paused = time.monotonic_ns() - self._newest_capture_ns > _PAUSE_NS
+        return msgspec.structs.replace(
+            reported,
+            state=CameraState.STALLED if self._error else CameraState.STREAMING,
+            reason=self._error or None,
+            fps=0.0 if is_paused else reported.fps,
+        )
+
+
+def _write(writer: RingWriter, frame: ClientFrame) -> int:
+    size = len(frame.data)
+    # JPEGs vary in size, and each one that exceeds the slots makes the ring move.
+    slot_bytes = 1 << size.bit_length() if frame.format is PixelFormat.JPEG else size
+    writer.begin(slot_bytes)[:size] = np.frombuffer(frame.data, np.uint8)
+    properties = FrameProperties(
+        width=frame.width,
+        height=frame.height,
+        format=frame.format,
+        stride=frame.width,
+        capture_mono_ns=frame.capture_ns,
+        capture_utc_ns=0,
+        colour_space=_SPACES.get(frame.colour_space, ColourSpace.UNKNOWN),
+        colour_range=_RANGES.get(frame.colour_range, ColourRange.UNKNOWN),
+    )
+    return writer.commit(properties, size)

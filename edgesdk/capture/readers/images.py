@@ -1,0 +1,84 @@
+"""Decodes the single images of one camera: JPEG, and PNG, WebP or BMP."""
+
+from __future__ import annotations
+
+import contextlib
+import re
+from typing import TYPE_CHECKING, cast
+
+from edgesdk.capture.frames import DecodedFrame, FrameConverter
+from edgesdk.capture.jpeg import DamagedJpeg, JpegCheck, read_header
+from edgesdk.capture.source import Source
+
+if TYPE_CHECKING:
+    from av import VideoCodecContext, VideoFrame
+
+__all__ = ["ImageDecoder", "still_image_codec"]
+
+_STILLS = ((b"\x89PNG\r\n", "png"), (b"RIFF....WEBP", "webp"), (b"BM....\0\0\0\0", "bmp"))
+
+
+class ImageDecoder:
+    """Decodes the images of *source*. Not thread-safe.
+
+    Attributes:
+        codec: That of the last image.
+        coded_size: The width and height of the last frame as it was encoded; zeros at first.
+        size: The same as it is displayed.
+    """
+
+    def __init__(self, source: Source) -> None:
+        self.codec = "mjpeg"
+        self.coded_size = (0, 0)
+        self.size = (0, 0)
+        self._source = source
+        self._decoder = _decoder(source, self.codec)
+        self._jpegs = JpegCheck(source.max_pixels)
+        self._converter = FrameConverter()
+
+    def decode(self, data: bytes) -> DecodedFrame | None:
+        """Returns None for a damaged image. Raises CaptureError if it exceeds ``max_pixels``."""
+        import av
+
+        codec = still_image_codec(data) or "mjpeg"
+        if codec != self.codec:
+            self.codec = codec
+            self._decoder = _decoder(self._source, codec)
+
+        qp = -1
+        with contextlib.suppress(av.error.FFmpegError, DamagedJpeg):
+            if codec == "mjpeg":
+                header = read_header(data)
+                self._source.refuse_bomb(header.width, header.height)
+                qp = header.qp
+            packet = av.Packet(data)
+            packet.is_keyframe = True  # otherwise a PNG is added to the previous one
+            frames = self._decoder.decode(packet)
+            if frames and (codec != "mjpeg" or self._jpegs.is_whole(data)):
+                return self.wrap(frames[-1], qp)
+        return None
+
+    def wrap(self, video_frame: VideoFrame, qp: int = -1) -> DecodedFrame:
+        """Takes a frame that is decoded already, with its mean quantisation if that is known."""
+        frame = self._converter.wrap(video_frame, qp=qp)
+        self.coded_size = video_frame.width, video_frame.height
+        self.size = frame.size
+        return frame
+
+    def close(self) -> None:
+        self._converter.close()
+
+
+def still_image_codec(data: bytes) -> str:
+    """Returns the codec of an image other than a JPEG by its signature, or else an empty string."""
+    return next((codec for begin, codec in _STILLS if re.match(begin, data, re.DOTALL)), "")
+
+
+def _decoder(source: Source, codec: str) -> VideoCodecContext:
+    import av
+
+    context = cast("VideoCodecContext", av.CodecContext.create(codec, "r"))
+    context.thread_count = 1
+    # Without "explode", a truncated image is silently completed from the previous one.
+    context.options = {"max_pixels": str(source.max_pixels), "err_detect": "crccheck+explode"}
+    return context

@@ -1,0 +1,81 @@
+"""Notes when clients' cameras are connected but silent, so that their counts read as zero."""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from typing import TYPE_CHECKING
+
+from edgesdk.capture import CameraState
+from edgesdk.errors import EdgeError
+from edgesdk.history.counts.node_counts import planned_counters
+from edgesdk.history.counts.silences import CHECK_US, SilenceStore
+from edgesdk.history.store.ownership import DEFAULT_RESULTS_NS
+from edgesdk.runtime.node_spec import state_directory
+from edgesdk.runtime.service import NodeService
+from edgesdk.support.time_units import MICROSECOND, SECOND
+
+if TYPE_CHECKING:
+    from edgesdk.runtime import Node
+
+log = logging.getLogger(__name__)
+
+
+class SilenceRecorder(NodeService):
+    """Checks the ``client:`` cameras of *node*, which has a history, on a thread of its own."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._store = SilenceStore(state_directory(node.config.node))
+        self._frames: dict[str, int] = {}  # of the cameras that were connected at the last check
+        self._checked_us = 0
+        self._problem = ""
+        self._closed = threading.Event()
+
+    def start(self) -> None:
+        threading.Thread(target=self._run, name="silences", daemon=True).start()
+
+    def reload(self) -> None:
+        """Does nothing: each check reads the current cameras."""
+
+    def close(self) -> None:
+        self._closed.set()
+
+    def check(self, now_us: int) -> None:
+        """Records the cameras that have sent nothing since the last check. Raises EdgeError."""
+        frames_before, self._frames = self._frames, self._connected_cameras()
+        span = self._checked_us, now_us
+        self._checked_us = now_us
+        if not 0 < span[1] - span[0] < 2 * CHECK_US:
+            return  # the node was frozen, or its clock was set
+
+        silent = {}
+        for camera, counters in planned_counters(self._node.plan).items():
+            if camera in self._frames and self._frames[camera] == frames_before.get(camera):
+                silent[camera] = list(counters)
+        history = self._node.config.history
+        if silent and history is not None:
+            retention_us = int(history.results or DEFAULT_RESULTS_NS) // MICROSECOND
+            self._store.add(silent, span, max(0, now_us - retention_us))
+
+    def _connected_cameras(self) -> dict[str, int]:
+        """Returns the number of frames so far of each camera whose client is connected."""
+        frames = {}
+        for camera, feed in self._node.feeds.items():
+            is_leased = time.monotonic_ns() < feed.lease.until_ns
+            is_streaming = feed.status.state is CameraState.STREAMING
+            if camera in self._node.supervisor.inlets and is_leased and is_streaming:
+                frames[camera] = feed.status.frames
+        return frames
+
+    def _run(self) -> None:
+        while not self._closed.wait(CHECK_US * MICROSECOND / SECOND):
+            problem = ""
+            try:
+                self.check(time.time_ns() // MICROSECOND)
+            except EdgeError as error:
+                problem = str(error)
+            if problem and problem != self._problem:
+                log.warning("%s", problem)
+            self._problem = problem
