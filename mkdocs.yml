@@ -48,6 +48,7 @@ nav:
       - applications/supervision.md
       - applications/count-cars.md
       - applications/sources.md
+      - applications/client-cameras.md
       - applications/operators.md
       - applications/small-objects.md
       - applications/sinks.md
