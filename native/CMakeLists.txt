@@ -40,13 +40,16 @@ endfunction()
 find_package(Threads REQUIRED)
 file(GLOB edge_sources CONFIGURE_DEPENDS ${CMAKE_CURRENT_SOURCE_DIR}/src/*.c)
 
-# Rings need lock-free 64-bit atomics, which MIPS32 and ARMv5 lack. The rest builds there.
+# Rings need lock-free 64-bit atomics, which MIPS32 and ARMv5 lack, and the files and locks of
+# Linux 3.15. The rest builds without them.
 check_c_source_compiles([[
+  #define _GNU_SOURCE
+  #include <fcntl.h>
   #include <stdatomic.h>
   _Static_assert(ATOMIC_LLONG_LOCK_FREE == 2, "");
-  int main(void) { return 0; }]] EDGE_HAS_RING)
+  int main(void) { return O_TMPFILE + F_OFD_SETLK; }]] EDGE_HAS_RING)
 if(NOT EDGE_HAS_RING AND NOT DEFINED SKBUILD)
-  message(STATUS "This CPU has no lock-free 64-bit atomics: building without rings")
+  message(STATUS "Building without rings: they need lock-free 64-bit atomics and Linux 3.15")
   list(FILTER edge_sources EXCLUDE REGEX "/(bell|futex|results|ring_[a-z]+|shm)\\.c$")
   set(ring_flags -DEDGE_WITHOUT_RING)
 endif()

@@ -117,9 +117,10 @@ END
         UCLIBC_SUPPORT_AI_ADDRCONFIG UCLIBC_HAS_RESOLVER_SUPPORT UCLIBC_SUSV3_LEGACY >>.config
     make olddefconfig
     make PREFIX="$root" install
+    # The unwinder of this machine's gcc calls a function of glibc, but nothing here unwinds.
     cat >"$root/cc" <<END
 #!/bin/sh
-exec gcc -nostdinc -isystem "$root/usr/include" -isystem "$headers" \\
+exec gcc -Wl,--defsym=_dl_find_object=abort -nostdinc -isystem "$root/usr/include" -isystem "$headers" \\
     -isystem "$(gcc -print-file-name=include)" -B"$root/usr/lib" -L"$root/usr/lib" "\$@"
 END
     chmod +x "$root/cc"

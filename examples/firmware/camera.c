@@ -137,7 +137,7 @@ static int run(const char *name, const struct offload *offload, struct capture *
         return publish(name, capture, rate, frames);
 #endif
     (void)offload, (void)capture, (void)rate, (void)frames;
-    fprintf(stderr, name ? "camera: this CPU cannot have a frame ring: use -b BUNDLE\n"
+    fprintf(stderr, name ? "camera: this system cannot have a frame ring: use -b BUNDLE\n"
                          : "camera: -b needs the client library: build with `make CLIENT=1`\n");
     return 2;
 }
