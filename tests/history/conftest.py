@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 
 import edgesdk as edge
+from tests.waiting import PATIENCE
 
 FRAMES = 40
 NEVER = 1 << 62
@@ -47,3 +48,10 @@ def private_state(
 ) -> None:
     """Nodes of the same application on other test workers would compete for its ledger."""
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path_factory.mktemp("state")))
+
+
+@pytest.fixture(autouse=True)
+def whole_answers(monkeypatch: pytest.MonkeyPatch) -> None:
+    """On a busy machine, a search would end its page early, and counts would be pending."""
+    monkeypatch.setattr("edgesdk.history.events.index._SEARCH_SECONDS", PATIENCE)
+    monkeypatch.setattr("edgesdk.history.operations._COUNTING_S", PATIENCE)
