@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 from urllib.parse import unquote, urlsplit
 
-from edgesdk.capture import onvif, parse_source
+from edgesdk.capture import Kind, onvif, parse_source
 from edgesdk.cli.doctor import show_camera
 from edgesdk.errors import CaptureError, UsageError
 from edgesdk.node.diagnostics.camera import CameraDoctorDocument, diagnose_camera
@@ -242,7 +242,7 @@ class CameraCollector:
         return camera
 
     def _test(self, camera: NewCamera) -> CameraDoctorDocument | None:
-        if not self._connects:
+        if not self._connects or parse_source(camera.uri).kind is Kind.CLIENT:
             return None
         _say(f"Testing {camera.name}: {redact_url(camera.uri)}")
         test = diagnose_camera(camera.uri)

@@ -178,6 +178,8 @@ int offload_run(const struct offload *offload, struct capture *capture, unsigned
             capture_release(capture);
         }
         due += SECOND / rate;
+        if (due + SECOND < now_ns()) /* the source has paused: do not catch up */
+            due = now_ns();
         for (edge_ns now; (now = now_ns()) < due && !*offload->stopped; collect(client, offload))
             edge_client_wait(client, due - now);
         collect(client, offload);

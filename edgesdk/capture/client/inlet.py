@@ -24,6 +24,8 @@ _MIN_SLOT_BYTES = 1 << 18
 _REMEMBERED_FRAMES = 256
 # After this long without a frame, the rate of the last ones is not the camera's any more.
 _PAUSE_NS = 3 * SECOND
+# Of a capture time on this node's clock, which is estimated from the frame's arrival.
+_MAX_JITTER_NS = SECOND
 _SPACES = {int(space): space for space in ColourSpace}
 _RANGES = {int(levels): levels for levels in ColourRange}
 
@@ -102,8 +104,11 @@ class FrameInlet:
         with self._lock:
             if time.monotonic_ns() < self._deadlines_ns.get(key, 0):
                 return True
-            if self._writer is None or frame.capture_ns <= self._newest_capture_ns:
+            if self._writer is None or self._is_overtaken(frame):
                 return False
+
+            capture_ns = max(frame.capture_ns, self._newest_capture_ns + 1)
+            frame = msgspec.structs.replace(frame, capture_ns=capture_ns)
             try:
                 self.sequence = _write(self._writer, frame)
             except RingError as error:
@@ -118,6 +123,14 @@ class FrameInlet:
                 if len(table) > _REMEMBERED_FRAMES:
                     table.popitem(last=False)
             return True
+
+    def _is_overtaken(self, frame: ClientFrame) -> bool:
+        """Trusts the client's clock where it is known, unless that has restarted."""
+        newest_client_ns = self.client_time_ns(self._newest_capture_ns)
+        later_by_ns = frame.capture_ns - self._newest_capture_ns
+        if frame.client_capture_ns and newest_client_ns and later_by_ns < _MAX_JITTER_NS:
+            return frame.client_capture_ns < newest_client_ns
+        return later_by_ns < 0
 
     def client_time_ns(self, capture_ns: int) -> int:
         """Returns the ``client_capture_ns`` of a recent frame, or 0. Never blocks."""

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Literal
 
 import msgspec
 
+from edgesdk.errors import UsageError
 from edgesdk.node.diagnostics import vendors
 from edgesdk.node.diagnostics.probing import StreamProbe, at_host, login_of, open_ports
 from edgesdk.support.records import Check, CheckState
@@ -39,10 +40,17 @@ class CameraDoctorDocument(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def diagnose_camera(uri: str) -> CameraDoctorDocument:
-    """Returns the result of each connection step. Raises UsageError for an invalid source."""
-    from edgesdk.capture import parse_source
+    """Returns the result of each connection step. Raises UsageError for an invalid source, and for
+    a client, to which nothing can connect."""
+    from edgesdk.capture import Kind, parse_source
 
-    return _Examination(parse_source(uri)).run()
+    source = parse_source(uri)
+    if source.kind is Kind.CLIENT:
+        raise UsageError(
+            f"{source.redacted} cannot be tested, because a client sends its frames only to "
+            "running nodes; start the agent, and see edgesdk top"
+        )
+    return _Examination(source).run()
 
 
 class _Examination:
@@ -163,11 +171,6 @@ class _Examination:
 
         def error_text(error: Exception) -> str:
             return source.conceal(str(error)).removeprefix(f"{source.redacted}: ")
-
-        if source.kind is Kind.CLIENT:
-            detail = "not tested, because a client sends its frames only to running nodes"
-            self._step("stream", "limited", detail, "start the agent, and see edgesdk top")
-            return True
 
         reader: Reader | None = None
         try:

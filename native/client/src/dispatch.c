@@ -116,6 +116,10 @@ static enum uplink_arrival review(edge_client *client, struct slot *slot, edge_n
 
     enum uplink_arrival arrival = edge_uplink_predict(&client->uplink, slot->request.image_bytes,
                                                       slot->submitted_at, slot->deadline, now);
+    bool is_only_for_camera = slot->request.model[0] == 0;
+    if (is_only_for_camera && slot->attempts == 0 && slot->request.id < client->newest_sent_id) {
+        arrival = UPLINK_TOO_LATE; /* a camera takes no frame after a newer one */
+    }
     if (arrival == UPLINK_TOO_LATE && !slot->route.pending) {
         end_unsent(client, slot, now);
     }
@@ -132,6 +136,7 @@ static void assign(edge_client *client, struct slot *slot, edge_ns now, edge_ns 
     client->links[chosen].attempts[ahead] =
         (struct attempt){slot, slot->request.id, now, ahead, false};
     slot->attempts++;
+    client->newest_sent_id = MAX(client->newest_sent_id, slot->request.id);
     client->uplink.backlog += slot->request.image_bytes;
     *wake = now; /* for the next request, and to watch the node */
 }

@@ -89,7 +89,7 @@ struct edge_client {
     struct queue open;
     struct route route;
     struct uplink uplink;
-    uint64_t unsent;
+    uint64_t unsent, newest_sent_id;
     struct addresses addresses;
     struct discovery discovery;
     edge_ns rotated_at;

@@ -135,7 +135,7 @@ enum { REQUESTS = 75 };
 static struct slot slots[REQUESTS];
 
 /* Submits an image every `interval`, until all have ended. Returns the client's final state. */
-static const edge_client *run(uint32_t nodes, edge_ns interval, edge_ns budget)
+static const edge_client *run(uint32_t nodes, edge_ns interval, edge_ns budget, const char *model)
 {
     static edge_client client;
     static struct address address;
@@ -147,15 +147,17 @@ static const edge_client *run(uint32_t nodes, edge_ns interval, edge_ns budget)
         client.links[i].address = &address;
         client.links[i].stream.fd = -1;
         client.links[i].image_bytes_max = IMAGE;
+        client.links[i].takes_options = true;
         client.route.nodes[i].capacity = 8;
     }
 
     edge_ns due = now, wake = NEVER;
     for (uint32_t submitted = 0; submitted < REQUESTS || client.open.first; now += UPLINK_POLL) {
         for (; submitted < REQUESTS && due <= now; due += interval) {
-            slots[submitted] = (struct slot){.request = {.image_bytes = IMAGE, .model = "m"},
+            slots[submitted] = (struct slot){.request = {.id = submitted, .image_bytes = IMAGE},
                                              .submitted_at = now,
                                              .deadline = now + budget};
+            strcpy(slots[submitted].request.model, model);
             edge_queue_push(&client.open, &slots[submitted++]);
         }
         edge_dispatch(&client, now, &wake);
@@ -168,7 +170,7 @@ static const edge_client *run(uint32_t nodes, edge_ns interval, edge_ns budget)
 static void test_a_slow_uplink_carries_the_newest_images(void)
 {
     for (uint32_t nodes = 1; nodes <= 4; nodes++) {
-        const edge_client *client = run(nodes, 200 * MS, SECOND);
+        const edge_client *client = run(nodes, 200 * MS, SECOND, "m");
         CHECK(client->info.succeeded >= REQUESTS / 2);
         CHECK_EQ(client->uplink_info.unsent, client->info.failed);
         for (int i = 0; i < REQUESTS - 2; i++) {
@@ -181,10 +183,22 @@ static void test_a_slow_uplink_carries_the_newest_images(void)
 
 static void test_requests_with_enough_time_are_all_sent_in_order(void)
 {
-    CHECK_EQ(run(2, 300 * MS, 60 * SECOND)->info.succeeded, REQUESTS);
+    CHECK_EQ(run(2, 300 * MS, 60 * SECOND, "m")->info.succeeded, REQUESTS);
     for (int i = 1; i < REQUESTS; i++) {
         CHECK(slots[i].submitted_at + slots[i].answer.latency_ns >
               slots[i - 1].submitted_at + slots[i - 1].answer.latency_ns);
+    }
+}
+
+static void test_a_camera_gets_no_frame_after_a_newer_one(void)
+{
+    CHECK(run(1, 200 * MS, 20 * SECOND, "")->uplink_info.unsent > 0);
+    edge_ns previous_end = 0;
+    for (const struct slot *slot = slots; slot < slots + REQUESTS; slot++) {
+        if (slot->answer.status == EDGE_STATUS_OK) {
+            CHECK(slot->submitted_at + slot->answer.latency_ns > previous_end);
+            previous_end = slot->submitted_at + slot->answer.latency_ns;
+        }
     }
 }
 
@@ -196,5 +210,6 @@ int main(void)
     test_pauses_that_are_not_the_uplinks();
     test_a_slow_uplink_carries_the_newest_images();
     test_requests_with_enough_time_are_all_sent_in_order();
+    test_a_camera_gets_no_frame_after_a_newer_one();
     return 0;
 }

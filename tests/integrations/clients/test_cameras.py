@@ -200,8 +200,9 @@ def test_a_silent_camera_counts_as_analysed(site, monkeypatch):
     assert [hour for hour, is_ok in enumerate(is_whole) if is_ok] == [4, 5]
 
 
-def frame_of(number, capture_ns, image=PERSON):
+def frame_of(number, capture_ns, image=PERSON, client_ns=0):
     return ClientFrame(
+        client_capture_ns=client_ns,
         client="door",
         request_id=number,
         format=PixelFormat.JPEG,
@@ -230,6 +231,16 @@ def test_repeated_and_overtaken_frames_are_left_out(supervisor):
     assert not inlet.put(frame_of(1, now_ns - 1000))
     assert inlet.put(frame_of(2, now_ns + 2000, 255 - PERSON))  # from a new process
     assert inlet.sequence == 2
+
+
+def test_the_clock_of_the_client_decides_the_order_until_it_restarts(supervisor):
+    inlet = supervisor.inlets["entrance"]
+    now_ns = time.monotonic_ns() - 10**10
+    assert inlet.put(frame_of(1, now_ns, client_ns=500))
+    assert inlet.put(frame_of(2, now_ns - 1000, client_ns=600))
+    assert not inlet.put(frame_of(3, now_ns + 1000, client_ns=550))
+    assert inlet.put(frame_of(4, now_ns + 10**10, client_ns=1))
+    assert inlet.client_time_ns(now_ns + 1) == 600
 
 
 def test_frames_may_grow_and_outlive_the_worker(supervisor):
