@@ -70,11 +70,14 @@ def ffmpeg(bench: Bench, uri: str, *output: str) -> Program:
 
 def watch(bench: Bench, model: str, cameras: list[dict[str, str]], **tables: Any) -> Program:
     """Starts a node that records and watches *cameras*, which are given by their keys."""
+    app = {"app": "edgesdk.programs:watch", "params": {"model": model}}
+    if "cluster" in tables:
+        app["deadline"] = "30s"  # a client's only frame must give a result, while other nodes start
     return bench.agent(
         "edgesdk.programs:watch",
         [],
         cameras={f"camera{number}": {"keep": "1d", **keys} for number, keys in enumerate(cameras)},
-        apps={"watch": {"app": "edgesdk.programs:watch", "params": {"model": model}}},
+        apps={"watch": app},
         history={"path": tempfile.mkdtemp(dir=bench.folder)},
         **tables,
     )
@@ -86,7 +89,7 @@ def watch_silent_clients(bench: Bench, model: str, build: Path, image: Path, cou
     clients = [f"client{count}-{number}" for number in range(count)]
     node = watch(bench, model, [{"uri": f"client:{name}"} for name in clients], cluster=cluster)
     for name in clients:
-        command = [str(build / "client_load"), bench.client_bundle(name), model, str(image)]
+        command = [str(build / "client_load"), bench.client_bundle(name), "detect", str(image)]
         command += ["--no-discovery", "--seed", cluster["listen"], "--deadline-ms", "60000"]
         bench.start(*command, "--rate", "0.001", "--seconds", "2000")
     return node

@@ -71,7 +71,7 @@ def decode_image(request: RequestFields, data: bytes) -> NDArray[np.uint8] | Yuv
 
 
 def choose_regions(options: RequestOptions, layout: Layout) -> list[Region]:
-    """Returns the regions that *options* ask for, the whole image last. Raises Refusal."""
+    """Returns the regions that *options* ask for, and the whole image. Raises Refusal."""
     tiles = layout.tiles()
     if options.has_tiles:
         return tiles
