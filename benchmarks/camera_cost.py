@@ -1,6 +1,7 @@
 """What one recorded 1080p camera costs with ``watch``, still and busy, beside ffmpeg.
 
-usage: python benchmarks/camera_cost.py VTEST.AVI [--model yolox-nano] [--seconds 30] [--client BUILD]
+usage: python benchmarks/camera_cost.py VTEST.AVI [--model yolox-nano] [--seconds 30]
+                                        [--client BUILD]
 
 The busy scene is ten seconds of the video, and the still one its background. Each is sent over RTSP
 as H.264 with sensor noise: a 1080p main stream of 4 Mbit/s and a 640x360 sub-stream. The peer is a

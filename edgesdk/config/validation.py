@@ -135,7 +135,9 @@ def _check_shared_camera(name: str, config: Config, errors: ErrorList) -> None:
         errors.add(path, f"cameras.{name}.nodes needs a [cluster] table: {remedy}")
     if not _wrong_source(camera.uri) and not parse_source(camera.uri).is_shareable:
         reason = "other machines cannot open a local source; remove the key"
-        errors.add(path, f"cameras.{name}.nodes needs an RTSP, HTTP or client: camera: {reason}")
+        errors.add(
+            path, f"cameras.{name}.nodes needs an RTSP or HTTP camera, or a client: {reason}"
+        )
     for index, node in enumerate(camera.nodes):
         if node in camera.nodes[:index]:
             errors.add_value((*path, index), node, "each node once")

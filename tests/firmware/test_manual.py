@@ -22,7 +22,7 @@ from .test_camera_app import ROOT, App, need
 pytestmark = pytest.mark.slow
 
 # The client is a separate library, with its own tests.
-PAGES = [page for page in sorted(ROOT.glob("docs/**/*.md")) if page.name != "c-client.md"]
+PAGES = [page for page in sorted(ROOT.glob("docs/**/*.md")) if "client" not in page.name]
 COMPILE = [
     "cc",
     "-std=c11",

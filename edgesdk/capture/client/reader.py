@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 __all__ = ["ClientReader"]
 
-_WAIT_S = 1.0
+_WAIT_S = 2.0  # and then the client has paused
 _BT601 = 5  # AVCOL_SPC_BT470BG
 _JPEG_QUANTISER = "3"  # of 2 (best) to 31
 
@@ -81,7 +81,8 @@ class ClientReader:
             try:
                 for frame in self._ring.take(1):
                     return frame.sequence, frame.properties, frame.data.tobytes()
-                self._ring.wait(_WAIT_S)
+                if not self._ring.wait(_WAIT_S) and self._recorder is not None:
+                    self._recorder.pause()
             except RingStale:
                 with suppress(RingMissing):  # the camera is closing
                     self._ring.reopen(_WAIT_S)

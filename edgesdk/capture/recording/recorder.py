@@ -243,6 +243,10 @@ class Recorder:
         )
         self._writer.add_row(place.file, row)
 
+    def pause(self) -> None:
+        """Ends the present file, whose last frame would otherwise wait for the next one."""
+        self._end_file()
+
     def close(self, timeout: float = 5.0) -> None:
         """Ends the present file, and waits for the disk for *timeout* seconds at most. Idempotent;
         never raises."""

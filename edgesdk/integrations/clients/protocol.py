@@ -34,7 +34,7 @@ REQUEST = struct.Struct("!QIBBBHHHfB")
 OPTIONS_LENGTH = struct.Struct("!H")
 _OPTIONS = struct.Struct("!QI?B")
 _RECTANGLE = struct.Struct("!4H")
-_TAKES_OPTIONS = b"\x01"  # the welcome's features
+_TAKES_OPTIONS = b"\x01"
 _WELCOME = struct.Struct("!HHI")
 _ADDRESS = struct.Struct("!4sH")
 _ANSWER = struct.Struct("!QBI")
@@ -59,6 +59,7 @@ class MessageKind(IntEnum):
     ANSWER = 7
     REQUEST_WITH_OPTIONS = 8
     MEASUREMENTS = 9
+    FEATURES = 10
 
 
 class Status(IntEnum):
@@ -146,7 +147,11 @@ def pack_message(kind: MessageKind, fields: bytes = b"") -> bytes:
 
 def pack_welcome(node_id: str) -> bytes:
     limits = _WELCOME.pack(VERSION, MAX_IN_FLIGHT, MAX_IMAGE_BYTES)
-    return pack_message(MessageKind.WELCOME, limits + _text(node_id) + _TAKES_OPTIONS)
+    return pack_message(MessageKind.WELCOME, limits + _text(node_id))
+
+
+def pack_features() -> bytes:
+    return pack_message(MessageKind.FEATURES, _TAKES_OPTIONS)
 
 
 def pack_nodes(addresses: Sequence[tuple[ipaddress.IPv4Address, int]]) -> bytes:
@@ -160,7 +165,7 @@ def pack_answer(
     elapsed_ns: int,
     message: str = "",
     results: Sequence[AnswerItem] = (),
-    size: tuple[int, int] = (0, 0),
+    size: tuple[int, int] | None = None,
 ) -> bytes:
     """Packs the best of *results*, as many as *request* asks for, and the image's *size*."""
     best = sorted(results, key=lambda result: -result.score)[: min(request.limit, MAX_RESULTS)]
@@ -172,7 +177,8 @@ def pack_answer(
     for result in best:
         parts.append(_RESULT.pack(result.score, *result.box, min(max(result.label_id, 0), _U16)))
         parts.append(_text(result.label, _LABEL_BYTES))
-    parts.append(_SIZE.pack(*size))
+    if size is not None:
+        parts.append(_SIZE.pack(*size))
     return pack_message(MessageKind.ANSWER, b"".join(parts))
 
 

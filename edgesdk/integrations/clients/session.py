@@ -54,10 +54,7 @@ class RequestHandler(Protocol):
 
 @dataclass(eq=False, slots=True)
 class ClientRequest:
-    """A request that has not been answered. Times are ``time.monotonic_ns()`` values.
-
-    One that *is_only_for_camera* has no model.
-    """
+    """A request that has not been answered. Times are ``time.monotonic_ns()`` values."""
 
     session: ClientSession
     client: str
@@ -68,7 +65,11 @@ class ClientRequest:
     arrived_ns: int
     capture_ns: int
     options: RequestOptions
-    is_only_for_camera: bool
+    has_options: bool
+
+    @property
+    def is_only_for_camera(self) -> bool:
+        return self.has_options and not self.model
 
 
 class ClientSession:
@@ -97,7 +98,9 @@ class ClientSession:
     def run(self) -> None:
         """Serves the connection on the calling thread until it ends, and closes it."""
         try:
-            self._send(protocol.pack_welcome(self._member.credentials.node_id))
+            # In one TLS record, so that the client has read both before it chooses a node.
+            welcome = protocol.pack_welcome(self._member.credentials.node_id)
+            self._send(welcome + protocol.pack_features())
             self._is_welcomed = True
             self.send_revocations()
             while self.is_open:
@@ -132,10 +135,11 @@ class ClientSession:
         status: Status,
         message: str = "",
         results: Sequence[AnswerItem] = (),
-        size: tuple[int, int] = (0, 0),
+        size: tuple[int, int] | None = None,
     ) -> None:
         self._release(request)
         elapsed_ns = time.monotonic_ns() - request.arrived_ns
+        size = size if request.has_options else None
         self._send(protocol.pack_answer(request.header, status, elapsed_ns, message, results, size))
 
     def refuse(self, request: ClientRequest, refusal: Refusal) -> None:
@@ -206,7 +210,7 @@ class ClientSession:
     def _read_request(self, size: int, options: RequestOptions | None, deadline_s: float) -> None:
         fields = self._stream.read(min(size, protocol.REQUEST.size), deadline_s)
         header, now_ns = RequestFields.unpack(fields, size), time.monotonic_ns()
-        is_only_for_camera = options is not None and not header.model_bytes
+        has_options = options is not None
         options = options or RequestOptions()
         request = ClientRequest(
             self,
@@ -218,7 +222,7 @@ class ClientSession:
             arrived_ns=now_ns,
             capture_ns=now_ns - 1000 * min(options.age_us, protocol.MAX_BUDGET_US),
             options=options,
-            is_only_for_camera=is_only_for_camera,
+            has_options=has_options,
         )
         try:
             self._admit(request)

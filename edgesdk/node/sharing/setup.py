@@ -106,7 +106,7 @@ def cameras_to_share(config: Config) -> list[str]:
 def why_local(camera: CameraConfig) -> str:
     """Returns why another machine should not run *camera*; empty if it can."""
     if not parse_source(camera.uri).is_shareable:
-        return "it is not an RTSP, HTTP or client: camera"
+        return "it is not an RTSP or HTTP camera, nor a client"
     if is_loopback_url(camera.uri) or is_loopback_url(camera.substream or ""):
         return "its address means this machine"
     if camera.frames != "cluster":

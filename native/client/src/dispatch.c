@@ -49,7 +49,7 @@ static void expire(edge_client *client, struct slot *slot, edge_ns now)
     edge_slot_end(client, slot, now);
 }
 
-/* Returns the nodes whose welcome shows that they cannot serve the request. */
+/* Returns the nodes whose greeting shows that they cannot serve the request. */
 static uint32_t unsuitable_nodes(const edge_client *client, const struct wire_request *request)
 {
     uint32_t nodes = 0;

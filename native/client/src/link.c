@@ -116,7 +116,6 @@ static void on_welcome(edge_client *client, struct link *link, const struct wire
     }
     link->state = LINK_READY;
     link->image_bytes_max = message->welcome.image_bytes;
-    link->takes_options = message->welcome.takes_options;
     node_of(client, link)->capacity = MIN(message->welcome.in_flight, ATTEMPTS_MAX);
     client->problem.rank = 0;
 }
@@ -181,6 +180,8 @@ static void on_message(edge_client *client, struct link *link, struct wire_messa
         }
     } else if (message->kind == WIRE_ANSWER) {
         on_answer(client, link, message, now);
+    } else if (message->kind == WIRE_FEATURES) {
+        link->takes_options = message->takes_options;
     } else if (message->kind == WIRE_MEASUREMENTS) {
         on_measurements(client, message);
     } else if (message->kind == WIRE_PONG) {

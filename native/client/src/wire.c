@@ -105,7 +105,8 @@ int edge_wire_parse(const uint8_t *data, size_t size, struct wire_message *messa
         message->welcome.image_bytes = (uint32_t)read_number(&body, 4);
         read_text(&body, message->welcome.node, sizeof message->welcome.node);
         body.failed |= message->welcome.in_flight == 0 || message->welcome.node[0] == 0;
-        message->welcome.takes_options = body.left > 0 && read_number(&body, 1) & FEATURE_OPTIONS;
+    } else if (message->kind == WIRE_FEATURES) {
+        message->takes_options = read_number(&body, 1) & FEATURE_OPTIONS;
     } else if (message->kind == WIRE_NODES) {
         uint32_t count = (uint32_t)read_number(&body, 1);
         message->peers_count = MIN(count, WIRE_PEERS_MAX);

@@ -17,7 +17,8 @@ enum wire_kind {
     WIRE_REQUEST,
     WIRE_ANSWER,
     WIRE_REQUEST_WITH_OPTIONS,
-    WIRE_MEASUREMENTS
+    WIRE_MEASUREMENTS,
+    WIRE_FEATURES
 };
 
 struct wire_rectangle {
@@ -43,8 +44,8 @@ struct wire_message {
     struct {
         uint32_t in_flight, image_bytes;
         char node[64];
-        bool takes_options;
     } welcome;
+    bool takes_options;
     uint32_t peers_count;
     struct endpoint peers[WIRE_PEERS_MAX];
     uint64_t id;

@@ -12,7 +12,7 @@ import numpy as np
 from tests.waiting import PATIENCE
 
 WELCOME, REVOCATIONS, NODES, PING, PONG, REQUEST, ANSWER = range(1, 8)
-REQUEST_WITH_OPTIONS, MEASUREMENTS = 8, 9
+REQUEST_WITH_OPTIONS, MEASUREMENTS, FEATURES = 8, 9, 10
 NV12, JPEG = 4, 6
 STATUSES = (
     "ok",
@@ -149,7 +149,15 @@ class ReferenceClient:
         for _ in range(count):
             score, *box, _ = fields.take("!5fH")
             results.append((fields.text(), score, box))
-        return Answer(request_id, STATUSES[status], message, total, results, fields.take("!HH"))
+        size = fields.read()
+        return Answer(
+            request_id,
+            STATUSES[status],
+            message,
+            total,
+            results,
+            size and struct.unpack("!HH", size),
+        )
 
     def ask(self, model, image, **options):
         self.submit(model, image, **options)

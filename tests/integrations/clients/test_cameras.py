@@ -109,6 +109,17 @@ def test_frames_give_measurements_counts_previews_and_events(site, options):
         wait_for(lambda: PORCH in (shown(recorded) or ()), "a recorded image", every=0.1)
 
 
+def test_the_last_frame_before_a_silence_is_recorded(site):
+    node = start(site, "hall")
+    with site.client("door") as client:
+        wait_for(lambda: camera_of(node).state == "streaming")
+        assert client.ask("", jpeg_of(PERSON), capture_ns=1).status == "ok"
+        [event] = wait_for(lambda: get(node, "/past/events").json()["events"], every=0.1)
+        path = f"/past/entrance/{event['end_us'] // 1000}.jpg"
+        wait_for(lambda: get(node, path).is_success, "the frame", every=0.1)
+        assert PORCH in people_in(get(node, path).content)
+
+
 def test_a_request_of_release_0_4_is_answered_and_feeds_the_camera(site):
     node = start(site, "hall")
     with site.client("door") as client:

@@ -176,8 +176,8 @@ EDGE_API int edge_client_take_with(edge_client *client, edge_answer *answers,
  *
  * A record's capture_mono_ns is the `capture_ns` of its image, or else the time of its submit().
  * Its frame_sequence and frame_epoch are the sequence and incarnation in the node's results. */
-EDGE_API int edge_client_take_measurements(edge_client *client, edge_measurements *measurements,
-                                           uint32_t n);
+EDGE_API int edge_client_take_measurements(edge_client *client,
+                                           struct edge_measurements *measurements, uint32_t n);
 
 /* Blocks until take() can return an answer, or until `timeout` expires (UINT64_MAX: no timeout).
  * Returns 1 if an answer is available, and 0 on timeout or on a signal. */
