@@ -6,11 +6,12 @@ here transfer bytes only: :mod:`edgesdk.models.download` checks digests and publ
 
 from __future__ import annotations
 
+import logging
 import os
 import re
 import shutil
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Future, wait
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -26,6 +27,8 @@ from edgesdk.support.redaction import redact
 if TYPE_CHECKING:
     import httpx
 
+log = logging.getLogger(__name__)
+
 Progress = Callable[[str, int, int | None], None]
 """Receives what is being fetched, the bytes so far, and the bytes in all if that is known."""
 
@@ -38,7 +41,9 @@ _Result = TypeVar("_Result")
 _POLL_S = 0.1
 _MAX_RESUMES = 20
 _RETRY_DELAYS_S = (0.5, 1.0, 2.0, 4.0)
-_MAX_WAIT_S = 90.0  # in all, for a server that sends Retry-After
+# In all, for a server that names a time. The Hub counts requests in windows of five minutes.
+_MAX_WAIT_S = 310.0
+_NOTICEABLE_WAIT_S = 5.0
 _TRANSIENT = (408, 425, 429, 500, 502, 503, 504, 520, 521, 522, 523, 524)  # 52x: Cloudflare's
 _SEGMENT = r"[A-Za-z0-9][A-Za-z0-9._-]*"
 _HUB = re.compile(rf"hf://({_SEGMENT}/{_SEGMENT})(?:@({_SEGMENT}))?(?:/(.*))?")
@@ -63,6 +68,9 @@ class _Retries:
         self._left_s -= delay_s
         if self._left_s < 0:
             raise error
+        if delay_s >= _NOTICEABLE_WAIT_S:
+            log.warning("%s. Waiting until then", error)
+
         due = monotonic() + delay_s
         while monotonic() < due:
             self._waiting()
@@ -143,7 +151,8 @@ def transfer(place: str, partial: Path, progress: Progress, timeout_s: float = T
 
     A download continues after the bytes that *partial* already has, and again after a broken
     connection as long as each attempt brings more. A transient failure of the server is retried,
-    not before its ``Retry-After``. An unreachable host is not, so an offline machine does not wait.
+    not before the time in its ``Retry-After`` or ``RateLimit``. An unreachable host is not, so an
+    offline machine does not wait.
     timeout_s: limits the time to the response's headers, including name resolution and redirects,
     and each silence after them.
 
@@ -280,7 +289,7 @@ def _check_status(url: str, response: httpx.Response) -> None:
         return
     problem = f"cannot download {_display_url(url)}: HTTP status {status}"
     if status in _TRANSIENT or status >= 500:
-        delay_s = _retry_after_s(response.headers.get("retry-after", ""))
+        delay_s = _requested_delay_s(response.headers)
         retry_time = f"in {delay_s:.0f} s" if delay_s >= 1 else "later"
         failure = NetworkUnavailable(f"{problem}; try again {retry_time}")
         failure.retry_after_s = delay_s if status in _TRANSIENT else None
@@ -290,6 +299,25 @@ def _check_status(url: str, response: httpx.Response) -> None:
         on_hub = url.startswith(f"{hub_endpoint()}/")
         remedy = "check the name, or set HF_TOKEN for a private model" if on_hub else _REMEDY
     raise ModelNotFound(f"{problem}; {remedy}")
+
+
+def _requested_delay_s(headers: Mapping[str, str]) -> float:
+    retry_after_s = _retry_after_s(headers.get("retry-after", ""))
+    return max(retry_after_s, _rate_limit_reset_s(headers.get("ratelimit", "")))
+
+
+def _rate_limit_reset_s(header: str) -> float:
+    """Returns when the exhausted quotas in ``RateLimit`` are renewed; 0 if there is none.
+
+    Each quota is ``"NAME";r=REMAINING;t=SECONDS`` (draft-ietf-httpapi-ratelimit-headers-09).
+    """
+    reset_s = 0.0
+    for quota in header.split(","):
+        parameters = dict(re.findall(r";\s*([rt])\s*=\s*(\d{1,12})", quota))
+        if "t" in parameters and not int(parameters.get("r", 0)):
+            # The time is rounded to seconds, and a request just before it is refused again.
+            reset_s = max(reset_s, float(parameters["t"]) + 1)
+    return reset_s
 
 
 def _retry_after_s(header: str) -> float:

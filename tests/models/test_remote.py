@@ -123,8 +123,39 @@ def test_a_retry_waits_for_retry_after(server, tmp_path, as_date):
     assert time.time() >= due
 
 
-def test_a_long_retry_after_is_reported_instead_of_awaited(server, tmp_path):
-    server.failures = [(503, {"Retry-After": "3600"})]
+@pytest.mark.slow
+def test_a_retry_waits_for_the_rate_limit_of_the_hub(server, tmp_path):
+    due = time.time() + 2
+    server.failures = [(429, {"RateLimit": '"resolvers";r=0;t=2'})]
+    assert pull(card_for(tmp_path, f"{server.url}/m.onnx")) == DATA
+    assert time.time() >= due
+
+
+@pytest.mark.parametrize(
+    "header", ['"api";r=7;t=3000', '"api";r=0', "t=3000", '"api";r=0;t=soon', ";;,"]
+)
+def test_a_rate_limit_without_an_exhausted_quota_does_not_delay_the_retry(server, tmp_path, header):
+    server.failures = [(503, {"RateLimit": header})]
+    assert pull(card_for(tmp_path, f"{server.url}/m.onnx")) == DATA
+
+
+def test_the_longest_window_of_the_hub_is_awaited_with_a_warning(server, tmp_path, caplog):
+    def cancel(*progress):
+        if caplog.text:
+            raise Cancelled("stopped")
+
+    server.failures = [(429, {"RateLimit": '"api";r=0;t=300'})]
+    with pytest.raises(Cancelled):
+        remote.transfer(f"{server.url}/m.onnx", tmp_path / "partial", cancel)
+    assert "try again in 301 s" in caplog.text
+
+
+@pytest.mark.parametrize(
+    "headers",
+    [{"Retry-After": "3600"}, {"RateLimit": '"day";r=9;t=80000, "hour"; t=3599; r=0'}],
+)
+def test_a_long_delay_is_reported_instead_of_awaited(server, tmp_path, headers):
+    server.failures = [(503, headers)]
     with pytest.raises(NetworkUnavailable, match="try again in 3600 s"):
         pull(card_for(tmp_path, f"{server.url}/m.onnx"))
     assert len(server.requests) == 1
