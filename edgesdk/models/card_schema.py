@@ -18,6 +18,8 @@ MAX_SIDE = 8192
 MAX_LABELS = 100_000
 MAX_LABEL_LENGTH = 256
 MAX_KEYPOINTS = 1024
+MAX_DETECTIONS = 10_000
+MAX_IGNORED = 1000
 
 Name = Annotated[str, Meta(pattern=r"^[A-Za-z0-9][A-Za-z0-9._-]*$", max_length=100)]
 Sha256 = Annotated[str, Meta(pattern=r"^[0-9a-fA-F]{64}$")]
@@ -50,6 +52,7 @@ Columns = Literal[
     "image x1 y1 x2 y2 score class",
     "image y1 x1 y2 x2 score class",
     "image class score x1 y1 x2 y2",
+    "cx cy w h score class",
     "cx cy w h score class angle",
 ]
 
@@ -134,9 +137,9 @@ class Variant(_Table, frozen=True):
 
 class _Detect(_Table, frozen=True, tag_field="kind"):
     score: Unit = 0.3
-    max_detections: Annotated[int, Meta(ge=1, le=10_000)] = 300
+    max_detections: Annotated[int, Meta(ge=1, le=MAX_DETECTIONS)] = 300
     class_offset: int = 0
-    ignore: Annotated[tuple[int, ...], Meta(max_length=1000)] = ()
+    ignore: Annotated[tuple[int, ...], Meta(max_length=MAX_IGNORED)] = ()
 
 
 class _DetectWithNms(_Detect, frozen=True):
@@ -157,13 +160,15 @@ class SsdNms(_Detect, frozen=True, tag="ssd-nms"):
 class BoxesAndScores(_DetectWithNms, frozen=True, tag="boxes-scores"):
     """Decodes boxes ``[n, boxes, 4]`` and class scores ``[n, boxes, classes]``, and applies NMS.
 
-    This is the output of DETR, YOLO-NAS, PP-YOLOE and YOLOv4 without built-in NMS.
+    This is the output of DETR, YOLO-NAS, PP-YOLOE and YOLOv4 without built-in NMS. With
+    *multi_label*, a box is reported for each class that reaches the score, not only for its best.
     """
 
     box_order: Literal["xyxy", "yxyx", "xywh", "centre"] = "xyxy"
     normalised: bool | None = None
     activation: Literal["none", "sigmoid", "softmax"] = "none"
     background: int | None = None
+    multi_label: bool | UnsetType = UNSET
 
 
 class TflitePostprocess(_Detect, frozen=True, tag="tflite-postprocess"):

@@ -3,7 +3,7 @@
 A runtime returns it as strings by key. Ultralytics writes ``names``, ``imgsz``, ``stride`` and
 ``task``. OpenVINO's ModelAPI writes ``labels``, ``mean_values``, ``resize_type`` and more. TFLite
 files have an appended zip with label files. Hugging Face's exporters write two files beside the
-model, and Ultralytics one beside an OpenVINO IR.
+model, Ultralytics one beside an OpenVINO IR, and ``rfdetr`` one beside every format but ONNX.
 """
 
 from __future__ import annotations
@@ -24,7 +24,13 @@ from edgesdk.models.labels import parse_labels
 
 MASK_COEFFICIENTS = 32  # per box of a YOLO that segments
 COCO_KEYPOINTS = (17, 3)
+RFDETR_SUFFIX = ".rfdetr.json"  # follows the whole name of the model's file
 
+_ULTRALYTICS_SIDECAR = "metadata.yaml"
+_ULTRALYTICS_KEYS = (
+    *("author", "description", "task", "head", "end2end", "args"),
+    *("names", "imgsz", "stride", "kpt_shape"),
+)
 _MAX_TEXT = 8 << 20
 _RESIZE = {
     "standard": "stretch",
@@ -122,12 +128,11 @@ def labels_of(metadata: Mapping[str, str]) -> dict[int, str]:
 
 def sidecar_metadata(model: Path) -> dict[str, str]:
     """Returns the metadata in Hugging Face's ``config.json`` and ``preprocessor_config.json`` for a
-    model beside them or in their ``onnx`` subfolder, under the keys that `facts_of` reads, and that
-    of :func:`ultralytics_sidecar`.
+    model beside them or in their ``onnx`` subfolder, under the keys that `facts_of` reads.
     """
     above = model.parent.parent if model.parent.name == "onnx" else model.parent
-    config, images = (_json(above / f"{name}config.json") for name in ("", "preprocessor_"))
-    metadata = ultralytics_sidecar(model)
+    config, images = (read_json(above / f"{name}config.json") for name in ("", "preprocessor_"))
+    metadata = {}
     if isinstance(config.get("id2label"), dict):
         metadata["names"] = repr(config["id2label"])
     if timm := timm_settings(above):
@@ -153,26 +158,45 @@ def sidecar_metadata(model: Path) -> dict[str, str]:
     return metadata
 
 
+def exporter_sidecars(name: str) -> list[str]:
+    """Returns the files that Ultralytics and ``rfdetr`` may write beside the model file *name*."""
+    sidecars = [name + RFDETR_SUFFIX]
+    if name.endswith(".xml"):
+        sidecars.append(_ULTRALYTICS_SIDECAR)
+    return sidecars
+
+
 def ultralytics_sidecar(model: Path) -> dict[str, str]:
-    """Returns ``task`` and ``kpt_shape`` from the ``metadata.yaml`` beside an OpenVINO IR, since
-    Ultralytics does not write them into the IR; empty if there is none."""
-    file = model.with_name("metadata.yaml")
+    """Returns the ``metadata.yaml`` beside an OpenVINO IR, in the form in which Ultralytics writes
+    the same facts into an ONNX file; empty if there is none."""
+    file = model.with_name(_ULTRALYTICS_SIDECAR)
     if model.suffix != ".xml" or not os.path.isfile(file):
         return {}
     import yaml
 
+    document = None
     with suppress(OSError, ValueError, RecursionError, yaml.YAMLError), file.open("rb") as f:
-        match yaml.safe_load(f.read(_MAX_TEXT)):
-            case {"task": "pose", "kpt_shape": [int(points), int(numbers)]}:
-                return {"task": "pose", "kpt_shape": f"{points} {numbers}"}
-            case {"task": str(task)}:
-                return {"task": task}
-    return {}
+        document = yaml.safe_load(f.read(_MAX_TEXT))
+    if not isinstance(document, dict):
+        return {}
+    return {key: str(document[key]) for key in _ULTRALYTICS_KEYS if _is_small(document.get(key))}
+
+
+def _is_small(value: object) -> bool:
+    """Returns whether *value* is present and has a bounded text. A short YAML file can expand to
+    any size through its aliases."""
+    if isinstance(value, dict):
+        parts = [*value, *value.values()]
+    else:
+        parts = value if isinstance(value, list) else [value]
+    if value is None or any(isinstance(part, dict | list | set | tuple) for part in parts):
+        return False
+    return sum(len(part) for part in parts if isinstance(part, str | bytes)) <= _MAX_TEXT
 
 
 def timm_settings(folder: Path) -> dict[str, Any]:
     """Returns the input settings in the ``config.json`` of a timm model; empty for other models."""
-    config = _json(folder / "config.json")
+    config = read_json(folder / "config.json")
     # Older repositories have them at the top level.
     settings = config.get("pretrained_cfg", config if "architecture" in config else None)
     return settings if isinstance(settings, dict) else {}
@@ -193,8 +217,8 @@ def _crop_of(images: Mapping[str, Any]) -> float | None:
     return float(fraction) if isinstance(fraction, int | float) and small else None
 
 
-def _json(file: Path) -> dict[str, Any]:
-    """The object in *file*; empty where there is none."""
+def read_json(file: Path) -> dict[str, Any]:
+    """Returns the object in *file*; empty where there is none."""
     with suppress(OSError, ValueError, RecursionError), file.open("rb") as f:
         value = json.loads(f.read(_MAX_TEXT))
         return value if isinstance(value, dict) else {}

@@ -16,6 +16,7 @@ import tomlkit
 from edgesdk.errors import CardError, EdgeError
 from edgesdk.inference import IOSpec, ModelFile, Session, Tensors, TensorSpec
 from edgesdk.models.bare_file import EDGE_TPU_SUFFIX, open_model_file
+from edgesdk.models.drafting import rfdetr_reader, ultralytics_reader
 from edgesdk.models.drafting.discarded_outputs import discarded_outputs
 from edgesdk.models.drafting.output_format import OutputFormat, OutputFormatDetector
 from edgesdk.models.input_range import (
@@ -33,6 +34,7 @@ from edgesdk.models.signature import input_quantisation
 
 _COCO = Path(__file__).parents[1] / "catalogue" / "coco.txt"  # "id name" on each line
 _PRECISIONS = {"fp32+int8": "int8"}
+_EXPORTER_READERS = (ultralytics_reader, rfdetr_reader)
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,9 +93,10 @@ class _Drafting:
         self._file = file
         self._backends = backends
         self._spec: IOSpec = session.describe()
-        self._facts: ExportedFacts = facts_of(
-            {**sidecar_metadata(file.path), **self._spec.metadata}
-        )
+        self._metadata = dict(self._spec.metadata)
+        for reader in _EXPORTER_READERS:
+            self._metadata = reader.read_metadata(file, self._metadata)
+        self._facts: ExportedFacts = facts_of(sidecar_metadata(file.path) | self._metadata)
         self._missing_keys: list[str] = []
         self._doubtful: list[str] = []
         self._image, self._layout = _image_of(self._spec.inputs)
@@ -138,7 +141,8 @@ class _Drafting:
             lines += [f"{key} = {_toml(value)}" for key, value in decoding.options.items()]
             if facts.score is not None and decoding.task == "detect":
                 lines.append(f"score = {facts.score:.4g}")
-            if facts.iou is not None and decoding.kind.startswith("yolo-v"):
+            takes_iou = decoding.kind.startswith("yolo-v") and "iou" not in decoding.options
+            if facts.iou is not None and takes_iou:
                 lines.append(f"iou = {facts.iou:.4g}")
         return Draft(
             "\n".join(lines).rstrip() + "\n", tuple(self._missing_keys), tuple(self._doubtful)
@@ -173,26 +177,32 @@ class _Drafting:
             }
             if len(self._shape) == 4 and self._shape[0] > 1:  # one image of a batch is enough
                 arrays = {n: a[:1] for n, a in arrays.items()}
-            batched = len(self._shape) != 3
-            output_format = OutputFormatDetector(
-                arrays,
-                self._facts,
-                self._size(),
-                tried=bool(outputs),
-                batched=batched,
-                name=self._file.path.stem,
-            ).detect()
+            output_format = self._format_of(arrays, tried=bool(outputs))
             if roles:
                 output_format = OutputFormat("detect", "tflite-postprocess", roles)
             elif outputs and output_format.task in ("classify", "embed"):
                 break
         self._doubtful += discarded_outputs(output_format, arrays, self._facts)
-        if is_open and not self._facts.size and not self._facts.yolo:
+        if is_open and not self._facts.size:
             width, height = self._size()
             self._doubtful.append(
                 f"inputs.shape (the file accepts any size; {width} x {height} is assumed)"
             )
         return output_format
+
+    def _format_of(self, arrays: Tensors, *, tried: bool) -> OutputFormat:
+        """Returns the format that the exporter states, or else the one that *arrays* suggest."""
+        for reader in _EXPORTER_READERS:
+            if stated := reader.read_format(self._metadata, arrays):
+                return stated
+        return OutputFormatDetector(
+            arrays,
+            self._facts,
+            self._size(),
+            tried=tried,
+            batched=len(self._shape) != 3,
+            name=self._file.path.stem,
+        ).detect()
 
     def _size(self) -> tuple[int, int]:
         """Width and height of the image input."""
@@ -256,8 +266,12 @@ class _Drafting:
                 labels = dict(enumerate(labels.values()))
             text = f"labels (the file has none; {decoding.classes} classes are usually COCO's)"
             self._doubtful.append(text)
+        if ultralytics_reader.has_ambiguous_labels(self._metadata):
+            text = "labels (without the export's metadata.yaml, underscores are taken for spaces)"
+            self._doubtful.append(text)
         if (labels and len(decoding.outputs) == 1) or (decoding.task == "detect" and labels):
-            if list(labels) == list(range(len(labels))):
+            # A list must name every class.
+            if list(labels) == list(range(len(labels))) and "ignore" not in decoding.options:
                 return [f"labels = {_toml(list(labels.values()))}"]
             return [f"labels = {{ {', '.join(f'{i} = {_toml(n)}' for i, n in labels.items())} }}"]
         if decoding.task in ("detect", "classify"):

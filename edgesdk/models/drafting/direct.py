@@ -17,6 +17,7 @@ from edgesdk.inference.model_file import fingerprint, has_fingerprint
 from edgesdk.models.bare_file import EDGE_TPU_SUFFIX, check_not_pytorch
 from edgesdk.models.card import ModelCard, load_card
 from edgesdk.models.drafting.importing import CONFIGS, import_address, import_file, recall_import
+from edgesdk.models.metadata import exporter_sidecars
 from edgesdk.models.remote import Progress
 from edgesdk.support.redaction import redact
 
@@ -25,6 +26,9 @@ if TYPE_CHECKING:
     from edgesdk.models.drafting.importing import SavedDraft
 
 log = logging.getLogger(__name__)
+
+# Raise it when drafting corrects a wrong card, so that the cached drafts of files are made again.
+_DRAFTING_REVISION = 2
 
 
 def card_of_address(address: str, cache: Path, progress: Progress) -> ModelCard:
@@ -86,8 +90,11 @@ def _identity(model: Path) -> str:
     """Returns a text that changes with every file that the draft of *model* is made from."""
     folder = model.parent.parent if model.parent.name == "onnx" else model.parent
     compiled = model.with_name(f"{model.stem}{EDGE_TPU_SUFFIX}")
-    others = filter(os.path.isfile, (compiled, *(folder / name for name in CONFIGS)))
-    return " ".join(f"{file} {fingerprint(file)}" for file in (model, *others))
+    configs = [folder / name for name in CONFIGS]
+    sidecars = [model.with_name(name) for name in exporter_sidecars(model.name)]
+    others = filter(os.path.isfile, (compiled, *configs, *sidecars))
+    files = " ".join(f"{file} {fingerprint(file)}" for file in (model, *others))
+    return f"{_DRAFTING_REVISION} {files}"
 
 
 @functools.lru_cache(maxsize=256)

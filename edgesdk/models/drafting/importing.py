@@ -24,7 +24,7 @@ from edgesdk.errors import DigestMismatch, ModelError, ModelInvalid, ModelNotFou
 from edgesdk.inference.model_file import fingerprint, has_fingerprint, model_files, weight_names
 from edgesdk.models.bare_file import check_not_pytorch
 from edgesdk.models.download import locked, storage_error, weights_location
-from edgesdk.models.metadata import timm_settings
+from edgesdk.models.metadata import exporter_sidecars, timm_settings
 from edgesdk.models.remote import (
     HubAddress,
     Progress,
@@ -242,6 +242,9 @@ def _from_hub(address: str, cache: Path, progress: Progress) -> tuple[Path, str,
         return _export(hub, listing.pipeline_tag or "", folder, progress), name, ""
     model = folder / PurePosixPath(hub.file).name
     _download_model(url_of(str(hub)), model, progress)
+    for sidecar in exporter_sidecars(model.name):
+        if (sibling := str(PurePosixPath(hub.file).with_name(sidecar))) in files:
+            _download(url_of(str(replace(hub, file=sibling))), folder / sidecar, progress)
     if model.stem.startswith("model"):
         return model, name + model.stem.removeprefix("model"), str(hub)
     return model, model.stem, str(hub)

@@ -16,7 +16,7 @@ from edgesdk.models.card_schema import Anchors
 from edgesdk.models.metadata import COCO_KEYPOINTS, ExportedFacts
 from edgesdk.models.postprocess.anchors import make_anchors
 from edgesdk.models.postprocess.boxes import to_corners
-from edgesdk.models.postprocess.detection import MAX_COLUMNS, boxes_of_strides
+from edgesdk.models.postprocess.detection import MAX_COLUMNS, MAX_NORMALISED, boxes_of_strides
 from edgesdk.models.postprocess.outputs import infer_roles
 from edgesdk.models.postprocess.strides import grid_of, maps_of
 
@@ -39,6 +39,10 @@ class OutputFormat:
     pixels: Mapping[str, object] = field(default_factory=dict)
 
 
+CORNER_COLUMNS = "x1 y1 x2 y2 score class"
+CENTRE_COLUMNS = "cx cy w h score class"
+RT_DETR_PIXELS = {"resize": "stretch", "scale": 255.0}
+
 _YOLO = {"resize": "letterbox", "scale": 255.0}
 _YOLOX = {"colour": "BGR", "resize": "letterbox", "align": "top-left"}
 _NANODET = {"colour": "BGR", "mean": (103.53, 116.28, 123.675), "scale": (57.375, 57.12, 58.395)}
@@ -50,11 +54,11 @@ _ROWS = (
     (3, 7, "image class score x1 y1 x2 y2"),
     (3, 7, "image y1 x1 y2 x2 score class"),  # EfficientDet
     (3, 7, "cx cy w h score class angle"),  # Ultralytics' oriented boxes
-    (3, 6, "x1 y1 x2 y2 score class"),
+    (3, 6, CORNER_COLUMNS),
     (2, 7, "image x1 y1 x2 y2 class score"),  # YOLOv7
     (2, 7, "image x1 y1 x2 y2 score class"),  # YOLO-NAS
     (2, 6, "class score x1 y1 x2 y2"),  # PaddleDetection
-    (2, 6, "x1 y1 x2 y2 score class"),
+    (2, 6, CORNER_COLUMNS),
 )
 
 
@@ -77,6 +81,7 @@ _ANCHORS: tuple[tuple[dict[str, object], dict[str, object], Mapping[str, object]
     ),
 )
 
+_CONVINCING_ROWS = 10  # so many centres and sizes do not all look like ordered corners by chance
 _MAX_LOGIT = 60  # of classes; points of a face or a hand are pixels
 
 
@@ -195,15 +200,19 @@ class OutputFormatDetector:
         if _is_table(array):
             return OutputFormat("detect", "openvino-detection-output", {"detections": name})
         columns = next((c for c in fitting if "flat" in name and "score class" in c), fitting[0])
-        is_default_order = columns == "x1 y1 x2 y2 score class"
-        keypoints, keypoints_assumption = self._keypoints(width - len(columns.split()))
-        options = keypoints if is_default_order else {"columns": columns, **keypoints}
-        assumption = (
-            keypoints_assumption
-            if has_rows or len(fitting) == 1
-            else "decode.columns (the test image produced no detections)"
-        )
-        return OutputFormat("detect", "yolo-nmsfree", {"predictions": name}, options, assumption)
+        keypoints, assumption = self._keypoints(width - len(columns.split()))
+        layouts = [columns]
+        layouts += [c for c in fitting if c != columns and len(c.split()) == width]
+        if array.ndim == 3 and columns == CORNER_COLUMNS and width == len(columns.split()):
+            layouts = _corners_or_centres(rows)
+        columns, *alternatives = layouts
+        if alternatives:
+            assumption = _guess("decode.columns", columns, *alternatives)
+
+        pixels = RT_DETR_PIXELS if columns == CENTRE_COLUMNS else {}
+        options = keypoints if columns == CORNER_COLUMNS else {"columns": columns, **keypoints}
+        outputs = {"predictions": name}
+        return OutputFormat("detect", "yolo-nmsfree", outputs, options, assumption, pixels=pixels)
 
     def _dense_format(self) -> OutputFormat | None:
         """All boxes of a YOLO in one tensor, maybe beside masks or what the boxes were made of."""
@@ -214,6 +223,14 @@ class OutputFormatDetector:
             return None
         facts, cells, sides = self._facts, self._cells, array.shape[1:]
         labels = len(facts.labels)
+        if _is_detr_table(array[0], cells) and labels in (0, sides[1] - 4):
+            options: dict[str, object] = {"normalised": True, "iou": 1.0}
+            assumption = _guess("inputs.resize", "stretch", "letterbox")
+            outputs = {"predictions": name}
+            classes = sides[1] - 4
+            return OutputFormat(
+                "detect", "yolo-v8", outputs, options, assumption, classes, RT_DETR_PIXELS
+            )
         for kind, fixed in (("yolo-v8", 4), ("yolo-v5", 5)):
             if labels and fixed + labels + facts.extra in sides:
                 return self._yolo_format(kind, name, facts.extra)
@@ -230,7 +247,9 @@ class OutputFormatDetector:
             v6 = name == "outputs" and decoded
             options = {"decoded": True} if decoded and not v6 else {}
             kind, scores = "yolo-v5" if v6 else "yolox", rows.shape[1] - 5
-            return OutputFormat("detect", kind, {"predictions": name}, options, classes=scores)
+            # Without labels, the first class of a transposed YOLOv8 looks like an objectness.
+            assumption = _guess("decode.kind", kind, "yolo-v8") if decoded and not v6 else ""
+            return OutputFormat("detect", kind, {"predictions": name}, options, assumption, scores)
         fixed = 4 if boxes == cells else 5
         non_score_columns = np.flatnonzero(((rows < -0.01) | (rows > 1.01)).any(0)[fixed + 1 :])
         scores = labels or (
@@ -372,8 +391,10 @@ class OutputFormatDetector:
         )
         if has_class_per_box and ("scores" in roles or boxes.shape[-1] == 5):
             y_first = "detection_boxes" in roles["boxes"] or "Identity" in roles["boxes"]
-            order = "yxyx" if y_first else "xyxy"
-            return OutputFormat("detect", "ssd-nms", roles, {"box_order": order})
+            order, other = ("yxyx", "xyxy") if y_first else ("xyxy", "yxyx")
+            is_named = re.search("box|dets", roles["boxes"])
+            assumption = "" if is_named else _guess("decode.box_order", order, other)
+            return OutputFormat("detect", "ssd-nms", roles, {"box_order": order}, assumption)
         return self._format_without_nms(roles, arrays)
 
     def _format_without_nms(
@@ -412,7 +433,39 @@ class OutputFormatDetector:
             options["iou"] = 1.0
         classes = last + (options.get("background") != last)
         outputs = {"boxes": name, "scores": other}
-        return OutputFormat("detect", "boxes-scores", outputs, options, classes=classes)
+        assumption = ""
+        if not detr and order in ("centre", "xywh"):
+            assumption = _guess("decode.box_order", order, "centre" if order == "xywh" else "xywh")
+        return OutputFormat("detect", "boxes-scores", outputs, options, assumption, classes)
+
+
+def _guess(key: str, chosen: str, *alternatives: str) -> str:
+    """Returns the note on a value of the card's *key* that the file does not decide."""
+    others = " or ".join(f'"{alternative}"' for alternative in alternatives)
+    return f'{key} (the file does not state it; "{chosen}" is assumed, but it could be {others})'
+
+
+def _corners_or_centres(rows: NDArray[Any]) -> list[str]:
+    """Returns the layouts that *rows* of a box, a score and a class may have, the likelier first.
+
+    A YOLO has corners. RT-DETR has centre and size in [0, 1], which are rarely ordered as corners.
+    """
+    scored = rows[rows[:, 4] > 0]
+    is_ordered = (scored[:, 2:4] > scored[:, :2]).all(axis=1)
+    if len(scored) >= _CONVINCING_ROWS and is_ordered.all():
+        return [CORNER_COLUMNS]
+    if len(scored) and is_ordered.mean() < 0.5 and scored[:, :4].max() <= MAX_NORMALISED:
+        return [CENTRE_COLUMNS, CORNER_COLUMNS]
+    return [CORNER_COLUMNS, CENTRE_COLUMNS]
+
+
+def _is_detr_table(rows: NDArray[Any], cells: int) -> bool:
+    """Returns whether *rows* are an RT-DETR's queries, each with a box in [0, 1] and a score for
+    each class. A YOLO has at least as many boxes as its strides have *cells*."""
+    queries, width = rows.shape
+    if not 4 < width < queries < cells:
+        return False
+    return bool(rows.min() >= 0 and rows.max() <= 1 and rows[:, 2:4].all())
 
 
 def _activation_of(scores: NDArray[Any], default: str) -> dict[str, object] | None:

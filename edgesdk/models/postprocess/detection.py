@@ -12,6 +12,7 @@ from edgesdk.core.boxes import BoxSelector, FrameMapping, ScoredBoxes, YoloLayou
 from edgesdk.errors import CardError, ModelInvalid
 from edgesdk.models.card import ModelCard, extra_columns, roles_of
 from edgesdk.models.card_schema import (
+    MAX_DETECTIONS,
     AnchorFree,
     BoxesAndScores,
     Classify,
@@ -31,6 +32,7 @@ from edgesdk.models.card_schema import (
 from edgesdk.models.postprocess.anchors import decode_anchors, load_anchors
 from edgesdk.models.postprocess.boxes import best_class, finite_boxes, sigmoid, softmax, to_corners
 from edgesdk.models.postprocess.keypoints import decode_keypoints
+from edgesdk.models.postprocess.oriented import suppress_oriented
 from edgesdk.models.postprocess.strides import (
     Candidates,
     decode_anchors_of_cells,
@@ -39,7 +41,10 @@ from edgesdk.models.postprocess.strides import (
 )
 
 MAX_COLUMNS = 256  # x1, y1, x2, y2, score, class, and what a mask adds; key points come on top
-_CORNERS, _TURNED = ("x1", "y1", "x2", "y2"), ("cx", "cy", "w", "h", "angle")
+_CORNERS = ("x1", "y1", "x2", "y2")
+_CENTRE = ("cx", "cy", "w", "h")
+_COLUMNS_OF_ORDER = {"turned": (*_CENTRE, "angle"), "centre": _CENTRE, "xyxy": _CORNERS}
+MAX_NORMALISED = 2.0  # boxes in pixels span the input, and those in [0, 1] never reach this
 _NO_BOXES = ScoredBoxes(
     np.empty((0, 4), np.float32), np.empty(0, np.float32), np.empty(0, np.int32)
 )
@@ -64,13 +69,16 @@ class Detector:
         self._iou: float | None = getattr(kind, "iou", None)
         if abs(kind.class_offset) >= 2**31:
             raise CardError(f"{card.path}: decode.class_offset: {kind.class_offset} is too large")
+        self._yolo = _yolo_layout(kind, size)
+        self._is_oriented = self._yolo is not None and self._yolo.oriented
+        self._is_agnostic: bool = getattr(kind, "agnostic", False)
         self._selector = BoxSelector(
-            kind.max_detections,
-            agnostic=getattr(kind, "agnostic", False),
+            # Oriented boxes are suppressed and limited after the selection.
+            MAX_DETECTIONS if self._is_oriented else kind.max_detections,
+            agnostic=self._is_agnostic,
             class_offset=kind.class_offset,
             ignore=kind.ignore,
         )
-        self._yolo = _yolo_layout(kind, size)
         self._keypoints = card.keypoints
 
     def check(self, shapes: Mapping[str, tuple[int | None, ...]]) -> None:
@@ -100,7 +108,13 @@ class Detector:
             iou = self._iou
         if self._yolo is not None:
             outputs = [self._predictions(roles, i, self._yolo) for i in range(len(mappings))]
-            return self._selector.decode_yolo(self._yolo, outputs, mappings, score, iou)
+            if not self._is_oriented or iou is None:
+                return self._selector.decode_yolo(self._yolo, outputs, mappings, score, iou)
+            selected = self._selector.decode_yolo(self._yolo, outputs, mappings, score, None)
+            return [
+                self._suppress_oriented(boxes, output, iou)
+                for boxes, output in zip(selected, outputs, strict=True)
+            ]
         candidates = (self._candidates(roles, i, score) for i in range(len(mappings)))
         return [
             self._selector.select(image_candidates, mapping, iou)
@@ -128,13 +142,33 @@ class Detector:
         if isinstance(kind, YoloNmsFree):
             names, table = self._table(kind, roles, image, score)
             rows, start = table[detected.rows], len(names)
-            boxes = rows[:, [i for i, name in enumerate(names) if name in _CORNERS + _TURNED[:4]]]
+            boxes = rows[:, [i for i, name in enumerate(names) if name in _CORNERS + _CENTRE]]
         else:
             assert self._yolo is not None
             rows = self._predictions(roles, image, self._yolo)[detected.rows]
             boxes, start = rows[:, :4], rows.shape[1] - self._yolo.extra
         points = rows[:, start:].reshape(len(rows), *shape)
         return decode_keypoints(points, boxes, kind.normalised, self._size, mapping)
+
+    def _suppress_oriented(
+        self, selected: ScoredBoxes, predictions: NDArray[Any], iou: float
+    ) -> ScoredBoxes:
+        """Drops the duplicates among *selected* by their oriented boxes in *predictions*, since the
+        upright bounds of separate objects overlap."""
+        assert self._yolo is not None
+        assert selected.rows is not None
+        boxes = predictions[selected.rows][:, [0, 1, 2, 3, -1]].astype(np.float32)
+        normalised = self._yolo.normalised
+        if normalised is None:
+            normalised = bool(boxes[:, :4].max(initial=0) <= MAX_NORMALISED)
+        if normalised:
+            boxes[:, :4] *= (*self._size, *self._size)
+
+        classes = None if self._is_agnostic else selected.classes
+        kept = suppress_oriented(boxes, classes, iou, self._kind.max_detections)
+        return ScoredBoxes(
+            selected.boxes[kept], selected.scores[kept], selected.classes[kept], selected.rows[kept]
+        )
 
     def _candidates(
         self, roles: Mapping[str, NDArray[Any]], image: int, score: float
@@ -160,8 +194,8 @@ class Detector:
                 boxes, scores, classes = self._by_stride(kind, roles, image, score)
         if not len(boxes):
             return _NO_BOXES
-        if normalised is None:  # in pixels they span the input, in [0, 1] they never reach 2
-            normalised = bool(np.nanmax(boxes[:, :4]) <= 2.0)
+        if normalised is None:
+            normalised = bool(np.nanmax(boxes[:, :4]) <= MAX_NORMALISED)
         if normalised:
             sides = self._size[::-1] if order == "yxyx" else self._size
             boxes = boxes * np.array([*sides, *sides, 1][: boxes.shape[1]], np.float32)
@@ -210,6 +244,9 @@ class Detector:
         if kind.background is not None:
             scores = scores.copy()
             scores[:, kind.background] = -np.inf
+        if kind.multi_label is True:
+            rows, columns = np.nonzero(scores >= score)
+            return boxes[rows], scores[rows, columns], columns
         rows, classes, best = best_class(scores, score)
         return boxes[rows], best, classes
 
@@ -254,9 +291,8 @@ class Detector:
     ) -> tuple[str, NDArray[Any], NDArray[Any], NDArray[Any]]:
         """Decodes boxes after built-in NMS, one per row, in the card's column order."""
         names, rows = self._table(kind, roles, image, score)
-        turned = "angle" in names
-        boxes = rows[:, [names.index(name) for name in (_TURNED if turned else _CORNERS)]]
-        order = "turned" if turned else "xyxy"
+        order = next(order for order, columns in _COLUMNS_OF_ORDER.items() if columns[-1] in names)
+        boxes = rows[:, [names.index(name) for name in _COLUMNS_OF_ORDER[order]]]
         return order, boxes, rows[:, names.index("score")], rows[:, names.index("class")]
 
     def _table(

@@ -152,7 +152,7 @@ def infer_roles(missing: Sequence[str], tensors: Mapping[str, Any]) -> dict[str,
 
 
 _HINTS = {
-    "boxes": ("box", "regress", "location"),
+    "boxes": ("box", "dets", "regress", "location"),
     "count": ("num", "count"),
     "classes": ("class", "label"),
     "scores": ("score", "conf", "prob", "logit", "class"),

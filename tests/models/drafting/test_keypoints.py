@@ -15,7 +15,7 @@ import pytest
 from edgesdk.errors import CardError, ModelInvalid
 from edgesdk.models import Codec, load_card
 from edgesdk.models.drafting.card_draft import draft_card, write_draft
-from edgesdk.models.metadata import facts_of, sidecar_metadata
+from edgesdk.models.metadata import facts_of, ultralytics_sidecar
 from edgesdk.models.preprocess import Geometry
 from tests.models.conftest import build_onnx
 from tests.models.drafting.test_exports import (
@@ -184,8 +184,8 @@ def test_an_openvino_folder_has_the_shape_beside_the_model(
     tmp_path: Path, text: str, keypoints: tuple[int, int] | None
 ) -> None:
     (tmp_path / "metadata.yaml").write_text(text)
-    assert facts_of(sidecar_metadata(tmp_path / "m.xml")).keypoints == keypoints
-    assert not sidecar_metadata(tmp_path / "other.onnx")
+    assert facts_of(ultralytics_sidecar(tmp_path / "m.xml")).keypoints == keypoints
+    assert not ultralytics_sidecar(tmp_path / "other.onnx")
 
 
 @pytest.mark.slow
