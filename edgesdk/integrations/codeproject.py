@@ -12,12 +12,10 @@ import logging
 import math
 import re
 import socket
-import struct
 import time
 from collections.abc import AsyncGenerator, Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
-import cv2
 import numpy as np
 from starlette.applications import Starlette
 from starlette.datastructures import UploadFile
@@ -28,11 +26,11 @@ from starlette.responses import JSONResponse
 from starlette.routing import Route
 
 from edgesdk import __version__
-from edgesdk.capture.jpeg import read_header
 from edgesdk.errors import EdgeError, ModelNotFound
 from edgesdk.inference.discovery import discover
 from edgesdk.integrations.detection import Answer
 from edgesdk.runtime.execution.request import ImageRegion
+from edgesdk.support.images.files import decode_image
 from edgesdk.support.web.guard import HostGuard
 
 if TYPE_CHECKING:
@@ -48,9 +46,7 @@ _MAX_PIXELS = 64 << 20
 _DEADLINE_S = 2.0
 _SCORE = 0.4
 _MAX_DETECTIONS = 20
-_PNG_SIZE = struct.Struct(">16xII")
-_BMP_SIZE = struct.Struct("<18xii")  # the height is negative if the rows run downwards
-_BMP_CORE_HEADER = 12
+_ACCEPTED_FORMATS = rb"\xff\xd8|\x89PNG|BM|RIFF"  # fewer decoders face the network
 # General-purpose models of CodeProject.AI and DeepStack, whose names Blue Iris and Viseron request
 # by default. Specialized ones, such as ipcam-animal, have classes that the default model lacks.
 _GENERAL = re.compile(r"(ipcam[-_])?(general|combined|dark)([-_]v\d+)?|yolo(v5|v8|11)[nsmlx]", re.I)
@@ -285,44 +281,9 @@ def _score(text: str) -> float:
 
 
 def _decode_image(data: bytes) -> np.ndarray[Any, np.dtype[np.uint8]]:
-    width, height = _size(data)
-    if abs(width * height) > _MAX_PIXELS:
-        raise EdgeError(f"the image is too large: {width} x {height} pixels")
-    try:
-        image = cv2.imdecode(np.frombuffer(data, np.uint8), cv2.IMREAD_COLOR)
-    except cv2.error:
-        image = None
-    if image is None:
-        raise EdgeError("the image cannot be decoded")
-    return np.asarray(image, np.uint8)
-
-
-def _size(data: bytes) -> tuple[int, int]:
-    """Returns width and height from the header, because a small file can decode to gigabytes."""
-    if data[:2] == b"\xff\xd8":
-        header = read_header(memoryview(data))
-        return header.width, header.height
-    if data.startswith(b"\x89PNG\r\n\x1a\n") and len(data) >= _PNG_SIZE.size:
-        return _PNG_SIZE.unpack_from(data)
-    if data[:2] == b"BM" and len(data) >= _BMP_SIZE.size:
-        old = data[14] == _BMP_CORE_HEADER
-        return struct.unpack_from("<18xHH", data) if old else _BMP_SIZE.unpack_from(data)
-    if data[:4] == b"RIFF" and data[8:12] == b"WEBP" and (size := _webp_size(data)):
-        return size
-    raise EdgeError("the image cannot be decoded: expected JPEG, PNG, BMP or WebP")
-
-
-def _webp_size(data: bytes) -> tuple[int, int] | None:
-    """Reads the size from the first chunk: lossy, lossless or extended (RFC 9649)."""
-
-    def number(start: int, end: int) -> int:
-        return int.from_bytes(data[start:end], "little")
-
-    return {
-        b"VP8 ": (number(26, 28) & 0x3FFF, number(28, 30) & 0x3FFF),
-        b"VP8L": ((number(21, 25) & 0x3FFF) + 1, (number(21, 25) >> 14 & 0x3FFF) + 1),
-        b"VP8X": (number(24, 27) + 1, number(27, 30) + 1),
-    }.get(data[12:16])
+    if not re.match(_ACCEPTED_FORMATS, data):
+        raise EdgeError("the image cannot be decoded: expected JPEG, PNG, BMP or WebP")
+    return decode_image(data, _MAX_PIXELS)
 
 
 def _boxes(answer: Answer, start_ns: int) -> JSONResponse:

@@ -16,11 +16,11 @@ from edgesdk.capture.frames import FrameConverter, default_colour_space, frame_c
 from edgesdk.core.ring import ColourRange, ColourSpace
 from edgesdk.errors import HistoryError
 from edgesdk.history.video.overlay import Overlay, OverlayBox, boxes_at
+from edgesdk.support.images.captions import draw_caption
 
 CLOCK = Fraction(1, 90_000)
 """The time base of clips."""
 
-_FONT = cv2.FONT_HERSHEY_SIMPLEX
 # For the scaler (SWS_CS_*), and for a stream's tags (AVColorSpace, AVColorRange).
 _MATRICES = {ColourSpace.BT709: (1, 1), ColourSpace.BT601: (5, 6)}
 _LIMITED_RANGE = 1
@@ -148,11 +148,4 @@ def _draw(pixels: Any, box: OverlayBox) -> None:
     scale = max(1.0, height / 540)
     cv2.rectangle(pixels, (x1, y1), (x2, y2), colour, round(2 * scale))
     caption = f"{box.label} {box.score:.2f}" if box.track is None else f"{box.label} #{box.track}"
-    caption = caption.encode("ascii", "replace").decode()  # the font is ASCII only
-    (length, tall), below = cv2.getTextSize(caption, _FONT, 0.45 * scale, round(scale))
-    top = max(0, y1 - tall - below - 4)
-    cv2.rectangle(pixels, (x1, top), (x1 + length + 6, top + tall + below + 4), colour, cv2.FILLED)
-    place = x1 + 3, top + tall + 2
-    cv2.putText(
-        pixels, caption, place, _FONT, 0.45 * scale, (20, 20, 20), round(scale), cv2.LINE_AA
-    )
+    draw_caption(pixels, caption, x1, y1, colour, scale)

@@ -9,16 +9,16 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple
 
-import cv2
 import msgspec
 import numpy as np
 import yaml
 from numpy.typing import NDArray
 
-from edgesdk.errors import CardError, UsageError
+from edgesdk.errors import CaptureError, CardError, UsageError
 from edgesdk.models.labels import parse_labels
+from edgesdk.support.images.files import READABLE_SUFFIXES, read_image
 
-_IMAGE_SUFFIXES = (".jpg", ".jpeg", ".png", ".bmp", ".webp", ".tif", ".tiff")
+_MAX_PIXELS = 1 << 28  # aerial datasets have larger images than any camera
 _NAME_FILES = ("classes.txt", "obj.names", "classes.names")
 _MAX_JSON_BYTES = 1 << 30
 _MAX_TEXT_BYTES = 16 << 20
@@ -46,17 +46,14 @@ class DatasetImage:
 
     def read(self) -> NDArray[np.uint8]:
         """Returns BGR ``[height, width, 3]``. Raises UsageError if the file is not that image."""
-        try:
-            data = np.fromfile(self.path, np.uint8)
-        except OSError as error:
-            raise UsageError(f"{self.path} cannot be read: {error.strerror}") from None
         # Some tools label the stored pixels of a photo and ignore its EXIF orientation.
-        for flags in (cv2.IMREAD_COLOR, cv2.IMREAD_COLOR | cv2.IMREAD_IGNORE_ORIENTATION):
-            image = cv2.imdecode(data, flags) if data.size else None
-            if image is None:
-                raise UsageError(f"{self.path} cannot be decoded as an image; replace or remove it")
+        for upright in (True, False):
+            try:
+                image = read_image(self.path, _MAX_PIXELS, upright=upright)
+            except CaptureError as error:
+                raise UsageError(f"{error}; replace or remove it") from None
             if self.size in (None, (image.shape[1], image.shape[0])):
-                return np.asarray(image, np.uint8)
+                return image
         raise UsageError(f"{self.path} does not have the size {self.size} that its labels state")
 
 
@@ -261,7 +258,7 @@ def _images_in(place: Path) -> list[Path]:
     """Lists the images below a folder, or those that a text file names."""
     if not place.is_dir():
         return [place.parent / line.strip() for line in _text(place).splitlines() if line.strip()]
-    images = (p for p in place.rglob("*") if p.suffix.lower() in _IMAGE_SUFFIXES and p.is_file())
+    images = (p for p in place.rglob("*") if p.suffix.lower() in READABLE_SUFFIXES and p.is_file())
     return sorted(path for path in images if not path.name.startswith("."))
 
 

@@ -18,10 +18,11 @@ from numpy.typing import NDArray
 
 from edgesdk.capture.readers.pipe import HEADER
 from edgesdk.errors import CaptureError, UsageError
+from edgesdk.support.images.files import read_image
 
 log = logging.getLogger(__name__)
 
-_MAX_PIXELS = 64_000_000  # as for any source
+MAX_PIXELS = 64_000_000  # as for any source
 _PIPE_BYTES = 1 << 20
 _POLL_MS = 100
 _STOP_S = 1.0
@@ -84,10 +85,10 @@ class ImageFeeder:
 
     def _load(self, image: Any, index: int) -> NDArray[np.uint8] | None:
         if not isinstance(image, str | os.PathLike):
-            return _as_bgr(image, index)
+            return as_bgr(image, f"frame {index}")
         path = Path(image)
         try:
-            frame = _decode(path)
+            frame = read_image(path, MAX_PIXELS)
         except CaptureError as error:
             log.warning("%s; it is skipped", error)
             self.unreadable.append(path)
@@ -102,30 +103,13 @@ class ImageFeeder:
                 remaining = remaining[os.write(self._pipe, remaining) :]
 
 
-def _decode(path: Path) -> NDArray[np.uint8]:
-    """Returns the image as BGR, upright. Raises CaptureError."""
-    import cv2
-
-    try:
-        frame = cv2.imdecode(np.fromfile(path, np.uint8), cv2.IMREAD_COLOR)
-    except OSError as error:
-        raise CaptureError(f"{path}: {error.strerror}") from None
-    except cv2.error:
-        frame = None
-    if frame is None:
-        raise CaptureError(f"{path}: not an image, or damaged")
-    if frame.size > 3 * _MAX_PIXELS:
-        raise CaptureError(f"{path}: over the limit of {_MAX_PIXELS} pixels")
-    return np.ascontiguousarray(frame, np.uint8)
-
-
-def _as_bgr(image: Any, index: int) -> NDArray[np.uint8]:
-    """Returns a grey, BGR or BGRA array as contiguous BGR. Raises UsageError."""
+def as_bgr(image: Any, name: str) -> NDArray[np.uint8]:
+    """Returns a grey, BGR or BGRA array as contiguous BGR. Raises UsageError with its *name*."""
     expected = "expected a uint8 array: BGR [height, width, 3], or grey [height, width]"
     if not isinstance(image, np.ndarray):
-        raise UsageError(f"frame {index} is a {type(image).__name__}; {expected}")
+        raise UsageError(f"{name} is a {type(image).__name__}; {expected}")
     has_channels = image.ndim == 2 or (image.ndim == 3 and image.shape[2] in (1, 3, 4))
     if image.dtype != np.uint8 or not has_channels or not image.size:
-        raise UsageError(f"frame {index} is {image.dtype} {list(image.shape)}; {expected}")
+        raise UsageError(f"{name} is {image.dtype} {list(image.shape)}; {expected}")
     channels = np.atleast_3d(image)[..., :3]
     return np.ascontiguousarray(np.broadcast_to(channels, (*image.shape[:2], 3)))

@@ -17,22 +17,13 @@ from numpy.typing import NDArray
 from edgesdk.capture.source import Kind, parse_source
 from edgesdk.errors import CaptureError, UsageError
 from edgesdk.runtime.models.manager import Progress
+from edgesdk.support.images.files import READABLE_SUFFIXES, UNSUPPORTED_SUFFIXES
 
 AnyPath: TypeAlias = "str | os.PathLike[str]"
 LoopSource: TypeAlias = "AnyPath | int | NDArray[Any] | Iterable[NDArray[Any] | AnyPath]"
 
-_IMAGE_SUFFIXES = {
-    ".avif",
-    ".bmp",
-    ".jpeg",
-    ".jpg",
-    ".pgm",
-    ".png",
-    ".ppm",
-    ".tif",
-    ".tiff",
-    ".webp",
-}
+_IMAGE_SUFFIXES = READABLE_SUFFIXES | UNSUPPORTED_SUFFIXES
+_ANIMATION_SUFFIXES = {".gif", ".apng"}  # a video alone, and one frame in a folder
 _VIDEO_SUFFIXES = {".avi", ".m4v", ".mkv", ".mov", ".mp4", ".webm"}
 
 
@@ -59,7 +50,7 @@ def _resolve_text(text: str) -> str | list[Path]:
     if os.path.isdir(text):
         return _images_among(text, [p for p in Path(text).iterdir() if not p.name.startswith(".")])
     if os.path.isfile(text):
-        if Path(text).suffix.lower() in _IMAGE_SUFFIXES:
+        if Path(text).suffix.lower() in _IMAGE_SUFFIXES - _ANIMATION_SUFFIXES:
             return [Path(text)]
         return f"file:{quote(os.fsencode(os.path.abspath(text)))}?pace=fast"
     source = parse_source(text)

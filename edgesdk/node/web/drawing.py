@@ -11,6 +11,7 @@ import cv2
 import numpy as np
 from numpy.typing import NDArray
 
+from edgesdk.support.images.captions import draw_caption
 from edgesdk.support.snapshot import PreviewFrame, PreviewShape
 from edgesdk.values import Detections
 
@@ -187,16 +188,7 @@ def _to_pixels(canvas: Canvas, coordinates: NDArray[np.float32], scale: float) -
 
 
 def _draw_label(canvas: Canvas, caption: str, x: int, y: int, colour: Colour) -> None:
-    caption = caption.encode("ascii", "replace").decode()  # the font is ASCII only
-    size, weight = 0.45 * _zoom(canvas), int(_zoom(canvas))
-    (width, height), below = cv2.getTextSize(caption, _FONT, size, weight)
-    x = max(0, min(x, canvas.shape[1] - width - 6))
-    top = y - height - below - 4
-    if top < 0:
-        top = max(0, y)
-    cv2.rectangle(canvas, (x, top), (x + width + 6, top + height + below + 4), colour, cv2.FILLED)
-    place = (x + 3, top + height + 2)
-    cv2.putText(canvas, caption, place, _FONT, size, _DARK, weight, cv2.LINE_AA)
+    draw_caption(canvas, caption, x, y, colour, _zoom(canvas))
 
 
 @lru_cache(maxsize=1024)

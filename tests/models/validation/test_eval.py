@@ -124,7 +124,7 @@ def test_the_report_and_the_plot(tmp_path: Path, cards: Cards, in_process: Run) 
         ("a.txt", "0 20 10 20 10", "a.txt:1"),
         ("a.txt", "0 0.5 nan 0.1 0.1", "a.txt:1"),
         ("a.txt", "7 0.5 0.5 0.1 0.1", "class 7"),
-        ("a.png", "", "a.png cannot be decoded"),
+        ("a.png", "", "a.png: not an image"),
         ("classes.txt", "cat\ndog", "none of the dataset's classes"),
         ("data.yaml", "names: [", "not valid YAML"),
         ("data.yaml", "- 1", "expected class names"),

@@ -1,0 +1,79 @@
+"""Reads the header of a JPEG."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from edgesdk.errors import CaptureError
+
+# Markers without a length: TEM, RST0-7, SOI.
+BARE_MARKERS = {0x01, *range(0xD0, 0xD9)}
+# Start of frame: baseline to lossless, without DHT (C4), JPG (C8) and DAC (CC).
+_START_OF_FRAME = {*range(0xC0, 0xD0)} - {0xC4, 0xC8, 0xCC}
+_SEGMENTS_MAX = 256
+
+
+class DamagedJpeg(CaptureError):
+    """Reports data that are not a JPEG, or one whose size cannot be read."""
+
+
+@dataclass(frozen=True, slots=True)
+class JpegHeader:
+    width: int
+    height: int
+    qp: int
+    """Mean of the luminance quantisation table, 1 (best) to 255; -1 if there is none."""
+    end: int = 0
+    """The offset after the start-of-frame segment, and so after any embedded thumbnail."""
+
+
+def read_header(data: bytes | memoryview) -> JpegHeader:
+    """Parses the segments up to the start-of-frame marker, and nothing after it.
+
+    Raises:
+        DamagedJpeg: not a JPEG, or damaged before its size is known.
+    """
+    if len(data) < 4 or data[0] != 0xFF or data[1] != 0xD8:
+        raise DamagedJpeg(f"not a JPEG: begins with {bytes(data[:4]).hex() or 'nothing'}")
+    offset, qp = 2, -1
+    for _ in range(_SEGMENTS_MAX):
+        while offset < len(data) and data[offset] != 0xFF:
+            offset += 1
+        while offset < len(data) and data[offset] == 0xFF:
+            offset += 1
+        if offset + 3 > len(data):
+            break
+        marker = data[offset]
+        offset += 1
+        if marker in BARE_MARKERS:
+            continue
+        if marker in (0xD9, 0xDA):
+            break
+        length = int.from_bytes(data[offset : offset + 2], "big")
+        body = data[offset + 2 : offset + length]
+        if length < 2 or len(body) < length - 2:
+            break
+        if marker == 0xDB and qp < 0:
+            qp = _luminance(body)
+        if marker in _START_OF_FRAME:
+            if len(body) < 6:
+                break
+            height, width = int.from_bytes(body[1:3], "big"), int.from_bytes(body[3:5], "big")
+            if width == 0 or height == 0:
+                break
+            return JpegHeader(width, height, qp, offset + length)
+        offset += length
+    raise DamagedJpeg("the JPEG header has no size: the image is damaged or truncated")
+
+
+def _luminance(body: bytes | memoryview) -> int:
+    """Returns the mean of table 0 of a DQT segment, if it begins with it."""
+    if not body:
+        return -1
+    wide, number = body[0] >> 4, body[0] & 15
+    table = bytes(body[1 : 1 + 64 * (wide + 1)])
+    if number != 0 or wide > 1 or len(table) < 64 * (wide + 1):
+        return -1
+    size = wide + 1
+    values = [int.from_bytes(table[i : i + size], "big") for i in range(0, len(table), size)]
+    return min(255, round(sum(values) / 64))
