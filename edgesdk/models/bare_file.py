@@ -29,11 +29,14 @@ def open_model_file(file: ModelFile) -> tuple[Session, list[str]]:
         if f.read(8) == b"version ":
             raise ModelInvalid(f"{file.path} is a Git LFS pointer; run: git lfs pull")
     capable: list[Backend] = []
-    unavailable, unfit = [], []
+    unavailable, broken, unfit = [], [], []
     for entry in discover():
         probe = entry.probe()
         if entry.backend is None or not probe.available:
             unavailable.append(f"{entry.name} ({probe.detail})")
+            is_installed = probe.reason != "package"
+            if is_installed and file.path.suffix.lower() in getattr(entry.backend, "suffixes", ()):
+                broken.append(f"{entry.name}: {probe.detail}")
         elif getattr(entry.backend, "runs_variants_of", ()):
             continue  # it runs what another backend reads
         elif support := entry.backend.supports(file, device := first_device(entry.backend)):
@@ -54,9 +57,8 @@ def open_model_file(file: ModelFile) -> tuple[Session, list[str]]:
         else:
             text += " (.onnx, .xml, .tflite, .pb); most frameworks can export ONNX"
         if file.path.suffix.lower() in (".onnx", ".tflite", ".xml", ".pb"):
-            raise BackendUnavailable(
-                f"no installed backend reads {name}; see: edgesdk doctor", reason="package"
-            )
+            problems = [f"no installed backend reads {name}", *broken, "see: edgesdk doctor"]
+            raise BackendUnavailable("; ".join(problems), reason="package")
         raise ModelInvalid(text)
     errors: list[EdgeError] = []
     for backend in capable:

@@ -37,7 +37,7 @@ from edgesdk.models.card_schema import (
 )
 from edgesdk.models.features import FeatureEncoder
 from edgesdk.models.input_range import UNIT, convention_of, input_range
-from edgesdk.models.metadata import facts_of, labels_of, ultralytics_sidecar
+from edgesdk.models.metadata import RT_DETR_HEAD, facts_of, labels_of, ultralytics_sidecar
 from edgesdk.models.postprocess.classification import classify, embed
 from edgesdk.models.postprocess.detection import Detector
 from edgesdk.models.postprocess.outputs import Binding, bind_outputs, real_values
@@ -77,6 +77,7 @@ class Codec:
         inputs = card.inputs_of(variant)
         if spec is not None:
             _check_keypoints(card, variant, spec)
+            _check_columns(card, spec.metadata)
             if spec.decoded:
                 card, variant = _as_decoded(card, variant)
             inputs = tuple(_as_taken(card, variant, declared, spec.inputs) for declared in inputs)
@@ -384,6 +385,16 @@ def _check_normalisation(card: ModelCard, image: InputTensor, metadata: Mapping[
             "wrong "
             f"values and loses accuracy; it probably needs {real_range.normalisation} under "
             "[[inputs]]"
+        )
+
+
+def _check_columns(card: ModelCard, metadata: Mapping[str, str]) -> None:
+    """Warns if a card takes the centres of an RT-DETR for corners, as earlier drafts did."""
+    has_corners = isinstance(card.decode, YoloNmsFree) and card.decode.columns is None
+    if has_corners and metadata.get("head") == RT_DETR_HEAD:
+        _warn_once(
+            f"{card.path}: the model is an RT-DETR, whose boxes this card decodes wrongly; delete "
+            "the card, and run edgesdk models add again"
         )
 
 

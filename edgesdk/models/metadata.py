@@ -24,6 +24,7 @@ from edgesdk.models.labels import parse_labels
 
 MASK_COEFFICIENTS = 32  # per box of a YOLO that segments
 COCO_KEYPOINTS = (17, 3)
+RT_DETR_HEAD = "RTDETRDecoder"  # Ultralytics' value of "head"
 RFDETR_SUFFIX = ".rfdetr.json"  # follows the whole name of the model's file
 
 _ULTRALYTICS_SIDECAR = "metadata.yaml"

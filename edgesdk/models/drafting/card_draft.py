@@ -193,7 +193,8 @@ class _Drafting:
     def _format_of(self, arrays: Tensors, *, tried: bool) -> OutputFormat:
         """Returns the format that the exporter states, or else the one that *arrays* suggest."""
         for reader in _EXPORTER_READERS:
-            if stated := reader.read_format(self._metadata, arrays):
+            stated: OutputFormat | None = reader.read_format(self._metadata, arrays)
+            if stated is not None:
                 return stated
         return OutputFormatDetector(
             arrays,

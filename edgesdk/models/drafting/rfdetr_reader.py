@@ -24,6 +24,7 @@ class _Statement(msgspec.Struct):
     """*outputs* has the name or the position of each output, by role. The pixels are multiplied by
     *pixel_scale* before *means* and *stds* apply."""
 
+    input_shape: tuple[int, int, int, int]  # always batch, channels, height, width
     outputs: dict[str, str | Annotated[int, msgspec.Meta(ge=0)]]
     means: list[float]
     stds: list[float]
@@ -52,6 +53,7 @@ def read_metadata(file: ModelFile, embedded: Mapping[str, str]) -> dict[str, str
         return metadata
     return metadata | {
         "names": repr(statement.labels),
+        "imgsz": str(statement.input_shape[2:]),
         "mean_values": " ".join(str(mean / statement.pixel_scale) for mean in statement.means),
         "scale_values": " ".join(str(std / statement.pixel_scale) for std in statement.stds),
         "reverse_input_channels": str(statement.channel_order == "RGB"),

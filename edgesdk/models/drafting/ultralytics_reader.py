@@ -10,7 +10,7 @@ from numpy.typing import NDArray
 
 from edgesdk.inference import ModelFile
 from edgesdk.models.drafting.output_format import CENTRE_COLUMNS, RT_DETR_PIXELS, OutputFormat
-from edgesdk.models.metadata import facts_of, labels_of, ultralytics_sidecar
+from edgesdk.models.metadata import RT_DETR_HEAD, facts_of, labels_of, ultralytics_sidecar
 
 _BOX_TASKS = ("detect", "segment", "pose", "obb")
 _ROW_WIDTH = 6  # box, score and class
@@ -63,7 +63,7 @@ def has_ambiguous_labels(metadata: Mapping[str, str]) -> bool:
 
 def _is_rt_detr(metadata: Mapping[str, str]) -> bool:
     if "head" in metadata:
-        return metadata["head"] == "RTDETRDecoder"
+        return metadata["head"] == RT_DETR_HEAD
     # Exports without that key name the architecture: "Ultralytics rtdetr-l model trained on ...".
     return bool(re.match(r"Ultralytics \S*rt-?detr", metadata.get("description", ""), re.I))
 
