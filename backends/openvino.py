@@ -5,6 +5,7 @@ A model is compiled once per batch size, and the compiled model can be cached.
 
 from __future__ import annotations
 
+import ctypes
 import io
 import json
 import os
@@ -13,6 +14,7 @@ import re
 import sys
 import threading
 import time
+import weakref
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import replace
@@ -60,6 +62,7 @@ from edgesdk.inference.model_file import (
     real_path,
 )
 from edgesdk.inference.session import CheckedSession
+from edgesdk.support.child import OwnerProcess
 
 if TYPE_CHECKING:
     import openvino as ov  # type: ignore[import-untyped]
@@ -81,12 +84,29 @@ _DTYPES |= {
 }
 _TELEMETRY = "openvino_telemetry"
 _lock = threading.Lock()
+_with_threads: weakref.WeakSet[object] = weakref.WeakSet()
 
 
 @cache
 def backend() -> OpenVino:
     """Returns the one backend of this process; the runtime is imported when it is first used."""
     return OpenVino()
+
+
+@cache
+def _start_core() -> tuple[ov.Core, OwnerProcess]:
+    core = runtime().Core()
+    # Mapped weights would change under a running model when their file is exported again.
+    core.set_property({"ENABLE_MMAP": False})
+    _with_threads.add(core)
+    os.register_at_fork(after_in_child=_keep_until_exit)
+    return core, OwnerProcess("OpenVINO")
+
+
+def _keep_until_exit() -> None:
+    """Keeps a forked child from destroying the objects that it has inherited. Their destructors
+    wait for threads that only the parent has, so the child would hang or crash when it exits."""
+    ctypes.pythonapi.Py_IncRef(ctypes.py_object(list(_with_threads)))
 
 
 class OpenVino(CompilerBackend["Compiled"]):
@@ -105,11 +125,11 @@ class OpenVino(CompilerBackend["Compiled"]):
     )
 
     @staticmethod
-    @cache
     def core() -> ov.Core:
-        core = runtime().Core()
-        # Mapped weights would change under a running model when their file is exported again.
-        core.set_property({"ENABLE_MMAP": False})
+        """Raises UsageError in a process that was forked after the first call, where OpenVINO would
+        wait for ever for its threads."""
+        core, owner = _start_core()
+        owner.require()
         return core
 
     def version(self) -> str:
@@ -373,9 +393,11 @@ class Compiled:
         self.outputs = tuple(_spec(port, card.outputs) for port in model.outputs)
         check_outputs(card, [s.name for s in self.outputs])
         self.idle: list[InferRequest] = []
+        _with_threads.add(self)
 
     def take(self) -> InferRequest:
         """Returns an unused request; append it to ``idle`` afterwards. Any thread."""
+        OpenVino.core()  # raises in a forked child
         try:
             return self.idle.pop()
         except IndexError:

@@ -50,6 +50,7 @@ if TYPE_CHECKING:
         operator,
     )
     from edgesdk.node import RunningNode, check_node, start_node
+    from edgesdk.node.loop.analyser import Analyser
     from edgesdk.node.loop.result import RunResult
     from edgesdk.node.loop.run import Run, run
     from edgesdk.runtime.loader import load_application
@@ -66,6 +67,7 @@ if TYPE_CHECKING:
     Plan = ExecutionPlan
 
 __all__ = [
+    "Analyser",
     "Application",
     "Camera",
     "Classification",
@@ -105,6 +107,7 @@ __all__ = [
 
 _HOMES = {
     "edgesdk.node": ("RunningNode", "check_node", "start_node"),
+    "edgesdk.node.loop.analyser": ("Analyser",),
     "edgesdk.node.loop.result": ("RunResult",),
     "edgesdk.node.loop.run": ("Run", "run"),
     "edgesdk.runtime.loader": ("load_application",),

@@ -63,6 +63,11 @@ class EdgeError(Exception):
 
     exit_code = 1
 
+    def __reduce__(self) -> tuple[object, ...]:
+        # The default calls the constructor with the message alone, which several subclasses refuse.
+        # A multiprocessing.Pool waits for ever if it cannot unpickle its worker's exception.
+        return Exception.__new__, (type(self), *self.args), vars(self)
+
 
 class UsageError(EdgeError):
     """Reports a call, a command line or a value that is invalid on any machine."""

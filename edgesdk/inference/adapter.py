@@ -28,6 +28,7 @@ from edgesdk.errors import (
     InferFailed,
     ModelUnsupported,
     OutOfMemory,
+    UsageError,
 )
 from edgesdk.inference.backend import (
     Artifact,
@@ -73,6 +74,8 @@ class PackageBackend(BaseBackend):
             version = self.version()
         except BackendUnavailable as error:
             return Probe(False, "", error.reason, error.detail, step)
+        except UsageError as error:  # its message has the remedy
+            return Probe(False, "", "library", str(error))
         except Exception as error:
             step = f"reinstall it: pip install --force-reinstall {self.package}"
             return Probe(False, "", "library", f"self-test: {self.brief(error)}", step)

@@ -103,7 +103,8 @@ def start_node(
 class RunningNode:
     """A node that :func:`start_node` has started. Thread-safe.
 
-    Use it as a context manager, or call :meth:`close`.
+    Use it as a context manager, or call :meth:`close`. In a process that has inherited it by
+    ``fork``, :meth:`close` does nothing, and the methods that would wait raise UsageError.
 
     Attributes:
         agent: The layer that merges the configuration with the cluster's assignments.
@@ -165,6 +166,7 @@ class RunningNode:
         stopped. The iterator ends after the last record, once all cameras have ended or the node is
         closed. It raises EdgeError if the node itself fails.
         """
+        self.node.owner.require()
         if self._buffer is None:
             raise UsageError("this node was started with buffer_results=False")
         return self._buffer.read(lambda: self.wait(0), _RECHECK_S)
@@ -174,6 +176,7 @@ class RunningNode:
 
         A node without cameras runs until it is closed. Raises EdgeError if the node itself fails.
         """
+        self.node.owner.require()
         if timeout is None and self._buffer is not None:
             self._buffer.release_thread()  # or this thread and the files would wait for each other
         until = time.monotonic() + (float("inf") if timeout is None else timeout)
@@ -189,6 +192,7 @@ class RunningNode:
 
         Unchanged streams keep running. Raises EdgeError, and the node is then unchanged.
         """
+        self.node.owner.require()
         with self._services.source.reloading(config):
             if self._stopping.is_set():
                 raise UsageError("the node is closed; start a new one with start_node")
@@ -203,6 +207,8 @@ class RunningNode:
 
         Handing shared cameras over to other nodes comes first, and takes up to 8 s more.
         """
+        if not self.node.owner.is_current:
+            return
         self._stopping.set()
         try:
             self._services.close()

@@ -68,6 +68,7 @@ from edgesdk.runtime.privacy import CameraPrivacy
 from edgesdk.runtime.reload import PreparedPlan, Reloader
 from edgesdk.runtime.service import NodeHost
 from edgesdk.runtime.shm_cleanup import remove_stale
+from edgesdk.support.child import OwnerProcess
 from edgesdk.support.records import RunSummary, SinkStats
 from edgesdk.support.snapshot import (
     ApplicationHealth,
@@ -141,7 +142,9 @@ class Node(DeprecatedNodeMembers):
         self._standing = standing
         self.host = host or NodeHost()
         self._workers, self._health = ApplicationWorkers(), HealthMonitor()
-        weakref.finalize(self, self._workers.close)  # if it is never started
+        self.owner = OwnerProcess("this node")
+        # For a node that is never started.
+        weakref.finalize(self, self.owner.call_if_current, self._workers.close)
         try:
             self.spec = self._resolve(config or Config())
         except BaseException:
@@ -345,6 +348,7 @@ class Node(DeprecatedNodeMembers):
         It raises the same errors as the constructor and :meth:`start`, and Cancelled if the node
         was stopped. After an error, the node is unchanged.
         """
+        self.owner.require()
         if not self._standing:
             raise UsageError(
                 "this node cannot be reconfigured; create it with Node(..., standing=True)"
@@ -378,6 +382,7 @@ class Node(DeprecatedNodeMembers):
         Returns False if *timeout* seconds pass first. Raises EdgeError if the node itself has
         failed.
         """
+        self.owner.require()
         ended = self._finished.wait(timeout)
         self.check()
         return ended
@@ -393,6 +398,8 @@ class Node(DeprecatedNodeMembers):
 
         Operators with ``close()`` get up to 10 s more; see :attr:`close_errors`.
         """
+        if not self.owner.is_current:
+            return
         with self._lock:
             if self._stopped_ns:
                 return

@@ -96,6 +96,8 @@ class PipelineManager:
             :meth:`prepare` is told to open them, and are analysed only under their lease.
         shared: The nodes of each such camera that this node would analyse or record.
         standby: Those of them that are closed.
+        opens_cameras: Cleared before the start by a caller that supplies the frames itself.
+        unopened: The pipelines for those frames, by camera.
     """
 
     def __init__(
@@ -114,6 +116,8 @@ class PipelineManager:
         self.result_streams: Mapping[tuple[str, str], ResultStream] = {}
         self.clocks: Mapping[tuple[str, str], StageClock] = {}
         self.shares_cameras = False
+        self.opens_cameras = True
+        self.unopened: dict[str, CameraPipeline] = {}
         self.shared: Mapping[str, tuple[str, ...]] = {}
         self.standby: frozenset[str] = frozenset()
         self._leases: dict[str, CameraLease] = {}
@@ -243,7 +247,10 @@ class PipelineManager:
         for camera in (*diff.end, *to_restart):
             self._supervisor.remove(camera, timeout=0)
         for camera in diff.begin:
-            feeds[camera] = self._begin(diff, camera, awaiting.get(camera, 0))
+            if self.opens_cameras:
+                feeds[camera] = self._begin(diff, camera, awaiting.get(camera, 0))
+            else:
+                self.unopened[camera] = diff.pipelines[camera]
         for camera in copied - (self._copied - to_restart):
             self._copied_as[camera] = self._capture(diff.spec, camera, copy=True) + 1
         for camera, feed in feeds.items():

@@ -12,11 +12,11 @@ import struct
 import subprocess
 import sys
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Literal
 
-from edgesdk.errors import EdgeError
+from edgesdk.errors import EdgeError, UsageError
 from edgesdk.support.files import memory_file
 
 MAX_REPLY_BYTES = 1 << 30
@@ -37,6 +37,36 @@ def python_command(code: str, *arguments: str, unbuffered: bool = False) -> list
     """
     program = f"import sys; sys.path = [p for p in sys.path if p]; {code}"
     return [sys.executable, *(["-u"] if unbuffered else []), "-c", program, *arguments]
+
+
+class OwnerProcess:
+    """Remembers the process that created an object with threads, which *name* describes.
+
+    A forked child inherits the object without its threads. Using it there would wait for ever, and
+    closing it would stop the workers and remove the files that the parent still uses.
+    """
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+        self._pid = os.getpid()
+
+    @property
+    def is_current(self) -> bool:
+        return os.getpid() == self._pid
+
+    def require(self) -> None:
+        """Raises UsageError in a forked child."""
+        if not self.is_current:
+            raise UsageError(
+                f"{self._name} was started before this process was forked, and cannot be used "
+                "here. Start it only in the workers, or create them with the start method "
+                '"spawn": multiprocessing.get_context("spawn")'
+            )
+
+    def call_if_current(self, function: Callable[[], object]) -> None:
+        """Calls *function*, except in a forked child."""
+        if self.is_current:
+            function()
 
 
 class ChildFailure(Exception):

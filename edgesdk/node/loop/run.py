@@ -3,34 +3,37 @@
 from __future__ import annotations
 
 import atexit
-import copy
+import inspect
 import logging
 import os
-import tempfile
 import threading
 import time
+import weakref
 from collections.abc import Generator, Iterable, Iterator, Sized
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from edgesdk.capture.source import parse_source
 from edgesdk.capture.status import NEXT_TRY, CameraState, CameraStatus
-from edgesdk.config import Config, NodeConfig
 from edgesdk.errors import CaptureError, EdgeError, UsageError
 from edgesdk.graph import Application
 from edgesdk.graph import parameters as check
+from edgesdk.node.loop.camera_videos import CameraVideos
 from edgesdk.node.loop.images import ImageFeeder
+from edgesdk.node.loop.private_node import CAMERA, private_config, private_folder, sole_application
 from edgesdk.node.loop.progress import ProgressLines
 from edgesdk.node.loop.result import RunResult
 from edgesdk.node.loop.sources import LoopSource, download_if_finite, resolve_source
 from edgesdk.node.loop.tap import FrameTap
 from edgesdk.node.loop.video import AnnotatedVideo, check_video_path
 from edgesdk.node.running import RunningNode, start_node
-from edgesdk.runtime.loader import load_application
 from edgesdk.runtime.models.manager import Progress, no_progress
+from edgesdk.support.child import OwnerProcess
 
 if TYPE_CHECKING:
+    from edgesdk.runtime import Node
     from edgesdk.support.records import RunSummary
 
 log = logging.getLogger(__name__)
@@ -39,6 +42,8 @@ _POLL_S = 0.02
 _DEFAULT_FPS = 25.0
 # A camera that has given no frame by then probably has a wrong address.
 _CONNECT_S = 10.0
+
+_Pass = Generator[RunResult, None, None]
 
 
 def run(
@@ -74,14 +79,7 @@ def run(
         >>> for result in edge.run(people, "clip.mp4", video="annotated.mp4"):
         ...     boxes = result["tracks"].boxes
     """
-    application = load_application(app) if isinstance(app, str) else app
-    if not isinstance(application, Application):
-        raise UsageError(
-            f"run: {app!r:.60} is not an application; write @edge.app above the function, and pass "
-            "it before the source"
-        )
-    application = copy.copy(application)
-    application.cameras = None
+    application = sole_application(app, "run")
     frames = resolve_source(source)
     if fps is not None and isinstance(frames, str):
         raise UsageError("run: fps is for images and arrays; for a video, use sample(fps=...)")
@@ -106,22 +104,50 @@ def _has_never_connected(status: CameraStatus) -> bool:
 class Run:
     """The iterable that :func:`run` returns. Each ``for`` loop over it starts from the beginning.
 
-    ``next()`` works too; :meth:`close` or a ``with`` block then stops it.
+    ``next()``, and a loop inside another, continue the pass that is under way. A pass that
+    ``next()`` has started is stopped by :meth:`close` or a ``with`` block.
     """
 
     def __init__(self, loop: _Loop) -> None:
-        # The generator refers to the loop but not to this object. Without a reference cycle, it is
-        # closed as soon as the caller drops it.
+        # A pass refers to the loop but not to this object. Without a reference cycle, it is closed
+        # as soon as the caller drops it.
         self._loop = loop
-        self._begun: Generator[RunResult, None, None] | None = None
+        self._held_for_next: _Pass | None = None
+        self._latest: weakref.ref[_Pass] | None = None
 
     def __iter__(self) -> Iterator[RunResult]:
-        results, self._begun = self._begun or self._loop.results(), None
+        results = self._held_for_next
+        if results is not None:
+            self._held_for_next = None  # leaving the loop then stops it
+            return results
+
+        results = self._unfinished_pass()
+        if results is None or self._was_closed(results):
+            return self._new_pass()
         return results
 
     def __next__(self) -> RunResult:
-        self._begun = self._begun or self._loop.results()
-        return next(self._begun)
+        results = self._held_for_next or self._unfinished_pass()
+        if results is None:
+            results = self._new_pass()
+            self._held_for_next = results
+        return next(results)
+
+    def _new_pass(self) -> _Pass:
+        results = self._loop.results()
+        self._latest = weakref.ref(results)
+        return results
+
+    def _was_closed(self, results: _Pass) -> bool:
+        has_begun = inspect.getgeneratorstate(results) != inspect.GEN_CREATED
+        return has_begun and not self._loop.is_running
+
+    def _unfinished_pass(self) -> _Pass | None:
+        """Returns the latest pass, if a caller still holds it and has not seen its end."""
+        results = None if self._latest is None else self._latest()
+        if results is None or inspect.getgeneratorstate(results) == inspect.GEN_CLOSED:
+            return None
+        return results
 
     @property
     def dropped(self) -> int:
@@ -170,64 +196,117 @@ class _Loop:
     feeder: ImageFeeder | None = None
     _parts: ExitStack = field(default_factory=ExitStack)
     _lock: threading.RLock = field(default_factory=threading.RLock)  # guards closing and the video
+    _owner: OwnerProcess | None = None  # of the pass that is under way
+    _has_video_failed: bool = False
+
+    @property
+    def is_running(self) -> bool:
+        return self._owner is not None
 
     def close(self) -> None:
+        owner = self._owner
+        if owner is not None and not owner.is_current:
+            return
         with self._lock:
-            parts, self._parts = self._parts, ExitStack()
+            parts = self._parts
+            self._parts = ExitStack()
+            self._owner = None
             parts.close()
 
-    def results(self) -> Generator[RunResult, None, None]:
+    def results(self) -> _Pass:
+        if (previous_owner := self._owner) is not None:
+            previous_owner.require()
         self.close()
-        progress = ProgressLines() if self.shows_progress else no_progress
-        with self._parts as parts:
-            # At exit, a suspended generator is closed only after the node's threads are frozen.
-            atexit.register(parts.close)
-            parts.callback(atexit.unregister, parts.close)
-            video = None if self.video is None else AnnotatedVideo(self.video)
-            if video is not None:
-                parts.callback(video.close)
-            node, tap = self._start(parts, progress)
-            for result in self._take_all(parts, node, tap, progress):
-                with self._lock:
-                    if parts is not self._parts:
-                        return
-                    if video is not None:
-                        video.add(result)
-                if self.every_frame or result.state not in ("skipped", "dropped"):
-                    yield result
-            self._check_end(node)
+        owner = OwnerProcess("this loop")
+        self._owner = owner
+        parts = self._parts
 
-    def _start(self, parts: ExitStack, progress: Progress) -> tuple[RunningNode, FrameTap]:
-        folder = Path(parts.enter_context(tempfile.TemporaryDirectory(prefix="edgesdk-")))
+        # At exit, a suspended generator is closed only after the node's threads are frozen.
+        atexit.register(self.close)
+        parts.callback(atexit.unregister, self.close)
+        try:
+            for result in self._results(parts):
+                yield result
+                owner.require()
+        finally:
+            if parts is self._parts:
+                self.close()
+
+    def _results(self, parts: ExitStack) -> Iterator[RunResult]:
+        progress = ProgressLines() if self.shows_progress else no_progress
+        folder = private_folder(parts)
+        uri = self._open_source(parts, folder, progress)
+
+        # A live camera does not wait for the loop, so its video is written on another thread.
+        video = None
+        live_video = None
+        if self.video is not None and parse_source(uri).lossless:
+            video = AnnotatedVideo(self.video)
+            parts.callback(video.close)
+        elif self.video is not None:
+            self._has_video_failed = False
+            live_video = CameraVideos(self.video, self._note_video_failure)
+            parts.callback(live_video.close)
+
+        tap = FrameTap(every_frame=self.every_frame or video is not None, newest_only=True)
+        node = self._start_node(folder, uri, tap, live_video, progress)
+        parts.callback(node.close)
+
+        for result in self._take_all(parts, node, tap, progress):
+            with self._lock:
+                if parts is not self._parts:
+                    return
+                if video is not None:
+                    video.add(result)
+            if self.every_frame or result.state not in ("skipped", "dropped"):
+                yield result
+        self._check_end(node)
+
+    def _open_source(self, parts: ExitStack, folder: Path, progress: Progress) -> str:
+        """Returns the URI from which the node reads the frames."""
         if isinstance(self.source, str):
-            uri = download_if_finite(self.source, folder, progress)
-        else:
-            self.feeder = ImageFeeder(self.source, folder / "frames", self.fps)
-            parts.callback(self.feeder.close)
-            uri = self.feeder.uri
-        has_video = self.video is not None
-        self.tap = FrameTap(every_frame=self.every_frame or has_video, newest_only=not has_video)
+            return download_if_finite(self.source, folder, progress)
+        self.feeder = ImageFeeder(self.source, folder / "frames", self.fps)
+        parts.callback(self.feeder.close)
+        return self.feeder.uri
+
+    def _start_node(
+        self,
+        folder: Path,
+        uri: str,
+        tap: FrameTap,
+        live_video: CameraVideos | None,
+        progress: Progress,
+    ) -> RunningNode:
+        def attach(node: Node) -> None:
+            tap.attach(node)
+            if live_video is not None:
+                live_video.attach(node)
+
+        self.tap = tap
         self.node = start_node(
-            Config(node=NodeConfig(state=str(folder))),
+            private_config(folder),
             [self.application],
-            {"camera": uri},
+            {CAMERA: uri},
             standing=False,
             buffer_results=False,
             progress=progress,
-            before_start=self.tap.attach,
+            before_start=attach,
         )
-        parts.callback(self.node.close)
-        return self.node, self.tap
+        return self.node
+
+    def _note_video_failure(self) -> None:
+        self._has_video_failed = True  # closing the video then raises its error
 
     def _take_all(
         self, parts: ExitStack, node: RunningNode, tap: FrameTap, progress: Progress
     ) -> Iterator[RunResult]:
-        feed, has_ended = node.node.feeds["camera"], False
-        name = Path(node.node.spec.sources["camera"].redacted.rpartition("?")[0]).name or "images"
+        feed, has_ended = node.node.feeds[CAMERA], False
+        name = Path(node.node.spec.sources[CAMERA].redacted.rpartition("?")[0]).name or "images"
         images = self.source if self.feeder is not None else ()
         image_count = len(images) if isinstance(images, Sized) else 0
         give_up_at = time.monotonic() + _CONNECT_S
-        while parts is self._parts:
+        while parts is self._parts and not self._has_video_failed:
             entry = tap.take(0 if has_ended else _POLL_S)
             total = image_count or feed.status.length
             progress(name, feed.frames / total if total else None)
@@ -249,7 +328,7 @@ class _Loop:
         """Raises the error that ended the source early, and logs lesser problems."""
         if node.node.close_errors:
             raise EdgeError("\n".join(node.node.close_errors))
-        status = node.node.feeds["camera"].status
+        status = node.node.feeds[CAMERA].status
         if status.failed:
             raise CaptureError(status.reason)
         if self.feeder is not None and self.feeder.error is not None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import threading
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
@@ -96,12 +96,13 @@ class FrameTap:
     ) -> None:
         node = self._node
         assert node is not None
-        assert node.plan is not None
-        result, pipeline = _result_of(info, view, results), node.feeds[camera].pipeline
+        if not results and not self._every_frame:  # another observer has asked for it
+            return
+        result = result_of(info, _copy_pixels(view), results)
+        pipeline = node.feeds[camera].pipeline
         with self._changed:
             if camera not in self._cameras:
-                by_app = shapes_on(node.plan, camera).values()
-                self._cameras[camera] = _CameraState([s for shapes in by_app for s in shapes])
+                self._cameras[camera] = _CameraState(shapes_of(node, camera))
             frames_that_fit = _MAX_BYTES // (3 * info.width * info.height or 1)
             self._limit = max(_MIN_FRAMES, min(_MAX_FRAMES, frames_that_fit))
             self._cameras[camera].completed[info.incarnation, info.sequence] = result, results
@@ -116,14 +117,15 @@ class FrameTap:
             if oldest is not None and position > (oldest.incarnation, oldest.sequence):
                 break
             result, app_results = state.completed.pop(position)
-            _note_latest(state.latest, app_results)
+            state.latest = note_latest(state.latest, app_results)
             if result.state == "dropped" and not self._every_frame:
                 self._held -= 1  # the ledger counts it
                 continue
             if state.first_ns is None:
                 state.first_ns = result.info.capture_mono_ns
             result.seconds = (result.info.capture_mono_ns - state.first_ns) / 1e9
-            result._latest, result._shapes = dict(state.latest), state.shapes
+            result._latest = state.latest
+            result._shapes = state.shapes
             self._unread.append((camera, result))
             self._changed.notify()
 
@@ -135,16 +137,28 @@ class FrameTap:
             self.dropped += 1
 
 
-def _result_of(info: FrameInfo, view: FrameView, results: Sequence[FrameResult]) -> RunResult:
+def shapes_of(node: Node, camera: str) -> list[PreviewShape]:
+    """Returns the zones and lines of all applications on *camera*."""
+    assert node.plan is not None
+    by_application = shapes_on(node.plan, camera).values()
+    return [shape for shapes in by_application for shape in shapes]
+
+
+def result_of(
+    info: FrameInfo, pixels: NDArray[np.uint8] | YuvImage, results: Sequence[FrameResult]
+) -> RunResult:
+    """Combines the applications' *results* for one frame. The result owns *pixels*."""
     outputs: dict[str, Any] = {}
     for result in results:
         outputs.update(result.values or {})
     reasons = {str(result.record.state): result.record.reason for result in results}
     state: State = next((state for state in _STATES if state in reasons), "skipped")
-    return RunResult(info, state, reasons.get(state), 0.0, _copy_pixels(view), outputs)
+    return RunResult(info, state, reasons.get(state), 0.0, pixels, outputs)
 
 
-def _note_latest(latest: dict[str, Any], results: Sequence[FrameResult]) -> None:
+def note_latest(earlier: Mapping[str, Any], results: Sequence[FrameResult]) -> dict[str, Any]:
+    """Returns each output's last value after *results*, by ``application.output``."""
+    latest = dict(earlier)
     for result in results:
         prefix = f"{result.record.app}."
         if result.record.state == "failed":
@@ -152,6 +166,7 @@ def _note_latest(latest: dict[str, Any], results: Sequence[FrameResult]) -> None
                 del latest[name]
         for name, value in (result.values or {}).items():
             latest[prefix + name] = value
+    return latest
 
 
 def _copy_pixels(view: FrameView) -> NDArray[np.uint8] | YuvImage:

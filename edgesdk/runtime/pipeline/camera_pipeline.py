@@ -121,6 +121,21 @@ class CameraPipeline:
         self._counting.take_over(before._counting)
         self.keep_pixels, self._warned = before.keep_pixels, before._warned
 
+    def fresh_copy(self) -> CameraPipeline:
+        """Returns a lossless pipeline for a frame that is unrelated to all others. It shares the
+        result streams, the models and the custom operators."""
+        pipeline = CameraPipeline(
+            self.graph.fresh_copy(),
+            self.result_streams,
+            self.ports,
+            self._clocks,
+            self._services,
+            lossless=True,
+        )
+        pipeline._warned = self._warned
+        self._warned = True  # or each copy would warn
+        return pipeline
+
     def frame(
         self,
         info: FrameInfo,

@@ -263,6 +263,16 @@ class StageGraph:
         """The highest rate at which each application samples; infinite for all frames."""
         self._is_gated = self._has_only_gated_work()
 
+    def fresh_copy(self) -> StageGraph:
+        """Returns a graph whose built-in operators have seen no frame. Custom ones are shared,
+        because their constructors may be slow or open files."""
+        graph = StageGraph(self._plan, self.camera)
+        graph._sinks = self._sinks
+        for index, stage in self.stages.items():
+            if stage.own:
+                graph.stages[index].step = stage.step
+        return graph
+
     @property
     def is_still(self) -> bool:
         """Returns whether all work is behind gates, none of which has seen motion lately."""

@@ -200,6 +200,33 @@ def test_a_program_that_exits_within_the_loop_leaves_a_complete_video(make_clip,
     assert cv2.VideoCapture("out.mp4").get(cv2.CAP_PROP_FRAME_COUNT) == 2
 
 
+def test_next_and_inner_loops_continue_the_pass_that_is_under_way():
+    run = edge.run(levels, [grey(level) for level in range(6)])
+    pairs = [[0, 1], [2, 3], [4, 5]]
+    assert [means([first, next(run)]) for first in run] == pairs
+    assert [means([first, *itertools.islice(run, 1)]) for first in run] == pairs
+    assert [means(pair) for pair in zip(run, run, strict=True)] == pairs
+
+    held = iter(run)
+    next(held)
+    run.close()
+    assert means(run) == [0, 1, 2, 3, 4, 5]
+
+
+def test_a_folder_lists_the_images_that_it_cannot_use(tmp_path, caplog):
+    jpeg = cv2.imencode(".jpg", grey(9))[1].tobytes()
+    png = cv2.imencode(".png", grey(9))[1].tobytes()
+    huge = png[:16] + (30_000).to_bytes(4, "big") * 2 + png[24:]
+    files = {"1.JFIF": jpeg, "2.HEIC": b"\0\0\0\x18ftypheic", "3.png": huge, "4.txt": b"notes"}
+    for name, data in files.items():
+        (tmp_path / name).write_bytes(data)
+
+    run = edge.run(levels, tmp_path)
+    assert [result.path.name for result in run] == ["1.JFIF"]
+    assert [path.name for path in run.unreadable] == ["2.HEIC", "3.png"]
+    assert "30000 x 30000 is over the limit" in caplog.text
+
+
 def test_a_failed_frame_cannot_be_mistaken_for_an_empty_one():
     good, failed, _ = edge.run(levels, [grey(1), grey(255), grey(2)])
     assert (good.state, failed.state) == ("ok", "failed")

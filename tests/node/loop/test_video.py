@@ -117,3 +117,33 @@ def test_a_video_that_cannot_be_written_is_an_error(video, message, make_clip, i
     with pytest.raises(edge.EdgeError, match=message):
         list(edge.run("app.py", "clip.mp4", video=video))
     assert Path("clip.mp4").read_bytes() == source
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("every_frame", [False, True])
+def test_a_slow_loop_gets_the_newest_live_frames_while_the_video_gets_all(wait_for, every_frame):
+    @edge.app(deadline="60s")
+    def sampled(camera):
+        return camera.sample(fps=5).detect("any")
+
+    app = ScriptedDetector([[]] * 30).replace_in(sampled)
+    source = "synthetic:?width=64&height=64&fps=10&frames=30&pace=real"
+    run = edge.run(app, source, video="out.mp4", every_frame=every_frame)
+    indices = []
+    for result in run:
+        if not indices:
+            wait_for(lambda: run._loop.node.wait(0))
+        indices.append(result.index)
+
+    assert 2 <= len(indices) <= 3
+    assert indices[-1] >= 20
+    assert len(decode("out.mp4")[0]) > 2 * len(indices)
+
+
+@pytest.mark.slow
+def test_a_live_video_that_cannot_be_written_ends_the_loop():
+    Path("full.mkv").symlink_to("/dev/full")
+    app = ScriptedDetector([[]] * 1000).replace_in(people)
+    with pytest.raises(edge.EdgeError, match="No space left on device"):
+        for _ in edge.run(app, "synthetic:?fps=50&pace=real", video="full.mkv"):
+            pass
