@@ -46,7 +46,8 @@ _MAX_PIXELS = 64 << 20
 _DEADLINE_S = 2.0
 _SCORE = 0.4
 _MAX_DETECTIONS = 20
-_ACCEPTED_FORMATS = rb"\xff\xd8|\x89PNG|BM|RIFF"  # fewer decoders face the network
+# Only these decoders face the network.
+_ACCEPTED_FORMATS = re.compile(rb"\xff\xd8|\x89PNG|BM|RIFF....WEBP", re.DOTALL)
 # General-purpose models of CodeProject.AI and DeepStack, whose names Blue Iris and Viseron request
 # by default. Specialized ones, such as ipcam-animal, have classes that the default model lacks.
 _GENERAL = re.compile(r"(ipcam[-_])?(general|combined|dark)([-_]v\d+)?|yolo(v5|v8|11)[nsmlx]", re.I)
@@ -281,7 +282,7 @@ def _score(text: str) -> float:
 
 
 def _decode_image(data: bytes) -> np.ndarray[Any, np.dtype[np.uint8]]:
-    if not re.match(_ACCEPTED_FORMATS, data):
+    if not _ACCEPTED_FORMATS.match(data):
         raise EdgeError("the image cannot be decoded: expected JPEG, PNG, BMP or WebP")
     return decode_image(data, _MAX_PIXELS)
 

@@ -45,7 +45,7 @@ FILES = [encoded(suffix) for suffix in SUFFIXES]
 def test_an_image_above_the_limit_is_refused_without_decoding(data, monkeypatch):
     assert decode_image(data, 70 * 40).shape == (40, 70, 3)
     monkeypatch.delattr(cv2, "imdecode")
-    with pytest.raises(CaptureError, match="70 x 40 is over the limit of 2799 pixels"):
+    with pytest.raises(CaptureError, match="70 x 40 pixels are over the limit of 2799"):
         decode_image(data, 70 * 40 - 1)
 
 

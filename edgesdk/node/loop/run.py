@@ -12,6 +12,7 @@ import weakref
 from collections.abc import Generator, Iterable, Iterator, Sized
 from contextlib import ExitStack
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -129,6 +130,12 @@ class Run:
     def __next__(self) -> RunResult:
         results = self._held_for_next or self._unfinished_pass()
         if results is None:
+            if self._loop.was_left_early:
+                log.warning(
+                    "next() starts from the first frame again, because leaving the loop has "
+                    "stopped the run. To continue instead, loop over frames = iter(run), and call "
+                    "next(frames)"
+                )
             results = self._new_pass()
             self._held_for_next = results
         return next(results)
@@ -194,6 +201,7 @@ class _Loop:
     node: RunningNode | None = None
     tap: FrameTap | None = None
     feeder: ImageFeeder | None = None
+    was_left_early: bool = False
     _parts: ExitStack = field(default_factory=ExitStack)
     _lock: threading.RLock = field(default_factory=threading.RLock)  # guards closing and the video
     _owner: OwnerProcess | None = None  # of the pass that is under way
@@ -219,6 +227,7 @@ class _Loop:
         self.close()
         owner = OwnerProcess("this loop")
         self._owner = owner
+        self.was_left_early = True
         parts = self._parts
 
         # At exit, a suspended generator is closed only after the node's threads are frozen.
@@ -228,9 +237,15 @@ class _Loop:
             for result in self._results(parts):
                 yield result
                 owner.require()
+            self.was_left_early = False
         finally:
+            owner.call_if_current(partial(self._end_pass, parts))
+
+    def _end_pass(self, parts: ExitStack) -> None:
+        with self._lock:
             if parts is self._parts:
                 self.close()
+            parts.close()  # what has started since another thread called close()
 
     def _results(self, parts: ExitStack) -> Iterator[RunResult]:
         progress = ProgressLines() if self.shows_progress else no_progress
@@ -260,7 +275,8 @@ class _Loop:
                     video.add(result)
             if self.every_frame or result.state not in ("skipped", "dropped"):
                 yield result
-        self._check_end(node)
+        if parts is self._parts:
+            self._check_end(node)
 
     def _open_source(self, parts: ExitStack, folder: Path, progress: Progress) -> str:
         """Returns the URI from which the node reads the frames."""

@@ -57,7 +57,7 @@ def decode_image(data: bytes, max_pixels: int, *, upright: bool = True) -> NDArr
     width, height = size
     if width * height > max_pixels:
         raise CaptureError(
-            f"the image is too large: {width} x {height} is over the limit of {max_pixels} pixels"
+            f"the image is too large: {width} x {height} pixels are over the limit of {max_pixels}"
         )
 
     flags = cv2.IMREAD_COLOR if upright else cv2.IMREAD_COLOR | cv2.IMREAD_IGNORE_ORIENTATION

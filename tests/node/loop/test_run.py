@@ -213,6 +213,26 @@ def test_next_and_inner_loops_continue_the_pass_that_is_under_way():
     assert means(run) == [0, 1, 2, 3, 4, 5]
 
 
+def test_next_after_a_loop_that_was_left_says_that_it_starts_again(caplog):
+    run = edge.run(levels, [grey(level) for level in range(3)])
+    for _ in run:
+        break
+    with run:
+        assert next(run).index == 0
+    assert "next() starts from the first frame again" in caplog.text
+
+
+def test_closing_during_the_start_leaves_nothing_running(monkeypatch):
+    def close_and_start(*arguments, **options):
+        run.close()
+        return edge.start_node(*arguments, **options)
+
+    monkeypatch.setattr(loop, "start_node", close_and_start)
+    run = edge.run(levels, grey(1))
+    assert list(run) == []
+    assert not node_threads()
+
+
 def test_a_folder_lists_the_images_that_it_cannot_use(tmp_path, caplog):
     jpeg = cv2.imencode(".jpg", grey(9))[1].tobytes()
     png = cv2.imencode(".png", grey(9))[1].tobytes()
@@ -224,7 +244,7 @@ def test_a_folder_lists_the_images_that_it_cannot_use(tmp_path, caplog):
     run = edge.run(levels, tmp_path)
     assert [result.path.name for result in run] == ["1.JFIF"]
     assert [path.name for path in run.unreadable] == ["2.HEIC", "3.png"]
-    assert "30000 x 30000 is over the limit" in caplog.text
+    assert "30000 x 30000 pixels are over the limit" in caplog.text
 
 
 def test_a_failed_frame_cannot_be_mistaken_for_an_empty_one():
