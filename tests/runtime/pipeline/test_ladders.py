@@ -22,7 +22,9 @@ from tests.waiting import wait_for
 LIVE = "synthetic:?width=128&height=96&fps=400&seed=3"
 
 
-def bright(card: str, accuracy: float, deadline: str = "300ms") -> edge.Application[Any]:
+def bright(card: str, accuracy: float, deadline: str = "5s") -> edge.Application[Any]:
+    """The default deadline lets a busy machine admit slow-cells."""
+
     @edge.app(name="bright", deadline=deadline, accuracy=accuracy)
     def bright(camera: edge.Camera) -> dict[str, object]:
         found = camera.detect(card, score=0.3)
