@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import ast
 import json
+import logging
 import os
 import re
 from collections.abc import Mapping
@@ -21,6 +22,8 @@ from typing import Any
 from edgesdk.errors import CardError
 from edgesdk.models.card_schema import MAX_KEYPOINTS
 from edgesdk.models.labels import parse_labels
+
+log = logging.getLogger(__name__)
 
 MASK_COEFFICIENTS = 32  # per box of a YOLO that segments
 COCO_KEYPOINTS = (17, 3)
@@ -179,6 +182,7 @@ def ultralytics_sidecar(model: Path) -> dict[str, str]:
     with suppress(OSError, ValueError, RecursionError, yaml.YAMLError), file.open("rb") as f:
         document = yaml.safe_load(f.read(_MAX_TEXT))
     if not isinstance(document, dict):
+        log.warning("%s is not used, because it is damaged; export the model again", file)
         return {}
     return {key: str(document[key]) for key in _ULTRALYTICS_KEYS if _is_small(document.get(key))}
 

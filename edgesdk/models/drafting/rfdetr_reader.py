@@ -54,8 +54,8 @@ def read_metadata(file: ModelFile, embedded: Mapping[str, str]) -> dict[str, str
     return metadata | {
         "names": repr(statement.labels),
         "imgsz": str(statement.input_shape[2:]),
-        "mean_values": " ".join(str(mean / statement.pixel_scale) for mean in statement.means),
-        "scale_values": " ".join(str(std / statement.pixel_scale) for std in statement.stds),
+        "mean_values": " ".join(f"{mean / statement.pixel_scale:.6g}" for mean in statement.means),
+        "scale_values": " ".join(f"{std / statement.pixel_scale:.6g}" for std in statement.stds),
         "reverse_input_channels": str(statement.channel_order == "RGB"),
         "resize_type": "standard",
     }

@@ -130,6 +130,12 @@ def test_the_sidecar_of_another_model_is_ignored(tmp_path):
     assert 'labels = ["cat", "dog"]' in draft_card(model).text
 
 
+def test_a_damaged_sidecar_is_reported(tmp_path, caplog):
+    (tmp_path / "metadata.yaml").write_text("names:\n\t0: cow")
+    assert ultralytics_sidecar(tmp_path / "m.xml") == {}
+    assert "metadata.yaml is not used, because it is damaged" in caplog.text
+
+
 def test_aliases_in_a_sidecar_are_not_expanded(tmp_path):
     levels = [f"l{n}: &l{n} [{', '.join([f'*l{n - 1}'] * 10)}]" for n in range(1, 12)]
     text = "\n".join(["l0: &l0 x", *levels, "names: *l11", "task: detect"])
