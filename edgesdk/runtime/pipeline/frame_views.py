@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import weakref
 
+import numpy as np
+from numpy.typing import NDArray
+
+from edgesdk.capture.jpeg import read_header
 from edgesdk.core.frames import Frame, PixelFormat
 from edgesdk.core.yuv import YuvImage
-from edgesdk.errors import RingInvalid
+from edgesdk.errors import CaptureError, RingInvalid
 from edgesdk.graph.frames import Colour, FrameView
-from edgesdk.support.images.files import decode_image
 
 _COLOURS: dict[PixelFormat, Colour] = {
     PixelFormat.BGR: "BGR",
@@ -118,7 +121,7 @@ def view_of(frame: Frame, max_pixels: int) -> FrameView:
     if properties.format in _COLOURS:
         return FrameView(frame.pixels(), _COLOURS[properties.format])
     if properties.format is PixelFormat.JPEG:
-        return FrameView(decode_image(frame.data.tobytes(), max_pixels))
+        return FrameView(_decode_image(frame.data, max_pixels))
     try:
         if not (0 < properties.width <= properties.stride and properties.height):
             raise ValueError("no pixels, or overlapping rows")
@@ -137,3 +140,15 @@ def view_of(frame: Frame, max_pixels: int) -> FrameView:
             f"{properties.height} {properties.format.name} with {properties.stride} bytes per row"
         ) from None
     return FrameView.of_planes(planes)
+
+
+def _decode_image(data: NDArray[np.uint8], max_pixels: int) -> NDArray[np.uint8]:
+    import cv2
+
+    header = read_header(data.tobytes())
+    if header.width * header.height > max_pixels:
+        raise CaptureError(f"a JPEG of {header.width}x{header.height} is larger than allowed")
+    decoded = cv2.imdecode(data, cv2.IMREAD_COLOR)
+    if decoded is None:
+        raise CaptureError("the JPEG cannot be decoded")
+    return np.asarray(decoded, np.uint8)

@@ -19,7 +19,6 @@ from edgesdk.errors import ProgramError
 from edgesdk.graph.place import deployed_version
 from edgesdk.graph.source_files import program_folder, source_files, versions_of
 from edgesdk.runtime.scripts.sandbox import ScriptProcess, check_sandbox
-from edgesdk.support.child import OwnerProcess
 
 log = logging.getLogger(__name__)
 
@@ -82,8 +81,7 @@ class Script:
             if self._process is None or self._process.ended:
                 self._end()
                 self._process = ScriptProcess(self._path, program_folder(self._path) or self._path)
-                owner = OwnerProcess("this script")
-                self._end = weakref.finalize(self, owner.call_if_current, self._process.finish)
+                self._end = weakref.finalize(self, self._process.finish)
             return edge.Measurement("script", self._process.look(header, image))
         except ProgramError as error:
             now = time.monotonic()

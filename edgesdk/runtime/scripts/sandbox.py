@@ -31,6 +31,7 @@ from edgesdk.camera import LENGTH, SOCKET, FrameHeader, ScriptAnswer
 from edgesdk.capture.jpeg import DamagedJpeg, read_header
 from edgesdk.errors import ProgramError
 from edgesdk.inference.host import helpers
+from edgesdk.support.child import OwnerProcess
 from edgesdk.support.records import is_image
 
 FRAME_S = 10.0
@@ -189,6 +190,7 @@ class ScriptProcess:
         info_reader, info_writer = os.pipe()
         processors = sorted(os.sched_getaffinity(0))
         processor = processors[next(_turns) % len(processors)]
+        self._owner = OwnerProcess("this script")
         self._script = script
         self._socket = parent_end
         self._stderr_tail = self._printed = b""
@@ -247,6 +249,8 @@ class ScriptProcess:
     def finish(self) -> None:
         """Ends the script without blocking. One that keeps its output first sees the end of its
         stream and gets 3 s to exit; what it prints is logged. Thread-safe and idempotent."""
+        if not self._owner.is_current:  # the exit of a forked child calls it too
+            return
         if self.ended or not self._keeps_output:
             self.close()
         elif self._exit_by is None:
