@@ -75,9 +75,12 @@ def _surplus_bytes(data: bytes, max_pixels: int) -> int | None:
 def _is_padding(data: bytes, surplus: int) -> bool:
     """Returns whether the *surplus* bytes are few, or are the zeros before the end marker. Zeros
     that the decoder has used up stand in for missing data."""
+    if surplus <= _FILLED_MAX:
+        return True
+
     before_end = data[: data.rfind(_END)]
     zeros = len(before_end) - len(before_end.rstrip(b"\0"))
-    return surplus <= _FILLED_MAX or abs(surplus - zeros) <= _FILLED_MAX
+    return abs(surplus - zeros) <= _FILLED_MAX
 
 
 class JpegSplitter:

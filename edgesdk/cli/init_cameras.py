@@ -119,9 +119,9 @@ class CameraCollector:
         first, *others = self._search(address)
         self._add_channel(title, first)
         if others:
-            _say(f"{address.host} has further channels; add each by its URL:")
+            _print_status(f"{address.host} has further channels; add each by its URL:")
             for channel in others:
-                _say(f"  {redact_url(channel.main)}")
+                _print_status(f"  {redact_url(channel.main)}")
 
     def ask_for_cameras(self) -> None:
         question = "Camera address or URL, or NAME=ADDRESS"
@@ -129,7 +129,7 @@ class CameraCollector:
             try:
                 self.add(answer)
             except (UsageError, CaptureError) as error:
-                _say(f"Not added: {error}")
+                _print_status(f"Not added: {error}")
             if self.cameras:
                 question = "Another camera, or Enter to finish"
 
@@ -137,31 +137,33 @@ class CameraCollector:
         """Lists the ONVIF devices of the local network, and adds those that the user chooses."""
         from edgesdk.capture.onvif_discovery import discover_devices
 
-        _say("Searching the local network for ONVIF cameras")
+        _print_status("Searching the local network for ONVIF cameras")
         devices = discover_devices()
         if not devices:
-            _say("None answered. Enable ONVIF in the camera's settings, or give its address.")
+            _print_status(
+                "None answered. Enable ONVIF in the camera's settings, or give its address."
+            )
             return
         for number, device in enumerate(devices, 1):
             name = "".join(filter(str.isprintable, device.name))[:_SHOWN_NAME_LENGTH]
-            _say(f"{number:3}  {_host_of(device):15}  {name}".rstrip())
+            _print_status(f"{number:3}  {_host_of(device):15}  {name}".rstrip())
 
         for device in self._choose(devices):
             try:
                 self._add_device(device)
             except (UsageError, CaptureError) as error:  # noqa: PERF203
-                _say(f"Not added: {error}")
+                _print_status(f"Not added: {error}")
 
     def _choose(self, devices: Sequence[OnvifDevice]) -> list[OnvifDevice]:
         by_number = {str(number): device for number, device in enumerate(devices, 1)}
         while True:
             answer = self._prompts.ask('Numbers of the cameras to add, or "all"')
-            words = answer.lower().replace(",", " ").split()
-            if words == ["all"]:
+            choices = answer.lower().replace(",", " ").split()
+            if choices == ["all"]:
                 return list(devices)
-            if by_number.keys() >= set(words):
-                return [by_number[word] for word in dict.fromkeys(words)]
-            _say(f"Expected numbers from 1 to {len(devices)}, or Enter for none.")
+            if by_number.keys() >= set(choices):
+                return [by_number[choice] for choice in dict.fromkeys(choices)]
+            _print_status(f"Expected numbers from 1 to {len(devices)}, or Enter for none.")
 
     def _add_device(self, device: OnvifDevice) -> None:
         host = _host_of(device)
@@ -176,7 +178,7 @@ class CameraCollector:
                 except UsageError as error:
                     if not title:
                         raise
-                    _say(str(error))
+                    _print_status(str(error))
 
     def _address(self, source: str) -> CameraAddress | None:
         address = read_address(source)
@@ -194,13 +196,13 @@ class CameraCollector:
         account = self._account(address.host, address.user, address.password)
         rejected = set()
         while True:
-            _say(f"Searching for streams at {address.host}")
+            _print_status(f"Searching for streams at {address.host}")
             try:
                 return find_streams(address.host, account, address.port, services)
             except LoginRejected as error:
                 if not self._prompts.is_terminal:
                     raise
-                _say(str(error))
+                _print_status(str(error))
                 rejected.add(account)
                 account = self._prompts.ask_account(address.host)
                 if not account.user or account in rejected:
@@ -232,8 +234,8 @@ class CameraCollector:
 
     def _add_channel(self, title: str, channel: ChannelStreams) -> None:
         camera = self._checked(title, channel)
-        _say(f"Main stream: {redact_url(channel.main)}")
-        _say(f"Sub-stream: {redact_url(channel.substream) or 'none found'}")
+        _print_status(f"Main stream: {redact_url(channel.main)}")
+        _print_status(f"Sub-stream: {redact_url(channel.substream) or 'none found'}")
         self._append(camera, self._test(camera))
 
     def _checked(self, title: str, channel: ChannelStreams) -> NewCamera:
@@ -244,7 +246,7 @@ class CameraCollector:
     def _test(self, camera: NewCamera) -> CameraDoctorDocument | None:
         if not self._connects or parse_source(camera.uri).kind is Kind.CLIENT:
             return None
-        _say(f"Testing {camera.name}: {redact_url(camera.uri)}")
+        _print_status(f"Testing {camera.name}: {redact_url(camera.uri)}")
         test = diagnose_camera(camera.uri)
         if not self._is_quiet:
             show_camera(test)
@@ -279,5 +281,5 @@ def _host_of(device: OnvifDevice) -> str:
     return urlsplit(device.urls[0]).hostname or ""
 
 
-def _say(text: str) -> None:
+def _print_status(text: str) -> None:
     print(text, file=sys.stderr, flush=True)

@@ -27,7 +27,7 @@ _VIRTUAL = re.compile(
     r"|hassio|tun|tap|wg|tailscale|zt|nordlynx|proton"
 )
 _DEFAULT_MEMBERSHIPS = 20
-_MAX_WITH_VIRTUAL = 16  # nodes, and clients of release 0.4, keep only so many of a node's addresses
+_MAX_WITH_VIRTUAL = 16  # the most addresses per node that peers and 0.4 clients store
 # Fields of Linux's struct tcp_info: the flags, the bytes acknowledged and the delivery rate.
 _TCP_INFO = struct.Struct("=7x B 112x Q 32x Q")
 _APP_LIMITED = 1
@@ -85,7 +85,9 @@ def choose_for_multicast(
     """Returns at most *limit* addresses, those of the LAN first, and the interfaces left out."""
     chosen: list[str] = []
     omitted = []
-    for interface in sorted(interfaces, key=lambda one: (lan_rank(one), one.address)):
+    for interface in sorted(
+        interfaces, key=lambda candidate: (lan_rank(candidate), candidate.address)
+    ):
         room = min(limit, _MAX_WITH_VIRTUAL) if is_virtual(interface) else limit
         if interface.address in chosen:
             continue

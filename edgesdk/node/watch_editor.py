@@ -119,17 +119,19 @@ class WatchEditor(NodeService):
     def _answer_peer(self, request: tuple[str, Any]) -> WatchSettings:
         caller, body = request
         try:
-            asked = msgspec.convert(body, _PeerRequest)
+            peer_request = msgspec.convert(body, _PeerRequest)
         except msgspec.ValidationError as error:
             raise UsageError(f"invalid request: {error}") from None
 
         config = self._agent.node.config
-        camera = config.cameras.get(asked.camera)
+        camera = config.cameras.get(peer_request.camera)
         if camera is None or caller not in camera.nodes or config.effective_authority is None:
             raise UsageError(f"this node does not share such a camera with {caller or 'you'}")
-        if asked.edit is None:
-            return self._own_settings(asked.camera)
-        return self._save(asked.camera, asked.edit, f"{asked.account} on node {caller}")
+        if peer_request.edit is None:
+            return self._own_settings(peer_request.camera)
+        return self._save(
+            peer_request.camera, peer_request.edit, f"{peer_request.account} on node {caller}"
+        )
 
     def _own_settings(self, camera: str) -> WatchSettings:
         watch = watch_of(self._agent.node, camera)

@@ -229,9 +229,11 @@ class CountReader:
 def planned_counters(plan: ExecutionPlan | None) -> dict[str, dict[tuple[str, str], CounterKind]]:
     """Returns the kind of each line and zone, by camera, and by application and output."""
     counters: dict[str, dict[tuple[str, str], CounterKind]] = {}
-    for (app, camera), outputs in {}.items() if plan is None else plan.outputs.items():
+    if plan is None:
+        return counters
+
+    for (app, camera), outputs in plan.outputs.items():
         for output, index in outputs.items():
-            assert plan is not None
             operator = plan.operators[index]
             if operator.counts in ("line", "zone") and total_fields(operator.kind):
                 counters.setdefault(camera, {})[app, output] = operator.counts
@@ -246,15 +248,17 @@ def _series_of(
     shape = len(days), _SLOTS_PER_DAY * len(DIRECTIONS)
     for row, day_us in enumerate(sorted(days)):
         day = days[day_us]
-        for app, outputs in {}.items() if day is None else day.counters.items():
+        if day is None:
+            continue
+        for app, outputs in day.counters.items():
             for name, counted in outputs.items():
-                one = series.setdefault((app, name), _Series(counted.kind))
-                one.analysed[-1:] = joined_spans(one.analysed[-1:], counted.analysed)
-                one.unreliable += counted.unreliable
+                totals = series.setdefault((app, name), _Series(counted.kind))
+                totals.analysed[-1:] = joined_spans(totals.analysed[-1:], counted.analysed)
+                totals.unreliable += counted.unreliable
                 for label, slots in counted.counts.items():
-                    if label not in one.counts:
-                        one.counts[label] = np.zeros(shape, np.int64)
-                    one.counts[label][row] = slots
+                    if label not in totals.counts:
+                        totals.counts[label] = np.zeros(shape, np.int64)
+                    totals.counts[label][row] = slots
     return series
 
 

@@ -233,5 +233,5 @@ def _rows(report: CountReport) -> Iterator[tuple[object, ...]]:
 
 def _other_classes(counter: CounterReport) -> list[str]:
     """Returns the classes for the rows of a counter whose total is 0 or unknown."""
-    known = (counter.today, counter.previous_total, *counter.periods)
-    return sorted({label for figures in known for label in figures.classes}) or [""]
+    all_figures = (counter.today, counter.previous_total, *counter.periods)
+    return sorted({label for figures in all_figures for label in figures.classes}) or [""]

@@ -165,7 +165,11 @@ class ClientCameras:
 
     def _send_here(self, client: str, fields: bytes) -> bool:
         """Returns whether *client* has a connection to this node."""
-        sessions = [one for one in self._sessions() if one.client == client and one.is_responsive]
+        sessions = [
+            session
+            for session in self._sessions()
+            if session.client == client and session.is_responsive
+        ]
         for session in sessions:
             session.send_measurements(fields)
         return bool(sessions)

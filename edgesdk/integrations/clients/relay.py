@@ -134,8 +134,11 @@ class Subscriptions:
 
     def _of_client(self, client: str) -> list[_Subscription]:
         now_s = time.monotonic()
-        subscriptions = self._by_node.values()
-        return [one for one in subscriptions if client in one.clients and now_s < one.expires_s]
+        return [
+            subscription
+            for subscription in self._by_node.values()
+            if client in subscription.clients and now_s < subscription.expires_s
+        ]
 
 
 class PeerPoller(threading.Thread):

@@ -103,11 +103,13 @@ class Notifier:
 
     def _warn_of_unknown_outputs(self, rules: Rules) -> None:
         plan = self._node.plan
+        planned_outputs = {} if plan is None else plan.outputs
         for name, rule in rules.items():
-            known = set()
-            for (_, camera), outputs in {}.items() if plan is None else plan.outputs.items():
-                known |= set(outputs if rule.covers(camera) else ())
-            for output in sorted({*rule.zones, *rule.lines} - known):
+            output_names: set[str] = set()
+            for (_, camera), outputs in planned_outputs.items():
+                if rule.covers(camera):
+                    output_names.update(outputs)
+            for output in sorted({*rule.zones, *rule.lines} - output_names):
                 log.warning(
                     "notifications.%s: none of its cameras has a zone or line %r", name, output
                 )

@@ -81,7 +81,7 @@ _ANCHORS: tuple[tuple[dict[str, object], dict[str, object], Mapping[str, object]
     ),
 )
 
-_CONVINCING_ROWS = 10  # so many centres and sizes do not all look like ordered corners by chance
+_CONVINCING_ROWS = 10  # with fewer rows, centres and sizes can resemble ordered corners by chance
 _MAX_LOGIT = 60  # of classes; points of a face or a hand are pixels
 
 

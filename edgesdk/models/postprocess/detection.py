@@ -165,9 +165,12 @@ class Detector:
             boxes[:, :4] *= (*self._size, *self._size)
 
         classes = None if self._is_agnostic else selected.classes
-        kept = suppress_oriented(boxes, classes, iou, self._kind.max_detections)
+        survivors = suppress_oriented(boxes, classes, iou, self._kind.max_detections)
         return ScoredBoxes(
-            selected.boxes[kept], selected.scores[kept], selected.classes[kept], selected.rows[kept]
+            selected.boxes[survivors],
+            selected.scores[survivors],
+            selected.classes[survivors],
+            selected.rows[survivors],
         )
 
     def _candidates(

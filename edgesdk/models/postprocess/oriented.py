@@ -29,7 +29,7 @@ def suppress_oriented(
     gaussians = _as_gaussians(boxes.astype(np.float64))
     positions = np.arange(len(boxes))
 
-    kept = positions[:0]
+    survivors = positions[:0]
     for start in range(0, len(boxes), _BLOCK):
         block = positions[start : start + _BLOCK]
         earlier = positions[: block[-1], None]
@@ -38,10 +38,10 @@ def suppress_oriented(
         if classes is not None:
             is_duplicate &= classes[earlier] == classes[block]
 
-        kept = np.concatenate([kept, block[~is_duplicate.any(axis=0)]])
-        if len(kept) >= limit:
+        survivors = np.concatenate([survivors, block[~is_duplicate.any(axis=0)]])
+        if len(survivors) >= limit:
             break
-    return kept[:limit]
+    return survivors[:limit]
 
 
 def _as_gaussians(boxes: NDArray[np.float64]) -> NDArray[np.float64]:

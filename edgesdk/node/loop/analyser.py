@@ -66,7 +66,7 @@ class Analyser:
     def __init__(self, app: Application[Any] | str, *, progress: bool = True) -> None:
         application = sole_application(app, "Analyser")
         self._owner = OwnerProcess("this Analyser")
-        self._turns = threading.Semaphore(LOSSLESS_HELD)  # the scheduler has room for so many
+        self._frame_slots = threading.Semaphore(LOSSLESS_HELD)  # the scheduler's queue depth
         self._sequences = itertools.count(1)
         self._pending: dict[int, tuple[NDArray[np.uint8], Future[RunResult]]] = {}  # by sequence
         self._is_closed = False
@@ -97,7 +97,7 @@ class Analyser:
         pixels = _own_pixels(image)
 
         future: Future[RunResult] = Future()
-        with self._turns:
+        with self._frame_slots:
             self._check_running()
             self._node.dispatcher.post([partial(self._begin, pixels, future)])
             while not wait([future], _RECHECK_S).done:
