@@ -28,6 +28,7 @@ nav:
       - index.md
       - start/installation.md
       - start/quick-start.md
+      - start/commands.md
       - start/watch-cameras.md
       - start/counts.md
       - start/notifications.md
@@ -68,13 +69,23 @@ nav:
       - recordings/sql.md
   - Operation:
       - operation/sizing.md
-      - operation/cluster.md
-      - operation/shared-cameras.md
-      - operation/deployment.md
+      - Clusters:
+          - operation/cluster.md
+          - operation/cluster-status.md
+          - operation/certificates.md
+          - operation/load-balancing.md
+          - operation/cluster-failures.md
+          - operation/shared-cameras.md
+          - operation/deployment.md
+      - Accelerators:
+          - operation/accelerators.md
+          - operation/test-a-device.md
+          - operation/inference-tuning.md
+          - operation/hardware-decoding.md
+          - operation/emulated-accelerators.md
       - operation/camera-queries.md
       - operation/isolation.md
       - operation/systemd-and-containers.md
-      - operation/accelerators.md
       - operation/web-ui.md
       - operation/monitoring.md
       - operation/upgrade.md
@@ -122,7 +133,9 @@ nav:
   - Project:
       - project/architecture.md
       - project/kernels.md
+      - project/write-a-backend.md
       - project/benchmarks.md
+      - project/test-status.md
       - project/simulator.md
       - repository/CONTRIBUTING.md
       - repository/CHANGELOG.md

@@ -3,7 +3,7 @@
 edgesdk run examples/backend.py:colours --camera street=VIDEO --out results.jsonl
 
 In a package, list it under [project.entry-points."edgesdk.backends"] instead of registering it. See
-docs/operation/accelerators.md. It needs the onnx package, because OpenCV does not report a
+docs/project/write-a-backend.md. It needs the onnx package, because OpenCV does not report a
 model's inputs.
 """
 

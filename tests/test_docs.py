@@ -15,7 +15,8 @@ from edgesdk.models import ModelRegistry
 
 ROOT = Path(__file__).parents[1]
 DOCS = ROOT / "docs"
-PAGES = sorted([*ROOT.glob("*.md"), *DOCS.rglob("*.md"), *ROOT.glob("examples/**/*.md")])
+PAGE_PATTERNS = ("*.md", "docs/**/*.md", "examples/**/*.md", "benchmarks/*.md")
+PAGES = sorted(page for pattern in PAGE_PATTERNS for page in ROOT.glob(pattern))
 BLOCK = re.compile(r"^(<!-- not run: .+ -->\n)?```(\w+)\n((?s:.*?))^```$", re.MULTILINE)
 
 
@@ -60,6 +61,16 @@ def test_the_readme_and_each_release_in_the_changelog_are_short():
     assert len((ROOT / "README.md").read_text(encoding="utf-8").split()) < 900
     for release in (ROOT / "CHANGELOG.md").read_text(encoding="utf-8").split("\n## "):
         assert len(release.split()) <= 400, release[:10]
+
+
+def test_only_the_upgrade_pages_describe_earlier_releases():
+    # The changelog and the contributors' guide are about releases, and the protocol spans them.
+    exempt = ("upgrade", "CHANGELOG", "CONTRIBUTING", "peer-protocol")
+    remark = re.compile(
+        r"releases?\s+(before\s+|up\s+to\s+)?0\.\d(?![.\d]\d)|earlier\s+release", re.I
+    )
+    pages = [page for page in PAGES if not page.name.startswith(exempt)]
+    assert not [page.name for page in pages if remark.search(page.read_text(encoding="utf-8"))]
 
 
 def test_messages_name_existing_pages():

@@ -1,4 +1,4 @@
-"""``examples/backend.py`` passes the conformance suite of docs/operation/accelerators.md."""
+"""``examples/backend.py`` passes the conformance suite of docs/project/write-a-backend.md."""
 
 import runpy
 from pathlib import Path
