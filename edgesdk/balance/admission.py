@@ -1,7 +1,10 @@
 """Admission control: accepts or rejects the frame groups that peers offer.
 
-An offer must pass the scheduler's exact insertion test, starting from the earliest arrival of its
-data, and must not use the time reserved by :mod:`edgesdk.balance.router_candidates`.
+An *offer* describes a group without its frames. Accepting it makes a *reservation* of device time,
+which the peer later *claims* by sending the frames with the token from the reply.
+
+The group must pass the scheduler's exact insertion test, starting from the earliest arrival of its
+data, and must not use the time that :mod:`edgesdk.balance.router_candidates` keeps free.
 """
 
 from __future__ import annotations
@@ -20,6 +23,7 @@ from edgesdk.balance.messages import (
     LINK,
     LOADING,
     NOT_RESIDENT,
+    TOKEN_BYTES,
     VARIANT,
     Offer,
 )
@@ -30,11 +34,11 @@ if TYPE_CHECKING:
     from edgesdk.core.sched import Reservation
 
 
-_SENDERS_LIMITED = 1024
-"""The maximum number of senders for which a lowered limit is stored."""
-_TRUSTED = 8
-"""A number of concurrent reservations. A peer with a lower limit has wasted many, so its offers
-reserve no receive bandwidth: offers alone must not be able to block this node's link.
+_MAX_LOWERED_ALLOWANCES = 1024
+"""The maximum number of senders for which a lowered allowance is stored."""
+_MIN_TRUSTED_ALLOWANCE = 8
+"""A peer with a lower allowance has wasted many reservations, so its offers reserve no receive
+bandwidth: offers alone must not be able to block this node's link.
 """
 
 
@@ -57,144 +61,208 @@ class PeerReservation:
     reservation: Reservation
     token: bytes
     incoming: IncomingData
-    until_ns: int
+    expires_ns: int
 
 
 class AdmissionControl:
     """Accepts or rejects the offers of peers, and tracks the granted reservations.
 
     Every acceptance creates a reservation that expires. Its token can be used once, and only by the
-    peer that received it.
+    peer that received it. A peer's *allowance* is the number of reservations that it may hold at
+    one time.
     """
 
     def __init__(self, context: BalancerContext, local_execution: LocalExecution) -> None:
         self._context = context
-        self._fairness, self._reserves = local_execution.fairness, local_execution.reserves
-        self._granted: dict[tuple[int, int], PeerReservation] = {}  # by sender and offer
-        self._by_token: dict[bytes, PeerReservation] = {}
-        self._room: dict[int, int] = {}
+        self._fairness = local_execution.fairness
+        self._local_reserves = local_execution.reserves
+        self._grants_by_offer: dict[tuple[int, int], PeerReservation] = {}
+        """The open reservations, by (sender, offer number)."""
+        self._grants_by_token: dict[bytes, PeerReservation] = {}
+        self._lowered_allowances: dict[int, int] = {}  # by sender
         self.ingress = IngressQueue(context.settings)
-        self.accepted = self.refused = self.claimed = 0
+        self.accepted_count = 0
+        self.refused_count = 0
+        self.claimed_count = 0
 
     def decide(self, sender: int, offer: Offer, now_ns: int) -> AdmissionDecision:
         """Decides on *offer*, and reserves the time if it is accepted."""
         decision = self._decide(sender, offer, now_ns)
         if decision.verdict == ACCEPT:
-            self.accepted += 1
+            self.accepted_count += 1
         elif is_probe(offer):
             self._context.local.measure(offer.model, now_ns)
         else:
-            self.refused += 1
+            self.refused_count += 1
         return decision
-
-    def _decide(self, sender: int, offer: Offer, now_ns: int) -> AdmissionDecision:
-        local, settings = self._context.local, self._context.settings
-        model, items = offer.model, offer.items
-        cost = local.cost_ns(model, items)
-        if not cost:
-            ready = local.ready_ns(model)
-            if ready is None:
-                return AdmissionDecision(NOT_RESIDENT)
-            return AdmissionDecision(LOADING, max(0, ready - now_ns))
-        if offer.variant and local.variant(model) != offer.variant:
-            return AdmissionDecision(VARIANT, cost_ns=cost)
-        busy = AdmissionDecision(BUSY, cost_ns=cost)
-        room = self._room.get(sender, settings.reservations_a_peer)
-        if is_probe(offer) or (sender, offer.number) in self._granted:
-            return busy
-        if sum(number == sender for number, _ in self._granted) >= room:
-            return AdmissionDecision(ALLOWANCE, cost_ns=cost)
-        if not self._has_buffer(sender, offer.payload_bytes):
-            return AdmissionDecision(BUFFER, cost_ns=cost)
-        self._fairness.record(model, offer.served, items, now_ns)
-        incoming = self.ingress.fit(now_ns + offer.arrive_ns, offer.payload_bytes)
-        deadline = now_ns + offer.left_ns
-        if incoming is None:
-            return AdmissionDecision(LINK, cost_ns=cost)
-        if incoming.passed_ns + cost > deadline:
-            return busy
-        arrives = incoming.passed_ns
-        ends = local.quote(model, items, release_ns=arrives, deadline_ns=deadline, now_ns=now_ns)
-        reserve = self._reserves[local.executor_number(model)]
-        gap = max(self._fairness.gap_ns(model, now_ns), reserve.gap_ns(now_ns))
-        if ends is None or ends > deadline - gap:
-            return busy
-        deadline -= int((deadline - ends) * settings.end_tightening)
-        reservation = local.reserve(
-            model, items, release_ns=arrives, deadline_ns=deadline, now_ns=now_ns
-        )
-        if reservation is None:
-            return busy
-        token = self._context.rng.getrandbits(128).to_bytes(16, "big")
-        until = arrives + settings.grace_ns
-        granted = PeerReservation(sender, offer, reservation, token, incoming, until)
-        if room >= _TRUSTED:
-            self.ingress.add(incoming)
-        self._granted[sender, offer.number] = self._by_token[token] = granted
-        self._context.call_at(until, self._expire, granted, lambda: token in self._by_token)
-        self._context.groups.add(1, now_ns)
-        wait = arrives - (now_ns + offer.arrive_ns)
-        return AdmissionDecision(ACCEPT, max(0, deadline - now_ns), cost, token, wait)
-
-    def _has_buffer(self, sender: int, payload_bytes: int) -> bool:
-        own, total = self._context.local.held_bytes(sender)
-        for granted in self._granted.values():
-            total += granted.offer.payload_bytes
-            own += granted.offer.payload_bytes if granted.sender == sender else 0
-        return fits_buffer(payload_bytes, own, total, self._context.settings.buffer_bytes)
 
     def claim(self, sender: int, token: bytes, now_ns: int) -> Reservation | None:
         """Returns the reservation granted to *sender* with *token*, or None if it is not valid."""
-        granted = self._by_token.get(token)
-        if granted is None or granted.sender != sender or granted.until_ns < now_ns:
+        grant = self._grants_by_token.get(token)
+        if grant is None or grant.sender != sender or grant.expires_ns < now_ns:
             return None
-        self._forget(granted)
-        self.ingress.arrived(now_ns)
-        self._adjust_limit(sender, now_ns, on_time=True)
-        self.claimed += 1
-        model, items = granted.offer.model, granted.offer.items
-        self._context.record_use(model, self._context.local.cost_ns(model, items), now_ns)
-        return granted.reservation
+
+        self._forget(grant)
+        self.ingress.record_arrival(now_ns)
+        self._record_outcome(sender, now_ns, on_time=True)
+        self.claimed_count += 1
+        cost_ns = self._context.local.cost_ns(grant.offer.model, grant.offer.items)
+        self._context.record_work(grant.offer.model, cost_ns, now_ns)
+        return grant.reservation
 
     def has_reservation(self, sender: int, token: bytes) -> bool:
         """Returns whether :meth:`claim` could succeed. Thread-safe: it is a single dict lookup."""
-        granted = self._by_token.get(token)
-        return granted is not None and granted.sender == sender
+        grant = self._grants_by_token.get(token)
+        return grant is not None and grant.sender == sender
 
     def cancel(self, sender: int, number: int) -> None:
         """Releases the reservation for offer *number*, which *sender* no longer needs."""
-        granted = self._granted.get((sender, number))
-        if granted is not None:
-            self._release(granted)
+        grant = self._grants_by_offer.get((sender, number))
+        if grant is not None:
+            self._release(grant)
 
     def remove_peer(self, sender: int) -> None:
-        for granted in [g for g in self._granted.values() if g.sender == sender]:
-            self._release(granted)
+        """Releases all reservations of *sender*."""
+        grants = [grant for grant in self._grants_by_offer.values() if grant.sender == sender]
+        for grant in grants:
+            self._release(grant)
 
-    def _expire(self, granted: PeerReservation, now_ns: int) -> None:
-        self._adjust_limit(granted.sender, now_ns, on_time=False)
-        self._release(granted)
+    def _decide(self, sender: int, offer: Offer, now_ns: int) -> AdmissionDecision:
+        local = self._context.local
+        cost_ns = local.cost_ns(offer.model, offer.items)
+        if not cost_ns:
+            ready_ns = local.ready_ns(offer.model)
+            if ready_ns is None:
+                return AdmissionDecision(NOT_RESIDENT)
+            return AdmissionDecision(LOADING, ends_ns=max(0, ready_ns - now_ns))
 
-    def _adjust_limit(self, sender: int, now_ns: int, *, on_time: bool) -> None:
-        """Adjusts the number of concurrent reservations that *sender* may hold.
+        refusal = self._refusal_before_scheduling(sender, offer)
+        if refusal is not None:
+            return AdmissionDecision(refusal, cost_ns=cost_ns)
+        self._fairness.record(offer.model, offer.served, offer.items, now_ns)
+        return self._schedule(sender, offer, cost_ns, now_ns)
 
-        The limit is halved for each reservation that is neither used nor cancelled, so that no peer
-        can starve this node's own frames.
+    def _refusal_before_scheduling(self, sender: int, offer: Offer) -> int | None:
+        """Returns the verdict for an offer that is refused whatever its times, or else None."""
+        if offer.variant and self._context.local.variant(offer.model) != offer.variant:
+            return VARIANT
+        if is_probe(offer) or (sender, offer.number) in self._grants_by_offer:
+            return BUSY
+        grant_count = sum(1 for grant in self._grants_by_offer.values() if grant.sender == sender)
+        if grant_count >= self._allowance(sender):
+            return ALLOWANCE
+        if not self._has_buffer(sender, offer.payload_bytes):
+            return BUFFER
+        return None
+
+    def _schedule(self, sender: int, offer: Offer, cost_ns: int, now_ns: int) -> AdmissionDecision:
+        """Accepts *offer* if both the network interface and a device have time for it."""
+        offered_arrival_ns = now_ns + offer.arrive_ns
+        incoming = self.ingress.fit(offered_arrival_ns, offer.payload_bytes)
+        if incoming is None:
+            return AdmissionDecision(LINK, cost_ns=cost_ns)
+
+        promised_end_ns = self._promised_end_ns(offer, incoming.arrival_ns, cost_ns, now_ns)
+        if promised_end_ns is None:
+            return AdmissionDecision(BUSY, cost_ns=cost_ns)
+        reservation = self._context.local.reserve(
+            offer.model,
+            offer.items,
+            release_ns=incoming.arrival_ns,
+            deadline_ns=promised_end_ns,
+            now_ns=now_ns,
+        )
+        if reservation is None:
+            return AdmissionDecision(BUSY, cost_ns=cost_ns)
+
+        token = self._grant(sender, offer, reservation, incoming)
+        self._context.group_rate.add(1, now_ns)
+        return AdmissionDecision(
+            ACCEPT,
+            ends_ns=max(0, promised_end_ns - now_ns),
+            cost_ns=cost_ns,
+            token=token,
+            wait_ns=incoming.arrival_ns - offered_arrival_ns,
+        )
+
+    def _promised_end_ns(
+        self, offer: Offer, arrival_ns: int, cost_ns: int, now_ns: int
+    ) -> int | None:
+        """Returns the end to promise for the offered group, or None if it does not fit.
+
+        The promise lies between the expected end and the deadline: see ``settings.end_tightening``.
+        """
+        local = self._context.local
+        deadline_ns = now_ns + offer.left_ns
+        if arrival_ns + cost_ns > deadline_ns:
+            return None
+
+        expected_end_ns = local.quote(
+            offer.model, offer.items, release_ns=arrival_ns, deadline_ns=deadline_ns, now_ns=now_ns
+        )
+        local_reserve = self._local_reserves[local.executor_number(offer.model)]
+        gap_ns = max(self._fairness.gap_ns(offer.model, now_ns), local_reserve.gap_ns(now_ns))
+        if expected_end_ns is None or expected_end_ns > deadline_ns - gap_ns:
+            return None
+
+        slack_ns = deadline_ns - expected_end_ns
+        return deadline_ns - int(slack_ns * self._context.settings.end_tightening)
+
+    def _grant(
+        self, sender: int, offer: Offer, reservation: Reservation, incoming: IncomingData
+    ) -> bytes:
+        """Holds *reservation* for *sender* until it expires, and returns the token for it."""
+        context = self._context
+        token = context.rng.getrandbits(8 * TOKEN_BYTES).to_bytes(TOKEN_BYTES, "big")
+        expires_ns = incoming.arrival_ns + context.settings.grace_ns
+        grant = PeerReservation(sender, offer, reservation, token, incoming, expires_ns)
+
+        if self._allowance(sender) >= _MIN_TRUSTED_ALLOWANCE:
+            self.ingress.add(incoming)
+        self._grants_by_offer[sender, offer.number] = grant
+        self._grants_by_token[token] = grant
+        context.call_at(expires_ns, self._expire, grant, lambda: token in self._grants_by_token)
+        return token
+
+    def _has_buffer(self, sender: int, payload_bytes: int) -> bool:
+        """Returns whether *payload_bytes* fit beside the data that is held or expected here."""
+        sender_bytes, total_bytes = self._context.local.held_bytes(sender)
+        for grant in self._grants_by_offer.values():
+            total_bytes += grant.offer.payload_bytes
+            if grant.sender == sender:
+                sender_bytes += grant.offer.payload_bytes
+        capacity_bytes = self._context.settings.buffer_bytes
+        return fits_buffer(payload_bytes, sender_bytes, total_bytes, capacity_bytes)
+
+    def _allowance(self, sender: int) -> int:
+        return self._lowered_allowances.get(sender, self._context.settings.reservations_a_peer)
+
+    def _expire(self, grant: PeerReservation, now_ns: int) -> None:
+        self._record_outcome(grant.sender, now_ns, on_time=False)
+        self._release(grant)
+
+    def _record_outcome(self, sender: int, now_ns: int, *, on_time: bool) -> None:
+        """Records whether *sender* claimed a reservation *on_time*, and adjusts its allowance.
+
+        The allowance is halved for each reservation that is neither used nor cancelled, so that no
+        peer can starve this node's own frames.
         """
         self._context.congestion.record_arrival(sender, now_ns, on_time=on_time)
-        max_reservations = self._context.settings.reservations_a_peer
-        room = self._room.pop(sender, max_reservations)
-        room = room + 1 if on_time else max(1, room // 2)
-        if room < max_reservations:
-            self._room[sender] = room
-            if len(self._room) > _SENDERS_LIMITED:
-                del self._room[next(iter(self._room))]
 
-    def _release(self, granted: PeerReservation) -> None:
-        self._forget(granted)
-        self._context.local.cancel(granted.reservation)
+        full_allowance = self._context.settings.reservations_a_peer
+        allowance = self._lowered_allowances.pop(sender, full_allowance)
+        allowance = allowance + 1 if on_time else max(1, allowance // 2)
+        if allowance < full_allowance:
+            self._lowered_allowances[sender] = allowance
+            if len(self._lowered_allowances) > _MAX_LOWERED_ALLOWANCES:
+                oldest_sender = next(iter(self._lowered_allowances))
+                del self._lowered_allowances[oldest_sender]
 
-    def _forget(self, granted: PeerReservation) -> None:
-        self.ingress.remove(granted.incoming)
-        del self._granted[granted.sender, granted.offer.number]
-        del self._by_token[granted.token]
+    def _release(self, grant: PeerReservation) -> None:
+        self._forget(grant)
+        self._context.local.cancel(grant.reservation)
+
+    def _forget(self, grant: PeerReservation) -> None:
+        self.ingress.remove(grant.incoming)
+        del self._grants_by_offer[grant.sender, grant.offer.number]
+        del self._grants_by_token[grant.token]

@@ -1,5 +1,10 @@
 """The load balancer of one node, which combines the components of the policy.
 
+A node that should not run a frame group itself sends *offers*, which ask peers to finish the group
+by its deadline. A peer that can makes a *reservation* of device time and replies with a *token*,
+which the group's data must carry. Nodes know of each other's load and models from *digests*, which
+each sends to the peers that *watch* it.
+
 Real nodes and the simulator use this same class. It has no clock, socket or thread: every call
 takes the caller's monotonic ``now_ns``. After each call, the caller executes the actions from
 :meth:`Balancer.take_actions` and checks :attr:`Balancer.next_timer_ns`. Not thread-safe.
@@ -12,6 +17,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
 from edgesdk.balance.admission import AdmissionControl
+from edgesdk.balance.congestion import ns_per_byte_at
 from edgesdk.balance.context import BalancerContext
 from edgesdk.balance.interface import MAX_CALLS, Action, FrameGroup, LocalScheduler, Reach, key_of
 from edgesdk.balance.ladder import Pressure
@@ -41,12 +47,13 @@ from edgesdk.support.time_units import MILLISECOND, SECOND
 if TYPE_CHECKING:
     from edgesdk.core.sched import Reservation
 
-_JUST_NOW_NS = 3 * SECOND
-_MOSTLY = 0.6
-_SHARED_NS = 2 * SECOND
-"""How long after a reservation for shared work this node's devices count as shared."""
+_MAX_PRESSURE_AGE_NS = 3 * SECOND
+_MOSTLY_OFFLOADED_SHARE = 0.6
+_SHARED_WORK_MEMORY_NS = 2 * SECOND
+"""How long this node's devices count as shared after *shared work*: a peer's group, an interactive
+group, or a group that a peer could run."""
 _STALL_NS = 20 * MILLISECOND
-"""A timer that fires this late indicates that this node stalled."""
+"""A timer that fires this late indicates that this node *stalled*: it did not run for a while."""
 
 
 class Balancer:
@@ -68,23 +75,26 @@ class Balancer:
         report otherwise. *rng* also generates the tokens that peers must present with their data,
         so a real node passes :class:`random.SystemRandom` and the simulator a seeded generator.
         """
-        self._context = context = BalancerContext(
+        context = BalancerContext(
             settings, node=node, site=site, service_class=service_class, local=local, rng=rng
         )
+        self._context = context
         self.pressure: Pressure | None = None
-        """The state of this node's ladders, as sent to peers. None if it has no ladders."""
+        """This node's load, as reported to peers for graceful degradation. The caller sets it if
+        an application here can degrade."""
         self._incarnation = context.rng.getrandbits(16)
-        self._sequence = 0
-        self._membership = membership = Membership(context, self._digest)
-        self._broadcast = DigestBroadcast(context, membership)
-        self._placement = ModelPlacement(context, membership)
+        self._digest_sequence = 0
+        self._is_started = False
+        self._last_shared_work_ns = -_SHARED_WORK_MEMORY_NS
+
+        self._membership = Membership(context, self._digest)
+        self._broadcast = DigestBroadcast(context, self._membership)
+        self._placement = ModelPlacement(context, self._membership)
         self._local_execution = LocalExecution(context)
         self._admission = AdmissionControl(context, self._local_execution)
-        self._selector = selector = PeerSelector(context, membership)
-        self._probes = SpeedProbes(context, membership)
-        self._router = OffloadRouter(context, selector, self._local_execution, self._probes)
-        self._started = False
-        self._shared_ns = -_SHARED_NS
+        self._selector = PeerSelector(context, self._membership)
+        self._probes = SpeedProbes(context, self._membership)
+        self._router = OffloadRouter(context, self._selector, self._local_execution, self._probes)
 
     def add_peer(
         self,
@@ -107,8 +117,9 @@ class Balancer:
 
     def set_link_rate(self, bits_per_second: float) -> None:
         """Replaces ``settings.nic_bps`` by the rate that was measured or read."""
-        ns_a_byte = 8e9 / bits_per_second
-        self._context.congestion.ns_a_byte = self._admission.ingress.ns_a_byte = ns_a_byte
+        ns_per_byte = ns_per_byte_at(bits_per_second)
+        self._context.congestion.ns_per_byte = ns_per_byte
+        self._admission.ingress.ns_per_byte = ns_per_byte
 
     def remove_peer(self, number: int, now_ns: int) -> None:
         """Removes node *number*, which is unreachable or was removed from the cluster.
@@ -130,12 +141,13 @@ class Balancer:
 
     def pressures(self, now_ns: int) -> list[Pressure]:
         """Returns the load pressure of the watched peers that have reported it recently."""
-        oldest = now_ns - _JUST_NOW_NS
-        return [
-            peer.digest.pressure._replace(busy=peer.digest.utilisation)
-            for peer in self._membership.watched.values()
-            if peer.digest is not None and peer.digest.pressure and peer.last_message_ns > oldest
-        ]
+        oldest_ns = now_ns - _MAX_PRESSURE_AGE_NS
+        pressures = []
+        for peer in self._membership.watched.values():
+            digest = peer.digest
+            if digest is not None and digest.pressure and peer.last_message_ns > oldest_ns:
+                pressures.append(digest.pressure._replace(busy=digest.utilisation))
+        return pressures
 
     def route(self, group: FrameGroup, now_ns: int) -> None:
         """Decides where *group* runs.
@@ -145,9 +157,10 @@ class Balancer:
         """
         self._start(now_ns)
         self._membership.require_model(key_of(group.model), now_ns)
-        local_only = not self._selector.has_holder(group.model, group.variant, group.reach)
-        if group.interactive or not local_only:
-            self._shared_ns = now_ns
+        has_holder = self._selector.has_holder(group.model, group.variant, group.reach)
+        if has_holder or group.interactive:
+            self._last_shared_work_ns = now_ns
+
         self._router.route(group, now_ns)
         if group.interactive:
             self._probes.consider(group, now_ns)
@@ -167,23 +180,24 @@ class Balancer:
 
         Otherwise, or if no cost is known, it returns 0.
         """
-        if self._context.offloaded.get(model, 0.0) < _MOSTLY:
+        if self._context.offloaded_shares.get(model, 0.0) < _MOSTLY_OFFLOADED_SHARE:
             return 0
         holders = self._membership.holders(key_of(model))
-        costs = (self._context.costs.estimate_ns(peer, (model, 1)) for peer in holders)
-        return min(filter(None, costs), default=0)
+        costs_ns = (self._context.costs.estimate_ns(peer, (model, 1)) for peer in holders)
+        return min((cost_ns for cost_ns in costs_ns if cost_ns), default=0)
 
     def has_holder(self, model: int, variant: int, reach: Reach) -> bool:
         """Returns whether a known peer could run a group; the arguments are as in FrameGroup."""
         return self._selector.has_holder(model, variant, reach)
 
     def is_alone(self, model: int, variant: int, reach: Reach, now_ns: int) -> bool:
-        """Returns whether a group needs no routing: no peer can run it, and no shared work has
-        reserved time here recently.
+        """Returns whether a group needs no routing.
 
-        The caller may then queue it like a standalone node, and call :meth:`ended_alone`.
+        That is so if no peer can run it, and no shared work has reserved time here recently. The
+        caller may then queue it like a standalone node, and call :meth:`ended_alone`.
         """
-        return now_ns - self._shared_ns >= _SHARED_NS and not self.has_holder(model, variant, reach)
+        is_shared = now_ns - self._last_shared_work_ns < _SHARED_WORK_MEMORY_NS
+        return not is_shared and not self.has_holder(model, variant, reach)
 
     def ended_alone(self, model: int, items: int, served: bool, now_ns: int) -> None:
         """Records *items* images that were not routed, so that peers learn of unmet demand."""
@@ -192,13 +206,13 @@ class Balancer:
         self._membership.require_model(key_of(model), now_ns)
         context.demand.record(model, items, served, now_ns)
         if served:
-            context.record_use(model, items * context.local.cost_ns(model, 1), now_ns)
+            context.record_work(model, items * context.local.cost_ns(model, 1), now_ns)
         self._broadcast.demand_changed(now_ns)
 
     def group_ready(self, group_id: int, now_ns: int) -> bool:
         """Records that the data of a :class:`SendGroup` is encoded. Returns whether to send it.
 
-        If this node took too long for the reservation, the group is cancelled and placed again,
+        If this node took too long for the reservation, the group is cancelled and rerouted,
         which counts against neither the peer nor the link.
         """
         return self._router.in_flight.group_ready(group_id, now_ns)
@@ -213,15 +227,16 @@ class Balancer:
         self._router.overload.drain(now_ns)
 
     def group_failed(self, group_id: int, now_ns: int, *, own_fault: bool = False) -> None:
-        """Places a group again that came back without results.
+        """Reroutes an offloaded group that has ended without results.
 
-        With *own_fault*, this node did not send it or not in time, and the peer is not blamed.
+        *own_fault* means that this node sent the data late or not at all. The peer is then not
+        blamed.
         """
         self._router.in_flight.group_failed(group_id, now_ns, own_fault)
 
     def models_changed(self, now_ns: int) -> None:
         """Notifies this node's watchers that a model was loaded or unloaded."""
-        if self._started:
+        if self._is_started:
             self._broadcast.models_changed(now_ns)
 
     def receive(self, sender: int, data: bytes, now_ns: int) -> None:
@@ -234,17 +249,9 @@ class Balancer:
         peer = self._membership.members.get(sender)
         if peer is None or message is None:
             return
+
         if isinstance(message, Offer):
-            verdict, ends, cost, token, wait = self._admission.decide(sender, message, now_ns)
-            if verdict == ACCEPT:
-                self._shared_ns = now_ns
-            digest = self._digest(now_ns, KEYS_IN_REPLY)
-            reply = OfferReply(message.number, verdict, ends, cost, token, digest, wait)
-            if digest.complete:
-                peer.last_digest_sent_ns = (
-                    now_ns  # the reply carries the digest, so the next one can wait
-                )
-            self._context.send_message(sender, reply.pack(), now_ns)
+            self._answer_offer(peer, message, now_ns)
         elif isinstance(message, OfferReply):
             self._membership.update_digest(peer, message.digest, now_ns)
             self._router.on_reply(peer, message, now_ns)
@@ -273,8 +280,8 @@ class Balancer:
 
     def run_timers(self, now_ns: int) -> None:
         """Runs the timers that are due. Late timers count as a stall of this node."""
-        due = self.next_timer_ns
-        if due is not None and now_ns - due > _STALL_NS:
+        due_ns = self.next_timer_ns
+        if due_ns is not None and now_ns - due_ns > _STALL_NS:
             self.report_stall()
         self._context.run_timers(now_ns)
 
@@ -284,11 +291,12 @@ class Balancer:
         return self._context.next_timer_ns
 
     def report_stall(self) -> None:
-        """Records that this node stalled.
+        """Records that this node did not run for a while.
 
-        The timeouts of peers that appear silent or late are extended once before they are avoided.
+        Replies and results may be waiting in its sockets, so each running timeout is extended once
+        before the peer is blamed.
         """
-        self._context.stalls += 1
+        self._context.stall_count += 1
 
     def take_actions(self) -> list[Action]:
         """Returns the pending actions in execution order. Each action is returned once."""
@@ -302,15 +310,15 @@ class Balancer:
         or become ``overdue``. Offers from peers are ``accepted`` or ``refused``, and ``claimed``
         when their data arrives.
         """
-        in_flight, admission = self._router.in_flight, self._admission
+        in_flight = self._router.in_flight
         return {
-            "kept": self._local_execution.local_groups,
-            "delivered": in_flight.count,
-            "served": in_flight.served,
-            "overdue": in_flight.overdue,
-            "accepted": admission.accepted,
-            "refused": admission.refused,
-            "claimed": admission.claimed,
+            "kept": self._local_execution.group_count,
+            "delivered": in_flight.sent_count,
+            "served": in_flight.served_count,
+            "overdue": in_flight.overdue_count,
+            "accepted": self._admission.accepted_count,
+            "refused": self._admission.refused_count,
+            "claimed": self._admission.claimed_count,
         }
 
     def refusals(self) -> dict[int, dict[str, int]]:
@@ -318,31 +326,53 @@ class Balancer:
         return {number: dict(reasons) for number, reasons in self._context.refusals.items()}
 
     def _start(self, now_ns: int) -> None:
-        if not self._started:
-            self._started = True
+        """Starts the periodic tasks on the first call."""
+        if not self._is_started:
+            self._is_started = True
             self._membership.start(now_ns)
             self._placement.start(now_ns)
 
-    def _digest(self, now_ns: int, max_residents: int = KEYS_MAX) -> Digest:
+    def _answer_offer(self, peer: PeerRecord, offer: Offer, now_ns: int) -> None:
+        decision = self._admission.decide(peer.number, offer, now_ns)
+        if decision.verdict == ACCEPT:
+            self._last_shared_work_ns = now_ns
+
+        digest = self._digest(now_ns, KEYS_IN_REPLY)
+        if digest.complete:
+            peer.last_digest_sent_ns = now_ns  # so the next regular digest can wait
+        reply = OfferReply(
+            number=offer.number,
+            verdict=decision.verdict,
+            ends_ns=decision.ends_ns,
+            cost_ns=decision.cost_ns,
+            token=decision.token,
+            digest=digest,
+            wait_ns=decision.wait_ns,
+        )
+        self._context.send_message(peer.number, reply.pack(), now_ns)
+
+    def _digest(self, now_ns: int, max_keys: int = KEYS_MAX) -> Digest:
+        """Builds this node's next digest, which lists at most *max_keys* of its models."""
         context = self._context
         local = context.local
-        residents = [*local.residents(), *local.installed()]
-        missed, rate, served = context.demand.worst_served(now_ns)
-        loading, ready = self._placement.loading(now_ns)
-        self._sequence = (self._sequence + 1) & 0xFFFF
+        models = [*local.residents(), *local.installed()]
+        missed_model, missed_rate, served_share = context.demand.worst_served(now_ns)
+        loading_model, ready_ns = self._placement.loading(now_ns)
+
+        self._digest_sequence = (self._digest_sequence + 1) & 0xFFFF
         return Digest(
-            self._incarnation,
-            self._sequence,
-            local.backlog_ns(now_ns),
-            context.site,
-            context.service_class,
-            len(residents),
-            local.utilisation(),
-            missed & 0xFFFF,
-            rate,
-            served,
-            loading & 0xFFFF,
-            max(0, ready - now_ns) if loading else 0,
-            tuple([model & 0xFFFF for model in residents[:max_residents]]),
-            self.pressure,
+            incarnation=self._incarnation,
+            sequence=self._digest_sequence,
+            backlog_ns=local.backlog_ns(now_ns),
+            site=context.site,
+            service_class=context.service_class,
+            residents=len(models),
+            utilisation=local.utilisation(),
+            missed=key_of(missed_model),
+            missed_rate=missed_rate,
+            served=served_share,
+            loading=key_of(loading_model),
+            ready_ns=max(0, ready_ns - now_ns) if loading_model else 0,
+            keys=tuple([key_of(model) for model in models[:max_keys]]),
+            pressure=self.pressure,
         )

@@ -1,7 +1,10 @@
 """Congestion control: limits the data sent to peers and predicts when their data will arrive.
 
-The size of the local send queue is known, so a delivery counts as delayed only by the time that
-local queueing does not explain.
+A *delivery* is the transfer of one frame group to a peer, and of its results back. Its *excess* is
+the time that it took beyond the expected time. The expected time includes the wait in this node's
+transmit queue, whose length is known, so the excess measures queueing in the network.
+
+As in TCP Vegas, that delay adjusts a *window*: the number of groups that may be in flight.
 """
 
 from __future__ import annotations
@@ -12,151 +15,191 @@ from dataclasses import dataclass
 from edgesdk.balance.settings import Settings
 from edgesdk.support.time_units import SECOND
 
-SAME_SITE, CROSS_SITE = 0, 1
+# The link classes, as indices into CongestionControl.link_classes.
+SAME_SITE = 0
+CROSS_SITE = 1
 
-_PRESUMED_DECAY_NS = SECOND
-_MEASURED_DECAY_NS = 30 * SECOND
-_SLOW_NS = 18 * SECOND
+# The half-lives of the excess of an unused link class.
+_PRESUMED_HALF_LIFE_NS = SECOND
+_MEASURED_HALF_LIFE_NS = 30 * SECOND
+_MAX_HALVINGS = 64
+
+_SLOW_LINK_NS = 18 * SECOND
+"""If two peers are overdue within this time, their link class counts as slow for as long."""
 _RECENT_NS = 30 * SECOND
+"""Older observations do not count in :meth:`CongestionControl.is_constrained`."""
+
 _MIN_ARRIVED_SHARE = 0.3
 """The inbound link is constrained if less than this fraction of peers' data arrives in time."""
+# The weight of a timely arrival in that fraction, and the factor that a late one applies to it.
+_TIMELY_ARRIVAL_WEIGHT = 0.1
+_LATE_ARRIVAL_FACTOR = 0.8
+
+
+def ns_per_byte_at(bits_per_second: float) -> float:
+    return 8e9 / bits_per_second
 
 
 class LinkClass:
-    """The state of the links to one class of peers: this site's, or all others.
-
-    The window of groups in flight is adjusted by delay, as in TCP Vegas.
-    """
+    """Holds the state of the links to one class of peers: this site's, or all others."""
 
     def __init__(self, window: float) -> None:
         self.window = window
+        """How many groups may be in flight. Below 1, single groups are sent with pauses between."""
         self.in_flight = 0
         self.offered = 0
-        """Groups with pending offers, which count as in flight while weights are enforced."""
-        self.excess_ns = 0
-        """Moving average of the delivery time in excess of the expected time."""
-        self.learnt_ns = -_RECENT_NS
-        self.next_ns = 0
+        """Groups that await a reply to their offers. They count as in flight while applications
+        with different weights compete for the links."""
+        self.next_send_ns = 0
         """When a window below 1 lets the next group pass."""
-        self.presumed = False
-        """Whether the last excess was presumed because no results came, not measured."""
-        self.overdue_at = (-1, -_SLOW_NS)
-        """(peer, when) of the last group whose results were overdue."""
-        self.slow_ns = -_SLOW_NS
+
+        self.excess_ns = 0
+        """The moving average of the deliveries' excess."""
+        self.excess_updated_ns = -_RECENT_NS
+        self.is_excess_presumed = False
+        """Whether the last excess was presumed because no results came, and not measured."""
+
+        # The last group whose results were overdue.
+        self.last_overdue_peer = -1
+        self.last_overdue_ns = -_SLOW_LINK_NS
+        self.last_slow_ns = -_SLOW_LINK_NS
         """When different peers were last overdue soon after each other."""
 
     def is_slow(self, now_ns: int) -> bool:
         """Returns whether several peers were recently overdue, which indicates a slow link."""
-        return now_ns - self.slow_ns < _SLOW_NS
+        return now_ns - self.last_slow_ns < _SLOW_LINK_NS
 
 
 class CongestionControl:
-    """Tracks this node's network interface and the two classes of links behind it."""
+    """Tracks this node's network interface and the two classes of links behind it.
+
+    A *link* argument is SAME_SITE or CROSS_SITE.
+    """
 
     def __init__(self, settings: Settings) -> None:
         self._settings = settings
-        self.ns_a_byte = 8e9 / settings.nic_bps
+        self.ns_per_byte = ns_per_byte_at(settings.nic_bps)
         self.encode_ns = 0
         """How long this node recently needed, at worst, from an acceptance to sending the data."""
-        self.busy_ns = 0
+        self.queue_empty_ns = 0
         """When this node's transmit queue will be empty."""
-        self.pending_ns = 0
-        """Transmission time of groups that are being offered, which will queue if accepted."""
-        self.classes = (LinkClass(settings.window), LinkClass(settings.window))
+        self.offered_transmit_ns = 0
+        """The transmission time of the groups being offered, which will queue if accepted."""
+        self.link_classes = (LinkClass(settings.window), LinkClass(settings.window))
+
+        # The peers' data for which this node has made reservations.
         self._arrived_share = 1.0
-        self._missed_sender = -1
-        self._missed_ns = 0
+        self._last_late_sender = -1
+        self._last_late_arrival_ns = 0
 
     def record_encoding(self, elapsed_ns: int) -> None:
-        self.encode_ns += (elapsed_ns - self.encode_ns) // (2 if elapsed_ns > self.encode_ns else 8)
+        """Updates :attr:`encode_ns`, a moving average that rises quickly and falls slowly."""
+        smoothing = 2 if elapsed_ns > self.encode_ns else 8
+        self.encode_ns += (elapsed_ns - self.encode_ns) // smoothing
 
     def queue_ns(self, now_ns: int) -> int:
-        return max(0, self.busy_ns - now_ns)
+        """Returns the time until this node's transmit queue is empty."""
+        return max(0, self.queue_empty_ns - now_ns)
+
+    def transmit_ns(self, payload_bytes: int) -> int:
+        """Returns the time that this node's interface needs to send *payload_bytes*."""
+        return int(payload_bytes * self.ns_per_byte)
+
+    def departure_delay_ns(self, payload_bytes: int, now_ns: int) -> int:
+        """Returns the time until the last of *payload_bytes* would have left, if queued now."""
+        return self.queue_ns(now_ns) + self.transmit_ns(payload_bytes)
 
     def is_full(self, now_ns: int) -> bool:
-        """Returns whether another group would have to wait in the :class:`SendQueue`."""
-        return self.busy_ns - now_ns + self.pending_ns > self._settings.queue_ns
+        """Returns whether the transmit queue is too long to offer another group."""
+        return self.queue_empty_ns - now_ns + self.offered_transmit_ns > self._settings.queue_ns
 
     def is_open(self, link: int, now_ns: int) -> bool:
-        """Returns whether the window of the class *link* has space.
-
-        A window below 1 admits one group per interval.
-        """
-        link_state = self.classes[link]
-        if link_state.window >= 1.0:
-            return link_state.in_flight + link_state.offered < link_state.window
-        return link_state.in_flight + link_state.offered == 0 and now_ns >= link_state.next_ns
+        """Returns whether the window of *link* admits another group."""
+        link_class = self.link_classes[link]
+        outstanding_groups = link_class.in_flight + link_class.offered
+        if link_class.window >= 1.0:
+            return outstanding_groups < link_class.window
+        return outstanding_groups == 0 and now_ns >= link_class.next_send_ns
 
     def record_arrival(self, sender: int, now_ns: int, *, on_time: bool) -> None:
         """Records whether data that *sender* had a reservation for arrived in time.
 
-        Of several misses of one sender in a row only the first counts, so that no peer alone makes
-        this node doubt its network.
+        Of consecutive misses by one sender only the first counts, so that no single peer can make
+        the network appear constrained.
         """
         if on_time:
-            self._arrived_share += (1.0 - self._arrived_share) * 0.1
-        elif sender != self._missed_sender:
-            self._missed_sender = sender
-            self._missed_ns = now_ns
-            self._arrived_share *= 0.8
+            self._arrived_share += (1.0 - self._arrived_share) * _TIMELY_ARRIVAL_WEIGHT
+        elif sender != self._last_late_sender:
+            self._last_late_sender = sender
+            self._last_late_arrival_ns = now_ns
+            self._arrived_share *= _LATE_ARRIVAL_FACTOR
 
-    def is_constrained(self, now_ns: int, below: float = 1.0) -> bool:
+    def is_constrained(self, now_ns: int, min_window: float = 1.0) -> bool:
         """Returns whether the network prevents most offloading.
 
-        This is the case while every recently used link class has a window under *below*, or most
-        data from peers arrived late. The node then keeps no headroom and loads no models for peers.
-        In radio cells of 16 nodes at 50 Mb/s, goodput was up to 5 points below that of standalone
-        nodes without this rule, and is 1 to 11 points above with it.
+        This is the case while every recently used link class has a window below *min_window*, or
+        most data from peers arrived late. The node then keeps no headroom and loads no models for
+        peers. In radio cells of 16 nodes at 50 Mb/s, goodput was up to 5 points below that of
+        standalone nodes without this rule, and is 1 to 11 points above with it.
         """
-        if self._arrived_share < _MIN_ARRIVED_SHARE and now_ns - self._missed_ns < _RECENT_NS:
+        had_late_arrival = now_ns - self._last_late_arrival_ns < _RECENT_NS
+        if had_late_arrival and self._arrived_share < _MIN_ARRIVED_SHARE:
             return True
-        used = [
-            link_state.window
-            for link_state in self.classes
-            if now_ns - link_state.learnt_ns < _RECENT_NS
+
+        recent_windows = [
+            link_class.window
+            for link_class in self.link_classes
+            if now_ns - link_class.excess_updated_ns < _RECENT_NS
         ]
-        return bool(used) and max(used) < below
+        return bool(recent_windows) and max(recent_windows) < min_window
 
     def decay(self, now_ns: int) -> None:
-        """Halves the learnt delays of links that nothing was delivered over for a while.
+        """Halves the excess of link classes without recent deliveries, and reopens their windows.
 
-        Such a link could never show that it is fast again. Measured delays decay more slowly than
-        presumed ones, and none while several peers are late: otherwise every node of a crowded
-        radio cell tries it each second (0.37 of the frames in time instead of 0.47).
+        Otherwise a link that seems too slow to use could never show that it is fast again. Measured
+        delays decay more slowly than presumed ones. None decay while several peers are overdue, or
+        every node of a crowded radio cell would try it each second (a goodput of 0.37 instead of
+        0.47).
         """
-        for link_state in self.classes:
-            if link_state.is_slow(now_ns):
+        for link_class in self.link_classes:
+            if link_class.is_slow(now_ns):
                 continue
-            after = _PRESUMED_DECAY_NS if link_state.presumed else _MEASURED_DECAY_NS
-            while link_state.excess_ns and now_ns - link_state.learnt_ns > after:
-                link_state.learnt_ns = max(link_state.learnt_ns + after, now_ns - 64 * after)
-                link_state.excess_ns //= 2
-                link_state.window = max(link_state.window, min(1.0, 2 * link_state.window))
-
-    def transmit_ns(self, payload_bytes: int) -> int:
-        return int(payload_bytes * self.ns_a_byte)
+            is_presumed = link_class.is_excess_presumed
+            half_life_ns = _PRESUMED_HALF_LIFE_NS if is_presumed else _MEASURED_HALF_LIFE_NS
+            while link_class.excess_ns and now_ns - link_class.excess_updated_ns > half_life_ns:
+                link_class.excess_updated_ns = max(
+                    link_class.excess_updated_ns + half_life_ns,
+                    now_ns - _MAX_HALVINGS * half_life_ns,
+                )
+                link_class.excess_ns //= 2
+                if link_class.window < 1.0:
+                    link_class.window = min(1.0, 2 * link_class.window)
 
     def start_delivery(self, link: int, payload_bytes: int, now_ns: int, rng: random.Random) -> int:
         """Records that a group is sent; returns the time until its last byte has left."""
-        link_state = self.classes[link]
-        link_state.in_flight += 1
-        if link_state.window < 1.0:
-            wait = self._settings.pace_ns / link_state.window
-            link_state.next_ns = now_ns + int(wait * (0.5 + rng.random()))
-        self.busy_ns = max(self.busy_ns, now_ns) + self.transmit_ns(payload_bytes)
-        return self.busy_ns - now_ns
+        link_class = self.link_classes[link]
+        link_class.in_flight += 1
+        if link_class.window < 1.0:
+            mean_pause_ns = self._settings.pace_ns / link_class.window
+            jitter = 0.5 + rng.random()
+            link_class.next_send_ns = now_ns + int(mean_pause_ns * jitter)
+
+        self.queue_empty_ns = max(self.queue_empty_ns, now_ns) + self.transmit_ns(payload_bytes)
+        return self.queue_empty_ns - now_ns
 
     def abandon_delivery(self, link: int) -> None:
-        """Records that a delivery ended for a reason that is not the link's."""
-        link_state = self.classes[link]
-        link_state.in_flight = max(0, link_state.in_flight - 1)
+        """Records that a delivery ended for a reason that says nothing about the link."""
+        link_class = self.link_classes[link]
+        link_class.in_flight = max(0, link_class.in_flight - 1)
 
     def record_overdue(self, link: int, peer: int, now_ns: int) -> None:
-        link_state = self.classes[link]
-        other, time_ns = link_state.overdue_at
-        if other != peer and now_ns - time_ns < _SLOW_NS:
-            link_state.slow_ns = now_ns
-        link_state.overdue_at = (peer, now_ns)
+        """Records that *peer* has not returned a group's results by the promised time."""
+        link_class = self.link_classes[link]
+        is_other_peer = peer != link_class.last_overdue_peer
+        if is_other_peer and now_ns - link_class.last_overdue_ns < _SLOW_LINK_NS:
+            link_class.last_slow_ns = now_ns
+        link_class.last_overdue_peer = peer
+        link_class.last_overdue_ns = now_ns
 
     def finish_delivery(
         self,
@@ -173,35 +216,38 @@ class CongestionControl:
         *allowed_ns* does not count as congestion. *presumed* is true if no results arrived to
         confirm it.
         """
-        link_state = self.classes[link]
-        link_state.in_flight = max(0, link_state.in_flight - 1)
         settings = self._settings
+        link_class = self.link_classes[link]
+        link_class.in_flight = max(0, link_class.in_flight - 1)
         if excess_ns is None:
             # Without a measurement, the window must still reopen eventually.
-            link_state.window = max(
-                link_state.window, min(1.0, link_state.window + settings.grow / 4)
-            )
+            if link_class.window < 1.0:
+                link_class.window = min(1.0, link_class.window + settings.grow / 4)
             return
-        link_state.learnt_ns = now_ns
-        link_state.presumed = presumed
-        link_state.excess_ns += (excess_ns - link_state.excess_ns) // 4
-        link_state.excess_ns = max(0, link_state.excess_ns)
+
+        link_class.excess_updated_ns = now_ns
+        link_class.is_excess_presumed = presumed
+        link_class.excess_ns += (excess_ns - link_class.excess_ns) // 4
+        link_class.excess_ns = max(0, link_class.excess_ns)
+
         if excess_ns > allowed_ns:
-            link_state.window = max(settings.window_min, link_state.window * settings.shrink)
+            link_class.window = max(settings.window_min, link_class.window * settings.shrink)
         else:
-            grow = settings.grow * min(1.0, link_state.window)
-            link_state.window = min(
-                max(settings.window_max, 2 * link_state.in_flight), link_state.window + grow
-            )
+            growth = settings.grow * min(1.0, link_class.window)
+            max_window = max(settings.window_max, 2 * link_class.in_flight)
+            link_class.window = min(max_window, link_class.window + growth)
 
 
 @dataclass(eq=False, slots=True)
 class IncomingData:
-    """An expected transfer from a peer: its start, its duration on this interface, and its end."""
+    """Describes the expected transfer of a group's data from a peer."""
 
     starts_ns: int
-    takes_ns: int
-    passed_ns: int
+    """When its first byte would arrive if there were no other transfers."""
+    duration_ns: int
+    """How long it occupies this node's interface."""
+    arrival_ns: int
+    """When its last byte was predicted to arrive, behind the transfers that start earlier."""
 
 
 class IngressQueue:
@@ -212,43 +258,51 @@ class IngressQueue:
     """
 
     def __init__(self, settings: Settings) -> None:
-        self.ns_a_byte = 8e9 / settings.nic_bps
-        self._pushed_ns = settings.displaced_ns
-        self._line: list[IncomingData] = []  # in the order of their starts
-        self._free_ns = 0  # when the last data arrived
+        self.ns_per_byte = ns_per_byte_at(settings.nic_bps)
+        self._max_delay_ns = settings.displaced_ns
+        self._transfers: list[IncomingData] = []  # in the order of their starts
+        self._last_arrival_ns = 0
 
     def fit(self, arrives_ns: int, payload_bytes: int) -> IncomingData | None:
-        """Returns the place in line of data that would arrive at *arrives_ns* if alone.
+        """Predicts the transfer of data that would arrive at *arrives_ns* on an idle link.
 
-        None if they would delay data that are already expected by more than ``displaced_ns``.
+        Returns None if it would delay an expected transfer by more than ``settings.displaced_ns``.
+        The queue changes only with :meth:`add`.
         """
-        duration_ns = int(payload_bytes * self.ns_a_byte)
-        starts = arrives_ns - duration_ns
-        free = self._free_ns
-        line = self._line
+        duration_ns = int(payload_bytes * self.ns_per_byte)
+        starts_ns = arrives_ns - duration_ns
+        transfers = self._transfers
+
+        # The new transfer waits for those that start before it.
+        link_free_ns = self._last_arrival_ns
         index = 0
-        while index < len(line) and line[index].starts_ns <= starts:
-            free = max(free, line[index].starts_ns) + line[index].takes_ns
+        while index < len(transfers) and transfers[index].starts_ns <= starts_ns:
+            earlier = transfers[index]
+            link_free_ns = max(link_free_ns, earlier.starts_ns) + earlier.duration_ns
             index += 1
-        free = passed = max(free, starts) + duration_ns
-        for later in line[index:]:
-            if later.starts_ns >= free:
+        arrival_ns = max(link_free_ns, starts_ns) + duration_ns
+
+        # It delays those that start after it, up to the first gap.
+        link_free_ns = arrival_ns
+        for later in transfers[index:]:
+            if later.starts_ns >= link_free_ns:
                 break
-            free += later.takes_ns
-            if free > later.passed_ns + self._pushed_ns:
+            link_free_ns += later.duration_ns
+            if link_free_ns > later.arrival_ns + self._max_delay_ns:
                 return None
-        return IncomingData(starts, duration_ns, passed)
+        return IncomingData(starts_ns, duration_ns, arrival_ns)
 
     def add(self, incoming: IncomingData) -> None:
-        index = len(self._line)
-        while index and self._line[index - 1].starts_ns > incoming.starts_ns:
+        index = len(self._transfers)
+        while index and self._transfers[index - 1].starts_ns > incoming.starts_ns:
             index -= 1
-        self._line.insert(index, incoming)
+        self._transfers.insert(index, incoming)
 
-    def arrived(self, now_ns: int) -> None:
-        self._free_ns = now_ns
+    def record_arrival(self, now_ns: int) -> None:
+        """Records that a transfer has ended, so that the next one cannot have started earlier."""
+        self._last_arrival_ns = now_ns
 
     def remove(self, incoming: IncomingData) -> None:
-        """Expects *incoming* no more; ignored if it was not expected."""
-        if incoming in self._line:
-            self._line.remove(incoming)
+        """Stops expecting *incoming*. No effect if it was not added."""
+        if incoming in self._transfers:
+            self._transfers.remove(incoming)

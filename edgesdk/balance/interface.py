@@ -16,41 +16,49 @@ Reach = Literal["node", "site", "cluster"]
 
 @dataclass(frozen=True, slots=True)
 class FrameGroup:
-    """Describes 1 to 8 frames or crops of one camera for one model: the unit of scheduling and
-    offload."""
+    """Describes 1 to 8 frames or crops of one camera for one model.
+
+    It is the unit of scheduling and offloading.
+    """
 
     id: int
-    """u64, unique at this origin."""
+    """A u64 that is unique on the node of the camera."""
     model: int
-    """u64: the first 8 bytes of the card's digest, or of an own operator's id."""
+    """A u64: the first 8 bytes of the model card's digest, or of a custom operator's id."""
     variant: int
-    """u64: 0 = any, else the execution key that a peer must equal."""
+    """A u64: the execution key that a peer's variant of the model must have, or 0 if any does."""
     items: int
+    """The number of frames or crops."""
     captured_ns: int
-    """Capture of the oldest frame, on this node's monotonic clock."""
+    """The capture time of the oldest frame, on this node's monotonic clock."""
     deadline_ns: int
+    """When the results are due, on the same clock."""
     payload_bytes: int
     """Bytes that offloading the group would send."""
     app: int
+    """Identifies the application, for fair sharing."""
     weight: float
-    """Share of the links relative to other applications; above 0."""
+    """The application's share of the links, relative to other applications; above 0."""
     reach: Reach
     interactive: bool = False
     """The client waits for the result before its next request, so the group should finish as early
     as possible, not merely by its deadline.
     """
     stream: int = 0
-    """Identifies its camera and operator. Under overload, a newer frame of the stream takes the
-    place of one that waits. 0 if no other frame can."""
+    """Identifies the camera and operator. Under overload, a newer frame of the same stream replaces
+    a waiting one. 0 means that no other frame can replace this one."""
     hold_ns: int = 0
-    """If not 0, its camera loses frames when results take longer than this, because the pixels are
-    needed afterwards. It is then offered to peers instead of waiting as long here."""
+    """How long the camera can hold the pixels, if they are needed after the results; otherwise 0.
+    Slower results make the camera lose frames, so a group that would take longer here is offered to
+    peers first."""
 
 
 class LocalScheduler(Protocol):
     """Gives the policy access to the node's own scheduler and models. No method may block.
 
-    A model is named by its u64, as in :class:`FrameGroup`; times are ns.
+    A model is named by its u64, as in :class:`FrameGroup`, and is *resident* while it is loaded. A
+    *reservation* is a promise of device time for one group. It expires unless it is *claimed* with
+    the group's data.
     """
 
     def quote(
@@ -63,7 +71,7 @@ class LocalScheduler(Protocol):
     ) -> Reservation | None:
         """Reserves the accelerator for a group whose data arrive by *release_ns*.
 
-        None if it would end after its deadline, or make another reservation late.
+        Returns None if the group would end after its deadline, or make another reservation late.
         """
 
     def cancel(self, reservation: Reservation) -> None:
@@ -80,7 +88,7 @@ class LocalScheduler(Protocol):
         """Returns the loaded models, in a stable order."""
 
     def installed(self) -> Sequence[int]:
-        """Returns the applications' own operators that this node can run for peers.
+        """Returns the custom operators that this node can run for peers.
 
         They are named as models are, but are never loaded or evicted, and run beside the
         accelerator.
@@ -121,7 +129,9 @@ class LocalScheduler(Protocol):
 
 
 def fits_buffer(size: int, own: int, total: int, capacity: int) -> bool:
-    """Returns whether a peer that has *own* of the *total* bytes in a buffer may add *size*.
+    """Returns whether a peer may add *size* bytes to a shared buffer of *capacity* bytes.
+
+    The buffer holds *total* bytes, of which *own* are from this peer.
 
     To prevent starvation, a peer may use only as much as remains free for the others (dynamic
     thresholds: A. K. Choudhury and E. L. Hahne, IEEE/ACM Transactions on Networking 6(2), 1998).
@@ -130,7 +140,7 @@ def fits_buffer(size: int, own: int, total: int, capacity: int) -> bool:
 
 
 def key_of(model: int) -> int:
-    """Returns the u16 that stands for *model* in digests; two models may share one."""
+    """Returns the u16 that stands for *model* in load reports; two models may share one."""
     return model & 0xFFFF
 
 
@@ -152,7 +162,7 @@ class SendMessage:
 
 @dataclass(slots=True)
 class SendGroup:
-    """Action: send the data of *group* to *peer* with *token*.
+    """Action: send the data of *group* to *peer*, with the *token* for its reservation there.
 
     Call :meth:`Balancer.group_ready` once the data is encoded, and after sending it
     :meth:`Balancer.group_finished` or :meth:`Balancer.group_failed`.
@@ -222,10 +232,10 @@ Action = (
 )
 
 MAX_CALLS = 256
-"""Groups in flight to one peer. A scheduler holds no more reservations."""
+"""The most groups that can be in flight to one peer. A scheduler holds no more reservations."""
 
 GROUP_MAX = 8
-"""Frames of the largest group."""
+"""The number of frames in the largest group."""
 
 
 def group_size(
@@ -244,11 +254,11 @@ def group_size(
     usable. The fraction *spare* of the deadline is left for queueing. Larger groups amortize the
     per-batch overhead better. Returns 1 if no size fits.
     """
-    size = 1
-    for n in range(2, most + 1):
-        gathered = (n - 1) * period_ns
-        wire = wire_ns(n) if wire_ns is not None else 0
-        if gathered + wire + cost_ns(n) > deadline_ns * (1.0 - spare):
+    best_size = 1
+    for size in range(2, most + 1):
+        collecting_ns = (size - 1) * period_ns
+        transfer_ns = wire_ns(size) if wire_ns is not None else 0
+        if collecting_ns + transfer_ns + cost_ns(size) > deadline_ns * (1.0 - spare):
             break
-        size = n
-    return size
+        best_size = size
+    return best_size

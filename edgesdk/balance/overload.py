@@ -1,8 +1,9 @@
 """Sheds the frames that exceed the cluster's capacity, before any work is spent on them.
 
-While a model is overloaded, each stream's newest frame waits here until a device has room, and is
-displaced by the next. The streams take turns, and applications share by weight. A frame is always
-waiting, so no device idles, and there is no rate to estimate.
+A model is overloaded for a while after one of its groups was dropped. The newest frame of each
+*stream* (one camera's frames for one operator) then waits here until a device has capacity, and is
+displaced by the next frame. The streams take turns, and applications share by weight. A frame is
+always waiting, so no device idles, and there is no rate to estimate.
 """
 
 from __future__ import annotations
@@ -15,25 +16,35 @@ from edgesdk.balance.interface import FrameGroup
 from edgesdk.balance.membership_peers import NEVER_NS, PeerRecord
 from edgesdk.support.time_units import MILLISECOND
 
-_POLL_NS = 20 * MILLISECOND  # a device that frees itself of other work is not announced
-_SPARE_COSTS = 3  # of the group, of the next one, and for the time that it waits for its turn
-_REMEMBERED = 1024
-_NO_ROOM = 1 << 62
+_POLL_NS = 20 * MILLISECOND
+"""The interval between checks for capacity. No event reports that a device has ended other work."""
+_SPARE_COSTS = 3
+"""A device's backlog must leave time for this many groups before a deadline: the group that is
+added, the next frame's group, and that frame's wait for its turn."""
+_ONE_WAY_TRIPS = 4
+"""The offer to a peer, its reply, the data and the results each cross the link once."""
+_MAX_MODELS = 1024
+_MAX_IDLE_STREAMS = 1024
+_NO_CAPACITY_NS = 1 << 62
 
 
 @dataclass(eq=False, slots=True)
 class _Stream:
-    groups: list[FrameGroup] = field(default_factory=list)  # of its waiting frame
-    last_served: int = 0  # when it was last served
-    released_ns: int = NEVER_NS  # the capture time of the frame that was served then
+    groups: list[FrameGroup] = field(default_factory=list)
+    """The groups of its waiting frame. A frame with many crops has several."""
+    last_turn: int = 0
+    """The number of the turn in which it was last served. The lowest goes first."""
+    released_capture_ns: int = NEVER_NS
+    """The capture time of the frame that was released in that turn."""
 
 
 @dataclass(slots=True)
-class _Room:
-    """When a group could be finished at the earliest, and the peers that have enough to do."""
+class _Capacity:
+    """Describes where a group could run now."""
 
-    ends_ns: int = _NO_ROOM
+    earliest_end_ns: int = _NO_CAPACITY_NS
     full_peers: list[int] = field(default_factory=list)
+    """The numbers of the peers whose backlog is too long for another group."""
 
 
 class OverloadQueue:
@@ -52,143 +63,195 @@ class OverloadQueue:
         route: Callable[[FrameGroup, list[int], int], None],
         drop: Callable[[FrameGroup, str, int], None],
     ) -> None:
-        self._context, self._candidates = context, candidates
-        self._route, self._drop = route, drop
-        self._dropped_ns: dict[int, int] = {}  # by model
-        self._streams: dict[int, _Stream] = {}
-        self._waiting: dict[int, _Stream] = {}
-        # Start-time fair queueing: the weighted frames of each application, and of the last turn.
-        self._served: dict[int, float] = {}
-        self._virtual = 0.0
-        self._turns = 0
+        self._context = context
+        self._candidates = candidates
+        self._route = route
+        self._drop = drop
+        self._last_drop_ns_by_model: dict[int, int] = {}
+        self._streams: dict[int, _Stream] = {}  # by FrameGroup.stream
+        self._waiting_streams: dict[int, _Stream] = {}  # those that have a waiting frame
+        self._turn_count = 0
         self._is_polling = False
 
+        # Start-time fair queueing, as in router_queue.FairQueue. Virtual time is measured in items
+        # per unit of weight. An application's finish tag is the virtual end of its last frame.
+        self._finish_tags: dict[int, float] = {}
+        self._virtual_time = 0.0
+
     def record_drop(self, group: FrameGroup, now_ns: int) -> None:
-        if len(self._dropped_ns) >= _REMEMBERED:
-            self._dropped_ns.clear()
-        self._dropped_ns[group.model] = now_ns
+        """Marks the model of a dropped *group* as overloaded."""
+        if len(self._last_drop_ns_by_model) >= _MAX_MODELS:
+            self._last_drop_ns_by_model.clear()
+        self._last_drop_ns_by_model[group.model] = now_ns
+
         stream = self._streams.get(group.stream)
-        if stream is not None and stream.released_ns == group.captured_ns:
-            stream.last_served = 0  # its turn came to nothing
+        if stream is not None and stream.released_capture_ns == group.captured_ns:
+            stream.last_turn = 0  # its turn was wasted, so it goes first again
 
     def is_overloaded(self, model: int, now_ns: int) -> bool:
-        return now_ns - self._dropped_ns.get(model, NEVER_NS) < self._context.settings.overload_ns
+        last_drop_ns = self._last_drop_ns_by_model.get(model, NEVER_NS)
+        return now_ns - last_drop_ns < self._context.settings.overload_ns
 
     def take(self, group: FrameGroup, now_ns: int) -> bool:
         """Queues or drops *group* and returns True, unless it is to be routed at once."""
         if not group.stream or not self.is_overloaded(group.model, now_ns):
             return False
         stream = self._stream(group.stream)
-        if group.captured_ns == stream.released_ns:
+        if group.captured_ns == stream.released_capture_ns:
             return False  # a frame needs all of its crops
-        waiting_ns = stream.groups[0].captured_ns if stream.groups else group.captured_ns
-        if group.captured_ns < waiting_ns:
-            self._drop(group, "queue", now_ns)
-            return True
-        if group.captured_ns > waiting_ns:
-            self._shed(group.stream, "queue", now_ns)
+
+        if stream.groups:
+            waiting_capture_ns = stream.groups[0].captured_ns
+            if group.captured_ns < waiting_capture_ns:
+                self._drop(group, "queue", now_ns)
+                return True
+            if group.captured_ns > waiting_capture_ns:
+                self._drop_waiting_frame(group.stream, "queue", now_ns)
+
         stream.groups.append(group)
-        self._waiting[group.stream] = stream
+        self._waiting_streams[group.stream] = stream
         self.drain(now_ns)
         return True
 
     def drain(self, now_ns: int) -> None:
-        """Routes waiting frames while there is room for them."""
-        while self._waiting and self._release_next(now_ns):
+        """Routes waiting frames while there is capacity for them."""
+        while self._waiting_streams and self._release_next(now_ns):
             pass
-        if self._waiting and not self._is_polling:
+        if self._waiting_streams and not self._is_polling:
             self._is_polling = True
             self._context.call_at(now_ns + _POLL_NS, self._poll)
 
     def _poll(self, _: object, now_ns: int) -> None:
         self._is_polling = False
-        for key, stream in list(self._waiting.items()):
+        for stream_id, stream in list(self._waiting_streams.items()):
             if stream.groups[0].deadline_ns <= now_ns:
-                self._shed(key, "deadline", now_ns)
+                self._drop_waiting_frame(stream_id, "deadline", now_ns)
         self.drain(now_ns)
 
-    def _stream(self, key: int) -> _Stream:
-        if key not in self._streams:
-            if len(self._streams) >= _REMEMBERED + len(self._waiting):  # of removed cameras
-                self._streams, self._served = dict(self._waiting), {}
-            self._streams[key] = _Stream()
-        return self._streams[key]
+    def _stream(self, stream_id: int) -> _Stream:
+        """Returns the state of a stream, which is created on first use."""
+        if stream_id not in self._streams:
+            # The streams of removed cameras must not accumulate.
+            if len(self._streams) >= _MAX_IDLE_STREAMS + len(self._waiting_streams):
+                self._streams = dict(self._waiting_streams)
+                self._finish_tags = {}
+            self._streams[stream_id] = _Stream()
+        return self._streams[stream_id]
 
-    def _shed(self, key: int, reason: str, now_ns: int) -> None:
-        stream = self._waiting.pop(key)
+    def _drop_waiting_frame(self, stream_id: int, reason: str, now_ns: int) -> None:
+        stream = self._waiting_streams.pop(stream_id)
         groups, stream.groups = stream.groups, []
         for group in groups:
             self._drop(group, reason, now_ns)
 
     def _release_next(self, now_ns: int) -> bool:
-        """Routes the first frame in line that can be finished in time. False if there is none."""
-        rooms: dict[tuple[object, ...], _Room] = {}
-        for stream in sorted(self._waiting.values(), key=self._place_in_line):
-            first = stream.groups[0]
-            kind = (first.model, first.variant, first.reach, first.app, first.items)
-            if kind not in rooms:
-                rooms[kind] = self._find_capacity(first, now_ns)
-            if rooms[kind].ends_ns <= first.deadline_ns:
-                self._release(stream, rooms[kind], now_ns)
+        """Routes the first waiting frame that can finish in time; returns whether there was one."""
+        capacity_by_kind: dict[tuple[object, ...], _Capacity] = {}
+        for stream in sorted(self._waiting_streams.values(), key=self._queue_order):
+            group = stream.groups[0]
+            kind = (group.model, group.variant, group.reach, group.app, group.items)
+            if kind not in capacity_by_kind:
+                capacity_by_kind[kind] = self._find_capacity(group, now_ns)
+
+            capacity = capacity_by_kind[kind]
+            if capacity.earliest_end_ns <= group.deadline_ns:
+                self._release(stream, capacity, now_ns)
                 return True
         return False
 
-    def _place_in_line(self, stream: _Stream) -> tuple[float, int]:
-        return max(self._virtual, self._served.get(stream.groups[0].app, 0.0)), stream.last_served
+    def _start_tag(self, app: int) -> float:
+        return max(self._virtual_time, self._finish_tags.get(app, 0.0))
 
-    def _release(self, stream: _Stream, room: _Room, now_ns: int) -> None:
-        first = stream.groups[0]
-        self._virtual, _ = self._place_in_line(stream)
+    def _queue_order(self, stream: _Stream) -> tuple[float, int]:
+        return self._start_tag(stream.groups[0].app), stream.last_turn
+
+    def _release(self, stream: _Stream, capacity: _Capacity, now_ns: int) -> None:
+        """Gives *stream* its turn: routes all groups of its waiting frame."""
         groups, stream.groups = stream.groups, []
-        del self._waiting[first.stream]
-        self._served[first.app] = self._virtual + sum(g.items for g in groups) / first.weight
-        self._turns += 1
-        stream.last_served, stream.released_ns = self._turns, first.captured_ns
+        first_group = groups[0]
+        del self._waiting_streams[first_group.stream]
+
+        items = sum(group.items for group in groups)
+        self._virtual_time = self._start_tag(first_group.app)
+        self._finish_tags[first_group.app] = self._virtual_time + items / first_group.weight
+        self._turn_count += 1
+        stream.last_turn = self._turn_count
+        stream.released_capture_ns = first_group.captured_ns
+
         for group in groups:
-            self._route(group, list(room.full_peers), now_ns)
+            self._route(group, list(capacity.full_peers), now_ns)
 
-    def _find_capacity(self, group: FrameGroup, now_ns: int) -> _Room:
-        """Looks for devices whose queue is short enough for another group like *group*."""
-        context, room = self._context, _Room()
-        span_ns = group.deadline_ns - group.captured_ns
-        if cost_ns := context.local.cost_ns(group.model, group.items):
-            timing = {"release_ns": now_ns, "deadline_ns": now_ns + span_ns, "now_ns": now_ns}
-            ends_ns = context.local.quote(group.model, group.items, **timing)
-            if ends_ns is not None:
-                # Peers that fill this node's queue must not keep its own frames from it.
-                is_due = now_ns - context.promised_ns >= 2 * cost_ns
-                if is_due or ends_ns - cost_ns - now_ns <= self._backlog_ns(span_ns, cost_ns):
-                    room.ends_ns = ends_ns
-        if context.congestion.is_full(now_ns):
-            return room
-        trial_group = replace(group, deadline_ns=now_ns + span_ns)
-        for peer in self._candidates(trial_group, now_ns):
-            takes_ns = self._time_at(peer, group, now_ns)
-            if takes_ns is None:
+    def _find_capacity(self, group: FrameGroup, now_ns: int) -> _Capacity:
+        """Finds the devices whose backlog is short enough for a new group like *group*."""
+        capacity = _Capacity()
+        allowed_ns = group.deadline_ns - group.captured_ns
+        local_end_ns = self._local_end_ns(group, allowed_ns, now_ns)
+        if local_end_ns is not None:
+            capacity.earliest_end_ns = local_end_ns
+        if self._context.congestion.is_full(now_ns):
+            return capacity
+
+        fresh_group = replace(group, deadline_ns=now_ns + allowed_ns)
+        for peer in self._candidates(fresh_group, now_ns):
+            duration_ns = self._duration_at_peer_ns(peer, group, allowed_ns, now_ns)
+            if duration_ns is None:
                 peer.passed_over = "busy"
-                room.full_peers.append(peer.number)
+                capacity.full_peers.append(peer.number)
             else:
-                room.ends_ns = min(room.ends_ns, now_ns + takes_ns)
-        return room
+                capacity.earliest_end_ns = min(capacity.earliest_end_ns, now_ns + duration_ns)
+        return capacity
 
-    def _time_at(self, peer: PeerRecord, group: FrameGroup, now_ns: int) -> int | None:
-        """Returns how long *peer* would need for *group*, or None if its queue is too long."""
+    def _local_end_ns(self, group: FrameGroup, allowed_ns: int, now_ns: int) -> int | None:
+        """Returns when this node would finish *group*, or None if it has no capacity for it."""
+        local = self._context.local
+        cost_ns = local.cost_ns(group.model, group.items)
+        if not cost_ns:
+            return None
+        end_ns = local.quote(
+            group.model,
+            group.items,
+            release_ns=now_ns,
+            deadline_ns=now_ns + allowed_ns,
+            now_ns=now_ns,
+        )
+        if end_ns is None:
+            return None
+
+        # Peers that fill this node's queue must not keep its own frames from it.
+        is_own_turn = now_ns - self._context.last_local_group_ns >= 2 * cost_ns
+        backlog_ns = end_ns - cost_ns - now_ns
+        if is_own_turn or backlog_ns <= self._max_backlog_ns(allowed_ns, cost_ns):
+            return end_ns
+        return None
+
+    def _duration_at_peer_ns(
+        self, peer: PeerRecord, group: FrameGroup, allowed_ns: int, now_ns: int
+    ) -> int | None:
+        """Returns how long *peer* would need for *group*, or None if its backlog is too long."""
         context = self._context
         cost_ns = context.costs.estimate_ns(peer, (group.model, group.items))
-        backlog_ns = self._backlog_ns(group.deadline_ns - group.captured_ns, cost_ns)
-        others_ns = max(0, peer.others_until_ns - now_ns)
+        max_backlog_ns = self._max_backlog_ns(allowed_ns, cost_ns)
+
         # The peer's own frames go first, or two overloaded nodes would only swap their work.
-        if others_ns > backlog_ns // 2:
+        other_work_ns = max(0, peer.other_work_ends_ns - now_ns)
+        if other_work_ns > max_backlog_ns // 2:
             return None
-        way_ns = 4 * peer.latency_ns + context.congestion.transmit_ns(group.payload_bytes)
+
         # The first of this node's groups is half done, on average.
-        ahead_ns = others_ns + int(max(0.0, peer.calls - 0.5) * cost_ns * peer.pace)
-        return max(way_ns, ahead_ns) + cost_ns if ahead_ns <= backlog_ns + way_ns else None
+        own_groups_ahead = max(0.0, peer.calls - 0.5)
+        backlog_ns = other_work_ns + int(own_groups_ahead * cost_ns * peer.cost_ratio)
+        transmit_ns = context.congestion.transmit_ns(group.payload_bytes)
+        network_ns = _ONE_WAY_TRIPS * peer.latency_ns + transmit_ns
+        if backlog_ns > max_backlog_ns + network_ns:
+            return None
+        return max(network_ns, backlog_ns) + cost_ns
 
-    def _backlog_ns(self, span_ns: int, cost_ns: int) -> int:
-        """Returns the longest wait at which a device gets another group.
+    def _max_backlog_ns(self, allowed_ns: int, cost_ns: int) -> int:
+        """Returns the longest backlog at which a device gets another group.
 
-        A new frame still fits after that group, or the same cameras would always come too late.
+        *allowed_ns* is the time from a frame's capture to its deadline. A new frame must still fit
+        after that group, or the same cameras would always come too late.
         """
-        share_ns = int(span_ns * self._context.settings.overload_backlog)
-        return max(min(share_ns, span_ns - _SPARE_COSTS * cost_ns), _POLL_NS)
+        target_ns = int(allowed_ns * self._context.settings.overload_backlog)
+        limit_ns = allowed_ns - _SPARE_COSTS * cost_ns
+        return max(min(target_ns, limit_ns), _POLL_NS)

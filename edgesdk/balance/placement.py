@@ -5,8 +5,11 @@ a model with the probability at which the expected number of loads just meets th
 instead of 881 after half of the cameras switched models). The spare capacity of watched peers is
 subtracted first (0.97 loads per node instead of 1.53 with 64 nodes).
 
-In a small cluster there is no crowd, and each node is a large share of the capacity. A node with a
-free slot loads a missed model there without a draw.
+In a small cluster few nodes observe the demand, and each is a large share of the capacity. A node
+with a free slot there is *eager*: it loads a model with unmet demand without a random draw.
+
+Work and capacity are measured in seconds of device time per second. The peers' state comes from
+their *digests*, the load reports that they send to the nodes that *watch* them.
 """
 
 from __future__ import annotations
@@ -16,143 +19,199 @@ from collections.abc import Iterator
 
 from edgesdk.balance.context import BalancerContext
 from edgesdk.balance.interface import EvictModel, LoadModel, key_of
-from edgesdk.balance.membership import Membership
+from edgesdk.balance.membership import STALE_DIGEST_PERIODS, Membership
 from edgesdk.balance.membership_peers import PeerRecord
 from edgesdk.balance.messages import Digest
 from edgesdk.support.time_units import SECOND
 
-_GROUP = 4
-"""Frames of a usual group, for comparing costs."""
-_SLOWEST_NS = 0.6 * SECOND
-"""Time for such a group from which on a node is too slow for the usual deadline."""
-_FULL = 0.85
-"""Utilisation from which on a node has nothing to spare."""
-_HOLDERS = 0.5
-"""Share of a holder's spare time that this node counts on; nodes out of view do so too."""
-_SMALL_CLUSTER = 8
-"""Nodes."""
+_TYPICAL_ITEMS = 4
+"""The size of a typical group, for which costs are compared."""
+_MAX_COST_NS = 0.6 * SECOND
+"""A node that needs longer for such a group is too slow for a typical deadline."""
+_FULL_UTILISATION = 0.85
+"""The utilisation at which a peer has no capacity to spare."""
+_HOLDER_SPARE_SHARE = 0.5
+"""The share of a holder's spare capacity that this node counts on. Nodes that it does not watch
+count on that capacity too."""
+# The weights of idle time in the capacity that could be added for a model.
+_OWN_IDLE_WEIGHT = 0.8
+_PEER_IDLE_WEIGHT = 0.5
+_SMALL_CLUSTER_PEERS = 8
+"""A cluster is small if this node has fewer peers."""
+_MIN_WINDOW = 2.0
+"""No model is loaded while the congestion windows are smaller. It is twice the window at which the
+network counts as constrained for routing, as a safety margin."""
+_LOAD_START_TIMEOUT_NS = SECOND
+"""A requested load that the scheduler does not report after this time has ended or failed."""
 
 
 class ModelPlacement:
-    """Loads missed models on this node, and unloads the least used."""
+    """Loads models with unmet demand on this node, and unloads the least used.
+
+    The model number 0 stands for no model.
+    """
 
     def __init__(self, context: BalancerContext, membership: Membership) -> None:
-        self._context, self._membership = context, membership
-        self._loading = self._last_check_ns = 0
+        self._context = context
+        self._membership = membership
+        self._requested_model = 0
+        self._requested_ns = 0
 
     def start(self, now_ns: int) -> None:
-        wait = self._context.settings.placement_ns * (1 + self._context.rng.random())
-        self._context.call_at(now_ns + int(wait), self._consider_load)
+        """Schedules the first placement decision, at a random time."""
+        delay_ns = self._context.settings.placement_ns * (1 + self._context.rng.random())
+        self._context.call_at(now_ns + int(delay_ns), self._on_timer)
 
     def loading(self, now_ns: int) -> tuple[int, int]:
-        """Returns (model, when it will be ready) of the load under way; zeros if there is none."""
-        if self._loading:
-            ready = self._context.local.ready_ns(self._loading)
-            if ready is not None:
-                return self._loading, ready
-            if now_ns - self._last_check_ns > SECOND:
-                self._loading = 0
+        """Returns (model, when it will be ready) of the load under way; zeros if there is none.
+
+        Also forgets a requested load that is over.
+        """
+        if self._requested_model:
+            ready_ns = self._context.local.ready_ns(self._requested_model)
+            if ready_ns is not None:
+                return self._requested_model, ready_ns
+            if now_ns - self._requested_ns > _LOAD_START_TIMEOUT_NS:
+                self._requested_model = 0
         return 0, 0
 
-    def _consider_load(self, _: object, now_ns: int) -> None:
-        context, local, settings = self._context, self._context.local, self._context.settings
+    def _on_timer(self, _: object, now_ns: int) -> None:
+        context = self._context
         jitter = 0.9 + 0.2 * context.rng.random()
-        context.call_at(now_ns + int(settings.placement_ns * jitter), self._consider_load)
-        busy = local.utilisation()
-        # On a constrained network, peers could neither use a model loaded for them nor take over
-        # the one evicted for it. A threshold of two windows leaves a safety margin.
-        if context.congestion.is_constrained(now_ns, 2.0):
-            return
-        if busy >= settings.placement_below or self.loading(now_ns)[0] or self._loading:
-            return
-        is_full = len(local.residents()) >= local.slots()
-        is_eager = not is_full and len(self._membership.members) < _SMALL_CLUSTER
-        best, work = self._model_with_highest_unserved_demand(now_ns, is_eager)
-        if not best:
-            return
-        spare = (1.0 - busy) * 0.8 + 0.5 * self._spare_of_others(best, now_ns)
-        if not is_eager and context.rng.random() >= work / spare:
-            return
-        if is_full:
-            victim = self._model_to_evict(min(work, 1.0 - busy), now_ns)
-            if not victim:
-                return
-            context.actions.append(EvictModel(victim))
-            context.use.pop(key_of(victim), None)
-        context.actions.append(LoadModel(best))
-        self._loading, self._last_check_ns = best, now_ns
+        context.call_at(now_ns + int(context.settings.placement_ns * jitter), self._on_timer)
 
-    def _model_with_highest_unserved_demand(self, now_ns: int, is_eager: bool) -> tuple[int, float]:
-        """Returns the model with the most unserved work, and that work in seconds per second.
+        utilisation = context.local.utilisation()
+        if self._may_load(utilisation, now_ns):
+            self._consider_load(1.0 - utilisation, now_ns)
+
+    def _may_load(self, utilisation: float, now_ns: int) -> bool:
+        # On a constrained network, peers could neither use a model loaded for them nor take over
+        # the one evicted for it.
+        if self._context.congestion.is_constrained(now_ns, _MIN_WINDOW):
+            return False
+        if utilisation >= self._context.settings.placement_below:
+            return False
+        loading_model, _ = self.loading(now_ns)
+        return not loading_model and not self._requested_model
+
+    def _consider_load(self, idle_share: float, now_ns: int) -> None:
+        """Loads the model with the most unserved work, with a probability in proportion to it."""
+        context = self._context
+        has_free_slot = len(context.local.residents()) < context.local.slots()
+        is_eager = has_free_slot and len(self._membership.members) < _SMALL_CLUSTER_PEERS
+        model, unserved_work = self._model_with_most_unserved_work(now_ns, is_eager)
+        if not model:
+            return
+
+        peer_idle_share = self._idle_share_of_possible_loaders(model, now_ns)
+        spare_capacity = idle_share * _OWN_IDLE_WEIGHT + _PEER_IDLE_WEIGHT * peer_idle_share
+        if not is_eager and context.rng.random() >= unserved_work / spare_capacity:
+            return
+
+        if not has_free_slot:
+            evicted_model = self._model_to_evict(min(unserved_work, idle_share), now_ns)
+            if not evicted_model:
+                return
+            context.actions.append(EvictModel(evicted_model))
+            context.work_rates.pop(key_of(evicted_model), None)
+
+        context.actions.append(LoadModel(model))
+        self._requested_model = model
+        self._requested_ns = now_ns
+
+    def _model_with_most_unserved_work(self, now_ns: int, is_eager: bool) -> tuple[int, float]:
+        """Returns the model with the most unserved work, and that work.
 
         Returns zeros if this node cannot load and run any such model in time. With *is_eager*, it
-        counts neither on other nodes nor on a usual deadline.
+        counts neither on other nodes nor on a typical deadline.
         """
-        missed: dict[int, float] = defaultdict(float)  # frames per second, by key
-        for model, rate in self._context.demand.missed_rates(now_ns):
-            missed[key_of(model)] += rate
-        for _, digest in self._recent_digests(now_ns):
-            if digest.missed_rate:
-                missed[digest.missed] += digest.missed_rate
+        missed_rates = self._missed_rates_by_key(now_ns)
         local = self._context.local
         residents = local.residents()
-        best, work = 0, 0.0
+
+        best_model = 0
+        best_work = 0.0
         for model in local.loadable():
-            rate = missed.get(key_of(model), 0.0)
-            if not rate or model in residents:
+            missed_rate = missed_rates.get(key_of(model), 0.0)
+            if not missed_rate or model in residents:
                 continue
-            cost = local.expected_ns(model, _GROUP)
-            if cost and (is_eager or cost <= _SLOWEST_NS):
-                covered = 0.0 if is_eager else self._rate_covered(model, now_ns)
-                need = (rate - covered) * cost / _GROUP / SECOND
-                if need > work:
-                    best, work = model, need
-        return best, work
+            cost_ns = local.expected_ns(model, _TYPICAL_ITEMS)
+            if not cost_ns or (not is_eager and cost_ns > _MAX_COST_NS):
+                continue
+
+            covered_rate = 0.0 if is_eager else self._rate_covered_by_peers(model, now_ns)
+            work = (missed_rate - covered_rate) * cost_ns / _TYPICAL_ITEMS / SECOND
+            if work > best_work:
+                best_model = model
+                best_work = work
+        return best_model, best_work
+
+    def _missed_rates_by_key(self, now_ns: int) -> dict[int, float]:
+        """Returns the missed frames per second of this node and watched peers, by model key."""
+        missed_rates: dict[int, float] = defaultdict(float)
+        for model, rate in self._context.demand.missed_rates(now_ns):
+            missed_rates[key_of(model)] += rate
+        for _, digest in self._recent_digests(now_ns):
+            if digest.missed_rate:
+                missed_rates[digest.missed] += digest.missed_rate
+        return missed_rates
 
     def _recent_digests(self, now_ns: int) -> Iterator[tuple[PeerRecord, Digest]]:
-        """Returns the watched peers that reported recently, with their digests."""
-        oldest = now_ns - 3 * self._context.settings.period_ns
+        """Yields the watched peers that reported recently, with their digests."""
+        oldest_ns = now_ns - STALE_DIGEST_PERIODS * self._context.settings.period_ns
         for peer in self._membership.watched.values():
-            if peer.digest is not None and peer.last_message_ns > oldest:
+            if peer.digest is not None and peer.last_message_ns > oldest_ns:
                 yield peer, peer.digest
 
-    def _rate_covered(self, model: int, now_ns: int) -> float:
+    def _rate_covered_by_peers(self, model: int, now_ns: int) -> float:
         """Returns the frames per second of *model* that watched peers can serve now or soon."""
-        key, context = key_of(model), self._context
-        items = 0.0
+        context = self._context
+        key = key_of(model)
+        covered_rate = 0.0
         for peer, digest in self._recent_digests(now_ns):
-            if digest.utilisation >= _FULL:
+            if digest.utilisation >= _FULL_UTILISATION:
                 continue
-            part = 0.0
             if digest.loading == key:
-                part = 1.0
+                usable_share = 1.0
             elif key in peer.keys and digest.missed != key:
-                part = _HOLDERS
-            cost = part and (
-                context.costs.estimate_ns(peer, (model, _GROUP))
-                or context.local.expected_ns(model, _GROUP)
-            )
-            if cost and cost <= _SLOWEST_NS:
-                items += part * (_FULL - digest.utilisation) * _GROUP * SECOND / cost
-        return items
+                usable_share = _HOLDER_SPARE_SHARE
+            else:
+                continue
 
-    def _spare_of_others(self, model: int, now_ns: int) -> float:
-        """Returns the summed idle share of peers in view that may load *model* too."""
+            cost_ns = context.costs.estimate_ns(peer, (model, _TYPICAL_ITEMS))
+            if not cost_ns:
+                cost_ns = context.local.expected_ns(model, _TYPICAL_ITEMS)
+            if cost_ns and cost_ns <= _MAX_COST_NS:
+                spare_capacity = usable_share * (_FULL_UTILISATION - digest.utilisation)
+                covered_rate += spare_capacity * _TYPICAL_ITEMS * SECOND / cost_ns
+        return covered_rate
+
+    def _idle_share_of_possible_loaders(self, model: int, now_ns: int) -> float:
+        """Returns the summed idle share of the watched peers that may load *model* too."""
         return sum(
             1.0 - digest.utilisation
             for peer, digest in self._recent_digests(now_ns)
-            if key_of(model) not in peer.keys
-            and digest.utilisation < self._context.settings.placement_below
-            and self._context.costs.estimate_ns(peer, (model, _GROUP)) <= _SLOWEST_NS
+            if self._may_peer_load(peer, digest, model)
         )
 
-    def _model_to_evict(self, gain: float, now_ns: int) -> int:
-        """Returns the least used model that peers hold too, if its use is under half of *gain*;
-        0 if there is none."""
-        lowest_share, victim = gain / 2, 0
+    def _may_peer_load(self, peer: PeerRecord, digest: Digest, model: int) -> bool:
+        return (
+            key_of(model) not in peer.keys
+            and digest.utilisation < self._context.settings.placement_below
+            and self._context.costs.estimate_ns(peer, (model, _TYPICAL_ITEMS)) <= _MAX_COST_NS
+        )
+
+    def _model_to_evict(self, gained_work: float, now_ns: int) -> int:
+        """Returns the least used model that a peer holds too, or 0 if none is worth evicting.
+
+        Its work must be less than half of the *gained_work* of the model that replaces it.
+        """
+        least_used_model = 0
+        least_work = gained_work / 2
         for model in self._context.local.residents():
-            use = self._context.use.get(key_of(model))
-            share = use.per_second(now_ns) if use is not None else 0.0
-            if share < lowest_share and self._membership.holders(key_of(model)):
-                lowest_share, victim = share, model
-        return victim
+            work_rate = self._context.work_rates.get(key_of(model))
+            work = work_rate.per_second(now_ns) if work_rate is not None else 0.0
+            if work < least_work and self._membership.holders(key_of(model)):
+                least_used_model = model
+                least_work = work
+        return least_used_model

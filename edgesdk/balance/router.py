@@ -1,7 +1,11 @@
 """Routes each of this node's frame groups: run locally, offload, defer or drop.
 
-A peer responds to an offer with a reservation or a rejection. The group is sent to the peer with
-the best reservation.
+A group that should not run here is *offered* to peers, in rounds of one or two peers. An offer is a
+small message without the frames. A peer either refuses it, or accepts it with a *reservation*: a
+promise of device time before the group's deadline. The frames are sent to the accepting peer with
+the shortest backlog, and the other reservations are cancelled.
+
+Offers and replies count against a *control traffic budget*. As it runs out, fewer are sent.
 """
 
 from __future__ import annotations
@@ -28,17 +32,33 @@ from edgesdk.balance.router_in_flight import STALL_FORGIVEN, InFlightGroups
 from edgesdk.balance.router_queue import PendingGroup, SendQueue, SentOffer
 from edgesdk.support.time_units import MILLISECOND, SECOND
 
-_CLIENTS_MAX = 1024
+# The used shares of the control traffic budget from which a group is offered to only one peer at a
+# time, for only two rounds, and for only one round.
+_BUDGET_FOR_ONE_PEER = 0.6
+_BUDGET_FOR_TWO_ROUNDS = 0.8
+_BUDGET_EXHAUSTED = 1.0
+_URGENT_BUDGET_FACTOR = 0.5
+"""For the most urgent groups, the used share of the budget is multiplied by this."""
+
+_SECOND_PEER_BACKLOG_WEIGHT = 0.5
+"""The share of its estimated backlog that counts against a peer as an alternative to the first."""
+_ONE_WAY_TRIPS_TO_ARRIVAL = 3
+"""The offer, the reply and the data each cross the link once."""
+_LATE_REPLY_NS = SECOND
+"""How long an offer is remembered after its timeout, so that a late reply is recognized."""
+
+_MAX_CLIENTS = 1024
 _OVERSERVED_RATIO = 1.1
-_LOST_LATELY_NS = SECOND
+"""A client is ahead if it is served this many times as much as one that has lost a group."""
+_RECENT_LOSS_NS = SECOND
 
 
 class OffloadRouter:
     """Routes the frame groups of this node.
 
-    The options are tried in this order: run locally with headroom, offer to peers for up to four
-    rounds, run locally without headroom, defer and retry, drop. After a drop, frames first wait for
-    room in the :class:`OverloadQueue`.
+    The options are tried in this order: run locally with *headroom* (time to spare for later
+    groups), offer to peers for up to four rounds, run locally without headroom, defer and retry,
+    drop. After a drop, the model's frames first wait for capacity in the :class:`OverloadQueue`.
 
     An interactive group runs where it is expected to finish first. The origin tracks the work that
     it sent to each peer and offers the group to the one that should be free first, because random
@@ -53,217 +73,362 @@ class OffloadRouter:
         local_execution: LocalExecution,
         probes: SpeedProbes,
     ) -> None:
-        self._context, self._congestion, self._probes = context, context.congestion, probes
-        self._selector, self._local_execution = selector, local_execution
-        self._shares = ClientShares()
+        self._context = context
+        self._congestion = context.congestion
+        self._selector = selector
+        self._local_execution = local_execution
+        self._probes = probes
+        self._client_shares = ClientShares()
         self._pending: dict[int, PendingGroup] = {}
-        self._offers: dict[int, SentOffer] = {}
-        self._queue = SendQueue(context, lambda pending, now: self._ask_peers(pending, now, True))
+        """The groups that are being offered, are queued or are deferred, by id."""
+        self._open_offers: dict[int, SentOffer] = {}
+        """The offers to which no reply has arrived, by number."""
+
+        self._send_queue = SendQueue(context, dispatch=self._on_turn)
         self.overload = OverloadQueue(
             context, candidates=selector.candidates, route=self._route, drop=self._shed
         )
         self.in_flight = InFlightGroups(
-            context, reroute=self._reroute, freed=self._queue.drain, run_here=self._run_here
+            context,
+            reroute=self._reroute,
+            on_link_freed=self._send_queue.drain,
+            try_run_locally=self._try_run_locally,
         )
 
     def route(self, group: FrameGroup, now_ns: int) -> None:
-        self._context.groups.add(1, now_ns)
+        """Starts to route a new group; see :meth:`Balancer.route`."""
+        self._context.group_rate.add(1, now_ns)
         if not self.overload.take(group, now_ns):
             self._route(group, [], now_ns)
 
+    def remove_peer(self, peer: PeerRecord, now_ns: int) -> None:
+        """Reroutes all groups at *peer* and stops waiting for its replies."""
+        self.in_flight.remove_peer(peer, now_ns)
+        for pending in list(self._pending.values()):
+            for offer in pending.offers:
+                if offer.peer is peer:
+                    offer.is_answered = True
+                    self._open_offers.pop(offer.number, None)
+                    if pending.best_offer is offer:
+                        pending.best_offer = None
+            if pending.offers and all(offer.is_answered for offer in pending.offers):
+                self._finish_round(pending, now_ns)
+
+    # The first choice: here or elsewhere.
+
     def _route(self, group: FrameGroup, skipped_peers: list[int], now_ns: int) -> None:
         local_only = self._congestion.is_constrained(now_ns) or self._selector.is_local_only(group)
-        pending = PendingGroup(group, tried=skipped_peers)
-        if not group.interactive:
-            if self._local_execution.try_with_headroom(group, now_ns, local_only=local_only):
-                return
-        elif wait := self._yield_ns(group, now_ns):
+        pending = PendingGroup(group, tried_peers=skipped_peers)
+        if group.interactive:
+            self._route_interactive(pending, now_ns)
+        elif not self._local_execution.try_with_headroom(group, now_ns, local_only=local_only):
             self._pending[group.id] = pending
-            pending.call_at(self._context, now_ns + wait, self._retry)
+            self._start_round(pending, now_ns)
+
+    def _route_interactive(self, pending: PendingGroup, now_ns: int) -> None:
+        group = pending.group
+        delay_ns = self._fairness_delay_ns(group, now_ns)
+        if delay_ns:
+            self._pending[group.id] = pending
+            pending.call_at(self._context, now_ns + delay_ns, self._retry)
             return
-        elif self._ends_first_here(group, now_ns) and self._run_here(group, now_ns):
+
+        if self._ends_first_locally(group, now_ns) and self._try_run_locally(group, now_ns):
             return
         self._pending[group.id] = pending
-        self._ask_peers(pending, now_ns)
+        self._start_round(pending, now_ns)
 
-    def _yield_ns(self, group: FrameGroup, now_ns: int) -> int:
-        """Returns how long *group* lets underserved clients go first.
+    def _fairness_delay_ns(self, group: FrameGroup, now_ns: int) -> int:
+        """Returns how long an interactive *group* lets underserved clients go first.
 
         Afterwards there is still time to run it locally or to offer it to a peer. A group with
         little slack does not wait: the device would idle, and hardly anyone could use the gap.
         """
-        if not self._shares.is_ahead(group.app, now_ns):
+        if not self._client_shares.is_ahead(group.app, now_ns):
             return 0
+
         remaining_ns = group.deadline_ns - now_ns
-        cost = self._context.local.cost_ns(group.model, group.items) or remaining_ns // 2
-        if remaining_ns - cost < cost // 4:
+        cost_ns = self._context.local.cost_ns(group.model, group.items) or remaining_ns // 2
+        slack_ns = remaining_ns - cost_ns
+        if slack_ns < cost_ns // 4:
             return 0
-        peers, _ = self._selector.choose(group, (), 1, now_ns, 0.0, self._rank(group, now_ns))
-        return (remaining_ns - cost) * (2 if peers else 3) // 4
 
-    def _run_here(self, group: FrameGroup, now_ns: int) -> bool:
-        """Runs *group* locally if it fits without headroom, and returns whether it did."""
-        fits = self._local_execution.try_run(group, now_ns)
-        if fits and group.interactive:
-            self._shares.record(group, True, now_ns)
-        return fits
+        result_time_ns = self._result_time_estimator(group, now_ns)
+        if self._earliest_peer(group, result_time_ns, now_ns) is not None:
+            return slack_ns // 2
+        return slack_ns * 3 // 4
 
-    def _ends_first_here(self, group: FrameGroup, now_ns: int) -> bool:
+    def _ends_first_locally(self, group: FrameGroup, now_ns: int) -> bool:
         """Returns whether this node would finish *group* before any peer could."""
-        local, model, items = self._context.local, group.model, group.items
-        if not (cost := local.cost_ns(model, items)):
+        local = self._context.local
+        cost_ns = local.cost_ns(group.model, group.items)
+        if not cost_ns:
             return False
-        ends = local.quote(
-            model, items, release_ns=now_ns, deadline_ns=group.deadline_ns, now_ns=now_ns
+        local_end_ns = local.quote(
+            group.model,
+            group.items,
+            release_ns=now_ns,
+            deadline_ns=group.deadline_ns,
+            now_ns=now_ns,
         )
-        if ends is None:
+        if local_end_ns is None:
             return False
-        # An idle local device saves the transfer, so a peer must beat it by the cautious estimate.
-        waits = ends > now_ns + cost
-        rank = self._rank(group, now_ns, corrected=waits)
-        peers, _ = self._selector.choose(group, (), 1, now_ns, 0.0, rank)
-        if not peers:
-            return True
-        # In a close race the peer wins, because it takes longer to supply once it has run dry.
-        return ends + waits * min(3 * peers[0].latency_ns, cost // 4) <= rank(peers[0])
 
-    def _rank(
+        # An idle local device saves the transfer, so a peer must beat it by the cautious estimate.
+        is_device_busy = local_end_ns > now_ns + cost_ns
+        result_time_ns = self._result_time_estimator(group, now_ns, corrected=is_device_busy)
+        peer = self._earliest_peer(group, result_time_ns, now_ns)
+        if peer is None:
+            return True
+
+        # In a close race the peer wins, because it takes longer to supply with work once it idles.
+        peer_advantage_ns = 0
+        if is_device_busy:
+            peer_advantage_ns = min(_ONE_WAY_TRIPS_TO_ARRIVAL * peer.latency_ns, cost_ns // 4)
+        return local_end_ns + peer_advantage_ns <= result_time_ns(peer)
+
+    def _earliest_peer(
+        self, group: FrameGroup, result_time_ns: Callable[[PeerRecord], int], now_ns: int
+    ) -> PeerRecord | None:
+        """Returns the eligible peer for *group* with the lowest *result_time_ns*, if any."""
+        peers, _ = self._selector.choose(group, now_ns, count=1, rank=result_time_ns)
+        return peers[0] if peers else None
+
+    def _result_time_estimator(
         self, group: FrameGroup, now_ns: int, *, corrected: bool = True
     ) -> Callable[[PeerRecord], int]:
-        """Returns a function that estimates when a peer would finish *group*.
+        """Returns a function that estimates when a peer's results for *group* would arrive.
 
         The estimate considers only the work that this node has sent or offered to the peer. It
         is *corrected* by how early the peer's recent results were.
         """
-        ends = self.in_flight.ends()
-        estimate_ns = self._context.costs.estimate_ns
-        for sent in self._offers.values():
-            if not sent.answered:
-                other, number = sent.pending.group, sent.peer.number
-                cost = estimate_ns(sent.peer, (other.model, other.items))
-                ends[number] = max(now_ns, ends.get(number, 0)) + cost
-        out = self._congestion.queue_ns(now_ns) + self._congestion.transmit_ns(group.payload_bytes)
+        free_ns_by_peer = self._peer_free_times_ns(now_ns)
+        departure_delay_ns = self._congestion.departure_delay_ns(group.payload_bytes, now_ns)
 
-        def done_ns(peer: PeerRecord) -> int:
-            arrives = now_ns + out + 3 * peer.latency_ns
-            cost = estimate_ns(peer, (group.model, group.items))
-            early = min(peer.early_ns, out + cost // 4) if corrected else 0
-            return max(arrives, ends.get(peer.number, 0)) + cost + peer.latency_ns - early
+        def result_time_ns(peer: PeerRecord) -> int:
+            arrival_ns = now_ns + departure_delay_ns + _ONE_WAY_TRIPS_TO_ARRIVAL * peer.latency_ns
+            start_ns = max(arrival_ns, free_ns_by_peer.get(peer.number, 0))
+            cost_ns = self._context.costs.estimate_ns(peer, (group.model, group.items))
+            early_ns = min(peer.early_ns, departure_delay_ns + cost_ns // 4) if corrected else 0
+            return start_ns + cost_ns + peer.latency_ns - early_ns
 
-        return done_ns
+        return result_time_ns
 
-    def _ask_peers(self, pending: PendingGroup, now_ns: int, had_turn: bool = False) -> None:
-        """Sends the next round of offers, queues the group, or falls back.
+    def _peer_free_times_ns(self, now_ns: int) -> dict[int, int]:
+        """Returns, by peer number, when this node's sent and offered groups should end there."""
+        free_ns_by_peer = self.in_flight.expected_ends_ns()
+        for offer in self._open_offers.values():
+            if offer.is_answered:
+                continue
+            group = offer.pending.group
+            cost_ns = self._context.costs.estimate_ns(offer.peer, (group.model, group.items))
+            start_ns = max(now_ns, free_ns_by_peer.get(offer.peer.number, 0))
+            free_ns_by_peer[offer.peer.number] = start_ns + cost_ns
+        return free_ns_by_peer
+
+    # Sending offers.
+
+    def _on_turn(self, pending: PendingGroup, now_ns: int) -> None:
+        self._start_round(pending, now_ns, had_turn=True)
+
+    def _start_round(self, pending: PendingGroup, now_ns: int, *, had_turn: bool = False) -> None:
+        """Sends the next round of offers, queues the group for the links, or falls back.
 
         *had_turn* is true if the group comes from the send queue.
         """
-        pending.step += 1
-        context, congestion, group = self._context, self._congestion, pending.group
-        settings = context.settings
-        # Near the deadline it is harder to predict which peer has capacity, so offers are worth
-        # more.
-        hurry = max(0.5, min(1.0, (group.deadline_ns - now_ns) / settings.ample_ns))
-        budget_used = 0.0 if group.interactive else context.budget_used(now_ns) * hurry
-        short = budget_used > 0.8 and pending.rounds > (1 if budget_used < 1.0 else 0)
-        if pending.rounds >= settings.rounds or short:
+        pending.generation += 1
+        budget_used = self._budget_used_for(pending.group, now_ns)
+        if not self._may_start_round(pending, budget_used):
             self._fall_back(pending, now_ns)
             return
-        quotes = settings.quotes if pending.rounds and budget_used < 0.6 else settings.first_quotes
+
+        peers, is_blocked_by_links = self._choose_peers(pending, budget_used, now_ns)
+        if not peers and not is_blocked_by_links:
+            self._fall_back(pending, now_ns)
+        elif not peers or self._must_queue(pending, had_turn, now_ns):
+            self._send_queue.push(pending, had_turn, now_ns)
+            self._recheck_queued_later(pending, now_ns)
+        else:
+            self._send_queue.charge(pending)
+            pending.rounds += 1
+            self._send_offers(pending, peers, now_ns)
+
+    def _budget_used_for(self, group: FrameGroup, now_ns: int) -> float:
+        """Returns the used share of the control traffic budget, as it counts for *group*.
+
+        Near the deadline it is harder to predict which peer has capacity. Offers are then worth
+        more, so the share is discounted.
+        """
+        if group.interactive:
+            return 0.0
+        relative_time_left = (group.deadline_ns - now_ns) / self._context.settings.ample_ns
+        discount = max(_URGENT_BUDGET_FACTOR, min(1.0, relative_time_left))
+        return self._context.budget_used(now_ns) * discount
+
+    def _may_start_round(self, pending: PendingGroup, budget_used: float) -> bool:
+        max_rounds = self._context.settings.rounds
+        if budget_used >= _BUDGET_EXHAUSTED:
+            max_rounds = min(max_rounds, 1)
+        elif budget_used > _BUDGET_FOR_TWO_ROUNDS:
+            max_rounds = min(max_rounds, 2)
+        return pending.rounds < max_rounds
+
+    def _choose_peers(
+        self, pending: PendingGroup, budget_used: float, now_ns: int
+    ) -> tuple[list[PeerRecord], bool]:
+        """Returns the peers for the next round, and whether full links excluded any."""
+        settings = self._context.settings
+        group = pending.group
         rank = None
         if group.interactive:
-            quotes, rank = 1, self._rank(group, now_ns)
-        # Backlog reports are stale, so use them only when the control traffic budget is tight.
-        backlog_weight = settings.backlog_weight * budget_used
-        peers, blocked = self._selector.choose(
-            group, pending.tried, quotes, now_ns, backlog_weight, rank
-        )
-        if not peers and not blocked:
-            self._fall_back(pending, now_ns)
-        elif (
-            not peers
-            or (not pending.charged and congestion.is_full(now_ns))
-            or (not had_turn and len(self._queue))
-        ):
-            self._queue.push(pending, had_turn, now_ns)
-            # Local capacity may become available while the group is queued.
-            pending.call_at(context, now_ns + settings.defer_ns, self._try_locally_again)
+            count = 1
+            rank = self._result_time_estimator(group, now_ns)
+        elif pending.rounds and budget_used < _BUDGET_FOR_ONE_PEER:
+            count = settings.quotes
         else:
-            self._queue.charge(pending)
-            pending.rounds += 1
-            self._offer(pending, peers, now_ns)
+            count = settings.first_quotes
 
-    def _offer(self, pending: PendingGroup, peers: Sequence[PeerRecord], now_ns: int) -> None:
-        context, congestion, group = self._context, self._congestion, pending.group
-        pending.pending_ns = congestion.transmit_ns(group.payload_bytes)
-        congestion.pending_ns += pending.pending_ns
-        self._queue.reserve_window(pending, congestion.classes[peers[0].link])
-        payload_ns = (
-            congestion.queue_ns(now_ns) + congestion.pending_ns + context.settings.margin_ns
+        return self._selector.choose(
+            group,
+            now_ns,
+            count=count,
+            tried_peers=pending.tried_peers,
+            # Backlog reports are stale, so use them only when the budget is tight.
+            backlog_weight=settings.backlog_weight * budget_used,
+            rank=rank,
+        )
+
+    def _must_queue(self, pending: PendingGroup, had_turn: bool, now_ns: int) -> bool:
+        """Returns whether the group must wait for the transmit queue, or behind other groups."""
+        if not pending.is_charged and self._congestion.is_full(now_ns):
+            return True
+        return not had_turn and len(self._send_queue) > 0
+
+    def _send_offers(self, pending: PendingGroup, peers: Sequence[PeerRecord], now_ns: int) -> None:
+        """Offers the group to *peers*, and books its link capacity until the round ends."""
+        settings = self._context.settings
+        congestion = self._congestion
+        group = pending.group
+
+        pending.offered_transmit_ns = congestion.transmit_ns(group.payload_bytes)
+        congestion.offered_transmit_ns += pending.offered_transmit_ns
+        self._send_queue.reserve_window(pending, congestion.link_classes[peers[0].link])
+
+        departure_delay_ns = (
+            congestion.queue_ns(now_ns) + congestion.offered_transmit_ns + settings.margin_ns
         )
         # Limited, or one long delay would rule out the offers that could correct the estimate.
         encode_ns = min(congestion.encode_ns, (group.deadline_ns - now_ns) // 4)
         for peer in peers:
-            number, peer.last_offer_ns = context.next_offer(), now_ns
-            ready_ns = now_ns + 2 * peer.latency_ns + encode_ns + context.settings.margin_ns
-            sent = SentOffer(number, pending, peer, now_ns, context.stalls, payload_ns, ready_ns)
-            peer.count_call(group.payload_bytes, 1)
-            offer = Offer(
-                number,
-                group.model,
-                group.variant,
-                group.items,
-                left_ns=group.deadline_ns - now_ns - 2 * peer.latency_ns,
-                arrive_ns=encode_ns
-                + payload_ns
-                + 2 * peer.latency_ns
-                + congestion.classes[peer.link].excess_ns,
-                payload_bytes=group.payload_bytes,
-                served=context.demand.served_share(group.model, now_ns),
-            )
-            pending.offers.append(sent)
-            pending.tried.append(peer.number)
-            self._offers[number] = sent
-            context.send_message(peer.number, offer.pack(), now_ns)
-        timeout_ns = max(peer.reply_timeout_ns(context.settings.silence_ns) for peer in peers)
-        pending.call_at(context, now_ns + timeout_ns, self._on_timeout)
+            self._send_offer(pending, peer, encode_ns, departure_delay_ns, now_ns)
+
+        timeout_ns = max(peer.reply_timeout_ns(settings.silence_ns) for peer in peers)
+        pending.call_at(self._context, now_ns + timeout_ns, self._on_reply_timeout)
+
+    def _send_offer(
+        self,
+        pending: PendingGroup,
+        peer: PeerRecord,
+        encode_ns: int,
+        departure_delay_ns: int,
+        now_ns: int,
+    ) -> None:
+        """Offers the group to *peer*.
+
+        The offer allows *encode_ns* to encode the data after an acceptance, and then
+        *departure_delay_ns* until its last byte has left this node.
+        """
+        context = self._context
+        group = pending.group
+        round_trip_ns = 2 * peer.latency_ns
+        offer = SentOffer(
+            number=context.next_offer_number(),
+            pending=pending,
+            peer=peer,
+            sent_ns=now_ns,
+            stall_count=context.stall_count,
+            departure_delay_ns=departure_delay_ns,
+            data_ready_ns=now_ns + round_trip_ns + encode_ns + context.settings.margin_ns,
+        )
+        peer.last_offer_ns = now_ns
+        peer.add_call(group.payload_bytes)
+        pending.offers.append(offer)
+        pending.tried_peers.append(peer.number)
+        self._open_offers[offer.number] = offer
+
+        network_queue_ns = self._congestion.link_classes[peer.link].excess_ns
+        message = Offer(
+            offer.number,
+            group.model,
+            group.variant,
+            group.items,
+            left_ns=group.deadline_ns - now_ns - round_trip_ns,
+            arrive_ns=encode_ns + departure_delay_ns + round_trip_ns + network_queue_ns,
+            payload_bytes=group.payload_bytes,
+            served=context.demand.served_share(group.model, now_ns),
+        )
+        context.send_message(peer.number, message.pack(), now_ns)
+
+    # Replies.
 
     def on_reply(self, peer: PeerRecord, reply: OfferReply, now_ns: int) -> None:
         """Handles the reply to an offer. The caller has already applied the digest in it."""
-        sent = self._offers.get(reply.number)
-        if sent is None or sent.peer is not peer:
-            if not self._probes.on_reply(peer, reply, now_ns) and reply.verdict == ACCEPT:
-                self._cancel(peer, reply.number, now_ns)
+        is_accepted = reply.verdict == ACCEPT
+        offer = self._open_offers.get(reply.number)
+        if offer is None or offer.peer is not peer:
+            answers_probe = self._probes.on_reply(peer, reply, now_ns)
+            if is_accepted and not answers_probe:
+                self._cancel_reservation(peer, reply.number, now_ns)
             return
-        del self._offers[reply.number]
-        pending, group = sent.pending, sent.pending.group
-        if sent.stalls == self._context.stalls:
-            peer.record_rtt(now_ns - sent.sent_ns)
-        if reply.cost_ns:
-            self._context.costs.learn(peer, group.model, group.items, reply.cost_ns)
-        sent.answered = True
-        if sent not in pending.offers:
+
+        del self._open_offers[reply.number]
+        offer.is_answered = True
+        self._update_estimates(offer, reply, now_ns)
+
+        pending = offer.pending
+        if offer not in pending.offers:
             # The reply arrived after its timeout, so the peer is slow but alive.
             peer.avoid_until_ns = now_ns
-            if reply.verdict == ACCEPT:
-                self._cancel(peer, sent.number, now_ns)
+            if is_accepted:
+                self._cancel_reservation(peer, offer.number, now_ns)
             return
+
         if reply.cost_ns:
-            own_ns = (peer.in_flight + (reply.verdict == ACCEPT)) * reply.cost_ns
-            peer.others_until_ns = now_ns + reply.digest.backlog_ns - own_ns
-        if reply.verdict == ACCEPT:
-            sent.ends_ns = now_ns + reply.ends_ns - peer.latency_ns
-            sent.token = reply.token
-            sent.wait_ns = min(reply.wait_ns, max(0, group.deadline_ns - now_ns))
-            sent.start_ns = max(0, reply.digest.backlog_ns - reply.cost_ns)
-            best = pending.best
-            if best is None or sent.start_ns < best.start_ns:
-                pending.best, sent = sent, best or sent
-            if sent is not pending.best:
-                self._cancel(sent.peer, sent.number, now_ns)
+            own_groups = peer.in_flight + 1 if is_accepted else peer.in_flight
+            other_work_ns = reply.digest.backlog_ns - own_groups * reply.cost_ns
+            peer.other_work_ends_ns = now_ns + other_work_ns
+        if is_accepted:
+            self._on_acceptance(offer, reply, now_ns)
         else:
-            self._on_refusal(peer, group, reply.verdict, now_ns)
-        if all(other.answered for other in pending.offers):
-            self._decide(pending, now_ns)
+            self._on_refusal(peer, pending.group, reply.verdict, now_ns)
+
+        if all(round_offer.is_answered for round_offer in pending.offers):
+            self._finish_round(pending, now_ns)
+
+    def _update_estimates(self, offer: SentOffer, reply: OfferReply, now_ns: int) -> None:
+        """Learns the peer's round-trip time, unless this node stalled meanwhile, and its cost."""
+        if offer.stall_count == self._context.stall_count:
+            offer.peer.record_rtt(now_ns - offer.sent_ns)
+        if reply.cost_ns:
+            group = offer.pending.group
+            self._context.costs.learn(offer.peer, group.model, group.items, reply.cost_ns)
+
+    def _on_acceptance(self, offer: SentOffer, reply: OfferReply, now_ns: int) -> None:
+        """Keeps the better of this reservation and the best one so far, and cancels the other."""
+        pending = offer.pending
+        offer.reservation_ends_ns = now_ns + reply.ends_ns - offer.peer.latency_ns
+        offer.token = reply.token
+        offer.ingress_wait_ns = min(reply.wait_ns, max(0, pending.group.deadline_ns - now_ns))
+        offer.backlog_ahead_ns = max(0, reply.digest.backlog_ns - reply.cost_ns)
+
+        previous_best = pending.best_offer
+        if previous_best is None:
+            pending.best_offer = offer
+        elif offer.backlog_ahead_ns < previous_best.backlog_ahead_ns:
+            pending.best_offer = offer
+            self._cancel_reservation(previous_best.peer, previous_best.number, now_ns)
+        else:
+            self._cancel_reservation(offer.peer, offer.number, now_ns)
 
     def _on_refusal(self, peer: PeerRecord, group: FrameGroup, verdict: int, now_ns: int) -> None:
         self._context.refusals[peer.number][REFUSALS[verdict]] += 1
@@ -274,165 +439,215 @@ class OffloadRouter:
         else:
             peer.record_refusal(group.model, now_ns)
 
-    def _on_timeout(self, pending: PendingGroup, now_ns: int) -> None:
+    def _on_reply_timeout(self, pending: PendingGroup, now_ns: int) -> None:
         """Stops waiting for replies. Peers that did not reply are avoided temporarily."""
         context = self._context
-        missing = [sent for sent in pending.offers if not sent.answered]
-        stalled = [s for s in missing if s.stalls not in (STALL_FORGIVEN, context.stalls)]
-        if stalled:
-            # This node stalled, so replies may be waiting in its socket. Extend the timeout only
-            # once, or a node that stalls constantly would wait for dead peers forever.
-            for sent in stalled:
-                sent.stalls = STALL_FORGIVEN
-            silence = context.settings.silence_ns
-            timeout_ns = max(sent.peer.reply_timeout_ns(silence) for sent in pending.offers)
-            pending.call_at(context, now_ns + timeout_ns, self._on_timeout)
+        unanswered_offers = [offer for offer in pending.offers if not offer.is_answered]
+        if self._extend_timeout_after_stall(pending, unanswered_offers, now_ns):
             return
-        for sent in missing:
-            sent.answered = True
-            context.refusals[sent.peer.number]["silent"] += 1
-            sent.peer.avoid_until(now_ns + context.settings.period_ns // 4)
-            context.call_at(
-                now_ns + SECOND, lambda number, _: self._offers.pop(number, None), sent.number
-            )
-        self._decide(pending, now_ns)
 
-    def _decide(self, pending: PendingGroup, now_ns: int) -> None:
+        for offer in unanswered_offers:
+            offer.is_answered = True
+            context.refusals[offer.peer.number]["silent"] += 1
+            offer.peer.avoid_until(now_ns + context.settings.period_ns // 4)
+            context.call_at(now_ns + _LATE_REPLY_NS, self._forget_offer, offer.number)
+        self._finish_round(pending, now_ns)
+
+    def _extend_timeout_after_stall(
+        self, pending: PendingGroup, unanswered_offers: list[SentOffer], now_ns: int
+    ) -> bool:
+        """Restarts the reply timeout if this node has stalled; returns whether it did.
+
+        In a stall this node does not run, so replies may be waiting in its socket. The timeout is
+        extended only once, or a node that stalls constantly would wait for dead peers forever.
+        """
+        context = self._context
+        offers_before_stall = [
+            offer
+            for offer in unanswered_offers
+            if offer.stall_count not in (STALL_FORGIVEN, context.stall_count)
+        ]
+        if not offers_before_stall:
+            return False
+
+        for offer in offers_before_stall:
+            offer.stall_count = STALL_FORGIVEN
+        min_timeout_ns = context.settings.silence_ns
+        timeout_ns = max(offer.peer.reply_timeout_ns(min_timeout_ns) for offer in pending.offers)
+        pending.call_at(context, now_ns + timeout_ns, self._on_reply_timeout)
+        return True
+
+    def _forget_offer(self, number: int, now_ns: int) -> None:
+        self._open_offers.pop(number, None)
+
+    def _cancel_reservation(self, peer: PeerRecord, offer_number: int, now_ns: int) -> None:
+        self._context.send_message(peer.number, CancelOffer(offer_number).pack(), now_ns)
+
+    # The end of a round.
+
+    def _finish_round(self, pending: PendingGroup, now_ns: int) -> None:
         """Sends the group to the best peer that accepted, or continues with more offers."""
-        congestion, group, best = self._congestion, pending.group, pending.best
-        congestion.pending_ns -= pending.pending_ns
-        pending.pending_ns = 0
-        self._queue.release_window(pending)
-        if best is not None and self._ask_second_peer(pending, best, now_ns):
-            return
-        pending.best = None
-        pending.close_offers()
-        if best is None:
-            self._ask_peers(pending, now_ns)
-            return
-        queued = congestion.queue_ns(now_ns) + congestion.transmit_ns(group.payload_bytes)
-        late = queued - best.payload_ns
-        ends = best.ends_ns + late + best.peer.latency_ns
-        if late > self._context.settings.margin_ns and ends > group.deadline_ns:
-            self._cancel(best.peer, best.number, now_ns)
-            self._ask_peers(pending, now_ns)
-            return
-        del self._pending[group.id]
-        if group.interactive:
-            self._shares.record(group, True, now_ns)
-        self.in_flight.send(pending, best, queued, now_ns)
+        self._congestion.offered_transmit_ns -= pending.offered_transmit_ns
+        pending.offered_transmit_ns = 0
+        self._send_queue.release_window(pending)
 
-    def _ask_second_peer(self, pending: PendingGroup, best: SentOffer, now_ns: int) -> bool:
-        """Sends one more offer if the best peer so far has a long backlog."""
+        best_offer = pending.best_offer
+        if best_offer is not None and self._try_second_peer(pending, best_offer, now_ns):
+            return
+
+        pending.best_offer = None
+        pending.close_offers()
+        if best_offer is None:
+            self._start_round(pending, now_ns)
+        else:
+            self._use_reservation(pending, best_offer, now_ns)
+
+    def _try_second_peer(self, pending: PendingGroup, best_offer: SentOffer, now_ns: int) -> bool:
+        """Sends one more offer if the best peer has a long backlog; returns whether it did."""
         group = pending.group
-        good_start = self._context.settings.good_start * (group.deadline_ns - now_ns)
+        acceptable_backlog_ns = self._context.settings.good_start * (group.deadline_ns - now_ns)
         if (
-            pending.offered_second_round
+            pending.has_sought_second_peer
             or group.interactive
-            or self._context.budget_used(now_ns) > 0.6
-            or best.start_ns <= good_start
+            or self._context.budget_used(now_ns) > _BUDGET_FOR_ONE_PEER
+            or best_offer.backlog_ahead_ns <= acceptable_backlog_ns
         ):
             return False
-        pending.offered_second_round = True
-        peers, _ = self._selector.choose(group, pending.tried, 1, now_ns, 0.5)
-        if peers:
-            pending.step += 1
-            pending.close_offers(keep=best)
-            self._offer(pending, peers, now_ns)
-        return bool(peers)
 
-    def remove_peer(self, peer: PeerRecord, now_ns: int) -> None:
-        """Reroutes all groups at *peer* and stops waiting for its replies."""
-        self.in_flight.remove_peer(peer, now_ns)
-        for pending in list(self._pending.values()):
-            for sent in pending.offers:
-                if sent.peer is peer:
-                    sent.answered = True
-                    self._offers.pop(sent.number, None)
-                    if pending.best is sent:
-                        pending.best = None
-            if pending.offers and all(sent.answered for sent in pending.offers):
-                self._decide(pending, now_ns)
+        pending.has_sought_second_peer = True
+        peers, _ = self._selector.choose(
+            group,
+            now_ns,
+            count=1,
+            tried_peers=pending.tried_peers,
+            backlog_weight=_SECOND_PEER_BACKLOG_WEIGHT,
+        )
+        if not peers:
+            return False
+
+        pending.generation += 1
+        pending.close_offers(keep=best_offer)
+        self._send_offers(pending, peers, now_ns)
+        return True
+
+    def _use_reservation(self, pending: PendingGroup, offer: SentOffer, now_ns: int) -> None:
+        """Sends the group to the peer that accepted *offer*, if its results can still be in time.
+
+        The transmit queue may have grown since the offer. If that would make the results late, the
+        reservation is cancelled and another round starts.
+        """
+        group = pending.group
+        departure_delay_ns = self._congestion.departure_delay_ns(group.payload_bytes, now_ns)
+        extra_delay_ns = departure_delay_ns - offer.departure_delay_ns
+        result_ns = offer.reservation_ends_ns + extra_delay_ns + offer.peer.latency_ns
+        if extra_delay_ns > self._context.settings.margin_ns and result_ns > group.deadline_ns:
+            self._cancel_reservation(offer.peer, offer.number, now_ns)
+            self._start_round(pending, now_ns)
+            return
+
+        del self._pending[group.id]
+        if group.interactive:
+            self._client_shares.record(group, served=True, now_ns=now_ns)
+        self.in_flight.send(pending, offer, departure_delay_ns, now_ns)
+
+    # Groups that no peer has taken.
 
     def _reroute(self, pending: PendingGroup, now_ns: int) -> None:
         """Reroutes a group that its peer did not finish."""
         self._pending[pending.group.id] = pending
-        if self._queue.weighted:
-            pending.charged = False  # it will use the link again
+        if self._send_queue.is_weighted:
+            pending.is_charged = False  # it will use the link again
         pending.rounds = 0
+
         if pending.group.deadline_ns <= now_ns:
             self._drop(pending, now_ns)
-        elif self._run_here(pending.group, now_ns):
+        elif self._try_run_locally(pending.group, now_ns):
             del self._pending[pending.group.id]
         else:
-            self._ask_peers(pending, now_ns)
+            self._start_round(pending, now_ns)
 
-    def _try_locally_again(self, pending: PendingGroup, now_ns: int) -> None:
-        if not pending.waits:
+    def _recheck_queued_later(self, pending: PendingGroup, now_ns: int) -> None:
+        due_ns = now_ns + self._context.settings.defer_ns
+        pending.call_at(self._context, due_ns, self._recheck_queued)
+
+    def _recheck_queued(self, pending: PendingGroup, now_ns: int) -> None:
+        """Drops a group in the send queue that has expired, or runs it here if it fits by now."""
+        if not pending.is_queued:
             return
         if pending.group.deadline_ns <= now_ns:
-            pending.waits = False
+            pending.is_queued = False
             self._drop(pending, now_ns)
-        elif self._run_pending_here(pending, now_ns):
-            pending.waits = False
+        elif self._try_run_pending_locally(pending, now_ns):
+            pending.is_queued = False
         else:
-            after = now_ns + self._context.settings.defer_ns
-            pending.call_at(self._context, after, self._try_locally_again)
-
-    def _run_pending_here(self, pending: PendingGroup, now_ns: int) -> bool:
-        """Runs the group locally if it fits without headroom, which releases its link capacity."""
-        if not self._run_here(pending.group, now_ns):
-            return False
-        self._queue.charge(pending, refund=True)
-        del self._pending[pending.group.id]
-        return True
+            self._recheck_queued_later(pending, now_ns)
 
     def _fall_back(self, pending: PendingGroup, now_ns: int) -> None:
         """Runs the group locally without headroom, or else defers it, or else drops it."""
-        settings, group = self._context.settings, pending.group
+        settings = self._context.settings
+        group = pending.group
         self._probes.consider(group, now_ns)
-        if self._run_pending_here(pending, now_ns):
+        if self._try_run_pending_locally(pending, now_ns):
             return
-        wait = min(settings.defer_ns, (group.deadline_ns - now_ns) // 6)
-        ample = group.interactive or self._context.budget_used(now_ns) < 1.0
-        if pending.deferrals < (settings.deferrals if ample else 1) and wait > MILLISECOND:
+
+        delay_ns = min(settings.defer_ns, (group.deadline_ns - now_ns) // 6)
+        has_budget = group.interactive or self._context.budget_used(now_ns) < _BUDGET_EXHAUSTED
+        max_deferrals = settings.deferrals if has_budget else 1
+        if pending.deferrals < max_deferrals and delay_ns > MILLISECOND:
             pending.deferrals += 1
-            pending.call_at(self._context, now_ns + wait, self._retry)
+            pending.call_at(self._context, now_ns + delay_ns, self._retry)
         else:
             self._drop(pending, now_ns)
 
     def _retry(self, pending: PendingGroup, now_ns: int) -> None:
+        """Routes a deferred group afresh, except that it needs no headroom to run locally."""
         pending.rounds = 0
-        pending.tried = []
+        pending.tried_peers = []
         group = pending.group
-        first = not group.interactive or self._ends_first_here(group, now_ns)
-        if not (first and self._run_pending_here(pending, now_ns)):
-            self._ask_peers(pending, now_ns)
+        prefers_local = not group.interactive or self._ends_first_locally(group, now_ns)
+        if prefers_local and self._try_run_pending_locally(pending, now_ns):
+            return
+        self._start_round(pending, now_ns)
+
+    def _try_run_locally(self, group: FrameGroup, now_ns: int) -> bool:
+        """Runs *group* locally if it fits without headroom, and returns whether it did."""
+        fits = self._local_execution.try_run(group, now_ns)
+        if fits and group.interactive:
+            self._client_shares.record(group, served=True, now_ns=now_ns)
+        return fits
+
+    def _try_run_pending_locally(self, pending: PendingGroup, now_ns: int) -> bool:
+        """Acts like :meth:`_try_run_locally`, and on success ends the routing of the group."""
+        if not self._try_run_locally(pending.group, now_ns):
+            return False
+        self._send_queue.refund(pending)
+        del self._pending[pending.group.id]
+        return True
 
     def _drop(self, pending: PendingGroup, now_ns: int) -> None:
         group = pending.group
-        self._queue.charge(pending, refund=True)
-        pending.step += 1
+        self._send_queue.refund(pending)
+        pending.generation += 1
         del self._pending[group.id]
         if group.interactive:
-            self._shares.record(group, False, now_ns)
+            self._client_shares.record(group, served=False, now_ns=now_ns)
         self._report_drop(group, "deadline", now_ns)
 
     def _shed(self, group: FrameGroup, reason: str, now_ns: int) -> None:
+        """Drops a group that has waited in the overload queue and was never routed."""
         self._probes.consider(group, now_ns)
         self._report_drop(group, reason, now_ns)
 
     def _report_drop(self, group: FrameGroup, reason: str, now_ns: int) -> None:
         self.overload.record_drop(group, now_ns)
-        self._context.demand.record(group.model, group.items, False, now_ns)
+        self._context.demand.record(group.model, group.items, served=False, now_ns=now_ns)
         self._context.actions.append(DropGroup(group, reason))
-
-    def _cancel(self, peer: PeerRecord, number: int, now_ns: int) -> None:
-        self._context.send_message(peer.number, CancelOffer(number).pack(), now_ns)
 
 
 class ClientShares:
-    """Tracks which clients received more than their share during overload.
+    """Tracks which interactive clients received more than their share during overload.
+
+    A client is identified by the ``app`` of its groups.
 
     Interactive clients send requests at fixed intervals. With saturated accelerators, the same
     clients would always be served and others never: at 1.5 times capacity, one client got half of
@@ -440,31 +655,37 @@ class ClientShares:
     """
 
     def __init__(self) -> None:
-        self._served: dict[int, DecayingRate] = {}
-        self._lost: dict[int, int] = {}
-        self._lost_ns = 0
+        self._served_rates: dict[int, DecayingRate] = {}
+        """The served groups per unit of weight, by client."""
+        self._last_loss_ns_by_client: dict[int, int] = {}
+        self._last_loss_ns = 0
 
     def record(self, group: FrameGroup, served: bool, now_ns: int) -> None:
-        counts: dict[int, DecayingRate] | dict[int, int] = self._served if served else self._lost
-        if len(counts) >= _CLIENTS_MAX:
-            counts.clear()
+        """Records that *group* was *served*, or else dropped."""
         if served:
-            self._served.setdefault(group.app, DecayingRate()).add(1 / group.weight, now_ns)
-        else:
-            if now_ns - self._lost_ns > _LOST_LATELY_NS:
-                self._served.clear()  # service before the overload was at no client's expense
-            self._lost[group.app] = self._lost_ns = now_ns
+            if len(self._served_rates) >= _MAX_CLIENTS:
+                self._served_rates.clear()
+            self._served_rates.setdefault(group.app, DecayingRate()).add(1 / group.weight, now_ns)
+            return
+
+        if len(self._last_loss_ns_by_client) >= _MAX_CLIENTS:
+            self._last_loss_ns_by_client.clear()
+        if now_ns - self._last_loss_ns > _RECENT_LOSS_NS:
+            self._served_rates.clear()  # service before the overload was at no client's expense
+        self._last_loss_ns_by_client[group.app] = now_ns
+        self._last_loss_ns = now_ns
 
     def is_ahead(self, app: int, now_ns: int) -> bool:
-        """Returns whether an application that recently lost a group was served less than *app*."""
-        losing_rates = [
-            self._rate(other, now_ns)
-            for other, time_ns in self._lost.items()
-            if other != app and now_ns - time_ns < _LOST_LATELY_NS
+        """Returns whether another client that recently lost a group was served less than *app*."""
+        rates_of_losers = [
+            self._served_rate(client, now_ns)
+            for client, loss_ns in self._last_loss_ns_by_client.items()
+            if client != app and now_ns - loss_ns < _RECENT_LOSS_NS
         ]
-        return bool(losing_rates) and self._rate(app, now_ns) > _OVERSERVED_RATIO * min(
-            losing_rates
-        )
+        if not rates_of_losers:
+            return False
+        return self._served_rate(app, now_ns) > _OVERSERVED_RATIO * min(rates_of_losers)
 
-    def _rate(self, app: int, now_ns: int) -> float:
-        return self._served[app].recent_per_second(now_ns) if app in self._served else 0.0
+    def _served_rate(self, app: int, now_ns: int) -> float:
+        rate = self._served_rates.get(app)
+        return 0.0 if rate is None else rate.recent_per_second(now_ns)

@@ -1,4 +1,10 @@
-"""Tracks the frame groups that this node has sent to peers."""
+"""Tracks the frame groups that this node has sent to peers, and assigns the blame for delays.
+
+A peer that accepts an offer reserves device time, and promises when that reservation ends. Results
+that have not arrived shortly afterwards are *overdue*. The cause may be the peer, which is then
+avoided; the link, whose congestion window then shrinks; or this node, if it sent the data late or
+*stalled* (did not run for a while, so that the results may be waiting in its socket).
+"""
 
 from __future__ import annotations
 
@@ -12,19 +18,25 @@ from edgesdk.balance.router_queue import PendingGroup, SentOffer
 from edgesdk.support.time_units import MILLISECOND, SECOND
 
 STALL_FORGIVEN = -1
-"""Replaces a stall count once a timeout has been extended, so that it is not extended again."""
-_GRACE_USED = 0.8
-"""The share of a reservation's grace period by which this node may be late with the data."""
-_RELIABLE = 0.6
-"""An overdue response indicates a slow link only if the peer's reliability is above this value."""
+"""Replaces a recorded stall count once a timeout has been extended because of a stall, so that it
+is not extended again."""
+
+_USABLE_GRACE_SHARE = 0.8
+"""A peer keeps a reservation for a grace period after the data was due. This node still sends data
+that is late by no more than this share of that period."""
+_MIN_RELIABILITY_TO_BLAME_LINK = 0.6
+"""Overdue results indicate a slow link only if the peer's reliability is above this value."""
+_MIN_RESULT_TOLERANCE_NS = 20 * MILLISECOND
+_RESULT_TOLERANCE_ROUND_TRIPS = 3
+_AVOID_OVERDUE_PEER_NS = SECOND
 
 
 class InFlightGroups:
     """Tracks offloaded groups until they return, fail, or outlast their reservation.
 
-    reroute: called with (group, now) for each group that ended without results.
-    freed: called with the current time whenever link capacity is freed.
-    run_here: runs a group locally if it fits.
+    reroute: called with (group, now_ns) for each group that ended without results.
+    on_link_freed: called with the current time whenever a group stops using a link.
+    try_run_locally: runs a group on this node if it fits, and returns whether it did.
     """
 
     def __init__(
@@ -32,106 +44,130 @@ class InFlightGroups:
         context: BalancerContext,
         *,
         reroute: Callable[[PendingGroup, int], None],
-        freed: Callable[[int], None],
-        run_here: Callable[[FrameGroup, int], bool],
+        on_link_freed: Callable[[int], None],
+        try_run_locally: Callable[[FrameGroup, int], bool],
     ) -> None:
         self._context = context
-        self._reroute, self._freed, self._run_here = reroute, freed, run_here
-        self._pending: dict[int, PendingGroup] = {}
-        self.count = self.served = self.overdue = 0
+        self._reroute = reroute
+        self._on_link_freed = on_link_freed
+        self._try_run_locally = try_run_locally
+        self._pending: dict[int, PendingGroup] = {}  # by group id
+        self.sent_count = 0
+        self.served_count = 0
+        self.overdue_count = 0
 
-    def send(self, pending: PendingGroup, sent: SentOffer, queued_ns: int, now_ns: int) -> None:
-        """Sends the group to the peer that accepted *sent*. Its last byte leaves in *queued_ns*."""
-        context, congestion = self._context, self._context.congestion
-        group, peer = pending.group, sent.peer
-        self._pending[group.id] = pending
-        pending.step += 1
-        pending.peer, pending.accepted, pending.accepted_ns = peer, sent, now_ns
-        pending.sent_ns = None
-        peer.in_flight += 1
-        peer.count_call(group.payload_bytes, 1)
-        pending.stalls = context.stalls
-        leaves = congestion.start_delivery(peer.link, group.payload_bytes, now_ns, context.rng)
-        # A delay that the peer announced must not count as link congestion.
-        pending.expected_wire_ns = leaves + 2 * peer.latency_ns + sent.wait_ns
-        excess = congestion.classes[peer.link].excess_ns
-        arrive_by = now_ns + queued_ns + peer.latency_ns + excess + sent.wait_ns
-        cost = context.costs.estimate_ns(peer, (group.model, group.items))
-        pending.ends_ns = max(arrive_by, now_ns + sent.start_ns) + cost
-        pending.work_ns = peer.in_flight * cost
-        peer.add_debit(cost, now_ns)
-        self.count += 1
-        context.record_place(group.model, group.items, offloaded=True)
-        context.actions.append(SendGroup(group, peer.number, sent.token, arrive_by, sent.ends_ns))
-        timeout_ns = peer.latency_ns + max(
-            20 * MILLISECOND, 3 * (peer.srtt_ns or 2 * peer.latency_ns)
+    def send(
+        self, pending: PendingGroup, offer: SentOffer, departure_delay_ns: int, now_ns: int
+    ) -> None:
+        """Sends the group to the peer that accepted *offer*.
+
+        *departure_delay_ns* is the time until its last byte will have left this node.
+        """
+        context = self._context
+        group = pending.group
+        peer = offer.peer
+        self._add(pending, offer, now_ns)
+
+        send_ns = context.congestion.start_delivery(
+            peer.link, group.payload_bytes, now_ns, context.rng
         )
-        pending.call_at(context, sent.ends_ns + timeout_ns, self._on_overdue)
-        if group.interactive:
-            pending.call_at(context, pending.ends_ns + timeout_ns, self._on_late)
+        # A delay that the peer announced must not count as link congestion.
+        pending.expected_wire_ns = send_ns + 2 * peer.latency_ns + offer.ingress_wait_ns
+        network_delay_ns = peer.latency_ns + context.congestion.link_classes[peer.link].excess_ns
+        arrival_ns = now_ns + departure_delay_ns + network_delay_ns + offer.ingress_wait_ns
 
-    def ends(self) -> dict[int, int]:
+        cost_ns = context.costs.estimate_ns(peer, (group.model, group.items))
+        pending.expected_end_ns = max(arrival_ns, now_ns + offer.backlog_ahead_ns) + cost_ns
+        pending.peer_work_ns = peer.in_flight * cost_ns
+        peer.add_unreported_work(cost_ns, now_ns)
+
+        self.sent_count += 1
+        context.record_destination(group.model, group.items, offloaded=True)
+        context.actions.append(
+            SendGroup(group, peer.number, offer.token, arrival_ns, offer.reservation_ends_ns)
+        )
+        self._set_result_timers(pending, offer)
+
+    def expected_ends_ns(self) -> dict[int, int]:
         """Returns, by peer number, when each peer should have finished this node's groups."""
         end_by_peer: dict[int, int] = {}
         for pending in self._pending.values():
             if pending.peer is not None:
                 number = pending.peer.number
-                end_by_peer[number] = max(end_by_peer.get(number, 0), pending.ends_ns)
+                end_by_peer[number] = max(end_by_peer.get(number, 0), pending.expected_end_ns)
         return end_by_peer
-
-    def group_finished(self, group_id: int, now_ns: int, wire_ns: int | None) -> None:
-        """Completes a group unless it was abandoned; see :meth:`Balancer.group_finished`."""
-        pending = self._pending.get(group_id)
-        if pending is None or pending.peer is None:
-            return
-        self.served += 1
-        group = pending.group
-        pending.peer.record_success(now_ns)
-        pending.peer.record_pace(now_ns - pending.accepted_ns, pending.work_ns)
-        if group.interactive:
-            pending.peer.record_early(pending.ends_ns + pending.peer.latency_ns - now_ns)
-        self._context.demand.record(group.model, group.items, now_ns <= group.deadline_ns, now_ns)
-        excess = None
-        # After a stall of this node, the results may have waited in its socket.
-        if wire_ns is not None and pending.stalls == self._context.stalls:
-            excess = wire_ns - pending.expected_wire_ns
-        self._remove(pending, excess, now_ns)
 
     def group_ready(self, group_id: int, now_ns: int) -> bool:
         """Returns whether to send a group's data now; see :meth:`Balancer.group_ready`."""
         pending = self._pending.get(group_id)
         if pending is None:
             return False
-        assert pending.accepted is not None
+        assert pending.accepted_offer is not None
         self._context.congestion.record_encoding(now_ns - pending.accepted_ns)
-        if now_ns > pending.accepted.ready_ns + self._context.settings.grace_ns * _GRACE_USED:
+
+        usable_grace_ns = self._context.settings.grace_ns * _USABLE_GRACE_SHARE
+        if now_ns > pending.accepted_offer.data_ready_ns + usable_grace_ns:
             self._withdraw(pending, now_ns)
             return False
         pending.sent_ns = now_ns
         return True
 
+    def group_finished(self, group_id: int, now_ns: int, wire_ns: int | None) -> None:
+        """Completes a group unless it was abandoned; see :meth:`Balancer.group_finished`."""
+        pending = self._pending.get(group_id)
+        if pending is None or pending.peer is None:
+            return
+        group = pending.group
+        peer = pending.peer
+
+        self.served_count += 1
+        peer.record_success(now_ns)
+        peer.record_cost_ratio(now_ns - pending.accepted_ns, pending.peer_work_ns)
+        if group.interactive:
+            peer.record_early(pending.expected_end_ns + peer.latency_ns - now_ns)
+        is_in_time = now_ns <= group.deadline_ns
+        self._context.demand.record(group.model, group.items, is_in_time, now_ns)
+
+        excess_ns = None
+        # After a stall of this node, the results may have waited in its socket.
+        if wire_ns is not None and pending.stall_count == self._context.stall_count:
+            excess_ns = wire_ns - pending.expected_wire_ns
+        self._remove(pending, excess_ns, now_ns)
+
     def group_failed(self, group_id: int, now_ns: int, own_fault: bool) -> None:
+        """Reroutes a group unless it was abandoned; see :meth:`Balancer.group_failed`."""
         pending = self._pending.get(group_id)
         if pending is None or pending.peer is None:
             return
         if own_fault:
-            self._cancel_offer(pending, now_ns)
+            self._cancel_reservation(pending, now_ns)
         elif self._was_punctual(pending):
             pending.peer.record_failure(now_ns)
         self._remove(pending, None, now_ns)
         self._reroute(pending, now_ns)
 
     def remove_peer(self, peer: PeerRecord, now_ns: int) -> None:
-        for pending in [pending for pending in self._pending.values() if pending.peer is peer]:
+        """Reroutes the groups that are in flight to *peer*."""
+        groups_at_peer = [pending for pending in self._pending.values() if pending.peer is peer]
+        for pending in groups_at_peer:
             self._context.actions.append(CancelGroup(pending.group, peer.number, "left"))
             self._remove(pending, None, now_ns)
             self._reroute(pending, now_ns)
 
+    def _set_result_timers(self, pending: PendingGroup, offer: SentOffer) -> None:
+        peer = offer.peer
+        round_trip_ns = peer.srtt_ns or 2 * peer.latency_ns
+        timeout_ns = peer.latency_ns + _result_tolerance_ns(round_trip_ns)
+        pending.call_at(self._context, offer.reservation_ends_ns + timeout_ns, self._on_overdue)
+        if pending.group.interactive:
+            pending.call_at(self._context, pending.expected_end_ns + timeout_ns, self._on_late)
+
     def _was_punctual(self, pending: PendingGroup) -> bool:
-        """Returns whether this node sent the data when it had promised to, and has not stalled."""
-        assert pending.accepted is not None
-        in_time = (pending.sent_ns or 0) <= pending.accepted.ready_ns
-        return in_time and pending.stalls == self._context.stalls
+        """Returns whether this node was not late with the data, and has not stalled."""
+        assert pending.accepted_offer is not None
+        sent_ns = pending.sent_ns or 0
+        is_in_time = sent_ns <= pending.accepted_offer.data_ready_ns
+        return is_in_time and pending.stall_count == self._context.stall_count
 
     def _withdraw(self, pending: PendingGroup, now_ns: int) -> None:
         """Reroutes a group whose data this node did not have ready in time."""
@@ -139,45 +175,65 @@ class InFlightGroups:
         self._context.actions.append(CancelGroup(pending.group, pending.peer.number, "delayed"))
         self.group_failed(pending.group.id, now_ns, own_fault=True)
 
-    def _cancel_offer(self, pending: PendingGroup, now_ns: int) -> None:
-        """Releases the reservation, which the peer would hold against this node if it expired."""
-        sent = pending.accepted
-        assert sent is not None
-        self._context.send_message(sent.peer.number, CancelOffer(sent.number).pack(), now_ns)
+    def _cancel_reservation(self, pending: PendingGroup, now_ns: int) -> None:
+        """Releases the reservation. If it expired, the peer would grant this node fewer."""
+        offer = pending.accepted_offer
+        assert offer is not None
+        self._context.send_message(offer.peer.number, CancelOffer(offer.number).pack(), now_ns)
 
     def _on_late(self, pending: PendingGroup, now_ns: int) -> None:
-        """Also runs a late interactive group locally, if there is still time.
+        """Also runs an interactive group locally if it is later than expected, and still fits.
 
         The first result wins. The peer may be frozen or merely slow, so it is not penalized.
         """
-        if self._run_here(pending.group, now_ns):
-            self._remove(pending, None, now_ns, believed=False)
+        if self._try_run_locally(pending.group, now_ns):
+            self._remove(pending, None, now_ns, adjusts_window=False)
 
     def _on_overdue(self, pending: PendingGroup, now_ns: int) -> None:
-        """Abandons a peer whose reservation has ended, and reroutes the group."""
-        context, group, peer = self._context, pending.group, pending.peer
+        """Handles a group whose reservation has ended without results."""
+        context = self._context
+        peer = pending.peer
         assert peer is not None
+
         if pending.sent_ns is None:
             self._withdraw(pending, now_ns)
-            return
-        if pending.stalls not in (STALL_FORGIVEN, context.stalls):
-            pending.stalls = STALL_FORGIVEN
-            pending.call_at(
-                context, now_ns + max(20 * MILLISECOND, 3 * peer.srtt_ns), self._on_overdue
-            )
-            return
+        elif pending.stall_count not in (STALL_FORGIVEN, context.stall_count):
+            # This node has stalled since the acceptance, so wait for the results once more.
+            pending.stall_count = STALL_FORGIVEN
+            pending.call_at(context, now_ns + _result_tolerance_ns(peer.srtt_ns), self._on_overdue)
+        else:
+            self._abandon(pending, peer, now_ns)
+
+    def _abandon(self, pending: PendingGroup, peer: PeerRecord, now_ns: int) -> None:
+        """Penalizes *peer* for overdue results, and reroutes the group."""
+        congestion = self._context.congestion
+        group = pending.group
+
         # If the peer is reliable, the link must be slow. An unreliable peer is no evidence of
         # congestion, and must not throttle offloading to other peers.
-        congestion = context.congestion
         congestion.record_overdue(peer.link, peer.number, now_ns)
-        believed = peer.reliability > _RELIABLE or congestion.classes[peer.link].is_slow(now_ns)
+        is_reliable = peer.reliability > _MIN_RELIABILITY_TO_BLAME_LINK
+        blames_link = is_reliable or congestion.link_classes[peer.link].is_slow(now_ns)
+
         peer.record_failure(now_ns)
-        peer.avoid_until(now_ns + SECOND)
-        self.overdue += 1
-        excess = group.deadline_ns - group.captured_ns
-        self._remove(pending, excess, now_ns, overdue=True, believed=believed)
-        context.actions.append(CancelGroup(group, peer.number))
+        peer.avoid_until(now_ns + _AVOID_OVERDUE_PEER_NS)
+        self.overdue_count += 1
+
+        excess_ns = group.deadline_ns - group.captured_ns
+        self._remove(pending, excess_ns, now_ns, is_presumed=True, adjusts_window=blames_link)
+        self._context.actions.append(CancelGroup(group, peer.number))
         self._reroute(pending, now_ns)
+
+    def _add(self, pending: PendingGroup, offer: SentOffer, now_ns: int) -> None:
+        self._pending[pending.group.id] = pending
+        pending.generation += 1
+        pending.peer = offer.peer
+        pending.accepted_offer = offer
+        pending.accepted_ns = now_ns
+        pending.sent_ns = None
+        pending.stall_count = self._context.stall_count
+        offer.peer.in_flight += 1
+        offer.peer.add_call(pending.group.payload_bytes)
 
     def _remove(
         self,
@@ -185,23 +241,41 @@ class InFlightGroups:
         excess_ns: int | None,
         now_ns: int,
         *,
-        overdue: bool = False,
-        believed: bool = True,
+        is_presumed: bool = False,
+        adjusts_window: bool = True,
     ) -> None:
-        peer, group = pending.peer, pending.group
+        """Stops tracking a group, and reports the end of its transfer to congestion control.
+
+        excess_ns: how much longer than expected the transfer took, or None if that is unknown.
+        is_presumed: whether *excess_ns* is a guess, because no results arrived.
+        adjusts_window: false if the outcome says nothing about the link.
+        """
+        group = pending.group
+        peer = pending.peer
         assert peer is not None
         del self._pending[group.id]
-        pending.peer = pending.accepted = None
+        pending.generation += 1
+        pending.peer = None
+        pending.accepted_offer = None
         peer.in_flight -= 1
-        peer.count_call(group.payload_bytes, -1)
-        pending.step += 1
-        settings, congestion = self._context.settings, self._context.congestion
-        if believed:
-            allowed = int((group.deadline_ns - group.captured_ns) * settings.excess)
-            allowed = max(allowed, settings.least_excess_ns)
+        peer.remove_call(group.payload_bytes)
+
+        settings = self._context.settings
+        congestion = self._context.congestion
+        if adjusts_window:
+            allowed_ns = int((group.deadline_ns - group.captured_ns) * settings.excess)
             congestion.finish_delivery(
-                peer.link, excess_ns=excess_ns, allowed_ns=allowed, now_ns=now_ns, presumed=overdue
+                peer.link,
+                excess_ns=excess_ns,
+                allowed_ns=max(allowed_ns, settings.least_excess_ns),
+                now_ns=now_ns,
+                presumed=is_presumed,
             )
         else:
             congestion.abandon_delivery(peer.link)
-        self._freed(now_ns)
+        self._on_link_freed(now_ns)
+
+
+def _result_tolerance_ns(round_trip_ns: int) -> int:
+    """Returns how long to wait for results beyond the time at which they should arrive."""
+    return max(_MIN_RESULT_TOLERANCE_NS, _RESULT_TOLERANCE_ROUND_TRIPS * round_trip_ns)

@@ -5,57 +5,89 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Generic, TypeVar
+from typing import Generic, NamedTuple, TypeVar
 
-from edgesdk.balance.congestion import LinkClass
+from edgesdk.balance.congestion import CROSS_SITE, SAME_SITE, LinkClass
 from edgesdk.balance.context import BalancerContext
 from edgesdk.balance.interface import FrameGroup
 from edgesdk.balance.membership_peers import PeerRecord
 from edgesdk.support.time_units import MILLISECOND, SECOND
 
+_MAX_FINISH_TAGS = 1024
+"""With more applications than this, a :class:`FairQueue` forgets those that have no effect."""
+_WEIGHT_MEMORY_NS = 10 * SECOND
+"""How long an application counts as competing for the links after one of its groups was queued."""
+
 
 @dataclass(eq=False, slots=True)
 class SentOffer:
-    """Holds an offer that was sent, and the reply to it."""
+    """Holds an offer, which asks *peer* to reserve time for a group, and the reply to it."""
 
     number: int
     pending: PendingGroup
     peer: PeerRecord
     sent_ns: int
-    stalls: int
-    payload_ns: int
-    ready_ns: int  # by when the offer promised to send the data
-    answered: bool = False
-    ends_ns: int = 0
-    start_ns: int = 0  # work in front of the group at the peer, by which replies are compared
+    stall_count: int
+    """The value of ``BalancerContext.stall_count`` when the offer was sent."""
+    departure_delay_ns: int
+    """The time that the offer allowed for the data to pass this node's transmit queue."""
+    data_ready_ns: int
+    """When this node must have the data encoded, to keep the arrival time in the offer."""
+    is_answered: bool = False
+    """Whether the reply has arrived, or is no longer awaited."""
+
+    # From the reply, if the peer accepted.
+    reservation_ends_ns: int = 0
+    backlog_ahead_ns: int = 0
+    """The work ahead of the group at the peer. The acceptance with the least is the best."""
     token: bytes = b""
-    wait_ns: int = 0  # that the data will wait on their way into the peer
+    ingress_wait_ns: int = 0
+    """How long the data will wait behind other senders' data on the peer's interface."""
 
 
 @dataclass(eq=False, slots=True)
 class PendingGroup:
-    """Holds a frame group of this node that is not finished, and which peers were tried for it."""
+    """Holds the routing state of one of this node's frame groups, until its outcome is known."""
 
     group: FrameGroup
+    generation: int = 0
+    """Increases with each decision about the group, which invalidates its earlier timers."""
+
+    # While it is offered to peers.
     rounds: int = 0
+    """The rounds of offers since the group was last deferred or rerouted."""
     deferrals: int = 0
-    tried: list[int] = field(default_factory=list)
+    tried_peers: list[int] = field(default_factory=list)
+    """The numbers of the peers that get no further offer for it."""
     offers: list[SentOffer] = field(default_factory=list)
-    best: SentOffer | None = None
-    offered_second_round: bool = False
-    pending_ns: int = 0  # that it counts in the interface's queue while it is offered
-    counted_in: LinkClass | None = None  # whose window counts it while it is offered
-    charged: bool = False  # its application, for the link
-    waits: bool = False  # in the queue
-    peer: PeerRecord | None = None  # where it is in flight
-    accepted: SentOffer | None = None  # by that peer
+    """The offers of the current round."""
+    best_offer: SentOffer | None = None
+    """The best of those that were accepted."""
+    has_sought_second_peer: bool = False
+    """Whether a better peer was sought after an acceptance, which happens at most once."""
+    offered_transmit_ns: int = 0
+    """Its part of ``CongestionControl.offered_transmit_ns``."""
+    offered_link_class: LinkClass | None = None
+    """The link class in whose window it is counted as offered."""
+    is_charged: bool = False
+    """Whether its bytes count against its application's share of the links."""
+    is_queued: bool = False
+    """Whether it waits in the :class:`SendQueue`, which skips entries that no longer do."""
+
+    # While it is in flight.
+    peer: PeerRecord | None = None
+    accepted_offer: SentOffer | None = None
     accepted_ns: int = 0
-    work_ns: int = 0  # the estimated cost of this node's groups at that peer then, with this one
-    sent_ns: int | None = None  # when its data was handed to the transport
-    ends_ns: int = 0  # expected completion on its peer, given the reported backlog
+    peer_work_ns: int = 0
+    """The estimated cost of this node's groups at the peer on acceptance, including this one."""
+    sent_ns: int | None = None
+    """When its data was handed to the transport."""
+    expected_end_ns: int = 0
+    """When the peer should finish it, given the backlog in the reply."""
     expected_wire_ns: int = 0
-    stalls: int = 0
-    step: int = 0  # counts decisions, so that timers of older ones do nothing
+    """The expected transfer time of its data and results."""
+    stall_count: int = 0
+    """The value of ``BalancerContext.stall_count`` on acceptance."""
 
     def call_at(
         self,
@@ -63,15 +95,15 @@ class PendingGroup:
         when_ns: int,
         callback: Callable[[PendingGroup, int], object],
     ) -> None:
-        """Calls ``callback(self, now_ns)`` then, unless something else is decided before."""
-        step = self.step
-        context.call_at(when_ns, callback, self, lambda: self.step == step)
+        """Schedules ``callback(self, now_ns)``. A change of :attr:`generation` cancels it."""
+        generation = self.generation
+        context.call_at(when_ns, callback, self, lambda: self.generation == generation)
 
     def close_offers(self, keep: SentOffer | None = None) -> None:
         """Forgets the offers of this round, except *keep*."""
-        for sent in self.offers:
-            if sent is not keep:
-                sent.peer.count_call(self.group.payload_bytes, -1)
+        for offer in self.offers:
+            if offer is not keep:
+                offer.peer.remove_call(self.group.payload_bytes)
         self.offers = [] if keep is None else [keep]
 
 
@@ -81,29 +113,34 @@ T = TypeVar("T")
 class FairQueue(Generic[T]):
     """Decides whose group goes next over a full link: start-time fair queueing by weight.
 
-    Goyal, Vin, Cheng: "Start-time Fair Queuing", SIGCOMM 1996. The bytes of two applications that
-    both wait differ from their weights by at most one group each. A group is charged when it is
-    sent, so that those that run out of time in the queue cost their application nothing.
+    Virtual time is measured in bytes per unit of weight. An application's *finish tag* is the
+    virtual time at which its last group ends. Its next group starts then, or at the current virtual
+    time if that is later, and the earliest start goes first (Goyal, Vin, Cheng: "Start-time Fair
+    Queuing", SIGCOMM 1996). The bytes of two waiting applications thus differ from their weighted
+    shares by at most one group each.
+
+    A group is charged when it is sent, so that those that run out of time in the queue cost their
+    application nothing.
     """
 
     def __init__(self) -> None:
-        self._finish: dict[int, float] = {}
+        # Both are keyed by application.
+        self._finish_tags: dict[int, float] = {}
         self._queues: dict[int, deque[T]] = {}
-        self._virtual = 0.0
+        self._virtual_time = 0.0
 
     def __len__(self) -> int:
         return sum(map(len, self._queues.values())) if self._queues else 0
 
     def charge(self, app: int, weight: float, payload_bytes: int) -> None:
         """Charges *app* for a group that is sent; a negative size refunds it."""
-        finish = self._finish
         if payload_bytes > 0:
-            if len(finish) > 1024:
-                self._finish = finish = {a: f for a, f in finish.items() if f > self._virtual}
-            self._virtual = max(self._virtual, finish.get(app, 0.0))
-            finish[app] = self._virtual + payload_bytes / weight
-        elif app in finish:
-            finish[app] += payload_bytes / weight
+            if len(self._finish_tags) > _MAX_FINISH_TAGS:
+                self._forget_past_tags()
+            self._virtual_time = self._start_tag(app)
+            self._finish_tags[app] = self._virtual_time + payload_bytes / weight
+        elif app in self._finish_tags:
+            self._finish_tags[app] += payload_bytes / weight
 
     def push(self, app: int, entry: T, *, first: bool = False) -> None:
         """Appends *entry* to the queue of *app*, or prepends it if *first* is true."""
@@ -118,116 +155,154 @@ class FairQueue(Generic[T]):
 
         Raises KeyError if the queue is empty.
         """
-        best, earliest_start = -1, float("inf")
+        next_app = -1
+        earliest_start = float("inf")
         for app in self._queues:
-            start = max(self._virtual, self._finish.get(app, 0.0))
+            start = self._start_tag(app)
             if start < earliest_start:
-                best, earliest_start = app, start
-        queue = self._queues[best]
+                next_app = app
+                earliest_start = start
+
+        queue = self._queues[next_app]
         entry = queue.pop() if newest else queue.popleft()
         if not queue:
-            del self._queues[best]
+            del self._queues[next_app]
         return entry
 
+    def _start_tag(self, app: int) -> float:
+        return max(self._virtual_time, self._finish_tags.get(app, 0.0))
 
-_WEIGHTS_KNOWN_NS = 10 * SECOND
+    def _forget_past_tags(self) -> None:
+        self._finish_tags = {
+            app: tag for app, tag in self._finish_tags.items() if tag > self._virtual_time
+        }
+
+
+class _Competitor(NamedTuple):
+    """An application that has recently waited for the links."""
+
+    weight: float
+    last_queued_ns: int
 
 
 class SendQueue:
     """Queues this node's frame groups while the links are saturated.
 
     While applications with different weights are waiting, three rules share the bandwidth by
-    weight. Only as many groups are released as fit in the window. Each application's newest group
-    goes first, because its oldest have no time left for the transfer. Wasted transfers are charged
-    to the application. On a 10 Mb/s link configured as 100, applications with weights 1 and 3 got 1
-    : 1.8 without these rules and 1 : 3.0 with them. With equal weights the rules are off, which
-    raises goodput by up to 2 points.
+    weight:
 
-    *dispatch* is called with (group, now) when it is a group's turn, and may push it again.
+    - Only as many groups are released as fit in the congestion window.
+    - Each application's newest group goes first, because its oldest have no time left for the
+      transfer.
+    - Wasted transfers are charged to the application.
+
+    On a 10 Mb/s link configured as 100, applications with weights 1 and 3 got 1:1.8 without these
+    rules and 1:3.0 with them. With equal weights the rules are off, which raises goodput by up to 2
+    points.
+
+    *dispatch* is called with (group, now_ns) when it is a group's turn, and may push it again.
     """
 
     def __init__(
         self, context: BalancerContext, dispatch: Callable[[PendingGroup, int], None]
     ) -> None:
-        self._context, self._dispatch = context, dispatch
-        self._turns: FairQueue[PendingGroup] = FairQueue()
-        self._due_ns = 0
-        self._weights: dict[int, tuple[float, int]] = {}
-        """application -> (its weight, when it waited last)"""
-        self.weighted = False
+        self._context = context
+        self._dispatch = dispatch
+        self._queue: FairQueue[PendingGroup] = FairQueue()
+        self._drain_due_ns = 0  # 0 while no timer is set
+        self._competitors: dict[int, _Competitor] = {}  # by application
+        self.is_weighted = False
         """Whether applications with different weights were recently waiting."""
 
     def __len__(self) -> int:
-        return len(self._turns)
+        return len(self._queue)
 
-    def charge(self, pending: PendingGroup, *, refund: bool = False) -> None:
-        """Charges the group's application for the link once, or refunds an unused charge."""
-        if pending.charged == refund:
-            pending.charged = not refund
+    def charge(self, pending: PendingGroup) -> None:
+        """Counts the group against its application's share of the links, unless it already is."""
+        if not pending.is_charged:
+            pending.is_charged = True
             group = pending.group
-            size = -group.payload_bytes if refund else group.payload_bytes
-            self._turns.charge(group.app, group.weight, size)
+            self._queue.charge(group.app, group.weight, group.payload_bytes)
 
-    def reserve_window(self, pending: PendingGroup, link: LinkClass) -> None:
-        """Counts the group, which is being offered, in the window of *link*."""
-        if self.weighted:
-            pending.counted_in = link
-            link.offered += 1
+    def refund(self, pending: PendingGroup) -> None:
+        """Undoes :meth:`charge`, if it was called, for a group that will not use the links."""
+        if pending.is_charged:
+            pending.is_charged = False
+            group = pending.group
+            self._queue.charge(group.app, group.weight, -group.payload_bytes)
+
+    def reserve_window(self, pending: PendingGroup, link_class: LinkClass) -> None:
+        """Counts a group that is being offered in the window of *link_class*, if weights differ."""
+        if self.is_weighted:
+            pending.offered_link_class = link_class
+            link_class.offered += 1
 
     def release_window(self, pending: PendingGroup) -> None:
-        """Ends :meth:`reserve_window`: the offer is decided."""
-        if pending.counted_in is not None:
-            pending.counted_in.offered -= 1
-            pending.counted_in = None
+        """Undoes :meth:`reserve_window` at the end of a round of offers."""
+        if pending.offered_link_class is not None:
+            pending.offered_link_class.offered -= 1
+            pending.offered_link_class = None
 
     def push(self, pending: PendingGroup, had_turn: bool, now_ns: int) -> None:
-        """Queues *pending*. *had_turn* is true if it already had its turn while the links were
-        full."""
-        pending.waits = True
-        group, recent_weights = pending.group, self._weights
-        recent_weights[group.app] = group.weight, now_ns
-        if len(recent_weights) > 1:
-            for app in [
-                a
-                for a, (_, time_ns) in recent_weights.items()
-                if now_ns - time_ns > _WEIGHTS_KNOWN_NS
-            ]:
-                del recent_weights[app]
-            self.weighted = len({weight for weight, _ in recent_weights.values()}) > 1
-        self._turns.push(group.app, pending, first=had_turn and not self.weighted)
+        """Queues *pending*.
+
+        *had_turn* is true if the group was just dispatched but could not be offered. It then keeps
+        its position, unless weights differ.
+        """
+        pending.is_queued = True
+        self._record_competitor(pending.group, now_ns)
+        self._queue.push(pending.group.app, pending, first=had_turn and not self.is_weighted)
         self._drain_later(now_ns)
 
     def drain(self, now_ns: int) -> None:
-        """Releases queued groups while the links have capacity."""
-        turns, congestion = self._turns, self._context.congestion
-        while (
-            len(turns)
-            and not congestion.is_full(now_ns)
-            and (congestion.is_open(0, now_ns) or congestion.is_open(1, now_ns))
-        ):
-            pending = turns.pop(newest=self.weighted)
-            if pending.waits:
-                pending.waits = False
-                self._dispatch(pending, now_ns)
-                if pending.waits:
-                    break
-        if len(turns):
+        """Dispatches queued groups while the links have capacity."""
+        while len(self._queue) and self._has_link_capacity(now_ns):
+            pending = self._queue.pop(newest=self.is_weighted)
+            if not pending.is_queued:
+                continue  # it ran locally or was dropped while it waited
+            pending.is_queued = False
+            self._dispatch(pending, now_ns)
+            if pending.is_queued:
+                break  # it could not be offered, and was pushed again
+
+        if len(self._queue):
             self._drain_later(now_ns)
 
-    def _drain_later(self, now_ns: int) -> None:
-        """Sets the one timer that calls :meth:`drain` when the link should have room."""
-        settings, congestion = self._context.settings, self._context.congestion
+    def _has_link_capacity(self, now_ns: int) -> bool:
+        congestion = self._context.congestion
         if congestion.is_full(now_ns):
-            due_ns = max(
-                now_ns + MILLISECOND, congestion.busy_ns + congestion.pending_ns - settings.queue_ns
-            )
+            return False
+        return congestion.is_open(SAME_SITE, now_ns) or congestion.is_open(CROSS_SITE, now_ns)
+
+    def _record_competitor(self, group: FrameGroup, now_ns: int) -> None:
+        """Records that the application of *group* is waiting, and updates :attr:`is_weighted`."""
+        competitors = self._competitors
+        competitors[group.app] = _Competitor(group.weight, now_ns)
+        if len(competitors) == 1:
+            return
+
+        for app, competitor in list(competitors.items()):
+            if now_ns - competitor.last_queued_ns > _WEIGHT_MEMORY_NS:
+                del competitors[app]
+        weights = {competitor.weight for competitor in competitors.values()}
+        self.is_weighted = len(weights) > 1
+
+    def _drain_later(self, now_ns: int) -> None:
+        """Ensures that :meth:`drain` is called by the time that the links should have capacity."""
+        settings = self._context.settings
+        congestion = self._context.congestion
+        if congestion.is_full(now_ns):
+            all_sent_ns = congestion.queue_empty_ns + congestion.offered_transmit_ns
+            due_ns = max(now_ns + MILLISECOND, all_sent_ns - settings.queue_ns)
         else:
             due_ns = now_ns + settings.defer_ns // 4
-        if not now_ns < self._due_ns <= due_ns:
-            self._due_ns = due_ns
+
+        is_scheduled = now_ns < self._drain_due_ns <= due_ns
+        if not is_scheduled:
+            self._drain_due_ns = due_ns
             self._context.call_at(due_ns, self._on_timer, due_ns)
 
-    def _on_timer(self, when_ns: int, now_ns: int) -> None:
-        if when_ns == self._due_ns:
-            self._due_ns = 0
+    def _on_timer(self, due_ns: int, now_ns: int) -> None:
+        if due_ns == self._drain_due_ns:  # otherwise another timer has replaced this one
+            self._drain_due_ns = 0
             self.drain(now_ns)

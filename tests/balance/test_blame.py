@@ -22,7 +22,7 @@ def net():
 
 def standing(net):
     """Returns node 1's opinion of its peer and of the link."""
-    peer, link = net.balancers[1].peers()[2], net.balancers[1]._context.congestion.classes[0]
+    peer, link = net.balancers[1].peers()[2], net.balancers[1]._context.congestion.link_classes[0]
     return peer.reliability, peer.avoid_until_ns > net.now, link.window, link.excess_ns
 
 

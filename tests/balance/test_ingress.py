@@ -33,15 +33,15 @@ def test_simultaneous_transfers_pass_in_sequence():
     for _ in range(4):
         parcel = fitted(ingress, SECOND)
         ingress.add(parcel)
-        passed.append(parcel.passed_ns)
+        passed.append(parcel.arrival_ns)
     assert passed[0] == SECOND
     assert all(after - before == TAKES for before, after in pairwise(passed))
 
 
 def test_a_transfer_on_an_idle_link_does_not_wait():
     ingress = ingress_with(SECOND)
-    assert fitted(ingress, 2 * SECOND).passed_ns == 2 * SECOND
-    assert fitted(ingress, SECOND - TAKES).passed_ns == SECOND - TAKES
+    assert fitted(ingress, 2 * SECOND).arrival_ns == 2 * SECOND
+    assert fitted(ingress, SECOND - TAKES).arrival_ns == SECOND - TAKES
 
 
 def test_a_place_that_would_make_an_earlier_promise_late_is_not_given():
@@ -61,13 +61,13 @@ def test_the_slot_of_a_missing_transfer_is_freed():
     first = fitted(ingress, SECOND)
     ingress.add(first)
     ingress.remove(first)
-    assert fitted(ingress, SECOND).passed_ns == SECOND
+    assert fitted(ingress, SECOND).arrival_ns == SECOND
 
 
 def test_a_late_transfer_delays_the_next_by_its_duration():
     ingress = ingress_with()
-    ingress.arrived(SECOND)
-    assert fitted(ingress, SECOND + 10 * MILLISECOND).passed_ns == SECOND + TAKES
+    ingress.record_arrival(SECOND)
+    assert fitted(ingress, SECOND + 10 * MILLISECOND).arrival_ns == SECOND + TAKES
 
 
 def answering_of(net: Net):
@@ -136,6 +136,6 @@ def test_a_wait_that_was_foreseen_is_not_taken_for_a_slow_link():
     assert len(net.of(SendGroup)) == 20
     for node in (2, 3):
         assert net.balancers[node].counters()["served"] == 10
-        link = net.balancers[node]._context.congestion.classes[0]
+        link = net.balancers[node]._context.congestion.link_classes[0]
         assert link.excess_ns < 10 * MILLISECOND
         assert link.window > Settings().window

@@ -17,7 +17,7 @@ ALLOWED = 50 * MILLISECOND
 
 def test_the_window_shrinks_when_deliveries_are_late_and_grows_when_they_are_not():
     congestion = CongestionControl(Settings())
-    link = congestion.classes[0]
+    link = congestion.link_classes[0]
     congestion.finish_delivery(0, excess_ns=80 * MILLISECOND, allowed_ns=ALLOWED, now_ns=0)
     assert link.window == pytest.approx(8 * 0.7)
     congestion.finish_delivery(0, excess_ns=10 * MILLISECOND, allowed_ns=ALLOWED, now_ns=0)
@@ -25,7 +25,7 @@ def test_the_window_shrinks_when_deliveries_are_late_and_grows_when_they_are_not
     for _ in range(300):
         congestion.finish_delivery(0, excess_ns=0, allowed_ns=ALLOWED, now_ns=0)
     assert link.window == 64
-    assert congestion.classes[1].window == 8, "the other class of links is not concerned"
+    assert congestion.link_classes[1].window == 8, "the other class of links is not concerned"
 
 
 def test_a_full_window_lets_no_group_pass_until_one_has_ended():
@@ -44,7 +44,7 @@ def test_a_window_below_one_is_a_pace_however_often_one_looks():
     rng = random.Random(1)
     for _ in range(20):
         congestion.finish_delivery(0, excess_ns=SECOND, allowed_ns=ALLOWED, now_ns=0)
-    window = congestion.classes[0].window
+    window = congestion.link_classes[0].window
     assert window < 0.1
     sent = 0
     for now in range(0, 60 * SECOND, MILLISECOND):
@@ -256,25 +256,25 @@ def late_promises_of(*peers: int) -> CongestionControl:
 def test_a_link_estimate_from_one_silent_peer_fades():
     congestion = late_promises_of(2, 2, 2)
     congestion.decay(20 * SECOND)
-    assert congestion.classes[0].excess_ns < 10 * MILLISECOND
-    assert not congestion.classes[0].is_slow(3 * SECOND)
+    assert congestion.link_classes[0].excess_ns < 10 * MILLISECOND
+    assert not congestion.link_classes[0].is_slow(3 * SECOND)
 
 
 def test_late_promises_of_several_peers_are_the_links_and_do_not_fade_at_once():
     congestion = late_promises_of(2, 3, 4)
-    learnt = congestion.classes[0].excess_ns
+    learnt = congestion.link_classes[0].excess_ns
     congestion.decay(15 * SECOND)
-    assert congestion.classes[0].excess_ns == learnt > 300 * MILLISECOND
+    assert congestion.link_classes[0].excess_ns == learnt > 300 * MILLISECOND
     congestion.decay(120 * SECOND)
-    assert congestion.classes[0].excess_ns < MILLISECOND
+    assert congestion.link_classes[0].excess_ns < MILLISECOND
 
 
 def test_a_link_estimate_confirmed_by_results_fades_slowly():
     congestion = CongestionControl(Settings())
     congestion.start_delivery(0, 1000, 0, random.Random(1))
     congestion.finish_delivery(0, excess_ns=80 * MILLISECOND, allowed_ns=ALLOWED, now_ns=0)
-    learnt = congestion.classes[0].excess_ns
+    learnt = congestion.link_classes[0].excess_ns
     congestion.decay(20 * SECOND)
-    assert congestion.classes[0].excess_ns == learnt > 0
+    assert congestion.link_classes[0].excess_ns == learnt > 0
     congestion.decay(600 * SECOND)
-    assert congestion.classes[0].excess_ns < learnt / 100
+    assert congestion.link_classes[0].excess_ns < learnt / 100

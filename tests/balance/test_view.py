@@ -123,7 +123,7 @@ def test_addresses_that_peers_name_are_bounded():
         members = tuple(MemberInfo(100 + n, 1, b"x" * 64, (n,)) for n in range(first, first + 8))
         balancer.receive(2, ExchangeMessage(True, (), members).pack(), MILLISECOND)
         balancer.take_actions()
-    assert len(balancer._membership._known_addresses) <= 256
+    assert len(balancer._membership._unconnected_members) <= 256
     assert len(balancer._membership.members) == 1, "hearsay is no member"
 
 
