@@ -5,6 +5,7 @@ The planner is pure: time comes from a ``clock`` callable, and it does no I/O.
 prints the result.
 """
 
+from edgesdk.planner.matching import moved_streams
 from edgesdk.planner.problem import (
     Machine,
     MachineType,
@@ -15,7 +16,7 @@ from edgesdk.planner.problem import (
     Together,
     make_plan,
 )
-from edgesdk.planner.replanner import Replan, TradeOff, moved_streams, repair, replan
+from edgesdk.planner.replanner import Replan, TradeOff, repair, replan
 from edgesdk.planner.solver import solve
 from edgesdk.planner.verifier import verify
 

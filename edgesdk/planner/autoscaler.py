@@ -23,12 +23,18 @@ Bools = NDArray[np.bool_]
 Ints = NDArray[np.int64]
 
 NOWHERE = -1
+"""The machine slot of a stream that is not placed."""
+
+# Time constants of two moving averages of demand. Their difference gives its trend.
 _FAST_S = 180.0
 _SLOW_S = 900.0
-_STEADY = 0.002
-_ENOUGH = 0.98
-_MIN_ETA = 0.2
-_TRIES = 12  # machines that one step tries to drain
+_FIRST_INTERVAL_S = 60.0  # assumed for the first observation
+_STEADY_DEVIATION = 0.002  # a resource whose use varies by less than this share is constant
+_FULL_RATE = 0.98  # this share of the desired frame rate is no shortfall
+_MIN_ETA = 0.2  # bounds the extrapolation from a throttled stream
+_DRAIN_ATTEMPTS = 12  # machines that one step tries to drain
+_FINE_BILLING_S = 60  # with an increment up to this, a machine can be stopped at any time
+_SECONDS_PER_DAY = 86400
 
 
 @dataclass(frozen=True)
@@ -40,8 +46,12 @@ class AutoscalerSettings:
     fill: the target utilisation when placing streams.
     fill_late: the target utilisation when draining another machine.
     brim: the target utilisation for resources whose use is constant.
+    horizon_s: how far demand is forecast when placing streams.
+    far_s: how far demand is forecast when draining a machine.
     boot_s: the time that a machine takes to boot.
     stay_s: the minimum time between moves of a stream, except after overload or machine loss.
+    moves_a_day: the rate at which the allowance of migrations grows.
+    consider_every_s: the time between attempts to release machines.
     paid_s: the billing increment.
     """
 
@@ -90,60 +100,81 @@ class Autoscaler:
     def __init__(self, kinds: tuple[LaunchableType, ...], settings: AutoscalerSettings) -> None:
         self.kinds = kinds
         self.settings = settings
+
         self._capacity: Floats = np.array([kind.capacity for kind in kinds])
         price = np.array([kind.price for kind in kinds])
         # Value a unit of each resource at its lowest price on any type.
         self._weight: Floats = (price[:, None] / self._capacity).min(axis=0)
-        self._allowance = 0.0
-        self._fill = self._fill_late = self._react = np.zeros(len(kinds[0].capacity))
-        self._then_s: float | None = None
-        self._considered_s = -np.inf
+
+        self._allowance = 0.0  # migrations that may be spent on saving money
+        self._last_step_s: float | None = None
+        self._last_release_attempt_s = -np.inf
+
+        # The settings of these names, for each resource.
+        resource_count = len(kinds[0].capacity)
+        self._fill = np.zeros(resource_count)
+        self._fill_late = np.zeros(resource_count)
+        self._react = np.zeros(resource_count)
 
     def step(self, now_s: float, fleet: RunningFleet) -> Decisions:
         """Returns the next actions for the caller to apply. Does not modify the fleet."""
-        settings = self.settings
-        if self._then_s is not None:
-            a_second = settings.moves_a_day * int(fleet.active.sum()) / 86400
-            self._allowance += a_second * (now_s - self._then_s)
-        self._then_s = now_s
-        need = np.maximum(fleet.need, fleet.forecast(settings.horizon_s))
-        # Detect current overload from the raw measurements, not the smoothed ones.
-        is_overloaded = (
-            fleet.sums(fleet.measured, fleet.machine) > settings.overload * fleet.capacity
-        )
-        hot = np.any(is_overloaded, axis=1, keepdims=True)[fleet.machine, 0] & (
-            fleet.machine != NOWHERE
-        )
-        need[hot] = np.maximum(need[hot], fleet.measured[hot])
-        rooms = FreeCapacity(fleet, need, self._weight, fleet.present)
-        steady = fleet.steady()
-        self._fill = np.where(steady, settings.brim, settings.fill)
-        self._fill_late = np.where(steady, settings.brim, settings.fill_late)
-        self._react = np.where(steady, settings.overload, settings.react)
+        self._grow_allowance(now_s, fleet)
+        self._update_thresholds(fleet)
+        rooms = FreeCapacity(fleet, self._expected_need(fleet), self._weight, fleet.present)
         decisions = Decisions()
+
         unplaced = np.flatnonzero(fleet.active & (fleet.machine == NOWHERE))
         evicted = self._evict_from_overloaded(now_s, fleet, rooms)
         self._place_streams(np.concatenate([unplaced, evicted]), fleet, rooms, decisions)
-        lost = bool((fleet.started_s[unplaced] < now_s).any())
-        due = now_s - self._considered_s >= settings.consider_every_s
-        if due and not decisions.boots and not lost:
-            self._considered_s = now_s
-            self._save(now_s, fleet, rooms, decisions)
-        changed = np.flatnonzero(fleet.active & (rooms.machine != fleet.machine))
-        decisions.moves = [Migration(int(s), int(rooms.machine[s])) for s in changed]
-        self._allowance -= int((fleet.machine[changed] != NOWHERE).sum())
+
+        has_lost_streams = bool((fleet.started_s[unplaced] < now_s).any())
+        is_due = now_s - self._last_release_attempt_s >= self.settings.consider_every_s
+        if is_due and not decisions.boots and not has_lost_streams:
+            self._last_release_attempt_s = now_s
+            self._release_empty_machines(now_s, fleet, rooms, decisions)
+            self._drain_one_machine(now_s, fleet, rooms, decisions)
+
+        moved_streams = np.flatnonzero(fleet.active & (rooms.machine != fleet.machine))
+        for stream in moved_streams.tolist():
+            decisions.moves.append(Migration(stream, int(rooms.machine[stream])))
+        self._allowance -= int((fleet.machine[moved_streams] != NOWHERE).sum())
         return decisions
+
+    def _grow_allowance(self, now_s: float, fleet: RunningFleet) -> None:
+        if self._last_step_s is not None:
+            moves_per_s = self.settings.moves_a_day * int(fleet.active.sum()) / _SECONDS_PER_DAY
+            self._allowance += moves_per_s * (now_s - self._last_step_s)
+        self._last_step_s = now_s
+
+    def _update_thresholds(self, fleet: RunningFleet) -> None:
+        settings = self.settings
+        is_steady = fleet.steady()
+        self._fill = np.where(is_steady, settings.brim, settings.fill)
+        self._fill_late = np.where(is_steady, settings.brim, settings.fill_late)
+        self._react = np.where(is_steady, settings.overload, settings.react)
+
+    def _expected_need(self, fleet: RunningFleet) -> Floats:
+        """Returns the need to plan with, shape (streams, resources)."""
+        need = np.maximum(fleet.need, fleet.forecast(self.settings.horizon_s))
+
+        # Detect current overload from the raw measurements, not the smoothed ones.
+        measured_use = fleet.sums(fleet.measured, fleet.machine)
+        is_overloaded = np.asarray((measured_use > self.settings.overload * fleet.capacity).any(1))
+        on_overloaded = is_overloaded[fleet.machine] & (fleet.machine != NOWHERE)
+        need[on_overloaded] = np.maximum(need[on_overloaded], fleet.measured[on_overloaded])
+        return need
 
     def _evict_from_overloaded(
         self, now_s: float, fleet: RunningFleet, rooms: FreeCapacity
     ) -> Ints:
         """Removes and returns streams from machines that are or will soon be overloaded."""
         evicted: list[int] = []
-        full = rooms.used > self._react * rooms.capacity
-        for machine in np.flatnonzero(fleet.present & full.any(axis=1)):
-            scarce = int(np.argmax(rooms.used[machine] / rooms.capacity[machine]))
+
+        is_too_full = rooms.used > self._react * rooms.capacity
+        for machine in np.flatnonzero(fleet.present & is_too_full.any(axis=1)):
+            scarcest_resource = int(np.argmax(rooms.used[machine] / rooms.capacity[machine]))
             streams = rooms.streams_on(int(machine))
-            for stream in in_order_of_preference(fleet, streams, rooms.need[:, scarce]):
+            for stream in in_order_of_preference(fleet, streams, rooms.need[:, scarcest_resource]):
                 if (rooms.used[machine] <= self._react * rooms.capacity[machine]).all():
                     break
                 if now_s - fleet.moved_s[stream] >= self.settings.stay_s:
@@ -155,17 +186,18 @@ class Autoscaler:
         self, streams: Ints, fleet: RunningFleet, rooms: FreeCapacity, decisions: Decisions
     ) -> None:
         """Places each of *streams*, booting machines as needed."""
-        size = (rooms.need[streams] / self._capacity.max(axis=0)).max(axis=1)
+        sizes = (rooms.need[streams] / self._capacity.max(axis=0)).max(axis=1)
         waiting = []
-        for stream in streams[np.argsort(-size, kind="stable")].tolist():
-            before = int(fleet.machine[stream])
-            target = rooms.best(stream, self._fill, excluded=before)
+        for stream in streams[np.argsort(-sizes, kind="stable")].tolist():
+            old_machine = int(fleet.machine[stream])
+            target = rooms.best(stream, self._fill, excluded=old_machine)
             if target == NOWHERE:
-                target = rooms.best(stream, self._react, excluded=before)
+                target = rooms.best(stream, self._react, excluded=old_machine)
             if target == NOWHERE:
                 waiting.append(stream)
             else:
                 rooms.put(stream, target)
+
         while waiting:
             machine = self._boot(waiting, fleet, rooms, decisions)
             still_unplaced = []
@@ -178,6 +210,7 @@ class Autoscaler:
             if len(still_unplaced) == len(waiting):
                 break
             waiting = still_unplaced
+
         for stream in waiting:  # no machine can be added, so use the least loaded one
             target = int(fleet.machine[stream])
             if target == NOWHERE or not fleet.present[target]:
@@ -190,65 +223,74 @@ class Autoscaler:
         self, waiting: list[int], fleet: RunningFleet, rooms: FreeCapacity, decisions: Decisions
     ) -> int:
         """Boots a machine of the cheapest type for these needs. Returns NOWHERE if it cannot."""
-        free = np.flatnonzero(~rooms.accepts_streams & ~fleet.present)
+        free_slots = np.flatnonzero(~rooms.accepts_streams & ~fleet.present)
         machine_counts = np.bincount(fleet.kind[rooms.accepts_streams], minlength=len(self.kinds))
-        needs = rooms.need[waiting].sum(axis=0)
-        largest = rooms.need[waiting].max(axis=0)
-        costs = {}
+        total_need = rooms.need[waiting].sum(axis=0)
+        largest_need = rooms.need[waiting].max(axis=0)
+
+        cost_by_kind = {}
         for index, kind in enumerate(self.kinds):
             room = self._fill * self._capacity[index]
-            if (kind.limit is None or machine_counts[index] < kind.limit) and (
-                largest <= room
-            ).all():
-                costs[index] = kind.price / float((room / np.maximum(needs, 1e-12)).min())
-        if not costs or not len(free):
+            is_available = kind.limit is None or machine_counts[index] < kind.limit
+            if is_available and (largest_need <= room).all():
+                share_per_machine = float((room / np.maximum(total_need, 1e-12)).min())
+                cost_by_kind[index] = kind.price / share_per_machine
+        if not cost_by_kind or not len(free_slots):
             return NOWHERE
-        machine, best = int(free[0]), min(costs, key=lambda index: costs[index])
-        rooms.capacity = rooms.capacity.copy()
-        rooms.capacity[machine] = self._capacity[best]
+
+        machine = int(free_slots[0])
+        cheapest_kind = min(cost_by_kind, key=lambda index: cost_by_kind[index])
+        rooms.capacity = rooms.capacity.copy()  # it was the fleet's own array
+        rooms.capacity[machine] = self._capacity[cheapest_kind]
         rooms.accepts_streams[machine] = True
-        decisions.boots.append(Boot(machine, best))
+        decisions.boots.append(Boot(machine, cheapest_kind))
         return machine
 
-    def _save(
+    def _release_empty_machines(
         self, now_s: float, fleet: RunningFleet, rooms: FreeCapacity, decisions: Decisions
     ) -> None:
-        """Releases empty machines, and one machine whose streams will fit elsewhere for a while."""
         is_used = np.zeros(len(fleet.present), bool)
         is_used[rooms.machine[fleet.active & (rooms.machine != NOWHERE)]] = True
         for machine in np.flatnonzero(fleet.present & ~is_used).tolist():
-            if self._may_go(now_s, fleet, machine):
+            if self._may_release(now_s, fleet, machine):
                 rooms.accepts_streams[machine] = False
                 decisions.releases.append(machine)
+
+    def _drain_one_machine(
+        self, now_s: float, fleet: RunningFleet, rooms: FreeCapacity, decisions: Decisions
+    ) -> None:
+        """Releases one machine whose streams will fit elsewhere for a while, if there is one."""
         long_term_need = np.maximum(rooms.need, fleet.forecast(self.settings.far_s))
-        later = FreeCapacity(fleet, long_term_need, self._weight, rooms.accepts_streams)
+        future_rooms = FreeCapacity(fleet, long_term_need, self._weight, rooms.accepts_streams)
         for stream in np.flatnonzero(fleet.active & (rooms.machine != fleet.machine)).tolist():
-            later.put(stream, int(rooms.machine[stream]))
-        stream_machines = later.machine[fleet.active & (later.machine != NOWHERE)]
-        counts = np.bincount(stream_machines, minlength=len(fleet.present))
+            future_rooms.put(stream, int(rooms.machine[stream]))
+
+        stream_machines = future_rooms.machine[fleet.active & (future_rooms.machine != NOWHERE)]
+        stream_counts = np.bincount(stream_machines, minlength=len(fleet.present))
         candidates = np.flatnonzero(rooms.accepts_streams & fleet.present)
-        candidates = candidates[[self._may_go(now_s, fleet, int(m)) for m in candidates]]
-        price_per_stream = fleet.price[candidates] / np.maximum(counts[candidates], 1)
-        settled = now_s - fleet.moved_s >= self.settings.stay_s
-        for machine in candidates[np.argsort(-price_per_stream, kind="stable")][:_TRIES].tolist():
-            mark = len(later.moved)
-            if (
-                self._drain_machine(later, machine, settled)
-                and len(later.moved) - mark <= self._allowance
-            ):
-                for stream, _ in later.moved[mark:]:
-                    rooms.put(stream, int(later.machine[stream]))
+        candidates = candidates[[self._may_release(now_s, fleet, int(slot)) for slot in candidates]]
+        price_per_stream = fleet.price[candidates] / np.maximum(stream_counts[candidates], 1)
+        may_move = now_s - fleet.moved_s >= self.settings.stay_s
+
+        best_first = candidates[np.argsort(-price_per_stream, kind="stable")]
+        for machine in best_first[:_DRAIN_ATTEMPTS].tolist():
+            mark = len(future_rooms.moved)
+            is_drained = self._drain_machine(future_rooms, machine, may_move)
+            if is_drained and len(future_rooms.moved) - mark <= self._allowance:
+                for stream, _ in future_rooms.moved[mark:]:
+                    rooms.put(stream, int(future_rooms.machine[stream]))
                 decisions.releases.append(machine)
                 return
-            later.undo(mark)
-            later.accepts_streams[machine] = True
+            future_rooms.undo(mark)
+            future_rooms.accepts_streams[machine] = True
 
-    def _drain_machine(self, rooms: FreeCapacity, machine: int, settled: Bools) -> bool:
+    def _drain_machine(self, rooms: FreeCapacity, machine: int, may_move: Bools) -> bool:
         """Moves streams off *machine*; returns whether all found room elsewhere."""
         streams = rooms.streams_on(machine)
-        if not settled[streams].all():
+        if not may_move[streams].all():
             return False
         rooms.accepts_streams[machine] = False
+
         size = rooms.need[streams] @ rooms.weight
         for stream in streams[np.argsort(-size, kind="stable")].tolist():
             target = rooms.best(stream, self._fill_late)
@@ -257,11 +299,11 @@ class Autoscaler:
             rooms.put(stream, target)
         return True
 
-    def _may_go(self, now_s: float, fleet: RunningFleet, machine: int) -> bool:
+    def _may_release(self, now_s: float, fleet: RunningFleet, machine: int) -> bool:
         """Returns whether the machine's paid period is nearly over, so that it can be stopped."""
-        paid = self.settings.paid_s
-        remaining_s = paid - (now_s - float(fleet.launched_s[machine])) % paid
-        return paid <= 60 or remaining_s <= 2 * self.settings.consider_every_s
+        paid_s = self.settings.paid_s
+        remaining_s = paid_s - (now_s - float(fleet.launched_s[machine])) % paid_s
+        return paid_s <= _FINE_BILLING_S or remaining_s <= 2 * self.settings.consider_every_s
 
 
 class RunningFleet:
@@ -325,37 +367,44 @@ class RunningFleet:
 
     def sums(self, amounts: Floats, machine: Ints) -> Floats:
         """Sums *amounts* (streams, resources) of the active streams by *machine*."""
-        placed = self.active & (machine != NOWHERE)
-        where = machine[placed]
+        is_placed = self.active & (machine != NOWHERE)
+
+        slots = machine[is_placed]
         count = len(self.present)
         # bincount returns integers for empty input.
         return np.column_stack(
-            [np.bincount(where, column[placed], minlength=count) for column in amounts.T]
+            [np.bincount(slots, column[is_placed], minlength=count) for column in amounts.T]
         ).astype(np.float64)
 
     def observe(self, now_s: float, measured: Floats) -> None:
         """Records each stream's resource use (streams, resources) since the last call."""
         active = self.active
-        span = 60.0 if self._seen_s is None else max(now_s - self._seen_s, 1e-9)
+        elapsed_s = _FIRST_INTERVAL_S
+        if self._seen_s is not None:
+            elapsed_s = max(now_s - self._seen_s, 1e-9)
         is_unmeasured = active & (self.need.sum(axis=1) == 0)
-        share = 1.0 - np.exp(-span / _FAST_S)
-        self.need[active] += share * (measured[active] - self.need[active])
+
+        weight = 1.0 - np.exp(-elapsed_s / _FAST_S)
+        self.need[active] += weight * (measured[active] - self.need[active])
         self.need[is_unmeasured] = measured[is_unmeasured]
         self.measured[:] = measured
-        off = np.abs(measured - self.need) / np.maximum(self.need, 1e-12)
-        self._spread += share * (self._group_means(off) - self._spread)
+
+        deviations = np.abs(measured - self.need) / np.maximum(self.need, 1e-12)
+        self._spread += weight * (self._group_means(deviations) - self._spread)
         means = self._group_means(measured)
+
         if self._seen_s is None:
-            self._fast[:], self._slow[:] = means, means
+            self._fast[:] = means
+            self._slow[:] = means
         else:
-            self._fast += share * (means - self._fast)
-            self._slow += (1.0 - np.exp(-span / _SLOW_S)) * (means - self._slow)
+            self._fast += weight * (means - self._fast)
+            self._slow += (1.0 - np.exp(-elapsed_s / _SLOW_S)) * (means - self._slow)
         self._seen_s = now_s
 
     def steady(self) -> Bools:
         """Returns the resources whose use is constant for all streams, and need no headroom."""
-        shares: Bools = np.asarray((self._spread < _STEADY).all(axis=0))
-        return shares
+        is_steady: Bools = np.asarray((self._spread < _STEADY_DEVIATION).all(axis=0))
+        return is_steady
 
     def growth(self) -> Floats:
         """Returns the relative growth per second of each need, shape (streams, resources).
@@ -371,12 +420,12 @@ class RunningFleet:
         return self.need * np.maximum(0.0, 1.0 + self.growth() * (horizon_s + _FAST_S))
 
     def _group_means(self, measured: Floats) -> Floats:
-        groups = len(self._fast)
-        where = self.group[self.active]
-        count = np.maximum(np.bincount(where, minlength=groups), 1)
+        group_count = len(self._fast)
+        stream_groups = self.group[self.active]
+        group_sizes = np.maximum(np.bincount(stream_groups, minlength=group_count), 1)
         return np.column_stack(
             [
-                np.bincount(where, column[self.active], minlength=groups) / count
+                np.bincount(stream_groups, column[self.active], minlength=group_count) / group_sizes
                 for column in measured.T
             ]
         )
@@ -505,15 +554,15 @@ def analysis_rate(frames: FramesSeen, fps: float) -> AnalysisRate:
     eta is defined as in Kaseb et al. (IEEE TCC 2017). A camera that delivers too few frames also
     lowers eta, which more capacity cannot fix.
     """
-    expected = max(fps * frames.seconds, 1e-9)
-    eta = min(1.0, frames.analysed / expected)
-    if eta >= _ENOUGH:
+    expected_frames = max(fps * frames.seconds, 1e-9)
+    eta = min(1.0, frames.analysed / expected_frames)
+    if eta >= _FULL_RATE:
         return AnalysisRate(eta, "none")
-    captured_share = min(1.0, frames.captured / expected)
-    lost_here = frames.missed / max(frames.analysed + frames.missed, 1)
-    if not frames.streaming or captured_share < _ENOUGH:
+    captured_share = min(1.0, frames.captured / expected_frames)
+    missed_share = frames.missed / max(frames.analysed + frames.missed, 1)
+    if not frames.streaming or captured_share < _FULL_RATE:
         # If both are at fault, a slow camera must not mask a machine that loses frames.
-        return AnalysisRate(eta, "machine" if lost_here > 1 - _ENOUGH else "outside")
+        return AnalysisRate(eta, "machine" if missed_share > 1 - _FULL_RATE else "outside")
     return AnalysisRate(eta, "machine" if frames.missed else "outside")
 
 

@@ -24,13 +24,23 @@ Ints = NDArray[np.int64]
 _FEASIBLE_STATUS = 2  # highspy's kSolutionStatusFeasible
 
 _SAFE = 1e-9  # relative margin for double-precision rounding errors
-_MAX_MASKS = 32  # sets of allowed types; above this, no cuts are made for them
+_ABSOLUTE_MARGIN = 1e-6  # the same for values near zero
+_MAX_TYPE_SETS = 32  # sets of allowed types; above this, no cuts are made for them
 _MAX_VARIABLES = 20_000  # above this, the split's linear program is too slow
+# Kinds are grouped by each resource's share of their need, in quarter octaves. All shares below a
+# sixteenth count as equal.
+_STEPS_PER_OCTAVE = 4
+_LOWEST_STEP = -16
+_MIN_SHARE = 1e-12  # keeps the logarithm finite
+_MIN_SOLVER_SECONDS = 0.01
 
 
 @dataclass(frozen=True, eq=False)
 class Cut:
-    """A constraint that every plan satisfies: ``sum(holds[t] * machines[t]) >= value``."""
+    """A constraint that every plan satisfies: ``sum(holds[t] * machines[t]) >= value``.
+
+    *holds* is the most value that one machine of each type can hold, and *value* that of all items.
+    """
 
     holds: Floats
     value: float
@@ -42,26 +52,31 @@ def cut_bound(items: Items, cut: Cut) -> float:
     Types are used in order of price per value, each up to its limit. The result is infinite if all
     types together cannot hold the value, in which case no plan exists.
     """
-    remaining = cut.value * (1 - _SAFE)
-    cost = 0.0
     with np.errstate(divide="ignore", invalid="ignore"):
-        rate = np.where(cut.holds > 0, items.price / cut.holds, np.inf)
-    for kind in np.argsort(rate, kind="stable"):
-        if remaining <= 0 or not np.isfinite(rate[kind]):
+        price_per_value = np.where(cut.holds > 0, items.price / cut.holds, np.inf)
+
+    remaining_value = cut.value * (1 - _SAFE)
+    cost = 0.0
+    for machine_type in np.argsort(price_per_value, kind="stable"):
+        if remaining_value <= 0 or not np.isfinite(price_per_value[machine_type]):
             break
-        used = min(remaining / cut.holds[kind], _limit(items, kind))
-        cost += used * float(items.price[kind])
-        remaining -= used * cut.holds[kind]
-    return math.inf if remaining > abs(cut.value) * _SAFE else cost * (1 - _SAFE)
+        machines = min(remaining_value / cut.holds[machine_type], _limit(items, machine_type))
+        cost += machines * float(items.price[machine_type])
+        remaining_value -= machines * cut.holds[machine_type]
+
+    if remaining_value > abs(cut.value) * _SAFE:
+        return math.inf
+    return cost * (1 - _SAFE)
 
 
 def round_up(bound: float, step: int) -> int:
     """Rounds *bound* up to a multiple of *step*, allowing for floating-point error."""
-    return max(0, math.ceil((bound - max(1e-6, abs(bound) * _SAFE)) / step)) * step
+    margin = max(_ABSOLUTE_MARGIN, abs(bound) * _SAFE)
+    return max(0, math.ceil((bound - margin) / step)) * step
 
 
-def _limit(items: Items, kind: int) -> float:
-    limit = items.limit[kind]
+def _limit(items: Items, machine_type: int) -> float:
+    limit = items.limit[machine_type]
     return math.inf if limit >= UNLIMITED else float(limit)
 
 
@@ -79,21 +94,28 @@ def resource_cuts(items: Items) -> list[Cut]:
     One cut covers all streams, and the others cover streams that are restricted to certain types.
     If requirements differ by device, the smallest is used. Shared loads are ignored.
     """
-    min_need = np.min(np.stack(list({id(need): need for need in items.need}.values())), axis=0)
-    open_to = (items.max_counts > 0).T
-    masks = np.unique(open_to, axis=0)
-    masks = masks[masks.any(axis=1) & ~masks.all(axis=1)]
-    if len(masks) > _MAX_MASKS:
-        masks = masks[:0]
+    distinct_needs = {id(need): need for need in items.need}  # types of one device share theirs
+    min_need = np.min(np.stack(list(distinct_needs.values())), axis=0)
+    is_allowed = (items.max_counts > 0).T  # (kinds, types)
+
     cuts = []
-    for mask in (np.ones(items.types, bool), *masks):
-        confined = ~(open_to & ~mask).any(axis=1)
-        total = items.demand[confined] @ min_need[confined]
-        cuts += [
-            Cut(items.room[:, r] * mask.astype(np.float64), float(total[r]))
-            for r in np.flatnonzero(total > 0)
-        ]
+    all_types = np.ones(items.types, bool)
+    for type_set in (all_types, *_restricted_type_sets(is_allowed)):
+        is_confined = ~(is_allowed & ~type_set).any(axis=1)
+        total_need = items.demand[is_confined] @ min_need[is_confined]
+        for resource in np.flatnonzero(total_need > 0):
+            capacities = items.room[:, resource] * type_set.astype(np.float64)
+            cuts.append(Cut(capacities, float(total_need[resource])))
     return cuts
+
+
+def _restricted_type_sets(is_allowed: NDArray[np.bool_]) -> list[NDArray[np.bool_]]:
+    """Returns the distinct rows of *is_allowed* that allow some types, but not all."""
+    type_sets = np.unique(is_allowed, axis=0)
+    is_restricted = type_sets.any(axis=1) & ~type_sets.all(axis=1)
+    if is_restricted.sum() > _MAX_TYPE_SETS:
+        return []
+    return list(type_sets[is_restricted])
 
 
 def best_mix(
@@ -103,20 +125,31 @@ def best_mix(
 
     *lower_bound* is a known lower bound on the cost, which need not be proven again.
     """
+    # Prices are whole multiples of the step, so a gap of half a step proves the optimum.
     step = items.problem.price_step()
     prices = items.price / step
+
+    # One row per cut, scaled to a right-hand side of 1, and a last row for the cost.
     rows = np.array([*(cut.holds / cut.value for cut in cuts), prices])
-    lower = [*[1 - _SAFE] * len(cuts), lower_bound / step - 1e-6]
-    program = LinearProgram(lower, np.inf, mip_rel_gap=0.0, mip_abs_gap=0.5)
-    for kind in range(items.types):
-        limit = _limit(items, kind)
-        program.add(prices[kind], range(len(rows)), rows[:, kind], upper=limit, integer=True)
-    solved = program.solve(seconds)
-    if not solved.possible:
+    row_minimums = [1 - _SAFE] * len(cuts)
+    row_minimums.append(lower_bound / step - _ABSOLUTE_MARGIN)
+    program = LinearProgram(row_minimums, np.inf, mip_rel_gap=0.0, mip_abs_gap=0.5)
+    for machine_type in range(items.types):
+        program.add(
+            prices[machine_type],
+            range(len(rows)),
+            rows[:, machine_type],
+            upper=_limit(items, machine_type),
+            integer=True,
+        )
+
+    solution = program.solve(seconds)
+    if not solution.possible:
         return None
-    bound = solved.bound if math.isfinite(solved.bound) else lower_bound / step
-    machines = np.rint(solved.values).astype(np.int64)
-    if not solved.feasible:
+
+    bound = solution.bound if math.isfinite(solution.bound) else lower_bound / step
+    machines = np.rint(solution.values).astype(np.int64)
+    if not solution.feasible:
         machines = np.zeros(items.types, np.int64)
     return MachineMix(machines, round_up(bound, 1) * step)
 
@@ -131,58 +164,74 @@ def split_cut(items: Items, *, seconds: float) -> Cut | None:
     """
     if not items.kinds or not items.types:
         return None
-    group = _groups(items)
-    if (int(group.max()) + 1) * items.types > _MAX_VARIABLES:
+    group_of_kind = _group_of_each_kind(items)
+    group_count = int(group_of_kind.max()) + 1
+    if group_count * items.types > _MAX_VARIABLES:
         return None
+
     room = items.room
     if items.uses.size:  # a machine with any stream also carries that stream's loads
-        room = np.maximum(0, room - (items.uses @ items.loads).min(axis=0))
-    prices = _split_prices(items, room, group, seconds)
-    if prices is None:
+        smallest_loads = (items.uses @ items.loads).min(axis=0)
+        room = np.maximum(0, room - smallest_loads)
+    resource_prices = _split_prices(items, room, group_of_kind, seconds)
+    if resource_prices is None:
         return None
+
+    # An item is worth the price of its resources on the cheapest type that allows it.
     item_values = np.full(items.kinds, np.inf)
-    for kind in range(items.types):
-        is_allowed = items.max_counts[kind] > 0
-        item_values[is_allowed] = np.minimum(
-            item_values[is_allowed], (items.need[kind] @ prices[kind])[is_allowed]
-        )
-    cut = Cut((prices * room).sum(axis=1), float(item_values @ items.demand))
+    for machine_type in range(items.types):
+        is_allowed = items.max_counts[machine_type] > 0
+        values_on_type = items.need[machine_type] @ resource_prices[machine_type]
+        item_values[is_allowed] = np.minimum(item_values[is_allowed], values_on_type[is_allowed])
+
+    cut = Cut((resource_prices * room).sum(axis=1), float(item_values @ items.demand))
     return cut if np.isfinite(cut.value) and cut.value > 0 else None
 
 
-def _groups(items: Items) -> Ints:
-    """Returns each kind's group. A group has similar requirements and the same allowed types."""
-    total = np.maximum(1, items.demand @ items.need[0])
-    share = np.maximum(items.need[0] / total, 1e-12)
-    proportions = np.rint(4 * np.log2(share / share.sum(axis=1)[:, None])).astype(np.int64)
-    keys = np.concatenate(
-        [(items.max_counts > 0).T.astype(np.int64), np.maximum(proportions, -16)], axis=1
-    )
-    groups: Ints = np.unique(keys, axis=0, return_inverse=True)[1].reshape(-1).astype(np.int64)
-    return groups
+def _group_of_each_kind(items: Items) -> Ints:
+    """Returns a group number per kind. A group has similar needs and the same allowed types."""
+    total_need = np.maximum(1, items.demand @ items.need[0])
+    shares = np.maximum(items.need[0] / total_need, _MIN_SHARE)
+    proportions = shares / shares.sum(axis=1)[:, None]
+    steps = np.rint(_STEPS_PER_OCTAVE * np.log2(proportions)).astype(np.int64)
+
+    allowed_types = (items.max_counts > 0).T.astype(np.int64)
+    keys = np.concatenate([allowed_types, np.maximum(steps, _LOWEST_STEP)], axis=1)
+    _, groups = np.unique(keys, axis=0, return_inverse=True)
+    return groups.reshape(-1).astype(np.int64)
 
 
-def _split_prices(items: Items, room: Ints, group: Ints, seconds: float) -> Floats | None:
+def _split_prices(items: Items, room: Ints, group_of_kind: Ints, seconds: float) -> Floats | None:
     """Returns micro-dollars per unit of each resource on each type, shape (types, resources)."""
-    resources, groups = room.shape[1], int(group.max()) + 1
-    scale = np.maximum(1.0, items.demand @ items.need[0])
-    unit = max(1.0, float(items.price.max()))
+    resource_count = room.shape[1]
+    group_count = int(group_of_kind.max()) + 1
+    # HiGHS needs coefficients near 1.
+    need_scale = np.maximum(1.0, items.demand @ items.need[0])
+    price_scale = max(1.0, float(items.price.max()))
+
     # Rows: each group is fully assigned, and each type's machines cover its use of each resource.
-    sizes = groups, items.types * resources
-    program = LinearProgram(np.repeat([1.0, -np.inf], sizes), np.repeat([np.inf, 0.0], sizes))
-    for kind in range(items.types):
-        rows = groups + kind * resources + np.arange(resources)
-        total = np.zeros((groups, resources))
-        np.add.at(total, group, items.need[kind] * items.demand[:, None])
-        for group_id in np.unique(group[items.max_counts[kind] > 0]):
-            program.add(0.0, [group_id, *rows], [1.0, *(total[group_id] / scale)])
-        price = float(items.price[kind]) / unit
-        program.add(price, rows, -room[kind] / scale, upper=_limit(items, kind))
-    solved = program.solve(seconds)
-    if not math.isfinite(solved.bound):
+    row_counts = group_count, items.types * resource_count
+    row_minimums = np.repeat([1.0, -np.inf], row_counts)
+    row_maximums = np.repeat([np.inf, 0.0], row_counts)
+    program = LinearProgram(row_minimums, row_maximums)
+
+    # Columns of each type: the share of each group that it takes, and its number of machines.
+    for machine_type in range(items.types):
+        resource_rows = group_count + machine_type * resource_count + np.arange(resource_count)
+        group_needs = np.zeros((group_count, resource_count))
+        np.add.at(group_needs, group_of_kind, items.need[machine_type] * items.demand[:, None])
+        for group in np.unique(group_of_kind[items.max_counts[machine_type] > 0]):
+            program.add(0.0, [group, *resource_rows], [1.0, *(group_needs[group] / need_scale)])
+
+        price = float(items.price[machine_type]) / price_scale
+        capacities = room[machine_type] / need_scale
+        program.add(price, resource_rows, -capacities, upper=_limit(items, machine_type))
+
+    solution = program.solve(seconds)
+    if not math.isfinite(solution.bound):
         return None
-    duals = -solved.duals[groups:].reshape(items.types, resources)
-    prices: Floats = np.maximum(0.0, duals) * unit / scale
+    duals = -solution.duals[group_count:].reshape(items.types, resource_count)
+    prices: Floats = np.maximum(0.0, duals) * price_scale / need_scale
     return prices
 
 
@@ -215,9 +264,11 @@ class LinearProgram:
         self._highs.silent()
         for name, value in {"threads": 1, **options}.items():
             self._highs.setOptionValue(name, value)
-        none = np.zeros(0, np.int32)
+
+        no_columns = np.zeros(0, np.int32)
         for low, high in np.broadcast(np.asarray(lower, float), np.asarray(upper, float)):
-            self._highs.addRow(float(low), float(high), 0, none, np.zeros(0))
+            self._highs.addRow(float(low), float(high), 0, no_columns, np.zeros(0))
+
         self._columns = 0
         self._has_integers = False
 
@@ -251,22 +302,35 @@ class LinearProgram:
         self._highs.setSolution(len(values), np.arange(len(values), dtype=np.int32), values)
 
     def solve(self, seconds: float = np.inf) -> LinearSolution:
+        """Solves the program, and returns the best solution that was found within *seconds*."""
         import highspy
 
         highs = self._highs
-        if np.isfinite(seconds):
-            highs.setOptionValue("time_limit", highs.getRunTime() + max(0.01, seconds))
+        if np.isfinite(seconds):  # the limit covers the time of all solves
+            time_limit = highs.getRunTime() + max(_MIN_SOLVER_SECONDS, seconds)
+            highs.setOptionValue("time_limit", time_limit)
         highs.run()
         if highs.getModelStatus() == highspy.HighsModelStatus.kSolveError:
             highs.clearSolver()  # the previous basis caused the failure
             highs.run()
-        info, solution, status = highs.getInfo(), highs.getSolution(), highs.getModelStatus()
-        values = np.array(solution.col_value)
-        feasible = info.primal_solution_status == _FEASIBLE_STATUS and len(values) == self._columns
+
+        info = highs.getInfo()
+        status = highs.getModelStatus()
         if self._has_integers:
             bound = info.mip_dual_bound
+        elif status == highspy.HighsModelStatus.kOptimal:
+            bound = info.objective_function_value
         else:
-            optimal = status == highspy.HighsModelStatus.kOptimal
-            bound = info.objective_function_value if optimal else -np.inf
-        possible = status != highspy.HighsModelStatus.kInfeasible
-        return LinearSolution(values, np.array(solution.row_dual), float(bound), feasible, possible)
+            bound = -np.inf
+
+        solution = highs.getSolution()
+        values = np.array(solution.col_value)
+        return LinearSolution(
+            values=values,
+            duals=np.array(solution.row_dual),
+            bound=float(bound),
+            feasible=(
+                info.primal_solution_status == _FEASIBLE_STATUS and len(values) == self._columns
+            ),
+            possible=status != highspy.HighsModelStatus.kInfeasible,
+        )

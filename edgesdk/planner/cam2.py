@@ -13,14 +13,17 @@ from typing import Annotated, Any
 import msgspec
 
 from edgesdk.errors import UsageError
-from edgesdk.planner.problem import PPM, MachineType, Problem, Resource, StreamClass
+from edgesdk.planner.problem import (
+    MICROUSD_PER_USD,
+    PPM,
+    STANDARD,
+    MachineType,
+    Problem,
+    StreamClass,
+)
 from edgesdk.support.toml.structs import ErrorList, nearest, read_struct
 
-RESOURCES = (
-    Resource("cpu", unit="cores", scale=1_000_000),
-    Resource("memory", unit="GB", scale=1_000_000),
-)
-
+RESOURCES = (STANDARD["cpu"], STANDARD["memory"])
 
 Name = Annotated[str, msgspec.Meta(min_length=1, max_length=128, description="a name")]
 Count = Annotated[int, msgspec.Meta(ge=0, le=10**9, description="an integer from 0 to 10^9")]
@@ -49,8 +52,7 @@ class ScenarioClass(msgspec.Struct, frozen=True):
 
 
 class Scenario(msgspec.Struct, frozen=True):
-    """Describes one scenario. *cap*: the share of a machine that is filled at most; *published*:
-    the paper's results."""
+    """One scenario. *cap* is the planned utilisation, and *published* has the paper's results."""
 
     cap: Annotated[float, msgspec.Meta(gt=0, le=1, description="a fraction above 0 and up to 1")]
     types: Annotated[tuple[Name, ...], msgspec.Meta(description="a list of instance type names")]
@@ -77,19 +79,28 @@ def read_scenarios(text: str, *, file: str) -> Scenarios:
 
 
 def _check_document(document: dict[str, Any], errors: ErrorList) -> None:
-    types = document.get("instance_types")
-    names = [t.get("name") for t in types if isinstance(t, dict)] if isinstance(types, list) else []
+    """Checks the names of instance types. A value of the wrong type is treated as absent."""
+    instance_types = _as_list(document.get("instance_types"))
+    names = [entry.get("name") for entry in instance_types if isinstance(entry, dict)]
     for index, name in enumerate(names):
         if name in names[:index]:
             errors.add_value(("instance_types", index, "name"), name, "unique names")
+
     scenarios = document.get("scenarios")
-    for key, scenario in scenarios.items() if isinstance(scenarios, dict) else ():
-        type_names = scenario.get("types") if isinstance(scenario, dict) else None
-        for index, name in enumerate(type_names if isinstance(type_names, list) else ()):
+    if not isinstance(scenarios, dict):
+        return
+    for key, scenario in scenarios.items():
+        if not isinstance(scenario, dict):
+            continue
+        for index, name in enumerate(_as_list(scenario.get("types"))):
             if name not in names:
-                suggestion = nearest(str(name), [str(n) for n in names])
+                suggestion = nearest(str(name), [str(known_name) for known_name in names])
                 path = ("scenarios", key, "types", index)
                 errors.add_value(path, name, f"the name of an instance type; {suggestion}")
+
+
+def _as_list(value: object) -> list[Any]:
+    return value if isinstance(value, list) else []
 
 
 def builtin_scenarios() -> Scenarios:
@@ -105,27 +116,36 @@ def scenario_problem(
     if name not in scenarios.scenarios:
         suggestion = nearest(name, scenarios.scenarios)
         raise UsageError(f"there is no scenario {name!r}: {suggestion}")
+
     scenario = scenarios.scenarios[name]
-    machines = tuple(
-        MachineType(
-            kind.name,
-            (round(kind.cores * 1_000_000), round(kind.mem_gb * 1_000_000)),
-            round(kind.usd_per_hour * 1_000_000),
-            kind.limit,
-        )
-        for kind in scenarios.instance_types
-        if all_types or kind.name in scenario.types
-    )
-    labels = [f"{c.program}@{c.resolution}" for c in scenario.classes]
-    labels = [
-        f"{label}@{c.fps:g}fps" if labels.count(label) > 1 else label
-        for label, c in zip(labels, scenario.classes, strict=True)
-    ]
-    if len(set(labels)) < len(labels):
-        labels = [f"{label}#{i + 1}" for i, label in enumerate(labels)]
-    classes = tuple(
-        StreamClass(label, c.streams, (c.cpu_microcores, c.mem_kb))
-        for label, c in zip(labels, scenario.classes, strict=True)
-    )
-    target = round(scenario.cap * PPM) if target_ppm is None else target_ppm
-    return Problem(RESOURCES, classes, machines, target_ppm=target)
+    machines = []
+    for instance_type in scenarios.instance_types:
+        if all_types or instance_type.name in scenario.types:
+            machines.append(_machine_type(instance_type))
+
+    classes = []
+    for class_name, entry in zip(_class_names(scenario), scenario.classes, strict=True):
+        classes.append(StreamClass(class_name, entry.streams, (entry.cpu_microcores, entry.mem_kb)))
+
+    if target_ppm is None:
+        target_ppm = round(scenario.cap * PPM)
+    return Problem(RESOURCES, tuple(classes), tuple(machines), target_ppm=target_ppm)
+
+
+def _machine_type(instance_type: InstanceType) -> MachineType:
+    cpu, memory = RESOURCES
+    capacity = round(instance_type.cores * cpu.scale), round(instance_type.mem_gb * memory.scale)
+    price = round(instance_type.usd_per_hour * MICROUSD_PER_USD)
+    return MachineType(instance_type.name, capacity, price, instance_type.limit)
+
+
+def _class_names(scenario: Scenario) -> list[str]:
+    """Names classes by program and resolution, and adds the rate or a number to tell them apart."""
+    short_names = [f"{entry.program}@{entry.resolution}" for entry in scenario.classes]
+    names = []
+    for name, entry in zip(short_names, scenario.classes, strict=True):
+        names.append(f"{name}@{entry.fps:g}fps" if short_names.count(name) > 1 else name)
+
+    if len(set(names)) < len(names):
+        return [f"{name}#{number}" for number, name in enumerate(names, start=1)]
+    return names

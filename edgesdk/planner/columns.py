@@ -24,6 +24,7 @@ Floats = NDArray[np.float64]
 Ints = NDArray[np.int64]
 
 _EPS = 1e-7
+_COUNT_TOLERANCE = 1e-6  # of the solver's fractional machine and item counts
 _PRICING_SECONDS = 0.5
 _MAX_ENUMERATED_ITEMS = 8  # per pattern
 _MAX_ENUMERATION_WORK = 15_000_000
@@ -44,16 +45,20 @@ class Columns:
     """
 
     def __init__(self, items: Items, *, mix: Ints | None = None) -> None:
-        self._items, self._mix = items, mix
+        self._items = items
+        self._mix = mix
+
         # HiGHS fails on costs in the millions.
         highest_price = max(1, int(items.price.max()))
         self._price = items.price * (0.0 if mix is not None else 1 / highest_price)
         self._limit = items.limit if mix is None else mix
         self._limited_types = np.flatnonzero(self._limit < UNLIMITED)
+
         self._master = self._empty_program(presolve="off")
         for item in range(items.kinds):
             self._master.add(_UNCOVERED_ITEM_COST, [item], [1.0])
         self._pricers = [_pricer(items, machine_type) for machine_type in range(items.types)]
+
         self.patterns: dict[Pattern, float] = {}
         """The patterns found so far, and the machine count of each in the master's solution."""
         self.uncovered = math.inf
@@ -91,7 +96,7 @@ class Columns:
                 if expired():
                     return False
             self._add_cut(Cut(value_bounds, float(item_values @ items.demand)))
-            if self._mix is not None and (self.bound > 0 or self.uncovered < 1e-6):
+            if self._mix is not None and (self.bound > 0 or self.uncovered < _COUNT_TOLERANCE):
                 return True  # the mix is proven insufficient, or sufficient
             if not self.add(improving):
                 return True
@@ -100,8 +105,8 @@ class Columns:
         """Rounds the master's solution down and packs the remainder by first fit."""
         machine_counts = {}
         for pattern, amount in self.patterns.items():
-            if amount >= 1 - 1e-6:
-                machine_counts[pattern] = int(amount + 1e-6)
+            if amount >= 1 - _COUNT_TOLERANCE:
+                machine_counts[pattern] = int(amount + _COUNT_TOLERANCE)
         return completed(self._items, machine_counts, "columns, rounded", limit=self._limit)
 
     def choose(self, seconds: float, start: Mapping[Pattern, int] | None = None) -> Packed | None:
@@ -116,6 +121,7 @@ class Columns:
             program.add(price, *self._column(pattern), integer=True)
         if start is not None:
             program.begin_from(np.array([float(start.get(p, 0)) for p in self.patterns]))
+
         solution = program.solve(seconds)
         if not solution.feasible:
             return None
@@ -185,8 +191,10 @@ def _enumerate_patterns(items: Items, machine_type: int) -> Ints | None:
 
     Each row lists the item kinds of one pattern, and is padded with the number of kinds.
     """
-    need, max_counts = items.need[machine_type], items.max_counts[machine_type]
+    need = items.need[machine_type]
+    max_counts = items.max_counts[machine_type]
     allowed_kinds = np.flatnonzero(max_counts > 0)
+
     # All patterns of one size, starting with the empty one, and the capacity that each leaves.
     patterns = np.zeros((1, 0), np.int64)
     free = items.room[machine_type][None, :]
@@ -196,6 +204,7 @@ def _enumerate_patterns(items: Items, machine_type: int) -> Ints | None:
         work = len(patterns) * len(allowed_kinds) * items.types
         if not items.has_no_rules or size == _MAX_ENUMERATED_ITEMS or work > _MAX_ENUMERATION_WORK:
             return None
+
         # Extend each pattern by one item, keeping the kinds in ascending order.
         fits = (free[:, None, :] >= need[allowed_kinds]).all(axis=2)
         if size:
@@ -236,16 +245,20 @@ class _KnapsackPricer:
     """Finds the most valuable pattern for one machine type, subject to the placement rules."""
 
     def __init__(self, items: Items, machine_type: int) -> None:
-        self._items, self._machine_type = items, machine_type
+        self._items = items
+        self._machine_type = machine_type
         self._needs = items.need[machine_type].tolist()
         self._program = _knapsack_program(items, machine_type)
 
     def greedy_pattern(self, item_values: Floats) -> Ints:
         """Returns a pattern with as many items as fit, in order of value per size."""
-        items, machine_type = self._items, self._machine_type
+        items = self._items
+        machine_type = self._machine_type
         capacity = items.room[machine_type] - items.loads.sum(axis=0)  # room for all shared loads
         sizes = (items.need[machine_type] / np.maximum(1, capacity)).sum(axis=1)
-        free, max_counts = capacity.tolist(), items.max_counts[machine_type]
+        max_counts = items.max_counts[machine_type]
+
+        free = capacity.tolist()
         counts = np.zeros(items.kinds, np.int64)
         for item in np.argsort(-item_values / (sizes + 1e-9)).tolist():
             if item_values[item] <= 0 or min(free) < 0:
@@ -267,7 +280,7 @@ class _KnapsackPricer:
         self._program.set_costs(-item_values / unit)
         solution = self._program.solve(_PRICING_SECONDS)
         bound = -solution.bound * unit
-        bound += abs(bound) * 1e-7
+        bound += abs(bound) * _EPS
         if not solution.feasible:
             return None, bound
         counts = np.rint(solution.values[: self._items.kinds]).astype(np.int64)
@@ -287,7 +300,8 @@ def _knapsack_program(items: Items, machine_type: int) -> LinearProgram:
     - a kind with a rule is present if it has an item;
     - at most one of two conflicting kinds is present.
     """
-    need, capacity = items.need[machine_type], items.room[machine_type]
+    need = items.need[machine_type]
+    capacity = items.room[machine_type]
     max_counts = items.max_counts[machine_type]
     scale = np.maximum(capacity, 1).astype(float)
     load_uses = np.argwhere(items.uses)  # pairs of item kind and shared load
@@ -311,11 +325,13 @@ def _knapsack_program(items: Items, machine_type: int) -> LinearProgram:
         rows = [*resource_rows, *load_rows, *presence_rows]
         coefficients = [*(need[item] / scale), *[1.0] * (len(load_rows) + len(presence_rows))]
         program.add(0.0, rows, coefficients, upper=float(max_counts[item]), integer=True)
+
     for load, load_need in enumerate(items.loads):
         uses = np.flatnonzero(load_uses[:, 1] == load)
         rows = [*resource_rows, *(first_load_row + uses)]
         coefficients = [*(load_need / scale), *(-np.maximum(1, max_counts[load_uses[uses, 0]]))]
         program.add(0.0, rows, coefficients, upper=1, integer=True)
+
     for index, item in enumerate(ruled_kinds.tolist()):
         conflict_rows = first_conflict_row + np.flatnonzero((conflicts == item).any(axis=1))
         rows = [first_presence_row + index, *conflict_rows]

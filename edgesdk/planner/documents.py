@@ -7,7 +7,7 @@ from typing import Annotated, Literal
 import msgspec
 
 from edgesdk.errors import ConfigError, PlanError, PlanInfeasible
-from edgesdk.planner.problem import Machine, Plan, Problem
+from edgesdk.planner.problem import MICROUSD_PER_USD, PPM, Machine, Plan, Problem, Vector
 from edgesdk.planner.replanner import Replan
 from edgesdk.support.records import ErrorBody, error_document
 
@@ -99,7 +99,7 @@ def refusal_document(
         lower_bound_usd_per_hour=None,
         gap=None,
         status="infeasible" if proven else "unknown",
-        target=problem.target_ppm / 1e6,
+        target=problem.target_ppm / PPM,
         streams=problem.streams(),
         instances={},
         assignments=[],
@@ -116,21 +116,26 @@ def earlier_plan(text: str, problem: Problem, *, file: str) -> Plan:
         document = msgspec.json.decode(text, type=PlanDocument)
     except msgspec.DecodeError as error:
         raise ConfigError(f"{file}: {error}: expected the output of edgesdk plan --json") from None
+
     instances: set[str] = set()
-    for index, assigned in enumerate(document.assignments):
+    for index, assignment in enumerate(document.assignments):
         where = f"{file}: assignments[{index}]"
-        if assigned.instance in instances:
+        if assignment.instance in instances:
             raise ConfigError(
-                f"{where}.instance = {assigned.instance!r}: expected unique instance ids"
+                f"{where}.instance = {assignment.instance!r}: expected unique instance ids"
             )
-        instances.add(assigned.instance)
-        for name, count in assigned.streams.items():
+        instances.add(assignment.instance)
+        for name, count in assignment.streams.items():
             if not 1 <= count <= 10**9:
                 raise ConfigError(
                     f"{where}.streams.{name} = {count}: expected an integer, 1 or more"
                 )
-    prices = {m.name: m.microusd for m in problem.machines}
-    machines = tuple(Machine(a.instance, a.type, a.streams) for a in document.assignments)
+
+    prices = {machine.name: machine.microusd for machine in problem.machines}
+    machines = tuple(
+        Machine(assignment.instance, assignment.type, assignment.streams)
+        for assignment in document.assignments
+    )
     cost = sum(prices.get(machine.type, 0) for machine in machines)
     return Plan(machines, cost, 0, "feasible")
 
@@ -146,17 +151,19 @@ def plan_document(
         gap=plan.gap,
         status=plan.status,
         method=plan.method,
-        target=problem.target_ppm / 1e6,
+        target=problem.target_ppm / PPM,
         streams=problem.streams(),
         instances=plan.instances(),
         assignments=[
-            Assignment(instance=m.id, type=m.type, streams=dict(m.streams), used=used)
-            for m, used in zip(plan.machines, used_shares(problem, plan), strict=True)
+            Assignment(
+                instance=machine.id, type=machine.type, streams=dict(machine.streams), used=used
+            )
+            for machine, used in zip(plan.machines, used_shares(problem, plan), strict=True)
         ],
         moved=replanned.moved if replanned else None,
         fresh_usd_per_hour=replanned.fresh.usd_per_hour if replanned else None,
         trade_off=[
-            TradeOffDocument(moved=point.moved, usd_per_hour=point.microusd / 1e6)
+            TradeOffDocument(moved=point.moved, usd_per_hour=point.microusd / MICROUSD_PER_USD)
             for point in (replanned.trade_off if replanned else ())
         ],
         prices=price_sources(problem),
@@ -193,18 +200,20 @@ def needs_sources(problem: Problem) -> list[NeedsDocument]:
 
 def used_shares(problem: Problem, plan: Plan) -> list[dict[str, float]]:
     """Returns for each machine of *plan* the share of the whole machine used, by resource."""
-    capacity = {m.name: m.capacity for m in problem.machines}
-    shares: dict[tuple[str, int], dict[str, float]] = {}  # equal machines share one mapping
+    capacities = {machine_type.name: machine_type.capacity for machine_type in problem.machines}
+    shares_by_contents: dict[tuple[str, int], dict[str, float]] = {}
     per_machine = []
     for machine in plan.machines:
-        key = (machine.type, id(machine.streams))
-        if key not in shares:
-            amounts = zip(
-                problem.resources, problem.used(machine), capacity[machine.type], strict=True
-            )
-            shares[key] = {
-                r.name: round(used / capacity, 6) if capacity else 0.0
-                for r, used, capacity in amounts
-            }
-        per_machine.append(shares[key])
+        key = (machine.type, id(machine.streams))  # equal machines share one mapping
+        if key not in shares_by_contents:
+            shares_by_contents[key] = _shares_of(problem, machine, capacities[machine.type])
+        per_machine.append(shares_by_contents[key])
     return per_machine
+
+
+def _shares_of(problem: Problem, machine: Machine, capacities: Vector) -> dict[str, float]:
+    shares = {}
+    amounts = zip(problem.resources, problem.used(machine), capacities, strict=True)
+    for resource, used_amount, capacity in amounts:
+        shares[resource.name] = round(used_amount / capacity, 6) if capacity else 0.0
+    return shares

@@ -16,8 +16,9 @@ resource, this is the tabu search of Alvim, Ribeiro, Glover and Aloise 2004).
 
 from __future__ import annotations
 
+import math
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import combinations_with_replacement
 from typing import Any
@@ -31,17 +32,31 @@ from edgesdk.planner.items import UNLIMITED, Items, Pattern, as_pattern
 Ints = NDArray[np.int64]
 Floats = NDArray[np.float64]
 
-_MAX_STEPS = 12_000  # one item per step; above this, column generation works better
-_MAX_CELLS = 30_000_000
-_PART = 6000  # items packed individually; above this, one part is packed and repeated
+# First fit
+_MANY_KINDS = 300  # above this, only one rule is tried, and only one order for a remainder
+_MAX_TYPES_TRIED_ALONE = 32
+_INITIAL_ROWS = 64
+_WIDE_COUNTS_KINDS = 256  # from this number of kinds, counts are int32 to save memory
+_PROMOTION = 0.3  # fraction of the order by which an unplaced item moves forward
+
+# Cosine fit
+_MAX_COSINE_ITEMS = 12_000  # it places them singly; above this, column generation works better
+_MAX_COSINE_CELLS = 30_000_000  # machines times kinds
+_PART_ITEMS = 6000  # above this, one part is packed and repeated
 _SPLIT_SECONDS = 1.0
-_INFLATED = (0.0, 0.003, 0.01, 0.02, 0.03, 0.04, 0.06, 0.08, 0.12, 0.2, 0.3)
-_MAX_KINDS, _MAX_MACHINES = 40, 500
+_MIX_SECONDS = 0.5
+# Shares of spare capacity with which machine mixes are tried.
+_HEADROOMS = (0.0, 0.003, 0.01, 0.02, 0.03, 0.04, 0.06, 0.08, 0.12, 0.2, 0.3)
+
+# Exchanges
+_MAX_EXCHANGE_KINDS = 40
+_MAX_EXCHANGE_MACHINES = 500
 _MAX_STALLED_ROUNDS = 100  # rounds without reducing the excess
-_OUTGOING_SETS, _INCOMING_SETS = 24, 40  # item sets examined per round
-_RESTS = (2, 9)  # rounds for which a pair is tabu
-_SLACK = 0.01  # weight of concentrated free capacity, relative to the excess
-_MANY_KINDS = 300  # Above this, only one rule is tried, and only one order for a remainder.
+_OUTGOING_SETS = 24  # item sets examined per round
+_INCOMING_SETS = 40
+_SWAPS_CHECKED = 16  # the best swaps of a round are checked against the kinds' limits
+_TABU_ROUNDS = (2, 9)  # the range of rounds for which a pair is tabu
+_SLACK_WEIGHT = 0.01  # of concentrated free capacity, relative to the excess
 
 
 @dataclass(frozen=True)
@@ -90,18 +105,31 @@ def in_order(items: Items, order: str) -> list[int]:
     return kinds
 
 
+def _price(items: Items, types: Ints, kind: int, waiting: Ints) -> Ints:
+    return items.price[types]
+
+
+def _price_per_item(items: Items, types: Ints, kind: int, waiting: Ints) -> Floats:
+    prices: Floats = items.price[types] / items.max_counts[types, kind]
+    return prices
+
+
+def _cost_of_waiting_items(items: Items, types: Ints, kind: int, waiting: Ints) -> Floats:
+    costs = []
+    for machine_type in types:
+        total_need = waiting @ items.need[machine_type]
+        machines = (total_need / np.maximum(items.room[machine_type], 1)).max()
+        costs.append(items.price[machine_type] * machines)
+    return np.array(costs)
+
+
 Rule = Callable[[Items, Ints, int, Ints], NDArray[Any]]
+"""Scores candidate types for an item of one kind, given the waiting items. The lowest wins."""
+
 RULES: dict[str, Rule] = {
-    "cheapest": lambda items, types, item, waiting: items.price[types],
-    "per item": lambda items, types, item, waiting: (
-        items.price[types] / items.max_counts[types, item]
-    ),
-    "per rest": lambda items, types, item, waiting: np.array(
-        [
-            items.price[t] * (waiting @ items.need[t] / np.maximum(items.room[t], 1)).max()
-            for t in types
-        ]
-    ),
+    "cheapest": _price,
+    "per item": _price_per_item,
+    "per rest": _cost_of_waiting_items,
 }
 """Rules for the machine type to open when an item fits on no open machine: the lowest price, the
 lowest price per item of this kind, or the lowest cost for all remaining items on that type alone.
@@ -113,91 +141,131 @@ def _doubled(rows: Ints) -> Ints:
 
 
 class OpenMachines:
-    """The free capacity of open machines. Row i represents *times[i]* identical machines.
+    """The contents and free capacity of open machines. A row is a stack of identical machines.
 
-    The arrays grow by doubling. Not thread-safe.
+    The arrays grow by doubling, so only their first *size* rows are valid. Not thread-safe.
+
+    types: (rows,), the machine type.
+    times: (rows,), the number of machines in the stack.
+    free: (rows, resources), the free capacity of each machine.
+    counts: (rows, kinds), the items on each machine.
     """
 
     def __init__(self, items: Items) -> None:
         self._items = items
         self.size = 0
-        self.kind = np.zeros(64, np.int64)
-        self.times = np.zeros(64, np.int64)
-        self.free = np.zeros((64, items.room.shape[1]), np.int64)
-        self.counts = np.zeros((64, items.kinds), np.int64 if items.kinds < 256 else np.int32)
+        self.types = np.zeros(_INITIAL_ROWS, np.int64)
+        self.times = np.zeros(_INITIAL_ROWS, np.int64)
+        self.free = np.zeros((_INITIAL_ROWS, items.room.shape[1]), np.int64)
+        count_type = np.int64 if items.kinds < _WIDE_COUNTS_KINDS else np.int32
+        self.counts: Ints = np.zeros((_INITIAL_ROWS, items.kinds), count_type)
 
-    def append(self, kind: int, times: int, copy_of: int | None = None) -> int:
+    def append(self, machine_type: int, times: int, copy_of: int | None = None) -> int:
         """Adds an empty row, or a copy of row *copy_of*, and returns its index."""
-        if self.size == len(self.kind):
-            self.kind = _doubled(self.kind)
+        if self.size == len(self.types):
+            self.types = _doubled(self.types)
             self.times = _doubled(self.times)
             self.free = _doubled(self.free)
             self.counts = _doubled(self.counts)
+
         row = self.size
         self.size += 1
-        self.kind[row], self.times[row] = kind, times
+        self.types[row] = machine_type
+        self.times[row] = times
         if copy_of is None:
-            self.free[row] = self._items.room[kind]
+            self.free[row] = self._items.room[machine_type]
         else:
             self.free[row] = self.free[copy_of]
             self.counts[row] = self.counts[copy_of]
         return row
 
-    def fitting(self, item: int) -> Ints:
-        """Returns, for each row, how many more of *item* fit on one machine."""
-        items, end = self._items, self.size
-        kinds, free, counts = self.kind[:end], self.free[:end], self.counts[:end]
-        if items.uses[item].any():
-            free = free - (items.uses[item] & ~((counts > 0) @ items.uses)) @ items.loads
+    def fitting(self, kind: int) -> Ints:
+        """Returns, for each row, how many more items of *kind* fit on one machine."""
+        items = self._items
+        types = self.types[: self.size]
+        counts = self.counts[: self.size]
+        free = self.free[: self.size]
+        if items.uses[kind].any():
+            has_load = (counts > 0) @ items.uses
+            free = free - (items.uses[kind] & ~has_load) @ items.loads
+
         if items.same_need:
-            needs = items.need[0][item]
+            needs = items.need[0][kind][None, :]
             rows_with_room = np.flatnonzero((free >= needs).all(axis=1))
-            needs = needs[None, :]
         else:
-            needs = np.array([items.need[k][item] for k in kinds]).reshape(len(kinds), -1)
+            needs = np.array([items.need[machine_type][kind] for machine_type in types])
+            needs = needs.reshape(len(types), -1)
             rows_with_room = np.flatnonzero((free >= needs).all(axis=1))
             needs = needs[rows_with_room]
-        fit = np.zeros(len(kinds), np.int64)
+        fit = np.zeros(len(types), np.int64)
         if not len(rows_with_room):
             return fit
-        shares = np.where(needs > 0, free[rows_with_room] // np.maximum(needs, 1), UNLIMITED)
-        fit[rows_with_room] = shares.min(axis=1, initial=int(UNLIMITED))
-        fit = np.minimum(fit, items.max_counts[kinds, item] - counts[:, item])
-        if item in items.conflicts:
-            fit[(counts[:, items.conflicts[item]] > 0).any(axis=1)] = 0
+
+        per_resource = np.where(needs > 0, free[rows_with_room] // np.maximum(needs, 1), UNLIMITED)
+        fit[rows_with_room] = per_resource.min(axis=1, initial=int(UNLIMITED))
+        fit = np.minimum(fit, items.max_counts[types, kind] - counts[:, kind])
+        if kind in items.conflicts:
+            has_rival = (counts[:, items.conflicts[kind]] > 0).any(axis=1)
+            fit[has_rival] = 0
         fitting_counts: Ints = np.maximum(fit, 0).astype(np.int64)
         return fitting_counts
 
-    def put(self, row: int, item: int, per_machine: int) -> None:
-        """Adds *per_machine* of *item* to every machine of the row. A negative count removes
-        items."""
-        self.counts[row, item] += per_machine
+    def put(self, row: int, kind: int, per_machine: int) -> None:
+        """Adds *per_machine* items to every machine of the row. A negative count removes them."""
+        self.counts[row, kind] += per_machine
         if self._items.uses.size:
             self.recount(row)
         else:
-            self.free[row] -= self._items.need[self.kind[row]][item] * per_machine
+            self.free[row] -= self._items.need[self.types[row]][kind] * per_machine
 
     def recount(self, row: int) -> None:
         """Recomputes the row's free capacity from its contents."""
-        kind = int(self.kind[row])
-        self.free[row] = self._items.room[kind] - self._items.used(kind, self.counts[row])
+        machine_type = int(self.types[row])
+        used = self._items.used(machine_type, self.counts[row])
+        self.free[row] = self._items.room[machine_type] - used
 
-    def fill(self, row: int, item: int, per_machine: int, waiting: int) -> int:
-        """Adds up to *per_machine* of *item* to every machine of the row; returns the number
-        left."""
-        full, rest = divmod(waiting, per_machine)
+    def fill(self, row: int, kind: int, per_machine: int, waiting_count: int) -> int:
+        """Adds up to *per_machine* items to every machine of the row; returns how many still wait.
+
+        If the items run out, the stack is split into filled, partly filled and untouched machines.
+        """
+        filled_machines, remainder = divmod(waiting_count, per_machine)
         times = int(self.times[row])
-        if full >= times:
-            self.put(row, item, per_machine)
-            return waiting - per_machine * times
-        self.times[row] = full
-        if rest:
-            self.put(self.append(int(self.kind[row]), 1, copy_of=row), item, rest)
-        if times - full - (rest > 0):
-            self.append(int(self.kind[row]), times - full - (rest > 0), copy_of=row)
-        if full:
-            self.put(row, item, per_machine)
+        if filled_machines >= times:
+            self.put(row, kind, per_machine)
+            return waiting_count - per_machine * times
+
+        machine_type = int(self.types[row])
+        self.times[row] = filled_machines
+        untouched_machines = times - filled_machines
+        if remainder:
+            self.put(self.append(machine_type, 1, copy_of=row), kind, remainder)
+            untouched_machines -= 1
+        if untouched_machines:
+            self.append(machine_type, untouched_machines, copy_of=row)
+        if filled_machines:
+            self.put(row, kind, per_machine)
         return 0
+
+    def fill_in_order(self, kind: int, waiting_count: int) -> int:
+        """Puts items on the first rows that have room, and returns how many still wait."""
+        if not self.size:
+            return waiting_count
+        fit = self.fitting(kind)
+        for row in np.flatnonzero(fit):
+            waiting_count = self.fill(int(row), kind, int(fit[row]), waiting_count)
+            if not waiting_count:
+                break
+        return waiting_count
+
+    def patterns(self) -> Counter[Pattern]:
+        """Returns the number of machines with each pattern."""
+        patterns: Counter[Pattern] = Counter()
+        for row in range(self.size):
+            if self.times[row]:
+                pattern = as_pattern(int(self.types[row]), self.counts[row])
+                patterns[pattern] += int(self.times[row])
+        return patterns
 
 
 def first_fit(
@@ -208,53 +276,50 @@ def first_fit(
     types: Sequence[int] | None = None,
     demand: Ints | None = None,
     limit: Ints | None = None,
-    below: int | None = None,
+    max_cost: int | None = None,
     method: str = "first fit",
 ) -> Packed:
     """Packs *demand* (default: all) by first fit in *order*, opening machines by *rule*.
 
-    Free machines are opened first. *types* restricts the machine types, and *limit* their numbers.
-    Packing stops, leaving streams unplaced, as soon as the cost reaches *below*.
+    Machines that cost nothing are opened first. *types* restricts the machine types, and *limit*
+    their numbers. Packing stops, leaving streams unplaced, as soon as the cost reaches *max_cost*.
     """
     waiting = (items.demand if demand is None else demand).copy()
-    free = (items.limit if limit is None else limit).copy()
-    usable = np.zeros(items.types, bool)
-    usable[list(range(items.types)) if types is None else list(types)] = True
+    unopened = (items.limit if limit is None else limit).copy()
+    is_usable = np.zeros(items.types, bool)
+    is_usable[list(range(items.types) if types is None else types)] = True
     stacks = OpenMachines(items)
     cost = 0
-    for item in order:
-        need = int(waiting[item])
-        if not need:
+
+    for kind in order:
+        if not waiting[kind]:
             continue
-        if below is not None and cost >= below:
+        if max_cost is not None and cost >= max_cost:
             break
-        if stacks.size:
-            fit = stacks.fitting(item)
-            for row in np.flatnonzero(fit):
-                need = stacks.fill(int(row), item, int(fit[row]), need)
-                if not need:
-                    break
-        while need:
-            candidates = np.flatnonzero(usable & (free > 0) & (items.max_counts[:, item] > 0))
+
+        waiting[kind] = stacks.fill_in_order(kind, int(waiting[kind]))
+        while waiting_count := int(waiting[kind]):
+            can_open = is_usable & (unopened > 0) & (items.max_counts[:, kind] > 0)
+            candidates = _preferring_existing(items, np.flatnonzero(can_open))
             if not len(candidates):
                 break
-            existing = candidates[items.price[candidates] == 0]
-            waiting[item] = need
-            candidates = existing if len(existing) else candidates
-            kind = int(candidates[np.argmin(rule(items, candidates, item, waiting))])
-            per_machine = min(int(items.max_counts[kind, item]), need)
-            times = max(1, min(int(free[kind]), need // per_machine))
-            free[kind] -= times
-            cost += int(items.price[kind]) * times
-            stacks.put(stacks.append(kind, times), item, per_machine)
-            need -= per_machine * times
-        waiting[item] = need
-    patterns: Counter[Pattern] = Counter()
-    for stack in range(stacks.size):
-        if stacks.times[stack]:
-            pattern = as_pattern(int(stacks.kind[stack]), stacks.counts[stack])
-            patterns[pattern] += int(stacks.times[stack])
+
+            machine_type = int(candidates[np.argmin(rule(items, candidates, kind, waiting))])
+            per_machine = min(int(items.max_counts[machine_type, kind]), waiting_count)
+            times = max(1, min(int(unopened[machine_type]), waiting_count // per_machine))
+            stacks.put(stacks.append(machine_type, times), kind, per_machine)
+            unopened[machine_type] -= times
+            cost += int(items.price[machine_type]) * times
+            waiting[kind] -= per_machine * times
+
+    patterns = stacks.patterns()
     return Packed(patterns, waiting, items.cost(patterns), method)
+
+
+def _preferring_existing(items: Items, types: Ints) -> Ints:
+    """Returns those of *types* that cost nothing, or else all of them."""
+    existing_types: Ints = types[items.price[types] == 0]
+    return existing_types if len(existing_types) else types
 
 
 def best_first_fit(
@@ -266,18 +331,10 @@ def best_first_fit(
     *quick* tries only a few variants.
     """
     best: Packed | None = None
-    rules = RULES if items.kinds <= _MANY_KINDS else {"per rest": RULES["per rest"]}
-    for name in ("largest",) if quick else ORDERS:
-        order = in_order(items, name)
-        trials: list[tuple[str, Rule, list[int] | None]] = [(n, r, None) for n, r in rules.items()]
-        if name in ("largest", "sum") and items.types <= 32 and not quick:
-            suitable_types = np.flatnonzero(
-                (items.max_counts[:, items.demand > 0] > 0).all(axis=1)
-            ).tolist()
-            trials += [
-                (items.problem.machines[t].name, RULES["cheapest"], [t]) for t in suitable_types
-            ]
-        for rule_name, rule, types in trials:
+    for order_name in ("largest",) if quick else ORDERS:
+        order = in_order(items, order_name)
+        with_single_types = order_name in ("largest", "sum") and not quick
+        for rule_name, rule, types in _opening_variants(items, with_single_types):
             attempt = first_fit(
                 items,
                 order,
@@ -285,71 +342,95 @@ def best_first_fit(
                 types=types,
                 demand=demand,
                 limit=limit,
-                below=best.microusd if best is not None and best.is_complete else None,
-                method=f"FFD by {name}, {rule_name}",
+                max_cost=best.microusd if best is not None and best.is_complete else None,
+                method=f"FFD by {order_name}, {rule_name}",
             )
-            if best is None or (attempt.unplaced.sum(), attempt.microusd) < (
-                best.unplaced.sum(),
-                best.microusd,
-            ):
+            if best is None or _rank(attempt) < _rank(best):
                 best = attempt
+
     assert best is not None
     return best
+
+
+def _opening_variants(
+    items: Items, with_single_types: bool
+) -> Iterator[tuple[str, Rule, list[int] | None]]:
+    """Yields the name, the rule and the permitted types of each way to open machines."""
+    for name, rule in RULES.items():
+        if items.kinds <= _MANY_KINDS or name == "per rest":
+            yield name, rule, None
+
+    if with_single_types and items.types <= _MAX_TYPES_TRIED_ALONE:
+        holds_every_kind = (items.max_counts[:, items.demand > 0] > 0).all(axis=1)
+        for machine_type in np.flatnonzero(holds_every_kind).tolist():
+            yield items.problem.machines[machine_type].name, RULES["cheapest"], [machine_type]
+
+
+def _rank(packed: Packed) -> tuple[int, int]:
+    return int(packed.unplaced.sum()), packed.microusd
 
 
 def completed(
     items: Items, patterns: Mapping[Pattern, int], method: str, *, limit: Ints | None = None
 ) -> Packed:
     """Returns *patterns* plus additional machines for the remaining items, packed by first fit."""
-    limit = items.limit if limit is None else limit
-    placed = np.zeros_like(items.demand)
+    placed_counts = np.zeros_like(items.demand)
     machine_counts = np.zeros(items.types, np.int64)
-    for (kind, counts), times in patterns.items():
-        machine_counts[kind] += times
-        for item, count in counts:
-            placed[item] += count * times
-    free = np.where(limit >= UNLIMITED, limit, np.maximum(0, limit - machine_counts))
-    rest = np.maximum(0, items.demand - placed)
-    tail = best_first_fit(items, demand=rest, limit=free, quick=items.kinds > _MANY_KINDS)
-    total = Counter(patterns)
-    total.update(tail.patterns)
-    return Packed(total, tail.unplaced, items.cost(total), method)
+    for (machine_type, kind_counts), times in patterns.items():
+        machine_counts[machine_type] += times
+        for kind, count in kind_counts:
+            placed_counts[kind] += count * times
 
+    limit = items.limit if limit is None else limit
+    unopened = np.where(limit >= UNLIMITED, limit, np.maximum(0, limit - machine_counts))
+    waiting = np.maximum(0, items.demand - placed_counts)
+    remainder = best_first_fit(
+        items, demand=waiting, limit=unopened, quick=items.kinds > _MANY_KINDS
+    )
 
-_A_STEP = 0.3  # fraction of the order by which an unplaced item moves forward
+    all_patterns = Counter(patterns)
+    all_patterns.update(remainder.patterns)
+    return Packed(all_patterns, remainder.unplaced, items.cost(all_patterns), method)
 
 
 def squeaky_wheel_fit(
-    items: Items, start: Packed, expired: Callable[[], bool], *, trials: int, atleast: int
+    items: Items, start: Packed, expired: Callable[[], bool], *, max_trials: int, min_trials: int
 ) -> Packed:
-    """Repeats first fit up to *trials* times, moving unplaced items towards the front.
+    """Repeats first fit up to *max_trials* times, moving unplaced items towards the front.
 
     Returns the packing with the fewest unplaced items, or *start* if none is better. Stops at the
-    first complete packing, or when *expired* after at least *atleast* trials.
+    first complete packing, or when *expired* after at least *min_trials* trials.
     """
-    best = start
-    rank = 1 - np.argsort(in_order(items, "sum")) / max(1, items.kinds)
-    places = (np.minimum(items.limit, items.demand.sum())[:, None] * items.max_counts).sum(axis=0)
-    confined = (items.limit[:, None] * (items.max_counts > 0)).sum(axis=0) < UNLIMITED
-    tight = np.where(confined, items.demand / np.maximum(1, places), 0.0)
-    priority = rank + tight + confined
-    priority[start.unplaced > 0] += _A_STEP
+    priority = _initial_priorities(items)
+    priority[start.unplaced > 0] += _PROMOTION
     rules = list(RULES.values())
-    for trial in range(trials):
-        if trial >= atleast and expired():
+
+    best = start
+    for trial in range(max_trials):
+        if trial >= min_trials and expired():
             break
-        attempt = first_fit(
-            items,
-            np.argsort(-priority, kind="stable").tolist(),
-            rules[trial % len(rules)],
-            method="FFD by insistence",
-        )
-        if attempt.unplaced.sum() < best.unplaced.sum():
-            best = attempt
+        order = np.argsort(-priority, kind="stable").tolist()
+        attempt = first_fit(items, order, rules[trial % len(rules)], method="FFD by insistence")
         if attempt.is_complete:
             return attempt
-        priority[attempt.unplaced > 0] += _A_STEP
+
+        if attempt.unplaced.sum() < best.unplaced.sum():
+            best = attempt
+        priority[attempt.unplaced > 0] += _PROMOTION
     return best
+
+
+def _initial_priorities(items: Items) -> Floats:
+    """Ranks kinds by size, and ahead of the others those whose machines are limited in number."""
+    size_rank = 1 - np.argsort(in_order(items, "sum")) / max(1, items.kinds)
+
+    machine_counts = np.minimum(items.limit, items.demand.sum())
+    max_items = (machine_counts[:, None] * items.max_counts).sum(axis=0)
+    is_confined = (items.limit[:, None] * (items.max_counts > 0)).sum(axis=0) < UNLIMITED
+    scarcity = np.where(is_confined, items.demand / np.maximum(1, max_items), 0.0)
+
+    priorities: Floats = size_rank + scarcity + is_confined.astype(float)
+    return priorities
 
 
 def cosine_fit(
@@ -359,41 +440,58 @@ def cosine_fit(
 
     Returns None if there are too many items, streams share loads, or time runs out.
     """
-    size = int(mix.sum())
-    steps = int(items.demand.sum())
-    if steps > _MAX_STEPS or items.uses.any() or size * items.kinds > _MAX_CELLS or not size:
+    machine_count = int(mix.sum())
+    if not machine_count or items.uses.any():
         return None
-    kinds = np.repeat(np.arange(items.types), mix)
-    spare = items.room[kinds].astype(np.int64)
-    counts = np.zeros((size, items.kinds), np.int32)
-    needs = None if items.same_need else np.stack(items.need)
-    total = items.demand @ items.need[0]
-    scale = 1.0 / np.maximum(1, np.maximum(total, mix @ items.room))
-    unplaced, conflicts = np.zeros(items.kinds, np.int64), items.conflicts
-    for item in in_order(items, order):
+    if items.demand.sum() > _MAX_COSINE_ITEMS or machine_count * items.kinds > _MAX_COSINE_CELLS:
+        return None
+
+    types = np.repeat(np.arange(items.types), mix)
+    free = items.room[types].astype(np.int64)
+    counts = np.zeros((machine_count, items.kinds), np.int32)
+    unplaced = np.zeros(items.kinds, np.int64)
+    needs_by_type = None if items.same_need else np.stack(items.need)
+    total_need = items.demand @ items.need[0]
+    scale = 1.0 / np.maximum(1, np.maximum(total_need, mix @ items.room))
+
+    for kind in in_order(items, order):
         if expired():
             return None
-        max_counts = items.max_counts[kinds, item]
-        need = items.need[0][item] if needs is None else needs[kinds, item]
-        for placed in range(int(items.demand[item])):
-            free = (spare >= need).all(axis=1) & (counts[:, item] < max_counts)
-            if item in conflicts:
-                free &= ~(counts[:, conflicts[item]] > 0).any(axis=1)
-            rows = np.flatnonzero(free)
+        max_counts = items.max_counts[types, kind]
+        # One row for all machines, or one for each.
+        need = items.need[0][kind] if needs_by_type is None else needs_by_type[types, kind]
+
+        for placed_count in range(int(items.demand[kind])):
+            has_room = (free >= need).all(axis=1) & (counts[:, kind] < max_counts)
+            if kind in items.conflicts:
+                has_room &= ~(counts[:, items.conflicts[kind]] > 0).any(axis=1)
+            rows = np.flatnonzero(has_room)
             if not len(rows):
-                unplaced[item] = items.demand[item] - placed
+                unplaced[kind] = items.demand[kind] - placed_count
                 break
-            scaled_spare = spare[rows] * scale
-            own = (need if needs is None else need[rows]) * scale
-            length = np.sqrt((scaled_spare * scaled_spare).sum(axis=1)) + 1e-300
-            row = rows[np.argmax((scaled_spare * own).sum(axis=1) / length)]
-            spare[row] -= need if needs is None else need[row]
-            counts[row, item] += 1
-    patterns: Counter[Pattern] = Counter()
-    for row in range(size):
-        if counts[row].any():
-            patterns[as_pattern(int(kinds[row]), counts[row])] += 1
+
+            row_needs = need if items.same_need else need[rows]
+            row = rows[_best_aligned(free[rows] * scale, row_needs * scale)]
+            free[row] -= need if items.same_need else need[row]
+            counts[row, kind] += 1
+
+    patterns = _patterns_of(types, counts)
     return Packed(patterns, unplaced, items.cost(patterns), "cosine fit")
+
+
+def _best_aligned(capacities: Floats, needs: Floats) -> int:
+    """Returns the row of *capacities* on whose direction *needs* has the longest projection."""
+    lengths = np.sqrt((capacities * capacities).sum(axis=1)) + 1e-300  # never zero
+    return int(np.argmax((capacities * needs).sum(axis=1) / lengths))
+
+
+def _patterns_of(types: Ints, counts: NDArray[np.integer[Any]]) -> Counter[Pattern]:
+    """Counts the patterns of the machines that are not empty. *counts* is (machines, kinds)."""
+    patterns: Counter[Pattern] = Counter()
+    for machine_type, item_counts in zip(types, counts, strict=True):
+        if item_counts.any():
+            patterns[as_pattern(int(machine_type), item_counts)] += 1
+    return patterns
 
 
 def fit_cheapest_mix(items: Items, expired: Callable[[], bool]) -> Packed | None:
@@ -406,35 +504,47 @@ def fit_cheapest_mix(items: Items, expired: Callable[[], bool]) -> Packed | None
     """
     if items.uses.any():
         packed = fit_cheapest_mix(_without_loads(items), expired)
-        return packed and completed(items, packed.patterns, packed.method)
-    times = -(-int(items.demand.sum()) // _PART)
-    if times > 1 and items.demand.max(initial=0) >= times:
-        part = _with_demand(items, items.demand // times, items.limit // times)
-        packed = fit_cheapest_mix(part, expired)
         if packed is None:
             return None
-        patterns = Counter({pattern: count * times for pattern, count in packed.patterns.items()})
+        return completed(items, packed.patterns, packed.method)
+
+    part_count = math.ceil(int(items.demand.sum()) / _PART_ITEMS)
+    if part_count > 1 and items.demand.max(initial=0) >= part_count:
+        packed = fit_cheapest_mix(_one_part(items, part_count), expired)
+        if packed is None:
+            return None
+        patterns = {pattern: count * part_count for pattern, count in packed.patterns.items()}
         return completed(items, patterns, "cosine fit, repeated")
+
+    return _fit_growing_mixes(items, expired)
+
+
+def _fit_growing_mixes(items: Items, expired: Callable[[], bool]) -> Packed | None:
     cuts = resource_cuts(items)
-    if (split := split_cut(items, seconds=_SPLIT_SECONDS)) is not None:
-        cuts.append(split)
+    cut_of_split = split_cut(items, seconds=_SPLIT_SECONDS)
+    if cut_of_split is not None:
+        cuts.append(cut_of_split)
+
     best: Packed | None = None
-    for inflated in _INFLATED:
-        mix = best_mix(items, [Cut(c.holds, c.value * (1 + inflated)) for c in cuts], seconds=0.5)
+    for headroom in _HEADROOMS:
+        stricter_cuts = [Cut(cut.holds, cut.value * (1 + headroom)) for cut in cuts]
+        mix = best_mix(items, stricter_cuts, seconds=_MIX_SECONDS)
         if mix is None or (best and int(mix.machines @ items.price) >= best.microusd):
             break
+
         for order in ("largest", "sum"):
             packed = cosine_fit(items, mix.machines, expired, order)
             if packed is None:
                 return best
-            if not inflated and not packed.is_complete:
+            if not headroom and not packed.is_complete:
                 packed = exchange(items, mix.machines, packed, expired) or packed
-            complete = (
-                packed if packed.is_complete else completed(items, packed.patterns, packed.method)
-            )
-            if complete.is_complete and (best is None or complete.microusd < best.microusd):
-                best = complete
-            if packed.is_complete:
+
+            candidate = packed
+            if not packed.is_complete:
+                candidate = completed(items, packed.patterns, packed.method)
+            if candidate.is_complete and (best is None or candidate.microusd < best.microusd):
+                best = candidate
+            if packed.is_complete:  # larger mixes only cost more
                 return best
     return best
 
@@ -445,8 +555,10 @@ def _without_loads(items: Items) -> Items:
     return replace(items, room=room, uses=np.zeros_like(items.uses))
 
 
-def _with_demand(items: Items, demand: Ints, limit: Ints) -> Items:
-    limit = np.where(items.limit >= UNLIMITED, items.limit, limit)
+def _one_part(items: Items, part_count: int) -> Items:
+    """Returns *items* with the demand and the machines of one of *part_count* equal parts."""
+    demand = items.demand // part_count
+    limit = np.where(items.limit >= UNLIMITED, items.limit, items.limit // part_count)
     return replace(
         items, demand=demand, limit=limit, max_counts=np.minimum(items.max_counts, demand)
     )
@@ -459,88 +571,130 @@ def exchange(items: Items, mix: Ints, start: Packed, expired: Callable[[], bool]
     unsupported rules (shared loads, anti-affinity, per-device requirements).
     """
     types = np.repeat(np.arange(items.types), mix)
-    if not items.has_no_rules or not items.same_need or items.kinds > _MAX_KINDS:
+    if not items.has_no_rules or not items.same_need or items.kinds > _MAX_EXCHANGE_KINDS:
         return None
-    if not 1 < len(types) <= _MAX_MACHINES:
+    if not 1 < len(types) <= _MAX_EXCHANGE_MACHINES:
         return None
-    need, room, max_counts = items.need[0], items.room[types], items.max_counts[types]
-    rng = np.random.default_rng(1)
-    scale = np.maximum(1.0, room.max(axis=0))
-    counts = _spread(items, types, start)
-    for item in np.repeat(np.arange(items.kinds), start.unplaced):
-        spare = (room - counts @ need) / scale
-        added_penalty = _penalty(spare - need[item] / scale) - _penalty(spare)
-        counts[
-            np.argmin(np.where(counts[:, item] < max_counts[:, item], added_penalty, np.inf)), item
-        ] += 1
-    unit_vectors = np.eye(items.kinds, dtype=np.int64)
-    pairs = [
-        unit_vectors[i] + unit_vectors[j]
-        for i, j in combinations_with_replacement(range(items.kinds), 2)
-    ]
-    sets = np.array([0 * unit_vectors[0], *unit_vectors, *pairs])
-    rests = np.zeros((len(types), len(types)), np.int64)  # tabu until this round
-    rounds, best_excess, since = 0, np.inf, 0
-    while True:
-        rounds += 1
-        free = room - counts @ need
-        overfull = np.flatnonzero((free < 0).any(axis=1))
-        if not len(overfull):
-            return _to_packed(items, types, counts)
-        excess = -float((np.minimum(free, 0) / scale).sum())
-        if excess < best_excess:
-            best_excess, since = excess, rounds
-        if expired() or rounds - since > _MAX_STALLED_ROUNDS:
-            return None
-        row = int(rng.choice(overfull))
-        others = np.flatnonzero((rests[row] <= rounds) & (np.arange(len(types)) != row))
-        outgoing = rng.permutation(sets[(sets <= counts[row]).all(axis=1)])[:_OUTGOING_SETS]
-        incoming = rng.permutation(sets)[:_INCOMING_SETS]
-        # Axes: set given, other machine, set taken.
-        change = (outgoing[:, None, :] - incoming[None, :, :]) @ need / scale
-        spare = free / scale
-        added_penalty = _penalty(spare[row] + change)[:, None] + _penalty(
-            spare[others, None] - change[:, None]
-        )
-        added_penalty -= _penalty(spare[others])[:, None]
-        is_available = (incoming <= counts[others, None]).all(axis=2)
-        added_penalty[:, ~is_available] = np.inf
-        added_penalty[np.broadcast_to(~change.any(axis=2)[:, None], added_penalty.shape)] = np.inf
-        for choice in np.argsort(added_penalty, axis=None)[:16] if added_penalty.size else ():
-            outgoing_index, other, incoming_index = np.unravel_index(choice, added_penalty.shape)
-            pair = [row, int(others[other])]
-            moved = outgoing[outgoing_index] - incoming[incoming_index]
-            after = counts[pair] + np.array([-moved, moved])
-            if (
-                np.isfinite(added_penalty[outgoing_index, other, incoming_index])
-                and (after <= max_counts[pair]).all()
-            ):
-                counts[pair] = after
-                rests[pair, pair[::-1]] = rounds + 1 + rng.integers(*_RESTS)
-                break
 
-
-def _spread(items: Items, types: Ints, start: Packed) -> Ints:
-    """Returns the items on each machine of *start*, shape (machines, kinds)."""
-    counts = np.zeros((len(types), items.kinds), np.int64)
-    free = [list(np.flatnonzero(types == kind)) for kind in range(items.types)]
-    for pattern, times in start.patterns.items():
-        for _ in range(times):
-            counts[free[pattern[0]].pop()] = items.dense(pattern)
-    return counts
-
-
-def _to_packed(items: Items, types: Ints, counts: Ints) -> Packed:
-    patterns: Counter[Pattern] = Counter(
-        as_pattern(int(kind), item_counts)
-        for kind, item_counts in zip(types, counts, strict=True)
-        if item_counts.any()
-    )
+    search = _ExchangeSearch(items, types, start)
+    if not search.run(expired):
+        return None
+    patterns = _patterns_of(types, search.counts)
     return Packed(patterns, np.zeros_like(items.demand), items.cost(patterns), "exchanges")
+
+
+class _ExchangeSearch:
+    """The tabu search of :func:`exchange`, for machines of the given *types*.
+
+    counts: (machines, kinds), the items on each machine. Every item is placed from the start.
+    """
+
+    def __init__(self, items: Items, types: Ints, start: Packed) -> None:
+        self._need = items.need[0]
+        self._room = items.room[types]
+        self._max_counts = items.max_counts[types]
+        self._scale = np.maximum(1.0, self._room.max(axis=0))
+        self._item_sets = _sets_of_up_to_two(items.kinds)
+        self._tabu_until_round = np.zeros((len(types), len(types)), np.int64)
+        self._rng = np.random.default_rng(1)
+
+        self.counts = _counts_per_machine(items, types, start)
+        for kind in np.repeat(np.arange(items.kinds), start.unplaced).tolist():
+            self._place_with_least_excess(kind)
+
+    def run(self, expired: Callable[[], bool]) -> bool:
+        """Swaps items until no machine is overfull, and returns whether that was reached."""
+        least_excess = np.inf
+        last_gain_round = 0
+        round_number = 0
+        while True:
+            round_number += 1
+            free = self._room - self.counts @ self._need
+            overfull_rows = np.flatnonzero((free < 0).any(axis=1))
+            if not len(overfull_rows):
+                return True
+
+            excess = -float((np.minimum(free, 0) / self._scale).sum())
+            if excess < least_excess:
+                least_excess = excess
+                last_gain_round = round_number
+            if expired() or round_number - last_gain_round > _MAX_STALLED_ROUNDS:
+                return False
+
+            row = int(self._rng.choice(overfull_rows))
+            self._make_best_swap(row, free / self._scale, round_number)
+
+    def _place_with_least_excess(self, kind: int) -> None:
+        spare = (self._room - self.counts @ self._need) / self._scale
+        added_penalty = _penalty(spare - self._need[kind] / self._scale) - _penalty(spare)
+        is_below_limit = self.counts[:, kind] < self._max_counts[:, kind]
+        row = np.argmin(np.where(is_below_limit, added_penalty, np.inf))
+        self.counts[row, kind] += 1
+
+    def _make_best_swap(self, row: int, spare: Floats, round_number: int) -> None:
+        """Swaps a set of the items of machine *row* for a set of another machine, if any can be."""
+        is_partner = self._tabu_until_round[row] <= round_number
+        is_partner[row] = False
+        partners = np.flatnonzero(is_partner)
+        own_sets = self._item_sets[(self._item_sets <= self.counts[row]).all(axis=1)]
+        outgoing = self._rng.permutation(own_sets)[:_OUTGOING_SETS]
+        incoming = self._rng.permutation(self._item_sets)[:_INCOMING_SETS]
+        penalties = self._swap_penalties(row, partners, outgoing, incoming, spare)
+
+        for swap in np.argsort(penalties, axis=None)[:_SWAPS_CHECKED]:
+            outgoing_index, partner_index, incoming_index = np.unravel_index(swap, penalties.shape)
+            pair = [row, int(partners[partner_index])]
+            moved_counts = outgoing[outgoing_index] - incoming[incoming_index]
+            new_counts = self.counts[pair] + np.array([-moved_counts, moved_counts])
+            if np.isfinite(penalties.flat[swap]) and (new_counts <= self._max_counts[pair]).all():
+                self.counts[pair] = new_counts
+                tabu_rounds = self._rng.integers(*_TABU_ROUNDS)
+                self._tabu_until_round[pair, pair[::-1]] = round_number + 1 + tabu_rounds
+                return
+
+    def _swap_penalties(
+        self, row: int, partners: Ints, outgoing: Ints, incoming: Ints, spare: Floats
+    ) -> Floats:
+        """Returns the penalty after each swap, shape (outgoing, partners, incoming).
+
+        It is infinite if the partner lacks the incoming set, or if the swap changes nothing.
+        """
+        freed = (outgoing[:, None, :] - incoming[None, :, :]) @ self._need / self._scale
+        own_penalties = _penalty(spare[row] + freed)[:, None]
+        partner_penalties = _penalty(spare[partners, None] - freed[:, None])
+        penalties = own_penalties + partner_penalties
+        penalties -= _penalty(spare[partners])[:, None]
+
+        partner_has_set = (incoming <= self.counts[partners, None]).all(axis=2)
+        penalties[:, ~partner_has_set] = np.inf
+        changes_nothing = ~freed.any(axis=2)[:, None]
+        penalties[np.broadcast_to(changes_nothing, penalties.shape)] = np.inf
+        return penalties
+
+
+def _sets_of_up_to_two(kind_count: int) -> Ints:
+    """Returns the counts of every set of no, one or two items, shape (sets, kinds)."""
+    singles = np.eye(kind_count, dtype=np.int64)
+    pairs = [first + second for first, second in combinations_with_replacement(singles, 2)]
+    return np.array([np.zeros(kind_count, np.int64), *singles, *pairs])
+
+
+def _counts_per_machine(items: Items, types: Ints, start: Packed) -> Ints:
+    """Returns the items on each machine of *start*, shape (machines, kinds)."""
+    empty_rows = [
+        list(np.flatnonzero(types == machine_type)) for machine_type in range(items.types)
+    ]
+    counts = np.zeros((len(types), items.kinds), np.int64)
+    for pattern, times in start.patterns.items():
+        machine_type, _ = pattern
+        for _ in range(times):
+            counts[empty_rows[machine_type].pop()] = items.dense(pattern)
+    return counts
 
 
 def _penalty(spare: Floats) -> Floats:
     """Returns the excess over capacity, minus a bonus for concentrated free capacity."""
+    excess = -np.minimum(spare, 0).sum(axis=-1)
     room = np.maximum(spare, 0).sum(axis=-1)
-    penalties: Floats = -np.minimum(spare, 0).sum(axis=-1) - _SLACK * room * room
+    penalties: Floats = excess - _SLACK_WEIGHT * room * room
     return penalties

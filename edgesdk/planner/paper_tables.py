@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from typing import Literal
 
 import msgspec
@@ -18,16 +19,17 @@ import msgspec
 from edgesdk.planner.cam2 import Scenarios, scenario_problem
 from edgesdk.planner.heuristics import RULES, first_fit, in_order
 from edgesdk.planner.items import make_items
-from edgesdk.planner.problem import Problem, make_plan
+from edgesdk.planner.problem import MICROUSD_PER_USD, Problem, StreamClass, make_plan
 from edgesdk.planner.solver import Clock, solve
 
 TABLES = {"A": 6, "B": 6, "C": 6, "1": 9, "2": 11, "3": 13}
 _TYPES = ("paper", "all")
 FFOD = "FFOD (even first)"
+"""First fit by ordered deviation, which places the items with the most even needs first."""
 
 
 class PaperRow(msgspec.Struct, frozen=True):
-    """Holds one published row and ours by *rule*; *reproduced* if the machines are the same."""
+    """A published row beside ours, made by *rule*. *reproduced* means equal machine counts."""
 
     table: int
     scenario: str
@@ -73,28 +75,26 @@ def paper_document(scenarios: Scenarios, *, clock: Clock) -> PaperDocument:
 
 
 def paper_rows(scenarios: Scenarios, name: str, *, clock: Clock) -> list[PaperRow]:
-    """The published rows of one scenario; those without a table of the paper have none."""
+    """Returns the paper's rows for one scenario, if it published any, beside our results."""
     problem = scenario_problem(scenarios, name)
     published = scenarios.scenarios[name].published
     rows = []
     for strategy, counts in published.items():
         if not isinstance(counts, dict):
             continue
-        rule, own_result = _by_strategy(problem, strategy, clock)
-        prices = {m.name: m.microusd for m in problem.machines}
-        rows.append(
-            PaperRow(
-                TABLES.get(name, 0),
-                name,
-                strategy,
-                dict(counts),
-                float(published[f"{strategy}_usd"]),
-                rule,
-                own_result,
-                sum(prices[kind] * count for kind, count in own_result.items()) / 1e6,
-                counts == own_result,
-            )
+        rule, own_counts = _by_strategy(problem, strategy, clock)
+        row = PaperRow(
+            table=TABLES.get(name, 0),
+            scenario=name,
+            strategy=strategy,
+            published=dict(counts),
+            published_usd=float(published[f"{strategy}_usd"]),
+            rule=rule,
+            ours=own_counts,
+            ours_usd=_microusd(problem, own_counts) / MICROUSD_PER_USD,
+            reproduced=counts == own_counts,
         )
+        rows.append(row)
     return rows
 
 
@@ -115,50 +115,59 @@ def _optimum(scenarios: Scenarios, name: str, types: str, clock: Clock) -> Optim
 
 
 def _by_strategy(problem: Problem, strategy: str, clock: Clock) -> tuple[str, dict[str, int]]:
+    """Returns the name of our rule for the paper's *strategy*, and its machine counts by type."""
     type_of_strategy = {"ST1": "m4.xlarge", "ST2": "c4.xlarge", "ST3": "r3.xlarge"}
     if strategy in type_of_strategy:
-        return f"{FFOD} on {type_of_strategy[strategy]} alone", _ffod(
-            problem, type_of_strategy[strategy]
-        )
+        type_name = type_of_strategy[strategy]
+        return f"{FFOD} on {type_name} alone", _ffod(problem, type_name)
     if strategy == "heuristic":
         return f"{FFOD}, cheapest type", _cheapest_type(problem, _ffod)
     if strategy == "ST4":
         return f"{FFOD}, each program on its cheapest type", _per_program(problem)
     if strategy == "exact":
         return "exact", solve(problem, clock=clock, seconds=10).instances()
-    return (
-        "exact, on the cheapest type",
-        _cheapest_type(problem, lambda p, kind: _optimal_instances(p, kind, clock)),
-    )
+    pack_optimally = partial(_optimal_instances, clock=clock)
+    return "exact, on the cheapest type", _cheapest_type(problem, pack_optimally)
 
 
-def _ffod(problem: Problem, kind: str) -> dict[str, int]:
-    single_type = replace(problem, machines=tuple(m for m in problem.machines if m.name == kind))
+def _with_one_type(problem: Problem, type_name: str) -> Problem:
+    machines = tuple(machine for machine in problem.machines if machine.name == type_name)
+    return replace(problem, machines=machines)
+
+
+def _ffod(problem: Problem, type_name: str) -> dict[str, int]:
+    single_type = _with_one_type(problem, type_name)
     items = make_items(single_type)
     packed = first_fit(items, in_order(items, "ordered deviation"), RULES["cheapest"])
     return make_plan(single_type, items.machines(packed.patterns)).instances()
 
 
-def _optimal_instances(problem: Problem, kind: str, clock: Clock) -> dict[str, int]:
-    single_type = replace(problem, machines=tuple(m for m in problem.machines if m.name == kind))
-    return solve(single_type, clock=clock, seconds=5).instances()
+def _optimal_instances(problem: Problem, type_name: str, clock: Clock) -> dict[str, int]:
+    return solve(_with_one_type(problem, type_name), clock=clock, seconds=5).instances()
+
+
+def _microusd(problem: Problem, machine_counts: dict[str, int]) -> int:
+    prices = {machine.name: machine.microusd for machine in problem.machines}
+    return sum(prices[type_name] * count for type_name, count in machine_counts.items())
 
 
 def _cheapest_type(
     problem: Problem, pack: Callable[[Problem, str], dict[str, int]]
 ) -> dict[str, int]:
-    """The cheapest packing on one type of the size that the paper's heuristic opens."""
-    small = min(m.capacity[0] for m in problem.machines)
-    kinds = [m for m in problem.machines if m.capacity[0] == small]
-    return min(
-        (pack(problem, m.name) for m in kinds),
-        key=lambda counts: sum(m.microusd * counts.get(m.name, 0) for m in problem.machines),
-    )
+    """Returns the cheapest packing on one type of the size that the paper's heuristic opens."""
+    cores_by_type = {machine.name: machine.capacity[0] for machine in problem.machines}
+    min_cores = min(cores_by_type.values())
+    packings = [pack(problem, name) for name, cores in cores_by_type.items() if cores == min_cores]
+    return min(packings, key=partial(_microusd, problem))
 
 
 def _per_program(problem: Problem) -> dict[str, int]:
+    classes_by_program: dict[str, list[StreamClass]] = {}
+    for stream_class in problem.classes:
+        program, _, _ = stream_class.name.partition("@")
+        classes_by_program.setdefault(program, []).append(stream_class)
+
     total: Counter[str] = Counter()
-    for program in dict.fromkeys(c.name.partition("@")[0] for c in problem.classes):
-        classes = tuple(c for c in problem.classes if c.name.partition("@")[0] == program)
-        total.update(_cheapest_type(replace(problem, classes=classes), _ffod))
+    for classes in classes_by_program.values():
+        total.update(_cheapest_type(replace(problem, classes=tuple(classes)), _ffod))
     return dict(total)

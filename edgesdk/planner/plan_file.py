@@ -19,9 +19,15 @@ import msgspec
 from msgspec import Meta
 
 from edgesdk.errors import ConfigError, EdgeError
-from edgesdk.planner.plan_file_checks import AMOUNT_FORM, check_cross_references
+from edgesdk.planner.plan_file_checks import (
+    AMOUNT_FORM,
+    DEFAULT_STEPS,
+    DEFAULT_TARGET,
+    check_cross_references,
+)
 from edgesdk.planner.prices import PRICE_FORM, PriceList, builtin_prices
 from edgesdk.planner.problem import (
+    MICROUSD_PER_USD,
     PPM,
     STANDARD,
     MachineType,
@@ -81,7 +87,7 @@ class ResourceEntry(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     unit: Text = ""
-    steps: PositiveInt = 1_000_000
+    steps: PositiveInt = DEFAULT_STEPS
     whole: bool = False
 
 
@@ -190,7 +196,7 @@ class PlanInput(msgspec.Struct, frozen=True, kw_only=True):
     """A plan file. *target* is the planned utilisation, and *overload* the overload threshold."""
 
     schema: Annotated[Literal[1], Meta(description="1, the version this edgesdk reads")] = 1
-    target: Share = 0.7
+    target: Share = DEFAULT_TARGET
     overload: Share = 0.9
     resources: dict[Name, ResourceEntry] = {}
     streams: dict[Name, StreamEntry] = {}
@@ -264,102 +270,111 @@ def problem_of(plan_input: PlanInput, *, estimate: Estimator | None = None) -> P
         for name, load in plan_input.loads.items()
     }
     machines = _machines(plan_input, resources)
+
     classes = []
     for name, stream in plan_input.streams.items():
-        needs, shared, evidence, source = _needs(name, stream, estimate)
-        own = tuple(stream.loads)
-        if shared:
-            loads[f"profile {stream.profile}"] = _vector(shared, resources, ROUND_CEILING)
-            own += (f"profile {stream.profile}",)
-        classes.append(
-            StreamClass(
-                name,
-                stream.count,
-                _vector(needs, resources, ROUND_CEILING),
-                {
-                    device: _vector({**needs, **amounts}, resources, ROUND_CEILING)
-                    for device, amounts in stream.needs_on.items()
-                },
-                _allowed_types(stream, plan_input, machines),
-                own,
-                stream.at_most,
-                evidence,
-                source,
-                _location(stream, plan_input, machines),
-            )
+        needs = _needs(name, stream, estimate)
+        load_names = tuple(stream.loads)
+        if needs.shared:
+            profile_load = f"profile {stream.profile}"
+            loads[profile_load] = _vector(needs.shared, resources, ROUND_CEILING)
+            load_names += (profile_load,)
+
+        needs_by_device = {
+            device: _vector({**needs.needs, **amounts}, resources, ROUND_CEILING)
+            for device, amounts in stream.needs_on.items()
+        }
+        stream_class = StreamClass(
+            name=name,
+            count=stream.count,
+            needs=_vector(needs.needs, resources, ROUND_CEILING),
+            needs_on=needs_by_device,
+            machines=_allowed_types(stream, plan_input, machines),
+            loads=load_names,
+            at_most=stream.at_most,
+            evidence=needs.evidence,
+            source=needs.source,
+            location=_location(stream, plan_input, machines),
         )
-    share = Decimal(repr(plan_input.target))
-    overload = max(share, Decimal(repr(plan_input.overload)))
+        classes.append(stream_class)
+
+    target = _exact(plan_input.target)
+    overload = max(target, _exact(plan_input.overload))
     return Problem(
-        resources,
-        tuple(classes),
-        machines,
-        int(share * PPM),
-        int(overload * PPM),
-        loads,
-        tuple(entry.streams for entry in plan_input.apart),
-        tuple(Together(entry.streams, entry.each) for entry in plan_input.together),
+        resources=resources,
+        classes=tuple(classes),
+        machines=machines,
+        target_ppm=int(target * PPM),
+        overload_ppm=int(overload * PPM),
+        loads=loads,
+        apart=tuple(entry.streams for entry in plan_input.apart),
+        together=tuple(Together(entry.streams, entry.each) for entry in plan_input.together),
     )
+
+
+def _exact(number: float) -> Decimal:
+    """Returns *number* as the file wrote it, so that 0.1 is not rounded up to a further unit."""
+    return Decimal(repr(number))
 
 
 def _resources(plan_input: PlanInput) -> tuple[Resource, ...]:
     """Returns the resources that any machine declares, in a stable order. Others are unlimited."""
-    stated = {name for machine in plan_input.machines.values() for name in machine.capacity}
-    declared = {
+    used_names = {name for machine in plan_input.machines.values() for name in machine.capacity}
+    custom_resources = {
         name: Resource(name, entry.unit, entry.steps, entry.whole)
         for name, entry in plan_input.resources.items()
     }
-    definitions = {**STANDARD, **declared}
-    return tuple(definitions[name] for name in definitions if name in stated)
+    definitions = {**STANDARD, **custom_resources}
+    return tuple(definitions[name] for name in definitions if name in used_names)
 
 
 def _vector(
     amounts: Mapping[str, float], resources: Iterable[Resource], rounding: str
 ) -> tuple[int, ...]:
-    return tuple(
-        int((Decimal(repr(amounts.get(r.name, 0.0))) * r.scale).to_integral_value(rounding))
-        for r in resources
-    )
+    """Converts *amounts* by resource name to integer units, with a *rounding* of ``decimal``."""
+    vector = []
+    for resource in resources:
+        units = _exact(amounts.get(resource.name, 0.0)) * resource.scale
+        vector.append(int(units.to_integral_value(rounding)))
+    return tuple(vector)
 
 
 def _machines(plan_input: PlanInput, resources: tuple[Resource, ...]) -> tuple[MachineType, ...]:
     machine_types = []
     for name, entry in plan_input.machines.items():
         capacity = _vector(entry.capacity, resources, ROUND_FLOOR)
-        places = entry.regions or {entry.region or "": entry.usd_per_hour or 0.0}
-        for region, price in places.items():
-            machine_types.append(
-                MachineType(
-                    f"{name}@{region}" if entry.regions else name,
-                    capacity,
-                    0 if entry.existing else int(Decimal(repr(price)) * 1_000_000),
-                    entry.limit,
-                    entry.device,
-                    region,
-                    entry.price_source,
-                    entry.price_date or "",
-                )
+        price_by_region = entry.regions or {entry.region or "": entry.usd_per_hour or 0.0}
+        for region, price in price_by_region.items():
+            machine_type = MachineType(
+                name=f"{name}@{region}" if entry.regions else name,
+                capacity=capacity,
+                microusd=0 if entry.existing else int(_exact(price) * MICROUSD_PER_USD),
+                limit=entry.limit,
+                device=entry.device,
+                region=region,
+                price_source=entry.price_source,
+                price_date=entry.price_date or "",
             )
+            machine_types.append(machine_type)
     return tuple(machine_types)
 
 
-def _needs(
-    name: str, stream: StreamEntry, estimate: Estimator | None
-) -> tuple[dict[str, float], Mapping[str, float], str, str]:
-    """Returns a stream's requirements, those shared by its profile's streams, and their source."""
+def _needs(name: str, stream: StreamEntry, estimate: Estimator | None) -> Estimate:
+    """Returns a stream's requirements. Those that it states override its profile's."""
     needs = dict(stream.needs)
     for resource, per_fps in stream.needs_per_fps.items():
-        product = Decimal(repr(per_fps)) * Decimal(repr(stream.fps or 0.0))
-        needs[resource] = float(Decimal(repr(needs.get(resource, 0.0))) + product)
+        at_its_rate = _exact(per_fps) * _exact(stream.fps or 0.0)
+        needs[resource] = float(_exact(needs.get(resource, 0.0)) + at_its_rate)
     if stream.profile is None or estimate is None:
-        return needs, {}, stream.evidence, stream.source
+        return Estimate(needs, {}, stream.evidence, stream.source)
+
     width, _, height = (stream.resolution or "0x0").partition("x")
     try:
-        estimated = estimate(stream.profile, stream.fps or 0.0, int(width), int(height))
+        prediction = estimate(stream.profile, stream.fps or 0.0, int(width), int(height))
     except EdgeError as error:
         raise ConfigError(f"streams.{name}.profile: {error}") from None
-    source = estimated.source or f"profile {stream.profile}"
-    return {**estimated.needs, **needs}, estimated.shared, estimated.evidence, source
+    source = prediction.source or f"profile {stream.profile}"
+    return Estimate({**prediction.needs, **needs}, prediction.shared, prediction.evidence, source)
 
 
 def _allowed_types(
@@ -383,35 +398,40 @@ def _allowed_types(
 
 
 def _names(machine: MachineType) -> set[str]:
+    """Returns the names by which a stream may refer to *machine*: with and without its region."""
     return {machine.name, machine.name.partition("@")[0]}
 
 
 def _location(stream: StreamEntry, plan_input: PlanInput, machines: tuple[MachineType, ...]) -> str:
     """Explains which location constraint excludes *stream* from all machines."""
-    used = {machine.region for machine in machines}
-    links = [k for k in plan_input.links if k.place == stream.place and k.region in used]
+    regions = {machine.region for machine in machines}
+    links = [
+        link for link in plan_input.links if link.place == stream.place and link.region in regions
+    ]
     reasons = []
+
     if stream.max_latency is not None:
         constraint = f"max_latency is {stream.max_latency / 1e6:g} ms"
-        delays = [(link.latency, link.region) for link in links if link.latency is not None]
-        min_delay, region = min(delays, default=(math.inf, ""))
-        if not delays:
+        latencies = [(link.latency, link.region) for link in links if link.latency is not None]
+        min_latency, region = min(latencies, default=(math.inf, ""))
+        if not latencies:
             reasons.append(f"{constraint}, and no link from {stream.place} states a latency")
-        elif min_delay > stream.max_latency:
-            excess_ms = (min_delay - stream.max_latency) / 1e6
+        elif min_latency > stream.max_latency:
+            excess_ms = (min_latency - stream.max_latency) / 1e6
             reasons.append(
                 f"{constraint}, and the nearest region, {region}, exceeds it by {excess_ms:g} ms"
             )
+
     if stream.min_bandwidth is not None:
         constraint = f"min_bandwidth is {stream.min_bandwidth:g} Mb/s"
-        widths = [(link.bandwidth, link.region) for link in links if link.bandwidth is not None]
-        max_bandwidth, region = max(widths, default=(0.0, ""))
-        if not widths:
+        bandwidths = [(link.bandwidth, link.region) for link in links if link.bandwidth is not None]
+        max_bandwidth, region = max(bandwidths, default=(0.0, ""))
+        if not bandwidths:
             reasons.append(f"{constraint}, and no link from {stream.place} states a bandwidth")
         elif max_bandwidth < stream.min_bandwidth:
-            short = stream.min_bandwidth - max_bandwidth
+            shortfall = stream.min_bandwidth - max_bandwidth
             reasons.append(
-                f"{constraint}, and the fastest link, to {region}, is {short:g} Mb/s short"
+                f"{constraint}, and the fastest link, to {region}, is {shortfall:g} Mb/s short"
             )
     return "; ".join(reasons)
 

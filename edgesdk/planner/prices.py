@@ -38,8 +38,8 @@ class PricedType(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
 
 
 class PriceList(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Holds prices. *date*: of the prices, YYYY-MM-DD; *source*: where they are from; types by
-    cloud and name."""
+    """A price list. *date* (YYYY-MM-DD) and *source* give its origin, and *types* has the instance
+    types by cloud and name."""
 
     schema: Annotated[int, msgspec.Meta(ge=1, le=1, description="1")] = 1
     date: Annotated[
@@ -54,16 +54,22 @@ class PriceList(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
         region, slash, name = rest.partition("/")
         if not (colon and slash and cloud and region and name):
             raise ValueError(PRICE_FORM)
+
         if cloud not in self.types:
             raise ValueError(f"a cloud in the price list; {nearest(cloud, list(self.types))}")
-        kinds = self.types[cloud]
-        if name not in kinds:
-            raise ValueError(f"an instance type in the price list; {nearest(name, list(kinds))}")
-        dollars = kinds[name].usd_per_hour.get(region)
+        instance_types = self.types[cloud]
+        if name not in instance_types:
+            raise ValueError(
+                f"an instance type in the price list; {nearest(name, list(instance_types))}"
+            )
+
+        dollars = instance_types[name].usd_per_hour.get(region)
         if dollars is None:
-            regions = ", ".join(sorted(kinds[name].usd_per_hour))
+            regions = ", ".join(sorted(instance_types[name].usd_per_hour))
             raise ValueError(f"a region in which {name} has a price: {regions}")
-        return Price(reference, region, dollars, kinds[name].capacity(), self.source, self.date)
+        return Price(
+            reference, region, dollars, instance_types[name].capacity(), self.source, self.date
+        )
 
 
 class Price(msgspec.Struct, frozen=True):
@@ -107,11 +113,12 @@ def price_list_text(prices: PriceList) -> str:
     import tomlkit
 
     types: dict[str, dict[str, object]] = {cloud: {} for cloud in prices.types}
-    for cloud, kinds in prices.types.items():
-        for name, kind in kinds.items():
+    for cloud, instance_types in prices.types.items():
+        for name, instance_type in instance_types.items():
             regions = tomlkit.inline_table()
-            regions.update(kind.usd_per_hour)
-            types[cloud][name] = {**kind.capacity(), "usd_per_hour": regions}
+            regions.update(instance_type.usd_per_hour)
+            types[cloud][name] = {**instance_type.capacity(), "usd_per_hour": regions}
+
     document = tomlkit.parse(f"{_GENERATED}\n")
     document.update(schema=prices.schema, date=prices.date, source=prices.source, types=types)
     return tomlkit.dumps(document)

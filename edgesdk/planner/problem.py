@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Literal
 
@@ -16,6 +16,8 @@ from edgesdk.errors import UsageError
 from edgesdk.support import deprecated
 
 PPM = 1_000_000
+"""Parts per million: the unit of utilisation targets."""
+MICROUSD_PER_USD = 1_000_000
 Vector = tuple[int, ...]
 """One amount per resource, in the order of ``Problem.resources``."""
 
@@ -138,9 +140,11 @@ class Problem:
     def __post_init__(self) -> None:
         if self.relief:
             deprecated.warn("Problem.relief")
-        _check_unique("resource", [r.name for r in self.resources])
-        _check_unique("class", [c.name for c in self.classes])
-        _check_unique("machine type", [m.name for m in self.machines])
+
+        _check_unique("resource", [resource.name for resource in self.resources])
+        _check_unique("class", [stream_class.name for stream_class in self.classes])
+        _check_unique("machine type", [machine.name for machine in self.machines])
+
         if not self.resources:
             raise UsageError("the problem has no resources: expected at least one")
         if not 0 < self.target_ppm <= PPM:
@@ -156,57 +160,78 @@ class Problem:
         )
 
     def streams(self) -> int:
-        return sum(c.count for c in self.classes)
+        return sum(stream_class.count for stream_class in self.classes)
 
     def used(self, machine: Machine) -> list[int]:
         """Returns the use of each resource on *machine*, counting shared loads once."""
-        kind = next(m for m in self.machines if m.name == machine.type)
-        streams = [(c, machine.streams[c.name]) for c in self.classes if c.name in machine.streams]
-        vectors = [(c.needs_at(kind), count) for c, count in streams]
-        vectors += [
-            (self.loads[load], 1) for load in {load for c, _ in streams for load in c.loads}
-        ]
-        return [sum(v[r] * count for v, count in vectors) for r in range(len(self.resources))]
+        machine_type = next(entry for entry in self.machines if entry.name == machine.type)
+        totals = [0] * len(self.resources)
+        loads: set[str] = set()
+        for stream_class in self.classes:
+            if stream_class.name in machine.streams:
+                loads.update(stream_class.loads)
+                for index, need in enumerate(stream_class.needs_at(machine_type)):
+                    totals[index] += need * machine.streams[stream_class.name]
+
+        for load in loads:
+            for index, need in enumerate(self.loads[load]):
+                totals[index] += need
+        return totals
 
     def price_step(self) -> int:
         """Returns the greatest common divisor of all possible plan costs, in micro-dollars."""
-        return math.gcd(*(m.microusd for m in self.machines)) or 1
+        return math.gcd(*(machine.microusd for machine in self.machines)) or 1
 
     def _check_amounts(self) -> None:
-        width = len(self.resources)
-        vectors = [(f"class {c.name}", c.needs) for c in self.classes]
-        vectors += [(f"class {c.name}", v) for c in self.classes for v in c.needs_on.values()]
-        vectors += [(f"machine type {m.name}", m.capacity) for m in self.machines]
-        vectors += [(f"load {name}", v) for name, v in self.loads.items()]
-        for subject, vector in vectors:
-            if len(vector) != width:
+        resource_count = len(self.resources)
+        for subject, vector in self._vectors():
+            if len(vector) != resource_count:
                 raise UsageError(
-                    f"{subject}: {len(vector)} amounts: expected {width}, one per resource"
+                    f"{subject}: {len(vector)} amounts: expected {resource_count}, one per resource"
                 )
             for amount, resource in zip(vector, self.resources, strict=True):
                 _check_range(f"{subject}: {resource.name}", amount, 0, MAX_UNITS)
-        for c in self.classes:
-            _check_range(f"class {c.name}: count", c.count, 0, _MAX_COUNT)
-            _check_range(
-                f"class {c.name}: at_most", 1 if c.at_most is None else c.at_most, 1, _MAX_COUNT
-            )
-            for amount, resource in zip(c.needs, self.resources, strict=True):
-                if amount * c.count > _MAX_TOTAL // len(self.classes):
+
+        for stream_class in self.classes:
+            _check_range(f"class {stream_class.name}: count", stream_class.count, 0, _MAX_COUNT)
+            if stream_class.at_most is not None:
+                _check_range(
+                    f"class {stream_class.name}: at_most", stream_class.at_most, 1, _MAX_COUNT
+                )
+            for amount, resource in zip(stream_class.needs, self.resources, strict=True):
+                total = amount * stream_class.count
+                if total > _MAX_TOTAL // len(self.classes):
                     raise UsageError(
-                        f"class {c.name}: {c.count} streams need "
-                        f"{resource.shown(amount * c.count)} of {resource.name}: too much to "
-                        "represent exactly; reduce the count or the requirement"
+                        f"class {stream_class.name}: {stream_class.count} streams need "
+                        f"{resource.shown(total)} of {resource.name}: too much to represent "
+                        "exactly; reduce the count or the requirement"
                     )
-        for m in self.machines:
-            _check_range(f"machine type {m.name}: price", m.microusd, 0, _MAX_COUNT)
-            _check_range(f"machine type {m.name}: limit", m.limit or 0, 0, _MAX_COUNT)
+
+        for machine in self.machines:
+            _check_range(f"machine type {machine.name}: price", machine.microusd, 0, _MAX_COUNT)
+            _check_range(f"machine type {machine.name}: limit", machine.limit or 0, 0, _MAX_COUNT)
+
+    def _vectors(self) -> Iterator[tuple[str, Vector]]:
+        """Yields every requirement and capacity, with its name for error messages."""
+        for stream_class in self.classes:
+            yield f"class {stream_class.name}", stream_class.needs
+        for stream_class in self.classes:
+            for needs in stream_class.needs_on.values():
+                yield f"class {stream_class.name}", needs
+        for machine in self.machines:
+            yield f"machine type {machine.name}", machine.capacity
+        for name, needs in self.loads.items():
+            yield f"load {name}", needs
 
     def _check_rules(self) -> None:
-        classes = {c.name: c for c in self.classes}
-        for c in self.classes:
-            _check_names("load", c.loads, self.loads, f"class {c.name}")
-            types = [m.name for m in self.machines]
-            _check_names("machine type", c.machines or (), types, f"class {c.name}")
+        classes = {stream_class.name: stream_class for stream_class in self.classes}
+        for stream_class in self.classes:
+            _check_names("load", stream_class.loads, self.loads, f"class {stream_class.name}")
+            types = [machine.name for machine in self.machines]
+            _check_names(
+                "machine type", stream_class.machines or (), types, f"class {stream_class.name}"
+            )
+
         for names in self.apart:
             _check_names("class", names, classes, "apart")
         for rule in self.together:
@@ -223,6 +248,7 @@ class Problem:
                     raise UsageError(
                         f"classes {', '.join(shared)} are in together and in apart: remove one rule"
                     )
+
         _check_unique(
             "class in together", [name for rule in self.together for name in rule.classes]
         )
@@ -281,11 +307,11 @@ class Plan:
 
     @property
     def usd_per_hour(self) -> float:
-        return self.microusd / 1e6
+        return self.microusd / MICROUSD_PER_USD
 
     @property
     def lower_bound_usd_per_hour(self) -> float:
-        return self.bound_microusd / 1e6
+        return self.bound_microusd / MICROUSD_PER_USD
 
     @property
     def gap(self) -> float:
@@ -313,7 +339,7 @@ def make_plan(
 ) -> Plan:
     """Builds a plan from *machines* and computes its cost."""
     all_machines = tuple(machines)
-    prices = {m.name: m.microusd for m in problem.machines}
+    prices = {machine.name: machine.microusd for machine in problem.machines}
     cost = sum(prices[machine.type] for machine in all_machines)
     bound = min(bound_microusd, cost)
     status: Status = "optimal" if bound == cost else "feasible"

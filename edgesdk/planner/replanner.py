@@ -8,28 +8,27 @@ from __future__ import annotations
 
 import contextlib
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from itertools import combinations, count
 
 import numpy as np
-from numpy.typing import NDArray
 
 from edgesdk.errors import PlanError, UsageError
 from edgesdk.planner.heuristics import OpenMachines, Packed, best_first_fit, exchange
-from edgesdk.planner.items import Pattern, as_pattern, make_items, unplaced
+from edgesdk.planner.items import Ints, Pattern, as_pattern, make_items
+from edgesdk.planner.matching import matched, moved_streams, renamed, restored
 from edgesdk.planner.problem import Machine, Plan, Problem, make_plan
+from edgesdk.planner.shortages import unplaced
 from edgesdk.planner.solver import Clock, solve
 from edgesdk.planner.verifier import verify
 
-Ints = NDArray[np.int64]
-
-_SHARES = (0.9, 0.5, 0.2, 0.7)  # fractions of the churn spent on draining machines
-_NEAR = 0.003  # this close to a fresh plan's cost is good enough
-_RESTORING = 0.1  # fraction of the time limit
-_REST_SECONDS = 1.0
-_QUICKLY = 40  # Above this number of kinds, trying every order and rule exceeds the 50 ms budget.
+_DRAIN_SHARES = (0.9, 0.5, 0.2, 0.7)  # fractions of the churn spent on draining machines
+_GOOD_ENOUGH = 0.003  # a plan within this fraction of a fresh plan's cost ends the search
+_RESTORE_SHARE = 0.1  # of the time limit, for each attempt to move streams back
+_NEW_MACHINES_SECONDS = 1.0
+_MANY_KINDS = 40  # above this, trying every order and rule exceeds the 50 ms budget of a repair
+_SIZE_WEIGHT = 1e-3  # of two evictions with equal relief, the smaller item wins
 
 
 def repair(problem: Problem, plan: Plan, lost: Collection[str]) -> Plan:
@@ -40,14 +39,19 @@ def repair(problem: Problem, plan: Plan, lost: Collection[str]) -> Plan:
     the streams cannot be placed, and UsageError for an id that is not in the plan.
     """
     ids = {machine.id for machine in plan.machines}
-    if unknown := sorted(set(lost) - ids):
-        raise UsageError(f"the plan has no machine {', '.join(unknown)}")
-    fleet = _Fleet(problem, [m for m in plan.machines if m.id not in lost])
-    fleet.place()
-    free = {m.name for m in problem.machines if not m.microusd}
-    used = Counter(m.type for m in plan.machines if m.id not in lost or m.type in free)
-    added = _new_machines(problem, fleet.missing(), used, ids)
-    return _build_plan(problem, [*fleet.machines(), *added], "repaired")
+    if unknown_ids := sorted(set(lost) - ids):
+        raise UsageError(f"the plan has no machine {', '.join(unknown_ids)}")
+
+    fleet = _Fleet(problem, [machine for machine in plan.machines if machine.id not in lost])
+    fleet.place_waiting()
+
+    existing_types = {machine.name for machine in problem.machines if not machine.microusd}
+    used_counts: Counter[str] = Counter()
+    for machine in plan.machines:
+        if machine.id not in lost or machine.type in existing_types:
+            used_counts[machine.type] += 1
+    new_machines = _new_machines(problem, fleet.waiting_streams(), used_counts, ids)
+    return _build_plan(problem, [*fleet.machines(), *new_machines], "repaired")
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,81 +87,116 @@ def replan(
     """
     end = clock() + seconds
     fresh_plan = solve(problem, clock=clock, seconds=seconds / 2)
-    budget = int(churn * sum(sum(m.streams.values()) for m in plan.machines))
-    prices = {m.name: m.microusd for m in problem.machines}
-    candidates: list[tuple[TradeOff, list[Machine]]] = []
+    max_moves = int(churn * sum(_stream_count(machine) for machine in plan.machines))
+    good_cost = fresh_plan.microusd * (1 + _GOOD_ENOUGH)
 
-    def add(machines: list[Machine]) -> None:
-        cost = sum(prices[m.type] for m in machines)
-        candidates.append((TradeOff(moved_streams(plan.machines, machines), cost), machines))
+    def with_fewest_moves(machines: Sequence[Machine]) -> list[Machine]:
+        until = clock() + _RESTORE_SHARE * seconds
+        with_old_ids = matched(plan.machines, machines)
+        return restored(problem, plan.machines, with_old_ids, lambda: clock() > until)
 
-    def home(machines: Sequence[Machine]) -> list[Machine]:
-        until = clock() + _RESTORING * seconds
-        renamed = matched(plan.machines, machines)
-        return restored(problem, plan.machines, renamed, lambda: clock() > until)
+    def exchanged_onto_fresh_mix() -> list[Machine]:
+        return with_fewest_moves(_move_to_types(problem, plan, fresh_plan, lambda: clock() > end))
 
-    add(home(fresh_plan.machines))
-    add_kept = partial(_adapt_plan, problem, plan, clock=clock)
     attempts: list[Callable[[], list[Machine]]] = [
-        partial(add_kept, 0),
-        lambda: home(_move_to_types(problem, plan, fresh_plan, lambda: clock() > end)),
-        *(partial(add_kept, int(budget * share)) for share in _SHARES),
+        partial(_adapt_plan, problem, plan, 0, clock),
+        exchanged_onto_fresh_mix,
     ]
+    for share in _DRAIN_SHARES:
+        attempts.append(partial(_adapt_plan, problem, plan, int(max_moves * share), clock))
+
+    fresh_machines = with_fewest_moves(fresh_plan.machines)
+    candidates = {_trade_off(problem, plan, fresh_machines): fresh_machines}
     for number, attempt in enumerate(attempts):
-        enough = any(
-            t.moved <= budget and t.microusd <= fresh_plan.microusd * (1 + _NEAR)
-            for t, _ in candidates
+        has_good_plan = any(
+            candidate.moved <= max_moves and candidate.microusd <= good_cost
+            for candidate in candidates
         )
-        if number and (enough or clock() > end):
+        if number and (has_good_plan or clock() > end):
             break
         # The remainder may not fit beside the streams that stay.
         with contextlib.suppress(PlanError):
-            add(attempt())
-    fewest_moves = min(t.moved for t, _ in candidates)
-    change, machines = min(
-        (f for f in candidates if f[0].moved <= max(budget, fewest_moves)),
-        key=lambda f: (f[0].microusd, f[0].moved),
+            machines = attempt()
+            candidates.setdefault(_trade_off(problem, plan, machines), machines)
+
+    best = _cheapest_within(candidates, max_moves)
+    new_plan = _build_plan(problem, candidates[best], "replanned")
+    return Replan(
+        plan=new_plan.bounded(fresh_plan.bound_microusd),
+        moved=best.moved,
+        fresh=replace(fresh_plan, machines=tuple(fresh_machines)),
+        trade_off=_pareto_front(candidates),
     )
-    points = sorted({t for t, _ in candidates}, key=lambda t: (t.moved, t.microusd))
-    front = [t for t in points if all(t.microusd < o.microusd for o in points if o.moved < t.moved)]
-    chosen = _build_plan(problem, machines, "replanned").bounded(fresh_plan.bound_microusd)
-    fresh_plan = replace(fresh_plan, machines=tuple(candidates[0][1]))
-    return Replan(chosen, change.moved, fresh_plan, tuple(front))
+
+
+def _stream_count(machine: Machine) -> int:
+    return sum(machine.streams.values())
+
+
+def _trade_off(problem: Problem, old_plan: Plan, machines: Sequence[Machine]) -> TradeOff:
+    prices = {machine_type.name: machine_type.microusd for machine_type in problem.machines}
+    cost = sum(prices[machine.type] for machine in machines)
+    return TradeOff(moved_streams(old_plan.machines, machines), cost)
+
+
+def _cheapest_within(candidates: Collection[TradeOff], max_moves: int) -> TradeOff:
+    """Returns the cheapest with at most *max_moves*, or else among those with the fewest."""
+    max_moves = max(max_moves, min(candidate.moved for candidate in candidates))
+    permitted = [candidate for candidate in candidates if candidate.moved <= max_moves]
+    return min(permitted, key=lambda candidate: (candidate.microusd, candidate.moved))
+
+
+def _pareto_front(candidates: Collection[TradeOff]) -> tuple[TradeOff, ...]:
+    """Returns the candidates that are cheaper than all with fewer moves, in order of moves."""
+    front = []
+    for candidate in sorted(candidates, key=lambda point: (point.moved, point.microusd)):
+        calmer_costs = [point.microusd for point in candidates if point.moved < candidate.moved]
+        if all(candidate.microusd < cost for cost in calmer_costs):
+            front.append(candidate)
+    return tuple(front)
 
 
 def _move_to_types(
     problem: Problem, plan: Plan, fresh_plan: Plan, expired: Callable[[], bool]
 ) -> list[Machine]:
-    """Returns the streams of *plan* on machines of the types of *fresh_plan*, after few
-    exchanges."""
+    """Moves the streams of *plan* onto the machine mix of *fresh_plan*, with few exchanges."""
     fleet = _Fleet(problem, _with_retained_streams(problem, plan.machines))
-    fleet.depart()
+    fleet.remove_departed()
     instances = fresh_plan.instances()
     mix = np.array([instances.get(machine.name, 0) for machine in problem.machines])
-    unfilled = mix.copy()
+
+    # Keep the running machines that the mix has a place for.
+    vacancies = mix.copy()
     patterns: Counter[Pattern] = Counter()
-    unplaced = fleet.items.demand.copy()
-    for kind, counts in zip(fleet.kind[: fleet.size].tolist(), fleet.counts, strict=False):
-        if unfilled[kind]:
-            unfilled[kind] -= 1
-            unplaced -= counts
-            patterns[as_pattern(kind, counts)] += 1
-    packed = exchange(fleet.items, mix, Packed(patterns, unplaced, 0, ""), expired)
+    unplaced_counts = fleet.items.demand.copy()
+    for row in range(fleet.size):
+        machine_type = int(fleet.types[row])
+        if vacancies[machine_type]:
+            vacancies[machine_type] -= 1
+            unplaced_counts -= fleet.counts[row]
+            patterns[as_pattern(machine_type, fleet.counts[row])] += 1
+
+    packed = exchange(fleet.items, mix, Packed(patterns, unplaced_counts, 0, ""), expired)
     if packed is None:
         raise PlanError("no sequence of exchanges reaches a valid plan")
     return fleet.items.machines(packed.patterns)
 
 
-def _adapt_plan(problem: Problem, plan: Plan, budget: int, *, clock: Clock) -> list[Machine]:
-    """Adapts *plan* to *problem*, after draining machines with up to *budget* streams in total."""
+def _adapt_plan(problem: Problem, plan: Plan, max_moves: int, clock: Clock) -> list[Machine]:
+    """Adapts *plan* to *problem*, after draining machines with up to *max_moves* streams in all."""
     fleet = _Fleet(problem, _with_retained_streams(problem, plan.machines))
-    fleet.depart()
-    fleet.dissolve(budget - fleet.evict())
-    fleet.place()
-    kinds = fleet.kind[: fleet.size][fleet.times[: fleet.size] > 0]
-    used = Counter(problem.machines[kind].name for kind in kinds)
-    ids = {m.id for m in plan.machines}
-    return [*fleet.machines(), *_new_machines(problem, fleet.missing(), used, ids, clock)]
+    fleet.remove_departed()
+    evicted_count = fleet.evict_from_overfull()
+    fleet.drain(max_moves - evicted_count)
+    fleet.place_waiting()
+
+    used_counts: Counter[str] = Counter()
+    for row in range(fleet.size):
+        if fleet.times[row]:
+            used_counts[fleet.type_name(row)] += 1
+    ids = {machine.id for machine in plan.machines}
+    new_machines = _new_machines(problem, fleet.waiting_streams(), used_counts, ids, clock)
+    return [*fleet.machines(), *new_machines]
 
 
 class _Fleet(OpenMachines):
@@ -167,142 +206,171 @@ class _Fleet(OpenMachines):
         self.items = make_items(problem, merged=False)
         super().__init__(self.items)
         self._ids = [machine.id for machine in machines]
-        self._bundles = [units[0][0] for units in self.items.units]
-        types = {m.name: kind for kind, m in enumerate(problem.machines)}
-        place = {
-            name: (item, per_item)
-            for item, bundle in enumerate(self._bundles)
-            for name, per_item in bundle.items()
-        }
+        # The streams in one item of each kind. Without merging, all units of a kind have the same.
+        self._bundles = [bundle for (bundle, _), *_ in self.items.units]
+
+        type_indices = {machine.name: index for index, machine in enumerate(problem.machines)}
+        kind_of_class = {}
+        for kind, bundle in enumerate(self._bundles):
+            kind_of_class.update(dict.fromkeys(bundle, kind))
+
         for machine in machines:
-            row = self.append(types[machine.type], 1)
-            for name in machine.streams.keys() & place.keys():
-                item, per_item = place[name]
-                self.counts[row, item] = machine.streams[name] // per_item
+            row = self.append(type_indices[machine.type], 1)
+            for name in machine.streams.keys() & kind_of_class.keys():
+                kind = kind_of_class[name]
+                self.counts[row, kind] = machine.streams[name] // self._bundles[kind][name]
             self.recount(row)
+
+    def type_name(self, row: int) -> str:
+        return self.items.problem.machines[int(self.types[row])].name
 
     def machines(self) -> list[Machine]:
         """Returns the machines as they are now, without empty ones."""
         machines = []
-        for row, id_ in enumerate(self._ids):
-            streams = self._stream_counts(self.counts[row])
-            if streams:
-                machines.append(
-                    Machine(id_, self.items.problem.machines[self.kind[row]].name, streams)
-                )
+        for row, machine_id in enumerate(self._ids):
+            if streams := self._stream_counts(self.counts[row]):
+                machines.append(Machine(machine_id, self.type_name(row), streams))
         return machines
 
-    def missing(self) -> dict[str, int]:
+    def waiting_streams(self) -> dict[str, int]:
         """Returns the unplaced streams by class."""
         return self._stream_counts(self._unplaced_counts())
 
-    def place(self) -> None:
+    def place_waiting(self) -> None:
         """Places the unplaced streams by best fit, largest first."""
         waiting = self._unplaced_counts()
         scale = np.maximum(1, self.free[: self.size].max(axis=0, initial=0))
         order = np.argsort(-(self.items.need[0] / scale).max(axis=1), kind="stable")
-        for item in order[waiting[order] > 0].tolist():
-            fit = self.fitting(item) * self.times[: self.size]
-            rows = np.flatnonzero(fit)
-            room = (self.free[rows] / np.maximum(1, self.free[rows].max(axis=0, initial=0))).sum(
-                axis=1
-            )
-            for row in rows[np.argsort(room, kind="stable")].tolist():
-                if not waiting[item]:
-                    break
-                placed = min(int(waiting[item]), int(fit[row]))
-                self.put(row, item, placed)
-                waiting[item] -= placed
 
-    def depart(self) -> None:
-        """Removes departed streams from the least used machines."""
-        departed = np.maximum(0, -self._unplaced_counts())
-        for row in np.argsort(-self.free[: self.size].sum(axis=1)) if departed.any() else ():
-            removed = np.minimum(self.counts[row], departed)
-            self.counts[row] -= removed
-            departed -= removed
+        for kind in order[waiting[order] > 0].tolist():
+            fit = self.fitting(kind) * self.times[: self.size]  # drained machines take nothing
+            for row in self._fullest_first(np.flatnonzero(fit)):
+                if not waiting[kind]:
+                    break
+                placed_count = min(int(waiting[kind]), int(fit[row]))
+                self.put(row, kind, placed_count)
+                waiting[kind] -= placed_count
+
+    def remove_departed(self) -> None:
+        """Removes the streams that the problem no longer has, from the least used machines."""
+        departed_counts = np.maximum(0, -self._unplaced_counts())
+        if not departed_counts.any():
+            return
+        for row in np.argsort(-self.free[: self.size].sum(axis=1)):
+            removed_counts = np.minimum(self.counts[row], departed_counts)
+            self.counts[row] -= removed_counts
+            departed_counts -= removed_counts
             self.recount(row)
 
-    def evict(self) -> int:
+    def evict_from_overfull(self) -> int:
         """Removes the fewest streams that make overfull machines fit; returns their number."""
-        evicted = 0
+        evicted_count = 0
         for row in np.flatnonzero((self.free[: self.size] < 0).any(axis=1)).tolist():
-            need, room = self.items.need[self.kind[row]], self.items.room[self.kind[row]]
+            need = self.items.need[self.types[row]]
+            room = self.items.room[self.types[row]]
             while (self.free[row] < 0).any() and self.counts[row].any():
-                short = np.maximum(0, -self.free[row])
-                relief = np.minimum(need, short) / np.maximum(1, short)
-                benefit = (relief - 1e-3 * need / np.maximum(1, room)).sum(axis=1)
-                item = int(np.argmax(np.where(self.counts[row] > 0, benefit, -np.inf)))
-                self.put(row, item, -1)
-                evicted += sum(self._bundles[item].values())
-        return evicted
+                deficits = np.maximum(0, -self.free[row])
+                relief = np.minimum(need, deficits) / np.maximum(1, deficits)
+                benefit = (relief - _SIZE_WEIGHT * need / np.maximum(1, room)).sum(axis=1)
+                kind = int(np.argmax(np.where(self.counts[row] > 0, benefit, -np.inf)))
+                self.put(row, kind, -1)
+                evicted_count += sum(self._bundles[kind].values())
+        return evicted_count
 
-    def dissolve(self, budget: int) -> None:
-        """Drains machines, worst cost per load first, moving at most *budget* streams."""
-        if budget <= 0 or not self.size:
+    def drain(self, max_moves: int) -> None:
+        """Empties the machines that waste most per stream, moving at most *max_moves* streams."""
+        if max_moves <= 0 or not self.size:
             return
-        kinds = self.kind[: self.size]
-        prices, rooms = self.items.price[kinds], self.items.room[kinds]
-        used = rooms - self.free[: self.size]
-        streams = np.array([sum(bundle.values()) for bundle in self._bundles], np.int64)
-        sizes = np.maximum(1, self.counts[: self.size] @ streams)
+        types = self.types[: self.size]
+        prices = self.items.price[types]
+        used = self.items.room[types] - self.free[: self.size]
+        streams_per_item = np.array([sum(bundle.values()) for bundle in self._bundles], np.int64)
+        stream_counts = np.maximum(1, self.counts[: self.size] @ streams_per_item)
+
         # Value a unit of each resource at its price on the type that is cheapest for all streams.
         room = np.maximum(1, self.items.room)
-        cheapest = np.argmin(self.items.price * (used.sum(axis=0) / room).max(axis=1))
-        resource_values = self.items.price[cheapest] / room[cheapest] / room.shape[1]
-        for row in np.argsort(-(prices - used @ resource_values) / sizes, kind="stable").tolist():
-            if prices[row] and sizes[row] <= budget:
-                budget -= int(sizes[row])
-                self.counts[row] = self.free[row] = self.times[row] = 0
+        cheapest_type = np.argmin(self.items.price * (used.sum(axis=0) / room).max(axis=1))
+        resource_values = self.items.price[cheapest_type] / room[cheapest_type] / room.shape[1]
+        waste_per_stream = (prices - used @ resource_values) / stream_counts
+
+        for row in np.argsort(-waste_per_stream, kind="stable").tolist():
+            if prices[row] and stream_counts[row] <= max_moves:
+                max_moves -= int(stream_counts[row])
+                self.counts[row] = 0
+                self.free[row] = 0
+                self.times[row] = 0
+
+    def _fullest_first(self, rows: Ints) -> list[int]:
+        free = self.free[rows]
+        free_shares = (free / np.maximum(1, free.max(axis=0, initial=0))).sum(axis=1)
+        sorted_rows: list[int] = rows[np.argsort(free_shares, kind="stable")].tolist()
+        return sorted_rows
 
     def _unplaced_counts(self) -> Ints:
         """Returns the number of unplaced items of each kind. Negative means too many are placed."""
         waiting: Ints = self.items.demand - self.counts[: self.size].sum(axis=0)
         return waiting
 
-    def _stream_counts(self, counts: Ints) -> dict[str, int]:
-        present_items = np.flatnonzero(counts)
-        return {
-            name: per_item * count
-            for item, count in zip(
-                present_items.tolist(), counts[present_items].tolist(), strict=True
-            )
-            for name, per_item in self._bundles[item].items()
-        }
+    def _stream_counts(self, item_counts: Ints) -> dict[str, int]:
+        streams = {}
+        for kind in np.flatnonzero(item_counts).tolist():
+            item_count = int(item_counts[kind])
+            for name, per_item in self._bundles[kind].items():
+                streams[name] = per_item * item_count
+        return streams
 
 
 def _new_machines(
     problem: Problem,
-    counts: Mapping[str, int],
-    used: Counter[str],
+    stream_counts: Mapping[str, int],
+    used_counts: Counter[str],
     ids: set[str],
     clock: Clock | None = None,
 ) -> list[Machine]:
-    """Returns new machines for *counts* streams of each class, with ids that are not in *ids*.
+    """Returns new machines for *stream_counts* of each class, with ids that are not in *ids*.
 
-    With a *clock*, the machines are found by a search.
+    *used_counts* are the machines of each type that count against its limit. With a *clock*, the
+    machines are found by a search.
     """
-    if not counts:
+    if not stream_counts:
         return []
-    classes = tuple(replace(c, count=counts[c.name]) for c in problem.classes if c.name in counts)
-    rest = replace(
-        problem,
-        classes=classes,
-        machines=tuple(
-            m if m.limit is None else replace(m, limit=max(0, m.limit - used[m.name]))
-            for m in problem.machines
-        ),
-        apart=tuple(tuple(n for n in group if n in counts) for group in problem.apart),
-        together=tuple(rule for rule in problem.together if counts.keys() >= set(rule.classes)),
-    )
+    remainder = _remaining_problem(problem, stream_counts, used_counts)
     if clock is not None:
-        return renamed(solve(rest, clock=clock, seconds=_REST_SECONDS).machines, ids)
-    items = make_items(rest)
-    packed = best_first_fit(items, quick=items.kinds > _QUICKLY)
+        return renamed(solve(remainder, clock=clock, seconds=_NEW_MACHINES_SECONDS).machines, ids)
+
+    items = make_items(remainder)
+    packed = best_first_fit(items, quick=items.kinds > _MANY_KINDS)
     if not packed.is_complete:
         shortage = "; ".join(unplaced(items, packed.unplaced))
         raise PlanError(f"no capacity for the streams of the lost machines: {shortage}")
     return renamed(items.machines(packed.patterns), ids)
+
+
+def _remaining_problem(
+    problem: Problem, stream_counts: Mapping[str, int], used_counts: Counter[str]
+) -> Problem:
+    classes = tuple(
+        replace(stream_class, count=stream_counts[stream_class.name])
+        for stream_class in problem.classes
+        if stream_class.name in stream_counts
+    )
+
+    machine_types = []
+    for machine_type in problem.machines:
+        if machine_type.limit is not None:
+            limit = max(0, machine_type.limit - used_counts[machine_type.name])
+            machine_type = replace(machine_type, limit=limit)
+        machine_types.append(machine_type)
+
+    apart = [tuple(name for name in names if name in stream_counts) for names in problem.apart]
+    together = [rule for rule in problem.together if stream_counts.keys() >= set(rule.classes)]
+    return replace(
+        problem,
+        classes=classes,
+        machines=tuple(machine_types),
+        apart=tuple(apart),
+        together=tuple(together),
+    )
 
 
 def _build_plan(problem: Problem, machines: list[Machine], method: str) -> Plan:
@@ -321,178 +389,42 @@ def _with_retained_streams(problem: Problem, machines: Iterable[Machine]) -> lis
     or anti-affinity rule that it violates. If a type exceeds its limit, its least loaded machines
     are removed. Capacity is not checked.
     """
-    remaining_limits = {m.name: np.inf if m.limit is None else m.limit for m in problem.machines}
-    carried: list[Machine] = []
-    for machine in sorted(machines, key=lambda m: -sum(m.streams.values())):
+    remaining_limits = {
+        machine_type.name: np.inf if machine_type.limit is None else machine_type.limit
+        for machine_type in problem.machines
+    }
+
+    retained_machines: list[Machine] = []
+    for machine in sorted(machines, key=_stream_count, reverse=True):
         if remaining_limits.get(machine.type, 0) > 0:
             remaining_limits[machine.type] -= 1
-            streams = _permitted_streams(problem, machine.type, dict(machine.streams))
-            carried.append(Machine(machine.id, machine.type, streams))
-    return carried
+            streams = _permitted_streams(problem, machine)
+            retained_machines.append(Machine(machine.id, machine.type, streams))
+    return retained_machines
 
 
-def _permitted_streams(problem: Problem, kind: str, streams: dict[str, int]) -> dict[str, int]:
-    classes = {c.name: c for c in problem.classes}
-    for name, number in list(streams.items()):
-        c = classes.get(name)
-        if c is None or number < 1 or (c.machines is not None and kind not in c.machines):
-            del streams[name]
-        elif c.at_most is not None:
-            streams[name] = min(number, c.at_most)
-    for names in problem.apart:
-        present = sorted((n for n in set(names) if n in streams), key=lambda n: (-streams[n], n))
-        for name in present[1:]:
-            del streams[name]
-    for rule in problem.together:
-        counts = [streams.pop(name, 0) for name in rule.classes]
-        if rule.each == "stream" and min(counts) > 0:
-            streams.update(dict.fromkeys(rule.classes, min(counts)))
-        elif rule.each == "all" and counts == [classes[n].count for n in rule.classes]:
-            streams.update((n, k) for n, k in zip(rule.classes, counts, strict=True) if k)
-    return streams
-
-
-_MAX_WORK = 3 * 10**8  # machine pairs times classes; above this, ids are not matched
-_MAX_SWAPS = 150  # attempts to make room for one stream
-
-
-def moved_streams(before: Iterable[Machine], after: Iterable[Machine]) -> int:
-    """Counts the streams of *before* that are on a machine with a different id in *after*."""
-    old = {m.id: m.streams for m in before}
-    previous_counts: Counter[str] = Counter()
-    for streams in old.values():
-        previous_counts.update(streams)
-    gained: Counter[str] = Counter()
-    now: Counter[str] = Counter()
-    for machine in after:
-        previous = old.get(machine.id, {})
-        for name, number in machine.streams.items():
-            now[name] += number
-            gained[name] += max(0, number - previous.get(name, 0))
-    return sum(max(0, gained[name] - max(0, now[name] - previous_counts[name])) for name in gained)
-
-
-def matched(before: Sequence[Machine], after: Sequence[Machine]) -> list[Machine]:
-    """Renames the machines of *after* to the ids of their :func:`partners` in *before*.
-
-    A machine without a partner gets an id that neither plan uses.
-    """
-    names = partners(before, after)
-    unmatched = [m for m in after if m.id not in names]
-    with_old_ids = [Machine(names[m.id], m.type, m.streams) for m in after if m.id in names]
-    return with_old_ids + renamed(unmatched, {m.id for m in (*before, *after)})
-
-
-def partners(before: Sequence[Machine], after: Sequence[Machine]) -> dict[str, str]:
-    """Matches machines of *after* to machines of the same type in *before*, minimizing moves.
-
-    The pairs that share the most streams are matched first. Few remain unmatched if *before* has
-    enough machines.
-    """
-    partner_ids: dict[str, str] = {}
-    for kind in dict.fromkeys(m.type for m in after):
-        old = [m for m in before if m.type == kind]
-        new = [m for m in after if m.type == kind]
-        place = {n: i for i, n in enumerate({n: 0 for m in (*old, *new) for n in m.streams})}
-        if not old or len(old) * len(new) * len(place) > _MAX_WORK:
-            partner_ids.update((n.id, o.id) for n, o in zip(new, old, strict=False))
+def _permitted_streams(problem: Problem, machine: Machine) -> dict[str, int]:
+    classes = {stream_class.name: stream_class for stream_class in problem.classes}
+    streams = {}
+    for name, count in machine.streams.items():
+        stream_class = classes.get(name)
+        if stream_class is None or count < 1:
             continue
-        previous, now = _counts(old, place), _counts(new, place)
-        shared = np.array([np.minimum(now, row).sum(axis=1) for row in previous]).T
-        used: set[int] = set()
-        for pair in np.argsort(-shared, axis=None, kind="stable"):
-            row, other = divmod(int(pair), len(old))
-            if new[row].id not in partner_ids and other not in used:
-                partner_ids[new[row].id] = old[other].id
-                used.add(other)
-                if len(used) == min(len(old), len(new)):
-                    break
-    return partner_ids
+        if stream_class.machines is not None and machine.type not in stream_class.machines:
+            continue
+        streams[name] = count if stream_class.at_most is None else min(count, stream_class.at_most)
 
+    # Of the classes that must be apart, the one with the most streams stays.
+    for names in problem.apart:
+        rivals = sorted(streams.keys() & set(names), key=lambda name: (-streams[name], name))
+        for name in rivals[1:]:
+            del streams[name]
 
-def renamed(machines: Iterable[Machine], ids: set[str]) -> list[Machine]:
-    """Returns *machines* under names that are not in *ids*."""
-    numbers: dict[str, Iterator[str]] = {}
-    new = []
-    for machine in machines:
-        free = numbers.setdefault(machine.type, _free_names(machine.type, ids))
-        new.append(replace(machine, id=next(free)))
-    return new
-
-
-def _free_names(kind: str, ids: set[str]) -> Iterator[str]:
-    return (name for i in count(1) if (name := f"{kind}-{i}") not in ids)
-
-
-def _counts(machines: Iterable[Machine], place: Mapping[str, int]) -> NDArray[np.int32]:
-    """Returns how many streams of each class each machine has, shape (machines, classes)."""
-    rows = list(machines)
-    counts = np.zeros((len(rows), len(place)), np.int32)
-    for row, machine in enumerate(rows):
-        for name, number in machine.streams.items():
-            counts[row, place[name]] = number
-    return counts
-
-
-def restored(
-    problem: Problem,
-    before: Sequence[Machine],
-    after: Sequence[Machine],
-    expired: Callable[[], bool],
-) -> list[Machine]:
-    """Returns *after* with as many streams as possible moved back to their machine in *before*.
-
-    A stream moves back if there is capacity, or if it can swap with one or two newly placed
-    streams. *after* is returned unchanged if the problem has unsupported rules: loads, apart,
-    together, at_most, or per-device requirements.
-    """
-    ruled = problem.loads or problem.apart or problem.together
-    if ruled or any(c.at_most is not None or c.needs_on for c in problem.classes):
-        return list(after)
-    place = {c.name: column for column, c in enumerate(problem.classes)}
-    types = {m.name: m for m in problem.machines}
-    homes = {m.id: {n: k for n, k in m.streams.items() if n in place} for m in before}
-    previous = _counts([replace(m, streams=homes.get(m.id, {})) for m in after], place).astype(
-        np.int64
-    )
-    now = _counts(after, place).astype(np.int64)
-    need = np.array([c.needs for c in problem.classes], np.int64)
-    spare = np.array([problem.room(types[m.type]) for m in after], np.int64) - now @ need
-    is_allowed = {
-        t: [c.machines is None or t in c.machines for c in problem.classes] for t in types
-    }
-    allowed = np.array([is_allowed[m.type] for m in after], bool)
-
-    def bring_home(row: int, item: int) -> bool:
-        """Moves one stream of *item* back to machine *row*, if possible."""
-        short = need[item] - spare[row]
-        guests = np.flatnonzero(now[row] > previous[row])
-        for other in np.flatnonzero(now[:, item] > previous[:, item]):
-            # Prefer streams that were originally on the other machine.
-            open_to = guests[allowed[other, guests]]
-            moves_back = previous[other, open_to] > now[other, open_to]
-            candidates = open_to[np.argsort(~moves_back, kind="stable")].tolist()
-            swaps = [(), *((guest,) for guest in candidates), *combinations(candidates[:16], 2)]
-            for swapped in swaps[:_MAX_SWAPS]:
-                total = need[list(swapped)].sum(axis=0)
-                if (total >= short).all() and (total <= spare[other] + need[item]).all():
-                    change = -np.bincount(swapped, minlength=len(place)).astype(np.int64)
-                    change[item] += 1
-                    now[row] += change
-                    now[other] -= change
-                    spare[row] -= change @ need
-                    spare[other] += change @ need
-                    return True
-        return False
-
-    gained = True
-    while gained and not expired():
-        gained = False
-        for row, item in np.argwhere(previous > now).tolist():
-            while previous[row, item] > now[row, item] and not expired() and bring_home(row, item):
-                gained = True
-    names = list(place)
-    streams = [
-        {names[i]: int(row_counts[i]) for i in np.flatnonzero(row_counts)} for row_counts in now
-    ]
-    return [replace(m, streams=s) for m, s in zip(after, streams, strict=True) if s]
+    # Streams that must be together stay only as complete bundles.
+    for rule in problem.together:
+        counts = {name: streams.pop(name, 0) for name in rule.classes}
+        if rule.each == "stream" and min(counts.values()) > 0:
+            streams.update(dict.fromkeys(rule.classes, min(counts.values())))
+        elif rule.each == "all" and all(counts[name] == classes[name].count for name in counts):
+            streams.update({name: count for name, count in counts.items() if count})
+    return streams

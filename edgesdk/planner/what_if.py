@@ -18,8 +18,8 @@ from edgesdk.planner.plan_file import Estimator, PlanInput, problem_of
 from edgesdk.planner.problem import MachineType, Problem, StreamClass
 from edgesdk.planner.solver import Clock, solve
 
-_SECONDS = 5.0
-_NEAR = 0.002
+_SOLVE_SECONDS = 5.0
+_ACCEPTED_GAP = 0.002
 _RATES = (0.25, 0.5, 0.75, 1.0, 1.25, 1.5, 2.0)
 _CAPS = (0.5, 0.6, 0.7, 0.8, 0.9, 1.0)
 _SIZES = (0.5, 0.75, 1.0, 1.25, 1.5, 2.0)
@@ -111,30 +111,41 @@ def cost_of_rates(
 ) -> list[CostPoint]:
     """Computes the cost with every stream's frame rate multiplied."""
 
-    def problem(factor: float) -> Problem:
+    def at_factor(factor: float) -> Problem:
         streams = {
-            name: msgspec.structs.replace(s, fps=None if s.fps is None else s.fps * factor)
-            for name, s in plan_input.streams.items()
+            name: msgspec.structs.replace(
+                stream, fps=None if stream.fps is None else stream.fps * factor
+            )
+            for name, stream in plan_input.streams.items()
         }
         return problem_of(msgspec.structs.replace(plan_input, streams=streams), estimate=estimate)
 
-    return orderly([_answer(f, partial(problem, f), clock) for f in factors])
+    return made_monotonic(
+        [_cost_point(factor, partial(at_factor, factor), clock) for factor in factors]
+    )
 
 
 def cost_of_caps(problem: Problem, caps: Sequence[float], clock: Clock) -> list[CostPoint]:
     """Computes the cost with machines planned to be this full."""
     targets = [(cap, partial(replace, problem, target_ppm=round(cap * 1e6))) for cap in caps]
-    return orderly([_answer(cap, changed, clock) for cap, changed in targets], hardest=min)
+    return made_monotonic(
+        [_cost_point(cap, changed, clock) for cap, changed in targets], hardest=min
+    )
 
 
 def cost_of_sizes(problem: Problem, factors: Sequence[float], clock: Clock) -> list[CostPoint]:
     """Computes the cost with every class's number of streams multiplied, rounded up."""
 
     def sized(factor: float) -> Problem:
-        classes = (replace(c, count=math.ceil(c.count * factor)) for c in problem.classes)
+        classes = (
+            replace(stream_class, count=math.ceil(stream_class.count * factor))
+            for stream_class in problem.classes
+        )
         return replace(problem, classes=tuple(classes))
 
-    return orderly([_answer(f, partial(sized, f), clock) for f in factors])
+    return made_monotonic(
+        [_cost_point(factor, partial(sized, factor), clock) for factor in factors]
+    )
 
 
 def cost_of_goodputs(problem: Problem, goodputs: Sequence[float], clock: Clock) -> list[CostPoint]:
@@ -144,20 +155,27 @@ def cost_of_goodputs(problem: Problem, goodputs: Sequence[float], clock: Clock) 
     slowest programs entirely. The most expensive streams, each priced on its cheapest machine, are
     excluded first.
     """
-    by_cost = sorted(problem.classes, key=lambda c: _usd_of_one(problem, c), reverse=True)
+    most_expensive_first = sorted(
+        problem.classes,
+        key=lambda stream_class: _cost_per_stream(problem, stream_class),
+        reverse=True,
+    )
     points = []
     for goodput in goodputs:
-        spare = int((1.0 - goodput) * problem.streams() + 1e-9)
+        spare_count = int((1.0 - goodput) * problem.streams() + 1e-9)
         left_out: dict[str, int] = {}
-        for stream_class in by_cost:
-            if count := min(stream_class.count, spare):
+        for stream_class in most_expensive_first:
+            if count := min(stream_class.count, spare_count):
                 left_out[stream_class.name] = count
-                spare -= count
-        classes = (replace(c, count=c.count - left_out.get(c.name, 0)) for c in problem.classes)
-        smaller = partial(replace, problem, classes=tuple(classes))
-        point = _answer(goodput, smaller, clock)
+                spare_count -= count
+        classes = (
+            replace(stream_class, count=stream_class.count - left_out.get(stream_class.name, 0))
+            for stream_class in problem.classes
+        )
+        reduced_problem = partial(replace, problem, classes=tuple(classes))
+        point = _cost_point(goodput, reduced_problem, clock)
         points.append(msgspec.structs.replace(point, left_out=left_out))
-    return orderly(points)
+    return made_monotonic(points)
 
 
 def upgrades(problem: Problem, clock: Clock) -> list[Upgrade]:
@@ -165,17 +183,25 @@ def upgrades(problem: Problem, clock: Clock) -> list[Upgrade]:
 
     If the fleet is infeasible, upgrades that make it feasible come first.
     """
-    now = _answer(0.0, lambda: problem, clock).usd_per_hour
+    current_cost = _cost_point(0.0, lambda: problem, clock).usd_per_hour
     results: list[Upgrade] = []
     for machine in problem.machines:
-        if not machine.microusd and machine.limit != 0:
-            usd = _answer(0.0, partial(_with_larger_machine, problem, machine), clock).usd_per_hour
-            saves = None if now is None else now - (now if usd is None else usd)
-            results.append(Upgrade(machine.name, usd, saves))
-    return sorted(results, key=lambda u: (u.usd_per_hour is None, -(u.saves_usd_per_hour or 0.0)))
+        if machine.microusd or machine.limit == 0:
+            continue
+        upgraded_problem = partial(_with_larger_machine, problem, machine)
+        cost = _cost_point(0.0, upgraded_problem, clock).usd_per_hour
+        saving = None
+        if current_cost is not None:
+            saving = 0.0 if cost is None else current_cost - cost
+        results.append(Upgrade(machine.name, cost, saving))
+
+    def rank(upgrade: Upgrade) -> tuple[bool, float]:
+        return upgrade.usd_per_hour is None, -(upgrade.saves_usd_per_hour or 0.0)
+
+    return sorted(results, key=rank)
 
 
-def orderly(
+def made_monotonic(
     answers: Sequence[CostPoint], *, hardest: Callable[[float, float], float] = max
 ) -> list[CostPoint]:
     """Returns *answers* adjusted so that none costs more than a harder case, whose plan also works.
@@ -183,56 +209,59 @@ def orderly(
     This is needed because plans are near-optimal to varying degrees. *hardest* picks the harder of
     two values of x.
     """
-    by_x: dict[float, CostPoint] = {}
-    best: CostPoint | None = None
-    for own in sorted(answers, key=lambda a: a.x, reverse=hardest is max):
-        usd = own.usd_per_hour
-        if best is None or (usd is not None and usd <= (best.usd_per_hour or 0.0)):
-            best = best if usd is None else own
-            by_x[own.x] = own
-            continue
-        bound = own.lower_bound_usd_per_hour or 0.0
-        by_x[own.x] = msgspec.structs.replace(
-            best, x=own.x, lower_bound_usd_per_hour=bound, left_out=own.left_out
-        )
-    return [by_x[answer.x] for answer in answers]
+    point_by_x: dict[float, CostPoint] = {}
+    cheapest: CostPoint | None = None  # among the harder cases that have a plan
+    for answer in sorted(answers, key=lambda point: point.x, reverse=hardest is max):
+        cost = answer.usd_per_hour
+        if cost is not None and (cheapest is None or cost <= (cheapest.usd_per_hour or 0.0)):
+            cheapest = answer
+
+        if cheapest is None or cheapest is answer:
+            point_by_x[answer.x] = answer
+        else:
+            point_by_x[answer.x] = msgspec.structs.replace(
+                cheapest,
+                x=answer.x,
+                lower_bound_usd_per_hour=answer.lower_bound_usd_per_hour or 0.0,
+                left_out=answer.left_out,
+            )
+    return [point_by_x[answer.x] for answer in answers]
 
 
 def _with_larger_machine(problem: Problem, machine: MachineType) -> Problem:
     """Returns *problem* with one *machine* of twice the capacity in the place of an equal one."""
-    better = replace(
+    upgraded = replace(
         machine,
         name=f"{machine.name} (upgraded)",
         capacity=tuple(2 * amount for amount in machine.capacity),
         limit=1,
     )
     others = replace(machine, limit=None if machine.limit is None else machine.limit - 1)
-    machines = (others if m is machine else m for m in problem.machines)
-    classes = (
-        replace(c, machines=c.machines | {better.name})
-        if c.machines is not None and machine.name in c.machines
-        else c
-        for c in problem.classes
-    )
-    return replace(problem, machines=(*machines, better), classes=tuple(classes))
+    machines = [others if entry is machine else entry for entry in problem.machines]
+
+    classes = []
+    for stream_class in problem.classes:
+        if stream_class.machines is not None and machine.name in stream_class.machines:
+            stream_class = replace(stream_class, machines=stream_class.machines | {upgraded.name})
+        classes.append(stream_class)
+    return replace(problem, machines=(*machines, upgraded), classes=tuple(classes))
 
 
-def _usd_of_one(problem: Problem, stream_class: StreamClass) -> float:
+def _cost_per_stream(problem: Problem, stream_class: StreamClass) -> float:
     """Returns the cost of one stream's share of the cheapest suitable cloud machine."""
     costs = []
     for machine in problem.machines:
-        if machine.microusd and (
-            stream_class.machines is None or machine.name in stream_class.machines
-        ):
+        is_allowed = stream_class.machines is None or machine.name in stream_class.machines
+        if machine.microusd and is_allowed:
             pairs = zip(stream_class.needs_at(machine), problem.room(machine), strict=True)
             shares = [need / room if room else math.inf for need, room in pairs if need]
             costs.append(machine.microusd * max(shares, default=0.0))
     return min(costs, default=0.0)
 
 
-def _answer(x: float, problem: Callable[[], Problem], clock: Clock) -> CostPoint:
+def _cost_point(x: float, problem: Callable[[], Problem], clock: Clock) -> CostPoint:
     try:
-        plan = solve(problem(), clock=clock, seconds=_SECONDS, gap=_NEAR)
+        plan = solve(problem(), clock=clock, seconds=_SOLVE_SECONDS, gap=_ACCEPTED_GAP)
     except EdgeError as error:
         return CostPoint(x, None, None, None, str(error))
     return CostPoint(x, plan.usd_per_hour, plan.lower_bound_usd_per_hour, len(plan.machines))

@@ -25,7 +25,7 @@ from edgesdk.planner import (
     verify,
 )
 from edgesdk.planner.cam2 import builtin_scenarios, scenario_problem
-from edgesdk.planner.replanner import matched, restored
+from edgesdk.planner.matching import matched, restored
 
 CPU_MEMORY = (Resource("cpu"), Resource("memory"))
 

@@ -14,7 +14,7 @@ from edgesdk.planner.what_if import (
     cost_of_goodputs,
     cost_of_rates,
     cost_of_sizes,
-    orderly,
+    made_monotonic,
     upgrades,
 )
 
@@ -113,8 +113,8 @@ def test_less_never_costs_more_however_near_each_plan_came() -> None:
         CostPoint(1.5, None, None, None, "not found in time"),
         CostPoint(2.0, 3.0, 2.9, 30),
     ]
-    half, one, more, two = orderly(answers)
+    half, one, more, two = made_monotonic(answers)
     assert (half.usd_per_hour, half.machines, half.lower_bound_usd_per_hour) == (1.01, 10, 0.9)
     assert (more.usd_per_hour, more.machines, more.why) == (3.0, 30, "")
     assert (one, two) == (answers[1], answers[3])
-    assert orderly(answers[:2], hardest=min) == answers[:2]
+    assert made_monotonic(answers[:2], hardest=min) == answers[:2]

@@ -28,8 +28,8 @@ from edgesdk.planner.autoscaler import (
     LaunchableType,
     RunningFleet,
 )
+from edgesdk.planner.matching import partners
 from edgesdk.planner.problem import Machine, Plan, Problem
-from edgesdk.planner.replanner import partners
 
 __all__ = ["FleetController", "ManageDocument", "RateDocument", "failover_targets"]
 
