@@ -157,7 +157,7 @@ MOVED_MODULES: dict[str, str | tuple[str, ...]] = {
     "history.query": "history.sql.query",
     "history.query_csv": "history.sql.query_csv",
     "history.query_scope": "history.sql.scope",
-    "history.recent_results": ("history.events.index",),
+    "history.recent_results": "history.events.recent_results",
     "history.result_catalog": "history.sql.catalog",
     "history.result_columns": "history.events.result_columns",
     "history.result_sql": "history.sql.result_sql",

@@ -1,9 +1,13 @@
-"""Searches a history folder for events and object counts, newest hour first."""
+"""Searches a history folder for events and object counts, newest hour first.
+
+Each application has :class:`ResultFiles` for each hour, and a cache of their events. The cache's
+*header* is small, and holds the *outline*: the tracks that may continue in a neighbouring hour.
+A search reads the headers first, and all events only of the hours that can match.
+"""
 
 from __future__ import annotations
 
 import os
-import re
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -29,17 +33,16 @@ from edgesdk.history.events.cache import (
     save_cache,
     updated,
 )
-from edgesdk.history.events.result_columns import ResultLine, columns_of, decode_lines
+from edgesdk.history.events.recent_results import events_since, may_mention, newest_us
 from edgesdk.history.events.result_worker import summarise_apart
 from edgesdk.history.events.summary import (
-    HIDDEN_FRAMES,
     HIDDEN_US,
     Box,
     EventSummary,
     StoredEvent,
-    summarise,
 )
 from edgesdk.history.store.archive import Archive
+from edgesdk.support.time_units import MICROSECOND
 
 LATEST_US = 1 << 52
 MAX_EVENTS = 5000
@@ -49,19 +52,27 @@ MAX_NAMES = 1000
 
 # A search that takes longer returns what it has, and where to continue.
 _SEARCH_SECONDS = 2.0
+# Up to this many uncached bytes of one hour are read in this process, and more in a subprocess.
 _INLINE_BYTES = 4 << 20
-_BATCH_HOURS = 12
-# With more uncached results than this, the first page is sought in these latest periods.
-_BACKLOG_BYTES, _RECENT_US = 4 << 20, (40_000_000, 300_000_000)
-_HEADERS, _SUMMARIES = 10_000, 256
+_BATCH_HOURS = 12  # that one subprocess reads
+_FIRST_BATCH_HOURS = 2  # reading far ahead pays only once the newest hour has not filled the page
+# With more uncached bytes than this, the first page is sought in the latest results alone.
+_BACKLOG_BYTES = 4 << 20
+_RECENT_SPAN_US = 40_000_000
+_LONGER_RECENT_SPAN_US = 300_000_000
+_SCAN_FRACTION = 64  # above this fraction of the inline limit, scanning for a label pays
+_MAX_HEADERS = 10_000  # in memory
+_MAX_SUMMARIES = 256
+_MAX_TEXT_LENGTH = 1000
+_MAX_OUTPUT_LENGTH = 200  # leaves room for the other parts of an event's id
 
-_Text = Annotated[str, msgspec.Meta(max_length=1000)]
+_Text = Annotated[str, msgspec.Meta(max_length=_MAX_TEXT_LENGTH)]
 _Time = Annotated[int, msgspec.Meta(ge=0, le=LATEST_US)]
 Position = tuple[_Time, _Text]
 """The start time and id of an event. Events are listed in descending order of these."""
-_BLOCK_BYTES, _MAX_TAIL_BYTES = 32 << 10, 4 << 20
-_SCAN_BYTES = 1 << 20
-_UNESCAPED = re.compile(r"[a-z0-9 _-]+")
+_Hours = Mapping[int, list[str]]
+"""The cameras' folders by the start of their hour in UTC microseconds, newest first."""
+_Match = tuple[ResultFiles, StoredEvent]
 
 
 class EventQuery(msgspec.Struct, frozen=True, kw_only=True):
@@ -138,120 +149,120 @@ class EventIndex:
     """
 
     def __init__(self, archive: Archive, owns: Callable[[str], bool]) -> None:
-        self._archive, self._owns = archive, owns
-        self._lock, self._reading = threading.Lock(), threading.Lock()
+        self._archive = archive
+        self._owns = owns
+        self._lock = threading.Lock()  # guards changes to the two dicts
+        self._subprocess_lock = threading.Lock()
         self._headers: dict[ResultFiles, CacheHeader] = {}
-        self._summaries: dict[tuple[str, str], CachedEvents] = {}
+        self._summaries: dict[tuple[str, str], CachedEvents] = {}  # by folder and application
 
     def search(self, query: EventQuery, cameras: Sequence[str], node: str) -> FoundEvents:
         """Returns a page of the events of *cameras*, which are folder names, on *node*."""
-        until = time.monotonic() + _SEARCH_SECONDS
-        end_us = min(query.end_us, query.before[0] + 1)
-        hours = self._hours(cameras, query.start_us, end_us)
+        deadline_s = time.monotonic() + _SEARCH_SECONDS
+        hours = self._hours(cameras, query.start_us, min(query.end_us, query.before[0] + 1))
         lacks_label = cache(partial(self._lacks_label, query.label.casefold()))
-        if recent := self._recent_page(query, hours, node, lacks_label):
-            return recent
+        if recent_page := self._recent_page(query, hours, node, lacks_label):
+            return recent_page
+
+        page = FoundEvents([], None, set(), set(), [])
         oldest_us = min(hours, default=0)
-        page: list[EventRow] = []
-        labels: set[str] = set()
-        zones: set[str] = set()
-        notes: list[str] = []
-        for begins_us, folders in hours.items():
-            headers: dict[ResultFiles, CacheHeader] = {}
-            for files in _files_in(folders):
-                if lacks_label(files):
-                    continue
-                # Reading ahead pays only once the newest hour has not filled the page.
-                is_first = begins_us == next(iter(hours))
-                older = (f for hour_us, f in hours.items() if hour_us <= begins_us)
-                headers[files] = self.header(files, islice(older, 2 if is_first else _BATCH_HOURS))
-            # A track has the zones of all applications on its camera.
-            with_zone = {files.folder for files in headers if query.zone in headers[files].zones}
-            matches: list[tuple[ResultFiles, StoredEvent]] = []
-            for files, header in headers.items():
-                labels |= header.labels
-                zones |= header.zones
-                notes += [header.error] if header.error else []
-                lacks_zone = bool(query.zone) and files.folder not in with_zone
-                events = self._matching_events(files, header, query, begins_us, lacks_zone)
-                matches += ((files, event) for event in events)
-            page += _newest(node, matches, query)[: query.limit + 1 - len(page)]
-            if len(page) > query.limit:
-                return FoundEvents(page[:-1], page[-2].position, labels, zones, notes)
-            has_more = begins_us != oldest_us and (begins_us, "") < query.before
-            if has_more and time.monotonic() > until:
-                return FoundEvents(page, (begins_us, ""), labels, zones, notes)
-        return FoundEvents(page, None, labels, zones, notes)
+        for hour_us in hours:
+            headers = self._headers_of_hour(hours, hour_us, lacks_label)
+            _add_names(page, headers.values())
+            matches = self._matches_of_hour(query, hour_us, headers)
+            page.events.extend(_newest(node, matches, query))
+            if len(page.events) > query.limit:
+                return _cut_to_limit(page, query.limit)
+
+            hour_start = (hour_us, "")
+            can_resume = hour_us != oldest_us and hour_start < query.before
+            if can_resume and time.monotonic() > deadline_s:
+                return page._replace(next=hour_start)
+        return page
+
+    def _headers_of_hour(
+        self, hours: _Hours, hour_us: int, lacks_label: Callable[[ResultFiles], bool]
+    ) -> dict[ResultFiles, CacheHeader]:
+        """Returns the headers of the files that can match. Older hours are read ahead with them."""
+        is_newest = hour_us == next(iter(hours))
+        batch_hours = _FIRST_BATCH_HOURS if is_newest else _BATCH_HOURS
+
+        headers = {}
+        for files in _files_in(hours[hour_us]):
+            if not lacks_label(files):
+                headers[files] = self.header(files, _folders_from(hours, hour_us, batch_hours))
+        return headers
+
+    def _matches_of_hour(
+        self, query: EventQuery, hour_us: int, headers: Mapping[ResultFiles, CacheHeader]
+    ) -> Iterator[_Match]:
+        # A track has the zones of all applications on its camera.
+        folders_with_zone = {
+            files.folder for files, header in headers.items() if query.zone in header.zones
+        }
+        for files, header in headers.items():
+            lacks_zone = bool(query.zone) and files.folder not in folders_with_zone
+            for event in self._matching_events(files, header, query, hour_us, lacks_zone):
+                yield files, event
 
     def peaks(
         self, cameras: Sequence[str], start_us: int, end_us: int, step_us: int
     ) -> tuple[dict[str, list[tuple[int, int]]], bool]:
         """Returns times and counts of the fullest frames by camera, at least every *step_us*, and
         whether all hours could be read in time."""
-        until = time.monotonic() + _SEARCH_SECONDS
+        deadline_s = time.monotonic() + _SEARCH_SECONDS
         hours = self._hours(cameras, start_us, end_us)
+
         peaks_by_camera: dict[str, list[tuple[int, int]]] = {}
-        for begins_us, folders in hours.items():
-            if time.monotonic() > until:
+        for hour_us, folders in hours.items():
+            if time.monotonic() > deadline_s:
                 return peaks_by_camera, False
             for files in _files_in(folders):
-                older = (f for hour_us, f in hours.items() if hour_us <= begins_us)
-                summary = self.header(files, islice(older, _BATCH_HOURS)).outline
+                summary = self.header(files, _folders_from(hours, hour_us, _BATCH_HOURS)).outline
                 if summary.peaks and step_us < OUTLINE_PEAK_US:
                     summary = self._cached_events(files).summary
-                inside = [peak for peak in summary.peaks if start_us <= peak[0] < end_us]
-                peaks_by_camera.setdefault(_camera(files), []).extend(inside)
+                peaks = [peak for peak in summary.peaks if start_us <= peak[0] < end_us]
+                peaks_by_camera.setdefault(_camera(files), []).extend(peaks)
         return peaks_by_camera, True
 
     def _recent_page(
         self,
         query: EventQuery,
-        hours: Mapping[int, list[str]],
+        hours: _Hours,
         node: str,
         lacks_label: Callable[[ResultFiles], bool],
     ) -> FoundEvents | None:
         """Returns a first page from the last minutes alone, if the caches are far behind."""
         if query.before[0] < LATEST_US or query.end_us < LATEST_US or not hours:
             return None
-        top_us = next(iter(hours))
-        pipelines: dict[tuple[str, str], list[ResultFiles]] = {}
-        for folder in hours[top_us]:
-            for files in _files_in([folder, _other_hour(folder, top_us - HOUR_US)]):
+        newest_hour_us = next(iter(hours))
+        previous_hour_us = newest_hour_us - HOUR_US
+
+        pipelines: dict[tuple[str, str], list[ResultFiles]] = {}  # their files, newest first
+        headers: list[CacheHeader] = []
+        unread_bytes: dict[ResultFiles, int] = {}
+        for folder in hours[newest_hour_us]:
+            for files in _files_in([folder, _other_hour(folder, previous_hour_us)]):
                 pipelines.setdefault((_camera(files), files.app), []).append(files)
-        headers = {
-            files: self._stored_header(files)
-            for pipeline_hours in pipelines.values()
-            for files in pipeline_hours
-        }
-        unread = [files.lines - (header.read if header else 0) for files, header in headers.items()]
-        if sum(unread) <= _BACKLOG_BYTES or all(
-            lacks_label(files) for files in headers if files.lines
-        ):
+                header = self._stored_header(files) or CacheHeader()
+                headers.append(header)
+                unread_bytes[files] = files.lines - header.read
+        if sum(unread_bytes.values()) <= _BACKLOG_BYTES:
             return None
+        if all(lacks_label(files) for files in unread_bytes if files.lines):
+            return None
+
         # Cameras that have stopped before the newest hour may still have the latest events.
-        for files in _files_in(hours.get(top_us - HOUR_US, ())):
+        for files in _files_in(hours.get(previous_hour_us, ())):
             pipelines.setdefault((_camera(files), files.app), [files])
-        last_us = max(newest_us(pipeline_hours[0]) for pipeline_hours in pipelines.values())
-        is_slow = max(unread) > _INLINE_BYTES
-        for since_us in (last_us - span_us for span_us in _RECENT_US[: 1 + is_slow]):
-            recent: list[tuple[ResultFiles, StoredEvent]] = []
-            for pipeline_hours in pipelines.values():
-                events = events_since(pipeline_hours, since_us)
-                if events is None or since_us - HIDDEN_US < top_us - HOUR_US:
-                    return None
-                recent += ((pipeline_hours[0], event) for event in events)
-            matches = [match for match in recent if query.selects(match[1])]
-            rows = _newest(node, matches, query)
-            labels = {event.label for _, event in recent}
-            labels = labels.union(*(header.labels for header in headers.values() if header))
-            zones = {zone for _, event in recent for zone in event.zones}
-            zones = zones.union(*(header.zones for header in headers.values() if header))
-            if len(rows) > query.limit:
-                del rows[query.limit :]
-                return FoundEvents(rows, rows[-1].position, labels, zones, [])
-            if rows and is_slow:
-                return FoundEvents(rows, (since_us, ""), labels, zones, [])
-        return None
+
+        is_slow = max(unread_bytes.values()) > _INLINE_BYTES
+        page = _page_of_latest(query, node, list(pipelines.values()), previous_hour_us, is_slow)
+        if page is not None:
+            for header in headers:
+                page.labels.update(header.labels)
+                page.zones.update(header.zones)
+        return page
 
     def _lacks_label(self, label: str, files: ResultFiles) -> bool:
         """Returns True if *files* have uncached lines, and certainly no event of class *label*."""
@@ -260,7 +271,7 @@ class EventIndex:
         header = self._stored_header(files) or CacheHeader()
         return (
             header.packed == files.packed
-            and files.lines - header.read > _INLINE_BYTES // 64
+            and files.lines - header.read > _INLINE_BYTES // _SCAN_FRACTION
             and label not in map(str.casefold, header.labels)
             and not may_mention(files, header.read, label)
         )
@@ -268,18 +279,17 @@ class EventIndex:
     def _stored_header(self, files: ResultFiles) -> CacheHeader | None:
         """Returns the most advanced header that applies to *files*, and reads no results."""
         in_memory = self._summaries.get((files.folder, files.app))
-        candidates = (
-            header for header in (in_memory and in_memory.header, read_header(files)) if header
-        )
-        valid = (header for header in candidates if applies_to(header, files))
-        return max(valid, key=lambda header: header.read, default=None)
+        candidates = [in_memory.header if in_memory else None, read_header(files)]
+        valid_headers = [header for header in candidates if header and applies_to(header, files)]
+        return max(valid_headers, key=lambda header: header.read, default=None)
 
-    def _hours(self, cameras: Sequence[str], start_us: int, end_us: int) -> Mapping[int, list[str]]:
+    def _hours(self, cameras: Sequence[str], start_us: int, end_us: int) -> _Hours:
         folders_by_hour: dict[int, list[str]] = {}
         for camera in cameras:
-            for begins_ns, folder in self._archive.hour_paths(camera):
-                if start_us - HOUR_US < begins_ns // 1000 < end_us:
-                    folders_by_hour.setdefault(begins_ns // 1000, []).append(folder)
+            for hour_ns, folder in self._archive.hour_paths(camera):
+                hour_us = hour_ns // MICROSECOND
+                if start_us - HOUR_US < hour_us < end_us:
+                    folders_by_hour.setdefault(hour_us, []).append(folder)
         return dict(sorted(folders_by_hour.items(), reverse=True))
 
     def _matching_events(
@@ -287,38 +297,38 @@ class EventIndex:
         files: ResultFiles,
         header: CacheHeader,
         query: EventQuery,
-        begins_us: int,
-        only_open: bool,
+        hour_us: int,
+        only_outline: bool,
     ) -> Iterator[StoredEvent]:
-        """Yields the events of *query* that begin in *files*; with *only_open*, just the tracks
+        """Yields the events of *query* that begin in *files*; with *only_outline*, just the tracks
         that may continue in another hour."""
-        label = query.label.casefold()
-        counts = {"track": header.tracks, "crossing": header.crossings}
-        if not counts.get(query.kind, sum(counts.values())):
+        if not _may_match(header, query):
             return
-        if label and label not in map(str.casefold, header.labels):
-            return
+
         earlier_events: list[StoredEvent] = []
         if header.outline.events:
-            before = self._outline(files, begins_us - HOUR_US)
-            earlier_events = before.events if before.is_continued_by(header.outline) else []
+            previous_outline = self._outline(files, hour_us - HOUR_US)
+            if previous_outline.is_continued_by(header.outline):
+                earlier_events = previous_outline.events
+
         summary = header.outline
-        if not only_open:
+        if not only_outline:
             header, summary, _ = self._cached_events(files)
+
         outline_at = cache(partial(self._outline, files))
         for event in summary.events:
-            if query.selects(event) and not any(
-                other.is_continued_by(event) for other in earlier_events
-            ):
-                yield _followed(event, header.outline, begins_us, outline_at)
+            if not query.selects(event):
+                continue
+            if not any(earlier.is_continued_by(event) for earlier in earlier_events):
+                yield _with_continuations(event, header.outline, hour_us, outline_at)
 
-    def _outline(self, current: ResultFiles, begins_us: int) -> EventSummary:
+    def _outline(self, current: ResultFiles, hour_us: int) -> EventSummary:
         """Returns the outline of the same camera and application in another hour."""
-        for files in result_files(_other_hour(current.folder, begins_us)):
+        for files in result_files(_other_hour(current.folder, hour_us)):
             if files.app == current.app:
-                same_hour = self._archive.root.glob(f"*/{_hour_name(begins_us)}")
-                everywhere = ([str(folder)] for folder in same_hour)
-                return self.header(files, everywhere).outline
+                # The other cameras will need that hour too.
+                folders = self._archive.root.glob(f"*/{_hour_name(hour_us)}")
+                return self.header(files, ([str(folder)] for folder in folders)).outline
         return EventSummary()
 
     def counter_logs(self, files: ResultFiles) -> Mapping[str, CounterLog]:
@@ -348,17 +358,12 @@ class EventIndex:
     def _events_as_listed(self, files: ResultFiles, upcoming: Iterable[list[str]]) -> CachedEvents:
         cached = self._summary_in_memory(files)
         if _is_expensive(files, cached):
-            with self._reading:
-                if _is_expensive(files, self._summary_in_memory(files)):
-                    others = (
-                        other_files
-                        for hour in upcoming
-                        for path in hour
-                        for other_files in result_files(path)
-                    )
-                    self._read_apart(
-                        [files, *(other_files for other_files in others if other_files != files)]
-                    )
+            with self._subprocess_lock:
+                if _is_expensive(files, self._summary_in_memory(files)):  # still
+                    batch = [files]
+                    for folders in upcoming:
+                        batch += [other for other in _files_in(folders) if other != files]
+                    self._read_in_subprocess(batch)
             cached = self._summary_in_memory(files) or CachedEvents()
         elif cached is None or cached.header.read < files.lines:
             try:
@@ -378,11 +383,14 @@ class EventIndex:
             return in_memory
         return read_cache(files) or in_memory
 
-    def _read_apart(self, requested: Sequence[ResultFiles]) -> None:
-        missing = [
-            files for files in requested if _is_expensive(files, self._summary_in_memory(files))
-        ][: _SUMMARIES // 2]
-        for files, cached in zip(missing, summarise_apart(missing, _SEARCH_SECONDS), strict=False):
+    def _read_in_subprocess(self, batch: Sequence[ResultFiles]) -> None:
+        uncached = [
+            files for files in batch if _is_expensive(files, self._summary_in_memory(files))
+        ]
+        del uncached[_MAX_SUMMARIES // 2 :]  # they must all fit in memory
+
+        summaries = summarise_apart(uncached, _SEARCH_SECONDS)
+        for files, cached in zip(uncached, summaries, strict=False):
             self._keep(files, cached)
             if self._owns(_camera(files)):
                 with suppress(OSError):  # on a full or read-only disk, memory is the only cache
@@ -393,18 +401,88 @@ class EventIndex:
         with self._lock:
             self._summaries.pop((files.folder, files.app), None)
             self._summaries[files.folder, files.app] = cached
-            if len(self._summaries) > _SUMMARIES:
+            if len(self._summaries) > _MAX_SUMMARIES:
                 del self._summaries[next(iter(self._summaries))]
 
     def _remember(self, files: ResultFiles, header: CacheHeader) -> None:
         with self._lock:
             if not files.lines:
                 self._headers[files] = header
-            if len(self._headers) > _HEADERS:
+            if len(self._headers) > _MAX_HEADERS:
                 del self._headers[next(iter(self._headers))]
 
 
+def _page_of_latest(
+    query: EventQuery,
+    node: str,
+    pipelines: Sequence[Sequence[ResultFiles]],
+    earliest_us: int,
+    accepts_short_page: bool,
+) -> FoundEvents | None:
+    """Returns a page from the ends of the *pipelines*' files, which begin at *earliest_us*.
+
+    Returns None if they cannot be read quickly, or have too few events: less than a full page, or
+    with *accepts_short_page*, none.
+    """
+    last_us = max(newest_us(pipeline_hours[0]) for pipeline_hours in pipelines)
+    spans_us = [_RECENT_SPAN_US]
+    if accepts_short_page:
+        spans_us.append(_LONGER_RECENT_SPAN_US)
+
+    for span_us in spans_us:
+        since_us = last_us - span_us
+        if since_us - HIDDEN_US < earliest_us:
+            return None
+
+        page = FoundEvents([], (since_us, ""), set(), set(), [])
+        matches: list[_Match] = []
+        for pipeline_hours in pipelines:
+            events = events_since(pipeline_hours, since_us)
+            if events is None:
+                return None
+            for event in events:
+                page.labels.add(event.label)
+                page.zones.update(event.zones)
+                if query.selects(event):
+                    matches.append((pipeline_hours[0], event))
+
+        page.events.extend(_newest(node, matches, query))
+        if len(page.events) > query.limit:
+            return _cut_to_limit(page, query.limit)
+        if page.events and accepts_short_page:
+            return page
+    return None
+
+
+def _add_names(page: FoundEvents, headers: Iterable[CacheHeader]) -> None:
+    for header in headers:
+        page.labels.update(header.labels)
+        page.zones.update(header.zones)
+        if header.error:
+            page.notes.append(header.error)
+
+
+def _cut_to_limit(page: FoundEvents, limit: int) -> FoundEvents:
+    events = page.events[:limit]
+    return page._replace(events=events, next=events[-1].position)
+
+
+def _may_match(header: CacheHeader, query: EventQuery) -> bool:
+    """Returns whether the hour has any event of the query's kind, and any of its class."""
+    counts = {"track": header.tracks, "crossing": header.crossings}
+    if not counts.get(query.kind, sum(counts.values())):
+        return False
+    return not query.label or query.label.casefold() in map(str.casefold, header.labels)
+
+
+def _folders_from(hours: _Hours, start_hour_us: int, count: int) -> Iterator[list[str]]:
+    """Yields the folders of *count* hours, from *start_hour_us* backwards."""
+    older_hours = (folders for hour_us, folders in hours.items() if hour_us <= start_hour_us)
+    return islice(older_hours, count)
+
+
 def _is_expensive(files: ResultFiles, cached: CachedEvents | None) -> bool:
+    """Returns whether bringing *cached* up to date needs a subprocess."""
     if cached is None:
         return bool(files.packed) or files.lines > _INLINE_BYTES
     return files.lines - cached.header.read > _INLINE_BYTES
@@ -414,61 +492,67 @@ def _files_in(folders: Iterable[str]) -> Iterator[ResultFiles]:
     return (files for folder in folders for files in result_files(folder))
 
 
-def _hour_name(begins_us: int) -> str:
-    return time.strftime("%Y-%m-%d/%H", time.gmtime(begins_us // 1_000_000))
+def _hour_name(hour_us: int) -> str:
+    return time.strftime("%Y-%m-%d/%H", time.gmtime(hour_us // 1_000_000))
 
 
-def _other_hour(folder: str, begins_us: int) -> str:
-    return f"{folder.rsplit('/', 2)[0]}/{_hour_name(begins_us)}"
+def _other_hour(folder: str, hour_us: int) -> str:
+    camera_folder, _day, _hour = folder.rsplit("/", 2)
+    return f"{camera_folder}/{_hour_name(hour_us)}"
 
 
-def _followed(
+def _with_continuations(
     event: StoredEvent,
     outline: EventSummary,
-    begins_us: int,
+    hour_us: int,
     outline_at: Callable[[int], EventSummary],
 ) -> StoredEvent:
     """Returns *event* with the end and the zones that its track has in the following hours."""
     part = event
     while part in outline.events:
-        begins_us += HOUR_US
-        before, outline = outline, outline_at(begins_us)
-        later = next(filter(part.is_continued_by, outline.events), None)
-        if later is None or not before.is_continued_by(outline):
+        hour_us += HOUR_US
+        next_outline = outline_at(hour_us)
+        next_part = next(filter(part.is_continued_by, next_outline.events), None)
+        if next_part is None or not outline.is_continued_by(next_outline):
             break
-        part = later
+
+        outline = next_outline
+        part = next_part
         event = replace(event, end_us=part.end_us, zones=tuple(sorted({*event.zones, *part.zones})))
     return event
 
 
-def _newest(
-    node: str, matches: Iterable[tuple[ResultFiles, StoredEvent]], query: EventQuery
-) -> list[EventRow]:
+def _newest(node: str, matches: Iterable[_Match], query: EventQuery) -> list[EventRow]:
     """Returns the *matches* in the query's zone after the previous page, in order and each once."""
-    rows: dict[tuple[object, ...], EventRow] = {}
+    rows_by_key: dict[tuple[object, ...], EventRow] = {}
     for files, event in matches:
         # Applications that share a tracker report the same track. Without a box, an equal id in
         # another zone may be that of another tracker.
-        line = event.crossing and event.outputs
-        key = _camera(files), line, event.track, event.start_us, event.box or event.zones
-        row = rows.setdefault(key, _row(node, files, event))
+        lines = event.outputs if event.crossing else None
+        key = _camera(files), lines, event.track, event.start_us, event.box or event.zones
+        row = rows_by_key.setdefault(key, _row(node, files, event))
         row.zones = bounded_names([*row.zones, *event.zones])
-    later = (row for row in rows.values() if row.position < query.before)
-    selected = (row for row in later if not query.zone or query.zone in row.zones)
-    return sorted(selected, key=lambda row: row.position, reverse=True)
+
+    rows = []
+    for row in rows_by_key.values():
+        if row.position < query.before and (not query.zone or query.zone in row.zones):
+            rows.append(row)
+    return sorted(rows, key=lambda row: row.position, reverse=True)
 
 
 def bounded_names(names: Iterable[str]) -> list[str]:
     """Returns *names* in order and each once, within the limits of a reply."""
-    return sorted({name[:1000] for name in names if name})[:MAX_NAMES]
+    return sorted({name[:_MAX_TEXT_LENGTH] for name in names if name})[:MAX_NAMES]
 
 
 def _camera(files: ResultFiles) -> str:
-    return files.folder.rsplit("/", 3)[1]
+    _root, camera, _day, _hour = files.folder.rsplit("/", 3)
+    return camera
 
 
 def _row(node: str, files: ResultFiles, event: StoredEvent) -> EventRow:
-    camera, output = _camera(files), event.outputs[0][:200]
+    camera = _camera(files)
+    output = event.outputs[0][:_MAX_OUTPUT_LENGTH]
     return EventRow(
         id=f"{node}/{camera}/{files.app}/{output}/{event.track}/{event.start_us}",
         node=node,
@@ -476,7 +560,7 @@ def _row(node: str, files: ResultFiles, event: StoredEvent) -> EventRow:
         app=files.app,
         output=output,
         kind="crossing" if event.crossing else "track",
-        label=event.label[:1000],
+        label=event.label[:_MAX_TEXT_LENGTH],
         track=event.track,
         direction=event.direction,
         start_us=event.start_us,
@@ -485,62 +569,3 @@ def _row(node: str, files: ResultFiles, event: StoredEvent) -> EventRow:
         score=event.score,
         box=event.box,
     )
-
-
-def newest_us(files: ResultFiles) -> int:
-    """Returns the capture time of the newest JSON line of *files*; 0 if there is none."""
-    with suppress(OSError):
-        for block in _blocks_backwards(files):
-            if block:
-                return max(result.captured.utc_ns for result in block) // 1000
-    return 0
-
-
-def events_since(hours: Sequence[ResultFiles], since_us: int) -> list[StoredEvent] | None:
-    """Returns the events that begin from *since_us* on in an application's *hours*, which are
-    consecutive and newest first. Returns None if that needs packed results, or too many lines.
-    """
-    results: list[ResultLine] = []
-    # Enough earlier frames to recognise the tracks that only continue.
-    earlier, before_ns = 0, (since_us - HIDDEN_US) * 1000
-    try:
-        for files in hours:
-            if files.packed:
-                return None
-            for number, block in enumerate(_blocks_backwards(files)):
-                if number * _BLOCK_BYTES > _MAX_TAIL_BYTES:
-                    return None
-                results += block
-                earlier += sum(line.captured.utc_ns < before_ns for line in block if line.outputs)
-                if earlier > HIDDEN_FRAMES:
-                    break
-            if earlier > HIDDEN_FRAMES:
-                break
-    except OSError:  # packed or deleted meanwhile
-        return None
-    return [event for event in summarise(columns_of(results)).events if event.start_us >= since_us]
-
-
-def may_mention(files: ResultFiles, offset: int, label: str) -> bool:
-    """Returns False if the JSON lines of *files* certainly lack the case-folded *label* from byte
-    *offset* on. This is far quicker than decoding them."""
-    if not _UNESCAPED.fullmatch(label):
-        return True
-    quoted_label = f'"{label}"'.encode()
-    with suppress(OSError), open(files.path(".jsonl"), "rb") as stream:
-        starts = range(offset, files.lines, _SCAN_BYTES)
-        parts = (
-            os.pread(stream.fileno(), _SCAN_BYTES + len(quoted_label), start) for start in starts
-        )
-        return any(quoted_label in part.lower() for part in parts)
-    return True
-
-
-def _blocks_backwards(files: ResultFiles) -> Iterator[list[ResultLine]]:
-    with open(files.path(".jsonl"), "rb") as stream:
-        rest = b""
-        for end in range(files.lines, 0, -_BLOCK_BYTES):
-            start = stream.seek(max(0, end - _BLOCK_BYTES))
-            lines = (stream.read(end - start) + rest).split(b"\n")
-            rest = lines.pop(0)[:_MAX_TAIL_BYTES] if start else b""
-            yield list(decode_lines(lines))

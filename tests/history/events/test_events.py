@@ -218,7 +218,7 @@ def test_a_first_page_from_the_last_minutes_equals_that_of_whole_hours(
     expected = events(tmp_path)
     monkeypatch.setattr(event_index, "_BACKLOG_BYTES", 0)
     monkeypatch.setattr(event_index, "_INLINE_BYTES", 0 if slow else 1 << 20)
-    monkeypatch.setattr(event_index, "_BLOCK_BYTES", 500)
+    monkeypatch.setattr("edgesdk.history.events.recent_results._BLOCK_BYTES", 500)
     with monkeypatch.context() as patch:
         patch.delattr(event_index.EventIndex, "_cached_events")
         assert events(tmp_path, limit=50 if slow else 5) == expected[-7 if slow else -5 :]
