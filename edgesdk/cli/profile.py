@@ -25,16 +25,15 @@ from edgesdk.fleet.profiling.profile import Profile, read_published
 from edgesdk.node.host.settings import named_cameras, parse_params, run_settings
 from edgesdk.support.records import encode_line, print_line
 
-Texts = list[str] | None
-Text = str | None
-File = Path | None
-
-_BUSY = 0.25  # cores
+_DEFAULT_RATES = (5.0, 10.0)
+_MAX_FPS = 1000
+_DISTURBING_CORES = 0.25  # if other programs used more during a measurement, it gets a warning
+_BYTES_PER_MB = 1e6
 
 
 def profile(
     apps: Annotated[
-        Texts,
+        list[str] | None,
         Argument(
             metavar="APP...", help="Applications as FILE.py:NAME. Several are measured together."
         ),
@@ -49,7 +48,7 @@ def profile(
     ] = 6,
     most: Annotated[int, Option(metavar="N", help="Maximum number of concurrent cameras.")] = 4,
     at: Annotated[
-        Texts,
+        list[str] | None,
         Option(
             metavar="FPS@WxH",
             help="Predict one stream's usage at this frame rate and resolution. Repeatable.",
@@ -57,13 +56,14 @@ def profile(
     ] = None,
     config: ConfigFile = None,
     out: Annotated[
-        File, Option(metavar="FILE", help="Also write the profile to this file.")
+        Path | None, Option(metavar="FILE", help="Also write the profile to this file.")
     ] = None,
     published: Annotated[
-        File, Option(metavar="FILE", help="Use these published figures instead of measuring.")
+        Path | None,
+        Option(metavar="FILE", help="Use these published figures instead of measuring."),
     ] = None,
     since: Annotated[
-        Text,
+        str | None,
         Option(
             "--from",
             metavar="TIME",
@@ -95,91 +95,129 @@ def profile(
         with interrupts:
             compare_over(span, apps or (), camera or (), as_json=as_json, params=params)
         return
-    rates = sorted(set(fps or (5.0, 10.0)))
-    if not all(0 < rate <= 1000 for rate in rates):
-        raise UsageError(f"--fps is {min(rates):g}; expected a rate above 0, to 1000")
-    for option, value, minimum in (("--seconds", seconds, 2), ("--most", most, 1)):
-        if value < minimum:
-            raise UsageError(f"{option} is {value}; expected {minimum} or more")
+
+    rates = sorted(set(fps or _DEFAULT_RATES))
+    _check_ranges(rates, seconds, most)
     targets = [_parse_at(text) for text in at or ()]
+
     if published is not None:
         if apps or camera or params:
             raise UsageError(
                 "--published uses figures instead of measuring: leave APP, --camera and --param out"
             )
-        measured_profile = read_published(published)
+        usage = read_published(published)
     elif not apps or not camera:
         raise UsageError("nothing to measure: give an APP and a --camera, or --published FILE")
     else:
         from edgesdk.fleet.profiling.profiler import Profiler
-        from edgesdk.runtime.node_spec import cache_directory
 
-        node = NodeConfig() if config is None else load_config(config).node
-        measured_profile = Profiler(
+        profiler = Profiler(
             apps=apps,
+            cache=_profile_cache(config),
             cameras=named_cameras(camera),
             fps=rates,
             seconds=seconds,
             most=most,
             config=None if config is None else str(config),
-            cache=cache_directory(node) / "profiles",
             fresh=fresh,
             params=params,
-            told=lambda text: print(text, file=sys.stderr),
-        ).measure()
-    predictions = tuple(measured_profile.predict(*place) for place in targets)
-    measured_profile = msgspec.structs.replace(measured_profile, predictions=predictions)
-    if out is not None:
-        try:
-            out.write_bytes(encode_line(measured_profile))
-        except OSError as error:
-            raise UsageError(f"--out {out}: {error.strerror}") from None
-    if as_json:
-        print_line(measured_profile)
-    else:
-        _show(measured_profile)
+            on_progress=lambda text: print(text, file=sys.stderr),
+        )
+        usage = profiler.measure()
+
+    predictions = tuple(usage.predict(*target) for target in targets)
+    _write(msgspec.structs.replace(usage, predictions=predictions), out, as_json)
+
+
+def _check_ranges(rates: list[float], seconds: int, max_cameras: int) -> None:
+    if not all(0 < rate <= _MAX_FPS for rate in rates):
+        raise UsageError(f"--fps is {min(rates):g}; expected a rate above 0, to {_MAX_FPS}")
+    for option, value, minimum in (("--seconds", seconds, 2), ("--most", max_cameras, 1)):
+        if value < minimum:
+            raise UsageError(f"{option} is {value}; expected {minimum} or more")
 
 
 def _parse_at(text: str) -> tuple[float, int, int]:
-    match = re.fullmatch(r"(\d{1,4}(?:\.\d+)?)@(\d{1,5})x(\d{1,5})", text)
-    if match is None or not (float(match[1]) and int(match[2]) and int(match[3])):
-        raise UsageError(f"--at {text!r}: expected FPS@WIDTHxHEIGHT, such as 7.5@960x540")
-    return float(match[1]), int(match[2]), int(match[3])
+    """Returns the frame rate, width and height in the value of ``--at``."""
+    if match := re.fullmatch(r"(\d{1,4}(?:\.\d+)?)@(\d{1,5})x(\d{1,5})", text):
+        target = float(match[1]), int(match[2]), int(match[3])
+        if all(target):
+            return target
+    raise UsageError(f"--at {text!r}: expected FPS@WIDTHxHEIGHT, such as 7.5@960x540")
 
 
-def _show(measured_profile: Profile) -> None:
-    print(f"{', '.join(measured_profile.applications)} on {measured_profile.device_class}")
-    if measured_profile.evidence == "stand-in":
+def _profile_cache(config: Path | None) -> Path:
+    from edgesdk.runtime.node_spec import cache_directory
+
+    node_config = NodeConfig() if config is None else load_config(config).node
+    return cache_directory(node_config) / "profiles"
+
+
+def _write(usage: Profile, out: Path | None, as_json: bool) -> None:
+    if out is not None:
+        try:
+            out.write_bytes(encode_line(usage))
+        except OSError as error:
+            raise UsageError(f"--out {out}: {error.strerror}") from None
+
+    if as_json:
+        print_line(usage)
+    else:
+        _print_origin(usage)
+        _print_fits(usage)
+        _print_disturbance(usage)
+        _print_predictions(usage)
+
+
+def _print_origin(usage: Profile) -> None:
+    print(f"{', '.join(usage.applications)} on {usage.device_class}")
+    if usage.evidence == "stand-in":
         print("measured with an emulated accelerator, not a real one")
-    elif measured_profile.evidence == "published":
-        print(f"published figures, not measured here: {measured_profile.source}")
-    if measured_profile.shared:
-        print(f"counted once for several applications: {', '.join(measured_profile.shared)}")
-    for resolution in measured_profile.resolutions:
+    elif usage.evidence == "published":
+        print(f"published figures, not measured here: {usage.source}")
+    if usage.shared:
+        print(f"counted once for several applications: {', '.join(usage.shared)}")
+
+
+def _print_fits(usage: Profile) -> None:
+    for resolution in usage.resolutions:
         fit = resolution.fit
+        stream_mb = fit.memory / _BYTES_PER_MB
+        machine_mb = fit.memory_shared / _BYTES_PER_MB
+
         print(f"{resolution.width}x{resolution.height}{', cached' if resolution.cached else ''}:")
         print(
             f"  per stream   {fit.cpu_fixed:.4f} + {fit.cpu_per_frame:.5f} x fps cores, "
-            f"{fit.memory / 1e6:.1f} MB, {fit.accelerator_per_frame:.5f} x fps of an accelerator"
+            f"{stream_mb:.1f} MB, {fit.accelerator_per_frame:.5f} x fps of an accelerator"
         )
-        print(f"  per machine  {fit.cpu_shared:.4f} cores, {fit.memory_shared / 1e6:.0f} MB once")
+        print(f"  per machine  {fit.cpu_shared:.4f} cores, {machine_mb:.0f} MB once")
         print(
             f"  the fit is off by at most {fit.cpu_error:.1%} (CPU), {fit.memory_error:.1%} "
             f"(memory); CPU usage varied with the content by {fit.content_variation:.0%}"
         )
-    others = max(
-        (run.others for resolution in measured_profile.resolutions for run in resolution.runs),
-        default=0.0,
-    )
-    if others > _BUSY:
+
+
+def _print_disturbance(usage: Profile) -> None:
+    other_cores = 0.0
+    for resolution in usage.resolutions:
+        for run in resolution.runs:
+            other_cores = max(other_cores, run.others)
+
+    if other_cores > _DISTURBING_CORES:
         print(
-            f"other programs used up to {others:.1f} cores during the measurement, which adds "
+            f"other programs used up to {other_cores:.1f} cores during the measurement, which adds "
             "about 15% to the CPU time per frame; measure again on an idle machine"
         )
-    for guess in measured_profile.predictions:
+
+
+def _print_predictions(usage: Profile) -> None:
+    for prediction in usage.predictions:
+        stream_mb = prediction.memory / _BYTES_PER_MB
+        alone_cores = prediction.machine_cpu + prediction.cpu
+        alone_mb = (prediction.machine_memory + prediction.memory) / _BYTES_PER_MB
         print(
-            f"{guess.fps:g} fps at {guess.width}x{guess.height} ({guess.basis}): {guess.cpu:.3f} "
-            f"cores, {guess.memory / 1e6:.1f} MB, accelerator {guess.accelerator:.1%}; alone on a "
-            f"machine {guess.machine_cpu + guess.cpu:.3f} cores, "
-            f"{(guess.machine_memory + guess.memory) / 1e6:.0f} MB"
+            f"{prediction.fps:g} fps at {prediction.width}x{prediction.height} "
+            f"({prediction.basis}): {prediction.cpu:.3f} cores, {stream_mb:.1f} MB, "
+            f"accelerator {prediction.accelerator:.1%}; "
+            f"alone on a machine {alone_cores:.3f} cores, {alone_mb:.0f} MB"
         )

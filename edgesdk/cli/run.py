@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -26,6 +27,7 @@ from edgesdk.node.host.settings import at_rate, named_cameras, parse_params, run
 from edgesdk.support import aliases
 
 if TYPE_CHECKING:
+    from edgesdk.runtime.node import Node
     from edgesdk.support.records import DemoSummary, RunSummary
 
 
@@ -102,28 +104,26 @@ def run(
       edgesdk run edgesdk.programs:watch --camera street=clip.mp4 --param classes=car
       edgesdk run people.py:people --from 1d --history recordings
     """
-    from edgesdk.cli.display import EMPTY_SUMMARY, summary_lines
     from edgesdk.support.log import log_to_stderr
-    from edgesdk.support.records import print_line
 
     _check_positive("--duration", duration)
     _check_positive("--frames", frames)
     _check_positive("--fps", fps)
-    params = parse_params(param)
+    load_applications = partial(at_rate, apps or (), fps, parse_params(param))
     if verbose:
         log_to_stderr(verbose=True)
     settings = run_settings(config, state, web)
-    if since is not None and video is not None:
-        raise UsageError("--video does not go with --from; for recordings, use edgesdk export")
-    if since is None and (until is not None or history is not None or quick or complete):
-        raise UsageError("--to, --quick, --complete and --history go with --from: add --from TIME")
 
     if since is None:
         from edgesdk.cli.live import run_live
 
+        if until is not None or history is not None or quick or complete:
+            raise UsageError(
+                "--to, --quick, --complete and --history go with --from: add --from TIME"
+            )
         node = run_live(
             settings,
-            lambda: at_rate(apps or (), fps, params),
+            load_applications,
             named_cameras(camera or ()),
             folder=None if config is None else config.parent,
             out=out,
@@ -132,17 +132,32 @@ def run(
             duration=duration,
             quiet=as_json,
         )
-    else:
-        from edgesdk.cli.replay import find_span, print_estimate, run_over
+        summary = _report(node, as_json)
+        check_seen(summary)
+        return
 
-        span = find_span(settings, since, until, history, quiet=as_json)
-        applications = at_rate(apps or (), fps, params)
-        cameras = camera or ()
-        if quick and not as_json:
-            print_estimate(span, applications, cameras)
-        node = run_over(
-            span, applications, cameras, out=out, complete=complete, quiet=as_json, config=settings
-        )
+    from edgesdk.cli.replay import find_span, print_estimate, run_over
+
+    if video is not None:
+        raise UsageError("--video does not go with --from; for recordings, use edgesdk export")
+    span = find_span(settings, since, until, history, quiet=as_json)
+    applications = load_applications()
+    cameras = camera or ()
+    if quick and not as_json:
+        print_estimate(span, applications, cameras)
+    node = run_over(
+        span, applications, cameras, out=out, complete=complete, quiet=as_json, config=settings
+    )
+    _report(node, as_json)
+
+
+def _report(node: Node | None, as_json: bool) -> RunSummary:
+    """Prints and returns the summary of a finished run, unless lost output makes it exit.
+
+    *node* is None if the run was interrupted before its node had started.
+    """
+    from edgesdk.cli.display import EMPTY_SUMMARY, summary_lines
+    from edgesdk.support.records import print_line
 
     summary = EMPTY_SUMMARY if node is None else node.summary()
     if as_json:
@@ -150,10 +165,10 @@ def run(
     else:
         for line in summary_lines(summary):
             print(line)
+
     check_written(summary)
     check_closed(() if node is None else node.close_errors)
-    if since is None:
-        check_seen(summary)
+    return summary
 
 
 def check_closed(close_errors: Sequence[str]) -> None:
@@ -176,11 +191,11 @@ def check_seen(summary: RunSummary) -> None:
 def check_written(summary: RunSummary | DemoSummary) -> None:
     """Exits with SinkError's code if results were not written to their file."""
     for sink in summary.sinks.values():
-        if sink.writes_file and sink.pending + sink.discarded:
-            lost = sink.pending + sink.discarded
+        lost_count = sink.pending + sink.discarded
+        if sink.writes_file and lost_count:
             reason = sink.last_error or "the run ended first"
             print(
-                f"error: {lost} results were not delivered to {sink.target}: {reason}",
+                f"error: {lost_count} results were not delivered to {sink.target}: {reason}",
                 file=sys.stderr,
             )
             raise typer.Exit(SinkError.exit_code)

@@ -13,10 +13,11 @@ import math
 import re
 import socket
 import time
-from collections.abc import AsyncGenerator, Callable, Sequence
+from collections.abc import AsyncGenerator, Callable
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
+from numpy.typing import NDArray
 from starlette.applications import Starlette
 from starlette.datastructures import UploadFile
 from starlette.exceptions import HTTPException
@@ -31,47 +32,58 @@ from edgesdk.inference.discovery import discover
 from edgesdk.integrations.detection import Answer
 from edgesdk.runtime.execution.request import ImageRegion
 from edgesdk.support.images.files import decode_image
+from edgesdk.support.time_units import MILLISECOND, SECOND
 from edgesdk.support.web.guard import HostGuard
 
 if TYPE_CHECKING:
     from edgesdk.integrations.detection import DetectionService
     from edgesdk.models import ModelRegistry
     from edgesdk.models.card import ModelCard
+    from edgesdk.values import Detections
 
+_Image = NDArray[np.uint8]
 
 log = logging.getLogger(__name__)
 
 _MAX_IMAGE_BYTES = 24 << 20
 _MAX_PIXELS = 64 << 20
 _DEADLINE_S = 2.0
-_SCORE = 0.4
+_DEADLINE_MARGIN_S = 0.1  # lets the service's own answer for a missed deadline arrive first
+_DEFAULT_SCORE = 0.4
 _MAX_DETECTIONS = 20
 # Only these decoders face the network.
 _ACCEPTED_FORMATS = re.compile(rb"\xff\xd8|\x89PNG|BM|RIFF....WEBP", re.DOTALL)
 # General-purpose models of CodeProject.AI and DeepStack, whose names Blue Iris and Viseron request
 # by default. Specialized ones, such as ipcam-animal, have classes that the default model lacks.
-_GENERAL = re.compile(r"(ipcam[-_])?(general|combined|dark)([-_]v\d+)?|yolo(v5|v8|11)[nsmlx]", re.I)
+_GENERAL_PURPOSE = re.compile(
+    r"(ipcam[-_])?(general|combined|dark)([-_]v\d+)?|yolo(v5|v8|11)[nsmlx]", re.I
+)
 
 
 class NamedModels:
     """Resolves names among the detectors of *registry*. *default* returns the default model."""
 
     def __init__(self, registry: ModelRegistry, default: Callable[[], ModelCard]) -> None:
-        self._registry, self._default = registry, default
+        self._registry = registry
+        self._default = default
         self._succeeded: dict[str, bool] = {}  # by digest, as of the last request
 
     def card(self, name: str | None) -> ModelCard:
         """Returns the model for *name*, ignoring case, or the default one for None or an alias.
 
-        Raises ModelNotFound for another name, and whatever *default* raises.
+        Raises ModelNotFound for another name, and whatever finding the default model raises.
         """
         if name is None:
             return self._default()
-        cards = self._detectors()
-        same = (card_name for card_name in cards if card_name.lower() == name.lower())
-        if matched := name if name in cards else next(same, None):
-            return self._registry.resolve(matched)
-        if _GENERAL.fullmatch(name):
+
+        detector_names = list(self._detectors())
+        if name in detector_names:
+            return self._registry.resolve(name)
+        for detector_name in detector_names:
+            if detector_name.lower() == name.lower():
+                return self._registry.resolve(detector_name)
+
+        if _GENERAL_PURPOSE.fullmatch(name):
             return self._default()
         raise ModelNotFound(
             f"there is no model named {name[:64]!r}: add one with edgesdk models add, or request "
@@ -82,31 +94,103 @@ class NamedModels:
         """Lists the detectors that can run now. Blue Iris requests every listed model for each
         image, so aliases are left out."""
         uploads = (self._registry.cache / "frigate").resolve()
-        return [
-            name
-            for name, card in self._detectors().items()
-            if any(map(card.is_present, card.variants))
-            and card.directory.parent != uploads  # Frigate's models have no class names
-            and self._succeeded.get(card.digest, _has_runtime(card))
-        ]
+        names = []
+        for name, card in self._detectors().items():
+            is_installed = any(card.is_present(variant) for variant in card.variants)
+            is_upload = card.directory.parent == uploads  # Frigate's models have no class names
+            if is_installed and not is_upload and self._can_run(card):
+                names.append(name)
+        return names
 
     def record(self, card: ModelCard, *, succeeded: bool) -> None:
         """Records that a request for *card* was answered, here or on a peer, or that it failed."""
         self._succeeded[card.digest] = succeeded
 
     def _detectors(self) -> dict[str, ModelCard]:
-        return {e.name: e.card for e in self._registry.list() if e.card and e.card.task == "detect"}
+        cards = {}
+        for entry in self._registry.list():
+            if entry.card and entry.card.task == "detect":
+                cards[entry.name] = entry.card
+        return cards
+
+    def _can_run(self, card: ModelCard) -> bool:
+        return self._succeeded.get(card.digest, _has_runtime(card))
 
 
 def _has_runtime(card: ModelCard) -> bool:
-    backends = {
-        name for variant in card.variants if card.is_present(variant) for name in variant.backends
-    }
-    return any(
-        backends & {entry.name, *getattr(entry.backend, "runs_variants_of", ())}
-        and entry.probe().available
-        for entry in discover()
-    )
+    backend_names: set[str] = set()
+    for variant in card.variants:
+        if card.is_present(variant):
+            backend_names.update(variant.backends)
+
+    for entry in discover():
+        served_names = {entry.name, *getattr(entry.backend, "runs_variants_of", ())}
+        if backend_names & served_names and entry.probe().available:
+            return True
+    return False
+
+
+class _Detector:
+    """Answers HTTP requests through *service*, always within *deadline_s* and a short margin."""
+
+    def __init__(
+        self, service: DetectionService, named_models: NamedModels, deadline_s: float, tiles: bool
+    ) -> None:
+        self._service = service
+        self._named_models = named_models
+        self._deadline_s = deadline_s
+        self._tiles = tiles
+
+    async def answer(self, request: Request, start_ns: int) -> Answer:
+        client = f"http/{request.client.host if request.client else ''}"
+        try:
+            image, min_score = await asyncio.wait_for(_read(request), self._deadline_s)
+        except (EdgeError, HTTPException, ClientDisconnect, asyncio.TimeoutError) as error:
+            message = str(error) or "timed out while receiving the image"
+            return self._refuse(client, "malformed", message)
+
+        # Without a default model, it is either still loading or has failed for good.
+        missing_default_reason = "failed" if self._service.no_default else "loading"
+        try:
+            model_name = request.path_params.get("model")
+            card = await asyncio.to_thread(self._named_models.card, model_name)
+        except ModelNotFound as error:
+            return self._refuse(client, "no model", str(error))
+        except EdgeError as error:
+            return self._refuse(client, missing_default_reason, str(error))
+
+        return await self._detect(card, image, min_score, client, start_ns)
+
+    def _refuse(self, client: str, reason: str, message: str) -> Answer:
+        self._service.refuse(client, reason)
+        return Answer(None, reason, message)
+
+    async def _detect(
+        self, card: ModelCard, image: _Image, min_score: float, client: str, start_ns: int
+    ) -> Answer:
+        self._service.load(card)
+        loop = asyncio.get_running_loop()
+        future_answer: asyncio.Future[Answer] = loop.create_future()
+
+        def on_answer(answer: Answer) -> None:
+            if answer.reason in ("", "failed"):
+                self._named_models.record(card, succeeded=not answer.reason)
+            if not future_answer.done():
+                future_answer.set_result(answer)
+
+        self._service.detect(
+            card,
+            ImageRegion(image, "BGR", None),
+            client=client,
+            deadline_ns=start_ns + round(self._deadline_s * SECOND),
+            done=lambda answer: loop.call_soon_threadsafe(on_answer, answer),
+            score=min_score,
+            tiles=self._tiles,
+        )
+        try:
+            return await asyncio.wait_for(future_answer, self._deadline_s + _DEADLINE_MARGIN_S)
+        except asyncio.TimeoutError:
+            return Answer(None, "busy", "no node finished before the deadline")
 
 
 def make_codeproject_app(
@@ -126,43 +210,7 @@ def make_codeproject_app(
     loopback: the address, if it listens on loopback. Foreign host names are then refused.
     """
     named_models = NamedModels(registry, default)
-
-    async def find(request: Request, start_ns: int) -> Answer:
-        client = f"http/{request.client.host if request.client else ''}"
-        cause = "malformed"
-        try:
-            image, min_score = await asyncio.wait_for(_read(request), deadline_s)
-            cause = "failed" if service.no_default else "loading"
-            card = await asyncio.to_thread(named_models.card, request.path_params.get("model"))
-        except ModelNotFound as error:
-            service.refuse(client, "no model")
-            return Answer(None, "no model", str(error))
-        except (EdgeError, HTTPException, ClientDisconnect, asyncio.TimeoutError) as error:
-            service.refuse(client, cause)
-            return Answer(None, cause, str(error) or "timed out while receiving the image")
-        service.load(card)
-        loop = asyncio.get_running_loop()
-        ended: asyncio.Future[Answer] = loop.create_future()
-
-        def settle(answer: Answer) -> None:
-            if answer.reason in ("", "failed"):
-                named_models.record(card, succeeded=not answer.reason)
-            if not ended.done():
-                ended.set_result(answer)
-
-        service.detect(
-            card,
-            ImageRegion(image, "BGR", None),
-            client=client,
-            deadline_ns=start_ns + round(deadline_s * 1e9),
-            done=lambda answer: loop.call_soon_threadsafe(settle, answer),
-            score=min_score,
-            tiles=tiles,
-        )
-        try:
-            return await asyncio.wait_for(ended, deadline_s + 0.1)
-        except asyncio.TimeoutError:
-            return Answer(None, "busy", "no node finished before the deadline")
+    detector = _Detector(service, named_models, deadline_s, tiles)
 
     async def detect(request: Request) -> JSONResponse:
         """Detects objects in an image, with the default model or the one named in the path.
@@ -173,23 +221,17 @@ def make_codeproject_app(
         status 200, ``success: false`` and an ``error``.
         """
         start_ns = time.monotonic_ns()
-        return _boxes(await find(request, start_ns), start_ns)
+        return _predictions_response(await detector.answer(request, start_ns), start_ns)
 
     async def infer(request: Request) -> JSONResponse:
         """Detects objects for ZoneMinder's pyzm client. Takes the same form as
         ``/v1/vision/detection`` and returns ``detections``, each with ``label``, ``confidence`` and
         ``box`` (x1, y1, x2, y2 in pixels), and ``error``.
         """
-        answer = await find(request, time.monotonic_ns())
-        detected = answer.detections
-        rows = (
-            []
-            if detected is None
-            else zip(detected.labels, detected.scores, detected.boxes, strict=True)
-        )
+        answer = await detector.answer(request, time.monotonic_ns())
         detections = [
-            {"label": label, "confidence": float(score), "box": box.round().astype(int).tolist()}
-            for label, score, box in rows
+            {"label": label, "confidence": score, "box": box}
+            for label, score, box in _rows(answer.detections)
         ]
         return JSONResponse({"detections": detections, "error": answer.message or None})
 
@@ -251,9 +293,9 @@ class _BoundedRequest(Request):
             yield piece
 
 
-async def _read(request: Request) -> tuple[np.ndarray[Any, np.dtype[np.uint8]], float]:
+async def _read(request: Request) -> tuple[_Image, float]:
     """Returns the form's image, BGR ``[height, width, 3]``, and the minimum confidence."""
-    min_score = _SCORE
+    min_score = _DEFAULT_SCORE
     data = b""
     bounded = _BoundedRequest(request.scope, request.receive)
     async with bounded.form(max_files=1, max_fields=16) as form:
@@ -266,6 +308,7 @@ async def _read(request: Request) -> tuple[np.ndarray[Any, np.dtype[np.uint8]], 
                 raise EdgeError(f"edgesdk only detects objects, not type {value[:32]!r}")
             elif name == "url":
                 raise EdgeError("edgesdk does not fetch image URLs: set ml_gateway_mode to image")
+
     if not data:
         raise EdgeError("the form has no file called image")
     return await asyncio.to_thread(_decode_image, data), min_score
@@ -281,26 +324,34 @@ def _score(text: str) -> float:
     return score
 
 
-def _decode_image(data: bytes) -> np.ndarray[Any, np.dtype[np.uint8]]:
+def _decode_image(data: bytes) -> _Image:
     if not _ACCEPTED_FORMATS.match(data):
         raise EdgeError("the image cannot be decoded: expected JPEG, PNG, BMP or WebP")
     return decode_image(data, _MAX_PIXELS)
 
 
-def _boxes(answer: Answer, start_ns: int) -> JSONResponse:
+def _rows(detections: Detections | None) -> list[tuple[str, float, list[int]]]:
+    """Returns the label, the score and the box in whole pixels of each detection."""
+    if detections is None:
+        return []
+    boxes = detections.boxes.round().astype(int).tolist()
+    return list(zip(detections.labels, detections.scores.tolist(), boxes, strict=True))
+
+
+def _predictions_response(answer: Answer, start_ns: int) -> JSONResponse:
     detections = answer.detections
     if detections is None:
         return _empty_response(answer.message, start_ns)
-    elapsed_ms = answer.elapsed_ns // 1_000_000
+
     # Frigate's DeepStack client fails on more than 20 predictions, and stops reading at the first
     # one with low confidence.
     detections = detections.select(np.argsort(-detections.scores, kind="stable")[:_MAX_DETECTIONS])
-    rows: Sequence[Any] = detections.boxes.round().astype(int).tolist()
-    sides = ("x_min", "y_min", "x_max", "y_max")
-    predictions = [
-        {"label": label, "confidence": round(float(score), 4), **dict(zip(sides, row, strict=True))}
-        for label, score, row in zip(detections.labels, detections.scores, rows, strict=True)
-    ]
+    predictions = []
+    for label, score, box in _rows(detections):
+        sides = dict(zip(("x_min", "y_min", "x_max", "y_max"), box, strict=True))
+        predictions.append({"label": label, "confidence": round(score, 4), **sides})
+
+    elapsed_ms = answer.elapsed_ns // MILLISECOND
     label_list = ", ".join(sorted(set(detections.labels))) or "nothing"
     return _detection_response(
         start_ns,
@@ -319,7 +370,7 @@ def _empty_response(reason: str, start_ns: int) -> JSONResponse:
 
 
 def _detection_response(start_ns: int, node: str = "", **fields: Any) -> JSONResponse:
-    elapsed_ms = (time.monotonic_ns() - start_ns) // 1_000_000
+    elapsed_ms = (time.monotonic_ns() - start_ns) // MILLISECOND
     module = _module_fields("detect", node)
     return JSONResponse({**fields, "code": 200, **module, "analysisRoundTripMs": elapsed_ms})
 

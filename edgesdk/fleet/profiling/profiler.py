@@ -45,7 +45,7 @@ class Profiler:
     most: the maximum number of concurrent cameras.
     config: a node.toml, of which ``[node]`` and ``[emulated]`` are used.
     cache: the directory for cached profiles, or None to disable caching.
-    told: receives progress messages.
+    on_progress: receives progress messages.
     params: values for the applications' parameters.
     """
 
@@ -57,7 +57,7 @@ class Profiler:
     config: str | None = None
     cache: Path | None = None
     fresh: bool = False
-    told: Callable[[str], None] = field(default=lambda text: None)
+    on_progress: Callable[[str], None] = field(default=lambda text: None)
     params: Mapping[str, Any] = field(default_factory=dict)
 
     def measure(self) -> Profile:
@@ -105,7 +105,7 @@ class Profiler:
     def _by_size(self) -> dict[tuple[int, int], tuple[list[str], float]]:
         """Groups the cameras by frame size, and measures their rates, after reading some frames of
         each."""
-        self.told("probing the cameras")
+        self.on_progress("probing the cameras")
         by_size: dict[tuple[int, int], tuple[list[str], float]] = {}
         with self._node(dict(self.cameras), min(self.fps)) as lines:
             ready = next(lines)
@@ -153,7 +153,7 @@ class Profiler:
     def _run(
         self, size: tuple[int, int], names: Sequence[str], streams: int, fps: float
     ) -> ResourceUse:
-        self.told(f"{size[0]}x{size[1]}: {streams} camera(s) at {fps:g} fps")
+        self.on_progress(f"{size[0]}x{size[1]}: {streams} camera(s) at {fps:g} fps")
         chosen = {
             f"{names[i % len(names)]}-{i + 1}": self.cameras[names[i % len(names)]]
             for i in range(streams)
@@ -166,7 +166,7 @@ class Profiler:
                 if len(seconds) > _WARM_SECONDS + self._length(streams * fps):
                     break
         run = _total_resource_use(seconds[_WARM_SECONDS:], streams, fps, len(self.apps))
-        self.told(
+        self.on_progress(
             f"  {run.cpu:.3f} cores, {run.memory / 1e6:.0f} MB, accelerator "
             f"{run.accelerator:.0%}, eta {run.eta:.2f}"
         )

@@ -7,7 +7,6 @@ import statistics
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from itertools import accumulate
 from pathlib import Path
 
 import msgspec
@@ -23,8 +22,9 @@ _MAX_BYTES = 4 << 20
 _MIN_BATCH_SAVING = 0.95
 # Beyond this, one timing after the first inference is precise enough.
 _SLOW_NS = 40_000_000
-_COMPARE_S = 0.5
-_FEWEST_ROUNDS, _MOST_ROUNDS = 3, 25
+_COMPARISON_S = 0.5
+_FEWEST_ROUNDS = 3
+_MOST_ROUNDS = 25
 
 
 class BenchmarkCache:
@@ -75,9 +75,13 @@ def costs_under_load(session: Session, single_ns: int, check: Callable[[], None]
     costs = {1: single_ns}
     for size in session.describe().batches[1:]:
         ratios: list[float] = []
-        until_s = time.monotonic() + _COMPARE_S
-        while len(ratios) < (_MOST_ROUNDS if time.monotonic() < until_s else _FEWEST_ROUNDS):
-            ratios.append(duration_ns(size) / max(1, sum(duration_ns(1) for _ in range(size))))
+        until_s = time.monotonic() + _COMPARISON_S
+        while len(ratios) < _MOST_ROUNDS:
+            if len(ratios) >= _FEWEST_ROUNDS and time.monotonic() >= until_s:
+                break
+            batch_ns = duration_ns(size)
+            singles_ns = sum(duration_ns(1) for _ in range(size))
+            ratios.append(batch_ns / max(1, singles_ns))
         costs[size] = int(statistics.median(ratios) * size * single_ns)
     return costs
 
@@ -86,7 +90,9 @@ def worthwhile_sizes(costs: Mapping[int, int]) -> tuple[int, ...]:
     """Returns the batch sizes that lower the cost per item. On a CPU that is often only 1."""
     sizes = [1]
     for size in sorted(costs):
-        if size > 1 and costs[size] / size < _MIN_BATCH_SAVING * costs[sizes[-1]] / sizes[-1]:
+        previous_size = sizes[-1]
+        max_cost_per_item = _MIN_BATCH_SAVING * costs[previous_size] / previous_size
+        if size > 1 and costs[size] / size < max_cost_per_item:
             sizes.append(size)
     return tuple(sizes)
 
@@ -108,13 +114,23 @@ def cost_by_items(
     """Returns the non-decreasing costs of 1, 2, ... items.
 
     Each is the cost of the smallest batch that holds the items. Beyond the largest batch, it is the
-    cost of consecutive batches, up to *serial_ns* and *max_items*.
+    Each is the cost of the smallest batch of *sizes* that holds the items. More items than the
+    largest batch holds run as consecutive batches. The result covers those up to *max_items*, as
+    long as all their batches together take at most *serial_ns*.
     """
-    padded_sizes = [
-        next(size for size in sizes if size >= items) for items in range(1, sizes[-1] + 1)
-    ]
-    item_costs = list(accumulate((max(1, costs[size]) for size in padded_sizes), max))
-    max_batch, full = len(item_costs), item_costs[-1]
-    while len(item_costs) < max_items and item_costs[-max_batch] + full <= serial_ns:
-        item_costs.append(item_costs[-max_batch] + full)
+    max_batch = sizes[-1]
+    item_costs: list[int] = []
+    cost = 1
+    for item_count in range(1, max_batch + 1):
+        batch_size = next(size for size in sizes if size >= item_count)
+        cost = max(cost, costs[batch_size])
+        item_costs.append(cost)
+
+    full_batch_cost = item_costs[-1]
+    for item_count in range(max_batch + 1, max_items + 1):
+        remaining_count = item_count - max_batch
+        cost = full_batch_cost + item_costs[remaining_count - 1]
+        if cost > serial_ns:
+            break
+        item_costs.append(cost)
     return tuple(item_costs)
