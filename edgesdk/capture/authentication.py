@@ -20,26 +20,31 @@ __all__ = ["CameraLogin", "RtspLogin", "challenges"]
 
 _PARAMETER = re.compile(r'([\w-]+)\s*=\s*(?:"((?:[^"\\]|\\.)*)"|([^\s,]+))')
 _ALGORITHMS = ("MD5", "SHA", "SHA-256", "SHA-512")
-_HEAD_BYTES = 1 << 16
+_MAX_HEADER_BYTES = 1 << 16
+_RTSP_PORT = 554
+_RTSPS_PORT = 322
+# The first byte of an RTP or RTCP packet that is interleaved with RTSP messages (RFC 2326).
+_PACKET_MARK = b"$"
 
 
 class CameraLogin(httpx.Auth):
     """Digest authentication as in httpx, but tolerant of malformed challenges.
 
-    Sends Basic credentials preemptively if :attr:`basic` is set.
+    Sends Basic credentials preemptively if :attr:`uses_basic` is set.
     """
 
     def __init__(self, user: str, password: str) -> None:
         self._basic = httpx.BasicAuth(user, password)
         self._digest = httpx.DigestAuth(user, password)
-        self.basic = False
+        self.uses_basic = False
 
     def auth_flow(self, request: httpx.Request) -> Generator[httpx.Request, httpx.Response, None]:
         """Yields the requests of one exchange; see :class:`httpx.Auth`."""
         request.headers.encoding = "utf-8"  # for non-ASCII user names
-        if self.basic:
+        if self.uses_basic:
             yield from self._basic.auth_flow(request)
             return
+
         # Try twice, because the first response may only report a stale nonce.
         for _ in range(2):
             flow = self._digest.auth_flow(request)
@@ -47,6 +52,7 @@ class CameraLogin(httpx.Auth):
             challenge = _digest_challenge(response)
             if response.status_code != 401 or not challenge:
                 return
+
             with contextlib.suppress(StopIteration, httpx.ProtocolError, NotImplementedError):
                 headers = {b"WWW-Authenticate": challenge.encode()}  # a realm may have umlauts
                 challenge_response = httpx.Response(401, headers=headers, request=request)
@@ -56,19 +62,22 @@ class CameraLogin(httpx.Auth):
 
 
 def challenges(response: httpx.Response) -> str:
+    """Returns all ``WWW-Authenticate`` headers of *response* as one."""
     return ", ".join(response.headers.get_list("www-authenticate"))
 
 
 def _digest_challenge(response: httpx.Response) -> str:
-    """Returns the first Digest challenge (RFC 7616) of a response that can be answered; empty if
-    there is none."""
+    """Returns the first usable Digest challenge (RFC 7616) of *response*, in a form that httpx
+    parses; empty if there is none."""
     for challenge in re.split(r"(?i)(?:^|,)\s*digest\s+", challenges(response))[1:]:
         fields: dict[str, str] = {}
         for key, quoted, bare in _PARAMETER.findall(challenge):
             fields.setdefault(key.lower(), quoted or bare)
+
         algorithm = fields.get("algorithm", "MD5").upper()
         if "nonce" not in fields or algorithm.removesuffix("-SESS") not in _ALGORITHMS:
             continue
+
         parameters = {
             "realm": fields.get("realm", ""),
             "nonce": fields["nonce"],
@@ -98,103 +107,127 @@ class RtspLogin(threading.Thread):
     def __init__(self, url: str, *, basic: bool, timeout: float, verify: bool = False) -> None:
         super().__init__(name="rtsp-login", daemon=True)
         parts = split_url(url)
-        secure = parts.scheme == "rtsps"
-        place = parts.netloc.rpartition("@")[2]
-        self._home = f"{parts.scheme}://{place}".encode()
+        is_secure = parts.scheme == "rtsps"
+        host_and_port = parts.netloc.rpartition("@")[2]
+        self._camera_url = f"{parts.scheme}://{host_and_port}".encode()
+
         self._login = CameraLogin(unquote(parts.username or ""), unquote(parts.password or ""))
-        self._login.basic = basic
+        self._login.uses_basic = basic
         self.has_login = bool(parts.username or parts.password)
-        self._camera = self._connect(
-            (parts.hostname or "", parts.port or (322 if secure else 554)), timeout
-        )
-        if secure:
+        self._auth_flow: Generator[httpx.Request, httpx.Response, None] | None = None
+        self._last_request = b""
+
+        default_port = _RTSPS_PORT if is_secure else _RTSP_PORT
+        self._camera = self._connect((parts.hostname or "", parts.port or default_port), timeout)
+        if is_secure:
             self._camera = wrap_for_threads(self._camera, parts.hostname, verify=verify)
         else:
             self._camera.settimeout(None)
+
         self._listener = socket.create_server(("127.0.0.1", 0))
         self._listener.settimeout(timeout)
+        _, proxy_port = self._listener.getsockname()
         # The secret path keeps other local users from using the credentials by connecting first.
-        proxy_url = f"rtsp://127.0.0.1:{self._listener.getsockname()[1]}/{secrets.token_hex()}"
+        proxy_url = f"rtsp://127.0.0.1:{proxy_port}/{secrets.token_hex()}"
         self._proxy_url = proxy_url.encode()
         self.location = proxy_url + parts._replace(scheme="", netloc="").geturl()
-        self._exchange: Generator[httpx.Request, httpx.Response, None] | None = None
-        self._last_request = b""
         self.start()
 
-    def _connect(self, place: tuple[str, int], timeout: float) -> socket.socket:
-        return socket.create_connection(place, timeout)
+    def _connect(self, endpoint: tuple[str, int], timeout: float) -> socket.socket:
+        """Connects to the camera. A subclass may check its address first."""
+        return socket.create_connection(endpoint, timeout)
 
-    def _screen(self, message: bytes) -> bytes:
-        """Returns a camera's *message* as FFmpeg may see it. OSError ends the connection."""
+    def _filter_response(self, message: bytes) -> bytes:
+        """Returns a camera's *message* as FFmpeg receives it. A subclass may rewrite it, or raise
+        OSError to end the connection."""
         return message
 
     def run(self) -> None:
         # The camera chooses the addresses of later requests, and they may be invalid.
         with self._camera, contextlib.suppress(OSError, ValueError, httpx.InvalidURL):
             with self._listener:
-                viewer, _ = self._listener.accept()
-            with viewer:
-                viewer.settimeout(None)
-                threading.Thread(target=self._answer, args=(viewer,), daemon=True).start()
+                ffmpeg, _ = self._listener.accept()
+            with ffmpeg:
+                ffmpeg.settimeout(None)
+                threading.Thread(
+                    target=self._forward_responses, args=(ffmpeg,), daemon=True
+                ).start()
                 try:
-                    for message in _messages(viewer.makefile("rb")):
-                        self._camera.sendall(message if message[:1] == b"$" else self._ask(message))
+                    self._forward_requests(ffmpeg)
                 finally:
                     self._camera.shutdown(socket.SHUT_RDWR)
 
-    def _ask(self, message: bytes) -> bytes:
-        """Returns a request of FFmpeg's as the camera gets it."""
+    def _forward_requests(self, ffmpeg: socket.socket) -> None:
+        for message in _messages(ffmpeg.makefile("rb")):
+            is_packet = message.startswith(_PACKET_MARK)
+            self._camera.sendall(message if is_packet else self._rewrite_request(message))
+
+    def _rewrite_request(self, message: bytes) -> bytes:
+        """Returns a request of FFmpeg's with the camera's address and the credentials."""
         if not self._last_request and self._proxy_url not in message:
-            raise PermissionError
-        self._last_request = message.replace(self._proxy_url, self._home)
+            raise PermissionError  # the first request lacks the secret path
+        self._last_request = message.replace(self._proxy_url, self._camera_url)
         if not self.has_login:
             return self._last_request
+
         method, address, *_ = self._last_request.decode(errors="replace").split(None, 2)
-        request = httpx.Request(method, self._home.decode())
-        request.url = _Address(address)
-        self._exchange = self._login.auth_flow(request)
-        return self._with_authorization(next(self._exchange))
+        request = httpx.Request(method, self._camera_url.decode())
+        request.url = _RtspUrl(address)
+        self._auth_flow = self._login.auth_flow(request)
+        return self._with_authorization(next(self._auth_flow))
 
     def _with_authorization(self, request: httpx.Request) -> bytes:
+        """Returns the last RTSP request with the Authorization header of *request*, if any."""
         authorization = request.headers.get("Authorization")
-        first, rest = self._last_request.split(b"\r\n", 1)
-        return b"\r\n".join(
-            [first, *([f"Authorization: {authorization}".encode()] if authorization else []), rest]
-        )
+        request_line, headers_and_body = self._last_request.split(b"\r\n", 1)
+        if not authorization:
+            return self._last_request
+        header = f"Authorization: {authorization}".encode()
+        return b"\r\n".join([request_line, header, headers_and_body])
 
-    def _answer(self, viewer: socket.socket) -> None:
+    def _forward_responses(self, ffmpeg: socket.socket) -> None:
         """Forwards the camera's data, except for challenges that this proxy can answer."""
         with contextlib.suppress(OSError, ValueError):
-            for received in _messages(self._camera.makefile("rb")):
-                is_packet = received[:1] == b"$"
-                message = received if is_packet else self._screen(received)
-                retry = None if is_packet else self._retry_request(message)
+            for message in _messages(self._camera.makefile("rb")):
+                if message.startswith(_PACKET_MARK):
+                    ffmpeg.sendall(message)
+                    continue
+
+                response = self._filter_response(message)
+                retry = self._retry_request(response)
                 if retry is None:
-                    viewer.sendall(message)
+                    ffmpeg.sendall(response)
                 else:
                     self._camera.sendall(retry)
+
         with contextlib.suppress(OSError):
-            viewer.shutdown(socket.SHUT_RDWR)
+            ffmpeg.shutdown(socket.SHUT_RDWR)
 
     def _retry_request(self, message: bytes) -> bytes | None:
         """Returns the last request with new credentials, if *message* is a challenge."""
-        first, *lines = message.decode(errors="replace").partition("\r\n\r\n")[0].split("\r\n")
-        if self._exchange is None or first.split()[1:2] != ["401"]:
+        head, _, _ = message.decode(errors="replace").partition("\r\n\r\n")
+        status_line, *header_lines = head.split("\r\n")
+        is_challenge = status_line.split()[1:2] == ["401"]
+        if self._auth_flow is None or not is_challenge:
             return None
-        pairs = [
-            (name.strip(), value.strip()) for name, _, value in (x.partition(":") for x in lines)
-        ]
-        response = httpx.Response(401, headers=httpx.Headers(pairs, encoding="utf-8"))
+
+        headers = []
+        for line in header_lines:
+            name, _, value = line.partition(":")
+            headers.append((name.strip(), value.strip()))
+        response = httpx.Response(401, headers=httpx.Headers(headers, encoding="utf-8"))
         with contextlib.suppress(StopIteration):
-            return self._with_authorization(self._exchange.send(response))
-        if self._login.basic or "basic" not in challenges(response).lower():
+            return self._with_authorization(self._auth_flow.send(response))
+
+        # Digest has failed. Try Basic once, if the camera offers it.
+        if self._login.uses_basic or "basic" not in challenges(response).lower():
             return None
-        self._login.basic = True
-        return self._ask(self._last_request)
+        self._login.uses_basic = True
+        return self._rewrite_request(self._last_request)
 
 
-class _Address(httpx.URL):
-    """The full URL, which RTSP uses in requests and Digest responses."""
+class _RtspUrl(httpx.URL):
+    """Gives the full URL as its path, because RTSP uses that in requests and Digest responses."""
 
     @property
     def raw_path(self) -> bytes:
@@ -203,17 +236,20 @@ class _Address(httpx.URL):
 
 def _messages(stream: BinaryIO) -> Iterator[bytes]:
     """Yields each request, response and interleaved packet (RFC 2326) of one direction."""
-    while begin := stream.read(1):
-        if begin == b"$":
-            head = stream.read(3)
-            yield begin + head + stream.read(int.from_bytes(head[1:], "big"))
+    while first_byte := stream.read(1):
+        if first_byte == _PACKET_MARK:
+            channel_and_length = stream.read(3)
+            payload_bytes = int.from_bytes(channel_and_length[1:], "big")
+            yield first_byte + channel_and_length + stream.read(payload_bytes)
             continue
-        text = begin
-        while line := stream.readline(_HEAD_BYTES):
-            text += line
-            if len(text) > _HEAD_BYTES:
+
+        head = first_byte
+        while line := stream.readline(_MAX_HEADER_BYTES):
+            head += line
+            if len(head) > _MAX_HEADER_BYTES:
                 raise ConnectionAbortedError("the headers are too long")
             if not line.strip():
                 break
-        length = re.search(rb"(?im)^content-length\s*:\s*(\d{1,7})", text)
-        yield text + (stream.read(int(length[1])) if length else b"")
+
+        content_length = re.search(rb"(?im)^content-length\s*:\s*(\d{1,7})", head)
+        yield head + (stream.read(int(content_length[1])) if content_length else b"")

@@ -37,10 +37,15 @@ _TAG = struct.Struct("<QqqQQqII?")
 TAG_BYTES = _TAG.size
 # Six 1080p frames in I420: three such rings fit into a container's default 64 MB of /dev/shm.
 _RING_BYTES = 19_000_000
-_USUAL_SLOTS, _MIN_SLOTS = 6, 3
-THUMBNAIL_SIZE = 160, 90  # in which a worker looks for changes, whatever the aspect ratio
-# Half of that, so that a demand fits into one atomic write to a pipe.
+_USUAL_SLOTS = 6
+_MIN_SLOTS = 3
+_ROW_PADDING_PERCENT = 5
+
+THUMBNAIL_SIZE = 160, 90
+"""The width and height at which a worker compares frames, whatever their aspect ratio."""
 WATCHED_SHAPE = THUMBNAIL_SIZE[1] // 2, THUMBNAIL_SIZE[0] // 2
+"""The rows and columns of a demand's idle mask: half a thumbnail's, so that a demand fits into one
+atomic write to a pipe."""
 
 
 class Rate(msgspec.Struct, frozen=True):
@@ -51,8 +56,10 @@ class Rate(msgspec.Struct, frozen=True):
 
 
 class DecodeLimit(msgspec.Struct, frozen=True):
-    """The *cores* that a worker may use for decoding more than keyframes. Workers that differ in
-    *phase*, from 0 to 1, use theirs at different times."""
+    """The CPU *cores* that a worker may use, on average, for decoding more than keyframes.
+
+    Workers with a different *phase*, from 0 to 1, use their share at different times.
+    """
 
     cores: float
     phase: float = 0.0
@@ -61,14 +68,15 @@ class DecodeLimit(msgspec.Struct, frozen=True):
 class FrameDemand(msgspec.Struct, frozen=True, kw_only=True):
     """The frames that a worker publishes: those that any of *rates* picks, or all if it is None.
 
-    With *bgr*, every frame is also published as BGR in the camera's public ring. A *limit* leaves
-    out frames although they are needed.
+    With *bgr*, every frame is also published as BGR in the camera's public ring. With a *limit*,
+    the worker may leave out needed frames to save CPU time.
 
     Attributes:
-        full_frames: A sub-stream must not stand in for the main stream.
-        analysed_fps: The rate that a sub-stream needs to stand in during motion; 0 for all frames.
-        idle: Set while nothing moves: ``np.packbits`` of a mask of :data:`WATCHED_SHAPE` that marks
-            where a change ends that.
+        full_frames: Whether the main stream's pixels are needed, so that no sub-stream stands in.
+        analysed_fps: The frame rate that a sub-stream must reach to stand in during motion; 0 for
+            the main stream's rate.
+        idle: None during motion. While nothing moves, a mask of the pixels in which a change counts
+            as new motion: ``np.packbits`` of an array of :data:`WATCHED_SHAPE`.
     """
 
     rates: tuple[Rate, ...] | None = None
@@ -134,12 +142,17 @@ def watched_pixels(idle: bytes) -> NDArray[np.bool_]:
 
 
 def ring_slots(preferred: int, minimum: int, slot_bytes: int, pixels: int) -> int:
-    """Returns the slots of a private ring: *preferred*, or fewer for large frames, but *minimum*.
+    """Returns the number of slots of a private ring whose frames have *pixels* pixels.
 
-    The node copies the frames that it must hold beyond the ring's capacity.
+    That is *preferred*, reduced as far as *minimum* if the slots would take too much memory. The
+    node copies the frames that it must hold beyond the ring's capacity.
     """
-    budget = max(_RING_BYTES, _USUAL_SLOTS * pixels * 3 // 2 * 21 // 20)  # 5 % for row padding
-    return max(_MIN_SLOTS, min(preferred, max(minimum, budget // slot_bytes)))
+    usual_ring_bytes = _USUAL_SLOTS * pixels * 3 // 2  # I420 has 1.5 bytes per pixel
+    padded_ring_bytes = usual_ring_bytes * (100 + _ROW_PADDING_PERCENT) // 100
+    budget_bytes = max(_RING_BYTES, padded_ring_bytes)
+
+    affordable_slots = max(minimum, budget_bytes // slot_bytes)
+    return max(_MIN_SLOTS, min(preferred, affordable_slots))
 
 
 class FramePicker:
@@ -151,17 +164,20 @@ class FramePicker:
 
     def follow(self, demand: FrameDemand) -> None:
         """Switches to *demand*. Rates that remain keep their state, as their operators do."""
-        if demand is not self._demand:
-            self._demand, previous_samplers = demand, self._samplers
-            self._samplers = {
-                rate: previous_samplers.get(rate) or RateSampler(rate.fps, keyframes=rate.keyframes)
-                for rate in demand.rates or ()
-            }
+        if demand is self._demand:
+            return
+
+        self._demand = demand
+        previous_samplers = self._samplers
+        self._samplers = {
+            rate: previous_samplers.get(rate) or RateSampler(rate.fps, keyframes=rate.keyframes)
+            for rate in demand.rates or ()
+        }
 
     def due(
         self, time_ns: int, incarnation: int, frame_rate: float, interval_ns: int
     ) -> list[RateSampler]:
-        """Returns the samplers that want a frame; see :meth:`RateSampler.wants`."""
+        """Returns the samplers for which a frame is due; see :meth:`RateSampler.is_due`."""
         return [
             sampler
             for sampler in self._samplers.values()

@@ -3,6 +3,10 @@
 Starting Python and importing a reader takes 0.4 s of CPU time per camera. A fork takes milliseconds
 and shares memory. The server is single-threaded, opens no camera or ring, and exits with its
 parent.
+
+A request is the message ``KIND NAME`` with four descriptors: the worker's standard input, output
+and error, and a *status pipe*. The server writes two numbers to that pipe: first the worker's pid,
+and later its exit code.
 """
 
 from __future__ import annotations
@@ -26,8 +30,14 @@ from edgesdk.support.child import python_command
 
 __all__ = ["ForkServer", "ForkedProcess", "serve", "serve_forks"]
 
+# The size of the server's last argument, which each worker overwrites with its own name.
 _NAME_BYTES = 64
+# In /proc/self/stat, arg_end is field 49 of proc(5), and the fields after the command begin with 3.
+_ARGUMENTS_END_INDEX = 49 - 3
 _PR_SET_PDEATHSIG = 1
+_STANDARD_STREAMS = 3
+_REQUEST_DESCRIPTORS = _STANDARD_STREAMS + 1
+_READ_BYTES = 4096
 _START = (
     "from edgesdk.capture.fork_server import serve; serve();"
     "from edgesdk.capture.worker import main; sys.exit(main())"
@@ -66,9 +76,11 @@ class ForkServer:
         """Starts the worker *name*, for a camera whose source is of *kind*. *streams* become its
         standard input, output and error instead of pipes. Raises OSError."""
         with self._lock:
-            return ForkedProcess(*self._server(), f"{kind} {name}", streams)
+            server_socket, server_pid = self._ensure_server()
+            return ForkedProcess(server_socket, server_pid, f"{kind} {name}", streams)
 
-    def _server(self) -> tuple[socket.socket, int]:
+    def _ensure_server(self) -> tuple[socket.socket, int]:
+        """Starts the server unless it is running. Returns its socket and its pid."""
         if self._process is None or self._process.poll() is not None:
             self.close()
             self._socket, server_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
@@ -92,31 +104,33 @@ class ForkServer:
                 self._socket.close()
             if self._process is not None:
                 self._process.wait()
-            self._process = self._socket = None
+            self._process = None
+            self._socket = None
 
 
 class ForkedProcess:
     """A handle like ``subprocess.Popen`` for a forked worker. *parent* is the server's pid."""
 
     def __init__(
-        self, server: socket.socket, parent: int, order: str, streams: Sequence[int] = ()
+        self, server: socket.socket, parent: int, request: str, streams: Sequence[int] = ()
     ) -> None:
         self.parent = parent
         self.pid = 0
-        """0 until it is known."""
-        orders, self.stdin = os.pipe()
-        self.stdout, report = os.pipe()
-        self.stderr, stderr_writer = os.pipe()
-        self._life, life = os.pipe()
-        os.set_blocking(self._life, False)
+        """The worker's process id, or 0 until :meth:`poll` has read it."""
         self._status_bytes = b""
-        self._code: int | None = None
-        self._killed = False
-        child_descriptors = [orders, report, stderr_writer, life]
+        self._exit_code: int | None = None
+        self._is_kill_requested = False
+
+        child_stdin, self.stdin = os.pipe()
+        self.stdout, child_stdout = os.pipe()
+        self.stderr, child_stderr = os.pipe()
+        self._status_pipe, status_writer = os.pipe()
+        os.set_blocking(self._status_pipe, False)
+
+        child_descriptors = [child_stdin, child_stdout, child_stderr, status_writer]
+        request_descriptors = [*streams, status_writer] if streams else child_descriptors
         try:
-            socket.send_fds(
-                server, [order.encode()], [*streams, life] if streams else child_descriptors
-            )
+            socket.send_fds(server, [request.encode()], request_descriptors)
         except OSError:
             self.close()
             raise
@@ -125,37 +139,45 @@ class ForkedProcess:
                 os.close(descriptor)
 
     def poll(self) -> int | None:
-        """Returns its exit code as ``Popen`` does; None while it lives."""
+        """Returns the worker's exit code as ``Popen`` does, or None while it is running."""
         with contextlib.suppress(BlockingIOError):
-            while self._code is None:
-                chunk = os.read(self._life, 64)
-                self._status_bytes += chunk
-                fields = self._status_bytes.split()
-                self.pid = int(fields[0]) if fields else 0
-                if len(fields) > 1 or not chunk:  # else the server has died, and all with it
-                    self._code = int(fields[1]) if len(fields) > 1 else -signal.SIGKILL
-        if self._killed and self.pid and self._code is None:
+            while self._exit_code is None:
+                self._read_status()
+
+        if self._is_kill_requested and self.pid and self._exit_code is None:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(self.pid, signal.SIGKILL)
-        return self._code
+        return self._exit_code
+
+    def _read_status(self) -> None:
+        """Reads the pid and the exit code from the status pipe. Raises BlockingIOError."""
+        chunk = os.read(self._status_pipe, 64)
+        self._status_bytes += chunk
+        fields = self._status_bytes.split()
+
+        self.pid = int(fields[0]) if fields else 0
+        if len(fields) > 1:
+            self._exit_code = int(fields[1])
+        elif not chunk:  # the server has died, and its workers with it
+            self._exit_code = -signal.SIGKILL
 
     def wait(self, timeout: float | None = None) -> int:
-        """Waits for its end. Raises subprocess.TimeoutExpired."""
-        end = None if timeout is None else time.monotonic() + timeout
-        while (code := self.poll()) is None:
-            remaining_s = None if end is None else end - time.monotonic()
+        """Waits for the worker to exit, and returns its code. Raises subprocess.TimeoutExpired."""
+        deadline_s = None if timeout is None else time.monotonic() + timeout
+        while (exit_code := self.poll()) is None:
+            remaining_s = None if deadline_s is None else deadline_s - time.monotonic()
             if remaining_s is not None and remaining_s <= 0:
                 raise subprocess.TimeoutExpired("capture worker", timeout or 0.0)
-            select.select([self._life], [], [], remaining_s)
-        return code
+            select.select([self._status_pipe], [], [], remaining_s)
+        return exit_code
 
     def kill(self) -> None:
-        """Kills it, as soon as its pid is known."""
-        self._killed = True
+        """Kills the worker now, or else in the first :meth:`poll` that knows its pid."""
+        self._is_kill_requested = True
         self.poll()
 
     def close(self) -> None:
-        for descriptor in (self.stdin, self.stdout, self.stderr, self._life):
+        for descriptor in (self.stdin, self.stdout, self.stderr, self._status_pipe):
             with contextlib.suppress(OSError):
                 os.close(descriptor)
 
@@ -181,59 +203,76 @@ def serve_forks(prepare: Callable[[str], None] = lambda kind: None) -> None:
 
     Returns only in the child processes, with their pipes in place.
     """
-    orders = socket.socket(fileno=os.dup(0))
-    awake, wake = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
-    signal.set_wakeup_fd(wake, warn_on_full_buffer=False)
+    requests = socket.socket(fileno=os.dup(0))
+    # A child's exit makes this pipe readable. Python writes to it only if SIGCHLD has a handler.
+    wakeup_reader, wakeup_writer = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
+    signal.set_wakeup_fd(wakeup_writer, warn_on_full_buffer=False)
     signal.signal(signal.SIGCHLD, lambda *_: None)
-    lives: dict[int, int] = {}
+    status_pipes: dict[int, int] = {}  # by pid
+
     while True:
-        ready, _, _ = select.select([orders.fileno(), awake], [], [])
-        if awake in ready:
-            os.read(awake, 4096)
-            _reap_children(lives)
-        if orders.fileno() not in ready:
+        readable, _, _ = select.select([requests.fileno(), wakeup_reader], [], [])
+        if wakeup_reader in readable:
+            os.read(wakeup_reader, _READ_BYTES)
+            _reap_children(status_pipes)
+        if requests.fileno() not in readable:
             continue
-        order, child_descriptors, _, _ = socket.recv_fds(orders, 4096, 4)
-        if not order:
+
+        request, descriptors, _, _ = socket.recv_fds(requests, _READ_BYTES, _REQUEST_DESCRIPTORS)
+        if not request:
             sys.exit(0)
-        kind, _, name = order.decode().partition(" ")
+        kind, _, name = request.decode().partition(" ")
         prepare(kind)
+
         gc.freeze()  # a collection in a child would copy the shared pages
         pid = os.fork()
         if pid == 0:
-            signal.set_wakeup_fd(-1)
-            signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-            os.setsid()
-            for target, descriptor in enumerate(child_descriptors[:3]):
-                os.dup2(descriptor, target)
-            orders.close()
-            for descriptor in (awake, wake, *child_descriptors, *lives.values()):
-                os.close(descriptor)
-            _show(name)
+            _detach_from_server(descriptors[:_STANDARD_STREAMS])
+            requests.close()
+            _close_all([wakeup_reader, wakeup_writer, *descriptors, *status_pipes.values()])
+            _set_process_title(name)
             return
+
         with contextlib.suppress(OSError):  # the requester has given up
-            os.write(child_descriptors[3], b"%d " % pid)
-        lives[pid] = child_descriptors.pop()
-        for descriptor in child_descriptors:
-            os.close(descriptor)
+            os.write(descriptors[_STANDARD_STREAMS], b"%d " % pid)
+        status_pipes[pid] = descriptors.pop()
+        _close_all(descriptors)
 
 
-def _reap_children(lives: dict[int, int]) -> None:
-    while lives:
+def _detach_from_server(standard_streams: Sequence[int]) -> None:
+    """Gives a forked worker its own signal handling, session and standard streams."""
+    signal.set_wakeup_fd(-1)
+    signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+    os.setsid()
+    for target, descriptor in enumerate(standard_streams):
+        os.dup2(descriptor, target)
+
+
+def _close_all(descriptors: Sequence[int]) -> None:
+    for descriptor in descriptors:
+        os.close(descriptor)
+
+
+def _reap_children(status_pipes: dict[int, int]) -> None:
+    """Writes the code of each worker that has exited to its status pipe, and closes the pipe."""
+    while status_pipes:
         pid, status = os.waitpid(-1, os.WNOHANG)
         if not pid:
             return
-        life = lives.pop(pid)
+
+        status_pipe = status_pipes.pop(pid)
         with contextlib.suppress(OSError):  # the requester no longer listens
-            os.write(life, b"%d " % os.waitstatus_to_exitcode(status))
-        os.close(life)
+            os.write(status_pipe, b"%d " % os.waitstatus_to_exitcode(status))
+        os.close(status_pipe)
 
 
-def _show(name: str) -> None:
-    """Has ``ps`` show the worker's name."""
+def _set_process_title(name: str) -> None:
+    """Overwrites this process's last argument with *name*, so that ``ps`` shows it."""
     with contextlib.suppress(OSError, ValueError, IndexError):
-        fields = Path("/proc/self/stat").read_text(errors="replace").rpartition(")")[2].split()
-        end = int(fields[46])  # of the arguments: field 49 of proc(5)
-        ctypes.memmove(
-            end - _NAME_BYTES - 1, name.encode()[:_NAME_BYTES].ljust(_NAME_BYTES), _NAME_BYTES
-        )
+        stat_line = Path("/proc/self/stat").read_text(errors="replace")
+        fields_after_command = stat_line.rpartition(")")[2].split()
+        arguments_end = int(fields_after_command[_ARGUMENTS_END_INDEX])
+
+        title_address = arguments_end - _NAME_BYTES - 1  # a zero byte ends the argument
+        title = name.encode()[:_NAME_BYTES].ljust(_NAME_BYTES)
+        ctypes.memmove(title_address, title, _NAME_BYTES)

@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from av.filter import Graph
 
 __all__ = [
+    "DEFAULT_FPS",
     "SPARE_BYTES",
     "CameraRefusal",
     "DecodedFrame",
@@ -45,7 +46,10 @@ __all__ = [
 SPARE_BYTES = 64
 """Padding after the last row, because FFmpeg's vectorized conversion writes past it."""
 
-# AVColorSpace -> ours. The 601 of PAL and of NTSC have the same matrix.
+DEFAULT_FPS = 25.0
+"""The frame rate that is assumed for a stream that declares none."""
+
+# By FFmpeg's AVColorSpace. The BT.601 of PAL and of NTSC have the same matrix.
 _SPACES = {
     0: ColourSpace.SRGB,
     1: ColourSpace.BT709,
@@ -54,22 +58,29 @@ _SPACES = {
     9: ColourSpace.BT2020,
     10: ColourSpace.BT2020,
 }
-_RANGES = {1: ColourRange.LIMITED, 2: ColourRange.FULL}
-# ours -> SWS_CS_*
+_AVCOL_RANGE_MPEG = 1
+_AVCOL_RANGE_JPEG = 2
+_RANGES = {_AVCOL_RANGE_MPEG: ColourRange.LIMITED, _AVCOL_RANGE_JPEG: ColourRange.FULL}
+
+# libswscale's matrices (SWS_CS_*) and flags.
 _MATRICES = {ColourSpace.BT709: 1, ColourSpace.BT601: 5, ColourSpace.BT2020: 9}
-_BICUBIC = 4
-_ACCURATE = 0x40000 | 0x2000  # SWS_ACCURATE_RND and SWS_FULL_CHR_H_INT
+_DEFAULT_MATRIX = _MATRICES[ColourSpace.BT601]
+_SWS_BICUBIC = 4
+_SWS_FULL_CHR_H_INT = 0x2000
+_SWS_ACCURATE_RND = 0x40000
+_FIXED_POINT_ONE = 1 << 16
+
 # Formats that lose no colour resolution as I420.
 _SUBSAMPLED = re.compile(r"yuvj?420p.*|nv12|nv21|p01\d.e")
 _MAX_CONTEXTS = 4  # I420, BGR, a sub-stream's size and a thumbnail
-_FIXED_POINT_ONE = 1 << 16
+_MIN_INTERLACED_HEIGHT = 4
 _MILLISECOND = Fraction(1, 1000)
 
-# A pixel aspect ratio beyond this is an error in the stream. One within 2 % of square is not worth
-# a resize.
-_ASPECT_MAX = 3.0
-_SQUARE = 0.02
-# delta_qp in AVVideoBlockParams, behind src_x, src_y, w, h.
+# A pixel aspect ratio beyond this is an error in the stream.
+_MAX_ASPECT = 3.0
+# Pixels that are this close to square are not worth a resize.
+_SQUARE_TOLERANCE = 0.02
+# The bytes of delta_qp in AVVideoBlockParams, behind src_x, src_y, w and h.
 _DELTA_QP = slice(16, 20)
 
 
@@ -79,12 +90,13 @@ def row_bytes(width: int) -> int:
     FFmpeg converts 8 or 16 pixels at a time. With a tighter stride it skips the last pixels or
     writes past the end of the row. Common widths are multiples of 16 and need no padding.
     """
-    return -(-width // 16) * 48
+    padded_width = (width + 15) // 16 * 16
+    return padded_width * 3
 
 
 def luma_row_bytes(width: int) -> int:
     """Returns the stride of an I420 frame, at which its chroma rows too are multiples of 16."""
-    return -(-width // 32) * 32
+    return (width + 31) // 32 * 32
 
 
 def i420_bytes(width: int, height: int) -> int:
@@ -98,7 +110,7 @@ def write_nothing(slot: NDArray[np.uint8], stride: int) -> None:
 
 @dataclass(slots=True, eq=False)
 class DecodedFrame:
-    """A decoded frame that has not been copied yet.
+    """A frame as a reader yields it: not copied yet, and if it has a ``load``, not decoded either.
 
     ``write(slot, stride)`` converts it to BGR in one pass into *slot*, a one-dimensional uint8
     array of ``height * stride + SPARE_BYTES``. Call it before requesting the next frame.
@@ -112,7 +124,7 @@ class DecodedFrame:
     taken_ns: int = 0
     """The estimated capture time of a live frame, in nanoseconds of CLOCK_MONOTONIC."""
     delay_ns: int = 0
-    """For how long after that it was buffered on purpose, as every frame of HLS is."""
+    """How long after ``taken_ns`` it was buffered on purpose, as every frame of HLS is."""
     is_skipped: bool = False
     """Whether it has no pixels, because the decoder was too far behind."""
     colour_space: ColourSpace = ColourSpace.UNKNOWN
@@ -120,8 +132,9 @@ class DecodedFrame:
     colour_range: ColourRange = ColourRange.UNKNOWN
     frame_rate: float = 0.0
     qp: int = -1
+    """The codec's mean quantisation parameter, or -1 if it is unknown."""
     recorded: Any = None
-    """The frame's location in the recording, or None if it is not recorded."""
+    """The frame's ``FramePlace`` in the recording, or None if it is not recorded."""
     key: bool = True
     """Whether it is a keyframe. Every frame of a source without inter-frame coding is one."""
     write_i420: Callable[[NDArray[np.uint8], int], None] | None = None
@@ -153,13 +166,13 @@ class DecodedFrame:
         return self if self.load is None else self.load()
 
     def properties(self, capture_ns: int, rate: float, *, planar: bool) -> FrameProperties:
-        """Describes it as I420 if *planar* and it has that form, and otherwise as BGR."""
-        planar = planar and self.write_i420 is not None
+        """Returns its properties in a ring: I420 if *planar* and it has that form, or else BGR."""
+        is_i420 = planar and self.write_i420 is not None
         return FrameProperties(
             width=self.width,
             height=self.height,
-            format=PixelFormat.I420 if planar else PixelFormat.BGR,
-            stride=luma_row_bytes(self.width) if planar else row_bytes(self.width),
+            format=PixelFormat.I420 if is_i420 else PixelFormat.BGR,
+            stride=luma_row_bytes(self.width) if is_i420 else row_bytes(self.width),
             capture_mono_ns=capture_ns,
             capture_utc_ns=capture_ns + time.time_ns() - time.monotonic_ns(),
             colour_space=self.colour_space,
@@ -171,14 +184,14 @@ class DecodedFrame:
     def writer(
         self, properties: FrameProperties
     ) -> tuple[Callable[[NDArray[np.uint8], int], None], int]:
-        """Returns the function that writes it in the format of *properties*, and the bytes."""
+        """Returns its write function for the format of *properties*, and its size in bytes."""
         if properties.format is PixelFormat.I420 and self.write_i420 is not None:
             return self.write_i420, i420_bytes(self.width, self.height)
         return self.write, self.height * properties.stride
 
 
 class Silent(CaptureError):
-    """Reports a source that is connected and gives nothing."""
+    """The source is connected, but delivers no data."""
 
 
 class CameraRefusal(CaptureError):
@@ -223,7 +236,9 @@ class FrameConverter:
     """
 
     def __init__(self, *, accurate: bool = False) -> None:
-        self._flags = _BICUBIC | (_ACCURATE if accurate else 0)
+        self._flags = _SWS_BICUBIC
+        if accurate:
+            self._flags |= _SWS_ACCURATE_RND | _SWS_FULL_CHR_H_INT
         self._scaler = _Scaler.load()
         self._contexts: dict[tuple[Any, ...], int] = {}  # by what they convert
         self._graph: Graph | None = None
@@ -235,116 +250,150 @@ class FrameConverter:
         *aspect* is the pixel aspect ratio (width / height), or 0 if unknown. *qp* overrides the
         decoder's value.
         """
-        space, full = frame_colours(frame)
-        rotation, stream_qp = _side_data(frame)
-        width, height = frame.width, frame.height
-        if 1 / _ASPECT_MAX <= aspect <= _ASPECT_MAX and abs(aspect - 1) > _SQUARE:
-            width = round(width * aspect / 2) * 2
-        size = (height, width) if rotation.startswith("transpose") else (width, height)
-        return self._at_size(frame, rotation, space, full, qp if qp >= 0 else stream_qp, size)
+        colour_space, colour_range = frame_colours(frame)
+        rotation, decoder_qp = _side_data(frame)
+        if qp < 0:
+            qp = decoder_qp
+
+        width = frame.width
+        if 1 / _MAX_ASPECT <= aspect <= _MAX_ASPECT and abs(aspect - 1) > _SQUARE_TOLERANCE:
+            width = round(width * aspect / 2) * 2  # the nearest even number
+        is_transposed = rotation.startswith("transpose")
+        size = (frame.height, width) if is_transposed else (width, frame.height)
+        return self._at_size(frame, rotation, colour_space, colour_range, qp, size)
 
     def _at_size(
         self,
         frame: VideoFrame,
         rotation: str,
-        space: ColourSpace,
-        full: ColourRange,
+        colour_space: ColourSpace,
+        colour_range: ColourRange,
         qp: int,
         size: tuple[int, int],
     ) -> DecodedFrame:
-        write = partial(self._write, frame, size, rotation, space, full)
-        even = not (size[0] | size[1] | frame.width) & 1
-        planar = even and self._scaler is not None and _SUBSAMPLED.fullmatch(frame.format.name)
+        """Wraps *frame* so that it is written with the width and height *size*."""
+        width, height = size
+        write = partial(self._write, frame, size, rotation, colour_space, colour_range)
+        is_even = width % 2 == 0 and height % 2 == 0 and frame.width % 2 == 0
+        has_i420 = is_even and self._scaler is not None and _SUBSAMPLED.fullmatch(frame.format.name)
         return DecodedFrame(
-            width=size[0],
-            height=size[1],
+            width=width,
+            height=height,
             write=write,
-            write_i420=partial(write, planar=True) if planar else None,
-            resized=partial(self._at_size, frame, rotation, space, full, qp),
-            colour_space=space,
-            colour_range=full,
+            write_i420=partial(write, planar=True) if has_i420 else None,
+            resized=partial(self._at_size, frame, rotation, colour_space, colour_range, qp),
+            colour_space=colour_space,
+            colour_range=colour_range,
             qp=qp,
         )
 
     def pixels(self, frame: VideoFrame, *, aspect: float = 1.0) -> NDArray[np.uint8]:
         """Returns *frame* as a new BGR array, (height, width, 3), whose rows may be padded."""
         decoded_frame = self.wrap(frame, aspect=aspect)
-        stride = row_bytes(decoded_frame.width)
-        slot = np.empty(decoded_frame.height * stride + SPARE_BYTES, np.uint8)
+        width, height = decoded_frame.size
+        stride = row_bytes(width)
+        slot = np.empty(height * stride + SPARE_BYTES, np.uint8)
         decoded_frame.write(slot, stride)
-        rows = slot[: decoded_frame.height * stride].reshape(decoded_frame.height, stride)
-        return rows[:, : decoded_frame.width * 3].reshape(
-            decoded_frame.height, decoded_frame.width, 3
-        )
+
+        rows = slot[: height * stride].reshape(height, stride)
+        return rows[:, : width * 3].reshape(height, width, 3)
 
     def _write(
         self,
         frame: VideoFrame,
         size: tuple[int, int],
         rotation: str,
-        space: ColourSpace,
-        full: ColourRange,
+        colour_space: ColourSpace,
+        colour_range: ColourRange,
         slot: NDArray[np.uint8],
         stride: int,
         *,
         planar: bool = False,
     ) -> None:
-        field = bool(frame.interlaced_frame) and frame.height >= 4
+        """Converts *frame* into *slot* at *size*: as I420 if *planar*, and otherwise as BGR."""
+        takes_one_field = bool(frame.interlaced_frame) and frame.height >= _MIN_INTERLACED_HEIGHT
         if rotation:
-            frame, field = self._rotate(frame, rotation, field), False
+            frame = self._rotate(frame, rotation, takes_one_field)
+            takes_one_field = False  # the filters have done that
         if self._scaler is None:
-            _by_pyav(frame, size, slot, stride, space, full)
+            _write_with_pyav(frame, size, slot, stride, colour_space, colour_range)
             return
-        rows = frame.height // 2 if field else frame.height
-        shape = (frame.width, rows, frame.format.name, *size, space, full)
-        key = (planar, *shape)
+
+        row_step = 2 if takes_one_field else 1
+        rows = frame.height // row_step
+        conversion = (frame.width, rows, frame.format.name, *size, colour_space, colour_range)
+        key = (planar, *conversion)
         context = self._contexts.get(key)
         if context is None:
             if len(self._contexts) >= _MAX_CONTEXTS:
                 self._free_contexts()
-            context = self._scaler.context(*shape, planar=planar, flags=self._flags)
+            context = self._scaler.create_context(*conversion, planar=planar, flags=self._flags)
             self._contexts[key] = context
-        targets = [(slot.ctypes.data, stride)]
-        if planar:
-            u = targets[0][0] + size[1] * stride
-            targets += [(u, stride // 2), (u + size[1] * stride // 4, stride // 2)]
-        self._scaler.scale(context, frame, rows, 2 if field else 1, size[1], targets)
 
-    def _rotate(self, frame: VideoFrame, rotation: str, field: bool) -> VideoFrame:
+        _, height = size
+        targets = _target_planes(slot.ctypes.data, height, stride, planar=planar)
+        self._scaler.scale(context, frame, rows, row_step, height, targets)
+
+    def _rotate(self, frame: VideoFrame, rotation: str, takes_one_field: bool) -> VideoFrame:
         """Applies FFmpeg's filters *rotation*, such as ``transpose=clock``, to *frame*."""
-        import av
-
-        key = (rotation, field, frame.width, frame.height, frame.format.name)
+        key = (rotation, takes_one_field, frame.width, frame.height, frame.format.name)
         if self._graph is None or key != self._graph_key:
-            graph = av.filter.Graph()
-            links = [
-                graph.add_buffer(
-                    width=frame.width,
-                    height=frame.height,
-                    format=frame.format,
-                    time_base=frame.time_base or _MILLISECOND,
-                )
-            ]
-            for step in (["field=top"] if field else []) + rotation.split(","):
-                name, _, arguments = step.partition("=")
-                links.append(graph.add(name, arguments or None))
-            links.append(graph.add("buffersink"))
-            graph.link_nodes(*links).configure()
-            self._graph, self._graph_key = graph, key
+            filters = rotation.split(",")
+            if takes_one_field:
+                filters.insert(0, "field=top")
+            self._graph = _filter_graph(frame, filters)
+            self._graph_key = key
+
         self._graph.push(frame)
         return cast("VideoFrame", self._graph.pull())
 
     def _free_contexts(self) -> None:
         while self._scaler is not None and self._contexts:
-            self._scaler.free(self._contexts.popitem()[1])
+            _, context = self._contexts.popitem()
+            self._scaler.free_context(context)
 
     def close(self) -> None:
         """Frees the conversion contexts. Idempotent."""
         self._free_contexts()
-        self._graph, self._graph_key = None, ()
+        self._graph = None
+        self._graph_key = ()
 
     def __del__(self) -> None:
         self.close()  # buffered frames are converted after their reader has closed
+
+
+def _target_planes(
+    address: int, height: int, stride: int, *, planar: bool
+) -> list[tuple[int, int]]:
+    """Returns the address and stride of each plane of an I420 or BGR frame at *address*."""
+    if not planar:
+        return [(address, stride)]
+
+    luma_bytes = height * stride
+    u_address = address + luma_bytes
+    v_address = u_address + luma_bytes // 4
+    return [(address, stride), (u_address, stride // 2), (v_address, stride // 2)]
+
+
+def _filter_graph(frame: VideoFrame, filters: list[str]) -> Graph:
+    """Returns a chain of *filters* (``NAME`` or ``NAME=ARGUMENTS``) for frames like *frame*."""
+    import av
+
+    graph = av.filter.Graph()
+    source = graph.add_buffer(
+        width=frame.width,
+        height=frame.height,
+        format=frame.format,
+        time_base=frame.time_base or _MILLISECOND,
+    )
+    nodes = [source]
+    for description in filters:
+        name, _, arguments = description.partition("=")
+        nodes.append(graph.add(name, arguments or None))
+    nodes.append(graph.add("buffersink"))
+
+    graph.link_nodes(*nodes).configure()
+    return graph
 
 
 def default_colour_space(width: int, height: int) -> ColourSpace:
@@ -357,17 +406,19 @@ def frame_colours(frame: VideoFrame) -> tuple[ColourSpace, ColourRange]:
 
     The default range is limited. JPEG's ``yuvj`` formats are full range, and RGB formats are sRGB.
     """
-    name = frame.format.name
     if frame.format.is_rgb:
         return ColourSpace.SRGB, ColourRange.FULL
-    space = _SPACES.get(int(frame.colorspace))
-    if space is None or space is ColourSpace.SRGB:
-        space = default_colour_space(frame.width, frame.height)
-    implied = ColourRange.FULL if name.startswith("yuvj") else ColourRange.LIMITED
-    return space, _RANGES.get(int(frame.color_range), implied)
+
+    colour_space = _SPACES.get(int(frame.colorspace))
+    if colour_space is None or colour_space is ColourSpace.SRGB:
+        colour_space = default_colour_space(frame.width, frame.height)
+
+    is_jpeg = frame.format.name.startswith("yuvj")
+    default_range = ColourRange.FULL if is_jpeg else ColourRange.LIMITED
+    return colour_space, _RANGES.get(int(frame.color_range), default_range)
 
 
-_QUARTERS = {
+_FILTERS_BY_DEGREES = {
     90: "transpose=cclock",
     -90: "transpose=clock",
     180: "hflip,vflip",
@@ -377,7 +428,8 @@ _QUARTERS = {
 
 def is_turned(frame: VideoFrame) -> bool:
     """Returns whether a player rotates or mirrors *frame*."""
-    return bool(_side_data(frame)[0])
+    rotation, _ = _side_data(frame)
+    return bool(rotation)
 
 
 def _side_data(frame: VideoFrame) -> tuple[str, int]:
@@ -388,7 +440,7 @@ def _side_data(frame: VideoFrame) -> tuple[str, int]:
     """
     from av.sidedata.sidedata import SideDataContainer
 
-    # Not frame.side_data, which the frame keeps: a cycle, and with it 3 MB a frame until the
+    # frame.side_data would create a reference cycle, which keeps each frame's 3 MB alive until the
     # garbage collector happens to run.
     container: Any = SideDataContainer
     try:
@@ -396,11 +448,13 @@ def _side_data(frame: VideoFrame) -> tuple[str, int]:
     except ValueError:
         # PyAV 17, the last release for Python 3.10, has no names for some side data types. It still
         # reports rotation, but not mirroring.
-        return _QUARTERS.get(frame.rotation, ""), -1
-    rotation, qp = "", -1
-    # By number: iteration gives the entries up to PyAV 18.0, and their types from 18.1 on.
-    for number in range(len(entries)):
-        entry = entries[number]
+        return _FILTERS_BY_DEGREES.get(frame.rotation, ""), -1
+
+    rotation = ""
+    qp = -1
+    # By index: iteration gives the entries up to PyAV 18.0, and their types from 18.1 on.
+    for index in range(len(entries)):
+        entry = entries[index]
         if getattr(entry, "nb_blocks", None) is not None:
             qp = _mean_qp(entry)
         elif entry.type.name == "DISPLAYMATRIX":
@@ -409,55 +463,78 @@ def _side_data(frame: VideoFrame) -> tuple[str, int]:
 
 
 def _mean_qp(block_parameters: Any) -> int:
-    """Returns the mean over the macroblocks, rounded."""
-    count = block_parameters.nb_blocks
-    if count == 0:
+    """Returns the rounded mean quantisation parameter of a frame's macroblocks, or -1."""
+    block_count = block_parameters.nb_blocks
+    if block_count == 0:
         return int(block_parameters.qp)
-    if block_parameters.block_size < _DELTA_QP.stop:
+    block_bytes = block_parameters.block_size
+    if block_bytes < _DELTA_QP.stop:
         return -1
-    raw = np.frombuffer(block_parameters, np.uint8)[block_parameters.blocks_offset :]
-    blocks = raw[: count * block_parameters.block_size].reshape(count, block_parameters.block_size)
-    return round(float(block_parameters.qp + blocks[:, _DELTA_QP].copy().view("<i4").mean()))
+
+    data = np.frombuffer(block_parameters, np.uint8)[block_parameters.blocks_offset :]
+    blocks = data[: block_count * block_bytes].reshape(block_count, block_bytes)
+    delta_qps = blocks[:, _DELTA_QP].copy().view("<i4")
+    return round(float(block_parameters.qp + delta_qps.mean()))
 
 
 def _rotation_filters(matrix: NDArray[np.int32]) -> str:
-    """Returns FFmpeg's filters for a display matrix: x' = a x + c y, y' = b x + d y, by quarter
-    turns."""
+    """Returns FFmpeg's filters for a display matrix, rounded to quarter turns.
+
+    *matrix* is 3 x 3, flattened. Its upper left part maps x' = a x + c y and y' = b x + d y.
+    """
     if len(matrix) < 5:
         return ""
-    a, b, c, d = (int(matrix[i]) for i in (0, 1, 3, 4))
-    if abs(a) + abs(d) >= abs(b) + abs(c):
-        return ",".join(["hflip"] * (a < 0) + ["vflip"] * (d < 0))
-    directions = {(False, False): "cclock_flip", (True, False): "clock", (False, True): "cclock"}
-    return "transpose=" + directions.get((c < 0, b < 0), "clock_flip")
+    a, b, c, d = (int(matrix[index]) for index in (0, 1, 3, 4))
+
+    swaps_axes = abs(b) + abs(c) > abs(a) + abs(d)
+    if swaps_axes:
+        if c < 0:
+            return "transpose=clock_flip" if b < 0 else "transpose=clock"
+        return "transpose=cclock" if b < 0 else "transpose=cclock_flip"
+
+    flips = []
+    if a < 0:
+        flips.append("hflip")
+    if d < 0:
+        flips.append("vflip")
+    return ",".join(flips)
+
+
+def _declare(function: Any, arguments: list[Any], result: Any) -> Any:
+    """Sets the ctypes signature of a C *function*, and returns the function."""
+    function.argtypes = arguments
+    function.restype = result
+    return function
 
 
 class _Scaler:
+    """Binds libswscale. A *context* is the address of an ``SwsContext``."""
+
     _Planes = ctypes.c_void_p * 4
     _Strides = ctypes.c_int * 4
 
     def __init__(self, swscale: ctypes.CDLL) -> None:
-        pointer, number = ctypes.c_void_p, ctypes.c_int
-        self._format = swscale.av_get_pix_fmt
-        self._format.argtypes, self._format.restype = [ctypes.c_char_p], number
-        self._create = swscale.sws_getContext
-        self._create.argtypes, self._create.restype = [*[number] * 7, *[pointer] * 3], pointer
-        self._matrix = swscale.sws_getCoefficients
-        self._matrix.argtypes, self._matrix.restype = [number], pointer
-        self._details = swscale.sws_setColorspaceDetails
-        self._details.argtypes = [pointer, pointer, number, pointer, *[number] * 4]
-        self._details.restype = number
-        planes: tuple[Any, ...] = (self._Planes, self._Strides)
-        scale: Any = swscale.sws_scale
-        scale.argtypes = [pointer, *planes, number, number, *planes]
-        scale.restype = number
-        self._scale = scale
-        self.free = swscale.sws_freeContext
-        self.free.argtypes, self.free.restype = [pointer], None
+        pointer = ctypes.c_void_p
+        integer = ctypes.c_int
+        image = [self._Planes, self._Strides]
+
+        self._get_pixel_format = _declare(swscale.av_get_pix_fmt, [ctypes.c_char_p], integer)
+        self._get_context = _declare(swscale.sws_getContext, [integer] * 7 + [pointer] * 3, pointer)
+        self._get_coefficients = _declare(swscale.sws_getCoefficients, [integer], pointer)
+        self._set_colour_details = _declare(
+            swscale.sws_setColorspaceDetails,
+            [pointer, pointer, integer, pointer, integer, integer, integer, integer],
+            integer,
+        )
+        self._scale = _declare(
+            swscale.sws_scale, [pointer, *image, integer, integer, *image], integer
+        )
+        self.free_context = _declare(swscale.sws_freeContext, [pointer], None)
 
     @staticmethod
     @lru_cache(maxsize=1)
     def load() -> _Scaler | None:
+        """Returns the libswscale that PyAV uses, or None if it cannot be found."""
         from av.video import reformatter
 
         try:
@@ -466,34 +543,56 @@ class _Scaler:
         except (OSError, AttributeError):
             return None
 
-    def context(
+    def create_context(
         self,
         width: int,
         height: int,
-        name: str,
+        format_name: str,
         to_width: int,
         to_height: int,
-        space: ColourSpace,
-        full: ColourRange,
+        colour_space: ColourSpace,
+        colour_range: ColourRange,
         *,
         planar: bool,
         flags: int,
     ) -> int:
+        """Returns a context that converts to I420 if *planar*, or else BGR. Raises CaptureError."""
         # I420 keeps the matrix and the range. swscale would narrow the range of a "yuvj" format.
-        source = self._format((name.replace("yuvj", "yuv") if planar else name).encode())
-        target = self._format(b"yuv420p" if planar else b"bgr24")
-        context: int | None = self._create(
-            *(width, height, source, to_width, to_height, target), flags, None, None, None
+        source_name = format_name.replace("yuvj", "yuv") if planar else format_name
+        from_format = self._get_pixel_format(source_name.encode())
+        to_format = self._get_pixel_format(b"yuv420p" if planar else b"bgr24")
+        context: int | None = self._get_context(
+            width, height, from_format, to_width, to_height, to_format, flags, None, None, None
         )
         if not context:
-            raise CaptureError(f"cannot convert {width}x{height} {name} frames")
-        if planar:
-            return context
-        matrix = self._matrix(_MATRICES.get(space, 5))
-        is_full = int(full is ColourRange.FULL)
-        # RGB sources have no matrix; the call then fails, and there is nothing to set.
-        self._details(context, matrix, is_full, matrix, 1, 0, _FIXED_POINT_ONE, _FIXED_POINT_ONE)
+            raise CaptureError(f"cannot convert {width}x{height} {format_name} frames")
+
+        if not planar:
+            self._set_colours(context, colour_space, colour_range)
         return context
+
+    def _set_colours(
+        self, context: int, colour_space: ColourSpace, colour_range: ColourRange
+    ) -> None:
+        """Sets the source's matrix and range for a conversion to full-range BGR."""
+        matrix = self._get_coefficients(_MATRICES.get(colour_space, _DEFAULT_MATRIX))
+        from_full_range = int(colour_range is ColourRange.FULL)
+        to_full_range = 1
+        brightness = 0
+        contrast = _FIXED_POINT_ONE
+        saturation = _FIXED_POINT_ONE
+
+        # RGB sources have no matrix; the call then fails, and there is nothing to set.
+        self._set_colour_details(
+            context,
+            matrix,
+            from_full_range,
+            matrix,
+            to_full_range,
+            brightness,
+            contrast,
+            saturation,
+        )
 
     def scale(
         self,
@@ -504,35 +603,48 @@ class _Scaler:
         to_height: int,
         targets: list[tuple[int, int]],
     ) -> None:
-        """Converts *rows* rows of *frame*, one of *row_step*, into *to_height* rows of the
-        *targets*: the address and stride of each plane."""
+        """Converts *rows* rows of *frame*, which are *row_step* apart, into *to_height* rows.
+
+        *targets* has the address and stride of each output plane. Raises CaptureError.
+        """
         planes = frame.planes
-        source = self._Planes(*(plane.buffer_ptr for plane in planes))
-        strides = self._Strides(*(plane.line_size * row_step for plane in planes))
-        addresses, steps = zip(*targets, strict=True)
-        target = self._Planes(*addresses)
-        done = self._scale(context, source, strides, 0, rows, target, self._Strides(*steps))
-        if done != to_height:
-            raise CaptureError(f"converting a {frame.width}x{frame.height} frame failed ({done})")
+        from_planes = self._Planes(*(plane.buffer_ptr for plane in planes))
+        from_strides = self._Strides(*(plane.line_size * row_step for plane in planes))
+
+        addresses, strides = zip(*targets, strict=True)
+        to_planes = self._Planes(*addresses)
+        to_strides = self._Strides(*strides)
+
+        output_rows = self._scale(
+            context, from_planes, from_strides, 0, rows, to_planes, to_strides
+        )
+        if output_rows != to_height:
+            raise CaptureError(
+                f"converting a {frame.width}x{frame.height} frame failed ({output_rows})"
+            )
 
 
-def _by_pyav(
+def _write_with_pyav(
     frame: VideoFrame,
     size: tuple[int, int],
     slot: NDArray[np.uint8],
     stride: int,
-    space: ColourSpace,
-    full: ColourRange,
+    colour_space: ColourSpace,
+    colour_range: ColourRange,
 ) -> None:
-    matrix = _MATRICES.get(space, 5)
+    """Converts *frame* to BGR with PyAV, and copies it into *slot*."""
+    width, height = size
+    matrix = _MATRICES.get(colour_space, _DEFAULT_MATRIX)
+    is_full_range = colour_range is ColourRange.FULL
     bgr = frame.reformat(
-        width=size[0],
-        height=size[1],
+        width=width,
+        height=height,
         format="bgr24",
         src_colorspace=matrix,
         dst_colorspace=matrix,
-        src_color_range=2 if full is ColourRange.FULL else 1,
-        dst_color_range=2,
+        src_color_range=_AVCOL_RANGE_JPEG if is_full_range else _AVCOL_RANGE_MPEG,
+        dst_color_range=_AVCOL_RANGE_JPEG,
     )
-    rows = slot[: size[1] * stride].reshape(size[1], stride)
-    rows[:, : size[0] * 3] = bgr.to_ndarray().reshape(size[1], -1)
+
+    rows = slot[: height * stride].reshape(height, stride)
+    rows[:, : width * 3] = bgr.to_ndarray().reshape(height, -1)

@@ -30,7 +30,8 @@ PORTS = (80, 8000, 8080, 2020, 8899)
 ANSWER_BYTES_MAX = 1 << 20
 _ANSWER_S = 5.0
 _MAX_PROFILES = 512
-_ENCODER_FIELDS = ("Encoding", "Width", "Height")
+
+# XML namespaces.
 _DEVICE = "http://www.onvif.org/ver10/device/wsdl"
 _MEDIA = "http://www.onvif.org/ver10/media/wsdl"
 _MEDIA2 = "http://www.onvif.org/ver20/media/wsdl"
@@ -38,7 +39,7 @@ _SCHEMA = "http://www.onvif.org/ver10/schema"
 _SECURITY = "http://docs.oasis-open.org/wss/2004/01/oasis-200401-wss"
 
 
-# OverflowError: the device's clock is at the end of time.
+# What a request to a faulty device may raise. OverflowError: its clock is near the last valid date.
 _FAILURES = (
     httpx.HTTPError,
     httpx.InvalidURL,
@@ -57,9 +58,10 @@ class _Refused(httpx.HTTPError):
 class OnvifStream:
     """Describes a stream that the camera offers; *uri* has no credentials.
 
-    channel: the token of its video source, which tells a recorder's inputs or a camera's lenses
-    apart; empty for the first source.
-    number: the position of that source among all of the device, including unused ones, from 1.
+    Attributes:
+        channel: The token of its video source, which tells an NVR's inputs or a camera's lenses
+            apart; empty for the first source.
+        number: The position of that source among the device's, including unused ones, from 1.
     """
 
     name: str
@@ -73,9 +75,10 @@ class OnvifStream:
 
 @dataclass(frozen=True, slots=True)
 class OnvifCamera:
-    """Describes a camera in its own words; *problem* is why it names no streams, if it does not.
+    """Describes a camera as it reports itself.
 
-    It *is_refused* if that is because of the credentials.
+    If it has no *streams*, *problem* is the reason, and *is_refused* is whether that reason is the
+    credentials.
     """
 
     make: str
@@ -106,15 +109,16 @@ def ask_onvif(
     Raises ValueError for an invalid URL.
     """
     parts = split_url(url)
-    user, password = unquote(parts.username or ""), unquote(parts.password or "")
+    user = unquote(parts.username or "")
+    password = unquote(parts.password or "")
     services = service_urls(parts.hostname or "", ports)
     return ask_onvif_service(services, user, password, timeout=timeout)
 
 
 def service_urls(host: str, ports: Iterable[int]) -> list[str]:
     """Returns the standard URL of the device service at each of *ports*."""
-    place = f"[{host}]" if ":" in host else host
-    return [f"http://{place}:{port}/onvif/device_service" for port in ports]
+    url_host = f"[{host}]" if ":" in host else host  # an IPv6 address needs brackets
+    return [f"http://{url_host}:{port}/onvif/device_service" for port in ports]
 
 
 def ask_onvif_service(
@@ -125,7 +129,7 @@ def ask_onvif_service(
         for url in urls:
             device = _Service(client, url, user, password)
             try:
-                device.learn_time()
+                device.read_clock()
             except _FAILURES:
                 continue
             return _describe_camera(device)
@@ -133,10 +137,12 @@ def ask_onvif_service(
 
 
 def _describe_camera(device: _Service) -> OnvifCamera:
-    make = model = ""
+    make = ""
+    model = ""
     try:
-        information = device.ask(_DEVICE, "GetDeviceInformation")
-        make, model = _text(information, "Manufacturer"), _text(information, "Model")
+        information = device.call(_DEVICE, "GetDeviceInformation")
+        make = _text(information, "Manufacturer")
+        model = _text(information, "Model")
         return OnvifCamera(make, model, tuple(_device_streams(device)))
     except _FAILURES as error:
         problem = str(error) or type(error).__name__
@@ -144,8 +150,10 @@ def _describe_camera(device: _Service) -> OnvifCamera:
 
 
 def _device_streams(device: _Service) -> list[OnvifStream]:
-    """Prefers Media2, because Media cannot describe H.265. Raises the first failure if no service
-    names a stream."""
+    """Returns the streams of the first media service that lists any, or raises the first failure.
+
+    Prefers Media2, because Media cannot describe H.265.
+    """
     failures: list[Exception] = []
     for namespace, address in _media_services(device):
         for media in device.candidates(address):
@@ -161,43 +169,41 @@ def _device_streams(device: _Service) -> list[OnvifStream]:
 def _media_services(device: _Service) -> list[tuple[str, str]]:
     """Returns the namespace and the advertised address of each media service."""
     with suppress(*_FAILURES):  # devices before ONVIF 2.0 know only GetCapabilities
-        services_reply = device.ask(
+        services_reply = device.call(
             _DEVICE, "GetServices", "<IncludeCapability>false</IncludeCapability>"
         )
         addresses = {
             _text(service, "Namespace"): _text(service, "XAddr")
             for service in _find_all(services_reply, "Service")
         }
-        if services := [
-            (space, addresses[space]) for space in (_MEDIA2, _MEDIA) if space in addresses
-        ]:
-            return services
-    offered = device.ask(_DEVICE, "GetCapabilities", "<Category>Media</Category>")
-    return [(_MEDIA, _text(media, "XAddr")) for media in _find_all(offered, "Media")[:1]]
+        namespaces = [namespace for namespace in (_MEDIA2, _MEDIA) if namespace in addresses]
+        if namespaces:
+            return [(namespace, addresses[namespace]) for namespace in namespaces]
+
+    capabilities = device.call(_DEVICE, "GetCapabilities", "<Category>Media</Category>")
+    return [(_MEDIA, _text(media, "XAddr")) for media in _find_all(capabilities, "Media")[:1]]
 
 
 def _streams(media: _Service, namespace: str) -> list[OnvifStream]:
     """Returns the streams of the usable profiles. Raises one of ``_FAILURES`` if there is none."""
     is_media2 = namespace == _MEDIA2
+    source_tag = "VideoSource" if is_media2 else "VideoSourceConfiguration"
+    encoder_tag = "VideoEncoder" if is_media2 else "VideoEncoderConfiguration"
+
     # Without a Type, Media2 leaves the configurations out.
-    answer = media.ask(namespace, "GetProfiles", "<Type>All</Type>" if is_media2 else "")
-    profiles = _find_all(answer, "Profiles")[:_MAX_PROFILES]
-    sources = _find_all(answer, "VideoSource" if is_media2 else "VideoSourceConfiguration")
-    with suppress(*_FAILURES):  # a recorder's unused inputs have no profile
-        sources[:0] = _find_all(
-            media.ask(namespace, "GetVideoSourceConfigurations"), "Configurations"
-        )
-    tokens = list(dict.fromkeys(_text(source, "SourceToken") for source in sources))
+    reply = media.call(namespace, "GetProfiles", "<Type>All</Type>" if is_media2 else "")
+    source_tokens = _source_tokens(media, namespace, _find_all(reply, source_tag))
+
     streams = []
     failure: Exception = ValueError("no profile has a video encoder; add one in its settings")
-    for profile in profiles:
-        encoder = _find_all(profile, "VideoEncoder" if is_media2 else "VideoEncoderConfiguration")
-        source = _find_all(profile, "VideoSource" if is_media2 else "VideoSourceConfiguration")
+    for profile in _find_all(reply, "Profiles")[:_MAX_PROFILES]:
+        encoders = _find_all(profile, encoder_tag)
+        sources = _find_all(profile, source_tag)
+        is_audio_only = not sources and bool(_find_all(profile, "AudioSourceConfiguration"))
         # Media leaves an H.265 encoder out of a profile that does stream.
-        if not encoder and (
-            is_media2 or (not source and _find_all(profile, "AudioSourceConfiguration"))
-        ):
+        if not encoders and (is_media2 or is_audio_only):
             continue
+
         try:
             uri = _stream_uri(media, namespace, profile.get("token", ""))
         except httpx.TransportError:
@@ -205,14 +211,32 @@ def _streams(media: _Service, namespace: str) -> list[OnvifStream]:
         except _FAILURES as error:
             failure = error
             continue
-        codec, *size = (_text(encoder[0], name) if encoder else "" for name in _ENCODER_FIELDS)
-        width, height = (int(text) if text.isdecimal() else 0 for text in size)
-        index = tokens.index(_text(source[0], "SourceToken")) if source else 0
-        name, channel = _text(profile, "Name"), tokens[index] if index else ""
-        streams.append(OnvifStream(name, uri, codec, width, height, channel, index + 1))
+
+        codec, width, height = _encoder_settings(encoders[0]) if encoders else ("", 0, 0)
+        source_index = source_tokens.index(_text(sources[0], "SourceToken")) if sources else 0
+        channel = source_tokens[source_index] if source_index else ""
+        name = _text(profile, "Name")
+        streams.append(OnvifStream(name, uri, codec, width, height, channel, source_index + 1))
+
     if not streams:
         raise failure
     return streams
+
+
+def _source_tokens(
+    media: _Service, namespace: str, profile_sources: list[ElementTree.Element]
+) -> list[str]:
+    """Returns the distinct tokens of the device's video sources, in the device's order."""
+    sources = profile_sources
+    with suppress(*_FAILURES):  # an NVR's unused inputs have no profile
+        reply = media.call(namespace, "GetVideoSourceConfigurations")
+        sources = _find_all(reply, "Configurations") + profile_sources
+    return list(dict.fromkeys(_text(source, "SourceToken") for source in sources))
+
+
+def _encoder_settings(encoder: ElementTree.Element) -> tuple[str, int, int]:
+    """Returns the codec, width and height of a video encoder's configuration."""
+    return _text(encoder, "Encoding"), _integer(encoder, "Width"), _integer(encoder, "Height")
 
 
 def _stream_uri(media: _Service, namespace: str, token: str) -> str:
@@ -223,7 +247,7 @@ def _stream_uri(media: _Service, namespace: str, token: str) -> str:
             f'<Transport xmlns="{_SCHEMA}">{setup}</Transport></StreamSetup>'
         )
     profile = f"<ProfileToken>{escape(token)}</ProfileToken>"
-    uri = _text(media.ask(namespace, "GetStreamUri", setup + profile), "Uri")
+    uri = _text(media.call(namespace, "GetStreamUri", setup + profile), "Uri")
     if not uri:
         raise ValueError("the device reports no stream URL")
     return _without_credentials(uri)
@@ -238,10 +262,12 @@ class _Service:
     """Calls one SOAP service of a camera, and logs in to it."""
 
     def __init__(self, client: httpx.Client, url: str, user: str, password: str) -> None:
-        self._client, self._url = client, url
-        self._user, self._password = user, password
-        self._clock_offset = datetime.timedelta()
-        self._uses_token = True
+        self._client = client
+        self._url = url
+        self._user = user
+        self._password = password
+        self._clock_offset = datetime.timedelta()  # the camera's time minus this machine's
+        self._uses_token = True  # whether logins include a WS-Security token
 
     def candidates(self, advertised: str) -> list[_Service]:
         """Returns where another service of this device may be, the likeliest first.
@@ -249,84 +275,104 @@ class _Service:
         The host is always the one that answered: behind NAT, a device advertises an unreachable
         address, and its port may differ too.
         """
-        own, advertised_url = httpx.URL(self._url), httpx.URL(advertised)
-        urls = [own.copy_with(raw_path=advertised_url.raw_path)]
+        own_url = httpx.URL(self._url)
+        advertised_url = httpx.URL(advertised)
+        urls = [own_url.copy_with(raw_path=advertised_url.raw_path)]
         if advertised_url.scheme in ("http", "https"):
-            urls.insert(
-                0 if advertised_url.host == own.host else 1, advertised_url.copy_with(host=own.host)
-            )
-        services = [copy.copy(self) for _ in dict.fromkeys(urls)]
-        for service, url in zip(services, dict.fromkeys(urls), strict=True):
-            service._url = str(url)
-        return services
+            at_advertised_port = advertised_url.copy_with(host=own_url.host)
+            if advertised_url.host == own_url.host:
+                urls.insert(0, at_advertised_port)
+            else:
+                urls.append(at_advertised_port)
 
-    def learn_time(self) -> None:
+        return [self._at(url) for url in dict.fromkeys(urls)]
+
+    def _at(self, url: httpx.URL) -> _Service:
+        """Returns a service at *url* with the same login."""
+        service = copy.copy(self)
+        service._url = str(url)
+        return service
+
+    def read_clock(self) -> None:
         """Reads the camera's clock: it accepts only logins with its own time."""
         try:
-            answer = self.ask(_DEVICE, "GetSystemDateAndTime", login=False)
+            reply = self.call(_DEVICE, "GetSystemDateAndTime", login=False)
         except _Refused:
             # It requires authentication here too, against the standard; assume its clock is right.
             return
-        utc = next(answer.iter(f"{{{_SCHEMA}}}UTCDateTime"), None)
-        if utc is not None:
-            names = ("Year", "Month", "Day", "Hour", "Minute", "Second")
-            try:
-                numbers = [int(_text(utc, name) or 0) for name in names]
-                camera_time = datetime.datetime(*numbers, tzinfo=datetime.timezone.utc)  # type: ignore[arg-type, misc]
-            except ValueError:
-                return
-            self._clock_offset = camera_time - datetime.datetime.now(datetime.timezone.utc)
 
-    def ask(
-        self, namespace: str, question: str, arguments: str = "", *, login: bool = True
+        utc = next(reply.iter(f"{{{_SCHEMA}}}UTCDateTime"), None)
+        if utc is None:
+            return
+        names = ("Year", "Month", "Day", "Hour", "Minute", "Second")
+        try:
+            numbers = [int(_text(utc, name) or 0) for name in names]
+            camera_time = datetime.datetime(*numbers, tzinfo=datetime.timezone.utc)  # type: ignore[arg-type, misc]
+        except ValueError:
+            return
+        self._clock_offset = camera_time - datetime.datetime.now(datetime.timezone.utc)
+
+    def call(
+        self, namespace: str, operation: str, arguments: str = "", *, login: bool = True
     ) -> ElementTree.Element:
         """Returns the response envelope. Raises ParseError, or httpx.HTTPError for any fault."""
-        call = f'<{question} xmlns="{namespace}">{arguments}</{question}>'
+        request = f'<{operation} xmlns="{namespace}">{arguments}</{operation}>'
         login = login and bool(self._user)
-        response, data = self._post(call, login=login, token=login and self._uses_token)
-        refused = _is_refusal(response, data)
-        if refused and login and self._uses_token and response.status_code != 401:
-            # A device that has only HTTP digest may send its challenge only without a token.
-            response, data = self._post(call, login=True, token=False)
-            self._uses_token = refused = _is_refusal(response, data)
-        if refused:
-            has_login = "wrong user name or password"
-            raise _Refused(has_login if self._user else "a user name and password are required")
-        answer = read_xml(data)
-        if response.status_code != 200:
-            raise httpx.HTTPError(_text(answer, "Text") or f"HTTP status {response.status_code}")
-        return answer
+        sends_token = login and self._uses_token
+        response, data = self._post(request, login=login, token=sends_token)
+        is_refused = _is_refusal(response, data)
 
-    def _post(self, call: str, *, login: bool, token: bool) -> tuple[httpx.Response, bytes]:
+        if is_refused and sends_token and response.status_code != 401:
+            # A device that has only HTTP digest may send its challenge only without a token.
+            response, data = self._post(request, login=True, token=False)
+            is_refused = _is_refusal(response, data)
+            if not is_refused:
+                self._uses_token = False
+
+        if is_refused and self._user:
+            raise _Refused("wrong user name or password")
+        if is_refused:
+            raise _Refused("a user name and password are required")
+
+        envelope = read_xml(data)
+        if response.status_code != 200:
+            raise httpx.HTTPError(_text(envelope, "Text") or f"HTTP status {response.status_code}")
+        return envelope
+
+    def _post(self, request: str, *, login: bool, token: bool) -> tuple[httpx.Response, bytes]:
+        """Returns the response and its body. *login* enables HTTP authentication, and *token* adds
+        a WS-Security header."""
         body = (
             '<?xml version="1.0" encoding="utf-8"?>'
             '<s:Envelope xmlns:s="http://www.w3.org/2003/05/soap-envelope">'
-            f"{self._header() if token else ''}<s:Body>{call}</s:Body></s:Envelope>"
+            f"{self._security_header() if token else ''}<s:Body>{request}</s:Body></s:Envelope>"
         )
         headers = {"Content-Type": "application/soap+xml; charset=utf-8"}
         auth = CameraLogin(self._user, self._password) if login else None
-        data, end = b"", time.monotonic() + _ANSWER_S
+
+        data = b""
+        deadline_s = time.monotonic() + _ANSWER_S
         with self._client.stream(
             "POST", self._url, content=body.encode(), headers=headers, auth=auth
         ) as response:
             for chunk in response.iter_bytes():
                 data += chunk
-                if len(data) > ANSWER_BYTES_MAX or time.monotonic() > end:
+                if len(data) > ANSWER_BYTES_MAX or time.monotonic() > deadline_s:
                     raise httpx.DecodingError("the ONVIF response is too large")
         return response, data
 
-    def _header(self) -> str:
-        """Makes WS-Security's user name token, with the password as a digest."""
-        created = (datetime.datetime.now(datetime.timezone.utc) + self._clock_offset).strftime(
-            "%Y-%m-%dT%H:%M:%SZ"
-        )
+    def _security_header(self) -> str:
+        """Returns WS-Security's user name token, with the password as a digest."""
+        camera_time = datetime.datetime.now(datetime.timezone.utc) + self._clock_offset
+        created = camera_time.strftime("%Y-%m-%dT%H:%M:%SZ")
         nonce = os.urandom(16)
         digest = hashlib.sha1(nonce + created.encode() + self._password.encode()).digest()  # noqa: S324
-        kind = f"{_SECURITY}-username-token-profile-1.0#PasswordDigest"
+        password_type = f"{_SECURITY}-username-token-profile-1.0#PasswordDigest"
+
         return (
             f'<s:Header><Security xmlns="{_SECURITY}-wssecurity-secext-1.0.xsd"><UsernameToken>'
             f"<Username>{escape(self._user)}</Username>"
-            f'<Password Type="{kind}">{base64.b64encode(digest).decode()}</Password>'
+            f'<Password Type="{password_type}">{base64.b64encode(digest).decode()}</Password>'
             f"<Nonce>{base64.b64encode(nonce).decode()}</Nonce>"
             f'<Created xmlns="{_SECURITY}-wssecurity-utility-1.0.xsd">{created}</Created>'
             "</UsernameToken></Security></s:Header>"
@@ -338,7 +384,7 @@ def _is_refusal(response: httpx.Response, data: bytes) -> bool:
 
 
 def read_xml(data: bytes) -> ElementTree.Element:
-    """Returns the document in *data*. Raises ParseError for all that is none."""
+    """Returns the document in *data*. Raises ParseError if it is not valid XML."""
     try:
         return ElementTree.fromstring(data)  # noqa: S314 (expat bounds entities)
     except (LookupError, ValueError) as error:  # the response declares an unknown encoding
@@ -352,4 +398,11 @@ def _find_all(element: ElementTree.Element, name: str) -> list[ElementTree.Eleme
 
 def _text(element: ElementTree.Element, name: str) -> str:
     """Returns the text of the first element of this local name; empty if there is none."""
-    return next(((child.text or "").strip() for child in _find_all(element, name)), "")
+    matches = _find_all(element, name)
+    return (matches[0].text or "").strip() if matches else ""
+
+
+def _integer(element: ElementTree.Element, name: str) -> int:
+    """Like :func:`_text`, for a whole number; 0 if there is none."""
+    text = _text(element, name)
+    return int(text) if text.isdecimal() else 0

@@ -16,9 +16,11 @@ import ifaddr
 from edgesdk.capture.onvif import read_xml
 from edgesdk.errors import CaptureError
 
-_GROUP = ("239.255.255.250", 3702)
+_GROUP = ("239.255.255.250", 3702)  # the multicast address and port of WS-Discovery
 _MAX_DEVICES = 2000
-_MAX_ADDRESSES = 4
+_MAX_URLS_PER_DEVICE = 4
+_MAX_DATAGRAM_BYTES = 65535
+_DEFAULT_PORTS = {"http": 80, "https": 443}
 _ROUNDS = 3  # multicast is unreliable, especially over Wi-Fi
 # ONVIF Core requires tds:Device; devices of ONVIF 1.0 answer only to the other type.
 _TYPES = ("dn:NetworkVideoTransmitter", "tds:Device")
@@ -50,23 +52,28 @@ def discover_devices(seconds: float = 3.0) -> list[OnvifDevice]:
 
     Raises CaptureError if the probe cannot be sent.
     """
+    # By the device's identity, and then by the address that it answered from.
     devices: dict[tuple[str, frozenset[str]], dict[str, OnvifDevice]] = {}
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as channel:
-        channel.setsockopt(socket.IPPROTO_IP, socket.IP_MULTICAST_TTL, 1)
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as udp_socket:
+        udp_socket.setsockopt(socket.IPPROTO_IP, socket.IP_MULTICAST_TTL, 1)
         for _ in range(_ROUNDS):
-            _probe(channel)
-            for answer, sender in _answers(channel, seconds / _ROUNDS):
+            _send_probes(udp_socket)
+            for answer, sender in _receive_answers(udp_socket, seconds / _ROUNDS):
                 urls = _services(answer, sender)
                 if urls and len(devices) < _MAX_DEVICES:
                     by_sender = devices.setdefault(_identity(answer, sender), {})
-                    by_sender[sender] = OnvifDevice(tuple(urls), _name(answer))
+                    by_sender[sender] = OnvifDevice(tuple(urls), _device_name(answer))
 
-    # The lowest address, so that a device in several networks has the same URLs in every search.
-    chosen = [by_sender[min(by_sender)] for by_sender in devices.values()]
-    return sorted({device.urls: device for device in chosen}.values())
+    devices_by_urls = {}
+    for by_sender in devices.values():
+        # The lowest address, so that a device in several networks has the same URLs in each search.
+        device = by_sender[min(by_sender)]
+        devices_by_urls[device.urls] = device
+    return sorted(devices_by_urls.values())
 
 
-def _name(answer: bytes) -> str:
+def _device_name(answer: bytes) -> str:
+    """Returns the name and the hardware that a device states in its scopes, without repetition."""
     parts: list[str] = []
     for prefix in _NAME_SCOPES:
         for scope in _element_tokens(answer, "Scopes"):
@@ -76,40 +83,53 @@ def _name(answer: bytes) -> str:
     return " ".join(parts)
 
 
-def _probe(channel: socket.socket) -> None:
-    own = [ip.ip for adapter in ifaddr.get_adapters() for ip in adapter.ips]
+def _send_probes(udp_socket: socket.socket) -> None:
+    """Probes each IPv4 interface. Raises CaptureError if that fails on all of them."""
+    addresses = _local_ipv4_addresses() or ["0.0.0.0"]  # noqa: S104
     failures = []
-    addresses = [address for address in own if isinstance(address, str)] or ["0.0.0.0"]  # noqa: S104
     for address in addresses:
         try:
-            channel.setsockopt(socket.IPPROTO_IP, socket.IP_MULTICAST_IF, socket.inet_aton(address))
-            for kind in _TYPES:
-                channel.sendto(_PROBE.format(id=uuid.uuid4(), type=kind).encode(), _GROUP)
+            interface = socket.inet_aton(address)
+            udp_socket.setsockopt(socket.IPPROTO_IP, socket.IP_MULTICAST_IF, interface)
+            for device_type in _TYPES:
+                udp_socket.sendto(_PROBE.format(id=uuid.uuid4(), type=device_type).encode(), _GROUP)
         except OSError as error:  # noqa: PERF203 (the interface is down)
             failures.append(error.strerror)
+
     if len(failures) == len(addresses):
         raise CaptureError(f"cannot send the ONVIF discovery probe: {failures[0]}")
 
 
-def _answers(channel: socket.socket, seconds: float) -> Iterator[tuple[bytes, str]]:
-    end = time.monotonic() + seconds
-    while (remaining_s := end - time.monotonic()) > 0:
-        channel.settimeout(remaining_s)
+def _local_ipv4_addresses() -> list[str]:
+    addresses = []
+    for adapter in ifaddr.get_adapters():
+        for address in adapter.ips:
+            if isinstance(address.ip, str):  # an IPv6 address is a tuple
+                addresses.append(address.ip)
+    return addresses
+
+
+def _receive_answers(udp_socket: socket.socket, seconds: float) -> Iterator[tuple[bytes, str]]:
+    """Yields each datagram that arrives within *seconds*, with its sender's address."""
+    deadline_s = time.monotonic() + seconds
+    while (remaining_s := deadline_s - time.monotonic()) > 0:
+        udp_socket.settimeout(remaining_s)
         with suppress(TimeoutError):
-            answer, (sender, _) = channel.recvfrom(65535)
+            answer, (sender, _) = udp_socket.recvfrom(_MAX_DATAGRAM_BYTES)
             yield answer, sender
 
 
 def _element_tokens(answer: bytes, name: str) -> list[str]:
     """Returns the words in the elements *name* of a probe's answer; none if it is malformed."""
     with suppress(ElementTree.ParseError):
-        items = (item for item in read_xml(answer).iter() if item.tag.endswith(f"}}{name}"))
-        return " ".join(item.text or "" for item in items).split()
+        tag_suffix = "}" + name  # a tag is {namespace}name
+        elements = (item for item in read_xml(answer).iter() if item.tag.endswith(tag_suffix))
+        return " ".join(element.text or "" for element in elements).split()
     return []
 
 
 def _identity(answer: bytes, sender: str) -> tuple[str, frozenset[str]]:
-    """Returns what is equal in all answers of one device, through whichever of its addresses.
+    """Returns a key that is equal for all answers of one device, from any of its addresses.
 
     Its endpoint reference alone is not enough: some firmware has the same one in every unit.
     """
@@ -128,9 +148,10 @@ def _services(answer: bytes, sender: str) -> list[str]:
     for url in _element_tokens(answer, "XAddrs"):
         with suppress(ValueError, KeyError):
             parts = urlsplit(url)
-            default_port = {"http": 80, "https": 443}[parts.scheme]
+            default_port = _DEFAULT_PORTS[parts.scheme]
             rank = parts.scheme, parts.hostname != sender
-            ranked_urls.append(
-                (rank, f"{parts.scheme}://{sender}:{parts.port or default_port}{parts.path}")
-            )
-    return list(dict.fromkeys(url for _, url in sorted(ranked_urls)))[:_MAX_ADDRESSES]
+            url_at_sender = f"{parts.scheme}://{sender}:{parts.port or default_port}{parts.path}"
+            ranked_urls.append((rank, url_at_sender))
+
+    distinct_urls = list(dict.fromkeys(url for _, url in sorted(ranked_urls)))
+    return distinct_urls[:_MAX_URLS_PER_DEVICE]

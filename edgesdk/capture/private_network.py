@@ -25,18 +25,19 @@ def refuse_private(host: str | None) -> None:
 
 
 def connect_checked(
-    place: tuple[str, int], timeout: float, check: Callable[[str], None]
+    endpoint: tuple[str, int], timeout: float, check: Callable[[str], None]
 ) -> socket.socket:
-    """Connects to *place* after *check* has accepted each of its addresses.
+    """Connects to *endpoint*, a host and a port, after *check* has accepted each of its addresses.
 
     The name is resolved once, so a name server cannot give the check one address and the
     connection another (DNS rebinding). Raises what *check* raises, CaptureError for an unknown
     name, and OSError if no address accepts the connection.
     """
-    host, port = place
+    host, port = endpoint
     addresses = _resolve(host)
     for address in addresses:
         check(address)
+
     for address in addresses[:-1]:
         with suppress(OSError):
             return socket.create_connection((address, port), timeout)
@@ -48,17 +49,19 @@ def _resolve(host: str | None) -> list[str]:
         address_infos = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
     except (OSError, UnicodeError):
         raise CaptureError("the host name is not known") from None
-    return list(dict.fromkeys(str(entry[4][0]) for entry in address_infos))
+    addresses = [str(socket_address[0]) for *_, socket_address in address_infos]
+    return list(dict.fromkeys(addresses))
 
 
 def _is_public(text: str) -> bool:
     address = ipaddress.ip_address(text.partition("%")[0])
     if isinstance(address, ipaddress.IPv6Address):
         # Translators and tunnels deliver these to the IPv4 address that they embed.
+        embedded_ipv4 = address.ipv4_mapped or address.sixtofour
         if address in _NAT64:
             address = ipaddress.IPv4Address(address.packed[-4:])
-        elif embedded := address.ipv4_mapped or address.sixtofour:
-            address = embedded
+        elif embedded_ipv4:
+            address = embedded_ipv4
         elif address not in _GLOBAL_UNICAST:
             return False
     return address.is_global and not address.is_multicast

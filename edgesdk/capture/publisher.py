@@ -1,4 +1,9 @@
-"""Numbers, timestamps and samples a camera's frames, and writes those needed to its ring."""
+"""Numbers, timestamps and samples a camera's frames, and writes those needed to its ring.
+
+Without a demand, every frame goes to the camera's *public* ring as BGR, and has that ring's
+sequence number. With a demand, the needed frames go to a *private* ring. The publisher then numbers
+all frames itself, and stores the number in each frame's tag.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +25,7 @@ from edgesdk.capture.policies.shedding import DecodeBudget
 from edgesdk.capture.recording.recorder import Recorder
 from edgesdk.capture.source import Kind
 from edgesdk.capture.status import CameraState, WorkerConfig
-from edgesdk.capture.worker_control import STOP_GRACE, WorkerControl
+from edgesdk.capture.worker_control import STOP_GRACE_S, WorkerControl
 from edgesdk.core.ring import FrameProperties, PixelFormat, RingReader, RingWriter
 from edgesdk.core.sampling import KeyframeClock
 from edgesdk.errors import CaptureError, RingBusy, RingError
@@ -33,7 +38,9 @@ _STATUS_INTERVAL_NS = SECOND // 8
 # Frames over which the rate is measured, and the time that they may span.
 RATE_FRAMES = 32
 RATE_SPAN_NS = 5 * SECOND
+# How long a file or scene waits for a reader to take its first frame.
 FIRST_READER_SECONDS = 1.0
+_FULL_RING_RETRY_S = 0.001
 # The first image says nothing about the size of the others, so their ring stays short.
 _PIPE_SLOTS = 4
 # The node copies small frames at once, and they grow to full size if the sub-stream fails.
@@ -43,8 +50,8 @@ _SUBSTREAM_SLOTS = 6
 class Publisher:
     """Writes frames to a camera's ring, with one ring writer per incarnation.
 
-    If a connection is restored within the source's timeout, the stream continues, so downstream
-    trackers and counters keep their state.
+    An incarnation is one uninterrupted stream. It continues if a connection is restored within
+    about twice the source's timeout, so downstream trackers and counters keep their state.
 
     With a demand, frames that no application needs are numbered and recorded, but neither converted
     nor published; see :mod:`~edgesdk.capture.demand`.
@@ -55,35 +62,49 @@ class Publisher:
     """
 
     def __init__(self, config: WorkerConfig, control: WorkerControl) -> None:
-        self._config, self._control = config, control
+        self._config = config
+        self._control = control
         self._source = config.source
+
+        # The ring. With a private one, the public ring is written only on request.
+        self._is_private = config.demand is not None
+        self._ring = private_ring(config.ring) if self._is_private else config.ring
         self._writer: RingWriter | None = None
-        self._pace = Pace(is_real_time=self._source.pace == "real")
-        self.frames = 0
-        self._private = config.demand is not None
-        self._ring = private_ring(config.ring) if self._private else config.ring
-        self._public: RingWriter | None = None  # beside a private ring, on request
-        self._sequence = 0  # of the newest frame
-        self._published = 0  # the ring's sequence number
-        self._picker, self._keyframes = FramePicker(), KeyframeClock()
-        self._budget = DecodeBudget()
-        self._measured: tuple[int, int] | None = None  # CPU and capture time, at the last frame
-        self._shed = 0  # see FrameTag
-        self._published_shed = 0  # in the newest tag
-        self._capture_ns = 0  # of the newest live frame
-        self._incarnation = 0  # of this worker
+        self._public_writer: RingWriter | None = None
+        self._largest_frame_bytes = 0  # in the ring's current segment
+        self._segment_first_sequence = 0  # the ring's number of that segment's first frame
+        self._max_unread_frames = 1  # in lossless mode
+        self._must_wait_for_reader = not (
+            self._source.live or self._source.lossless or config.resume
+        )
+
+        # Numbers and times.
+        self._sequence = 0  # the camera's number of the newest frame
+        self._ring_sequence = 0  # the ring's number of the newest published frame
+        self._incarnation = 0  # counted by this worker alone, for sampling
         self._epoch = config.epoch  # see FrameTag
-        self._interval_ns = 0  # between keyframes
-        self._size = 0, 0
+        self._is_interrupted = False
+        self._pace = Pace(is_real_time=self._source.pace == "real")
+        self._capture_ns = 0  # of the newest live frame
+
+        # Sampling and shedding.
+        self._picker = FramePicker()
+        self._keyframes = KeyframeClock()
+        self._keyframe_interval_ns = 0
+        self._budget = DecodeBudget()
+        self._last_measurement: tuple[int, int] | None = None  # CPU time and capture time
+        self._shed_frames = 0  # see FrameTag
+        self._tagged_shed_frames = 0  # the count in the newest published tag
+
+        # The status.
+        self.frames = 0
+        """The number of frames that this worker has counted, including unpublished ones."""
+        self._frame_size = 0, 0
+        self._frame_times_ns: deque[int] = deque(maxlen=RATE_FRAMES)
         self._last_status_ns = 0
-        self._max_lead = 1
-        self._largest = 0  # frame in this segment
-        self._first = 0  # frame in it
-        self._attended = self._source.live or self._source.lossless or config.resume
-        self._committed: deque[int] = deque(maxlen=RATE_FRAMES)
-        self._interrupted = False
         self.notice: str | None = None
         """The status's reason while frames arrive."""
+
         self.recorder: Recorder | None = None
         if config.record:
             self.recorder = Recorder(
@@ -102,24 +123,24 @@ class Publisher:
         """Returns whether keyframes, at their current interval, satisfy the demand or are all that
         the budget allows."""
         must_rest = self._budget.must_rest(time.monotonic_ns())
-        return must_rest or self._picker.needs_keyframes_only(self._interval_ns)
+        return must_rest or self._picker.needs_keyframes_only(self._keyframe_interval_ns)
 
     def interrupt(self) -> None:
         """Records that the connection ended, so the next frame comes from a new one."""
-        self._interrupted = True
-        self._measured = None
+        self._is_interrupted = True
+        self._last_measurement = None
         self._report_count()
         self._pace = Pace(is_real_time=self._source.pace == "real")
 
-    def _continue(self, decoded: DecodedFrame) -> None:
-        """Starts a new incarnation with *decoded* after a long interruption or a major change."""
-        self._interrupted = False
+    def _end_interruption(self, decoded: DecodedFrame) -> None:
+        """Ends the incarnation if the interruption was long, or *decoded* has another size."""
+        self._is_interrupted = False
         if self._writer is None:
             return
-        source = self._source
-        away_ns = time.monotonic_ns() - self._committed[-1]
-        same_size = (decoded.width, decoded.height) == self._size
-        if not same_size or away_ns > (2 * source.timeout + source.interval) * SECOND:
+
+        gap_ns = time.monotonic_ns() - self._frame_times_ns[-1]
+        max_gap_ns = (2 * self._source.timeout + self._source.interval) * SECOND
+        if decoded.size != self._frame_size or gap_ns > max_gap_ns:
             self._writer.close(unlink=False)
             self._writer = None
 
@@ -129,82 +150,121 @@ class Publisher:
         The reader may not have taken all of them yet.
         """
         with contextlib.suppress(RingError), RingReader(self._ring) as reader:
-            self._sequence = self._published = reader.sequence
-            if self._private:
-                tagged = [
+            self._ring_sequence = reader.sequence
+            self._sequence = self._ring_sequence
+            if self._is_private:
+                tag_sequences = [
                     FrameTag.read(ring_frame.data).sequence
                     for ring_frame in reader.take(1, latest=True)
                 ]
-                self._sequence = max(self._sequence, self._config.sequence, *tagged)
+                self._sequence = max(self._sequence, self._config.sequence, *tag_sequences)
         return max(0, self._sequence - self._config.base)
 
     def publish(self, decoded: DecodedFrame) -> None:
         """Timestamps *decoded*, waits for that time or for the reader, and commits it if it is
         needed."""
-        control = self._control
-        control.check()
-        control.progress()
-        if self._interrupted:
-            self._continue(decoded)
-        capture_ns = self._due_time_ns(decoded)
+        self._control.raise_if_stopped()
+        self._control.note_progress()
+        if self._is_interrupted:
+            self._end_interruption(decoded)
+
+        capture_ns = self._wait_for_capture_time(decoded)
         if self._config.copy:
-            self._note_copy(decoded)
-            return
-        demand = control.demand
+            self._index_copied_frame(decoded)
+        else:
+            self._sample(decoded, capture_ns)
+
+    def _sample(self, decoded: DecodedFrame, capture_ns: int) -> None:
+        """Applies the demand and the decoding budget to a frame, and decodes it if necessary."""
+        demand = self._control.demand
         if demand is not None:
             self._picker.follow(demand)
             self._budget.follow(demand.limit)
-        self._incarnation += self._writer is None
-        interval_ns = self._keyframes.observe(capture_ns, self._incarnation, key=decoded.key)
-        self._interval_ns = interval_ns or self._interval_ns
-        tag = FrameTag(
-            self._sequence + 1,
-            interval_ns,
-            self._origin_ns,
-            shed=self._shed,
-            delay_ns=decoded.delay_ns,
+
+        tag = self._next_tag(decoded, capture_ns)
+        stream_time_ns = capture_ns - tag.origin_ns
+        fps = self._frame_rate_of(decoded)
+        fps = round(fps * 1000) / 1000  # as the ring stores it
+        due_samplers = self._picker.due(
+            stream_time_ns, self._incarnation, fps, tag.keyframe_interval_ns
         )
-        rate = round((decoded.frame_rate or self._rate()) * 1000) / 1000  # as the ring stores it
-        due = self._picker.due(capture_ns - tag.origin_ns, self._incarnation, rate, interval_ns)
-        is_wanted = bool(due) or demand is None or demand.rates is None
-        is_needed = (is_wanted and not decoded.is_idle) or self._writer is None
-        public = demand is not None and demand.bgr
+
+        is_demanded = bool(due_samplers) or demand is None or demand.rates is None
+        begins_incarnation = self._writer is None
+        is_needed = (is_demanded and not decoded.is_idle) or begins_incarnation
+        is_public = demand is not None and demand.bgr
 
         self._measure_decoding(decoded, capture_ns)
         if (decoded.is_idle and not is_needed) or self._must_shed(decoded):
-            self._shed += is_needed
-            self._pass_over(decoded, capture_ns, rate)
+            if is_needed:
+                self._shed_frames += 1
+            self._pass_over(decoded, capture_ns, fps)
             return
 
         # The index of a recording holds each frame's size, which may change at a keyframe.
         may_be_resized = decoded.key and decoded.recorded and not decoded.is_buffered
-        if decoded.load is not None and (is_needed or public or may_be_resized):
-            loaded = decoded.load()
-            if loaded is None:
+        if decoded.load is not None and (is_needed or is_public or may_be_resized):
+            loaded_frame = decoded.load()
+            if loaded_frame is None:  # it is damaged
                 return
-            is_needed = is_needed and not loaded.is_idle
-            loaded.recorded = decoded.recorded
-            loaded.is_buffered = decoded.is_buffered
-            decoded = loaded
-        for sampler in due:
-            sampler.picked(capture_ns - tag.origin_ns, self._incarnation)
-        if is_needed or public or self.recorder is not None:
-            properties = decoded.properties(capture_ns, rate, planar=self._private)
+            is_needed = is_needed and not loaded_frame.is_idle
+            loaded_frame.recorded = decoded.recorded
+            loaded_frame.is_buffered = decoded.is_buffered
+            decoded = loaded_frame
+
+        for sampler in due_samplers:
+            sampler.picked(stream_time_ns, self._incarnation)
+        self._deliver(decoded, tag, capture_ns, fps, is_needed=is_needed, is_public=is_public)
+
+    def _next_tag(self, decoded: DecodedFrame, capture_ns: int) -> FrameTag:
+        """Updates the incarnation and the keyframe interval, and returns the tag for *decoded*."""
+        if self._writer is None:
+            self._incarnation += 1
+
+        interval_ns = self._keyframes.observe(capture_ns, self._incarnation, key=decoded.key)
+        self._keyframe_interval_ns = interval_ns or self._keyframe_interval_ns
+        return FrameTag(
+            self.next_sequence,
+            interval_ns,
+            self._origin_ns,
+            shed=self._shed_frames,
+            delay_ns=decoded.delay_ns,
+        )
+
+    def _deliver(
+        self,
+        decoded: DecodedFrame,
+        tag: FrameTag,
+        capture_ns: int,
+        fps: float,
+        *,
+        is_needed: bool,
+        is_public: bool,
+    ) -> None:
+        """Indexes and counts a frame. It goes to the node's ring if it *is_needed*, and to the
+        public ring beside that if it *is_public*."""
+        if is_needed or is_public or self.recorder is not None:
+            properties = decoded.properties(capture_ns, fps, planar=self._is_private)
             if is_needed and not self._commit(decoded, properties, tag):
-                control.set(dropped_full=control.status.dropped_full + 1)
+                self._control.update_status(dropped_full=self._control.status.dropped_full + 1)
                 return
-            if public:
-                self._commit_public(decoded, decoded.properties(capture_ns, rate, planar=False))
-            self._index(decoded, tag.sequence if self._private else self._published, properties)
-        self._sequence = tag.sequence if self._private else self._published
-        self._count(decoded, urgent=is_needed)
-        if not self._attended:
+            if is_public:
+                self._commit_public(decoded, decoded.properties(capture_ns, fps, planar=False))
+            self._index(decoded, self._sequence_of(tag), properties)
+
+        self._sequence = self._sequence_of(tag)
+        self._count(decoded, is_urgent=is_needed)
+        if self._must_wait_for_reader:
             self._wait_for_reader()
+
+    def _sequence_of(self, tag: FrameTag) -> int:
+        """Returns the camera's number of the frame with *tag*, once it has been committed."""
+        return tag.sequence if self._is_private else self._ring_sequence
 
     def pass_over_all(self, frames: Iterable[DecodedFrame]) -> None:
         """Indexes buffered *frames* that will never be published, so that their recording plays."""
         for frame in frames:
-            self._pass_over(frame, self._due_time_ns(frame), frame.frame_rate)
+            self._pass_over(frame, self._wait_for_capture_time(frame), frame.frame_rate)
 
     def _index(self, decoded: DecodedFrame, sequence: int, properties: FrameProperties) -> None:
         """Adds a frame to the index of the recording, if there is one."""
@@ -212,25 +272,25 @@ class Publisher:
             origin_ns = self._pace.origin_ns
             self.recorder.note(decoded.recorded, sequence, self._epoch, properties, origin_ns)
 
-    def _pass_over(self, decoded: DecodedFrame, capture_ns: int, rate: float) -> None:
+    def _pass_over(self, decoded: DecodedFrame, capture_ns: int, fps: float) -> None:
         """Numbers, indexes and counts a frame that stays undecoded."""
-        if self._private:  # a public ring numbers only the frames that it carries
+        if self._is_private:  # a public ring numbers only the frames that it carries
             self._sequence += 1
-            properties = decoded.properties(capture_ns, rate, planar=True)
+            properties = decoded.properties(capture_ns, fps, planar=True)
             self._index(decoded, self._sequence, properties)
-        self._count(decoded, urgent=False)
+        self._count(decoded, is_urgent=False)
 
     def _measure_decoding(self, decoded: DecodedFrame, capture_ns: int) -> None:
-        """Tells the budget what a frame costs while all are decoded as they arrive."""
+        """Measures a frame's CPU time for the budget, while all are decoded as they arrive."""
         if decoded.load is not None or decoded.is_skipped:
-            self._measured = None
+            self._last_measurement = None
             return
 
         cpu_ns = time.thread_time_ns()
-        if self._measured is not None:
-            previous_cpu_ns, previous_capture_ns = self._measured
+        if self._last_measurement is not None:
+            previous_cpu_ns, previous_capture_ns = self._last_measurement
             self._budget.measure(cpu_ns - previous_cpu_ns, capture_ns - previous_capture_ns)
-        self._measured = cpu_ns, capture_ns
+        self._last_measurement = cpu_ns, capture_ns
 
     def _must_shed(self, decoded: DecodedFrame) -> bool:
         """Returns whether *decoded* stays undecoded for lack of CPU time."""
@@ -246,89 +306,110 @@ class Publisher:
 
     def _commit(self, decoded: DecodedFrame, properties: FrameProperties, tag: FrameTag) -> bool:
         """Converts *decoded* into the ring. Returns False if readers hold every slot."""
-        if decoded.reduced is not None:
+        if decoded.reduced is not None:  # a sub-stream's pixels stand in for it
             tag = tag._replace(
                 full_width=decoded.width, full_height=decoded.height, has_detail=decoded.has_detail
             )
             decoded = decoded.reduced
-            small = decoded.properties(
+            reduced_properties = decoded.properties(
                 properties.capture_mono_ns, properties.frame_rate, planar=True
             )
-            properties = replace(small, capture_utc_ns=properties.capture_utc_ns)
+            properties = replace(reduced_properties, capture_utc_ns=properties.capture_utc_ns)
 
-        write, size = decoded.writer(properties)
-        writer = self._writer or self._open(size + SPARE_BYTES, decoded.width * decoded.height)
-        if size > self._largest:  # then the ring moves to another segment
-            if self._source.lossless and self._published:
-                # The reader could no longer open the present one, and would lose its frame.
-                self._control.wait_acknowledged(self._published)
-            self._largest, self._first = size, self._published + 1
-        slot = self._begin(writer, size + SPARE_BYTES)
+        write_pixels, frame_bytes = decoded.writer(properties)
+        slot_bytes = frame_bytes + SPARE_BYTES
+        writer = self._writer or self._open_writer(slot_bytes, decoded.width * decoded.height)
+        if frame_bytes > self._largest_frame_bytes:
+            self._prepare_new_segment(frame_bytes)
+
+        slot = self._begin_slot(writer, slot_bytes)
         if slot is None:
             return False
         try:
-            write(slot, properties.stride)
-            if self._source.lossless and self._published:
-                oldest_allowed = max(self._first, self._published + 1 - self._max_lead)
-                self._control.wait_acknowledged(min(self._published, oldest_allowed))
+            write_pixels(slot, properties.stride)
+            self._apply_backpressure()
         except BaseException:
             writer.abort()
             raise
-        if self._private:
-            tag._replace(epoch=self._epoch).write(slot, size)
-            size += TAG_BYTES
-        self._published = writer.commit(properties, size)
-        self._published_shed = tag.shed
+
+        if self._is_private:
+            tag._replace(epoch=self._epoch).write(slot, frame_bytes)
+            frame_bytes += TAG_BYTES
+        self._ring_sequence = writer.commit(properties, frame_bytes)
+        self._tagged_shed_frames = tag.shed
         return True
+
+    def _prepare_new_segment(self, frame_bytes: int) -> None:
+        """Prepares for a frame that is so large that the ring moves to another segment."""
+        if self._source.lossless and self._ring_sequence:
+            # The reader could no longer open the current segment, and would lose its frames.
+            self._control.wait_acknowledged(self._ring_sequence)
+        self._largest_frame_bytes = frame_bytes
+        self._segment_first_sequence = self._ring_sequence + 1
+
+    def _apply_backpressure(self) -> None:
+        """In lossless mode, waits until the reader is close enough for another frame."""
+        if self._source.lossless and self._ring_sequence:
+            # The segment's first frame must be taken too: then the reader has opened the segment.
+            required_sequence = max(
+                self._segment_first_sequence, self._ring_sequence + 1 - self._max_unread_frames
+            )
+            self._control.wait_acknowledged(min(self._ring_sequence, required_sequence))
 
     def _commit_public(self, decoded: DecodedFrame, properties: FrameProperties) -> None:
         """Publishes *decoded* for other programs. A full ring or /dev/shm loses it only to them."""
-        size = decoded.height * properties.stride
+        frame_bytes = decoded.height * properties.stride
+        slot_bytes = frame_bytes + SPARE_BYTES
         with contextlib.suppress(RingError):
-            if self._public is None:
-                self._public = RingWriter(self._config.ring, slot_bytes=size + SPARE_BYTES)
-            decoded.write(self._public.begin(size + SPARE_BYTES), properties.stride)
-            self._public.commit(properties, size)
+            if self._public_writer is None:
+                self._public_writer = RingWriter(self._config.ring, slot_bytes=slot_bytes)
+            decoded.write(self._public_writer.begin(slot_bytes), properties.stride)
+            self._public_writer.commit(properties, frame_bytes)
 
-    def _note_copy(self, decoded: DecodedFrame) -> None:
+    def _index_copied_frame(self, decoded: DecodedFrame) -> None:
         """Indexes a frame that is recorded but not decoded.
 
         Its number is its time in microseconds, which preserves the display order.
         """
-        recorder, where = self.recorder, decoded.recorded
-        if recorder is None or where is None:
+        recorder = self.recorder
+        place = decoded.recorded
+        if recorder is None or place is None:
             return
-        to_utc_ns = time.time_ns() - time.monotonic_ns()
-        utc_ns = decoded.taken_ns + to_utc_ns if decoded.taken_ns else recorder.taken_ns(where)
+
+        utc_offset_ns = time.time_ns() - time.monotonic_ns()
+        utc_ns = decoded.taken_ns + utc_offset_ns if decoded.taken_ns else recorder.taken_ns(place)
         properties = FrameProperties(
             width=decoded.width,
             height=decoded.height,
             format=PixelFormat.BGR,
             stride=0,
-            capture_mono_ns=utc_ns - to_utc_ns,
+            capture_mono_ns=utc_ns - utc_offset_ns,
             capture_utc_ns=utc_ns,
-            frame_rate=decoded.frame_rate or self._rate(),
+            frame_rate=self._frame_rate_of(decoded),
         )
-        recorder.note(where, utc_ns // 1000, 1, properties, 0)
+        recorder.note(place, sequence=utc_ns // 1000, epoch=1, properties=properties, origin_ns=0)
+
         self._sequence += 1
-        self._count(decoded, urgent=True)
+        self._count(decoded, is_urgent=True)
 
     def _wait_for_reader(self) -> None:
         """Gives the reader of a file or scene time to take the first frame.
 
         Without a reader, a ring keeps only its two newest frames.
         """
-        self._attended = True
+        self._must_wait_for_reader = False
         start_ns = time.monotonic_ns()
-        self._control.wait_acknowledged(self._published, FIRST_READER_SECONDS)
+        self._control.wait_acknowledged(self._ring_sequence, FIRST_READER_SECONDS)
         self._pace.shift(time.monotonic_ns() - start_ns)
         self._report_origin()
 
-    def _due_time_ns(self, decoded: DecodedFrame) -> int:
+    def _wait_for_capture_time(self, decoded: DecodedFrame) -> int:
+        """Returns the capture time of *decoded*. A frame with a media time waits until then."""
         if decoded.media_ns is None:
             # A new connection may begin with video from before the end of the last one.
             self._capture_ns = max(decoded.taken_ns or time.monotonic_ns(), self._capture_ns + 1)
             return self._capture_ns
+
         capture_ns, wait_ns = self._pace.place(decoded.media_ns, time.monotonic_ns())
         self._report_origin()
         if wait_ns:
@@ -342,102 +423,119 @@ class Publisher:
         """
         origin_ns = 0 if self._source.live else self._pace.origin_ns
         if not self._config.resume and origin_ns != self._control.status.origin_ns:
-            self._control.set(origin_ns=origin_ns)
+            self._control.update_status(origin_ns=origin_ns)
 
-    def _open(self, size: int, pixels: int) -> RingWriter:
-        slots, self._largest = self._config.slots, 0
-        if self._source.kind is Kind.PIPE:
-            slots = _PIPE_SLOTS
-        elif self._source.substream is not None:
-            slots = max(_SUBSTREAM_SLOTS, self._config.min_slots)
-        elif self._private:
-            slots = ring_slots(slots, self._config.min_slots, size, pixels)
-        self._max_lead = max(1, slots // 4) if self._source.lossless else 1
+    def _open_writer(self, slot_bytes: int, pixels: int) -> RingWriter:
+        """Creates the ring writer of a new incarnation. Raises CaptureError."""
+        self._largest_frame_bytes = 0
+        slots = self._slot_count(slot_bytes, pixels)
+        self._max_unread_frames = max(1, slots // 4) if self._source.lossless else 1
+        max_holds = slots - 1 - self._max_unread_frames  # one slot is being filled
         try:
             self._writer = RingWriter(
-                self._ring, slot_bytes=size, slots=slots, max_holds=slots - 1 - self._max_lead
+                self._ring, slot_bytes=slot_bytes, slots=slots, max_holds=max_holds
             )
         except RingError as error:
             raise CaptureError(f"ring {self._ring}: {error}") from error
+
         # A new ring starts at epoch 1, as after SIGTERM or if someone emptied /dev/shm.
         self._epoch = max(self._writer.epoch, self._epoch + 1)
         return self._writer
 
-    def _begin(self, writer: RingWriter, size: int) -> NDArray[np.uint8] | None:
+    def _slot_count(self, slot_bytes: int, pixels: int) -> int:
+        if self._source.kind is Kind.PIPE:
+            return _PIPE_SLOTS
+        if self._source.substream is not None:
+            return max(_SUBSTREAM_SLOTS, self._config.min_slots)
+        if self._is_private:
+            return ring_slots(self._config.slots, self._config.min_slots, slot_bytes, pixels)
+        return self._config.slots
+
+    def _begin_slot(self, writer: RingWriter, slot_bytes: int) -> NDArray[np.uint8] | None:
         """Returns a free slot, or None if readers hold them all and the source cannot wait."""
         while True:
             with contextlib.suppress(RingBusy):
-                return writer.begin(size)
+                return writer.begin(slot_bytes)
             if not self._source.lossless:
                 return None
-            self._control.sleep(0.001)
+            self._control.sleep(_FULL_RING_RETRY_S)
 
-    def _count(self, decoded: DecodedFrame, *, urgent: bool) -> None:
-        """Counts a frame, and updates the status if that is *urgent* or due."""
-        now = time.monotonic_ns()
+    def _count(self, decoded: DecodedFrame, *, is_urgent: bool) -> None:
+        """Counts a frame, and updates the status if that *is_urgent* or due."""
+        now_ns = time.monotonic_ns()
         self.frames += 1
-        self._size = decoded.width, decoded.height
-        # Buffered frames come in bursts.
-        self._committed.append(self._capture_ns if decoded.is_buffered else now)
-        while self._committed[0] < self._committed[-1] - RATE_SPAN_NS:
-            self._committed.popleft()
-        control = self._control
-        status_is_recent = (
-            now - self._last_status_ns < _STATUS_INTERVAL_NS
-            and control.status.state is CameraState.STREAMING
+        self._frame_size = decoded.size
+
+        # Buffered frames come in bursts, so only their capture times give the rate.
+        self._frame_times_ns.append(self._capture_ns if decoded.is_buffered else now_ns)
+        while self._frame_times_ns[0] < self._frame_times_ns[-1] - RATE_SPAN_NS:
+            self._frame_times_ns.popleft()
+
+        is_status_recent = (
+            now_ns - self._last_status_ns < _STATUS_INTERVAL_NS
+            and self._control.status.state is CameraState.STREAMING
         )
-        if status_is_recent and not urgent:
-            return
-        self._last_status_ns = now
-        control.set(
+        if is_urgent or not is_status_recent:
+            self._last_status_ns = now_ns
+            self._report_streaming(decoded)
+
+    def _report_streaming(self, decoded: DecodedFrame) -> None:
+        self._control.update_status(
             state=CameraState.STREAMING,
             reason=self.notice,
             frames=self.frames,
             sequence=self._sequence,
-            published=self._published,
-            shed=self._shed - self._published_shed,
+            published=self._ring_sequence,
+            shed=self._shed_frames - self._tagged_shed_frames,
             incarnation=1 if self._writer is None else self._epoch,
             width=decoded.width,
             height=decoded.height,
-            fps=round(self._rate(), 2),
-            **self._recording(),
+            fps=round(self._measured_fps(), 2),
+            **self._recording_status(),
         )
 
     def _report_count(self) -> None:
         """Adds the last frames of a connection to the status."""
         if self.frames:
-            shed = self._shed - self._published_shed
-            self._control.set(frames=self.frames, sequence=self._sequence, shed=shed)
+            shed = self._shed_frames - self._tagged_shed_frames
+            self._control.update_status(frames=self.frames, sequence=self._sequence, shed=shed)
 
-    def _recording(self) -> dict[str, Any]:
+    def _recording_status(self) -> dict[str, Any]:
         """Returns the fields of the status that describe the recording."""
         recorder = self.recorder
         if recorder is None:
             return {}
-        error = recorder.error
-        waiting = recorder.waiting if error else 0
-        return {"unrecorded": recorder.lost, "unwritten": waiting, "disk_error": error}
 
-    def _rate(self) -> float:
-        if len(self._committed) < 2:
+        error = recorder.error
+        unwritten_frames = recorder.waiting if error else 0
+        return {"unrecorded": recorder.lost, "unwritten": unwritten_frames, "disk_error": error}
+
+    def _frame_rate_of(self, decoded: DecodedFrame) -> float:
+        return decoded.frame_rate or self._measured_fps()
+
+    def _measured_fps(self) -> float:
+        times_ns = self._frame_times_ns
+        if len(times_ns) < 2:
             return 0.0
-        span = self._committed[-1] - self._committed[0]
-        return (len(self._committed) - 1) * SECOND / span if span else 0.0
+        span_ns = times_ns[-1] - times_ns[0]
+        return (len(times_ns) - 1) * SECOND / span_ns if span_ns else 0.0
 
     def end(self) -> None:
         """Closes the ring for writing: readers get the frames left in it, and then the end."""
         self._report_count()
-        if self._public is not None:
-            self._public.end()
-            self._public.close(unlink=False)
-            self._public = None
+        if self._public_writer is not None:
+            self._public_writer.end()
+            self._public_writer.close(unlink=False)
+            self._public_writer = None
+
         if self.recorder is not None:
             self.recorder.close()
-            self._control.set(**self._recording())
+            self._control.update_status(**self._recording_status())
+
         if self._writer is None:
             return
-        if self._source.lossless and self._published:
-            self._control.wait_acknowledged(self._published)
+        if self._source.lossless and self._ring_sequence:
+            self._control.wait_acknowledged(self._ring_sequence)
         self._writer.end()
         self._writer.close(unlink=False)
         self._writer = None
@@ -445,9 +543,9 @@ class Publisher:
     def abandon(self) -> None:
         """Removes the ring, as when the agent has exited, unless the next worker resumes a file."""
         if self.recorder is not None:
-            self.recorder.close(STOP_GRACE / 2)
-        if self._public is not None:
-            self._public.close()
+            self.recorder.close(STOP_GRACE_S / 2)
+        if self._public_writer is not None:
+            self._public_writer.close()
         if self._writer is not None:
             with contextlib.suppress(RingError):
                 self._writer.close(unlink=self._source.live or self._control.is_dismissed())

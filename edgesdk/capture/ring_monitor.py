@@ -12,36 +12,45 @@ __all__ = ["RingMonitor"]
 
 # Nothing signals that a writer has died or stalled. Opening a ring of 25 MB takes milliseconds.
 POLL_SECONDS = 1.0
-MIN_PAUSE_SECONDS = 0.2
-RATE_SECONDS = 2.0
+MIN_POLL_SECONDS = 0.2
+RATE_WINDOW_SECONDS = 2.0
 
 
 class RingMonitor:
     """Polls the state of a ring. Not thread-safe.
 
     The ring is opened and closed on each poll. A permanent reader would use one of the 32 reader
-    entries, and would block a writer that waits for its frames to be taken.
+    entries, and would block a writer that waits for its frames to be taken. Times are monotonic
+    seconds, and the ring is stalled after *timeout_s* without a frame.
     """
 
-    def __init__(self, ring: str, timeout: float) -> None:
-        self._ring, self._timeout = ring, timeout
+    def __init__(self, ring: str, timeout_s: float) -> None:
+        self._ring = ring
+        self._timeout_s = timeout_s
+        self.next_poll_at = 0.0
+        self._last_poll_at = 0.0
+
         self._sequence = 0
         self._frames = 0
-        self._changed_at: float | None = None
-        self._rate_at, self._rate_from = 0.0, 0
-        self._polled_at = self.next_poll = 0.0
+        self._last_frame_at: float | None = None
+
+        # The start of the window over which the frame rate is measured.
+        self._window_start_at = 0.0
+        self._window_start_frames = 0
 
     def hurry(self) -> None:
         """Brings the next poll forward, because the ring's state has probably changed."""
-        self.next_poll = min(self.next_poll, self._polled_at + MIN_PAUSE_SECONDS)
+        self.next_poll_at = min(self.next_poll_at, self._last_poll_at + MIN_POLL_SECONDS)
 
     def poll(self, now: float, status: CameraStatus) -> CameraStatus:
-        """Returns the status at *now* (monotonic seconds), given the one before."""
-        if now < self.next_poll:
+        """Returns the status at *now*, given the previous *status*."""
+        if now < self.next_poll_at:
             return status
-        pause = min(POLL_SECONDS, self._timeout / 2)
-        # At multiples of the pause, so that all rings share one wake-up.
-        self._polled_at, self.next_poll = now, (now // pause + 1) * pause
+
+        interval_s = min(POLL_SECONDS, self._timeout_s / 2)
+        self._last_poll_at = now
+        # At multiples of the interval, so that all rings share one wake-up.
+        self.next_poll_at = (now // interval_s + 1) * interval_s
         try:
             with RingReader(self._ring) as reader:
                 return self._read_status(reader, now, status)
@@ -53,19 +62,41 @@ class RingMonitor:
             return self._disconnected_status(status, str(error))
 
     def _read_status(self, reader: RingReader, now: float, status: CameraStatus) -> CameraStatus:
-        newest, quiet = reader.sequence, True
-        if newest != self._sequence:
-            # A writer that had to begin anew numbers from 1.
-            self._frames += newest - self._sequence if newest > self._sequence else newest
-            self._sequence, self._changed_at, quiet = newest, now, False
-        if now - self._rate_at >= RATE_SECONDS:
-            rate = (self._frames - self._rate_from) / (now - self._rate_at)
-            status = msgspec.structs.replace(status, fps=round(rate, 2) if self._rate_at else 0.0)
-            self._rate_at, self._rate_from = now, self._frames
+        sequence = reader.sequence
+        has_new_frames = sequence != self._sequence
+        if has_new_frames:
+            self._count_frames(sequence, now)
+
+        if now - self._window_start_at >= RATE_WINDOW_SECONDS:
+            status = msgspec.structs.replace(status, fps=self._end_rate_window(now))
         status = msgspec.structs.replace(
-            status, frames=self._frames, sequence=newest or -1, incarnation=reader.epoch
+            status, frames=self._frames, sequence=sequence or -1, incarnation=reader.epoch
         )
-        if quiet and _has_ended(reader):
+        return self._with_state(status, reader, now, has_new_frames=has_new_frames)
+
+    def _count_frames(self, sequence: int, now: float) -> None:
+        if sequence > self._sequence:
+            self._frames += sequence - self._sequence
+        else:  # the ring was created again, and numbers its frames from 1
+            self._frames += sequence
+        self._sequence = sequence
+        self._last_frame_at = now
+
+    def _end_rate_window(self, now: float) -> float:
+        """Starts a new window, and returns the frame rate of the previous one, or 0."""
+        fps = 0.0
+        if self._window_start_at:
+            frames = self._frames - self._window_start_frames
+            fps = round(frames / (now - self._window_start_at), 2)
+        self._window_start_at = now
+        self._window_start_frames = self._frames
+        return fps
+
+    def _with_state(
+        self, status: CameraStatus, reader: RingReader, now: float, *, has_new_frames: bool
+    ) -> CameraStatus:
+        """Returns *status* with the ring's current state and its reason."""
+        if not has_new_frames and _has_ended(reader):
             return msgspec.structs.replace(
                 status,
                 state=CameraState.ENDED,
@@ -76,17 +107,18 @@ class RingMonitor:
             return self._disconnected_status(
                 status, f"the writer of ring {self._ring!r} is gone; waiting for it"
             )
-        if self._changed_at is None:
+
+        if self._last_frame_at is None:
             return self._disconnected_status(status, f"ring {self._ring!r} has no frame yet")
-        if now - self._changed_at > self._timeout:
+        if now - self._last_frame_at > self._timeout_s:
             return msgspec.structs.replace(
-                status, state=CameraState.STALLED, reason=f"no frame for {self._timeout:g} s"
+                status, state=CameraState.STALLED, reason=f"no frame for {self._timeout_s:g} s"
             )
         return msgspec.structs.replace(status, state=CameraState.STREAMING, reason=None)
 
     def _disconnected_status(self, status: CameraStatus, reason: str) -> CameraStatus:
-        first = self._changed_at is None
-        state = CameraState.CONNECTING if first else CameraState.RECONNECTING
+        has_streamed = self._last_frame_at is not None
+        state = CameraState.RECONNECTING if has_streamed else CameraState.CONNECTING
         return msgspec.structs.replace(status, state=state, reason=reason, fps=0.0)
 
 

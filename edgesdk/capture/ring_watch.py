@@ -7,7 +7,10 @@ import os
 import re
 from contextlib import suppress
 
-_MOVED_TO, _CREATED = 0x80, 0x100  # inotify(7)
+# Event masks of inotify(7).
+_IN_MOVED_TO = 0x80
+_IN_CREATE = 0x100
+_READ_BYTES = 65536
 _RING_FILE = re.compile(rb"edgesdk\.ring\.([a-z0-9._-]+)\0")
 
 
@@ -22,14 +25,15 @@ class RingWatch:
         self.descriptor: int = libc.inotify_init1(os.O_CLOEXEC | os.O_NONBLOCK)
         if self.descriptor < 0:
             raise OSError(ctypes.get_errno(), "cannot create an inotify instance")
-        if libc.inotify_add_watch(self.descriptor, b"/dev/shm", _MOVED_TO | _CREATED) < 0:
+        if libc.inotify_add_watch(self.descriptor, b"/dev/shm", _IN_MOVED_TO | _IN_CREATE) < 0:
             self.close()
             raise OSError(ctypes.get_errno(), "cannot watch /dev/shm")
 
     def read(self) -> set[str]:
         """Returns the names of the rings that have appeared since the last call."""
         with suppress(BlockingIOError):
-            return {name.decode() for name in _RING_FILE.findall(os.read(self.descriptor, 65536))}
+            events = os.read(self.descriptor, _READ_BYTES)
+            return {name.decode() for name in _RING_FILE.findall(events)}
         return set()
 
     def close(self) -> None:

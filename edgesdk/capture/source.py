@@ -20,6 +20,10 @@ from edgesdk.support.redaction import HIDDEN, credentials, redact, split_url
 __all__ = ["Kind", "Source", "parse_source"]
 
 RAW_FORMATS = {".264": "h264", ".h264": "h264", ".265": "hevc", ".h265": "hevc"}
+"""FFmpeg's format for the extension of each kind of video file without a container."""
+
+# In a camera's URL, this marks the options that are for edgesdk and not for the camera.
+_OPTION_PREFIX = "edge."
 
 _RING_NAME = re.compile(r"[a-z0-9._-]{1,63}")
 _CLIENT_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
@@ -74,7 +78,7 @@ class Source(msgspec.Struct, frozen=True, kw_only=True):
     verify: bool = True
     """Whether the certificate of an HTTPS camera is verified."""
     verify_rtsps: bool = False
-    """Whether that of an RTSPS camera is. Most of them are self-signed."""
+    """Whether the certificate of an RTSPS camera is verified. Most of them are self-signed."""
     private: bool = True
     """Whether connections to private networks are allowed. False for untrusted sources."""
     max_pixels: int = 64_000_000
@@ -140,7 +144,7 @@ class Source(msgspec.Struct, frozen=True, kw_only=True):
     def refuse_bomb(self, width: int, height: int) -> None:
         """Raises CaptureError if a frame of this size exceeds ``max_pixels``."""
         if width * height > self.max_pixels:
-            prefix = "edge." if self.is_network_camera else ""
+            prefix = _OPTION_PREFIX if self.is_network_camera else ""
             raise CaptureError(
                 f"{self.redacted}: a {width}x{height} frame is over the limit of "
                 f"{self.max_pixels} pixels; set {prefix}max_pixels={width * height} to allow it"
@@ -153,19 +157,24 @@ class Source(msgspec.Struct, frozen=True, kw_only=True):
             CaptureError: the file or device is missing, unreadable or of the wrong type.
         """
         if self.kind is Kind.FILE:
-            missing = "expected a video file; cameras: rtsp://..., http://... or v4l2:/dev/video0"
-            messages = missing, f"not a regular file; {missing}"
-            _check(
+            hint = "expected a video file; cameras: rtsp://..., http://... or v4l2:/dev/video0"
+            _check_path(
                 self.location,
                 stat.S_ISREG,
                 os.R_OK,
-                *messages,
-                "give this user read access to the file",
+                if_missing=hint,
+                if_wrong_type=f"not a regular file; {hint}",
+                if_denied="give this user read access to the file",
             )
         elif self.kind is Kind.V4L2:
-            messages = "`ls /dev/video*` lists cameras", "not a device"
-            allowed = "add this user to the group 'video'"
-            _check(self.location, stat.S_ISCHR, os.R_OK | os.W_OK, *messages, allowed)
+            _check_path(
+                self.location,
+                stat.S_ISCHR,
+                os.R_OK | os.W_OK,
+                if_missing="`ls /dev/video*` lists cameras",
+                if_wrong_type="not a device",
+                if_denied="add this user to the group 'video'",
+            )
 
     def __repr__(self) -> str:
         return f"<Source {self.redacted}>"
@@ -183,93 +192,141 @@ def parse_source(uri: str) -> Source:
     text = uri.strip()
     if not text or "\0" in text:
         raise UsageError(f"the source is empty; expected {_EXPECTED}")
+
     match = _SCHEME.match(text)
     scheme = match[1].lower() if match else ""
-    rest = text[match.end() :] if match else text
+    after_scheme = text[match.end() :] if match else text
+
     if scheme in ("rtsp", "rtsps", "http", "https"):
-        return _network(scheme, text)
+        return _network_source(scheme, text)
     if scheme == "gst":
-        if not rest.strip():
-            raise UsageError(
-                "source 'gst:' has no pipeline; expected a pipeline, such as gst:videotestsrc"
-            )
-        return _build(Kind.GST, rest, "gst:" + redact(rest, credentials(rest)), {}, {})
+        return _gstreamer_source(after_scheme)
     if scheme == "synthetic":
-        query = rest.removeprefix("//")
-        if query and not query.startswith("?"):
-            raise UsageError(f"source {text!r}: options follow a '?', as in synthetic:?width=640")
-        options = {"width": "640", "height": "360", "fps": "10"}
-        options |= parse_qsl(query[1:], keep_blank_values=True)
-        return _build(Kind.SYNTHETIC, "", text, options, _SYNTHETIC_OPTIONS)
+        return _synthetic_source(after_scheme, text)
     if scheme == "recording":
-        return _build(Kind.RECORDING, rest, text, {"pace": "fast"}, {"pace": _PACE})
+        return _build(Kind.RECORDING, after_scheme, text, {"pace": "fast"}, {"pace": _PACE})
     if scheme == "file":
-        return _file(unquote(_without_authority(rest)), text)
-    path, options = _split_options(rest)
+        return _file_source(unquote(_without_authority(after_scheme)), text)
+
+    path, options = _split_options(after_scheme)
     if scheme == "pipe" and "fps" in options:
         options["pace"] = "fast"
         return _build(Kind.PIPE, unquote(path), "images", options, {"pace": _PACE, "fps": _rate})
     if scheme == "v4l2":
-        if not path.startswith("/dev/"):
-            raise UsageError(f"source {text!r}: expected a device, such as v4l2:/dev/video0")
-        return _build(Kind.V4L2, path, text, options, _V4L2_OPTIONS)
+        return _v4l2_source(path, options, text)
     if scheme == "ring":
-        if not _RING_NAME.fullmatch(path):
-            raise UsageError(
-                f"source {text!r}: a ring name must be 1 to 63 characters from a-z, 0-9, '.', "
-                "'_', '-'"
-            )
-        return _build(Kind.RING, path, text, options, {"timeout": _TIMEOUT})
+        return _ring_source(path, options, text)
     if scheme == "client":
-        if not _CLIENT_NAME.fullmatch(path):
-            raise UsageError(
-                f"source {redact(text, credentials(text))!r}: expected the name of a client's "
-                "bundle, such as client:door"
-            )
-        return _build(Kind.CLIENT, path, text, options, {})
+        return _client_source(path, options, text)
+
+    _refuse_mistyped_url(scheme, after_scheme, text)
+    return _file_source(text, text)
+
+
+def _gstreamer_source(pipeline: str) -> Source:
+    if not pipeline.strip():
+        raise UsageError(
+            "source 'gst:' has no pipeline; expected a pipeline, such as gst:videotestsrc"
+        )
+    return _build(Kind.GST, pipeline, "gst:" + redact(pipeline, credentials(pipeline)), {}, {})
+
+
+def _synthetic_source(after_scheme: str, uri: str) -> Source:
+    query = after_scheme.removeprefix("//")
+    if query and not query.startswith("?"):
+        raise UsageError(f"source {uri!r}: options follow a '?', as in synthetic:?width=640")
+
+    options = {"width": "640", "height": "360", "fps": "10"}
+    options |= parse_qsl(query.removeprefix("?"), keep_blank_values=True)
+    return _build(Kind.SYNTHETIC, "", uri, options, _SYNTHETIC_OPTIONS)
+
+
+def _v4l2_source(device: str, options: Mapping[str, str], uri: str) -> Source:
+    if not device.startswith("/dev/"):
+        raise UsageError(f"source {uri!r}: expected a device, such as v4l2:/dev/video0")
+    return _build(Kind.V4L2, device, uri, options, _V4L2_OPTIONS)
+
+
+def _ring_source(name: str, options: Mapping[str, str], uri: str) -> Source:
+    if not _RING_NAME.fullmatch(name):
+        raise UsageError(
+            f"source {uri!r}: a ring name must be 1 to 63 characters from a-z, 0-9, '.', '_', '-'"
+        )
+    return _build(Kind.RING, name, uri, options, {"timeout": _TIMEOUT})
+
+
+def _client_source(name: str, options: Mapping[str, str], uri: str) -> Source:
+    if not _CLIENT_NAME.fullmatch(name):
+        raise UsageError(
+            f"source {redact(uri, credentials(uri))!r}: expected the name of a client's "
+            "bundle, such as client:door"
+        )
+    return _build(Kind.CLIENT, name, uri, options, {})
+
+
+def _refuse_mistyped_url(scheme: str, after_scheme: str, uri: str) -> None:
+    """Raises UsageError if *uri*, which has no known scheme, is not meant as a file name."""
     if scheme == "rtspx":
         raise UsageError(
             "source rtspx://...: that is go2rtc's name for RTSP over TLS without a certificate "
             "check, as UniFi Protect needs; write rtsps:// instead, which does the same here"
         )
-    if scheme and rest.startswith("//"):
+    if scheme and after_scheme.startswith("//"):
         raise UsageError(f"source {scheme}://...: unknown scheme {scheme!r}; expected {_EXPECTED}")
-    if _LOGIN.match(text):  # the error must not quote any of the text
+    if _LOGIN.match(uri):  # the error must not quote any of it
         raise UsageError(
             "the source begins with a user name and password but has no scheme; prefix a camera "
             "address with rtsp:// or http://, or a file name with file:"
         )
-    return _file(text, text)
 
 
-def _without_authority(rest: str) -> str:
-    if not rest.startswith("//"):
-        return rest
-    host, slash, path = rest[2:].partition("/")
+def _without_authority(after_scheme: str) -> str:
+    """Removes ``//`` or ``//localhost`` from the rest of a ``file:`` URI."""
+    if not after_scheme.startswith("//"):
+        return after_scheme
+    host, slash, path = after_scheme.removeprefix("//").partition("/")
     if host not in ("", "localhost"):
         raise UsageError(f"source file://{host}/...: only local files are supported; use file:PATH")
     return slash + path
 
 
-def _file(text: str, redacted_uri: str) -> Source:
+def _file_source(text: str, redacted_uri: str) -> Source:
     path, options = _split_options(text)
     if not path:
         raise UsageError(f"source {redacted_uri!r} has no file name")
     return _build(Kind.FILE, path, redacted_uri, options, _FILE_OPTIONS)
 
 
-def _network(scheme: str, text: str) -> Source:
+def _network_source(scheme: str, text: str) -> Source:
     # Do not quote the text in an error until the password has been located.
     try:
         parts = split_url(text)
     except ValueError as error:
         raise UsageError(f"source {scheme}://...: {error}; expected {scheme}://HOST/PATH") from None
-    camera_parameters, options = [], {}
-    for pair in filter(None, parts.query.split("&")):
+
+    camera_query, options = _split_camera_query(scheme, parts.query)
+    location = parts._replace(scheme=scheme, query=camera_query, fragment="").geturl()
+
+    login, _, host_and_port = parts.netloc.rpartition("@")
+    redacted_netloc = f"{HIDDEN}@{host_and_port}" if login else host_and_port
+    redacted_uri = redact(location.replace(parts.netloc, redacted_netloc, 1), credentials(location))
+
+    if scheme.startswith("http"):
+        return _build(Kind.HTTP, location, redacted_uri, options, _HTTP_OPTIONS, _OPTION_PREFIX)
+    source = _build(Kind.RTSP, location, redacted_uri, options, _RTSP_OPTIONS, _OPTION_PREFIX)
+    return msgspec.structs.replace(source, verify_rtsps="verify" in options and source.verify)
+
+
+def _split_camera_query(scheme: str, query: str) -> tuple[str, dict[str, str]]:
+    """Splits a URL's *query* into the query that the camera receives, and edgesdk's options."""
+    camera_parameters = []
+    options = {}
+    for pair in filter(None, query.split("&")):
         key, _, value = pair.partition("=")
-        if key.startswith("edge."):
-            options[key[5:]] = unquote(value)
+        if key.startswith(_OPTION_PREFIX):
+            options[key.removeprefix(_OPTION_PREFIX)] = unquote(value)
             continue
+
         camera_parameters.append(pair)
         # These two options are documented without the prefix. They are still sent to the camera,
         # which may use the same names.
@@ -277,27 +334,19 @@ def _network(scheme: str, text: str) -> Source:
             options.setdefault("interval", value)
         if key == "transport" and scheme.startswith("rtsp") and value in ("tcp", "udp"):
             options.setdefault("transport", value)
-    location = parts._replace(
-        scheme=scheme, query="&".join(camera_parameters), fragment=""
-    ).geturl()
-    user, _, place = parts.netloc.rpartition("@")
-    hidden = f"{HIDDEN}@{place}" if user else place
-    redacted_uri = redact(location.replace(parts.netloc, hidden, 1), credentials(location))
-    if scheme.startswith("http"):
-        return _build(Kind.HTTP, location, redacted_uri, options, _HTTP_OPTIONS, prefix="edge.")
-    source = _build(Kind.RTSP, location, redacted_uri, options, _RTSP_OPTIONS, prefix="edge.")
-    return msgspec.structs.replace(source, verify_rtsps="verify" in options and source.verify)
+    return "&".join(camera_parameters), options
 
 
 def _split_options(text: str) -> tuple[str, dict[str, str]]:
-    path, mark, query = text.rpartition("?")
+    path, question_mark, query = text.rpartition("?")
     # File names may contain '?', so treat the rest as options only if it is key=value pairs.
-    if mark and _OPTIONS.fullmatch(query):
+    if question_mark and _OPTIONS.fullmatch(query):
         return path, dict(parse_qsl(query, keep_blank_values=True))
     return text, {}
 
 
-Reader = Callable[[str], Any]
+_OptionParser = Callable[[str], Any]
+"""Converts the text of an option to its value. Raises ValueError, with what it expected."""
 
 
 def _build(
@@ -305,44 +354,51 @@ def _build(
     location: str,
     redacted_uri: str,
     options: Mapping[str, str],
-    readers: Mapping[str, Reader],
+    parsers: Mapping[str, _OptionParser],
     prefix: str = "",
 ) -> Source:
+    """Returns a source with *options*, each of which must have a parser. Raises UsageError.
+
+    *prefix* precedes the names of options in error messages.
+    """
     values: dict[str, Any] = {}
     for key, text in options.items():
-        if key not in readers:
-            names = ", ".join(sorted(prefix + name for name in readers)) or "none"
+        if key not in parsers:
+            names = ", ".join(sorted(prefix + name for name in parsers)) or "none"
             raise UsageError(
                 f"source {redacted_uri!r}: unknown option {prefix + key!r}; known: {names}"
             )
+
+        field = "input_format" if key == "format" else key
         try:
-            values["input_format" if key == "format" else key] = readers[key](text)
+            values[field] = parsers[key](text)
         except ValueError as error:
             raise UsageError(f"source {redacted_uri!r}: {prefix}{key}={text!r}: {error}") from None
     return Source(kind=kind, location=location, redacted=redacted_uri, **values)
 
 
-def _seconds(low: float, high: float) -> Reader:
-    def read(text: str) -> float:
+def _seconds(low: float, high: float) -> _OptionParser:
+    def parse(text: str) -> float:
+        text_with_unit = f"{text}s" if text[-1:].isdigit() else text
         try:
-            value = parse_duration(f"{text}s" if text[-1:].isdigit() else text) / 1e9
+            value = parse_duration(text_with_unit) / 1e9
         except ValueError:
             value = math.nan
         if not low <= value <= high:
             raise ValueError(f"expected a time of {low:g}s to {high:g}s, such as 500ms or 2s")
         return value
 
-    return read
+    return parse
 
 
-def _number(low: int, high: int) -> Reader:
-    def read(text: str) -> int:
+def _number(low: int, high: int) -> _OptionParser:
+    def parse(text: str) -> int:
         value = int(text) if re.fullmatch(r"\d{1,12}", text) else -1
         if not low <= value <= high:
             raise ValueError(f"expected an integer from {low} to {high}")
         return value
 
-    return read
+    return parse
 
 
 def _rate(text: str) -> float:
@@ -358,13 +414,13 @@ def _switch(text: str) -> bool:
     return text.lower() in ("1", "true", "yes")
 
 
-def _one_of(*choices: str) -> Reader:
-    def read(text: str) -> str:
+def _one_of(*choices: str) -> _OptionParser:
+    def parse(text: str) -> str:
         if text not in choices:
             raise ValueError(f"expected {' or '.join(choices)}")
         return text
 
-    return read
+    return parse
 
 
 def _pixel_format_name(text: str) -> str:
@@ -374,7 +430,7 @@ def _pixel_format_name(text: str) -> str:
 
 
 _TIMEOUT = _seconds(0.1, 3600)
-_DECODER: dict[str, Reader] = {
+_DECODER_OPTIONS: dict[str, _OptionParser] = {
     "timeout": _TIMEOUT,
     "max_pixels": _number(1, 1 << 30),
     "threads": _number(1, 4),
@@ -382,12 +438,12 @@ _DECODER: dict[str, Reader] = {
     "qp": _switch,
 }
 _PACE = _one_of("real", "fast")
-_FILE_OPTIONS = {**_DECODER, "pace": _PACE, "loop": _switch, "fps": _rate}
-_NETWORK_OPTIONS = {**_DECODER, "private": _switch, "verify": _switch}
+_FILE_OPTIONS = {**_DECODER_OPTIONS, "pace": _PACE, "loop": _switch, "fps": _rate}
+_NETWORK_OPTIONS = {**_DECODER_OPTIONS, "private": _switch, "verify": _switch}
 _RTSP_OPTIONS = {**_NETWORK_OPTIONS, "transport": _one_of("tcp", "udp")}
 _HTTP_OPTIONS = {**_NETWORK_OPTIONS, "interval": _seconds(0.01, 86400)}
 _V4L2_OPTIONS = {
-    **_DECODER,
+    **_DECODER_OPTIONS,
     "width": _number(16, 16384),
     "height": _number(16, 16384),
     "fps": _rate,
@@ -403,14 +459,21 @@ _SYNTHETIC_OPTIONS = {
 }
 
 
-def _check(
-    path: str, is_kind: Callable[[int], bool], access: int, missing: str, other: str, denied: str
+def _check_path(
+    path: str,
+    has_right_type: Callable[[int], bool],
+    access: int,
+    *,
+    if_missing: str,
+    if_wrong_type: str,
+    if_denied: str,
 ) -> None:
+    """Raises CaptureError, with the matching hint, unless *path* exists and allows *access*."""
     try:
         mode = os.stat(path).st_mode
     except OSError as error:
-        raise CaptureError(f"{path}: {error.strerror}; {missing}") from error
-    if not is_kind(mode):
-        raise CaptureError(f"{path}: {other}")
+        raise CaptureError(f"{path}: {error.strerror}; {if_missing}") from error
+    if not has_right_type(mode):
+        raise CaptureError(f"{path}: {if_wrong_type}")
     if not os.access(path, access):
-        raise CaptureError(f"{path}: Permission denied; {denied}")
+        raise CaptureError(f"{path}: Permission denied; {if_denied}")

@@ -61,7 +61,7 @@ class CameraStatus(msgspec.Struct, frozen=True, kw_only=True, metaclass=deprecat
     sequence: int = -1
     """The sequence number of the newest frame, or -1 before the first."""
     published: int = 0
-    """The ring's own sequence number: the frames that were converted and committed to it."""
+    """The ring's own sequence number, which counts only the frames that were committed to it."""
     origin_ns: int = 0
     """For a file or synthetic scene, the CLOCK_MONOTONIC time of its first frame, extrapolated from
     the newest frame. It shifts when the source waits or falls behind. 0 means unknown.
@@ -96,9 +96,9 @@ class WorkerConfig(msgspec.Struct, frozen=True, kw_only=True):
     demand: FrameDemand | None = None
     """The frames to publish in the private ring. None publishes all as BGR in :attr:`ring`."""
     min_slots: int = 0
-    """The slots that the private ring has however large the frames are."""
+    """The fewest slots of the private ring, however large the frames are."""
     sequence: int = 0
-    """The newest frame that the previous worker reported."""
+    """The newest sequence number that the previous worker reported."""
     epoch: int = 0
     """The latest epoch that a previous worker reported."""
     origin_ns: int = 0

@@ -38,15 +38,18 @@ __all__ = ["CaptureSupervisor"]
 
 log = logging.getLogger("edgesdk.capture")
 
-TICK = 0.1
-# The tick while nothing is due sooner. Workers' reports wake the supervisor anyway.
-IDLE_TICK = 1.0
+# The interval of the periodic tasks, and that interval while nothing is due sooner. Workers'
+# reports wake the supervisor anyway.
+TICK_SECONDS = 0.1
+IDLE_TICK_SECONDS = 1.0
+# How long ring_name() waits for a camera's public ring to appear.
 PUBLIC_RING_SECONDS = 2.0
 # A worker that sends no heartbeat for this long is stuck in a library with the GIL, and is killed.
-SILENT_WORKER = 8.0
+SILENT_WORKER_SECONDS = 8.0
 # If a file's worker dies this often without progress, the file has a frame that crashes the
 # decoder.
-FUTILE_DEATHS = 3
+MAX_DEATHS_AT_ONE_FRAME = 3
+# How long a worker may take to stop before it is killed.
 STOP_SECONDS = 0.6
 # A camera may be offline for days, so a problem is logged when it starts and then at this interval.
 LOG_INTERVAL_S = 60.0
@@ -57,53 +60,59 @@ class _Camera:
     """The supervisor's state of one camera.
 
     Only the supervisor's thread modifies it, except for ``acknowledged``, ``demand`` and
-    ``listener``, which the reader sets. *sent* is the demand that the worker has.
-    *base* is the ring's sequence number before this camera's first frame, or None until that frame.
-    *before* is the status when the current worker started, because each worker counts from zero.
-    *problem* is the last logged problem, which is logged again at *next_problem_log_at*.
-    *problem_logged* is true if recovery should be logged. *reported* is the worker's last report.
+    ``listener``, which the reader sets. Fields that end in ``_at`` are monotonic seconds.
     """
 
     name: str
     source: Source
     ring: str
     slots: int
-    worker_settings: dict[str, Any]  # additional worker configuration
-    watch: RingMonitor | None
+    worker_settings: dict[str, Any]  # additional fields of WorkerConfig
+    monitor: RingMonitor | None  # a ring: source has this instead of a worker
+    inlet: FrameInlet | None = None  # a client: source has this beside its worker
     status: CameraStatus = CameraStatus()  # noqa: RUF009 - immutable
+    listener: Callable[[], object] | None = None
+
     worker: WorkerProcess | None = None
     backoff: Backoff = field(default_factory=lambda: Backoff(random.random))
-    start_at: float = 0.0
-    before: CameraStatus = CameraStatus()  # noqa: RUF009
-    next_damage_log_at: float = 0.0
-    next_disk_log_at: float = 0.0
-    disk_problem_logged: bool = False
-    unrecorded_logged: int = 0
-    problem: str = ""
-    next_problem_log_at: float = 0.0
-    problem_logged: bool = False
-    base: int | None = None
-    acknowledged: int = 0
-    demand: FrameDemand | None = None
-    sent: FrameDemand | None = None
+    restart_at: float = 0.0  # 0 unless a restart is scheduled
+    last_report: CameraStatus | None = None  # of the current worker
+    # Each worker counts from zero, so its counters are added to those in this status.
+    status_at_start: CameraStatus = CameraStatus()  # noqa: RUF009
+    # The ring's sequence number before this camera's first frame, or None until that frame.
+    base_sequence: int | None = None
     origin_ns: int = 0
-    listener: Callable[[], object] | None = None
-    inlet: FrameInlet | None = None
-    reported: CameraStatus | None = None
+
+    acknowledged: int = 0  # the newest sequence number that the reader has taken
+    demand: FrameDemand | None = None
+    worker_demand: FrameDemand | None = None  # the last one that was sent to the worker
+
+    # A problem is logged at most once per LOG_INTERVAL_S, and again when it has ended.
+    logged_problem: str = ""
+    is_problem_logged: bool = False
+    next_problem_log_at: float = 0.0
+    is_disk_problem_logged: bool = False
+    logged_unrecorded_frames: int = 0
+    next_disk_log_at: float = 0.0
+    next_damage_log_at: float = 0.0
 
     @property
-    def ended(self) -> bool:
+    def has_ended(self) -> bool:
         return self.status.state is CameraState.ENDED
+
+    @property
+    def awaits_restart(self) -> bool:
+        return bool(self.restart_at) and not self.has_ended
 
     def seconds_until_due(self, now: float) -> float:
         """Returns how soon it needs the supervisor even without an event."""
-        if self.watch is not None:
-            return self.watch.next_poll - now
+        if self.monitor is not None:
+            return self.monitor.next_poll_at - now
         if self.worker is not None:
-            return TICK if self.source.lossless else IDLE_TICK
-        return self.start_at - now if self.start_at and not self.ended else IDLE_TICK
+            return TICK_SECONDS if self.source.lossless else IDLE_TICK_SECONDS
+        return self.restart_at - now if self.awaits_restart else IDLE_TICK_SECONDS
 
-    def changed(self, **changes: Any) -> CameraStatus:
+    def status_with(self, **changes: Any) -> CameraStatus:
         """Returns a copy of the status with *changes* applied."""
         return msgspec.structs.replace(self.status, **changes)
 
@@ -125,7 +134,7 @@ class CaptureSupervisor:
     missed. Live sources never wait, and acknowledging their frames has no cost.
 
     Attributes:
-        inlets: Take the frames of the ``client:`` sources, by camera. Replaced, never mutated.
+        inlets: The inlet of each ``client:`` source, by camera name. Replaced, never mutated.
     """
 
     def __init__(self, *, on_state: Callable[[str, CameraStatus], None] | None = None) -> None:
@@ -133,14 +142,17 @@ class CaptureSupervisor:
         self._on_state = on_state
         self._lock = threading.Lock()
         self._cameras: dict[str, _Camera] = {}
+        self._queued_calls: list[Callable[[], None]] = []  # for the supervisor's thread
+        self._closing = False
+
+        # A key's data is None for the wake pipe, the RingWatch, or a camera and its worker's pipe.
         self._selector = selectors.DefaultSelector()
         self._wake_read, self._wake_write = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
         self._selector.register(self._wake_read, selectors.EVENT_READ, None)
-        self._orders: list[Callable[[], None]] = []
-        self._tended_at = time.monotonic()
-        self._tick = TICK
-        self._closing = False
         self._ring_watch: RingWatch | None = None
+        self._last_tick_at = time.monotonic()
+        self._tick_s = TICK_SECONDS
+
         # Used only by the supervisor's thread: the kernel kills a child when the *thread* that
         # started it exits.
         self._fork_server = ForkServer()
@@ -176,17 +188,20 @@ class CaptureSupervisor:
         Raises:
             UsageError: a camera with this name already exists, or the supervisor is closed.
         """
-        ring = source.location if source.kind is Kind.RING else ring
+        monitor = None
+        if source.kind is Kind.RING:
+            ring = source.location
+            monitor = RingMonitor(ring, source.timeout)
+            demand = None  # only a worker can follow one
+
         worker_settings = {
             "record": record,
             "incarnations_before": incarnations_before,
             "copy": copy,
+            "min_slots": min_slots,
         }
-        worker_settings["min_slots"] = min_slots
-        watch = RingMonitor(ring, source.timeout) if source.kind is Kind.RING else None
-        camera = _Camera(
-            name, source, ring, slots, worker_settings, watch, demand=None if watch else demand
-        )
+        camera = _Camera(name, source, ring, slots, worker_settings, monitor, demand=demand)
+
         with self._lock:
             if self._closing:
                 raise UsageError(f"camera {name!r}: the capture supervisor is closed")
@@ -198,7 +213,7 @@ class CaptureSupervisor:
                 self.inlets = {**self.inlets, name: camera.inlet}
             if self._thread.ident is None:
                 self._thread.start()
-        self._call(lambda: self._begin(camera))
+        self._call(lambda: self._start_camera(camera))
 
     def status(self, name: str) -> CameraStatus:
         """Returns the camera's status, at most 0.5 s old. Raises UsageError for an unknown name."""
@@ -213,18 +228,20 @@ class CaptureSupervisor:
         """
         camera = self._get(name)
         if self._change_demand(camera, bgr=True):
-            until = time.monotonic() + PUBLIC_RING_SECONDS
-            while camera.status.state is CameraState.STREAMING and time.monotonic() < until:
+            deadline = time.monotonic() + PUBLIC_RING_SECONDS
+            while camera.status.state is CameraState.STREAMING and time.monotonic() < deadline:
                 with contextlib.suppress(RingError), RingReader(camera.ring):
-                    break
-                time.sleep(TICK / 10)
+                    break  # it can be opened, so it exists
+                time.sleep(TICK_SECONDS / 10)
         return camera.ring
 
     def reader_ring(self, name: str) -> tuple[str, bool]:
         """Returns the ring with the frames that the camera's demand selects, and whether it is a
         private ring, whose frames are tagged. Raises UsageError for an unknown camera."""
         camera = self._get(name)
-        return (camera.ring, False) if camera.demand is None else (private_ring(camera.ring), True)
+        if camera.demand is None:
+            return camera.ring, False
+        return private_ring(camera.ring), True
 
     def detail_ring(self, name: str) -> str:
         """Returns the ring with the answers to :meth:`request_detail`."""
@@ -236,17 +253,21 @@ class CaptureSupervisor:
         self._change_demand(self._get(name), rates=rates, **fields)
 
     def request_detail(self, name: str, request: DetailRequest) -> bool:
-        """Asks for a frame of the main stream. Returns whether a worker was told. Never blocks."""
+        """Requests a frame of the main stream. Returns whether that was sent. Never blocks."""
         worker = self._get(name).worker
-        return worker is not None and worker.order(b"detail %b\n" % msgspec.json.encode(request))
+        if worker is None:
+            return False
+        return worker.send_command(b"detail %b\n" % msgspec.json.encode(request))
 
     def limit_decoding(self, name: str, limit: DecodeLimit | None) -> None:
         """Changes the *limit* of the camera's demand, if it has one. Never blocks."""
         self._change_demand(self._get(name), limit=limit)
 
     def listen(self, name: str, listener: Callable[[], object]) -> None:
-        """Calls *listener* whenever ``on_state`` is due for this camera, on the same terms, and
-        when the ring of a ``ring:`` source appears, if :attr:`announces_rings`."""
+        """Calls *listener* whenever ``on_state`` is called for this camera, under the same rules.
+
+        If :attr:`announces_rings`, it is also called when the ring of a ``ring:`` source appears.
+        """
         self._get(name).listener = listener
 
     @property
@@ -256,31 +277,34 @@ class CaptureSupervisor:
 
     def recheck(self, name: str) -> None:
         """Updates the status of a ``ring:`` source within 0.2 s. Never blocks."""
-        if (monitor := self._get(name).watch) is not None:
+        monitor = self._get(name).monitor
+        if monitor is not None:
             self._call(monitor.hurry)
 
     def set_connected_clients(self, clients: Container[str]) -> None:
-        """Reports which *clients* are connected, which is their cameras' state. Never blocks."""
+        """Sets the state of each ``client:`` camera from the connected *clients*. Never blocks."""
         for inlet in self.inlets.values():
-            if inlet.is_connected != (inlet.client in clients):
-                inlet.is_connected = inlet.client in clients
-                self._call(self._show_connections)
+            is_connected = inlet.client in clients
+            if inlet.is_connected != is_connected:
+                inlet.is_connected = is_connected
+                self._call(self._refresh_client_statuses)
 
-    def _show_connections(self) -> None:
+    def _refresh_client_statuses(self) -> None:
         with self._lock:
             cameras = list(self._cameras.values())
         for camera in cameras:
-            if camera.inlet is not None and camera.reported is not None:
-                self._take(camera, camera.reported)
+            if camera.inlet is not None and camera.last_report is not None:
+                self._apply_report(camera, camera.last_report)
 
     def _change_demand(self, camera: _Camera, **changes: Any) -> bool:
         """Applies *changes* to the demand of *camera*, and returns whether it differs now."""
         with self._lock:
-            before = camera.demand
-            after = before and msgspec.structs.replace(before, **changes)
-            if after == before:
+            if camera.demand is None:
                 return False
-            camera.demand = after
+            new_demand = msgspec.structs.replace(camera.demand, **changes)
+            if new_demand == camera.demand:
+                return False
+            camera.demand = new_demand
         self._wake()
         return True
 
@@ -290,14 +314,16 @@ class CaptureSupervisor:
         Never blocks, and costs almost nothing for sources that are not lossless.
         """
         camera = self._get(name)
-        first_of_file = not camera.source.live and not camera.acknowledged
-        if sequence <= camera.acknowledged or not (camera.source.lossless or first_of_file):
+        is_first_of_file = not camera.source.live and not camera.acknowledged
+        is_awaited = camera.source.lossless or is_first_of_file
+        if sequence <= camera.acknowledged or not is_awaited:
             return
+
         camera.acknowledged = sequence
         worker = camera.worker
         # A full pipe is harmless: the supervisor's thread resends the latest number.
         if worker is not None:
-            worker.order(b"ack %d\n" % sequence)
+            worker.send_command(b"ack %d\n" % sequence)
 
     def remove(self, name: str, timeout: float = 2.0) -> None:
         """Stops the camera's worker and removes its ring, which takes at most 1 s.
@@ -306,19 +332,19 @@ class CaptureSupervisor:
         starts when this one has stopped.
         """
         camera = self._get(name)
-        done = threading.Event()
+        stopped = threading.Event()
 
-        def order() -> None:
-            self._stop([camera])
-            done.set()
+        def stop_camera() -> None:
+            self._stop_cameras([camera])
+            stopped.set()
 
         with self._lock:
             if self._cameras.pop(name, None) is None:
                 return
             if name in self.inlets:
                 self.inlets = {key: inlet for key, inlet in self.inlets.items() if key != name}
-        self._call(order)
-        done.wait(timeout)
+        self._call(stop_camera)
+        stopped.wait(timeout)
 
     def close(self) -> None:
         """Stops all workers and removes their rings within 1 s. Idempotent."""
@@ -342,9 +368,10 @@ class CaptureSupervisor:
             raise UsageError(f"camera {name!r} is not known")
         return camera
 
-    def _call(self, order: Callable[[], None]) -> None:
+    def _call(self, function: Callable[[], None]) -> None:
+        """Queues *function* for the supervisor's thread, and returns immediately."""
         with self._lock:
-            self._orders.append(order)
+            self._queued_calls.append(function)
         self._wake()
 
     def _wake(self) -> None:
@@ -355,10 +382,12 @@ class CaptureSupervisor:
         while not self._closing:
             self._run_once()
 
-        self._run_orders()  # only its order stops a camera that was removed
+        self._run_queued_calls()  # a removed camera is stopped only by its queued call
         with self._lock:
-            cameras, self._cameras = list(self._cameras.values()), {}
-        self._stop(cameras)
+            cameras = list(self._cameras.values())
+            self._cameras = {}
+        self._stop_cameras(cameras)
+
         self._fork_server.close()
         self._selector.close()
         if self._ring_watch is not None:
@@ -370,7 +399,7 @@ class CaptureSupervisor:
 
     def _run_once(self) -> None:
         try:
-            for key, _ in self._selector.select(self._tick):
+            for key, _ in self._selector.select(self._tick_s):
                 if key.data is None:
                     with contextlib.suppress(BlockingIOError):
                         os.read(self._wake_read, 4096)
@@ -378,28 +407,28 @@ class CaptureSupervisor:
                     self._announce_rings(key.data.read())
                 else:
                     self._read_worker(*key.data)
-            self._run_orders()
+            self._run_queued_calls()
             self._run_periodic_tasks()
         except Exception:
             # An error caused by one worker must not stop the supervision of the others.
             log.exception("unexpected error in the capture supervisor; continuing")
-            time.sleep(TICK)
+            time.sleep(TICK_SECONDS)
 
-    def _run_orders(self) -> None:
+    def _run_queued_calls(self) -> None:
         with self._lock:
-            orders, self._orders = self._orders, []
-        for order in orders:
+            calls, self._queued_calls = self._queued_calls, []
+        for call in calls:
             try:
-                order()
+                call()
             except Exception:  # noqa: PERF203
                 log.exception("unexpected error in the capture supervisor; continuing")
 
-    def _begin(self, camera: _Camera) -> None:
+    def _start_camera(self, camera: _Camera) -> None:
         if self._closing:
             return
-        if camera.watch is None:
+        if camera.monitor is None:
             _remove_orphans(camera)
-            self._start(camera)
+            self._start_worker(camera)
         elif self._ring_watch is None:
             with contextlib.suppress(OSError):  # readers then poll
                 watch = RingWatch()
@@ -411,28 +440,22 @@ class CaptureSupervisor:
         with self._lock:
             cameras = [camera for camera in self._cameras.values() if camera.ring in rings]
         for camera in cameras:
-            if camera.watch is not None:
-                camera.watch.hurry()
+            if camera.monitor is not None:
+                camera.monitor.hurry()
                 if camera.listener is not None:
                     camera.listener()
 
-    def _start(self, camera: _Camera) -> None:
-        source = camera.source
-        if source.decode == "auto" and camera.status.restarts:
-            # A hardware decoder's driver may have crashed the worker.
-            source = msgspec.structs.replace(source, decode="software")
+    def _start_worker(self, camera: _Camera) -> None:
         if camera.inlet is not None:
             try:
                 camera.inlet.open()
             except RingError as error:
-                self._retry(camera, str(error))
+                self._schedule_restart(camera, str(error))
                 return
-            read_before = camera.inlet.sequence if camera.status.restarts else 0
-            source = msgspec.structs.replace(
-                source, inlet=camera.inlet.ring, inlet_sequence=read_before
-            )
 
-        camera.sent = camera.demand
+        source = _source_for_worker(camera)
+        is_resuming = camera.base_sequence is not None
+        camera.worker_demand = camera.demand
         try:
             worker = WorkerProcess(
                 self._fork_server,
@@ -440,137 +463,148 @@ class CaptureSupervisor:
                 source,
                 camera.ring,
                 camera.slots,
-                base=camera.base or 0,
-                resume=camera.base is not None,
-                demand=camera.sent,
+                base=camera.base_sequence or 0,
+                resume=is_resuming,
+                demand=camera.worker_demand,
                 sequence=max(0, camera.status.sequence),
                 epoch=camera.status.incarnation,
-                origin_ns=0 if camera.base is None else camera.origin_ns,
+                origin_ns=camera.origin_ns if is_resuming else 0,
                 **camera.worker_settings,
             )
         except OSError as error:
-            self._retry(camera, f"cannot start a capture worker: {error.strerror}")
+            self._schedule_restart(camera, f"cannot start a capture worker: {error.strerror}")
             return
+
         camera.worker = worker
-        self._selector.register(worker.report, selectors.EVENT_READ, (camera, worker.report))
-        self._selector.register(worker.stderr, selectors.EVENT_READ, (camera, worker.stderr))
-        worker.order(b"ack %d\n" % camera.acknowledged)
+        for descriptor in (worker.report_pipe, worker.stderr_pipe):
+            self._selector.register(descriptor, selectors.EVENT_READ, (camera, descriptor))
+        worker.send_command(b"ack %d\n" % camera.acknowledged)
 
     def _read_worker(self, camera: _Camera, descriptor: int) -> None:
         worker = camera.worker
         if worker is None:
             return
-        if descriptor == worker.stderr:
+        if descriptor == worker.stderr_pipe:
             if not worker.read_stderr():
                 self._selector.unregister(descriptor)
             return
-        statuses, alive = worker.read_reports()
-        for status in statuses:
-            self._take(camera, status)
-        if not alive:
+
+        reports, is_alive = worker.read_reports()
+        for report in reports:
+            self._apply_report(camera, report)
+        if not is_alive:
             self._handle_exit(camera, worker)
 
-    def _take(self, camera: _Camera, reported: CameraStatus) -> None:
-        camera.reported = reported
+    def _apply_report(self, camera: _Camera, report: CameraStatus) -> None:
+        """Updates the camera's status from its worker's *report*, and logs new damage or loss."""
+        camera.last_report = report
         if camera.inlet is not None:
-            reported = camera.inlet.status(reported)
+            report = camera.inlet.status(report)
 
-        before = camera.status
-        camera.origin_ns = reported.origin_ns or camera.origin_ns
-        if reported.frames and (camera.base is None or reported.sequence < before.sequence):
+        previous = camera.status
+        camera.origin_ns = report.origin_ns or camera.origin_ns
+        if report.frames and (camera.base_sequence is None or report.sequence < previous.sequence):
             # These are the first frames, or the ring restarted its sequence numbers.
-            camera.base = reported.sequence - reported.frames - before.frames
-        if reported.state is CameraState.CONNECTING and before.state is CameraState.RECONNECTING:
-            reported = msgspec.structs.replace(reported, state=before.state, reason=before.reason)
-        self._set(
-            camera,
-            msgspec.structs.replace(
-                reported,
-                # Count by ring sequence, to include frames that a dead worker had not yet reported.
-                frames=before.frames
-                if reported.frames == 0
-                else reported.sequence - (camera.base or 0),
-                damaged=camera.before.damaged + reported.damaged,
-                dropped_full=camera.before.dropped_full + reported.dropped_full,
-                unrecorded=camera.before.unrecorded + reported.unrecorded,
-                restarts=before.restarts,
-                published=reported.published or before.published,
-                incarnation=reported.incarnation or before.incarnation,
-                sequence=reported.sequence if reported.sequence > 0 else before.sequence,
-            ),
-        )
-        damaged, now = camera.status.damaged, time.monotonic()
-        if damaged > before.damaged and now >= camera.next_damage_log_at:
+            camera.base_sequence = report.sequence - report.frames - previous.frames
+        if report.state is CameraState.CONNECTING and previous.state is CameraState.RECONNECTING:
+            report = msgspec.structs.replace(report, state=previous.state, reason=previous.reason)
+        self._set_status(camera, _with_earlier_workers(camera, report))
+
+        damaged = camera.status.damaged
+        now = time.monotonic()
+        if damaged > previous.damaged and now >= camera.next_damage_log_at:
             camera.next_damage_log_at = now + LOG_INTERVAL_S
             log.warning("camera %s: damaged frames skipped so far: %d", camera.name, damaged)
         _log_recording_problem(camera, now)
 
     def _handle_exit(self, camera: _Camera, worker: WorkerProcess) -> None:
         """Handles a worker's exit, and restarts it unless its source has ended."""
-        self._selector.unregister(worker.report)
+        self._selector.unregister(worker.report_pipe)
         with contextlib.suppress(KeyError):
-            self._selector.unregister(worker.stderr)
+            self._selector.unregister(worker.stderr_pipe)
         cause = worker.reap()
         camera.worker = None
-        camera.reported = None
-        status = camera.changed(pid=0, fps=0.0)
-        progressed = status.frames > camera.before.frames
-        camera.before = status
-        if camera.ended:
-            self._set(camera, status)
-            return
-        self._set(camera, msgspec.structs.replace(status, restarts=status.restarts + 1))
-        if progressed:
-            camera.backoff.reset()
-        self._retry(camera, cause)
+        camera.last_report = None
 
-    def _retry(self, camera: _Camera, cause: str) -> None:
-        wait, deaths = camera.backoff.next(), camera.backoff.failures
-        if not camera.source.live and deaths >= FUTILE_DEATHS:
-            reason = f"{cause}, {deaths} times at the same frame; giving up on the file"
-            self._set(camera, camera.changed(state=CameraState.ENDED, failed=True, reason=reason))
+        status = camera.status_with(pid=0, fps=0.0)
+        has_progressed = status.frames > camera.status_at_start.frames
+        camera.status_at_start = status
+        if camera.has_ended:
+            self._set_status(camera, status)
             return
+
+        self._set_status(camera, msgspec.structs.replace(status, restarts=status.restarts + 1))
+        if has_progressed:
+            camera.backoff.reset()
+        self._schedule_restart(camera, cause)
+
+    def _schedule_restart(self, camera: _Camera, cause: str) -> None:
+        """Schedules a new worker after a backoff, or gives up on a file that keeps crashing it."""
+        wait_s = camera.backoff.next()
+        deaths = camera.backoff.failures
+        if not camera.source.live and deaths >= MAX_DEATHS_AT_ONE_FRAME:
+            reason = f"{cause}, {deaths} times at the same frame; giving up on the file"
+            status = camera.status_with(state=CameraState.ENDED, failed=True, reason=reason)
+            self._set_status(camera, status)
+            return
+
         if deaths == 1:
             # Restart immediately, so that a decoder crash costs at most a second.
-            wait = 0.0
-        camera.start_at = time.monotonic() + wait
-        reason = f"{cause}; restarting it" + (f" in {wait:.1f} s" if wait else "")
-        self._set(camera, camera.changed(state=CameraState.RECONNECTING, reason=reason))
+            wait_s = 0.0
+        camera.restart_at = time.monotonic() + wait_s
+
+        reason = f"{cause}; restarting it"
+        if wait_s:
+            reason += f" in {wait_s:.1f} s"
+        self._set_status(camera, camera.status_with(state=CameraState.RECONNECTING, reason=reason))
 
     def _run_periodic_tasks(self) -> None:
-        """Runs periodic tasks: restarts, heartbeat checks, and orders that are not sent yet."""
+        """Runs the periodic tasks of each camera, and sets the time until the next tick."""
         now = time.monotonic()
-        # Time during which the supervisor itself was stalled does not count as worker silence.
-        stalled_s = max(0.0, now - self._tended_at - self._tick - TICK)
-        self._tended_at = now
+        own_stall_s = max(0.0, now - self._last_tick_at - self._tick_s - TICK_SECONDS)
+        self._last_tick_at = now
+
         with self._lock:
             cameras = list(self._cameras.values())
         for camera in cameras:
-            worker = camera.worker
-            if worker is not None:
-                worker.last_report_at += stalled_s
-            if camera.watch is not None:
-                self._set(camera, camera.watch.poll(now, camera.status))
-            elif worker is None:
-                if camera.start_at and now >= camera.start_at and not camera.ended:
-                    camera.start_at = 0.0
-                    self._start(camera)
-            elif now - worker.last_report_at > SILENT_WORKER:
-                worker.kill(f"the worker was silent for {SILENT_WORKER:g} s and was killed")
-            elif camera.acknowledged > worker.acknowledged:
-                worker.order(b"ack %d\n" % camera.acknowledged)
-            demand = camera.demand
-            if worker is not None and demand is not camera.sent:
-                sent = worker.order(b"demand %b\n" % msgspec.json.encode(demand))
-                camera.sent = demand if sent else camera.sent
-        self._tick = max(0.0, min([IDLE_TICK, *(c.seconds_until_due(now) for c in cameras)]))
+            self._tend_camera(camera, now, own_stall_s)
 
-    def _set(self, camera: _Camera, status: CameraStatus) -> None:
-        before, camera.status = camera.status, status
-        if _what_matters(before) == _what_matters(status):
+        waits_s = [camera.seconds_until_due(now) for camera in cameras]
+        self._tick_s = max(0.0, min([IDLE_TICK_SECONDS, *waits_s]))
+
+    def _tend_camera(self, camera: _Camera, now: float, own_stall_s: float) -> None:
+        """Polls a camera's ring, restarts its worker, or checks the worker's heartbeat and sends
+        it the commands that it has not received yet."""
+        worker = camera.worker
+        if worker is not None:
+            # Time during which the supervisor itself was stalled does not count as worker silence.
+            worker.last_report_at += own_stall_s
+
+        if camera.monitor is not None:
+            self._set_status(camera, camera.monitor.poll(now, camera.status))
+        elif worker is None:
+            if camera.awaits_restart and now >= camera.restart_at:
+                camera.restart_at = 0.0
+                self._start_worker(camera)
+        elif now - worker.last_report_at > SILENT_WORKER_SECONDS:
+            worker.kill(f"the worker was silent for {SILENT_WORKER_SECONDS:g} s and was killed")
+        elif camera.acknowledged > worker.acknowledged:
+            worker.send_command(b"ack %d\n" % camera.acknowledged)
+
+        demand = camera.demand
+        if worker is not None and demand is not camera.worker_demand:
+            is_sent = worker.send_command(b"demand %b\n" % msgspec.json.encode(demand))
+            if is_sent:
+                camera.worker_demand = demand
+
+    def _set_status(self, camera: _Camera, status: CameraStatus) -> None:
+        """Stores *status*, and logs and announces it if more than its counters has changed."""
+        previous, camera.status = camera.status, status
+        if _announced_fields(previous) == _announced_fields(status):
             return
-        if (before.state, before.reason) != (status.state, status.reason):
+        if (previous.state, previous.reason) != (status.state, status.reason):
             self._log_status(camera, status)
+
         try:
             if camera.listener is not None:
                 camera.listener()
@@ -581,60 +615,122 @@ class CaptureSupervisor:
 
     def _log_status(self, camera: _Camera, status: CameraStatus) -> None:
         """Logs state changes. A persistent problem is logged once per minute, and on recovery."""
-        level, now = logging.INFO, time.monotonic()
+        level = logging.INFO
+        now = time.monotonic()
         is_impaired = status.state is CameraState.STREAMING and status.reason
         if status.failed or status.state is CameraState.RECONNECTING or is_impaired:
             problem = (status.reason or "").partition(NEXT_TRY)[0]
             level = logging.DEBUG  # for the attempts in between, about one per second
-            if problem != camera.problem or now >= camera.next_problem_log_at:
-                level, camera.problem_logged = logging.WARNING, True
-                camera.problem, camera.next_problem_log_at = problem, now + LOG_INTERVAL_S
-        elif status.state is CameraState.STREAMING and camera.problem_logged:
-            level, camera.problem_logged = logging.WARNING, False
-        message = f" ({status.reason})" if status.reason else ""
-        log.log(level, "camera %s: %s%s", camera.name, status.state.value, message)
+            if problem != camera.logged_problem or now >= camera.next_problem_log_at:
+                level = logging.WARNING
+                camera.is_problem_logged = True
+                camera.logged_problem = problem
+                camera.next_problem_log_at = now + LOG_INTERVAL_S
+        elif status.state is CameraState.STREAMING and camera.is_problem_logged:
+            level = logging.WARNING
+            camera.is_problem_logged = False
 
-    def _stop(self, cameras: list[_Camera]) -> None:
-        workers = [camera.worker for camera in cameras if camera.worker is not None]
-        for worker in workers:
-            for descriptor in (worker.report, worker.stderr):
-                with contextlib.suppress(KeyError):
-                    self._selector.unregister(descriptor)
-            worker.order(b"stop\n")
-        deadline = time.monotonic() + STOP_SECONDS
-        for worker in workers:
-            worker.end(deadline)
+        detail = f" ({status.reason})" if status.reason else ""
+        log.log(level, "camera %s: %s%s", camera.name, status.state.value, detail)
+
+    def _stop_cameras(self, cameras: list[_Camera]) -> None:
+        self._stop_workers([camera.worker for camera in cameras if camera.worker is not None])
+
         for camera in cameras:
             camera.worker = None
-            lost = camera.status.unrecorded + camera.status.unwritten
-            if lost > camera.unrecorded_logged:
-                log.warning("camera %s: recording stopped; %d frames were lost", camera.name, lost)
-            if camera.watch is None:
+            lost_frames = camera.status.unrecorded + camera.status.unwritten
+            if lost_frames > camera.logged_unrecorded_frames:
+                log.warning(
+                    "camera %s: recording stopped; %d frames were lost", camera.name, lost_frames
+                )
+            if camera.monitor is None:
                 _remove_orphans(camera)
             if camera.inlet is not None:
                 camera.inlet.close()
 
+    def _stop_workers(self, workers: list[WorkerProcess]) -> None:
+        """Stops *workers* in parallel, and kills those that take longer than STOP_SECONDS."""
+        for worker in workers:
+            for descriptor in (worker.report_pipe, worker.stderr_pipe):
+                with contextlib.suppress(KeyError):
+                    self._selector.unregister(descriptor)
+            worker.send_command(b"stop\n")
+
+        deadline = time.monotonic() + STOP_SECONDS
+        for worker in workers:
+            worker.end(deadline)
+
+
+def _source_for_worker(camera: _Camera) -> Source:
+    """Returns the camera's source with the settings that its next worker needs."""
+    source = camera.source
+    if source.decode == "auto" and camera.status.restarts:
+        # A hardware decoder's driver may have crashed the worker.
+        source = msgspec.structs.replace(source, decode="software")
+
+    if camera.inlet is not None:
+        inlet_sequence = camera.inlet.sequence if camera.status.restarts else 0
+        source = msgspec.structs.replace(
+            source, inlet=camera.inlet.ring, inlet_sequence=inlet_sequence
+        )
+    return source
+
+
+def _with_earlier_workers(camera: _Camera, report: CameraStatus) -> CameraStatus:
+    """Returns the current worker's *report* with counters that include all earlier workers."""
+    previous = camera.status
+    at_start = camera.status_at_start
+
+    frames = previous.frames
+    if report.frames:
+        # Count by ring sequence, to include frames that a dead worker had not yet reported.
+        frames = report.sequence - (camera.base_sequence or 0)
+
+    return msgspec.structs.replace(
+        report,
+        frames=frames,
+        damaged=at_start.damaged + report.damaged,
+        dropped_full=at_start.dropped_full + report.dropped_full,
+        unrecorded=at_start.unrecorded + report.unrecorded,
+        restarts=previous.restarts,
+        published=report.published or previous.published,
+        incarnation=report.incarnation or previous.incarnation,
+        sequence=report.sequence if report.sequence > 0 else previous.sequence,
+    )
+
 
 def _log_recording_problem(camera: _Camera, now: float) -> None:
     """Logs a recording problem once per minute and on recovery, with the frames lost."""
-    error, lost = camera.status.disk_error, camera.status.unrecorded
-    if not error and camera.disk_problem_logged and camera.status.state is CameraState.STREAMING:
+    error = camera.status.disk_error
+    lost_frames = camera.status.unrecorded
+    is_streaming = camera.status.state is CameraState.STREAMING
+    has_new_loss = lost_frames > camera.logged_unrecorded_frames
+
+    if not error and camera.is_disk_problem_logged and is_streaming:
         message = "recording resumed"
-    elif (error or lost > camera.unrecorded_logged) and now >= camera.next_disk_log_at:
-        message, camera.next_disk_log_at = (
-            error or "recording was interrupted",
-            now + LOG_INTERVAL_S,
-        )
+    elif (error or has_new_loss) and now >= camera.next_disk_log_at:
+        message = error or "recording was interrupted"
+        camera.next_disk_log_at = now + LOG_INTERVAL_S
     else:
         return
-    camera.disk_problem_logged, camera.unrecorded_logged = bool(error), lost
-    log.warning("camera %s: %s; %d frames were lost so far", camera.name, message, lost)
+
+    camera.is_disk_problem_logged = bool(error)
+    camera.logged_unrecorded_frames = lost_frames
+    log.warning("camera %s: %s; %d frames were lost so far", camera.name, message, lost_frames)
 
 
-def _what_matters(status: CameraStatus) -> tuple[object, ...]:
+def _announced_fields(status: CameraStatus) -> tuple[object, ...]:
+    """Returns the part of the status whose changes are passed to ``on_state`` and listeners."""
     return (
-        *(status.state, status.reason, status.failed, status.incarnation, status.restarts),
-        *(status.width, status.height, status.codec, status.pid),
+        status.state,
+        status.reason,
+        status.failed,
+        status.incarnation,
+        status.restarts,
+        status.width,
+        status.height,
+        status.codec,
+        status.pid,
     )
 
 

@@ -35,10 +35,10 @@ def wrap_for_threads(connection: socket.socket, host: str | None, *, verify: boo
     """
     context = camera_tls_context(verify=verify)
     context.sslsocket_class = _SharedSocket
-    shared = cast("_SharedSocket", context.wrap_socket(connection, server_hostname=host))
-    shared.lock = threading.Lock()
-    shared.setblocking(False)
-    return shared
+    tls_socket = cast("_SharedSocket", context.wrap_socket(connection, server_hostname=host))
+    tls_socket.lock = threading.Lock()
+    tls_socket.setblocking(False)
+    return tls_socket
 
 
 class _SharedSocket(ssl.SSLSocket):

@@ -22,7 +22,7 @@ from typing import Any
 import msgspec
 
 from edgesdk.capture.clock import MediaTime
-from edgesdk.capture.frames import DecodedFrame, Reader, Silent
+from edgesdk.capture.frames import DEFAULT_FPS, DecodedFrame, Reader, Silent
 from edgesdk.capture.on_demand.idle import IdleDecoding
 from edgesdk.capture.on_demand.stream_pair import StreamPair
 from edgesdk.capture.policies.reconnection import ReconnectionDelays
@@ -37,6 +37,10 @@ from edgesdk.support.redaction import split_url
 from edgesdk.support.time_units import SECOND
 
 CONFIG_BYTES_MAX = 1 << 20
+_READ_BYTES = 65536
+_STDIN = 0
+_STDOUT = 1
+_STDERR = 2
 _PR_SET_PDEATHSIG = 1
 # A decoder's memory excluding frames, and the bytes per pixel for the reference frames of H.264 and
 # H.265 (16 frames of 1.5 bytes per pixel, doubled).
@@ -45,12 +49,13 @@ MEMORY_PER_PIXEL = 48
 
 
 def main() -> int:
-    report = _keep_report_apart()
-    config, rest = _read_config()
-    control = WorkerControl(0, report, config, rest)
-    _die_with(config.parent, control)
+    report_pipe = _move_report_pipe()
+    config, command_bytes = _read_config()
+    control = WorkerControl(_STDIN, report_pipe, config, command_bytes)
+    _stop_with_parent(config.parent, control)
     control.start()
     _bound_memory(config.source)
+
     publisher = Publisher(config, control)
     try:
         if config.source.live and config.resume and config.demand is not None:
@@ -67,30 +72,35 @@ def main() -> int:
     return 0
 
 
-def _keep_report_apart() -> int:
-    """Moves the status pipe off descriptor 1, which C libraries write messages to."""
-    report = os.dup(1)
-    os.dup2(2, 1)
-    return report
+def _move_report_pipe() -> int:
+    """Moves the status pipe off standard output, which C libraries write messages to.
+
+    Returns its new descriptor.
+    """
+    report_pipe = os.dup(_STDOUT)
+    os.dup2(_STDERR, _STDOUT)
+    return report_pipe
 
 
 def _read_config() -> tuple[WorkerConfig, bytes]:
+    """Returns the configuration from the first line of input, and the bytes read after it."""
     data = b""
     while b"\n" not in data:
-        chunk = os.read(0, 65536)
+        chunk = os.read(_STDIN, _READ_BYTES)
         if not chunk or len(data) > CONFIG_BYTES_MAX:
             raise SystemExit("a capture worker must be started by the capture supervisor")
         data += chunk
-    line, _, rest = data.partition(b"\n")
-    return msgspec.json.decode(line, type=WorkerConfig), rest
+
+    line, _, command_bytes = data.partition(b"\n")
+    return msgspec.json.decode(line, type=WorkerConfig), command_bytes
 
 
-def _die_with(parent: int, control: WorkerControl) -> None:
+def _stop_with_parent(parent_pid: int, control: WorkerControl) -> None:
     # Closing standard input also stops the worker, unless a child of the agent holds it open.
     signal.signal(signal.SIGTERM, lambda *_: control.stop())
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGTERM, 0, 0, 0)
-    if os.getppid() != parent:
+    if os.getppid() != parent_pid:  # it has exited already
         raise SystemExit(0)
 
 
@@ -137,19 +147,6 @@ def open_reader(
         from edgesdk.capture.client.reader import ClientReader
 
         return ClientReader(source, sleep, recorder)
-    no_images_error: CaptureError | None = None
-    if source.kind is Kind.HTTP:
-        from edgesdk.capture.readers.http import HlsPlaylist, HttpReader, NotJpeg
-
-        try:
-            return HttpReader(source, sleep, recorder, defer=lambda: bool(is_still) or defer())
-        except NotJpeg as error:
-            if not source.private:
-                raise  # a playlist leads anywhere
-            if isinstance(error, HlsPlaylist):
-                source = msgspec.structs.replace(source, input_format="hls")
-            else:
-                no_images_error = error
     if source.kind is Kind.RECORDING:
         from edgesdk.capture.readers.recordings import RecordingReader
 
@@ -158,6 +155,22 @@ def open_reader(
         from edgesdk.capture.readers.gstreamer import open_pipeline
 
         return open_pipeline(source)
+
+    # An HTTP source is first tried as JPEGs. FFmpeg reads other formats, and all remaining kinds.
+    no_images_error: CaptureError | None = None
+    if source.kind is Kind.HTTP:
+        from edgesdk.capture.readers.http import HlsPlaylist, HttpReader, NotJpeg
+
+        try:
+            return HttpReader(source, sleep, recorder, defer=lambda: bool(is_still) or defer())
+        except NotJpeg as error:
+            if not source.private:
+                raise  # a playlist could lead to a private address
+            if isinstance(error, HlsPlaylist):
+                source = msgspec.structs.replace(source, input_format="hls")
+            else:
+                no_images_error = error
+
     from edgesdk.capture.readers.buffered import BufferedReader
     from edgesdk.capture.readers.ffmpeg import FFmpegReader
 
@@ -188,29 +201,29 @@ def _may_idle(config: WorkerConfig) -> bool:
 
 
 def _publish_all(
-    reader: Reader, control: WorkerControl, publisher: Publisher, damaged: int
+    reader: Reader, control: WorkerControl, publisher: Publisher, damaged_before: int
 ) -> None:
-    """Publishes the frames of a live *reader*. Earlier connections had *damaged* frames."""
-    media = MediaTime()
+    """Publishes the frames of a live *reader*. Earlier connections had *damaged_before* frames."""
+    timeline = MediaTime()
     for frame in reader:
         if frame.media_ns is not None:
-            frame.media_ns = media.place(frame.media_ns, _frame_ns(frame))
+            frame.media_ns = timeline.place(frame.media_ns, _frame_interval_ns(frame))
         publisher.publish(frame)
-        control.describe(reader, damaged)
+        control.report_reader(reader, damaged_before)
 
 
 def _publish_with_idling(
-    reader: Reader, control: WorkerControl, publisher: Publisher, damaged: int
+    reader: Reader, control: WorkerControl, publisher: Publisher, damaged_before: int
 ) -> None:
     """Publishes the frames of a buffered *reader* as :class:`IdleDecoding` passes them on."""
     idle_decoding = IdleDecoding()
     try:
         for frame in reader:
-            control.check()
-            control.progress()
-            for due_frame in idle_decoding.take(frame, control.watched, time.monotonic_ns()):
+            control.raise_if_stopped()
+            control.note_progress()
+            for due_frame in idle_decoding.take(frame, control.idle_mask, time.monotonic_ns()):
                 publisher.publish(due_frame)
-            control.describe(reader, damaged)
+            control.report_reader(reader, damaged_before)
     finally:
         publisher.pass_over_all(idle_decoding.flush())
 
@@ -219,82 +232,104 @@ def _reconnect_for_ever(config: WorkerConfig, control: WorkerControl, publisher:
     source = config.source
     delays = ReconnectionDelays(random.random, is_public=not source.private)
     while True:
-        before, start_s = publisher.frames, time.monotonic()
+        frames_before = publisher.frames
+        start_s = time.monotonic()
         error = _connect_once(config, control, publisher)
+
         elapsed_s = time.monotonic() - start_s
-        wait = delays.after(error, elapsed_s, has_delivered=publisher.frames > before)
-        control.set(
+        wait_s = delays.after(error, elapsed_s, has_delivered=publisher.frames > frames_before)
+        control.update_status(
             state=CameraState.RECONNECTING,
-            reason=f"{source.describe(error)}{NEXT_TRY}{wait:.1f} s (consecutive failures: "
+            reason=f"{source.describe(error)}{NEXT_TRY}{wait_s:.1f} s (consecutive failures: "
             f"{delays.failures})",
             fps=0.0,
         )
-        control.sleep(wait)
+        control.sleep(wait_s)
 
 
 def _connect_once(config: WorkerConfig, control: WorkerControl, publisher: Publisher) -> Exception:
-    """Stream until the source fails; returns why it did."""
+    """Publishes the frames of one connection, and returns why it ended."""
     reader: Reader | None = None
-    damaged = control.status.damaged
+    damaged_before = control.status.damaged
     try:
-        control.progress()
+        control.note_progress()
         reader = _connect(config, control, publisher)
-        control.describe(reader, damaged)
+        control.report_reader(reader, damaged_before)
         publish = _publish_with_idling if _may_idle(config) else _publish_all
-        publish(reader, control, publisher, damaged)
+        publish(reader, control, publisher, damaged_before)
     except Exception as error:
         if isinstance(error, Silent):
-            control.stalled()
+            control.report_stall()
         return error
     finally:
         if reader is not None:
-            control.describe(reader, damaged)
+            control.report_reader(reader, damaged_before)
             reader.close()
         publisher.interrupt()
     return CaptureError(f"{config.source.redacted}: the server ended the stream")
 
 
 def _play(config: WorkerConfig, control: WorkerControl, publisher: Publisher) -> None:
-    """Plays a file or scene to its end, once or in a loop."""
-    source = config.source
-    skip = publisher.resume() if config.resume else 0
-    offset = played = 0
-    reader: Any = None
+    """Plays a file or scene to its end, and reports how it ended."""
+    frames_to_skip = publisher.resume() if config.resume else 0
     try:
-        while True:
-            control.progress()
-            reader = _connect(config, control, publisher)
-            damaged = control.status.damaged  # in the rounds before
-            control.set(length=0 if source.loop else getattr(reader, "length", source.frames))
-            control.describe(reader, damaged)
-            media, first, last = MediaTime(), None, None
-            for frame in reader:
-                if source.kind is not Kind.RECORDING:  # a recording has its own capture times
-                    last = media.place(frame.media_ns, _frame_ns(frame))
-                    first = last if first is None else first
-                    frame.media_ns = last + offset
-                played += 1
-                if played > skip:
-                    publisher.publish(frame)
-                else:
-                    control.check()
-                    control.progress()
-                control.describe(reader, damaged)
-            control.describe(reader, damaged)
-            reader.close()
-            if not source.loop or first is None or last is None:
-                break
-            offset += last - first + _frame_ns(frame)
+        reader, jumps = _play_rounds(config, control, publisher, frames_to_skip)
         publisher.end()
     except Exception as error:
         publisher.end()
-        control.finish(state=CameraState.ENDED, failed=True, reason=source.describe(error))
+        control.finish(state=CameraState.ENDED, failed=True, reason=config.source.describe(error))
         return
-    notes = [reader.note] if reader.note else []
-    if media.jumps:
-        notes.append(f"the timestamps jumped {media.jumps} times; the jumps were ignored")
-    control.finish(state=CameraState.ENDED, reason="; ".join(notes) or "end of file")
+    control.finish(state=CameraState.ENDED, reason=_describe_end(reader.note, jumps))
 
 
-def _frame_ns(frame: DecodedFrame) -> int:
-    return round(SECOND / (frame.frame_rate or 25.0))
+def _play_rounds(
+    config: WorkerConfig, control: WorkerControl, publisher: Publisher, frames_to_skip: int
+) -> tuple[Any, int]:
+    """Plays a source once or in a loop. Returns the last round's reader and timestamp jumps.
+
+    The first *frames_to_skip* frames are only read, because a previous worker has published them.
+    """
+    source = config.source
+    frames_read = 0
+    earlier_rounds_ns = 0  # their total duration, which keeps the media time increasing
+    while True:
+        control.note_progress()
+        reader: Any = _connect(config, control, publisher)
+        damaged_before = control.status.damaged
+        control.update_status(length=0 if source.loop else getattr(reader, "length", source.frames))
+        control.report_reader(reader, damaged_before)
+
+        timeline = MediaTime()
+        first_media_ns: int | None = None
+        last_media_ns = 0
+        for frame in reader:
+            if source.kind is not Kind.RECORDING:  # a recording has its own capture times
+                last_media_ns = timeline.place(frame.media_ns, _frame_interval_ns(frame))
+                if first_media_ns is None:
+                    first_media_ns = last_media_ns
+                frame.media_ns = last_media_ns + earlier_rounds_ns
+
+            frames_read += 1
+            if frames_read > frames_to_skip:
+                publisher.publish(frame)
+            else:
+                control.raise_if_stopped()
+                control.note_progress()
+            control.report_reader(reader, damaged_before)
+
+        control.report_reader(reader, damaged_before)
+        reader.close()
+        if not source.loop or first_media_ns is None:
+            return reader, timeline.jumps
+        earlier_rounds_ns += last_media_ns - first_media_ns + _frame_interval_ns(frame)
+
+
+def _describe_end(reader_note: str | None, jumps: int) -> str:
+    notes = [reader_note] if reader_note else []
+    if jumps:
+        notes.append(f"the timestamps jumped {jumps} times; the jumps were ignored")
+    return "; ".join(notes) or "end of file"
+
+
+def _frame_interval_ns(frame: DecodedFrame) -> int:
+    return round(SECOND / (frame.frame_rate or DEFAULT_FPS))

@@ -19,15 +19,18 @@ from edgesdk.support.time_units import SECOND
 
 __all__ = ["WorkerControl", "WorkerStopped"]
 
-HEARTBEAT = 0.5
+HEARTBEAT_S = 0.5
 # The grace period for a stopping worker that is inside a library call.
-STOP_GRACE = 0.3
+STOP_GRACE_S = 0.3
+_DISMISSAL_WAIT_MS = 1000 * STOP_GRACE_S / 3
 # A call that lasts this much longer than twice the source's timeout is considered hung.
-HANG_GRACE = 10.0
+_HANG_GRACE_S = 10.0
+_HUNG_EXIT_CODE = 70
 # A thread that wakes this much too late shows that the process was paused.
-PAUSE_SECONDS = 2.0
-HUNG = 70
-REASON_MAX = 1000
+_PAUSE_S = 2.0
+_MIN_WAIT_S = 0.001
+_MAX_REASON_CHARACTERS = 1000
+_READ_BYTES = 65536
 # The node has stopped waiting for older requests.
 _MAX_DETAIL_REQUESTS = 8
 
@@ -42,66 +45,77 @@ class WorkerControl(threading.Thread):
 
     It has its own thread, because the main thread blocks in FFmpeg for seconds at a time. All
     methods are thread-safe, and those that wait raise :class:`WorkerStopped`.
+
+    *command_pipe* and *report_pipe* are descriptors. *command_bytes* is the input that was read
+    together with the configuration.
     """
 
-    def __init__(self, orders: int, report: int, config: WorkerConfig, pending: bytes) -> None:
+    def __init__(
+        self, command_pipe: int, report_pipe: int, config: WorkerConfig, command_bytes: bytes
+    ) -> None:
         super().__init__(name="control", daemon=True)
-        self._orders, self._report = orders, report
-        os.set_blocking(report, False)
+        self._command_pipe = command_pipe
+        self._command_bytes = command_bytes  # read, but not executed yet
+        self._report_pipe = report_pipe
+        os.set_blocking(report_pipe, False)
+
         self.demand = config.demand
-        """The latest demand of the agent, or None if it wants every frame as BGR."""
+        """The agent's latest demand, or None if it needs every frame as BGR."""
         self._source = config.source
-        self._pending = pending
+        self._parent_pid = config.parent
+
         self._changed = threading.Condition()
         self._status = CameraStatus(pid=os.getpid())
-        self._acknowledged = 0
+        self._acknowledged_sequence = 0
         self._detail_requests: deque[DetailRequest] = deque(maxlen=_MAX_DETAIL_REQUESTS)
-        self._stopped = self._dismissed = False
-        # While True the worker itself waits (for its pace, a reader, the next try): no stall.
-        self._idle = False
-        self._progress_ns = time.monotonic_ns()
-        self._parent = config.parent
+        self._is_stopping = False
+        self._has_stop_command = False
 
-    def set(self, **changes: Any) -> None:
-        """Changes the status; a new state or reason is sent at once, numbers with the heartbeat."""
-        with self._changed:
-            before = self._status
-            if changes.get("reason"):
-                changes["reason"] = changes["reason"][:REASON_MAX]
-            self._status = msgspec.structs.replace(before, **changes)
-            if _urgent_fields(before) != _urgent_fields(self._status):
-                self._send()
-
-    def describe(self, reader: Reader, damaged: int = 0) -> None:
-        """Reports *reader*'s properties and damaged frames, plus *damaged* from earlier readers."""
-        description = reader.codec, damaged + reader.damaged
-        if description != (self._status.codec, self._status.damaged):
-            self.set(codec=description[0], damaged=description[1])
+        # While the worker waits on purpose (for its pace, a reader or a retry), it is not stalled.
+        self._is_waiting = False
+        self._last_progress_ns = time.monotonic_ns()
 
     @property
-    def watched(self) -> bytes | None:
-        """The demand's ``idle``, unless other programs need every frame."""
+    def status(self) -> CameraStatus:
+        return self._status
+
+    def update_status(self, **changes: Any) -> None:
+        """Changes the status; a new state or reason is sent at once, numbers with the heartbeat."""
+        with self._changed:
+            previous_status = self._status
+            if changes.get("reason"):
+                changes["reason"] = changes["reason"][:_MAX_REASON_CHARACTERS]
+            self._status = msgspec.structs.replace(previous_status, **changes)
+            if _urgent_fields(previous_status) != _urgent_fields(self._status):
+                self._send_status()
+
+    def report_reader(self, reader: Reader, damaged_before: int = 0) -> None:
+        """Reports *reader*'s codec and damaged frames. Earlier readers had *damaged_before*."""
+        codec = reader.codec
+        damaged = damaged_before + reader.damaged
+        if (codec, damaged) != (self._status.codec, self._status.damaged):
+            self.update_status(codec=codec, damaged=damaged)
+
+    def report_stall(self) -> None:
+        """Reports that the source is connected and silent."""
+        with self._changed:
+            if self._status.state is CameraState.STREAMING:
+                reason = f"no frame for {self._source.timeout:g} s"
+                self.update_status(state=CameraState.STALLED, reason=reason)
+
+    def note_progress(self) -> None:
+        """Records that a connection attempt started or a frame arrived."""
+        self._last_progress_ns = time.monotonic_ns()
+
+    @property
+    def idle_mask(self) -> bytes | None:
+        """The demand's ``idle`` mask; None during motion, or if other programs need every frame."""
         demand = self.demand
         return None if demand is None or demand.bgr else demand.idle
 
     def is_still(self) -> bool:
         """Returns whether the agent has reported that nothing moves."""
-        return self.watched is not None
-
-    def progress(self) -> None:
-        """Records progress: a connection attempt started or a frame arrived."""
-        self._progress_ns = time.monotonic_ns()
-
-    def stalled(self) -> None:
-        """Reports that the source is connected and silent."""
-        with self._changed:
-            if self._status.state is CameraState.STREAMING:
-                reason = f"no frame for {self._source.timeout:g} s"
-                self.set(state=CameraState.STALLED, reason=reason)
-
-    @property
-    def status(self) -> CameraStatus:
-        return self._status
+        return self.idle_mask is not None
 
     def sleep(self, seconds: float) -> None:
         """Waits for *seconds*."""
@@ -109,84 +123,96 @@ class WorkerControl(threading.Thread):
 
     def wait_acknowledged(self, sequence: int, timeout: float | None = None) -> None:
         """Waits until the agent has taken frame *sequence*, indefinitely without a *timeout*."""
-        self._wait(lambda: self._acknowledged >= sequence, timeout)
+        self._wait(lambda: self._acknowledged_sequence >= sequence, timeout)
 
     def next_detail_request(self, timeout: float) -> DetailRequest | None:
         """Returns the oldest unanswered request, or None if none comes within *timeout* seconds."""
         self._wait(lambda: bool(self._detail_requests), timeout)
         return self._detail_requests.popleft() if self._detail_requests else None
 
-    def _wait(self, done: Callable[[], bool], timeout: float | None) -> None:
+    def _wait(self, is_done: Callable[[], bool], timeout: float | None) -> None:
         with self._changed:
-            self._idle = True
-            self._changed.wait_for(lambda: self._stopped or done(), timeout)
-            self._idle = False
-            self.progress()
-            self.check()
+            self._is_waiting = True
+            self._changed.wait_for(lambda: self._is_stopping or is_done(), timeout)
+            self._is_waiting = False
+            self.note_progress()
+            self.raise_if_stopped()
 
-    def check(self) -> None:
-        if self._stopped:
+    def raise_if_stopped(self) -> None:
+        if self._is_stopping:
             raise WorkerStopped
 
     def finish(self, **changes: Any) -> None:
         """Sends the last status, even to an agent that is slow; nothing is sent after it."""
         with self._changed:
-            os.set_blocking(self._report, True)
-            self.set(**changes)
-            os.close(self._report)
-            self._report = -1
+            os.set_blocking(self._report_pipe, True)
+            self.update_status(**changes)
+            os.close(self._report_pipe)
+            self._report_pipe = -1
 
     def stop(self) -> None:
         with self._changed:
-            self._stopped = True
+            self._is_stopping = True
             self._changed.notify_all()
 
     def is_dismissed(self) -> bool:
         """Returns whether the agent has ordered the stop or is gone, so that no worker follows.
-        Waits a moment, since a signal may have been meant for the agent too."""
-        hung_up = select.poll()
-        hung_up.register(self._orders, select.POLLHUP)
-        return self._dismissed or bool(hung_up.poll(1000 * STOP_GRACE / 3))
+
+        Waits a moment for the agent to exit, since it may have received the same signal.
+        """
+        hang_up_poller = select.poll()
+        hang_up_poller.register(self._command_pipe, select.POLLHUP)
+        return self._has_stop_command or bool(hang_up_poller.poll(_DISMISSAL_WAIT_MS))
 
     def run(self) -> None:
-        poll = select.poll()
-        poll.register(self._orders, select.POLLIN)
-        beat = time.monotonic()
+        poller = select.poll()
+        poller.register(self._command_pipe, select.POLLIN)
+        last_heartbeat_s = time.monotonic()
         self._run_commands()
-        while True:
-            wait_s = self._seconds_to_next_check(beat + HEARTBEAT)
-            wakes_at = time.monotonic() + wait_s
-            has_commands = poll.poll(1000 * wait_s)
-            if time.monotonic() > wakes_at + PAUSE_SECONDS:
-                self.progress()  # the silence was this process's, not the source's
-            if has_commands:
-                chunk = os.read(self._orders, 65536)
-                self._pending += chunk
-                self._run_commands()
-                if not chunk:
-                    self.stop()
-            if self._stopped:
-                time.sleep(STOP_GRACE)
-                os._exit(0)
-            self._watch()
-            if time.monotonic() >= beat + HEARTBEAT:
-                beat = time.monotonic()
-                with self._changed:
-                    self._send()
 
-    def _seconds_to_next_check(self, beat: float) -> float:
+        while True:
+            next_heartbeat_s = last_heartbeat_s + HEARTBEAT_S
+            if self._wait_for_commands(poller, self._seconds_to_next_check(next_heartbeat_s)):
+                self._read_commands()
+            if self._is_stopping:
+                time.sleep(STOP_GRACE_S)
+                os._exit(0)
+
+            self._check_parent_and_progress()
+            if time.monotonic() >= next_heartbeat_s:
+                last_heartbeat_s = time.monotonic()
+                with self._changed:
+                    self._send_status()
+
+    def _seconds_to_next_check(self, next_heartbeat_s: float) -> float:
         """Returns the seconds to the next heartbeat or check for a silent source."""
-        due = beat
-        if self._status.state is CameraState.STREAMING and not self._idle:
-            due = min(due, self._progress_ns / SECOND + self._source.timeout + 0.001)
-        return max(0.001, due - time.monotonic())
+        due_s = next_heartbeat_s
+        if self._status.state is CameraState.STREAMING and not self._is_waiting:
+            stall_s = self._last_progress_ns / SECOND + self._source.timeout
+            due_s = min(due_s, stall_s + _MIN_WAIT_S)
+        return max(_MIN_WAIT_S, due_s - time.monotonic())
+
+    def _wait_for_commands(self, poller: select.poll, timeout_s: float) -> bool:
+        """Returns whether the command pipe became readable within *timeout_s*."""
+        deadline_s = time.monotonic() + timeout_s
+        events = poller.poll(1000 * timeout_s)
+        if time.monotonic() > deadline_s + _PAUSE_S:
+            self.note_progress()  # the silence was this process's, not the source's
+        return bool(events)
+
+    def _read_commands(self) -> None:
+        chunk = os.read(self._command_pipe, _READ_BYTES)
+        self._command_bytes += chunk
+        self._run_commands()
+        if not chunk:  # the agent has exited
+            self.stop()
 
     def _run_commands(self) -> None:
-        *lines, self._pending = self._pending.split(b"\n")
+        *lines, self._command_bytes = self._command_bytes.split(b"\n")
         for line in lines:
             command, _, value = line.partition(b" ")
             if command == b"stop":
-                self._dismissed = True
+                self._has_stop_command = True
                 self.stop()
             elif command == b"demand":
                 self.demand = msgspec.json.decode(value, type=FrameDemand)
@@ -196,38 +222,46 @@ class WorkerControl(threading.Thread):
                     self._changed.notify_all()
             elif command == b"ack":
                 with self._changed:
-                    self._acknowledged = max(self._acknowledged, int(value))
+                    self._acknowledged_sequence = max(self._acknowledged_sequence, int(value))
                     self._changed.notify_all()
 
-    def _watch(self) -> None:
-        if os.getppid() != self._parent:
+    def _check_parent_and_progress(self) -> None:
+        """Stops an orphaned worker, ends a hung one, and reports a stalled source."""
+        if os.getppid() != self._parent_pid:
             self.stop()
-        silent = (time.monotonic_ns() - self._progress_ns) / SECOND
-        if self._idle:
-            return
-        source = self._source
-        if silent > source.timeout * 2 + HANG_GRACE:
-            self.set(reason=f"hung for {silent:.0f} s in a library call; restarting the worker")
-            os._exit(HUNG)
-        if silent > source.timeout:
-            self.stalled()
 
-    def _send(self) -> None:
-        if self._report < 0:
+        silence_s = (time.monotonic_ns() - self._last_progress_ns) / SECOND
+        if self._is_waiting:
             return
+        timeout_s = self._source.timeout
+        if silence_s > timeout_s * 2 + _HANG_GRACE_S:
+            reason = f"hung for {silence_s:.0f} s in a library call; restarting the worker"
+            self.update_status(reason=reason)
+            os._exit(_HUNG_EXIT_CODE)
+        if silence_s > timeout_s:
+            self.report_stall()
+
+    def _send_status(self) -> None:
+        if self._report_pipe < 0:
+            return
+
         line = msgspec.json.encode(self._status) + b"\n"
         try:
-            # Whole or not at all, as long as it is below the 4096 bytes of PIPE_BUF.
-            os.write(self._report, line)
+            # The write is atomic as long as the line is below the 4096 bytes of PIPE_BUF.
+            os.write(self._report_pipe, line)
         except BlockingIOError:
-            # The agent is paused (a debugger, SIGSTOP). Keep capturing; the next heartbeat catches
-            # up.
-            pass
+            pass  # the agent is paused (a debugger, SIGSTOP); the next heartbeat catches up
         except OSError:
-            self._stopped = True
+            self._is_stopping = True
 
 
 def _urgent_fields(status: CameraStatus) -> tuple[object, ...]:
     """Returns the part of the status whose changes are sent at once."""
-    shape = status.width, status.height, status.origin_ns
-    return status.state, status.reason, status.incarnation, *shape
+    return (
+        status.state,
+        status.reason,
+        status.incarnation,
+        status.width,
+        status.height,
+        status.origin_ns,
+    )

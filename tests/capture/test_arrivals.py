@@ -167,7 +167,7 @@ def read_in_batches(read_s):
     batches = []
     now_ns = 0
     for sent_ns in range(0, 10 * SECOND, SECOND // 20):
-        batcher.asked_ns = now_ns
+        batcher.read_start_ns = now_ns
         now_ns = max(now_ns + round(read_s * SECOND), sent_ns)
         batch = batcher.add(ReceivedPacket(sent_ns, 1, False, sent_ns, now_ns))
         if batch:

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from edgesdk.capture.readers.gstreamer import FROM_NVIDIA, TAIL, completed
+from edgesdk.capture.readers.gstreamer import FROM_NVIDIA, TO_BGR, with_bgr_output
 
 from .conftest import Cameras
 
@@ -79,10 +79,10 @@ def test_a_pipeline_is_read_and_its_end_and_errors_are_reported(cameras: Cameras
 
 def test_frames_in_nvidia_memory_are_copied_out() -> None:
     camera = "nvarguscamerasrc sensor-id=0"
-    assert completed(camera) == f"{camera} ! {FROM_NVIDIA} ! {TAIL}"
+    assert with_bgr_output(camera) == f"{camera} ! {FROM_NVIDIA} ! {TO_BGR}"
     own = f"{camera} ! nvvidconv flip-method=2 ! video/x-raw,format=BGRx"
-    assert completed(own) == f"{own} ! {TAIL}"
-    assert completed("videotestsrc") == f"videotestsrc ! {TAIL}"
+    assert with_bgr_output(own) == f"{own} ! {TO_BGR}"
+    assert with_bgr_output("videotestsrc") == f"videotestsrc ! {TO_BGR}"
 
 
 def test_missing_gstreamer_gives_install_advice(cameras: Cameras) -> None:

@@ -119,7 +119,7 @@ def test_a_worker_that_hangs_is_killed_and_replaced(
 ) -> None:
     name = cameras.add("synthetic:?fps=50")
     cameras.read(name, count=3)
-    monkeypatch.setattr(supervisor, "SILENT_WORKER", 1.5)
+    monkeypatch.setattr(supervisor, "SILENT_WORKER_SECONDS", 1.5)
     frozen = time.monotonic()
     os.kill(cameras.supervisor.status(name).pid, signal.SIGSTOP)
     status = cameras.wait_state(name, "reconnecting", since=frozen)
@@ -330,7 +330,7 @@ def test_an_agent_that_was_away_itself_does_not_take_its_workers_for_silent(
     """As after SIGSTOP, or a laptop's sleep: first of all it has to listen again."""
     name = cameras.add("synthetic:?fps=50")
     cameras.read(name, count=3)
-    monkeypatch.setattr(supervisor, "SILENT_WORKER", 1.5)
+    monkeypatch.setattr(supervisor, "SILENT_WORKER_SECONDS", 1.5)
     pid = cameras.supervisor.status(name).pid
     away = threading.Event()
 

@@ -22,12 +22,12 @@ __all__ = ["ClientFrame", "FrameInlet"]
 
 _MIN_SLOT_BYTES = 1 << 18
 _REMEMBERED_FRAMES = 256
-# After this long without a frame, the rate of the last ones is not the camera's any more.
+# After this long without a frame, the camera's frame rate is reported as 0.
 _PAUSE_NS = 3 * SECOND
-# Of a capture time on this node's clock, which is estimated from the frame's arrival.
+# The largest error of a capture time on this node's clock, which is estimated from its arrival.
 _MAX_JITTER_NS = SECOND
 _SPACES = {int(space): space for space in ColourSpace}
-_RANGES = {int(levels): levels for levels in ColourRange}
+_RANGES = {int(colour_range): colour_range for colour_range in ColourRange}
 
 _Byte = Annotated[int, Meta(ge=0, lt=1 << 8)]
 _Side = Annotated[int, Meta(ge=0, lt=1 << 16)]
@@ -41,7 +41,7 @@ class ClientFrame(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         request_id: The same if the client repeats the request, which it may until *deadline_ns*.
         capture_ns: On this node's monotonic clock, like *deadline_ns*.
-        client_capture_ns: The same moment on the client's clock; 0 if it has not said.
+        client_capture_ns: The same moment on the client's clock; 0 if the client sent none.
     """
 
     client: str
@@ -81,8 +81,11 @@ class FrameInlet:
         self._error = ""
         self._was_connected = False
         self._newest_capture_ns = 0
-        self._deadlines_ns: OrderedDict[tuple[int, int], int] = OrderedDict()  # by id and checksum
-        self._client_times_ns: OrderedDict[int, int] = OrderedDict()  # by capture time
+
+        # Of the recent frames: the deadline by request id and checksum, which identifies a repeated
+        # request, and the client's capture time by this node's.
+        self._deadlines_ns: OrderedDict[tuple[int, int], int] = OrderedDict()
+        self._client_times_ns: OrderedDict[int, int] = OrderedDict()
 
     def open(self) -> None:
         """Creates the ring, unless it exists. Raises RingError."""
@@ -98,11 +101,14 @@ class FrameInlet:
                     writer.close()
 
     def put(self, frame: ClientFrame) -> bool:
-        """Returns whether the camera has *frame* now, possibly from an earlier attempt. It has not
-        if a newer one has overtaken it, or if the ring is unusable. Never waits for the worker."""
-        key = frame.request_id, zlib.crc32(frame.data)
+        """Writes *frame*, unless an earlier attempt has. Never waits for the worker.
+
+        Returns False if a newer frame has overtaken it, or if the ring is unusable.
+        """
+        request_key = frame.request_id, zlib.crc32(frame.data)
         with self._lock:
-            if time.monotonic_ns() < self._deadlines_ns.get(key, 0):
+            is_repeat = time.monotonic_ns() < self._deadlines_ns.get(request_key, 0)
+            if is_repeat:
                 return True
             if self._writer is None or self._is_overtaken(frame):
                 return False
@@ -117,7 +123,7 @@ class FrameInlet:
 
             self._error = ""
             self._newest_capture_ns = frame.capture_ns
-            self._deadlines_ns[key] = frame.deadline_ns
+            self._deadlines_ns[request_key] = frame.deadline_ns
             self._client_times_ns[frame.capture_ns] = frame.client_capture_ns
             for table in (self._deadlines_ns, self._client_times_ns):
                 if len(table) > _REMEMBERED_FRAMES:
@@ -125,7 +131,10 @@ class FrameInlet:
             return True
 
     def _is_overtaken(self, frame: ClientFrame) -> bool:
-        """Trusts the client's clock where it is known, unless that has restarted."""
+        """Returns whether *frame* is older than the newest one that was written.
+
+        The client's clock decides if both frames have its time, unless that clock has restarted.
+        """
         newest_client_ns = self.client_time_ns(self._newest_capture_ns)
         later_by_ns = frame.capture_ns - self._newest_capture_ns
         if frame.client_capture_ns and newest_client_ns and later_by_ns < _MAX_JITTER_NS:
@@ -157,10 +166,14 @@ class FrameInlet:
 
 
 def _write(writer: RingWriter, frame: ClientFrame) -> int:
+    """Commits *frame* to the ring, and returns its sequence number."""
     size = len(frame.data)
-    # JPEGs vary in size, and each one that exceeds the slots makes the ring move.
-    slot_bytes = 1 << size.bit_length() if frame.format is PixelFormat.JPEG else size
+    slot_bytes = size
+    if frame.format is PixelFormat.JPEG:
+        # JPEGs vary in size, and each one that exceeds the slots makes the ring move.
+        slot_bytes = 1 << size.bit_length()  # the next power of two
     writer.begin(slot_bytes)[:size] = np.frombuffer(frame.data, np.uint8)
+
     properties = FrameProperties(
         width=frame.width,
         height=frame.height,

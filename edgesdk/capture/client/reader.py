@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 __all__ = ["ClientReader"]
 
-_WAIT_S = 2.0  # and then the client has paused
+_WAIT_S = 2.0  # a client that sends nothing for this long has paused
 _BT601 = 5  # AVCOL_SPC_BT470BG
 _JPEG_QUANTISER = "3"  # of 2 (best) to 31
 
@@ -33,8 +33,9 @@ _JPEG_QUANTISER = "3"  # of 2 (best) to 31
 class ClientReader:
     """Yields the frames of a ``client:`` source, however long the client is silent.
 
-    *sleep* shows that the worker is alive meanwhile. JPEGs are decoded only by their ``load``. With
-    a *recorder*, NV12 is compressed to JPEG first, so that a replay sees the same pixels.
+    While it waits, it calls ``sleep(0)`` regularly, which shows that the worker is not hung. JPEGs
+    are decoded only by their ``load``. With a *recorder*, NV12 is compressed to JPEG first, so that
+    a replay sees the same pixels.
 
     Raises:
         CaptureError: the source has no inlet, because no node runs it.
@@ -58,16 +59,18 @@ class ClientReader:
         self._encoder: VideoCodecContext | None = None
 
     def __iter__(self) -> Iterator[DecodedFrame]:
-        sequence = self._source.inlet_sequence
+        last_sequence = self._source.inlet_sequence
         while True:
-            next_sequence, properties, data = self._next_image()
-            if next_sequence <= sequence:
+            sequence, properties, data = self._next_image()
+            if sequence <= last_sequence:
                 continue  # it may be the frame that has crashed the previous worker
 
-            yield from self._overwritten(next_sequence - sequence - 1, properties.capture_mono_ns)
-            sequence = next_sequence
+            overwritten_count = sequence - last_sequence - 1
+            yield from self._skipped_frames(overwritten_count, properties.capture_mono_ns)
+            last_sequence = sequence
 
-            if (frame := self._frame(properties, data)) is not None:
+            frame = self._frame_of(properties, data)
+            if frame is not None:
                 yield frame
 
     def close(self) -> None:
@@ -87,15 +90,16 @@ class ClientReader:
                 with suppress(RingMissing):  # the camera is closing
                     self._ring.reopen(_WAIT_S)
 
-    def _overwritten(self, count: int, before_ns: int) -> Iterator[DecodedFrame]:
-        """Yields frames without pixels, which count as too many for the decoder."""
+    def _skipped_frames(self, count: int, before_ns: int) -> Iterator[DecodedFrame]:
+        """Yields a frame without pixels for each of *count* frames that were overwritten in the
+        inlet, with distinct capture times just before *before_ns*."""
         size = self._images.size
-        if any(size):
+        if size != (0, 0):
             for taken_ns in range(before_ns - count, before_ns):
                 yield DecodedFrame(*size, write_nothing, taken_ns=taken_ns, is_skipped=True)
 
-    def _frame(self, properties: FrameProperties, data: bytes) -> DecodedFrame | None:
-        """Returns None for a damaged image."""
+    def _frame_of(self, properties: FrameProperties, data: bytes) -> DecodedFrame | None:
+        """Returns the frame of a client's image, or None if that is damaged."""
         received_ns = time.monotonic_ns()
         self.codec = "mjpeg" if properties.format is PixelFormat.JPEG else "nv12"
         if properties.format is PixelFormat.JPEG:
@@ -116,7 +120,7 @@ class ClientReader:
 
     def _is_valid_nv12(self, properties: FrameProperties, data: bytes) -> bool:
         pixels = properties.width * properties.height
-        is_even = not (properties.width | properties.height) & 1
+        is_even = properties.width % 2 == 0 and properties.height % 2 == 0
         return is_even and 0 < pixels <= self._source.max_pixels and len(data) == pixels * 3 // 2
 
     def _from_jpeg(self, data: bytes, properties: FrameProperties) -> DecodedFrame | None:
@@ -136,7 +140,8 @@ class ClientReader:
         frame = None
         with suppress(CaptureError):  # it exceeds max_pixels
             frame = self._images.decode(data)
-        self.damaged += frame is None
+        if frame is None:
+            self.damaged += 1
         return frame
 
     def _compress(self, frame: VideoFrame) -> bytes:
@@ -170,8 +175,8 @@ def _video_frame(properties: FrameProperties, nv12: bytes) -> VideoFrame:
         colour_space=properties.colour_space,
         colour_range=properties.colour_range,
     )
-    whole = 0, 0, width, height
-    planes = to_jfif(image.planes(), whole, whole, (width, height), pad=0)
+    full_rectangle = 0, 0, width, height
+    planes = to_jfif(image.planes(), full_rectangle, full_rectangle, (width, height), pad=0)
     frame = av.VideoFrame.from_ndarray(planes.reshape(-1, width), format="yuvj420p")
     frame.colorspace = _BT601
     return frame

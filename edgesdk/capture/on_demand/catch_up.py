@@ -21,8 +21,9 @@ class CatchUpQueue:
 
     def __init__(self) -> None:
         self._frames: deque[DecodedFrame] = deque()
+        # Of the last released frame: how long it had to wait, and its capture time.
         self._wait_ns = 0
-        self._released_ns = 0  # the capture time of the last released frame
+        self._released_ns = 0
 
     def __len__(self) -> int:
         return len(self._frames)
@@ -49,11 +50,14 @@ class CatchUpQueue:
             frame = self._frames[0]
             waited_ns = now_ns - frame.taken_ns - frame.delay_ns
             step_ns = frame.taken_ns - self._released_ns
-            gain_ns = step_ns - step_ns // _CATCH_UP_SPEED
-            wait_ns = max(0, self._wait_ns - gain_ns)
+            # Playing this step faster than real time shortens the wait.
+            saved_ns = step_ns - step_ns // _CATCH_UP_SPEED
+            wait_ns = max(0, self._wait_ns - saved_ns)
+
             if not is_ready(frame):
-                # Lateness for any other reason is the node's own, and counts against deadlines.
-                self._wait_ns = max(self._wait_ns, waited_ns + gain_ns)
+                # Only this extends the wait. Lateness for any other reason is the node's own, and
+                # counts against deadlines.
+                self._wait_ns = max(self._wait_ns, waited_ns + saved_ns)
                 return
             if waited_ns < wait_ns:
                 return

@@ -24,13 +24,14 @@ from edgesdk.capture.publisher import Publisher
 from edgesdk.capture.recording.recorder import Recorder
 from edgesdk.capture.source import Source
 from edgesdk.capture.status import CameraState, WorkerConfig
-from edgesdk.capture.worker_control import HEARTBEAT, WorkerControl, WorkerStopped
+from edgesdk.capture.worker_control import HEARTBEAT_S, WorkerControl, WorkerStopped
 from edgesdk.errors import CaptureError
 from edgesdk.support.time_units import SECOND
 
 __all__ = ["StreamPair"]
 
-_SILENT_INTERVALS = 2  # of a source's interval for snapshots, which is otherwise 1 s
+# A stream is silent after this many times its source's interval, which is 1 s except for snapshots.
+_SILENT_INTERVALS = 2
 _OTHER_VIEW = (
     "the sub-stream is not used, because it shows another part of the scene than the main stream; "
     "set the camera to scale it instead of cropping it"
@@ -50,7 +51,7 @@ class _Stream:
     frames: int = 0
 
     @property
-    def silence_ns(self) -> int:
+    def max_silence_ns(self) -> int:
         """The time without a frame after which the other stream takes over."""
         if not self.frames:
             return round(self.source.timeout * SECOND)
@@ -85,44 +86,48 @@ class StreamPair:
         self._details = DetailServer(config.ring)
         self._main_size: tuple[int, int] | None = None
         self._keyframe: DecodedFrame | None = None  # the last released one of the main stream
-        self._queued_ns = 0  # the capture time of the newest frame in the queue
+        self._newest_queued_ns = 0  # a capture time
         self._is_sub_in_charge = False
 
     def run(self) -> None:
         """Runs until the worker is stopped, and then raises WorkerStopped."""
-        for stream, take in ((self._main, self._take_main), (self._sub, self._take_sub)):
-            reconnect = partial(self._reconnect_for_ever, stream, take)
+        for stream, on_frame in ((self._main, self._take_main), (self._sub, self._take_sub)):
+            reconnect = partial(self._reconnect_for_ever, stream, on_frame)
             threading.Thread(target=reconnect, name=stream.title, daemon=True).start()
 
         try:
             while True:
-                request = self._control.next_detail_request(HEARTBEAT)
+                request = self._control.next_detail_request(HEARTBEAT_S)
                 with self._lock:
-                    answered = None if request is None else self._details.answer(request)
-                    if answered is not None:
-                        self._substream.probe(*answered)
+                    frame_and_pixels = None if request is None else self._details.answer(request)
+                    if frame_and_pixels is not None:
+                        self._substream.probe(*frame_and_pixels)
                     with contextlib.suppress(CaptureError):  # a stream's thread reports it
-                        self._release(time.monotonic_ns())
-                    self._report(time.monotonic_ns())
+                        self._publish_due_frames(time.monotonic_ns())
+                    self._report_problems(time.monotonic_ns())
         finally:
             with self._lock:
                 self._publisher.pass_over_all(self._queue.flush())
                 self._details.close()
 
-    def _reconnect_for_ever(self, stream: _Stream, take: Callable[[DecodedFrame], None]) -> None:
+    def _reconnect_for_ever(
+        self, stream: _Stream, on_frame: Callable[[DecodedFrame], None]
+    ) -> None:
         delays = ReconnectionDelays(random.random, is_public=not stream.source.private)
         with contextlib.suppress(WorkerStopped):
             while True:
                 frames_before = stream.frames
                 start_s = time.monotonic()
-                error = self._read_connection(stream, take)
+                error = self._read_connection(stream, on_frame)
                 stream.error = stream.source.describe(error)
 
                 elapsed_s = time.monotonic() - start_s
                 has_delivered = stream.frames > frames_before
                 time.sleep(delays.after(error, elapsed_s, has_delivered=has_delivered))
 
-    def _read_connection(self, stream: _Stream, take: Callable[[DecodedFrame], None]) -> Exception:
+    def _read_connection(
+        self, stream: _Stream, on_frame: Callable[[DecodedFrame], None]
+    ) -> Exception:
         """Reads one connection, and returns why it ended."""
         damaged_before = self._control.status.damaged
         try:
@@ -130,21 +135,21 @@ class StreamPair:
             with contextlib.closing(reader):
                 for number, frame in enumerate(reader):
                     with self._lock:
-                        self._control.check()
+                        self._control.raise_if_stopped()
                         if number == 0:
-                            self._substream = Substream()  # the offset is another now
+                            self._substream = Substream()  # a new connection has another offset
                         self._note_arrival(stream, time.monotonic_ns())
                         if stream is self._main or self._main_size is None:
-                            self._control.describe(reader, damaged_before)
-                        take(frame)
-                        self._release(stream.arrived_ns)
+                            self._control.report_reader(reader, damaged_before)
+                        on_frame(frame)
+                        self._publish_due_frames(stream.arrived_ns)
         except Exception as error:
             return error
         return CaptureError(f"{stream.source.redacted}: the server ended the stream")
 
     def _note_arrival(self, stream: _Stream, now_ns: int) -> None:
         newest_ns = max(self._main.arrived_ns, self._sub.arrived_ns)
-        if newest_ns and now_ns - newest_ns > stream.silence_ns:
+        if newest_ns and now_ns - newest_ns > stream.max_silence_ns:
             # The network or this process has stalled, and the other stream may follow at once.
             self._listening_since_ns = now_ns
         stream.error = ""
@@ -154,25 +159,26 @@ class StreamPair:
     def _take_main(self, frame: DecodedFrame) -> None:
         self._main_size = frame.size
         frame.is_buffered = True
-        if frame.taken_ns > self._queued_ns:  # or else the sub-stream has covered that time
-            self._queued_ns = frame.taken_ns
+        if frame.taken_ns > self._newest_queued_ns:  # or else the sub-stream has covered that time
+            self._newest_queued_ns = frame.taken_ns
             self._queue.add(frame)
 
     def _take_sub(self, frame: DecodedFrame) -> None:
+        """Buffers a sub-stream's frame. While the main stream is down, it is also queued."""
         self._substream.add(frame)
         if not self._problem_of(self._main, self._sub.arrived_ns):
             return
 
-        for small in self._substream.frames_after(self._queued_ns):
-            self._queued_ns = small.taken_ns - (self._substream.offset_ns or 0)
-            substitute = replace(small, taken_ns=self._queued_ns, reduced=small, is_buffered=True)
-            substitute.width, substitute.height = self._main_size or small.size
+        for sub_frame in self._substream.frames_after(self._newest_queued_ns):
+            main_ns = sub_frame.taken_ns - (self._substream.offset_ns or 0)
+            self._newest_queued_ns = main_ns
+            substitute = replace(sub_frame, taken_ns=main_ns, reduced=sub_frame, is_buffered=True)
+            substitute.width, substitute.height = self._main_size or sub_frame.size
             if not self._queue:
                 self._queue.resume_from(substitute, self._sub.arrived_ns)
             self._queue.add(substitute)
 
-    def _release(self, now_ns: int) -> None:
-        """Publishes the frames that are due."""
+    def _publish_due_frames(self, now_ns: int) -> None:
         for frame in self._queue.release(now_ns, partial(self._is_ready, now_ns)):
             is_substitute = frame.reduced is not None
             if is_substitute != self._is_sub_in_charge:
@@ -191,8 +197,8 @@ class StreamPair:
 
     def _may_stand_in(self, now_ns: int) -> bool:
         demand = self._control.demand
-        wants_full_frames = demand is None or demand.full_frames or demand.bgr
-        return not wants_full_frames and not self._problem_of(self._sub, now_ns)
+        needs_full_frames = demand is None or demand.full_frames or demand.bgr
+        return not needs_full_frames and not self._problem_of(self._sub, now_ns)
 
     def _analysed_fps(self, frame: DecodedFrame) -> float:
         demand = self._control.demand
@@ -202,16 +208,15 @@ class StreamPair:
     def _load_main(self, frame: DecodedFrame) -> DecodedFrame | None:
         """Returns *frame* with the sub-stream's pixels if they can stand in, else with its own."""
         now_ns = time.monotonic_ns()
-        small = None
+        stand_in = None
         if self._may_stand_in(now_ns):
-            small = self._substream.stand_in(frame, self._analysed_fps(frame), now_ns)
-        if small is not None and not self._substream.must_publish(
-            small, self._control.watched, now_ns
-        ):
-            return DecodedFrame(*frame.size, write_nothing, is_idle=True)
-        if small is not None:
+            stand_in = self._substream.stand_in(frame, self._analysed_fps(frame), now_ns)
+
+        if stand_in is not None:
+            if not self._substream.must_publish(stand_in, self._control.idle_mask, now_ns):
+                return DecodedFrame(*frame.size, write_nothing, is_idle=True)
             self._details.offer(self._publisher.next_sequence, frame, self._keyframe or frame)
-            return DecodedFrame(*frame.size, write_nothing, reduced=small, has_detail=True)
+            return DecodedFrame(*frame.size, write_nothing, reduced=stand_in, has_detail=True)
 
         pixels = frame.loaded()
         if pixels is not None:
@@ -219,14 +224,14 @@ class StreamPair:
         return pixels
 
     def _problem_of(self, stream: _Stream, now_ns: int) -> str:
-        """Returns why *stream* does not deliver, or nothing while it does or may still begin to."""
+        """Returns why *stream* delivers no frames; empty while it does, or may still begin to."""
         if stream.error:
             return f"the {stream.title} has failed: {stream.error}"
-        if now_ns - max(stream.arrived_ns, self._listening_since_ns) > stream.silence_ns:
+        if now_ns - max(stream.arrived_ns, self._listening_since_ns) > stream.max_silence_ns:
             return f"the {stream.title} delivers no frames: {stream.source.redacted}"
         return ""
 
-    def _report(self, now_ns: int) -> None:
+    def _report_problems(self, now_ns: int) -> None:
         main_problem = self._problem_of(self._main, now_ns)
         sub_problem = self._problem_of(self._sub, now_ns)
         if main_problem and sub_problem:
@@ -234,19 +239,23 @@ class StreamPair:
                 has_failed = self._main.error or self._sub.error
                 state = CameraState.RECONNECTING if has_failed else CameraState.STALLED
                 self._publisher.interrupt()
-                self._control.set(state=state, reason=f"{main_problem}; {sub_problem}", fps=0.0)
+                reason = f"{main_problem}; {sub_problem}"
+                self._control.update_status(state=state, reason=reason, fps=0.0)
         elif main_problem:
             unrecorded = ", and nothing is recorded" if self._main.recorder else ""
             self._publisher.notice = f"{main_problem}; the sub-stream is analysed{unrecorded}"
         elif sub_problem:
             self._publisher.notice = f"{sub_problem}; the main stream is decoded in full"
+        elif self._substream.has_same_view is False:
+            self._publisher.notice = _OTHER_VIEW
         else:
-            self._publisher.notice = _OTHER_VIEW if self._substream.has_same_view is False else None
+            self._publisher.notice = None
 
 
 def _load_substitute(frame: DecodedFrame) -> DecodedFrame | None:
+    """Decodes a sub-stream's frame that replaces a missing frame of the main stream."""
     assert frame.reduced is not None
-    small = frame.reduced.loaded()
-    if small is None or small.size == frame.size:
-        return small
-    return DecodedFrame(*frame.size, write_nothing, reduced=small)
+    pixels = frame.reduced.loaded()
+    if pixels is None or pixels.size == frame.size:
+        return pixels
+    return DecodedFrame(*frame.size, write_nothing, reduced=pixels)

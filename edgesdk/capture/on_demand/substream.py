@@ -3,7 +3,10 @@
 The streams may be delayed differently, and their timestamps have no common origin. The *offset*
 between them is therefore measured from their content, which needs motion. Until then the sub-stream
 stands in only while the scene is still, when every offset is right. The main stream's frames wait
-meanwhile, so that a late sub-stream can still announce the start of a visit.
+meanwhile, so that a late sub-stream can still show that motion has begun.
+
+To measure the offset, a *probe*, the thumbnail of a main frame, is compared with the sub-stream's
+frames around its time, once all of those have arrived.
 """
 
 from __future__ import annotations
@@ -32,6 +35,7 @@ _RETENTION_NS = _MAX_LAG_NS + _MAX_LEAD_NS + SECOND
 # A frame waits this much longer than usual for a sub-stream that has stalled.
 _STALL_TIMEOUT_NS = SECOND
 
+# The sub-stream is checked for motion in steps of this length.
 _STILLNESS_STEP_NS = SECOND * 3 // 20
 # A clock in the image changes in one step of several, and an object in consecutive ones.
 _MOVING_STEPS = 2
@@ -40,11 +44,12 @@ _FIRST_PROBE_INTERVAL_NS = 2 * SECOND // 5
 _PROBE_INTERVAL_NS = 15 * SECOND
 # A gate still gets some frames of a still scene, to follow the light and to pass one now and then.
 _UNCHANGED_INTERVAL_NS = 9 * SECOND // 10
+# The analysis may run this many times faster than the sub-stream before that counts as too slow.
 _RATE_TOLERANCE = 1.15
 
 
 @dataclass(slots=True, eq=False)
-class _SmallFrame:
+class _SubFrame:
     """Holds a frame of the sub-stream, and its thumbnail once that was needed."""
 
     frame: DecodedFrame
@@ -63,15 +68,17 @@ class Substream:
     def __init__(self) -> None:
         self.offset_ns: int | None = None
         self.has_same_view: bool | None = None
-        self._frames: deque[_SmallFrame] = deque()
+        self._frames: deque[_SubFrame] = deque()
 
-        self._probes: deque[tuple[int, Thumbnail]] = deque()  # main frames to be compared
-        self._probed_ns = -_PROBE_INTERVAL_NS
+        # The probes that are still to be compared, each with its capture time.
+        self._probes: deque[tuple[int, Thumbnail]] = deque()
+        self._last_probe_ns = -_PROBE_INTERVAL_NS
 
-        self._checked_ns = 0
-        self._checked_thumbnail: Thumbnail | None = None
-        self._still: _SmallFrame | None = None  # the last unchanged frame, decoded
-        self._changed_steps = 0
+        # The checks for motion.
+        self._last_check_ns = 0
+        self._last_check_thumbnail: Thumbnail | None = None
+        self._still_frame: _SubFrame | None = None  # the last unchanged frame, decoded
+        self._changed_steps = 0  # consecutive ones
         self._moving_until_ns = 0
 
         self._published_thumbnail: Thumbnail | None = None
@@ -79,23 +86,29 @@ class Substream:
 
     @property
     def _interval_ns(self) -> int:
+        """The mean interval between the sub-stream's frames."""
         span_ns = self._frames[-1].frame.taken_ns - self._frames[0].frame.taken_ns
         return span_ns // max(1, len(self._frames) - 1)
 
     def frames_after(self, main_ns: int) -> list[DecodedFrame]:
         """Returns the frames that follow the main stream's capture time *main_ns*."""
-        after_ns = main_ns + (self.offset_ns or 0)
-        return [small.frame for small in self._frames if small.frame.taken_ns > after_ns]
+        sub_ns = main_ns + (self.offset_ns or 0)
+        return [entry.frame for entry in self._frames if entry.frame.taken_ns > sub_ns]
 
     def add(self, frame: DecodedFrame) -> None:
         """Takes the sub-stream's next frame."""
-        self._frames.append(_SmallFrame(frame))
+        self._frames.append(_SubFrame(frame))
         while self._frames[0].frame.taken_ns < frame.taken_ns - _RETENTION_NS:
             self._frames.popleft()
 
-        covered_ns = frame.taken_ns - _MAX_LAG_NS - _SEARCH_MARGIN_NS
-        while self._probes and self._probes[0][0] < covered_ns:
-            self._evaluate(*self._probes.popleft())
+        # For a probe from before this time, every frame that could match it has arrived.
+        complete_until_ns = frame.taken_ns - _MAX_LAG_NS - _SEARCH_MARGIN_NS
+        while self._probes:
+            probe_ns, thumbnail = self._probes[0]
+            if probe_ns >= complete_until_ns:
+                break
+            self._probes.popleft()
+            self._compare(probe_ns, thumbnail)
 
     def is_ready(self, main: DecodedFrame, fps: float, now_ns: int) -> bool:
         """Returns whether *main* has waited long enough for the sub-stream. *fps* is the rate at
@@ -108,16 +121,17 @@ class Substream:
             return waited_ns >= _MAX_LAG_NS
         if self._is_too_slow(fps):
             return waited_ns >= max(0, self.offset_ns) + _MOVING_STEPS * self._interval_ns
-        wanted_ns = main.taken_ns + self.offset_ns - self._interval_ns // 2
-        has_arrived = self._frames[-1].frame.taken_ns >= wanted_ns
+
+        earliest_match_ns = main.taken_ns + self.offset_ns - self._interval_ns // 2
+        has_arrived = self._frames[-1].frame.taken_ns >= earliest_match_ns
         return has_arrived or waited_ns >= self.offset_ns + _STALL_TIMEOUT_NS
 
     def stand_in(self, main: DecodedFrame, fps: float, now_ns: int) -> DecodedFrame | None:
         """Returns a small decoded frame that shows the moment of *main*, or None if the sub-stream
         is of no use.
 
-        If none of the sub-stream's frames is sure to, it is *main* itself, scaled down. A gate
-        would take a change of resolution for motion everywhere.
+        If no frame of the sub-stream is certain to show that moment, the result is *main* itself,
+        scaled down, because a gate would take a change of resolution for motion everywhere.
         """
         if self._frames and self.has_same_view is None:
             self._check_view(main)
@@ -125,11 +139,11 @@ class Substream:
             return None
 
         if self.offset_ns is None or self._is_too_slow(fps):
-            small = self._frame_of_still_scene(now_ns)
+            sub_frame = self._frame_of_still_scene(now_ns)
         else:
-            small = self._frame_at(main.taken_ns + self.offset_ns)
-        if small is not None:
-            return small
+            sub_frame = self._frame_at(main.taken_ns + self.offset_ns)
+        if sub_frame is not None:
+            return sub_frame
 
         pixels = main.loaded()
         if pixels is None or pixels.resized is None:
@@ -141,44 +155,47 @@ class Substream:
         """Offers the decoded *pixels* of *main* for measuring the offset, which happens later."""
         is_urgent = self.offset_ns is None and self.has_same_view is not False
         interval_ns = _FIRST_PROBE_INTERVAL_NS if is_urgent else _PROBE_INTERVAL_NS
-        if not self._frames or main.taken_ns - self._probed_ns < interval_ns:
+        if not self._frames or main.taken_ns - self._last_probe_ns < interval_ns:
             return
+
         thumbnail = thumbnail_of(pixels)
         if thumbnail is not None:
-            self._probed_ns = main.taken_ns
+            self._last_probe_ns = main.taken_ns
             self._probes.append((main.taken_ns, thumbnail))
 
-    def must_publish(self, small: DecodedFrame, watched: bytes | None, now_ns: int) -> bool:
-        """Returns whether the stand-in *small* is worth publishing. *watched* is the demand's
-        ``idle``."""
-        if watched is None:
+    def must_publish(self, stand_in: DecodedFrame, idle_mask: bytes | None, now_ns: int) -> bool:
+        """Returns whether *stand_in* is worth publishing. *idle_mask* is the demand's ``idle``."""
+        if idle_mask is None:
             self._published_thumbnail = None
             return True
 
-        still = self._still
-        thumbnail = still.thumbnail if still and small is still.frame else thumbnail_of(small)
-        earlier = self._published_thumbnail
+        if self._still_frame is not None and stand_in is self._still_frame.frame:
+            thumbnail = self._still_frame.thumbnail
+        else:
+            thumbnail = thumbnail_of(stand_in)
+
+        previous = self._published_thumbnail
         is_due = now_ns - self._published_ns >= _UNCHANGED_INTERVAL_NS
-        mask = watched_pixels(watched)
-        if not (is_due or earlier is None or thumbnail is None or differ(earlier, thumbnail, mask)):
-            return False
+        mask = watched_pixels(idle_mask)
+        if is_due or previous is None or thumbnail is None or differ(previous, thumbnail, mask):
+            self._published_thumbnail = thumbnail
+            self._published_ns = now_ns
+            return True
+        return False
 
-        self._published_thumbnail = thumbnail
-        self._published_ns = now_ns
-        return True
-
-    def _frame_at(self, wanted_ns: int) -> DecodedFrame | None:
-        nearest = min(self._frames, key=lambda small: abs(small.frame.taken_ns - wanted_ns)).frame
-        if abs(nearest.taken_ns - wanted_ns) > 2 * self._interval_ns:
+    def _frame_at(self, sub_ns: int) -> DecodedFrame | None:
+        """Returns the decoded frame nearest to *sub_ns*, unless it is over two frames away."""
+        nearest = min(self._frames, key=lambda entry: abs(entry.frame.taken_ns - sub_ns)).frame
+        if abs(nearest.taken_ns - sub_ns) > 2 * self._interval_ns:
             return None
         return nearest.loaded()
 
     def _check_view(self, main: DecodedFrame) -> None:
         thumbnail = thumbnail_of(main)
         if thumbnail is not None:
-            self._evaluate(main.taken_ns, thumbnail)
+            self._compare(main.taken_ns, thumbnail)
             # With an earlier frame to compare, one check tells whether the scene is still.
-            self._checked_thumbnail = self._frames[0].thumbnail
+            self._last_check_thumbnail = self._frames[0].thumbnail
             self._changed_steps = _MOVING_STEPS - 1
 
     def _is_too_slow(self, fps: float) -> bool:
@@ -186,40 +203,44 @@ class Substream:
 
     def _frame_of_still_scene(self, now_ns: int) -> DecodedFrame | None:
         """Returns a recent frame if nothing has moved for as long as the streams may be apart."""
-        newest = self._frames[-1]
-        if newest.frame.taken_ns - self._checked_ns >= _STILLNESS_STEP_NS:
-            self._checked_ns = newest.frame.taken_ns
-            self._check_stillness(newest.frame, now_ns)
-        if self._still is None or now_ns < self._moving_until_ns:
+        newest = self._frames[-1].frame
+        if newest.taken_ns - self._last_check_ns >= _STILLNESS_STEP_NS:
+            self._last_check_ns = newest.taken_ns
+            self._check_stillness(newest, now_ns)
+
+        if self._still_frame is None or now_ns < self._moving_until_ns:
             return None
-        return self._still.frame
+        return self._still_frame.frame
 
     def _check_stillness(self, newest: DecodedFrame, now_ns: int) -> None:
         pixels = newest.loaded()
-        earlier = self._checked_thumbnail
-        self._checked_thumbnail = thumbnail = None if pixels is None else thumbnail_of(pixels)
+        thumbnail = None if pixels is None else thumbnail_of(pixels)
+        previous = self._last_check_thumbnail
+        self._last_check_thumbnail = thumbnail
+
         if pixels is None or thumbnail is None:
-            self._still = None
-        elif earlier is not None and not differ(earlier, thumbnail):
+            self._still_frame = None
+        elif previous is not None and not differ(previous, thumbnail):
             self._changed_steps = 0
-            self._still = _SmallFrame(pixels, thumbnail)
+            self._still_frame = _SubFrame(pixels, thumbnail)
         else:
             self._changed_steps += 1
             if self._changed_steps >= _MOVING_STEPS:
                 self._moving_until_ns = now_ns + _MAX_LAG_NS + _MAX_LEAD_NS
-                self._still = None
+                self._still_frame = None
 
-    def _evaluate(self, main_ns: int, main_thumbnail: Thumbnail) -> None:
+    def _compare(self, main_ns: int, main_thumbnail: Thumbnail) -> None:
+        """Compares a main frame with the sub-stream, and updates the view and the offset."""
         thumbnails = []
         times_ns = []
-        for small in self._frames:
-            if small.frame.taken_ns < main_ns - _MAX_LEAD_NS - _SEARCH_MARGIN_NS:
+        for entry in self._frames:
+            if entry.frame.taken_ns < main_ns - _MAX_LEAD_NS - _SEARCH_MARGIN_NS:
                 continue
-            if small.thumbnail is None:
-                small.thumbnail = thumbnail_of(small.frame)
-            if small.thumbnail is not None:
-                thumbnails.append(small.thumbnail)
-                times_ns.append(small.frame.taken_ns)
+            if entry.thumbnail is None:
+                entry.thumbnail = thumbnail_of(entry.frame)
+            if entry.thumbnail is not None:
+                thumbnails.append(entry.thumbnail)
+                times_ns.append(entry.frame.taken_ns)
         if not thumbnails:
             return
 

@@ -15,9 +15,10 @@ __all__ = ["Thumbnail", "differ", "matching_time", "show_same_view", "thumbnail_
 
 Thumbnail = NDArray[np.int16]
 
-# A change must be noticed here if a motion gate with its defaults would, also in the dark.
+# A change must be noticed here if a motion gate with its defaults would, also in the dark. Below a
+# brightness of _DARK_LEVEL the threshold therefore shrinks, down to _MIN_DARK_SHARE of itself.
 _CHANGED_LEVELS = 9
-_DARK = 30
+_DARK_LEVEL = 30
 _MIN_DARK_SHARE = 0.25
 _MIN_CHANGED_PIXELS = 2
 # Two encodings of one view are this close in this share of their pixels.
@@ -44,20 +45,22 @@ def thumbnail_of(frame: DecodedFrame) -> Thumbnail | None:
     return green.astype(np.int16)
 
 
-def differ(first: Thumbnail, second: Thumbnail, watched: NDArray[np.bool_] | None = None) -> bool:
-    """Returns whether something has moved between two frames, within the *watched* pixels."""
-    if watched is not None:
-        first = first[watched]
-        second = second[watched]
+def differ(first: Thumbnail, second: Thumbnail, mask: NDArray[np.bool_] | None = None) -> bool:
+    """Returns whether something has moved between two frames, within the pixels of *mask*."""
+    if mask is not None:
+        first = first[mask]
+        second = second[mask]
+
     brightness = int(first.sum()) / max(1, first.size)
-    levels = _CHANGED_LEVELS * min(max(brightness / _DARK, _MIN_DARK_SHARE), 1.0)
-    return int(np.count_nonzero(_residual(first, second) > levels)) >= _MIN_CHANGED_PIXELS
+    threshold_share = min(max(brightness / _DARK_LEVEL, _MIN_DARK_SHARE), 1.0)
+    is_changed = _residual(first, second) > _CHANGED_LEVELS * threshold_share
+    return int(np.count_nonzero(is_changed)) >= _MIN_CHANGED_PIXELS
 
 
-def show_same_view(frame: Thumbnail, others: Sequence[Thumbnail]) -> bool:
-    """Returns whether any of *others* shows the same part of the scene as *frame*."""
-    for other in others:
-        if np.mean(_residual(frame, other) <= _SAME_VIEW_LEVELS) >= _SAME_VIEW_SHARE:
+def show_same_view(frame: Thumbnail, candidates: Sequence[Thumbnail]) -> bool:
+    """Returns whether any of *candidates* shows the same part of the scene as *frame*."""
+    for candidate in candidates:
+        if np.mean(_residual(frame, candidate) <= _SAME_VIEW_LEVELS) >= _SAME_VIEW_SHARE:
             return True
     return False
 
@@ -76,16 +79,22 @@ def matching_time(
     if np.count_nonzero(is_moving) < _MIN_MOVING_PIXELS:
         return None
 
-    brightness = (stack - frame).mean(axis=(1, 2), keepdims=True)
-    errors = np.square(stack[:, is_moving] - frame[is_moving] - brightness[:, 0]).mean(axis=1)
-    best = int(errors.argmin())
-    is_rival = np.abs(np.subtract(times_ns, times_ns[best])) >= _RIVAL_DISTANCE_NS
-    if best in (0, len(errors) - 1) or not is_rival.any():
+    brightness_offsets = (stack - frame).mean(axis=(1, 2))  # [candidates]
+    differences = stack[:, is_moving] - frame[is_moving]  # [candidates, moving pixels]
+    errors = np.square(differences - brightness_offsets[:, None]).mean(axis=1)
+
+    best_index = int(errors.argmin())
+    best_ns = times_ns[best_index]
+    is_rival = np.abs(np.subtract(times_ns, best_ns)) >= _RIVAL_DISTANCE_NS
+    if best_index in (0, len(errors) - 1) or not is_rival.any():
         return None
-    return times_ns[best] if errors[best] < _MATCH_ERROR_RATIO * errors[is_rival].min() else None
+
+    is_clear = errors[best_index] < _MATCH_ERROR_RATIO * errors[is_rival].min()
+    return best_ns if is_clear else None
 
 
 def _residual(first: Thumbnail, second: Thumbnail) -> Thumbnail:
     """Returns the absolute difference, without a change in overall brightness."""
     difference = first - second
-    return np.abs(difference - round(int(difference.sum()) / max(1, difference.size)))
+    mean_difference = round(int(difference.sum()) / max(1, difference.size))
+    return np.abs(difference - mean_difference)

@@ -1,1 +1,1 @@
-"""The pure decisions of a capture worker: dating frames, leaving them out, and reconnecting."""
+"""The pure decisions of a capture worker: arrival times, load shedding and reconnection."""

@@ -17,8 +17,8 @@ _MAX_DELAY_S = 1.5
 # Many cameras lock an address out after a few wrong passwords.
 _WRONG_LOGIN_FIRST_S = 10.0
 _WRONG_LOGIN_MAX_S = 300.0
-# RTSP has the same status codes.
-_ASKS_FOR_PATIENCE = (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN, HTTPStatus.TOO_MANY_REQUESTS)
+# Refusals after which a camera is retried less often. RTSP has the same status codes.
+_SLOW_RETRY_STATUSES = (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN, HTTPStatus.TOO_MANY_REQUESTS)
 
 
 class ReconnectionDelays:
@@ -30,18 +30,18 @@ class ReconnectionDelays:
 
     def __init__(self, random: Callable[[], float], *, is_public: bool = False) -> None:
         self._is_public = is_public
-        self._prompt = Backoff(random, cap=_MAX_DELAY_S)
-        self._patient = Backoff(random)
-        self._wrong_login = Backoff(random, first=_WRONG_LOGIN_FIRST_S, cap=_WRONG_LOGIN_MAX_S)
-        self._has_worked = False
+        self._fast_retry = Backoff(random, cap=_MAX_DELAY_S)
+        self._slow_retry = Backoff(random)
+        self._login_retry = Backoff(random, first=_WRONG_LOGIN_FIRST_S, cap=_WRONG_LOGIN_MAX_S)
+        self._has_streamed = False
 
     @property
     def failures(self) -> int:
         """Returns the number of connections that have ended since the last stable one began."""
-        return self._prompt.failures
+        return self._fast_retry.failures
 
     def after(self, error: Exception, elapsed_s: float, *, has_delivered: bool) -> float:
-        """Returns the delay after a connection that *error* has ended after *elapsed_s* seconds."""
+        """Returns the delay after a connection that lasted *elapsed_s* and ended with *error*."""
         if has_delivered:
             return self.after_frames(elapsed_s)
         status = error.status if isinstance(error, CameraRefusal) else 0
@@ -49,18 +49,18 @@ class ReconnectionDelays:
 
     def after_frames(self, connected_s: float) -> float:
         """Returns the delay after a connection of *connected_s* seconds that delivered frames."""
-        self._has_worked = True
-        self._patient.reset()
+        self._has_streamed = True
+        self._slow_retry.reset()
         if connected_s > _STABLE_S:
-            self._prompt.reset()
-        return self._prompt.next()
+            self._fast_retry.reset()
+        return self._fast_retry.next()
 
     def after_failure(self, status: int, attempt_s: float) -> float:
         """Returns the delay after an attempt of *attempt_s* seconds without frames. *status* is the
         camera's HTTP or RTSP status code, or 0."""
-        prompt_delay_s = self._prompt.next()
-        if status == HTTPStatus.UNAUTHORIZED and not self._has_worked:
-            return self._wrong_login.next()
-        if status in _ASKS_FOR_PATIENCE or self._is_public:
-            return self._patient.next()
-        return max(0.0, prompt_delay_s - attempt_s)
+        fast_delay_s = self._fast_retry.next()  # which also counts the failure
+        if status == HTTPStatus.UNAUTHORIZED and not self._has_streamed:
+            return self._login_retry.next()
+        if status in _SLOW_RETRY_STATUSES or self._is_public:
+            return self._slow_retry.next()
+        return max(0.0, fast_delay_s - attempt_s)

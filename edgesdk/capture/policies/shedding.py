@@ -7,10 +7,12 @@ from edgesdk.support.time_units import SECOND
 
 __all__ = ["DecodeBudget", "LagPolicy"]
 
+# A decoder that is further behind than this is late.
 _MAX_LAG_NS = SECOND
-# A late decoder goes on while it may still catch up, since the next keyframe can be seconds away.
-_LOST_GROUND_NS = SECOND // 4
-# A stream may have no keyframes at all.
+# A late decoder goes on until its lag has grown by this much. It may still catch up, and the next
+# keyframe can be seconds away.
+_MAX_LAG_GROWTH_NS = SECOND // 4
+# Skipping ends after this many packets, since a stream may have no keyframes at all.
 _MAX_SKIPPED_RUN = 600
 
 # Not a multiple of a usual keyframe interval, or a short turn could miss every keyframe.
@@ -28,7 +30,7 @@ class LagPolicy:
     def __init__(self) -> None:
         self._is_skipping = False
         self._skipped_run = 0  # packets since the last keyframe
-        self._first_lag_ns: int | None = None  # when it became late
+        self._first_lag_ns: int | None = None  # the lag at which it became late
 
     def skips(self, lag_ns: int, *, is_key: bool, has_newer_key: bool) -> bool:
         """Returns whether to skip the next packet, which has been due for *lag_ns*."""
@@ -42,21 +44,27 @@ class LagPolicy:
             self._is_skipping = True
         elif is_key or self._skipped_run > _MAX_SKIPPED_RUN:
             self._is_skipping = False
-        elif self._first_lag_ns is not None and lag_ns > self._first_lag_ns + _LOST_GROUND_NS:
+        elif self._first_lag_ns is not None and lag_ns > self._first_lag_ns + _MAX_LAG_GROWTH_NS:
             self._is_skipping = True
 
-        self._skipped_run = self._skipped_run + 1 if self._is_skipping and not is_key else 0
+        if self._is_skipping and not is_key:
+            self._skipped_run += 1
+        else:
+            self._skipped_run = 0
         return self._is_skipping
 
 
 class DecodeBudget:
-    """Keeps a decoder within its :class:`DecodeLimit`. It decodes in full for its turn of each
-    round, and *rests* in between: only keyframes are decoded then. Times are CLOCK_MONOTONIC."""
+    """Keeps a decoder within its :class:`DecodeLimit`. Times are CLOCK_MONOTONIC.
+
+    Time is divided into rounds. The decoder decodes every frame for its *turn*, the share of each
+    round that its limit pays for. In between it *rests*, and decodes only keyframes.
+    """
 
     def __init__(self) -> None:
         self._limit: DecodeLimit | None = None
         self._is_resting = False
-        self._admitted_ns = 0
+        self._last_keyframe_ns = 0  # when the last one was admitted
         # Sums over the recent decoded frames, in which older ones fade.
         self._cpu_ns = 0.0
         self._video_ns = 0.0
@@ -77,8 +85,10 @@ class DecodeBudget:
         """Returns whether the frames after a keyframe at *now_ns* are left out."""
         if self._limit is None or self._cpu_ns <= _CHEAP_CORES * self._video_ns:
             return False
-        turn_length = self._limit.cores * self._video_ns / self._cpu_ns
-        return (now_ns / _ROUND_NS + self._limit.phase) % 1 >= turn_length
+
+        turn_share = self._limit.cores * self._video_ns / self._cpu_ns
+        position_in_round = (now_ns / _ROUND_NS + self._limit.phase) % 1
+        return position_in_round >= turn_share
 
     def admits(self, now_ns: int, *, is_key: bool) -> bool:
         """Returns whether the next frame may be decoded."""
@@ -86,7 +96,7 @@ class DecodeBudget:
             return not self._is_resting
 
         self._is_resting = self.must_rest(now_ns)
-        if self._is_resting and now_ns - self._admitted_ns < _RESTING_INTERVAL_NS:
+        if self._is_resting and now_ns - self._last_keyframe_ns < _RESTING_INTERVAL_NS:
             return False
-        self._admitted_ns = now_ns
+        self._last_keyframe_ns = now_ns
         return True

@@ -12,17 +12,18 @@ if TYPE_CHECKING:
 __all__ = ["Backlog", "HeldPacket"]
 
 # These bound the memory, and the time to catch up, if a keyframe does not come.
-_MAX_PACKETS, _MAX_BYTES = 600, 16 << 20
+_MAX_PACKETS = 600
+_MAX_BYTES = 16 << 20
 
 
 @dataclass(slots=True, eq=False)
 class HeldPacket:
-    """An undecoded packet. *lost*: data was lost before it. *place*: its place in a recording."""
+    """An undecoded packet. *place* is its ``FramePlace`` in a recording, or None."""
 
     packet: Packet[Any]
     pts: int | None
-    key: bool
-    lost: bool
+    is_key: bool
+    follows_loss: bool
     place: Any
 
 
@@ -35,51 +36,63 @@ class Backlog:
 
     def __init__(self, depth: int) -> None:
         self.depth = depth
-        self._packets_held: list[HeldPacket] = []
-        self._waiting: list[tuple[int, int, HeldPacket]] = []
-        self._added = self._bytes = 0
+        self._packets: list[HeldPacket] = []  # in decoding order
+        self._bytes = 0
+        # The packets that are still to be displayed, as a heap by timestamp and then by arrival.
+        self._display_heap: list[tuple[int, int, HeldPacket]] = []
+        self._arrival_number = 0
 
     @property
     def is_full(self) -> bool:
-        return len(self._packets_held) >= _MAX_PACKETS or self._bytes >= _MAX_BYTES
+        return len(self._packets) >= _MAX_PACKETS or self._bytes >= _MAX_BYTES
 
     @property
-    def upcoming(self) -> HeldPacket | None:
+    def next_displayed(self) -> HeldPacket | None:
         """The first packet in display order that :meth:`add` has not returned yet."""
-        return self._waiting[0][2] if self._waiting else None
+        if not self._display_heap:
+            return None
+        _, _, held_packet = self._display_heap[0]
+        return held_packet
 
     def keep(self, held_packet: HeldPacket) -> None:
         """Adds a packet whose frame is decoded anyway, because later frames may refer to it."""
-        self._packets_held.append(held_packet)
+        self._packets.append(held_packet)
         self._bytes += held_packet.packet.size
 
     def add(self, held_packet: HeldPacket) -> HeldPacket | None:
         """Adds a packet in decoding order. Returns the one that is displayed next, if known."""
         self.keep(held_packet)
-        displayed = self.reorder(held_packet)
-        if displayed is not None and displayed.key and displayed in self._packets_held:
-            del self._packets_held[: self._packets_held.index(displayed)]
-            self._bytes = sum(entry.packet.size for entry in self._packets_held)
-        return displayed
+        next_packet = self.reorder(held_packet)
+        if next_packet is not None and next_packet.is_key and next_packet in self._packets:
+            # No frame that is still to be displayed needs the packets before this keyframe.
+            del self._packets[: self._packets.index(next_packet)]
+            self._bytes = sum(entry.packet.size for entry in self._packets)
+        return next_packet
 
     def reorder(self, held_packet: HeldPacket) -> HeldPacket | None:
-        """Like :meth:`add`, for a packet that will never be decoded."""
+        """Like :meth:`add`, but does not keep the packet for decoding."""
         if not self.depth:
             return held_packet
-        self._added += 1
-        heapq.heappush(self._waiting, (held_packet.pts or 0, self._added, held_packet))
-        return heapq.heappop(self._waiting)[2] if len(self._waiting) > self.depth else None
 
-    def waiting(self) -> list[HeldPacket]:
+        self._arrival_number += 1
+        heapq.heappush(
+            self._display_heap, (held_packet.pts or 0, self._arrival_number, held_packet)
+        )
+        if len(self._display_heap) <= self.depth:
+            return None
+        _, _, next_packet = heapq.heappop(self._display_heap)
+        return next_packet
+
+    def undisplayed_packets(self) -> list[HeldPacket]:
         """Returns the packets that are still to be displayed, in that order."""
-        return [held_packet for _, _, held_packet in sorted(self._waiting)]
+        return [held_packet for _, _, held_packet in sorted(self._display_heap)]
 
     def packets(self) -> list[HeldPacket]:
         """Returns the packets since the last displayed keyframe, in decoding order.
 
         The leading frames of an open GOP are left out: they refer to the GOP before.
         """
-        first = self._packets_held[0].pts or 0 if self._packets_held else 0
-        return [
-            entry for entry in self._packets_held if not self.depth or (entry.pts or 0) >= first
-        ]
+        if not self.depth or not self._packets:
+            return list(self._packets)
+        keyframe_pts = self._packets[0].pts or 0
+        return [entry for entry in self._packets if (entry.pts or 0) >= keyframe_pts]

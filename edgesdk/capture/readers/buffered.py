@@ -27,7 +27,8 @@ if TYPE_CHECKING:
 __all__ = ["BufferedReader"]
 
 # Consecutive packets without a decodable keyframe after which a stream is considered invalid.
-_MAX_BARREN_PACKETS = 600
+_MAX_PACKETS_WITHOUT_FRAME = 600
+# How long packets collect in the socket while the scene is still.
 _BATCH_NS = SECOND // 5
 
 
@@ -68,11 +69,11 @@ class BufferedReader:
         context = self._stream.codec_context
         self.codec: str = context.name
         self._extradata = context.extradata
-        self._rate = self._demuxer.frame_rate(self._stream)
+        self._fps = self._demuxer.frame_rate(self._stream)
         self._aspect = self._demuxer.pixel_aspect(self._stream)
         self._parameter_sets = ParameterSets.from_stream(self._stream, source.max_pixels)
         self._size = 0, 0
-        self._size_version = -1  # of the parameter sets
+        self._size_version = -1  # the version of the parameter sets that gave the size; -1 for none
 
         self._clock = ArrivalClock()
         self._converter = FrameConverter()
@@ -89,19 +90,22 @@ class BufferedReader:
     def __iter__(self) -> Iterator[DecodedFrame]:
         import av
 
-        barren_packets = 0
+        packets_without_frame = 0
         last_packet_s = time.monotonic()
         try:
             for received in self._demuxer.packets(self._stream, self._batch_ns):
                 last_packet_s = time.monotonic()
                 frame = self._take(received) if received.size else None
-                barren_packets = barren_packets + 1 if frame is None else 0
                 if frame is not None:
+                    packets_without_frame = 0
                     yield frame
-                elif barren_packets > _MAX_BARREN_PACKETS:
+                    continue
+
+                packets_without_frame += 1
+                if packets_without_frame > _MAX_PACKETS_WITHOUT_FRAME:
                     raise CaptureError(
-                        f"{self._source.redacted}: {barren_packets} consecutive packets had no "
-                        f"intact keyframe; the stream is damaged or is not {self.codec}"
+                        f"{self._source.redacted}: {packets_without_frame} consecutive packets had "
+                        f"no intact keyframe; the stream is damaged or is not {self.codec}"
                     )
         except av.error.FFmpegError as error:
             raise capture_error(self._source, error, last_packet_s) from None
@@ -111,6 +115,7 @@ class BufferedReader:
         self._demuxer.close()
 
     def _batch_ns(self) -> int:
+        """Returns how long packets may collect now, and makes the recorder batch accordingly."""
         is_still = self._is_still()
         if self._recorder is not None:
             self._recorder.write_in_batches(is_still)
@@ -120,19 +125,16 @@ class BufferedReader:
         """Records and buffers a packet. Returns the frame that is displayed next, if known."""
         packet = received.data
         time_base = self._stream.time_base
-        pts = packet.pts
-        shown_ns = nanoseconds(pts, time_base)
-        if shown_ns is not None:
-            self._clock.arrived(shown_ns, received.arrived_ns, nanoseconds(packet.dts, time_base))
+        pts = packet.pts  # the recorder and the buffer overwrite it
+        presentation_ns = nanoseconds(pts, time_base)
+        if presentation_ns is not None:
+            decoding_ns = nanoseconds(packet.dts, time_base)
+            self._clock.arrived(presentation_ns, received.arrived_ns, decoding_ns)
         if received.is_key:
             self._keyframe_pts = pts
             self._measure_size(packet)
 
-        place = None
-        if self._recorder is not None:
-            self._recorder.place(packet, self._stream, time.monotonic_ns() - received.arrived_ns)
-            place = packet.opaque
-            self._recorder.write(packet)
+        place = self._record(received)
         if self._size == (0, 0):
             return None
 
@@ -142,25 +144,40 @@ class BufferedReader:
         )
         if buffered is None:
             return None
+
         held_packet = HeldPacket(packet, pts, received.is_key, received.follows_loss, place)
         self._undisplayed[held_packet] = buffered
-        self._display_order.depth = max(self._display_order.depth, self._buffer.delay)
-        displayed = self._display_order.reorder(held_packet)
-        return None if displayed is None else self._frame_of(displayed, received)
+        self._display_order.depth = max(self._display_order.depth, self._buffer.reorder_depth)
+        next_packet = self._display_order.reorder(held_packet)
+        return None if next_packet is None else self._frame_of(next_packet, received)
 
-    def _frame_of(self, displayed: HeldPacket, newest: ReceivedPacket[Packet[Any]]) -> DecodedFrame:
-        shown_ns = nanoseconds(displayed.pts, self._stream.time_base)
+    def _record(self, received: ReceivedPacket[Packet[Any]]) -> Any:
+        """Passes a packet to the recorder. Returns its FramePlace, or None without a recorder."""
+        if self._recorder is None:
+            return None
+
+        packet = received.data
+        self._recorder.place(packet, self._stream, time.monotonic_ns() - received.arrived_ns)
+        place = packet.opaque
+        self._recorder.write(packet)
+        return place
+
+    def _frame_of(
+        self, held_packet: HeldPacket, newest: ReceivedPacket[Packet[Any]]
+    ) -> DecodedFrame:
+        """Returns the undecoded frame of *held_packet*, which is due now that *newest* has come."""
+        presentation_ns = nanoseconds(held_packet.pts, self._stream.time_base)
         return DecodedFrame(
             *self._size,
             write_nothing,
-            taken_ns=self._clock.capture_time(shown_ns, newest.arrived_ns),
+            taken_ns=self._clock.capture_time(presentation_ns, newest.arrived_ns),
             delay_ns=newest.delay_ns,
             is_skipped=newest.is_skipped,
-            frame_rate=self._rate,
-            recorded=displayed.place,
-            key=displayed.key,
-            load=partial(self._load, self._undisplayed.pop(displayed)),
-            packet_bytes=displayed.packet.size,
+            frame_rate=self._fps,
+            recorded=held_packet.place,
+            key=held_packet.is_key,
+            load=partial(self._load, self._undisplayed.pop(held_packet)),
+            packet_bytes=held_packet.packet.size,
         )
 
     def _measure_size(self, keyframe: Packet[Any]) -> None:
@@ -173,7 +190,7 @@ class BufferedReader:
             self._parameter_sets.read(memoryview(keyframe))
             version = self._parameter_sets.version
             if version != self._size_version:
-                data = self._parameter_sets.before(memoryview(keyframe))
+                data = self._parameter_sets.prepend_to(memoryview(keyframe))
         if not data:
             return
 
@@ -201,5 +218,7 @@ class BufferedReader:
 
         decoder = cast("VideoCodecContext", av.CodecContext.create(self.codec, "r"))
         decoder.extradata = self._extradata
-        configure_decoder(self._source, self.codec, False, self._source.qp, decoder)
+        configure_decoder(
+            decoder, self._source, self.codec, is_recorded=False, measures_qp=self._source.qp
+        )
         return decoder

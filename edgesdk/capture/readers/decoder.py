@@ -6,7 +6,7 @@ import logging
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 if TYPE_CHECKING:
     from av import Packet, VideoCodecContext, VideoFrame
@@ -34,13 +34,14 @@ _RAISE_DAMAGE = ("hevc", "mjpeg")
 class Interface(NamedTuple):
     """An FFmpeg hardware decoding interface, identified by its FFmpeg name.
 
-    node: the device node that its driver creates under ``/dev``.
-    suffix: the name suffix of its decoders. Without one it accelerates FFmpeg's own decoders.
-    options: the options that stop it from buffering frames.
+    Attributes:
+        device_glob: The device files that its driver creates under ``/dev``.
+        suffix: The name suffix of its decoders. Without one it accelerates FFmpeg's own decoders.
+        options: The options that stop it from buffering frames.
     """
 
     name: str
-    node: str
+    device_glob: str
     suffix: str = ""
     options: Mapping[str, str] = MappingProxyType({})
 
@@ -56,7 +57,8 @@ INTERFACES = (
 
 def interfaces_here(root: Path = Path("/")) -> list[Interface]:
     """Returns the interfaces whose driver is present. Only decoding shows whether one works."""
-    return [interface for interface in INTERFACES if any((root / "dev").glob(interface.node))]
+    devices = root / "dev"
+    return [interface for interface in INTERFACES if any(devices.glob(interface.device_glob))]
 
 
 class VideoDecoder:
@@ -78,7 +80,7 @@ class VideoDecoder:
         """The active decoder: an interface name, or ``software``."""
         self._software = software
         self._prepare = prepare
-        self._untried = iter(interfaces)
+        self._untried_interfaces = iter(interfaces)
         self._saw_keyframe = False
         self._hardware_context: VideoCodecContext | None = None
         # Packets sent to the hardware decoder, kept for replay until its first frame.
@@ -90,29 +92,36 @@ class VideoDecoder:
 
         Raises av.error.InvalidDataError for damaged data, av.error.EOFError after the end.
         """
-        import av
-
         if not self._saw_keyframe and packet.is_keyframe:
             self._saw_keyframe = True
-            self._take_next()
+            self._switch_to_next_decoder()
+
         if self._hardware_context is None:
             return self._software.decode(packet if packet.size else None)
+        return self._decode_in_hardware(packet)
+
+    def _decode_in_hardware(self, packet: Packet[Any]) -> list[VideoFrame]:
+        import av
+
+        assert self._hardware_context is not None
         if self._unconfirmed_packets is not None:
             self._unconfirmed_packets.append(packet)
+
         try:
             frames = self._hardware_context.decode(packet if packet.size else None)
         except (av.error.InvalidDataError, av.error.EOFError) as error:
-            if self._unconfirmed_packets is None:
+            if self._unconfirmed_packets is None:  # the decoder works, so the data is at fault
                 raise
-            return self._give_up(str(error))
+            return self._fall_back(str(error))
         except av.error.FFmpegError as error:
-            return self._give_up(str(error))
+            return self._fall_back(str(error))
+
         if frames:
             self._unconfirmed_packets = None
-        elif self._unconfirmed_packets is not None and (
-            len(self._unconfirmed_packets) > _MAX_UNDECODED_PACKETS or not packet.size
-        ):
-            return self._give_up("the decoder produced no frame")
+        elif self._unconfirmed_packets is not None:
+            is_end_of_stream = not packet.size
+            if len(self._unconfirmed_packets) > _MAX_UNDECODED_PACKETS or is_end_of_stream:
+                return self._fall_back("the decoder produced no frame")
         return frames
 
     def drain(self) -> list[VideoFrame]:
@@ -127,60 +136,74 @@ class VideoDecoder:
         finally:
             self._software.flush_buffers()
 
-    def _give_up(self, reason: str) -> list[VideoFrame]:
+    def _fall_back(self, reason: str) -> list[VideoFrame]:
         """Switches to the next decoder and returns the frames of the replayed packets."""
         log.warning("%s cannot decode this stream: %s", self.name, reason)
-        replayed = self._unconfirmed_packets or []
-        self._take_next()
-        return [frame for packet in replayed for frame in self.decode(packet)]
+        packets_to_replay = self._unconfirmed_packets or []
+        self._switch_to_next_decoder()
 
-    def _take_next(self) -> None:
-        for interface in self._untried:
+        frames = []
+        for packet in packets_to_replay:
+            frames += self.decode(packet)
+        return frames
+
+    def _switch_to_next_decoder(self) -> None:
+        """Opens the next hardware decoder that is available, or else selects software."""
+        for interface in self._untried_interfaces:
             self._hardware_context = self._open_hardware_decoder(interface)
             if self._hardware_context is not None:
-                self.name, self._unconfirmed_packets = interface.name, []
+                self.name = interface.name
+                self._unconfirmed_packets = []
                 return
-        self.name, self._hardware_context, self._unconfirmed_packets = SOFTWARE, None, None
+
+        self.name = SOFTWARE
+        self._hardware_context = None
+        self._unconfirmed_packets = None
 
     def _open_hardware_decoder(self, interface: Interface) -> VideoCodecContext | None:
         """Opens a hardware decoder. Returns None if FFmpeg, the driver or the device lacks it."""
         import av
 
-        software, create = self._software, av.CodecContext.create
-        name = software.codec.canonical_name
+        software = self._software
+        codec = software.codec.canonical_name
         context: Any
         try:
             if interface.suffix:
-                context = create(name + interface.suffix, "r")
+                context = av.CodecContext.create(codec + interface.suffix, "r")
             else:
                 from av.codec.hwaccel import HWAccel
 
                 accelerator = HWAccel(interface.name, allow_software_fallback=False)
-                context = create(name, "r", accelerator)
+                context = av.CodecContext.create(codec, "r", accelerator)
                 if not context.is_hwaccel:
                     return None
-            context.extradata, context.codec_tag = software.extradata, software.codec_tag
-            context.width, context.height = software.width, software.height
+
+            context.extradata = software.extradata
+            context.codec_tag = software.codec_tag
+            context.width = software.width
+            context.height = software.height
             self._prepare(context)
             context.options = {**context.options, **interface.options}
             context.open()
         except (av.error.FFmpegError, ImportError, TypeError, ValueError, NotImplementedError) as e:
-            log.info("%s cannot decode %s on this machine: %s", interface.name, name, e)
+            log.info("%s cannot decode %s on this machine: %s", interface.name, codec, e)
             return None
-        opened: VideoCodecContext = context
-        return opened
+        return cast("VideoCodecContext", context)
 
 
 def configure_decoder(
-    source: Source, codec: str, recorded: bool, qp: bool, context: VideoCodecContext
+    context: VideoCodecContext, source: Source, codec: str, *, is_recorded: bool, measures_qp: bool
 ) -> None:
-    """Sets a decoder of *source* up, before it is opened."""
+    """Configures a decoder for *source*, before it is opened.
+
+    If the stream *is_recorded*, each frame inherits its packet's place in the recording.
+    """
     context.options = {
         "max_pixels": str(source.max_pixels),
-        "export_side_data": "venc_params" if qp else "0",
+        "export_side_data": "venc_params" if measures_qp else "0",
         "err_detect": "explode" if codec in _RAISE_DAMAGE else "0",
     }
-    context.copy_opaque = recorded
+    context.copy_opaque = is_recorded
     context.thread_count = source.threads
     # Frame threading adds one frame of latency per thread, too much for a live source.
     context.thread_type = "SLICE" if source.live else "AUTO"

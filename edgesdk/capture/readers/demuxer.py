@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from edgesdk.capture.frames import Silent
 from edgesdk.capture.policies.arrivals import ReceivedPacket
-from edgesdk.capture.readers.ffmpeg_open import listening, open_container
+from edgesdk.capture.readers.ffmpeg_open import ffmpeg_log, open_container
 from edgesdk.capture.readers.receiver import Receiver
 from edgesdk.capture.source import Kind, Source
 from edgesdk.errors import CaptureError
@@ -23,7 +23,8 @@ if TYPE_CHECKING:
 __all__ = ["Demuxer", "nanoseconds"]
 
 # FFmpeg's message for packet loss over UDP, which the H.265 decoder does not detect.
-_LOST = "RTP: missed"
+_LOSS_MESSAGE = "RTP: missed"
+_MAX_PLAUSIBLE_FPS = 1000.0
 
 
 class Demuxer:
@@ -74,8 +75,8 @@ class Demuxer:
 
     def frame_rate(self, stream: VideoStream) -> float:
         """Returns the rate that the user has set or *stream* declares, or 0."""
-        rate = self._source.fps or float(stream.average_rate or stream.guessed_rate or 0.0)
-        return rate if 0.0 < rate < 1000.0 else 0.0
+        fps = self._source.fps or float(stream.average_rate or stream.guessed_rate or 0.0)
+        return fps if 0.0 < fps < _MAX_PLAUSIBLE_FPS else 0.0
 
     def pixel_aspect(self, stream: VideoStream) -> float:
         """Returns the width of a pixel of *stream*, over its height."""
@@ -102,7 +103,7 @@ class Demuxer:
             self._demux(stream),
             self.container.close,
             self._sleep,
-            is_dated=self._hls is not None,
+            has_true_times=self._hls is not None,
             timeout_s=timeout_s,
             batch_ns=batch_ns if can_batch else lambda: 0,
         )
@@ -127,12 +128,12 @@ class Demuxer:
 
         packets = self.container.demux(stream)
         is_rtsp = self._source.kind is Kind.RTSP
-        # Listening makes every trace message of FFmpeg take the GIL.
+        # Capturing the log makes every trace message of FFmpeg take the GIL.
         may_lose_packets = is_rtsp and self._source.transport == "udp"
         is_first = True
         try:
             while True:
-                with listening(may_lose_packets, av.logging.WARNING, this_thread=True) as log:
+                with ffmpeg_log(may_lose_packets, av.logging.WARNING, this_thread=True) as log:
                     packet = next(packets, None)
                 if packet is None:
                     return
@@ -141,7 +142,7 @@ class Demuxer:
                 is_first = False
 
                 received = self._wrap(packet)
-                received.follows_loss = any(line.startswith(_LOST) for *_, line in log)
+                received.follows_loss = any(line.startswith(_LOSS_MESSAGE) for *_, line in log)
                 yield received
         except av.error.InvalidDataError:
             self.damaged += 1
@@ -160,9 +161,9 @@ class Demuxer:
         return received
 
 
-def nanoseconds(units: int | None, base: Any) -> int | None:
-    """Converts a timestamp in *units* of the time *base*; returns None if either is unset."""
-    # Use integers: multiplying Fractions would dominate the per-packet cost.
-    if units is None or not base:  # unset: None, or zero from PyAV 19 on
+def nanoseconds(timestamp: int | None, time_base: Any) -> int | None:
+    """Converts a *timestamp* in units of *time_base*; returns None if either is unset."""
+    if timestamp is None or not time_base:  # unset: None, or zero from PyAV 19 on
         return None
-    return int(units * base.numerator * SECOND // base.denominator)
+    # Use integers: multiplying Fractions would dominate the per-packet cost.
+    return int(timestamp * time_base.numerator * SECOND // time_base.denominator)

@@ -24,180 +24,29 @@ if TYPE_CHECKING:
 
     from edgesdk.capture.readers.hls import HlsFetcher
 
-__all__ = ["capture_error", "listening", "open_container"]
-
-
-# FFmpeg has one log level per process, and a receiver and a decoder listen at the same time.
-_wanted_levels: list[int] = []
-_levels_lock = threading.Lock()
-
-
-@contextlib.contextmanager
-def listening(
-    enabled: bool, level: int, *, this_thread: bool = False
-) -> Iterator[list[tuple[int, str, str]]]:
-    """Captures FFmpeg's log within the block, if *enabled*, down to at least *level*.
-
-    Unless *this_thread* is set, it includes other threads that are not listening themselves.
-    """
-    import av
-
-    if not enabled:
-        yield []
-        return
-    av.logging.set_skip_repeated(False)
-    with _levels_lock:
-        _wanted_levels.append(level)
-        av.logging.set_level(max(_wanted_levels))
-    try:
-        with av.logging.Capture(local=this_thread) as log:
-            yield log
-    finally:
-        with _levels_lock:
-            _wanted_levels.remove(level)
-            av.logging.set_level(max(_wanted_levels, default=None))
-
+__all__ = ["capture_error", "ffmpeg_log", "open_container"]
 
 # Skip frame rate probing, which would cost a second of frames on every reconnect; the rate is
 # reported or measured later. Also avoid buffering seven frames to guess the decoding order, because
 # they would arrive together and their capture times would be lost.
-_QUICK = {"fpsprobesize": "0", "analyzeduration": "1000000", "max_ts_probe": "0"}
+_QUICK_START = {"fpsprobesize": "0", "analyzeduration": "1000000", "max_ts_probe": "0"}
 
-
-def open_container(source: Source, hls_fetcher: HlsFetcher | None = None) -> InputContainer:
-    """Opens *source* for demuxing, as HLS if it has a *hls_fetcher*. Raises CaptureError, including
-    CameraRefusal and Silent."""
-    import av
-
-    if source.kind is Kind.RTSP and (source.verify_rtsps or not source.private):
-        return open_relayed_rtsp(source, open_container)
-    if hls_fetcher is not None:
-        return _open_hls(source, hls_fetcher)
-    source.check()
-    options = {"max_pixels": str(source.max_pixels)}
-    form: str | None = None
-    # FFmpeg's RTSP tries once more after an interruption, which makes it up to twice as long.
-    limits: tuple[float | None, float | None] = (source.timeout, source.timeout)
-    if source.kind is Kind.FILE:
-        # A playlist may name other files and hosts; a video file may not.
-        options["protocol_whitelist"] = "file"
-        form = RAW_FORMATS.get(os.path.splitext(source.location)[1].lower())
-        limits = (None, None)
-    elif source.kind is Kind.RTSP:
-        options |= _QUICK | {
-            "rtsp_transport": source.transport,
-            "rtsp_flags": "prefer_tcp" if source.transport == "tcp" else "0",
-            "protocol_whitelist": "rtsp,rtsps,rtp,srtp,udp,tcp,tls,crypto",
-            # The default from FFmpeg 9 on is 1. Verification is the relay's job.
-            "tls_verify": "0",
-            # Lost sound is no damage.
-            "allowed_media_types": "video",
-        }
-    elif source.kind is Kind.HTTP:
-        options |= _QUICK | {
-            "protocol_whitelist": "http,https,tcp,tls,crypto",
-            "tls_verify": str(int(source.verify)),
-        }
-        # The FFmpeg in PyAV's wheels looks for CAs only where Red Hat keeps them.
-        if ca_file := system_ca_file():
-            options["ca_file"] = ca_file
-    else:
-        form = "v4l2"
-        if source.width and source.height:
-            options["video_size"] = f"{source.width}x{source.height}"
-        if source.fps:
-            options["framerate"] = f"{source.fps:g}"
-        if source.input_format:
-            options["input_format"] = source.input_format
-    # With its scheme: FFmpeg would take "12:30.mp4" for the protocol "12".
-    name = f"file:{source.location}" if source.kind is Kind.FILE else source.location
-    try:
-        while True:
-            start_s = time.monotonic()
-            # An RTSP camera's responses are available only from FFmpeg's log.
-            with listening(source.kind is Kind.RTSP, av.logging.DEBUG) as log:
-                try:
-                    container = av.open(name, format=form, options=options, timeout=limits)
-                except av.error.FFmpegError as error:
-                    lines = [line for *_, line in log]
-                    retry_url = _login_again(source, name, lines)
-                    if retry_url is None:
-                        raise capture_error(source, error, start_s, lines) from None
-                    name = retry_url
-                    continue
-            return container
-    except (OSError, ValueError) as error:
-        raise CaptureError(f"{source.redacted}: {source.conceal(str(error))}") from None
-
-
-def _open_hls(source: Source, fetcher: HlsFetcher) -> InputContainer:
-    import av
-
-    options = _QUICK | {
-        "max_pixels": str(source.max_pixels),
-        # The fetcher opens every URL, so FFmpeg needs no protocol of its own.
-        "protocol_whitelist": "none",
-        "http_persistent": "0",
-        "http_multiple": "0",
-        "live_start_index": "-1",  # the newest segment
-    }
-    limits = (source.timeout, None)  # a read lasts until the next segment is published
-    start_s = time.monotonic()
-    try:
-        return av.open(
-            source.location, format="hls", options=options, timeout=limits, io_open=fetcher
-        )
-    except av.error.FFmpegError as error:
-        if fetcher.failure is None:
-            raise capture_error(source, error, start_s) from None
-        raise CaptureError(f"{source.redacted}: {source.conceal(str(fetcher.failure))}") from None
-
-
-_REDIRECTED = re.compile(r"Status 3\d\d: Redirecting to (\S+)")
-_CHALLENGE = re.compile(r"(?im)^www-authenticate:\s*(.*)$")
+# Lines of FFmpeg's log about an RTSP camera's responses.
+_REDIRECT_LINE = re.compile(r"Status 3\d\d: Redirecting to (\S+)")
+_FAILURE_LINE = re.compile(r"method \w+ failed: (?P<status>\d+) \(?(?P<reason>[^)\n]*)")
+_CHALLENGE_LINE = re.compile(r"(?im)^www-authenticate:\s*(.*)$")
 # The challenges that FFmpeg supports. Of several Digest challenges it uses the last.
-_ANSWERED = re.compile(
+_SUPPORTED_CHALLENGE = re.compile(
     r"(?i:digest) (?!.*algorithm=)|(?i:digest) .*algorithm=\"?MD5|(?i:basic) +realm="
 )
 
-
-def _redirect_target(log: Sequence[str]) -> str | None:
-    """Returns the redirect target, if the camera sent one."""
-    matches = [match[1] for line in log if (match := _REDIRECTED.match(line))]
-    return matches[-1] if matches else None
-
-
-def _login_again(source: Source, tried: str, log: Sequence[str]) -> str | None:
-    """Returns an address at which rejected credentials may succeed, or None if they are wrong.
-
-    FFmpeg drops credentials on a redirect and does not support every authentication scheme.
-    """
-    refused = [match[1] for line in log if (match := _FAILED.match(line))]
-    if refused[-1:] not in (["401"], ["403"]) or "@" not in tried:
-        return None
-    home, moved = split_url(tried), split_url(_redirect_target(log) or tried)
-    if moved.hostname != home.hostname:
-        return None
-    if "@" not in moved.netloc:
-        login = home.netloc.rpartition("@")[0]
-        return moved._replace(netloc=f"{login}@{moved.netloc}").geturl()
-    challenges = _CHALLENGE.findall("".join(line for line in log if line.startswith("CSeq:")))
-    if challenges and refused[-1] == "403":  # credentials were sent
-        return None
-    digests = [challenge for challenge in challenges if challenge.lower().startswith("digest")]
-    if len(challenges) == 1 and _ANSWERED.match(challenges[0]):
-        return None
-    basic = not digests or bool(_ANSWERED.match(digests[-1]))
-    return RtspLogin(tried, basic=basic, timeout=source.timeout).location
-
-
-_STATUS = {
+_STATUS_BY_ERROR = {
     "HTTPBadRequestError": 400,
     "HTTPUnauthorizedError": 401,
     "HTTPForbiddenError": 403,
     "HTTPNotFoundError": 404,
 }
-_REFUSALS = {
+_STATUS_MESSAGES = {
     400: "the camera rejected the URL as invalid (400)",
     401: "wrong user name or password (401)",
     403: "access is denied for this user (403)",
@@ -211,48 +60,257 @@ _REDIRECTED_ADVICE = (
     "redirected to {}, which requires authentication (401); if that is the camera, use that "
     "address in the URL"
 )
-_FAILED = re.compile(r"method \w+ failed: (\d+) \(?([^)\n]*)")
-_ADVICE = {
+_ERROR_MESSAGES = {
     "ConnectionRefusedError": "the connection was refused; check the host and port",
     "InvalidDataError": "the video is damaged or in a format that FFmpeg cannot read",
     "EOFError": "the server ended the connection",
 }
 
+# FFmpeg has one log level per process, and a receiver and a decoder capture it at the same time.
+_active_levels: list[int] = []
+_levels_lock = threading.Lock()
+
+
+@contextlib.contextmanager
+def ffmpeg_log(
+    enabled: bool, level: int, *, this_thread: bool = False
+) -> Iterator[list[tuple[int, str, str]]]:
+    """Captures FFmpeg's log within the block, if *enabled*, down to at least *level*.
+
+    Each entry is a level, a component and a line. Unless *this_thread* is set, the log includes
+    other threads that are not capturing their own.
+    """
+    import av
+
+    if not enabled:
+        yield []
+        return
+
+    av.logging.set_skip_repeated(False)
+    with _levels_lock:
+        _active_levels.append(level)
+        av.logging.set_level(max(_active_levels))
+    try:
+        with av.logging.Capture(local=this_thread) as log:
+            yield log
+    finally:
+        with _levels_lock:
+            _active_levels.remove(level)
+            av.logging.set_level(max(_active_levels, default=None))
+
+
+def open_container(source: Source, hls_fetcher: HlsFetcher | None = None) -> InputContainer:
+    """Opens *source* for demuxing, as HLS if it has a *hls_fetcher*. Raises CaptureError, including
+    CameraRefusal and Silent."""
+    if source.kind is Kind.RTSP and (source.verify_rtsps or not source.private):
+        return open_relayed_rtsp(source, open_container)
+    if hls_fetcher is not None:
+        return _open_hls(source, hls_fetcher)
+
+    source.check()
+    options = {"max_pixels": str(source.max_pixels)} | _input_options(source)
+    try:
+        return _open_with_login_retries(source, options)
+    except (OSError, ValueError) as error:
+        raise CaptureError(f"{source.redacted}: {source.conceal(str(error))}") from None
+
+
+def _input_options(source: Source) -> dict[str, str]:
+    """Returns FFmpeg's options for the kind of *source*."""
+    if source.kind is Kind.FILE:
+        # A playlist may name other files and hosts; a video file may not.
+        return {"protocol_whitelist": "file"}
+
+    if source.kind is Kind.RTSP:
+        return _QUICK_START | {
+            "rtsp_transport": source.transport,
+            "rtsp_flags": "prefer_tcp" if source.transport == "tcp" else "0",
+            "protocol_whitelist": "rtsp,rtsps,rtp,srtp,udp,tcp,tls,crypto",
+            # The default from FFmpeg 9 on is 1. Verification is the relay's job.
+            "tls_verify": "0",
+            # Lost audio packets must not count as damage.
+            "allowed_media_types": "video",
+        }
+
+    if source.kind is Kind.HTTP:
+        options = _QUICK_START | {
+            "protocol_whitelist": "http,https,tcp,tls,crypto",
+            "tls_verify": "1" if source.verify else "0",
+        }
+        # The FFmpeg in PyAV's wheels looks for CAs only where Red Hat keeps them.
+        if ca_file := system_ca_file():
+            options["ca_file"] = ca_file
+        return options
+
+    return _v4l2_options(source)
+
+
+def _v4l2_options(source: Source) -> dict[str, str]:
+    options = {}
+    if source.width and source.height:
+        options["video_size"] = f"{source.width}x{source.height}"
+    if source.fps:
+        options["framerate"] = f"{source.fps:g}"
+    if source.input_format:
+        options["input_format"] = source.input_format
+    return options
+
+
+def _container_format(source: Source) -> str | None:
+    """Returns the name of FFmpeg's input format, or None if FFmpeg detects it."""
+    if source.kind is Kind.FILE:
+        return RAW_FORMATS.get(os.path.splitext(source.location)[1].lower())
+    return None if source.is_network_camera else "v4l2"
+
+
+def _open_with_login_retries(source: Source, options: dict[str, str]) -> InputContainer:
+    """Opens *source*, and tries again as long as a refused login may succeed at another URL."""
+    import av
+
+    container_format = _container_format(source)
+    url = source.location
+    # For opening and for reading. FFmpeg's RTSP tries once more after an interruption, which makes
+    # it up to twice as long.
+    timeouts: tuple[float | None, float | None] = (source.timeout, source.timeout)
+    if source.kind is Kind.FILE:
+        url = f"file:{url}"  # FFmpeg would take "12:30.mp4" for the protocol "12"
+        timeouts = (None, None)
+
+    while True:
+        start_s = time.monotonic()
+        # An RTSP camera's responses are available only from FFmpeg's log.
+        with ffmpeg_log(source.kind is Kind.RTSP, av.logging.DEBUG) as log:
+            try:
+                return av.open(url, format=container_format, options=options, timeout=timeouts)
+            except av.error.FFmpegError as error:
+                lines = [line for *_, line in log]
+                retry_url = _url_for_login_retry(source, url, lines)
+                if retry_url is None:
+                    raise capture_error(source, error, start_s, lines) from None
+                url = retry_url
+
+
+def _open_hls(source: Source, fetcher: HlsFetcher) -> InputContainer:
+    import av
+
+    options = _QUICK_START | {
+        "max_pixels": str(source.max_pixels),
+        # The fetcher opens every URL, so FFmpeg needs no protocol of its own.
+        "protocol_whitelist": "none",
+        "http_persistent": "0",
+        "http_multiple": "0",
+        "live_start_index": "-1",  # the newest segment
+    }
+    timeouts = (source.timeout, None)  # a read lasts until the next segment is published
+
+    start_s = time.monotonic()
+    try:
+        return av.open(
+            source.location, format="hls", options=options, timeout=timeouts, io_open=fetcher
+        )
+    except av.error.FFmpegError as error:
+        if fetcher.failure is None:
+            raise capture_error(source, error, start_s) from None
+        raise CaptureError(f"{source.redacted}: {source.conceal(str(fetcher.failure))}") from None
+
+
+def _last_match(pattern: re.Pattern[str], log: Sequence[str]) -> re.Match[str] | None:
+    """Returns the match of the last line of *log* that begins with *pattern*."""
+    for line in reversed(log):
+        if match := pattern.match(line):
+            return match
+    return None
+
+
+def _redirect_target(log: Sequence[str]) -> str | None:
+    """Returns the redirect target, if the camera sent one."""
+    redirect = _last_match(_REDIRECT_LINE, log)
+    return redirect[1] if redirect else None
+
+
+def _url_for_login_retry(source: Source, failed_url: str, log: Sequence[str]) -> str | None:
+    """Returns an address at which rejected credentials may succeed, or None if they are wrong.
+
+    FFmpeg drops credentials on a redirect and does not support every authentication scheme.
+    """
+    failure = _last_match(_FAILURE_LINE, log)
+    if failure is None or failure["status"] not in ("401", "403") or "@" not in failed_url:
+        return None
+
+    origin = split_url(failed_url)
+    target = split_url(_redirect_target(log) or failed_url)
+    if target.hostname != origin.hostname:
+        return None
+    if "@" not in target.netloc:  # a redirect has dropped the credentials
+        login = origin.netloc.rpartition("@")[0]
+        return target._replace(netloc=f"{login}@{target.netloc}").geturl()
+
+    headers = "".join(line for line in log if line.startswith("CSeq:"))
+    challenges = _CHALLENGE_LINE.findall(headers)
+    if challenges and failure["status"] == "403":  # credentials were sent
+        return None
+    if len(challenges) == 1 and _SUPPORTED_CHALLENGE.match(challenges[0]):
+        return None
+
+    # Log in through a proxy: with Digest if FFmpeg could not answer that, and otherwise with Basic.
+    digests = [challenge for challenge in challenges if challenge.lower().startswith("digest")]
+    uses_basic = not digests or bool(_SUPPORTED_CHALLENGE.match(digests[-1]))
+    return RtspLogin(failed_url, basic=uses_basic, timeout=source.timeout).location
+
 
 def capture_error(
-    source: Source, error: Any, since: float, log: Sequence[str] = ()
+    source: Source, error: Any, silent_since_s: float, log: Sequence[str] = ()
 ) -> CaptureError:
     """Converts FFmpeg's error, whose text includes the URL and password, to an edgesdk error.
 
-    *log* holds FFmpeg's log of an RTSP camera's responses.
+    *silent_since_s* is the monotonic time of the last packet, or of the attempt to connect. *log*
+    holds FFmpeg's log of an RTSP camera's responses.
     """
-    kind = type(error).__name__
-    silent = time.monotonic() - since
-    if kind == "ExitError":
-        return Silent(f"{source.redacted}: connected, but silent for {silent:.1f} s")
-    if source.kind is Kind.RTSP and kind == "InvalidDataError" and silent >= source.timeout:
-        # FFmpeg's own timeout, while it waited for the server's first words, ends as this too.
+    error_name = type(error).__name__
+    silence_s = time.monotonic() - silent_since_s
+    if error_name == "ExitError":  # PyAV's timeout has interrupted FFmpeg
+        return Silent(f"{source.redacted}: connected, but silent for {silence_s:.1f} s")
+    if (
+        source.kind is Kind.RTSP
+        and error_name == "InvalidDataError"
+        and silence_s >= source.timeout
+    ):
+        # FFmpeg's own timeout raises this error too, if the server has not responded at all.
         return Silent(f"{source.redacted}: no RTSP answer within {source.timeout:g} s")
-    refused = [match for line in log if (match := _FAILED.match(line))]
-    status = int(refused[-1][1]) if refused else _STATUS.get(kind, 0)
-    if status:
-        message = (
-            _REFUSALS.get(status) or f"the camera responded: {refused[-1][1]} {refused[-1][2]}"
-        )
-        if status == 401 and "@" not in source.redacted:
-            message = _NO_LOGIN
-        moved = _redirect_target(log) or source.location
-        if status == 401 and split_url(moved).hostname != split_url(source.location).hostname:
-            message = _REDIRECTED_ADVICE.format(moved)
-        message = message.replace("{transport}", source.transport.upper())
-        return CameraRefusal(f"{source.redacted}: {source.conceal(message)}", status)
+
+    refusal = _refusal_error(source, error_name, log)
+    if refusal is not None:
+        return refusal
+
     if any(line.startswith("Failed reading RTSP data") for line in log):
-        return CaptureError(
-            f"{source.redacted}: the server did not answer in RTSP and ended the connection"
-        )
-    if any(line.startswith("Failed to resolve hostname") for line in log):
-        return CaptureError(f"{source.redacted}: the host name is not known")
-    if getattr(error, "errno", 0) == errno.EIO and source.kind in (Kind.RTSP, Kind.HTTP):
-        kind = "EOFError"
-    message_text = _ADVICE.get(kind) or source.conceal(str(error.strerror or error))
-    return CaptureError(f"{source.redacted}: {message_text}")
+        message = "the server did not answer in RTSP and ended the connection"
+    elif any(line.startswith("Failed to resolve hostname") for line in log):
+        message = "the host name is not known"
+    elif getattr(error, "errno", 0) == errno.EIO and source.is_network_camera:
+        message = _ERROR_MESSAGES["EOFError"]
+    else:
+        message = _ERROR_MESSAGES.get(error_name) or source.conceal(str(error.strerror or error))
+    return CaptureError(f"{source.redacted}: {message}")
+
+
+def _refusal_error(source: Source, error_name: str, log: Sequence[str]) -> CameraRefusal | None:
+    """Returns the error for the HTTP or RTSP status that the camera responded with, if any."""
+    failure = _last_match(_FAILURE_LINE, log)
+    status = int(failure["status"]) if failure else _STATUS_BY_ERROR.get(error_name, 0)
+    if not status:
+        return None
+
+    message = _STATUS_MESSAGES.get(status)
+    if message is None:
+        assert failure is not None  # each status of _STATUS_BY_ERROR has a message
+        message = f"the camera responded: {failure['status']} {failure['reason']}"
+
+    if status == 401:
+        target_url = _redirect_target(log) or source.location
+        if split_url(target_url).hostname != split_url(source.location).hostname:
+            message = _REDIRECTED_ADVICE.format(target_url)
+        elif "@" not in source.redacted:
+            message = _NO_LOGIN
+
+    message = message.replace("{transport}", source.transport.upper())
+    return CameraRefusal(f"{source.redacted}: {source.conceal(message)}", status)

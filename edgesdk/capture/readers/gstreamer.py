@@ -21,16 +21,21 @@ from edgesdk.support.time_units import SECOND
 
 __all__ = ["open_pipeline"]
 
-TAIL = "videoconvert ! video/x-raw,format=BGR"
+TO_BGR = "videoconvert ! video/x-raw,format=BGR"
 # A Jetson's camera and decoders output to memory that only NVIDIA's elements can read.
 _NVIDIA = re.compile(r"\b(nvarguscamerasrc|nvv4l2decoder|nvv4l2camerasrc|memory:NVMM)\b")
 FROM_NVIDIA = "nvvidconv ! video/x-raw,format=BGRx"
+_MAX_PLAUSIBLE_FPS = 1000
 
 
-def completed(pipeline: str) -> str:
+def with_bgr_output(pipeline: str) -> str:
     """Returns *pipeline* with the conversion to BGR at its end."""
-    since = pipeline.rpartition("nvvidconv")[2]
-    return " ! ".join([pipeline, *([FROM_NVIDIA] if _NVIDIA.search(since) else []), TAIL])
+    elements = [pipeline]
+    after_last_converter = pipeline.rpartition("nvvidconv")[2]
+    if _NVIDIA.search(after_last_converter):
+        elements.append(FROM_NVIDIA)
+    elements.append(TO_BGR)
+    return " ! ".join(elements)
 
 
 def open_pipeline(source: Source) -> Reader:
@@ -54,12 +59,14 @@ class _GObjectReader:
 
     def __init__(self, source: Source, gst: Any) -> None:
         self.damaged = 0
-        self._source, self._gst = source, gst
+        self._source = source
+        self._gst = gst
         gst.init(None)
+
         # Drop old buffers: the pipeline's clock keeps running, so unfetched frames are stale.
         sink = "appsink name=edgesdk max-buffers=2 drop=true sync=false"
         try:
-            self._pipeline = gst.parse_launch(f"{completed(source.location)} ! {sink}")
+            self._pipeline = gst.parse_launch(f"{with_bgr_output(source.location)} ! {sink}")
         except Exception as error:
             raise _error(source, str(error)) from None
         self._sink = self._pipeline.get_by_name("edgesdk")
@@ -77,8 +84,10 @@ class _GObjectReader:
         structure = sample.get_caps().get_structure(0)
         # python3-gst-1.0 1.26.2 (Debian 13) returns a wrapper that only yields the structure.
         with nullcontext(structure) if hasattr(structure, "get_value") else structure as fields:
-            width, height = fields.get_value("width"), fields.get_value("height")
+            width = fields.get_value("width")
+            height = fields.get_value("height")
             has_rate, numerator, denominator = fields.get_fraction("framerate")
+
         self._source.refuse_bomb(width, height)
         return DecodedFrame(
             width=width,
@@ -93,23 +102,25 @@ class _GObjectReader:
     def _write(
         self, buffer: Any, width: int, height: int, slot: NDArray[np.uint8], stride: int
     ) -> None:
-        mapped, info = buffer.map(self._gst.MapFlags.READ)
-        if not mapped:
+        is_mapped, mapping = buffer.map(self._gst.MapFlags.READ)
+        if not is_mapped:
             raise _error(self._source, "cannot map a GStreamer buffer")
         try:
             # GStreamer pads BGR rows to a multiple of four bytes.
-            pitch = -(-width * 3 // 4) * 4
-            pixels = np.frombuffer(info.data, np.uint8)[: height * pitch].reshape(height, pitch)
+            pitch = (width * 3 + 3) // 4 * 4
+            pixels = np.frombuffer(mapping.data, np.uint8)[: height * pitch].reshape(height, pitch)
             rows = slot[: height * stride].reshape(height, stride)
             rows[:, : width * 3] = pixels[:, : width * 3]
         finally:
-            buffer.unmap(info)
+            buffer.unmap(mapping)
 
     def _failure(self) -> CaptureError:
+        """Returns why the pipeline has delivered no sample."""
         gst = self._gst
         message = self._pipeline.get_bus().pop_filtered(gst.MessageType.ERROR)
         if message is not None:
-            return _error(self._source, str(message.parse_error()[0].message))
+            gst_error = message.parse_error()[0]
+            return _error(self._source, str(gst_error.message))
         if self._sink.get_property("eos"):
             return _error(self._source, "the pipeline ended")
         return Silent(f"{self._source.redacted}: silent for {self._source.timeout * 2:g} s")
@@ -132,12 +143,15 @@ class _OpenCvReader:
                 "GStreamer is missing; install PyGObject (Debian: python3-gi "
                 "gir1.2-gst-plugins-base-1.0) or an OpenCV built with it",
             )
+
         cv2.setNumThreads(1)
-        pipeline = f"{completed(source.location)} ! appsink max-buffers=2 drop=true sync=false"
+        sink = "appsink max-buffers=2 drop=true sync=false"
+        pipeline = f"{with_bgr_output(source.location)} ! {sink}"
         self._capture = cv2.VideoCapture(pipeline, cv2.CAP_GSTREAMER)
         if not self._capture.isOpened():
             raise _error(source, "the pipeline failed to start")
-        self._rate = float(self._capture.get(cv2.CAP_PROP_FPS))
+        fps = float(self._capture.get(cv2.CAP_PROP_FPS))
+        self._fps = fps if 0 < fps < _MAX_PLAUSIBLE_FPS else 0.0
 
     def __iter__(self) -> Iterator[DecodedFrame]:
         while True:
@@ -153,7 +167,7 @@ class _OpenCvReader:
                 taken_ns=time.monotonic_ns(),
                 colour_space=ColourSpace.SRGB,
                 colour_range=ColourRange.FULL,
-                frame_rate=self._rate if 0 < self._rate < 1000 else 0.0,
+                frame_rate=self._fps,
             )
 
     def close(self) -> None:
@@ -162,7 +176,8 @@ class _OpenCvReader:
 
 def _copy(image: NDArray[np.uint8], slot: NDArray[np.uint8], stride: int) -> None:
     height, width = image.shape[:2]
-    slot[: height * stride].reshape(height, stride)[:, : width * 3] = image.reshape(height, -1)
+    rows = slot[: height * stride].reshape(height, stride)
+    rows[:, : width * 3] = image.reshape(height, -1)
 
 
 def _error(source: Source, problem: str) -> CaptureError:

@@ -24,8 +24,9 @@ from edgesdk.support.time_units import SECOND
 
 __all__ = ["HlsFetcher"]
 
-_ENCRYPTED = "crypto+"  # the demuxer's prefix for the URL of an AES-128 segment
+_ENCRYPTED_PREFIX = "crypto+"  # the demuxer's prefix for the URL of an AES-128 segment
 _BUFFERED_BYTES_MAX = 64 << 20
+# A URI in a playlist is a line that is not a tag, or the value of a tag's URI attribute.
 _PLAYLIST_URI = re.compile(r'^[^#\s]\S*|(?<=URI=")[^"]+', re.MULTILINE)
 
 
@@ -37,7 +38,7 @@ class HlsFetcher:
     Attributes:
         failure: Why the last such file could not be fetched, without a URL.
         has_ended: Whether the playlist is complete, as that of a recording is.
-        playout: Knows the segment that the demuxer is reading.
+        playout: Gives the times of the packets of the segment that the demuxer is reading.
     """
 
     def __init__(self, source: Source) -> None:
@@ -61,26 +62,27 @@ class HlsFetcher:
     def _chunks(self, url: str, options: Mapping[str, str]) -> Generator[bytes, None, None]:
         if self._is_closed:
             return
-        self._begin_segment(url.removeprefix(_ENCRYPTED), int(options.get("offset", 0)))
+        http_url = url.removeprefix(_ENCRYPTED_PREFIX)
+        self._begin_segment(http_url, int(options.get("offset", 0)))
 
         headers = {}
         if "end_offset" in options:
             headers["Range"] = f"bytes={options['offset']}-{int(options['end_offset']) - 1}"
 
         try:
-            with closing(self._client.get(url.removeprefix(_ENCRYPTED), headers)) as response:
+            with closing(self._client.get(http_url, headers)) as response:
                 chunks = response.iter_bytes()
-                if url.startswith(_ENCRYPTED):
+                if url.startswith(_ENCRYPTED_PREFIX):
                     yield _decrypt(_join(chunks), options["key"], options["iv"])
                     return
 
-                first = next(chunks, b"")
-                if first.startswith(PLAYLIST_SIGNATURE):
-                    playlist = _with_absolute_uris(first + _join(chunks), str(response.url))
+                first_chunk = next(chunks, b"")
+                if first_chunk.startswith(PLAYLIST_SIGNATURE):
+                    playlist = _with_absolute_uris(first_chunk + _join(chunks), str(response.url))
                     self._note_playlist(url, playlist, response.headers)
                     yield playlist.encode()
                 else:
-                    yield first
+                    yield first_chunk
                     yield from chunks
         except CaptureError as error:
             self.failure = error
@@ -130,8 +132,8 @@ def _join(chunks: Iterable[bytes]) -> bytes:
 def _min_age_ns(headers: httpx.Headers) -> int:
     """Returns for how long a file has certainly been unchanged, by the server's own clock."""
     try:
-        sent = parsedate_to_datetime(headers["date"])
-        age = sent - parsedate_to_datetime(headers["last-modified"])
+        response_time = parsedate_to_datetime(headers["date"])
+        age = response_time - parsedate_to_datetime(headers["last-modified"])
     except (KeyError, TypeError, ValueError):
         return 0
     return max(0, round(age.total_seconds()) - 1) * SECOND  # both are in whole seconds

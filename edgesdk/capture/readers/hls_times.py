@@ -24,7 +24,7 @@ _PUBLISHING_NS = SECOND
 _MAX_DELAY_SEGMENTS = 2
 _SERVER_DELAY_NS = 2 * SECOND
 # The delay shrinks by this share of the time played, so that one late segment has no lasting cost.
-_CATCH_UP = 0.05
+_CATCH_UP_SHARE = 0.05
 
 
 class HlsSegment(NamedTuple):
@@ -61,18 +61,18 @@ def parse_segments(playlist: str) -> list[HlsSegment]:
 
 
 def _parse_date(match: re.Match[str]) -> int | None:
-    whole, fraction, zone = match.groups()
+    date_and_time, fraction, zone = match.groups()
     with suppress(ValueError):
-        seconds = datetime.strptime(whole + zone, "%Y-%m-%dT%H:%M:%S%z").timestamp()
+        seconds = datetime.strptime(date_and_time + zone, "%Y-%m-%dT%H:%M:%S%z").timestamp()
         return round((seconds + float(fraction or 0)) * SECOND)
     return None
 
 
 class SegmentTimes:
-    """Dates the segments of one media playlist on CLOCK_MONOTONIC.
+    """Estimates when each segment of one media playlist began, on CLOCK_MONOTONIC.
 
     The newest segment ended before the playlist was fetched, and at most one segment earlier.
-    Within these bounds it follows the server's dates, or else the earlier playlists.
+    Within these bounds, the estimate follows the server's dates, or else the earlier playlists.
     """
 
     def __init__(self) -> None:
@@ -80,7 +80,10 @@ class SegmentTimes:
         """The start and duration of each segment of the last playlist, by location."""
 
     def update(self, segments: list[HlsSegment], now_ns: int, utc_ns: int, age_ns: int = 0) -> None:
-        """Takes a playlist that has just arrived, and is known to be at least *age_ns* old."""
+        """Takes a playlist that has just arrived, and is known to be at least *age_ns* old.
+
+        *now_ns* and *utc_ns* are the current time on this machine's two clocks.
+        """
         longest_ns = max(segment.duration_ns for segment in segments)
         earliest_end_ns = now_ns - longest_ns - _PUBLISHING_NS
         end_ns = min(now_ns - age_ns, self._known_end(segments, now_ns))
@@ -103,7 +106,8 @@ class SegmentTimes:
         for segment in reversed(segments):
             remaining_ns += segment.duration_ns
             if segment.location in self.spans_ns:
-                return self.spans_ns[segment.location][0] + remaining_ns
+                start_ns, _ = self.spans_ns[segment.location]
+                return start_ns + remaining_ns
         return default_ns
 
 
@@ -114,8 +118,8 @@ class Playout:
     def __init__(self) -> None:
         self._segment_start_ns = 0
         self._max_delay_ns = 0
-        self._first_stamp_ns: int | None = None
-        self._captured_ns = 0
+        self._first_stamp_ns: int | None = None  # in the current segment
+        self._captured_ns = 0  # of the last packet
         self._delay_ns = 0
 
     def begin_segment(self, start_ns: int, duration_ns: int) -> None:
@@ -142,7 +146,7 @@ class Playout:
                 self._first_stamp_ns = stamp_ns
         self._captured_ns = max(previous_ns, min(captured_ns, now_ns))
 
-        needed_ns = min(now_ns - self._captured_ns, self._max_delay_ns)
-        shortened_ns = self._delay_ns - round(_CATCH_UP * (self._captured_ns - previous_ns))
-        self._delay_ns = max(needed_ns, shortened_ns)
+        needed_delay_ns = min(now_ns - self._captured_ns, self._max_delay_ns)
+        catch_up_ns = round(_CATCH_UP_SHARE * (self._captured_ns - previous_ns))
+        self._delay_ns = max(needed_delay_ns, self._delay_ns - catch_up_ns)
         return self._captured_ns, self._delay_ns

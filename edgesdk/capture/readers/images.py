@@ -15,16 +15,17 @@ if TYPE_CHECKING:
 
 __all__ = ["ImageDecoder", "still_image_codec"]
 
-_STILLS = ((b"\x89PNG\r\n", "png"), (b"RIFF....WEBP", "webp"), (b"BM....\0\0\0\0", "bmp"))
+# A regular expression for the first bytes of each format other than JPEG.
+_SIGNATURES = {"png": b"\x89PNG\r\n", "webp": b"RIFF....WEBP", "bmp": b"BM....\0\0\0\0"}
 
 
 class ImageDecoder:
     """Decodes the images of *source*. Not thread-safe.
 
     Attributes:
-        codec: That of the last image.
+        codec: The codec of the last image.
         coded_size: The width and height of the last frame as it was encoded; zeros at first.
-        size: The same as it is displayed.
+        size: The width and height of the last frame as it is displayed.
     """
 
     def __init__(self, source: Source) -> None:
@@ -32,8 +33,8 @@ class ImageDecoder:
         self.coded_size = (0, 0)
         self.size = (0, 0)
         self._source = source
-        self._decoder = _decoder(source, self.codec)
-        self._jpegs = JpegCheck(source.max_pixels)
+        self._decoder = _create_decoder(source, self.codec)
+        self._jpeg_check = JpegCheck(source.max_pixels)
         self._converter = FrameConverter()
 
     def decode(self, data: bytes) -> DecodedFrame | None:
@@ -43,7 +44,7 @@ class ImageDecoder:
         codec = still_image_codec(data) or "mjpeg"
         if codec != self.codec:
             self.codec = codec
-            self._decoder = _decoder(self._source, codec)
+            self._decoder = _create_decoder(self._source, codec)
 
         qp = -1
         with contextlib.suppress(av.error.FFmpegError, DamagedJpeg):
@@ -51,10 +52,11 @@ class ImageDecoder:
                 header = read_header(data)
                 self._source.refuse_bomb(header.width, header.height)
                 qp = header.qp
+
             packet = av.Packet(data)
             packet.is_keyframe = True  # otherwise a PNG is added to the previous one
             frames = self._decoder.decode(packet)
-            if frames and (codec != "mjpeg" or self._jpegs.is_whole(data)):
+            if frames and (codec != "mjpeg" or self._jpeg_check.is_whole(data)):
                 return self.wrap(frames[-1], qp)
         return None
 
@@ -71,10 +73,13 @@ class ImageDecoder:
 
 def still_image_codec(data: bytes) -> str:
     """Returns the codec of an image other than a JPEG by its signature, or else an empty string."""
-    return next((codec for begin, codec in _STILLS if re.match(begin, data, re.DOTALL)), "")
+    for codec, signature in _SIGNATURES.items():
+        if re.match(signature, data, re.DOTALL):
+            return codec
+    return ""
 
 
-def _decoder(source: Source, codec: str) -> VideoCodecContext:
+def _create_decoder(source: Source, codec: str) -> VideoCodecContext:
     import av
 
     context = cast("VideoCodecContext", av.CodecContext.create(codec, "r"))

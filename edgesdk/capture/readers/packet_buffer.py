@@ -22,17 +22,17 @@ _MAX_PACKETS = 1500
 _MAX_BYTES = 32 << 20
 # A frame is often asked for again just after the next one, which would mean decoding its GOP again.
 _CACHED_FRAMES = 3
-_MAX_DELAY = 16  # packets; H.264 and H.265 reorder no further
+_MAX_REORDER_DEPTH = 16  # packets; H.264 and H.265 reorder no further
 
 
 @dataclass(slots=True, eq=False)
 class BufferedPacket:
-    """Holds one packet. *number* counts packets in decoding order, and *start* is the number of the
-    keyframe from which it decodes."""
+    """Holds one packet. *number* counts packets in decoding order, and *keyframe_number* is that
+    of the keyframe from which it decodes."""
 
     packet: Packet[Any]
     number: int
-    start: int
+    keyframe_number: int
     arrived_ns: int
     follows_loss: bool
 
@@ -45,46 +45,49 @@ class PacketBuffer:
 
     Attributes:
         damaged: The number of requested frames that could not be decoded.
-        delay: The most packets that the decoder was found to need beyond a frame's own.
+        reorder_depth: The most packets that the decoder was found to need beyond a frame's own.
     """
 
     def __init__(self, decoder: VideoCodecContext) -> None:
         self.damaged = 0
-        self.delay = 0
+        self.reorder_depth = 0
         self._decoder = decoder
 
         self._lock = threading.Lock()  # for the packets
         self._packets: deque[BufferedPacket] = deque()
         self._keyframes: deque[BufferedPacket] = deque()
         self._bytes = 0
-        self._added = 0
+        self._next_number = 0
 
-        self._position: int | None = None  # the number of the packet that the decoder needs next
-        self._begun = 0  # the number of the keyframe at which it began
+        # The decoder's state. Packets are given by number, and a damaged frame is None.
+        self._position: int | None = None  # the packet that it needs next
+        self._start_number = 0  # the keyframe at which it began
         self._is_damaged = False  # since the last keyframe
-        self._outputs: dict[int, VideoFrame | None] = {}  # the latest, by number; None if damaged
-        self._returned: deque[tuple[int, VideoFrame | None]] = deque(maxlen=_CACHED_FRAMES)
-        self._pending: set[int] = set()  # the packets whose frames the decoder still holds
+        self._pending_numbers: set[int] = set()  # the packets whose frames it still holds
+        self._outputs: dict[int, VideoFrame | None] = {}  # of its last call
+        self._cache: deque[tuple[int, VideoFrame | None]] = deque(maxlen=_CACHED_FRAMES)
 
     def add(
         self, packet: Packet[Any], arrived_ns: int, *, is_leading: bool, follows_loss: bool
     ) -> BufferedPacket | None:
         """Takes *packet* over. Returns None for one that precedes the first keyframe.
 
-        *is_leading*: it is displayed before the last keyframe, and so may need the GOP before.
+        A packet that *is_leading* is displayed before the last keyframe, and may need the GOP
+        before it.
         """
         with self._lock:
+            number = self._next_number
             if packet.is_keyframe:
-                start = self._added
+                keyframe_number = number
             elif not self._keyframes:
                 return None
             elif is_leading and len(self._keyframes) > 1:
-                start = self._keyframes[-2].number
+                keyframe_number = self._keyframes[-2].number
             else:
-                start = self._keyframes[-1].number
+                keyframe_number = self._keyframes[-1].number
 
-            buffered = BufferedPacket(packet, self._added, start, arrived_ns, follows_loss)
-            self._added += 1
+            buffered = BufferedPacket(packet, number, keyframe_number, arrived_ns, follows_loss)
+            self._next_number += 1
             self._bytes += packet.size
             self._packets.append(buffered)
             if packet.is_keyframe:
@@ -94,15 +97,16 @@ class PacketBuffer:
 
     def decode(self, target: BufferedPacket) -> VideoFrame | None:
         """Returns the frame of *target*, or None if it is damaged or no longer buffered."""
-        for number, frame in self._returned:
+        for number, frame in self._cache:
             if number == target.number:
                 return frame
 
         if target.number not in self._outputs:
             self._decode_until(target)
         frame = self._outputs.get(target.number)
-        self.damaged += frame is None
-        self._returned.append((target.number, frame))
+        if frame is None:
+            self.damaged += 1
+        self._cache.append((target.number, frame))
         return frame
 
     def _discard_old(self, now_ns: int) -> None:
@@ -124,17 +128,15 @@ class PacketBuffer:
             return self._packets[index] if 0 <= index < len(self._packets) else None
 
     def _decode_until(self, target: BufferedPacket) -> None:
-        is_ahead = self._position is not None and target.start <= self._position <= target.number
-        can_continue = self._begun <= target.start and (is_ahead or target.number in self._pending)
-        if self._position is None or not can_continue:
+        if self._position is None or not self._can_continue(self._position, target):
             self._decoder.flush_buffers()
-            self._pending.clear()
-            self._begun = target.start
-            self._position = target.start
+            self._pending_numbers.clear()
+            self._start_number = target.keyframe_number
+            self._position = target.keyframe_number
         self._outputs = {}
 
-        last_useful = target.number + _MAX_DELAY
-        while target.number not in self._outputs and self._position <= last_useful:
+        last_useful_number = target.number + _MAX_REORDER_DEPTH
+        while target.number not in self._outputs and self._position <= last_useful_number:
             buffered = self._packet(self._position)
             if buffered is None:
                 self._drain(target)
@@ -142,16 +144,24 @@ class PacketBuffer:
             self._position += 1
             self._outputs = self._feed(buffered)
 
+    def _can_continue(self, position: int, target: BufferedPacket) -> bool:
+        """Returns whether the decoder, at *position*, reaches *target* without starting again."""
+        if self._start_number > target.keyframe_number:
+            return False
+        is_on_the_way = target.keyframe_number <= position <= target.number
+        return is_on_the_way or target.number in self._pending_numbers
+
     def _drain(self, target: BufferedPacket) -> None:
         """Takes the frames that the decoder holds back. It must then begin at a keyframe again."""
         assert self._position is not None
-        fed_beyond = self._position - 1 - target.number
+        packets_after_target = self._position - 1 - target.number
         self._outputs = self._feed(None)
         self._position = None
         if self._outputs.get(target.number) is not None:
-            self.delay = max(self.delay, fed_beyond + 1)
+            self.reorder_depth = max(self.reorder_depth, packets_after_target + 1)
 
     def _feed(self, buffered: BufferedPacket | None) -> dict[int, VideoFrame | None]:
+        """Decodes a packet, or drains the decoder for None. Returns the frames by packet number."""
         import av
 
         packet = None
@@ -177,6 +187,8 @@ class PacketBuffer:
             self._is_damaged |= frame.is_corrupt
             outputs[frame.pts or 0] = None if self._is_damaged else frame
         if buffered is not None:
-            recent = range(buffered.number - _MAX_DELAY, buffered.number + 1)
-            self._pending = {*self._pending, buffered.number}.intersection(recent) - outputs.keys()
+            self._pending_numbers.add(buffered.number)
+            recent_numbers = range(buffered.number - _MAX_REORDER_DEPTH, buffered.number + 1)
+            self._pending_numbers.intersection_update(recent_numbers)
+            self._pending_numbers.difference_update(outputs)
         return outputs

@@ -25,27 +25,32 @@ _POLL_MS = 500
 
 
 class PipeReader:
-    """Yields the frames of a ``pipe:`` source. *sleep* shows that the worker is alive while it
-    waits, however long the writer takes."""
+    """Yields the frames of a ``pipe:`` source, however long the writer takes.
+
+    While it waits, it calls ``sleep(0)`` regularly, which shows that the worker is not hung.
+    """
 
     codec = "bgr24"
 
     def __init__(self, source: Source, sleep: Callable[[float], None]) -> None:
         self.damaged = 0
         self.note: str | None = None
-        self._source, self._sleep = source, sleep
+        self._source = source
+        self._sleep = sleep
         self._pipe = os.open(source.location, os.O_RDONLY | os.O_NONBLOCK)
         self._poll = select.poll()
         self._poll.register(self._pipe, select.POLLIN)
 
     def __iter__(self) -> Iterator[DecodedFrame]:
-        source, expected_index = self._source, 0
+        source = self._source
+        expected_index = 0
         while True:
             index, width, height = HEADER.unpack(self._read(HEADER.size).tobytes())
             if index != expected_index:  # a previous worker died, and took frames with it
                 raise CaptureError(f"{source.redacted}: the stream of frames was interrupted")
             if not width:
                 return
+
             source.refuse_bomb(width, height)
             rows = self._read(height * width * 3).reshape(height, width * 3)
             yield DecodedFrame(
@@ -60,14 +65,15 @@ class PipeReader:
             expected_index += 1
 
     def _read(self, size: int) -> NDArray[np.uint8]:
-        data, filled = np.empty(size, np.uint8), 0
-        while filled < size:
+        data = np.empty(size, np.uint8)
+        offset = 0
+        while offset < size:
             self._sleep(0)
             if self._poll.poll(_POLL_MS):
-                count = os.readv(self._pipe, [data[filled:].data])
-                if not count:
+                read_bytes = os.readv(self._pipe, [data[offset:].data])
+                if not read_bytes:
                     raise CaptureError(f"{self._source.redacted}: the writer has closed the pipe")
-                filled += count
+                offset += read_bytes
         return data
 
     def close(self) -> None:
@@ -78,4 +84,5 @@ class PipeReader:
 
 def _copy_rows(rows: NDArray[np.uint8], slot: NDArray[np.uint8], stride: int) -> None:
     height, row_bytes = rows.shape
-    slot[: height * stride].reshape(height, stride)[:, :row_bytes] = rows
+    slot_rows = slot[: height * stride].reshape(height, stride)
+    slot_rows[:, :row_bytes] = rows

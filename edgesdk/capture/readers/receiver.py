@@ -1,6 +1,6 @@
 """Receives a live stream on a thread of its own, so that video never queues up in a socket.
 
-Arrival times are therefore true however slow the decoder is, and it is known how far behind it is.
+Arrival times are therefore true however slow the decoder is, and the decoder's lag is known.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ class Receiver(Generic[T]):
     Args:
         close_source: Closes the connection, once neither thread uses it.
         sleep: Waits for a packet's due time.
-        is_dated: The packets have their true times, which need no correction.
+        has_true_times: Whether the packets' arrival times need no correction.
         timeout_s: Raise TimeoutError after waiting this long for a packet.
         batch_ns: Returns for how long packets may collect in the socket, which saves waking two
             threads for each. That wait counts as their ``delay_ns``.
@@ -47,7 +47,7 @@ class Receiver(Generic[T]):
         close_source: Callable[[], None],
         sleep: Callable[[float], None],
         *,
-        is_dated: bool = False,
+        has_true_times: bool = False,
         timeout_s: float | None = None,
         batch_ns: Callable[[], int] = lambda: 0,
     ) -> None:
@@ -56,7 +56,7 @@ class Receiver(Generic[T]):
         self._close_source = close_source
         self._sleep = sleep
         self._timeout_s = timeout_s
-        self._corrector: ArrivalCorrector[T] | None = None if is_dated else ArrivalCorrector()
+        self._corrector: ArrivalCorrector[T] | None = None if has_true_times else ArrivalCorrector()
         self._lag_policy = LagPolicy()
 
         self._changed = threading.Condition()
@@ -125,11 +125,11 @@ class Receiver(Generic[T]):
             return
         # In steps, so that a pause of this process uses up only one of them.
         for _ in range(_TIMEOUT_STEPS):
-            if self._changed.wait_for(self._has_news, self._timeout_s / _TIMEOUT_STEPS):
+            if self._changed.wait_for(self._can_take, self._timeout_s / _TIMEOUT_STEPS):
                 return
         raise TimeoutError
 
-    def _has_news(self) -> bool:
+    def _can_take(self) -> bool:
         return bool(self._queue) or self._has_ended
 
     def _run(self) -> None:
@@ -151,12 +151,13 @@ class Receiver(Generic[T]):
         try:
             for packet in self._packets:
                 batch = batcher.add(packet)
-                if batch and not self._hand_over(batch):
-                    return
-                pause_ns = batcher.pause_after(batch[-1], self._batch_ns()) if batch else 0
-                if pause_ns:
-                    time.sleep(pause_ns / SECOND)
-                batcher.asked_ns = time.monotonic_ns()
+                if batch:
+                    if not self._hand_over(batch):
+                        return
+                    pause_ns = batcher.pause_after(batch[-1], self._batch_ns())
+                    if pause_ns:
+                        time.sleep(pause_ns / SECOND)
+                batcher.read_start_ns = time.monotonic_ns()
         finally:
             self._hand_over(batcher.flush())
 

@@ -1,4 +1,7 @@
-"""Replays recorded frames with the same identity that they had when captured."""
+"""Replays recorded frames with the same identity that they had when captured.
+
+A ``recording:`` source names a *selection*: a file with one row for each frame to play.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +35,7 @@ SELECTED_ROW = np.dtype([("hour", "S14"), ("decode", "?"), *FRAME_ROW.descr])
 
 
 VIDEO_FOLDER = "video"
-"""Beside a selection's file: the camera's folder, or a link to it."""
+"""The name, beside a selection's file, of the camera's folder or of a link to it."""
 
 
 def read_selection(source: Source) -> NDArray[np.void]:
@@ -66,8 +69,10 @@ class RecordedFrames:
 
 def frame_of(row: np.void, keyframes: KeyframeClock | None = None) -> dict[str, Any]:
     """Returns the FrameInfo fields stored in *row*. *keyframes* has seen the rows before it."""
-    mono_ns, incarnation = int(row["mono_ns"]), int(row["incarnation"])
+    mono_ns = int(row["mono_ns"])
+    incarnation = int(row["incarnation"])
     interval_ns = keyframes.observe(mono_ns, incarnation, key=bool(row["key"])) if keyframes else 0
+
     return {
         "sequence": int(row["sequence"]),
         "incarnation": incarnation,
@@ -104,32 +109,37 @@ class RecordingReader:
                 path = self._folder / hour.decode() / video_name(file_ms)
                 yield from self._decode_frames(path, {int(row["file_us"]): row for row in rows})
             else:
-                yield from map(_blank, rows)
+                yield from map(_blank_frame, rows)
 
     def _decode_frames(
         self, path: Path, rows_by_time: dict[int, np.void]
     ) -> Iterator[DecodedFrame]:
+        """Yields the selected frames of one file. *rows_by_time* has their rows by ``file_us``;
+        those that are left in it at the end count as damaged."""
         from edgesdk.capture.readers.ffmpeg import FFmpegReader  # a query needs no OpenCV
 
-        file = Source(
+        file_source = Source(
             kind=Kind.FILE,
             location=str(path),
             redacted=str(path),
             max_pixels=self._source.max_pixels,
             threads=self._source.threads,
         )
-        keys = all(row["key"] for row in rows_by_time.values())
+        needs_keyframes_only = all(row["key"] for row in rows_by_time.values())
         try:
-            reader = FFmpegReader(file, keys_only=keys, qp=False)
+            reader = FFmpegReader(file_source, keys_only=needs_keyframes_only, qp=False)
         except CaptureError as error:
             self.damaged += len(rows_by_time)
             self.note = str(error)
             return
+
         try:
             for frame in reader:
-                row = rows_by_time.pop(round((frame.media_ns or 0) / 1000), None)
+                file_us = round((frame.media_ns or 0) / 1000)
+                row = rows_by_time.pop(file_us, None)
                 if row is not None:
-                    frame.media_ns, frame.taken_ns = None, int(row["mono_ns"])
+                    frame.media_ns = None
+                    frame.taken_ns = int(row["mono_ns"])
                     yield frame
         except CaptureError as error:
             self.note = str(error)
@@ -141,10 +151,17 @@ class RecordingReader:
         """Does nothing: each file is closed at its end."""
 
 
-def _blank(row: np.void) -> DecodedFrame:
+def _blank_frame(row: np.void) -> DecodedFrame:
+    """Returns a frame with the size and capture time of *row*, but without pixels."""
     from edgesdk.capture.frames import DecodedFrame, write_nothing
 
-    width, height = int(row["width"]), int(row["height"])
-    decoded_frame = DecodedFrame(width, height, write_nothing, taken_ns=int(row["mono_ns"]))
-    decoded_frame.write_i420 = None if (width | height) & 1 else write_nothing
-    return decoded_frame
+    width = int(row["width"])
+    height = int(row["height"])
+    has_i420 = width % 2 == 0 and height % 2 == 0
+    return DecodedFrame(
+        width,
+        height,
+        write_nothing,
+        taken_ns=int(row["mono_ns"]),
+        write_i420=write_nothing if has_i420 else None,
+    )

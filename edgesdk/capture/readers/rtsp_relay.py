@@ -29,7 +29,7 @@ _REDIRECTS_MAX = 5
 _STATUS_LINE = re.compile(rb"RTSP/\S+ +(\d{3})(?: .*)?")
 _REQUEST_LINE = re.compile(rb"[A-Z_]+ +\S+ +RTSP/\S+")
 _HEADER = re.compile(rb"([\w-]+)\s*:\s*(.*)")
-_CONTROL = re.compile(rb"[\x00-\x08\x0a-\x1f]")
+_CONTROL_CHARACTER = re.compile(rb"[\x00-\x08\x0a-\x1f]")
 T = TypeVar("T")
 
 
@@ -39,29 +39,34 @@ def open_relayed_rtsp(source: Source, open_source: Callable[[Source], T]) -> T:
     Raises CaptureError if the camera or a redirect is in a private network or has an untrusted
     certificate, as far as *source* forbids that. Errors from *open_source* propagate.
     """
-    url, basic, redirects = source.location, False, 0
+    url = source.location
+    uses_basic = False
+    redirects = 0
+
     while True:
-        relay = _connect(source, url, basic=basic)
-        local = msgspec.structs.replace(
+        relay = _start_relay(source, url, basic=uses_basic)
+        relayed_source = msgspec.structs.replace(
             source, location=relay.location, private=True, verify_rtsps=False, transport="tcp"
         )
+
         try:
-            return open_source(local)
+            return open_source(relayed_source)
         except CaptureError as error:
-            refused = isinstance(error, CameraRefusal) and error.status in (401, 403)
+            is_refused = isinstance(error, CameraRefusal) and error.status in (401, 403)
             if relay.redirect is not None:
                 redirects += 1
                 if redirects > _REDIRECTS_MAX:
                     raise _error(source, f"more than {_REDIRECTS_MAX} redirects") from None
-                url, basic = _redirect_url(source, url, relay.redirect), False
-            elif refused and relay.has_login and not basic and not relay.digest_challenged:
-                basic = True  # some cameras refuse without naming a scheme
+                url = _redirect_url(source, url, relay.redirect)
+                uses_basic = False
+            elif is_refused and relay.has_login and not uses_basic and not relay.saw_digest:
+                uses_basic = True  # some cameras refuse without naming a scheme
             else:
                 error.args = (source.conceal(str(error)),)
                 raise
 
 
-def _connect(source: Source, url: str, *, basic: bool) -> _Relay:
+def _start_relay(source: Source, url: str, *, basic: bool) -> _Relay:
     try:
         return _Relay(source, url, basic=basic)
     except ssl.SSLCertVerificationError as error:
@@ -73,18 +78,23 @@ def _connect(source: Source, url: str, *, basic: bool) -> _Relay:
 
 
 def _redirect_url(source: Source, url: str, location: str) -> str:
-    """Returns the URL to open next. Credentials stay with their host, and with TLS."""
+    """Returns the URL to open after a redirect from *url* to *location*.
+
+    It keeps the credentials only on the same host, and never from ``rtsps`` to ``rtsp``.
+    """
     try:
-        before, after = split_url(url), split_url(location)
+        origin = split_url(url)
+        target = split_url(location)
     except ValueError:
         raise _error(source, "the server redirects to an invalid address") from None
-    if after.scheme not in ("rtsp", "rtsps"):
+    if target.scheme not in ("rtsp", "rtsps"):
         raise _error(source, "the server redirects to a URL that is not RTSP")
-    login, separator, _ = before.netloc.rpartition("@")
-    home = after.hostname == before.hostname and after.scheme in (before.scheme, "rtsps")
-    if home and "@" not in after.netloc:
-        after = after._replace(netloc=f"{login}{separator}{after.netloc}")
-    return after.geturl()
+
+    login, separator, _ = origin.netloc.rpartition("@")
+    keeps_login = target.hostname == origin.hostname and target.scheme in (origin.scheme, "rtsps")
+    if keeps_login and "@" not in target.netloc:
+        target = target._replace(netloc=f"{login}{separator}{target.netloc}")
+    return target.geturl()
 
 
 def _error(source: Source, message: str) -> CaptureError:
@@ -95,38 +105,50 @@ class _Relay(RtspLogin):
     """Relays one connection to *url*; a redirect ends it and sets :attr:`redirect`."""
 
     redirect: str | None = None
-    digest_challenged = False
+    saw_digest = False  # whether the camera has sent a Digest challenge
 
     def __init__(self, source: Source, url: str, *, basic: bool) -> None:
         self._allows_private = source.private
         super().__init__(url, basic=basic, timeout=source.timeout, verify=source.verify_rtsps)
 
-    def _connect(self, place: tuple[str, int], timeout: float) -> socket.socket:
+    def _connect(self, endpoint: tuple[str, int], timeout: float) -> socket.socket:
         if self._allows_private:
-            return super()._connect(place, timeout)
-        return connect_checked(place, timeout, refuse_private)
+            return super()._connect(endpoint, timeout)
+        return connect_checked(endpoint, timeout, refuse_private)
 
-    def _screen(self, message: bytes) -> bytes:
+    def _filter_response(self, message: bytes) -> bytes:
         """Rewrites *message* in a canonical form, so that FFmpeg cannot find a redirect where this
         parser saw none: it skips carriage returns within lines, and reads lengths differently."""
-        lines = message.lstrip().split(b"\n")
-        end = next((n for n, line in enumerate(lines) if not line.strip()), len(lines))
-        if not end:
+        head_lines, body = _split_message(message)
+        if not head_lines:
             return b""
-        first, *rest = (_CONTROL.sub(b"", line).strip() for line in lines[:end])
-        body = b"\n".join(lines[end + 1 :])
-        status = _STATUS_LINE.fullmatch(first)
-        if not status and not _REQUEST_LINE.fullmatch(first):
+
+        start_line, *header_lines = head_lines
+        status = _STATUS_LINE.fullmatch(start_line)
+        if not status and not _REQUEST_LINE.fullmatch(start_line):
             raise ConnectionAbortedError("not RTSP")
-        headers = [(match[1], match[2]) for line in rest if (match := _HEADER.fullmatch(line))]
+
+        headers = [match.groups() for line in header_lines if (match := _HEADER.fullmatch(line))]
         if status and status[1].startswith(b"3"):
             location = next((value for name, value in headers if name.lower() == b"location"), b"")
             self.redirect = location.decode(errors="replace")
             raise ConnectionAbortedError("redirected")
-        canonical_lines = [first]
+
+        canonical_lines = [start_line]
         for name, value in headers:
             if name.lower() == b"www-authenticate" and b"digest" in value.lower():
-                self.digest_challenged = True
+                self.saw_digest = True
             if name.lower() not in (b"location", b"content-length"):
                 canonical_lines.append(name + b": " + value)
         return b"\r\n".join([*canonical_lines, b"Content-Length: %d" % len(body), b"", body])
+
+
+def _split_message(message: bytes) -> tuple[list[bytes], bytes]:
+    """Returns the lines before the first blank one, without control characters, and the body."""
+    lines = message.lstrip().split(b"\n")
+    head_lines = []
+    for line in lines:
+        if not line.strip():
+            break
+        head_lines.append(_CONTROL_CHARACTER.sub(b"", line).strip())
+    return head_lines, b"\n".join(lines[len(head_lines) + 1 :])

@@ -50,7 +50,10 @@ def video_name(file_ms: int) -> str:
 def video_ms(name: str) -> int | None:
     """Inverts :func:`video_name`; None for any other name."""
     match = _VIDEO_NAME.fullmatch(name)
-    return match and (int(match[1]) * 60 + int(match[2])) * 1000 + int(match[3])
+    if match is None:
+        return None
+    minutes, seconds, ms = map(int, match.groups())
+    return (minutes * 60 + seconds) * 1000 + ms
 
 
 def video_tag(file_ms: int) -> str:

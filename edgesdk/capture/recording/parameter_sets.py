@@ -14,37 +14,50 @@ from typing import TYPE_CHECKING, NamedTuple
 if TYPE_CHECKING:
     from av.video.stream import VideoStream
 
-_START = b"\0\0\0\1"
+_LONG_START_CODE = b"\0\0\0\1"
 _START_CODE = re.compile(b"\0\0\1")
-_LARGEST_SET = 1 << 16
+_MAX_SET_BYTES = 1 << 16
+_MAX_SET_ID = 255
+# An Exp-Golomb code of an id has at most 8 leading zeros and 9 further bits, which fit 3 bytes.
+_MAX_ID_ZEROS = 8
+_ID_BYTES = 3
 
 
 class _Syntax(NamedTuple):
-    """Describes a codec's NAL units (ITU-T H.264 table 7-1, H.265 table 7-1)."""
+    """Describes a codec's NAL units (ITU-T H.264 table 7-1, H.265 table 7-1).
+
+    A unit's type is its first byte, shifted right by *type_shift* and masked with *type_mask*.
+    """
 
     header_bytes: int
-    shift: int
-    mask: int
-    slices: range
-    sets: range  # the picture parameter set is the last
+    type_shift: int
+    type_mask: int
+    slice_types: range
+    set_types: range  # the picture parameter set (PPS) is the last
 
 
 _SYNTAX = {
-    "h264": _Syntax(1, 0, 0x1F, range(1, 6), range(7, 9)),
-    "hevc": _Syntax(2, 1, 0x3F, range(32), range(32, 35)),
+    "h264": _Syntax(
+        1, type_shift=0, type_mask=0x1F, slice_types=range(1, 6), set_types=range(7, 9)
+    ),
+    "hevc": _Syntax(
+        2, type_shift=1, type_mask=0x3F, slice_types=range(32), set_types=range(32, 35)
+    ),
 }
 
 
 class ParameterSets:
     """Holds the newest parameter sets of a stream in Annex B form, as RTSP and MPEG-TS carry it.
 
-    ``version`` rises when the sequence changes, so that the stream needs another file.
+    ``version`` increases when a set other than a PPS changes. The stream then needs another file.
     """
 
     def __init__(self, codec: str, max_pixels: int) -> None:
         self.version = 0
-        self._codec, self._syntax, self._max_pixels = codec, _SYNTAX[codec], max_pixels
-        self._sets: dict[tuple[int, int], bytes] = {}
+        self._codec = codec
+        self._syntax = _SYNTAX[codec]
+        self._max_pixels = max_pixels
+        self._sets: dict[tuple[int, int], bytes] = {}  # by NAL unit type and, for a PPS, its id
         self._template: VideoStream | None = None
 
     @staticmethod
@@ -53,8 +66,10 @@ class ParameterSets:
         such as MP4, whose header always has them."""
         context = stream.codec_context
         extradata = context.extradata or b""
-        if context.name not in _SYNTAX or extradata[:1] not in (b"", b"\0"):
+        is_annex_b = not extradata or extradata.startswith(b"\0")
+        if context.name not in _SYNTAX or not is_annex_b:
             return None
+
         sets = ParameterSets(context.name, max_pixels)
         sets.read(memoryview(extradata))
         return sets
@@ -62,55 +77,72 @@ class ParameterSets:
     def read(self, data: memoryview) -> None:
         """Takes the sets that precede the first slice of the access unit *data*."""
         syntax = self._syntax
-        for kind, unit in self._leading_units(data):
-            if kind not in syntax.sets or len(unit) > _LARGEST_SET:
+        for unit_type, unit in self._leading_units(data):
+            if unit_type not in syntax.set_types or len(unit) > _MAX_SET_BYTES:
                 continue
-            is_pps = kind == syntax.sets[-1]
-            key = kind, _first_number(unit[syntax.header_bytes :]) if is_pps else 0
+
+            is_pps = unit_type == syntax.set_types[-1]
+            set_id = _read_set_id(unit[syntax.header_bytes :]) if is_pps else 0
             content = bytes(unit).rstrip(b"\0")
-            if self._sets.get(key) != content:
-                self._sets[key], self._template = content, None
-                self.version += not is_pps
+            if self._sets.get((unit_type, set_id)) != content:
+                self._sets[unit_type, set_id] = content
+                self._template = None
+                if not is_pps:
+                    self.version += 1
 
-    def before(self, key_frame: memoryview) -> bytes:
-        """Returns *key_frame* prefixed with the parameter sets, so that it decodes on its own."""
-        sets = b"".join(_START + self._sets[key] for key in sorted(self._sets))
-        return sets + key_frame
+    def prepend_to(self, keyframe: memoryview) -> bytes:
+        """Returns *keyframe* prefixed with the parameter sets, so that it decodes on its own."""
+        sets = b"".join(_LONG_START_CODE + self._sets[key] for key in sorted(self._sets))
+        return sets + keyframe
 
-    def template(self, key_frame: memoryview) -> VideoStream | None:
+    def template(self, keyframe: memoryview) -> VideoStream | None:
         """Returns a stream with the size and the header that the sets describe; None while some are
-        missing. Decodes *key_frame*, once after each change."""
+        missing. Decodes *keyframe*, once after each change."""
+        if self._template is None and self._is_complete():
+            self._template = self._probe(keyframe)
+        return self._template
+
+    def _is_complete(self) -> bool:
+        return {unit_type for unit_type, _ in self._sets} == set(self._syntax.set_types)
+
+    def _probe(self, keyframe: memoryview) -> VideoStream | None:
         import av
 
-        if self._template is None and {kind for kind, _ in self._sets} == set(self._syntax.sets):
-            options = {"max_pixels": str(self._max_pixels), "threads": "1"}
-            data = io.BytesIO(self.before(key_frame))
-            try:
-                # The stream keeps its container, which holds nothing but memory.
-                probed_stream = av.open(
-                    data, "r", format=self._codec, options=options
-                ).streams.video[0]
-            except (av.error.FFmpegError, IndexError):
-                return None
-            if probed_stream.codec_context.width and probed_stream.codec_context.extradata:
-                self._template = probed_stream
-        return self._template
+        options = {"max_pixels": str(self._max_pixels), "threads": "1"}
+        data = io.BytesIO(self.prepend_to(keyframe))
+        try:
+            # The stream keeps its container, which holds nothing but memory.
+            stream = av.open(data, "r", format=self._codec, options=options).streams.video[0]
+        except (av.error.FFmpegError, IndexError):
+            return None
+        return stream if stream.codec_context.width and stream.codec_context.extradata else None
 
     def _leading_units(self, data: memoryview) -> Iterator[tuple[int, memoryview]]:
         """Yields type and bytes of each NAL unit before the first slice, which is not searched."""
         syntax = self._syntax
-        match = _START_CODE.search(data)
-        while match and match.end() < len(data):
-            begin = match.end()
-            kind = data[begin] >> syntax.shift & syntax.mask
-            if kind in syntax.slices:
+        start_code = _START_CODE.search(data)
+        while start_code and start_code.end() < len(data):
+            begin = start_code.end()
+            unit_type = (data[begin] >> syntax.type_shift) & syntax.type_mask
+            if unit_type in syntax.slice_types:
                 return
-            match = _START_CODE.search(data, begin)
-            yield kind, data[begin : match.start() if match else len(data)]
+
+            start_code = _START_CODE.search(data, begin)
+            end = start_code.start() if start_code else len(data)
+            yield unit_type, data[begin:end]
 
 
-def _first_number(payload: memoryview) -> int:
-    """Returns the Exp-Golomb number that *payload* begins with: a set's id, 255 at most."""
-    bits = int.from_bytes(bytes(payload[:3]).ljust(3, b"\0"), "big")
-    zeros = 24 - bits.bit_length()
-    return min(255, (bits >> (23 - 2 * zeros)) - 1) if zeros <= 8 else 255
+def _read_set_id(payload: memoryview) -> int:
+    """Returns the Exp-Golomb number that *payload* begins with: a set's id, 255 at most.
+
+    Such a code is n zeros, and then the number plus one in n + 1 bits.
+    """
+    bit_count = 8 * _ID_BYTES
+    bits = int.from_bytes(bytes(payload[:_ID_BYTES]).ljust(_ID_BYTES, b"\0"), "big")
+    leading_zeros = bit_count - bits.bit_length()
+    if leading_zeros > _MAX_ID_ZEROS:
+        return _MAX_SET_ID
+
+    code_length = 2 * leading_zeros + 1
+    code = bits >> (bit_count - code_length)
+    return min(_MAX_SET_ID, code - 1)

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from fractions import Fraction
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any, TypeAlias, cast
 
 from edgesdk.capture.recording.files import (
     FRAME_ROW,
@@ -26,6 +26,7 @@ from edgesdk.capture.recording.files import (
 from edgesdk.capture.recording.parameter_sets import ParameterSets
 from edgesdk.capture.recording.writer import RecordingWriter, VideoFile
 from edgesdk.core.ring import FrameProperties
+from edgesdk.support.time_units import MILLISECOND, SECOND
 
 if TYPE_CHECKING:
     from av import Packet
@@ -36,12 +37,18 @@ __all__ = ["FRAMES_FILE", "FRAME_ROW", "FramePlace", "Recorder", "hour_folder", 
 
 _ROW = struct.Struct("<HHQQQqqqd?")  # a FRAME_ROW after file_ms; ten times faster to pack
 
+_Format: TypeAlias = "VideoStream | tuple[str, int, int]"
+"""Describes a packet: its stream, or the codec, width and height of a standalone image."""
+
 FILE_SECONDS = 20.0
+"""A file ends at the first keyframe after this time."""
+# A longer step between timestamps is a jump of the camera's clock.
 _STEP_MAX_US = 2_000_000
 _MICROSECONDS = Fraction(1, 1_000_000)
 _MAX_PIXELS = 1 << 26
+_FULL_QUEUE_RETRY_S = 0.01
 # One fragment per frame, flushed immediately, after a header that does not depend on the frames.
-_MP4 = {
+_MP4_OPTIONS = {
     "movflags": "frag_every_frame+empty_moov+default_base_moof+delay_moov",
     "flush_packets": "1",
     "use_editlist": "0",  # it would shift the times of a file that begins within a stream
@@ -57,16 +64,17 @@ class FramePlace:
     key: bool
 
 
-class _Chunks(list[bytes]):
-    """Collects what the muxer writes."""
+class _MuxerOutput(list[bytes]):
+    """Collects what the muxer writes, as a file object."""
 
-    is_hevc_header = False
+    awaits_hevc_header = False
 
     def write(self, data: bytes) -> int:
-        if self.is_hevc_header and b"hev1" in data:
+        if self.awaits_hevc_header and b"hev1" in data:
             # Apple's players need the tag hvc1. If the muxer set it, it would also remove the
             # parameter sets from the frames, and a camera may change those within a file.
-            data, self.is_hevc_header = data.replace(b"hev1", b"hvc1", 1), False
+            data = data.replace(b"hev1", b"hvc1", 1)
+            self.awaits_hevc_header = False
         self.append(data)
         return len(data)
 
@@ -76,11 +84,13 @@ class _Chunks(list[bytes]):
         return data
 
 
-def _microseconds(units: int | None, base: Fraction | None) -> int | None:
-    if units is None or not base:
+def _microseconds(timestamp: int | None, time_base: Fraction | None) -> int | None:
+    """Converts a *timestamp* to the nearest microsecond; returns None if either is unset."""
+    if timestamp is None or not time_base:
         return None
     # Use integers: multiplying Fractions would dominate the per-packet cost.
-    return (2 * units * base.numerator * 1_000_000 + base.denominator) // (2 * base.denominator)
+    numerator = timestamp * time_base.numerator * 1_000_000
+    return (2 * numerator + time_base.denominator) // (2 * time_base.denominator)
 
 
 class Recorder:
@@ -102,98 +112,115 @@ class Recorder:
         wait: Callable[[float], None] | None = None,
     ) -> None:
         self.size = 0, 0
-        """Width and height of the present file."""
-        self._folder, self._before = folder, incarnations_before
-        self._max_pixels, self._wait = max_pixels, wait
+        """The width and height of the current file."""
+        self._folder = folder
+        self._incarnations_before = incarnations_before
+        self._max_pixels = max_pixels
+        self._wait = wait
         self._writer = RecordingWriter()
-        self._lost = 0
+        self._lost_frames = 0
         self._error: str | None = None
-        self._source: VideoStream | tuple[str, int, int] | None = None
-        self._sets: ParameterSets | None = None
-        self._version = 0  # of the sets, when the file began
+
+        # The input.
+        self._input_format: _Format | None = None
+        self._parameter_sets: ParameterSets | None = None
+
+        # The current file.
         self._file: VideoFile | None = None
-        self._output: OutputContainer | None = None
-        self._stream: Any = None
-        self._chunks = _Chunks()
-        self._muxed = 0  # frames still buffered in the muxer
-        self._first = False
-        self._last_us = -1
-        self._newest_ns = 0  # when the latest frame is shown
-        self._decoded_ns = 0  # when the latest packet is decoded
-        self._undated_us: int | None = None  # see _decoding_time
-        self._shift_us = 0  # from the camera's clock to the file's
+        self._file_sets_version = 0  # of the parameter sets, when the file began
+        self._is_first_packet = False
+        self._container: OutputContainer | None = None
+        self._output_stream: Any = None
+        self._muxer_output = _MuxerOutput()
+        self._frames_in_muxer = 0
+
+        # Times in microseconds count from the start of the file, and those in nanoseconds are UTC.
+        self._last_decoding_us = -1  # -1 before the file's first packet
+        self._last_decoding_ns = 0
+        self._newest_presentation_ns = 0
+        self._camera_to_file_us = 0  # the offset between the two clocks
+        self._substitute_dts_us: int | None = None  # on the camera's clock; see _decoding_time_us
 
     @property
     def lost(self) -> int:
-        """Returns how many frames should have been recorded and were not."""
-        return self._lost + self._writer.lost
+        """The number of frames that should have been recorded and were not."""
+        return self._lost_frames + self._writer.lost
 
     @property
     def waiting(self) -> int:
-        """Returns how many frames wait in memory for the disk."""
+        """The number of frames that wait in memory for the disk."""
         return self._writer.waiting
 
     @property
     def error(self) -> str | None:
-        """Returns why frames are not reaching the disk now; None if they are."""
+        """Why frames are not reaching the disk now; None if they are."""
         return self._writer.error or self._error
 
     def write_in_batches(self, enabled: bool) -> None:
         """Lets frames wait up to half a second for the disk, which a killed process then loses."""
-        self._writer.is_lazy = enabled
+        self._writer.is_batching = enabled
 
-    def place(
-        self, packet: Packet[Any], stream: VideoStream | tuple[str, int, int], age_ns: int = 0
-    ) -> None:
+    def place(self, packet: Packet[Any], stream: _Format, age_ns: int = 0) -> None:
         """Stores a :class:`FramePlace` in *packet*, which its decoded frame inherits (``opaque``).
 
         Call it before decoding the packet, and :meth:`write` afterwards. *stream* is the packet's
         stream, or the codec, width and height of a standalone image. *age_ns* is how long ago it
         arrived.
         """
-        while self._wait is not None and self._writer.full:
-            self._wait(0.01)
-        now = time.time_ns() - age_ns
-        self._follow(packet, stream)
-        if self._writer.full:
+        while self._wait is not None and self._writer.is_full:
+            self._wait(_FULL_QUEUE_RETRY_S)
+        arrival_ns = time.time_ns() - age_ns
+        self._follow_input(packet, stream)
+
+        if self._writer.is_full:
             self._error = "not recorded: the disk is too slow"
             self._end_file()
         else:
-            if self._file is not None and self._is_over(self._file, packet, now):
+            if self._file is not None and self._must_end(self._file, packet, arrival_ns):
                 self._end_file()
             if self._file is None and packet.is_keyframe:
-                self._begin_file(packet, stream, now)
-        shown_us = 0 if self._file is None else self._time_in(self._file, packet, now)
-        packet.opaque = FramePlace(self._file, shown_us, packet.is_keyframe)
+                self._begin_file(packet, stream, arrival_ns)
+
+        file_us = 0 if self._file is None else self._advance_time(self._file, packet, arrival_ns)
+        packet.opaque = FramePlace(self._file, file_us, packet.is_keyframe)
 
     def write(self, packet: Packet[Any]) -> None:
-        """Appends *packet*, the last one placed, to the present file; its time stamps change. Never
-        raises."""
+        """Appends *packet*, the last one placed, to the current file. Never raises.
+
+        The packet's timestamps are overwritten.
+        """
         import av
 
-        place, file = cast("FramePlace", packet.opaque), self._file
-        if file is None or self._output is None:
-            self._lost += self.error is not None  # frames before the first key frame are no loss
+        place = cast("FramePlace", packet.opaque)
+        file = self._file
+        if file is None or self._container is None:
+            if self.error is not None:  # frames before the first keyframe do not count as lost
+                self._lost_frames += 1
             return
-        if self._first and self._sets is not None:
-            packet = av.Packet(self._sets.before(memoryview(packet)))
+
+        if self._is_first_packet and self._parameter_sets is not None:
+            packet = av.Packet(self._parameter_sets.prepend_to(memoryview(packet)))
             packet.is_keyframe = True
-        self._first = False
+        self._is_first_packet = False
+
         try:
-            packet.stream, packet.time_base = self._stream, _MICROSECONDS
-            packet.dts, packet.pts = self._last_us, place.file_us
-            self._output.mux_one(packet)
+            packet.stream = self._output_stream
+            packet.time_base = _MICROSECONDS
+            packet.dts = self._last_decoding_us
+            packet.pts = place.file_us
+            self._container.mux_one(packet)
         except (av.error.FFmpegError, ValueError) as error:
             place.file = None
-            self._lost += 1
+            self._lost_frames += 1
             self._fail(error)
             return
+
         self._error = None
-        self._muxed += 1
-        if self._chunks:
+        self._frames_in_muxer += 1
+        if self._muxer_output:
             # The muxer buffers each frame until the next one determines its duration.
-            self._writer.add_video(file, self._chunks.take(), self._muxed - 1)
-            self._muxed = 1
+            self._writer.add_video(file, self._muxer_output.take(), self._frames_in_muxer - 1)
+            self._frames_in_muxer = 1
 
     def write_image(
         self, data: bytes, codec: str, size: tuple[int, int], age_ns: int = 0
@@ -213,7 +240,9 @@ class Recorder:
 
     def taken_ns(self, place: FramePlace) -> int:
         """Returns the UTC time of the frame at *place* according to its file."""
-        return time.time_ns() if place.file is None else place.file.start_ns + place.file_us * 1000
+        if place.file is None:
+            return time.time_ns()
+        return place.file.start_ns + place.file_us * 1000
 
     def note(
         self,
@@ -233,7 +262,7 @@ class Recorder:
             properties.width,
             properties.height,
             place.file_us,
-            self._before + epoch,
+            self._incarnations_before + epoch,
             sequence,
             properties.capture_utc_ns,
             properties.capture_mono_ns,
@@ -244,122 +273,163 @@ class Recorder:
         self._writer.add_row(place.file, row)
 
     def pause(self) -> None:
-        """Ends the present file, whose last frame would otherwise wait for the next one."""
+        """Ends the current file, whose last frame would otherwise wait for the next one."""
         self._end_file()
 
     def close(self, timeout: float = 5.0) -> None:
-        """Ends the present file, and waits for the disk for *timeout* seconds at most. Idempotent;
-        never raises."""
+        """Ends the current file, and waits up to *timeout* seconds for the disk.
+
+        Idempotent; never raises.
+        """
         self._end_file()
         self._writer.close(timeout)
 
-    def _follow(self, packet: Packet[Any], stream: VideoStream | tuple[str, int, int]) -> None:
-        """Ends the file if *packet* belongs to a new connection or sequence."""
-        if stream is not self._source and (not isinstance(stream, tuple) or stream != self._source):
-            self._end_file()
-            self._source, self._sets = stream, None
-            if not isinstance(stream, tuple):
-                self._sets = ParameterSets.from_stream(stream, self._max_pixels)
-        if self._sets is not None:
-            self._sets.read(memoryview(packet))
+    def _follow_input(self, packet: Packet[Any], stream: _Format) -> None:
+        """Reads the packet's parameter sets. Ends the file at a new connection or image format."""
+        if isinstance(stream, tuple):
+            is_new_input = stream != self._input_format
+        else:
+            is_new_input = stream is not self._input_format
 
-    def _is_over(self, file: VideoFile, packet: Packet[Any], now_ns: int) -> bool:
+        if is_new_input:
+            self._end_file()
+            self._input_format = stream
+            self._parameter_sets = None
+            if not isinstance(stream, tuple):
+                self._parameter_sets = ParameterSets.from_stream(stream, self._max_pixels)
+
+        if self._parameter_sets is not None:
+            self._parameter_sets.read(memoryview(packet))
+
+    def _must_end(self, file: VideoFile, packet: Packet[Any], arrival_ns: int) -> bool:
+        """Returns whether *file* must end before *packet*."""
         if file.failed or not packet.is_keyframe:
             return file.failed
-        changed = self._sets is not None and self._sets.version != self._version
-        return changed or not 0 <= now_ns - file.start_ns < FILE_SECONDS * 1e9
 
-    def _time_in(self, file: VideoFile, packet: Packet[Any], now_ns: int) -> int:
-        """Returns when *packet* is shown in *file*, in microseconds."""
-        shown_us = _microseconds(packet.pts, packet.time_base)
-        decoded_us = self._decoding_time(_microseconds(packet.dts, packet.time_base), shown_us)
-        step = 0 if decoded_us is None else decoded_us + self._shift_us - self._last_us
-        if not 0 < step <= _STEP_MAX_US or self._last_us < 0:
-            # The first, or the camera's clock stands or jumps: the time of arrival counts.
-            arrived_us = (now_ns - file.start_ns) // 1000
-            step = max(1, arrived_us - self._last_us)
-            self._shift_us = self._last_us + step - (decoded_us or 0)
-        self._last_us += step
-        late = 0 if shown_us is None or decoded_us is None else max(0, shown_us - decoded_us)
-        self._decoded_ns = file.start_ns + self._last_us * 1000
-        self._newest_ns = max(self._newest_ns, self._decoded_ns + late * 1000)
-        return self._last_us + late
+        sets = self._parameter_sets
+        has_new_sets = sets is not None and sets.version != self._file_sets_version
+        duration_ns = arrival_ns - file.start_ns  # negative if the clock was set back
+        return has_new_sets or not 0 <= duration_ns < FILE_SECONDS * 1e9
 
-    def _decoding_time(self, decoded_us: int | None, shown_us: int | None) -> int | None:
+    def _advance_time(self, file: VideoFile, packet: Packet[Any], arrival_ns: int) -> int:
+        """Advances the decoding time to *packet*, and returns its presentation time in *file*."""
+        pts_us = _microseconds(packet.pts, packet.time_base)
+        dts_us = self._decoding_time_us(_microseconds(packet.dts, packet.time_base), pts_us)
+
+        step_us = 0
+        if dts_us is not None:
+            step_us = dts_us + self._camera_to_file_us - self._last_decoding_us
+        if not 0 < step_us <= _STEP_MAX_US or self._last_decoding_us < 0:
+            # The camera's clock has stopped or jumped, or the file begins: use the arrival time.
+            arrival_us = (arrival_ns - file.start_ns) // 1000
+            step_us = max(1, arrival_us - self._last_decoding_us)
+            self._camera_to_file_us = self._last_decoding_us + step_us - (dts_us or 0)
+        self._last_decoding_us += step_us
+
+        reorder_delay_us = 0
+        if pts_us is not None and dts_us is not None:
+            reorder_delay_us = max(0, pts_us - dts_us)
+        self._last_decoding_ns = file.start_ns + self._last_decoding_us * 1000
+        presentation_ns = self._last_decoding_ns + reorder_delay_us * 1000
+        self._newest_presentation_ns = max(self._newest_presentation_ns, presentation_ns)
+        return self._last_decoding_us + reorder_delay_us
+
+    def _decoding_time_us(self, dts_us: int | None, pts_us: int | None) -> int | None:
         """Returns a packet's decoding time, also for the first ones of a stream with B-frames.
 
         FFmpeg cannot derive theirs from RTSP or Matroska. They get consecutive microseconds until
         the stream's own times take over, which keeps their frames in the order of display.
         """
-        if self._last_us < 0:
-            self._undated_us = shown_us if decoded_us is None else None
-        elif self._undated_us is not None:
-            self._undated_us += 1
-            is_near = shown_us is not None and abs(shown_us - self._undated_us) <= _STEP_MAX_US
-            if not is_near or (decoded_us is not None and decoded_us > self._undated_us):
-                self._undated_us = None
-        return decoded_us if self._undated_us is None else self._undated_us
+        if self._last_decoding_us < 0:  # the file's first packet
+            self._substitute_dts_us = pts_us if dts_us is None else None
+        elif self._substitute_dts_us is not None:
+            self._substitute_dts_us += 1
+            is_near = pts_us is not None and abs(pts_us - self._substitute_dts_us) <= _STEP_MAX_US
+            has_own_dts = dts_us is not None and dts_us > self._substitute_dts_us
+            if not is_near or has_own_dts:
+                self._substitute_dts_us = None
+        return dts_us if self._substitute_dts_us is None else self._substitute_dts_us
 
-    def _start_time(self, key_frame: Packet[Any], now_ns: int) -> int:
-        """Returns time 0 of a new file: now, or up to a second later to keep the times increasing.
+    def _file_start_ns(self, keyframe: Packet[Any], arrival_ns: int) -> int:
+        """Returns time 0 of a new file: *arrival_ns*, or up to a second later to keep the times
+        increasing.
 
-        With B-frames, *key_frame* is shown some time after that. Adding this delay again for every
+        With B-frames, *keyframe* is shown some time after that. Adding this delay again for every
         file would move the recording ahead of the clock.
         """
-        delay_us = 0
-        if key_frame.pts is not None and key_frame.dts is not None:
-            delay_us = max(
-                0, _microseconds(key_frame.pts - key_frame.dts, key_frame.time_base) or 0
-            )
-        latest_ns = max(self._decoded_ns, self._newest_ns - delay_us * 1000)
-        return latest_ns + 1_000_000 if 0 <= latest_ns - now_ns < 1_000_000_000 else now_ns
+        reorder_delay_us = 0
+        if keyframe.pts is not None and keyframe.dts is not None:
+            difference_us = _microseconds(keyframe.pts - keyframe.dts, keyframe.time_base)
+            reorder_delay_us = max(0, difference_us or 0)
 
-    def _begin_file(
-        self, key_frame: Packet[Any], stream: VideoStream | tuple[str, int, int], now_ns: int
-    ) -> None:
-        import av
+        previous_end_ns = max(
+            self._last_decoding_ns, self._newest_presentation_ns - reorder_delay_us * 1000
+        )
+        if 0 <= previous_end_ns - arrival_ns < SECOND:
+            return previous_end_ns + MILLISECOND
+        return arrival_ns
 
-        if self._sets is not None:
-            template = self._sets.template(memoryview(key_frame))
+    def _begin_file(self, keyframe: Packet[Any], stream: _Format, arrival_ns: int) -> None:
+        if self._parameter_sets is not None:
+            template = self._parameter_sets.template(memoryview(keyframe))
             if template is None:
                 self._error = "not recorded: the stream has not sent its parameter sets yet"
                 return
-            stream, self._version = template, self._sets.version
-        now_ns = self._start_time(key_frame, now_ns)
-        file = VideoFile(hour_folder(self._folder, now_ns), now_ns // 1_000_000 % HOUR_MS, now_ns)
-        self._file, self._newest_ns, self._last_us, self._first = file, now_ns, -1, True
+            stream = template
+            self._file_sets_version = self._parameter_sets.version
+
+        start_ns = self._file_start_ns(keyframe, arrival_ns)
+        file_ms = start_ns // MILLISECOND % HOUR_MS
+        self._file = VideoFile(hour_folder(self._folder, start_ns), file_ms, start_ns)
+        self._newest_presentation_ns = start_ns
+        self._last_decoding_us = -1
+        self._is_first_packet = True
+        self._open_muxer(stream, file_ms)
+
+    def _open_muxer(self, stream: _Format, file_ms: int) -> None:
+        """Opens the muxer of the current file, or ends the file if that fails."""
+        import av
+
         try:
-            self._output = av.open(cast("Any", self._chunks), "w", format="mp4", options=_MP4)
-            self._output.metadata["comment"] = video_tag(file.file_ms)
+            file_object = cast("Any", self._muxer_output)
+            self._container = av.open(file_object, "w", format="mp4", options=_MP4_OPTIONS)
+            self._container.metadata["comment"] = video_tag(file_ms)
             if isinstance(stream, tuple):
                 codec, width, height = stream
-                self._stream = self._output.add_mux_stream(codec, width=width, height=height)
+                self._output_stream = self._container.add_mux_stream(
+                    codec, width=width, height=height
+                )
             else:
-                width, height = stream.codec_context.width, stream.codec_context.height
-                self._stream = self._output.add_stream_from_template(stream, opaque=True)
+                width = stream.codec_context.width
+                height = stream.codec_context.height
+                self._output_stream = self._container.add_stream_from_template(stream, opaque=True)
         except (av.error.FFmpegError, ValueError) as error:
             self._fail(error)
             return
-        is_hevc = (
+
+        self._muxer_output.awaits_hevc_header = (
             not isinstance(stream, tuple) and stream.codec_context.codec.canonical_name == "hevc"
         )
-        self._chunks.is_hevc_header = is_hevc
-        self._stream.time_base, self.size = _MICROSECONDS, (width, height)
+        self._output_stream.time_base = _MICROSECONDS
+        self.size = width, height
 
     def _fail(self, error: Exception) -> None:
         self._end_file()
         self._error = f"not recorded: {getattr(error, 'strerror', None) or error}"
 
     def _end_file(self) -> None:
-        file, output, self._file, self._output = self._file, self._output, None, None
-        if file is None or output is None:
+        file, self._file = self._file, None
+        container, self._container = self._container, None
+        if file is None or container is None:
             return
         import av
 
         try:
-            output.close()
+            container.close()
         except (av.error.FFmpegError, ValueError) as error:
-            self._lost, self._muxed = self._lost + self._muxed, 0
+            self._lost_frames += self._frames_in_muxer
+            self._frames_in_muxer = 0
             self._fail(error)
-        self._writer.add_video(file, self._chunks.take(), self._muxed, last=True)
-        self._muxed = 0
+
+        self._writer.add_video(file, self._muxer_output.take(), self._frames_in_muxer, last=True)
+        self._frames_in_muxer = 0

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import os
 import queue
 import struct
@@ -20,16 +21,20 @@ QUEUE_BYTES = 32 << 20
 """Video that may wait for the disk: about a minute of a 4 Mbit/s stream."""
 
 _ENTRY_BYTES = 256  # overhead per entry
+# A write that takes longer is reported as an error.
 _SLOW_SECONDS = 3.0
-_IDLE_SECONDS = 0.5
-_MAX_RUN = 32  # entries
+# The thread writes this often even if nothing wakes it.
+_FLUSH_SECONDS = 0.5
+_MAX_MERGED_ENTRIES = 32
 _FILE_MS = struct.Struct("<I")
 
 
 @dataclass(eq=False, slots=True)
 class VideoFile:
-    """Identifies a video file. The writer increments *file_ms* if the name is taken, and sets
-    *failed* once nothing more can be appended.
+    """Identifies a video file in the folder *hour*, which begins at the UTC time *start_ns*.
+
+    *file_ms* gives its name; the writer increments it if the name is taken. The writer also sets
+    *created*, and *failed* once nothing more can be appended.
     """
 
     hour: Path
@@ -40,6 +45,8 @@ class VideoFile:
 
 
 class _Entry(NamedTuple):
+    """Holds *video* data with *frames* frames, and index *rows*. The *last* one closes *file*."""
+
     file: VideoFile
     video: bytes
     frames: int
@@ -51,38 +58,44 @@ class RecordingWriter:
     """Appends video and index rows to their files, in order, through a bounded queue.
 
     One thread adds; no method but :meth:`close` waits or raises. ``lost`` counts the frames that
-    the disk refused. While it ``is_lazy``, it writes only twice per second.
+    the disk refused. While it ``is_batching``, it writes only twice per second.
     """
 
     def __init__(self) -> None:
         self.lost = 0
-        self.is_lazy = False
+        self.is_batching = False
         self._error: str | None = None
         self._entries: deque[_Entry] = deque()
-        self._wake: queue.SimpleQueue[bool] = queue.SimpleQueue()
-        # Each counter has one thread that writes it.
-        self._bytes_in = self._bytes_out = self._frames_in = self._frames_out = 0
-        self._busy_since: float | None = None
-        self._video = -1
-        self._tag = b""  # in the header of the open file, which is still to come
+        self._wakeups: queue.SimpleQueue[bool] = queue.SimpleQueue()  # False ends the thread
+
+        # What has entered and left the queue. Each counter has one thread that writes it.
+        self._bytes_in = 0
+        self._bytes_out = 0
+        self._frames_in = 0
+        self._frames_out = 0
+
+        self._busy_since_s: float | None = None
+        self._video_descriptor = -1
+        # The tag that the muxer has put into the open file's header, until that header is written.
+        self._pending_tag = b""
         self._thread = threading.Thread(target=self._run, name="recording", daemon=True)
         self._thread.start()
 
     @property
-    def full(self) -> bool:
-        """Returns whether the queue has no room for another frame."""
+    def is_full(self) -> bool:
+        """Whether the queue has no room for another frame."""
         return self._bytes_in - self._bytes_out >= QUEUE_BYTES
 
     @property
     def waiting(self) -> int:
-        """Returns how many frames are not on the disk yet."""
+        """The number of frames that are not on the disk yet."""
         return self._frames_in - self._frames_out
 
     @property
     def error(self) -> str | None:
         """The current disk error, or None."""
-        since = self._busy_since
-        if since is not None and time.monotonic() - since > _SLOW_SECONDS:
+        busy_since_s = self._busy_since_s
+        if busy_since_s is not None and time.monotonic() - busy_since_s > _SLOW_SECONDS:
             return "the disk is not responding"
         return self._error
 
@@ -90,49 +103,51 @@ class RecordingWriter:
         """Queues *data*, which contains *frames* frames. *last* closes the file."""
         # A frame's row follows at once, and wakes the thread for both.
         wake = last or bool(self._entries)
-        self._add(_Entry(file, data, frames, (), last), wake)
+        self._add(_Entry(file, data, frames, rows=(), last=last), wake=wake)
 
     def add_row(self, file: VideoFile, row: bytes) -> None:
         """Queues an index row: a FRAME_ROW without its first field, which the writer knows."""
-        self._add(_Entry(file, b"", 0, (row,), False), True)
+        self._add(_Entry(file, video=b"", frames=0, rows=(row,), last=False), wake=True)
 
     def close(self, timeout: float) -> None:
         """Flushes the queue for up to *timeout* seconds. Idempotent."""
-        self._wake.put(False)
+        self._wakeups.put(False)
         self._thread.join(timeout)
 
-    def _add(self, entry: _Entry, wake: bool) -> None:
+    def _add(self, entry: _Entry, *, wake: bool) -> None:
         self._bytes_in += len(entry.video) + _ENTRY_BYTES
         self._frames_in += entry.frames
         self._entries.append(entry)
-        if wake and not self.is_lazy:
-            self._wake.put(True)
+        if wake and not self.is_batching:
+            self._wakeups.put(True)
 
     def _run(self) -> None:
-        running = True
-        while running:
+        is_running = True
+        while is_running:
             with contextlib.suppress(queue.Empty):
-                running = self._wake.get(timeout=_IDLE_SECONDS)
+                is_running = self._wakeups.get(timeout=_FLUSH_SECONDS)
+
             while self._entries:
-                entry, count = self._take_run()
-                self._busy_since = time.monotonic()
+                entry, entry_count = self._take_merged_entry()
+                self._busy_since_s = time.monotonic()
                 self._write(entry)
-                self._busy_since = None
-                self._bytes_out += len(entry.video) + count * _ENTRY_BYTES
+                self._busy_since_s = None
+                self._bytes_out += len(entry.video) + entry_count * _ENTRY_BYTES
                 self._frames_out += entry.frames
 
-    def _take_run(self) -> tuple[_Entry, int]:
-        """Returns the first entries of one file as one, and their number."""
-        run = [self._entries.popleft()]
-        file = run[0].file
-        while self._entries and len(run) < _MAX_RUN and not run[-1].last:
+    def _take_merged_entry(self) -> tuple[_Entry, int]:
+        """Takes the first entries of one file, and returns them as one, with their number."""
+        entries = [self._entries.popleft()]
+        file = entries[0].file
+        while self._entries and len(entries) < _MAX_MERGED_ENTRIES and not entries[-1].last:
             if self._entries[0].file is not file:
                 break
-            run.append(self._entries.popleft())
+            entries.append(self._entries.popleft())
 
-        video = b"".join(entry.video for entry in run)
-        rows = tuple(row for entry in run for row in entry.rows)
-        return _Entry(file, video, sum(entry.frames for entry in run), rows, run[-1].last), len(run)
+        video = b"".join(entry.video for entry in entries)
+        frames = sum(entry.frames for entry in entries)
+        rows = tuple(itertools.chain.from_iterable(entry.rows for entry in entries))
+        return _Entry(file, video, frames, rows, entries[-1].last), len(entries)
 
     def _write(self, entry: _Entry) -> None:
         file = entry.file
@@ -163,24 +178,30 @@ class RecordingWriter:
     def _append_video(self, file: VideoFile, data: bytes) -> None:
         if not data:
             return
-        if self._tag:
-            data, self._tag = data.replace(self._tag, video_tag(file.file_ms).encode(), 1), b""
-        if not os.fstat(self._video).st_nlink:
+        if self._pending_tag:  # the file may have got another name since
+            data = data.replace(self._pending_tag, video_tag(file.file_ms).encode(), 1)
+            self._pending_tag = b""
+        if not os.fstat(self._video_descriptor).st_nlink:
             raise OSError("the file being recorded was deleted")
-        rest = memoryview(data)
-        while rest:
-            rest = rest[os.write(self._video, rest) :]
+
+        unwritten = memoryview(data)
+        while unwritten:
+            written_bytes = os.write(self._video_descriptor, unwritten)
+            unwritten = unwritten[written_bytes:]
         self._error = None
 
     def _create(self, file: VideoFile) -> None:
         """Opens *file* under an unused name. Names can collide after the clock is set back."""
-        file.hour.parents[1].mkdir(parents=True, exist_ok=True, mode=0o700)
+        camera_folder = file.hour.parents[1]
+        camera_folder.mkdir(parents=True, exist_ok=True, mode=0o700)
         file.hour.mkdir(parents=True, exist_ok=True, mode=0o700)
-        self._tag = video_tag(file.file_ms).encode()
+        self._pending_tag = video_tag(file.file_ms).encode()
+
         flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
         while not file.created:
             try:
-                self._video = os.open(file.hour / video_name(file.file_ms), flags, 0o666)
+                path = file.hour / video_name(file.file_ms)
+                self._video_descriptor = os.open(path, flags, 0o666)
                 file.created = True
             except FileExistsError:  # noqa: PERF203
                 if file.file_ms == HOUR_MS - 1:
@@ -188,7 +209,7 @@ class RecordingWriter:
                 file.file_ms += 1
 
     def _close_video(self) -> None:
-        descriptor, self._video = self._video, -1
+        descriptor, self._video_descriptor = self._video_descriptor, -1
         if descriptor >= 0:
             os.close(descriptor)
 
@@ -206,7 +227,7 @@ def _append_rows(hour: Path, rows: bytes) -> None:
     if not hour.is_dir():
         hour.mkdir(parents=True, exist_ok=True, mode=0o700)
     with locked_folder(hour), open(os.path.join(hour, FRAMES_FILE), "ab", buffering=0) as index:
-        half = index.tell() % FRAME_ROW.itemsize
-        if half:  # a partial write from a full disk or a power failure
-            index.truncate(index.tell() - half)
+        partial_row_bytes = index.tell() % FRAME_ROW.itemsize
+        if partial_row_bytes:  # left by a full disk or a power failure
+            index.truncate(index.tell() - partial_row_bytes)
         index.write(rows)
