@@ -11,6 +11,8 @@ from edgesdk.errors import RingBusy
 if TYPE_CHECKING:
     from edgesdk.core.ring import RingReader
 
+_MAX_TAGS_PER_WAIT = 256
+
 
 class Bell:
     """Waits on many rings at once. Pass it to each :class:`RingReader`, then call :meth:`wait`.
@@ -23,8 +25,8 @@ class Bell:
         check(lib.edge_bell_create(out, name.encode(), 0), f"bell {name!r}")
         self.name = name
         self._bell = ffi.gc(out[0], lib.edge_bell_close)
-        self._tags = ffi.new("uint32_t[]", 256)
-        self._readers: dict[int, RingReader] = {}
+        self._tags = ffi.new("uint32_t[]", _MAX_TAGS_PER_WAIT)
+        self._readers: dict[int, RingReader] = {}  # by tag, the number with which each is signalled
         self._rung: list[RingReader] = []
 
     def wait(self, timeout: float) -> bool:
@@ -32,11 +34,10 @@ class Bell:
 
         Returns False if :meth:`ring` ended the wait. :meth:`rung` lists the signalled readers.
         """
-        n = check(
-            lib.edge_bell_wait(self.pointer(), timeout_ns(timeout), self._tags, len(self._tags)),
-            f"bell {self.name!r}",
-        )
-        readers = [self._readers.get(tag) for tag in self._tags[0:n]]
+        code = lib.edge_bell_wait(self.pointer(), timeout_ns(timeout), self._tags, len(self._tags))
+        tag_count = check(code, f"bell {self.name!r}")
+
+        readers = [self._readers.get(tag) for tag in self._tags[0:tag_count]]
         self._rung = [reader for reader in readers if reader is not None]
         return bool(self._rung)
 

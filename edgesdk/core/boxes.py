@@ -18,6 +18,9 @@ from edgesdk.core.memory import check_sizes, dense, scratch
 FrameMapping = tuple[tuple[float, float], tuple[float, float], tuple[float, float]]
 """The frame's size, and the origin and step that map input pixels to it; each is x, y."""
 
+_BOX_COLUMNS = 4
+_SCORED_BOXES_DTYPES = np.float32, np.float32, np.int32, np.uint32
+# By YoloLayout.normalised.
 _UNITS = {
     False: lib.EDGE_UNITS_PIXELS,
     True: lib.EDGE_UNITS_NORMALISED,
@@ -26,9 +29,14 @@ _UNITS = {
 
 
 class ScoredBoxes(NamedTuple):
-    """Holds one image's boxes: float32 ``[n, 4]`` x1, y1, x2, y2, float32 ``[n]`` scores and int32
-    ``[n]`` classes. uint32 ``[n]`` *rows* is where the model's output has each; None stands for
-    their positions here."""
+    """Holds one image's boxes.
+
+    Attributes:
+        boxes: float32 ``[n, 4]``: x1, y1, x2, y2.
+        scores: float32 ``[n]``.
+        classes: int32 ``[n]``.
+        rows: uint32 ``[n]``: each box's row in the model's output. None stands for 0 to n - 1.
+    """
 
     boxes: NDArray[np.float32]
     scores: NDArray[np.float32]
@@ -41,7 +49,7 @@ class YoloLayout(NamedTuple):
 
     Attributes:
         size: The width and height of the input.
-        objectness: Whether a row has one.
+        objectness: Whether a row has an objectness score.
         extra: The number of columns after the class scores.
         oriented: Whether the first of those is the box's angle.
         normalised: Whether boxes are in [0, 1] rather than pixels; None decides for each image.
@@ -57,13 +65,17 @@ class YoloLayout(NamedTuple):
 
 
 class _YoloCall(NamedTuple):
-    """Holds the C arguments for outputs of one *form*, which take longer to build than the call.
-    *keep_alive* is what they point to."""
+    """Holds the C arguments of ``edge_yolo_detect``, which take longer to build than the call.
 
-    form: tuple[Any, ...]
-    arguments: tuple[Any, Any]
+    They are reused as long as the *key* is the same. The *jobs*, one per image, write to
+    *result_buffers*. *keep_alive* is the other memory that the arguments point to.
+    """
+
+    key: tuple[Any, ...]
+    yolo: Any
+    selection: Any
     jobs: Any
-    rooms: list[ScoredBoxes]
+    result_buffers: list[ScoredBoxes]
     keep_alive: object
 
 
@@ -86,9 +98,13 @@ class BoxSelector:
         class_offset: int = 0,
         ignore: Iterable[int] = (),
     ) -> None:
-        self._keep, self._agnostic, self._class_offset = keep, agnostic, class_offset
-        self._last = threading.local()
-        self._ignored = ffi.new("int32_t[]", sorted(c for c in ignore if -(2**31) <= c < 2**31))
+        self._keep = keep
+        self._agnostic = agnostic
+        self._class_offset = class_offset
+        self._thread_local = threading.local()  # has each thread's last _YoloCall
+
+        int32_classes = [class_id for class_id in ignore if -(2**31) <= class_id < 2**31]
+        self._ignored = ffi.new("int32_t[]", sorted(int32_classes))
 
     def select(
         self, candidates: ScoredBoxes, mapping: FrameMapping, iou: float | None
@@ -96,21 +112,25 @@ class BoxSelector:
         """Selects from *candidates*, whose scores are not NaN; without NMS if *iou* is None."""
         count = len(candidates.scores)
         columns = [array for array in candidates if array is not None]
-        if [array.shape for array in columns] != [(count, 4)] + [(count,)] * (len(columns) - 1):
-            raise ValueError(f"boxes, scores and classes differ: {[a.shape for a in columns]}")
-        dtypes = np.float32, np.float32, np.int32, np.uint32
-        fields = _fields(ScoredBoxes(*map(dense, columns, dtypes)), count)
-        room = self._allocate_output(count)
-        out = ffi.new("edge_boxes *", _fields(room))
+        shapes = [array.shape for array in columns]
+        expected_shapes = [(count, _BOX_COLUMNS)] + [(count,)] * (len(columns) - 1)
+        if shapes != expected_shapes:
+            raise ValueError(f"boxes, scores and classes differ: {shapes}")
+
+        dense_candidates = ScoredBoxes(*map(dense, columns, _SCORED_BOXES_DTYPES))
+        candidate_fields = _c_fields(dense_candidates, count)
+        result_buffer = self._allocate_results(count)
+        c_results = ffi.new("edge_boxes *", _c_fields(result_buffer))
+
         code = lib.edge_boxes_select(
-            ffi.new("edge_boxes *", fields),
-            self._selection(iou),
+            ffi.new("edge_boxes *", candidate_fields),
+            self._c_selection(iou),
             ffi.new("edge_mapping *", mapping),
-            out,
+            c_results,
             *_scratch_for(count),
         )
         check_sizes(code, f"{count} boxes")
-        return _copy_first_rows(room, out.count)
+        return _copy_first_rows(result_buffer, c_results.count)
 
     def decode_yolo(
         self,
@@ -127,61 +147,114 @@ class BoxSelector:
         """
         if not outputs:
             return []
-        first = outputs[0]
-        transposed = first.strides[0] < first.strides[1]
-        form = layout[:-1], id(layout.cells), first.shape, len(outputs), transposed, score, iou
-        call: _YoloCall | None = getattr(self._last, "call", None)
-        if call is None or call.form != form:
-            call = self._last.call = self._yolo_call(form, layout)
-        numbers = []  # keeps the copies alive
+        shape = outputs[0].shape
+        strides = outputs[0].strides
+        is_transposed = strides[0] < strides[1]
+        call = self._yolo_call(layout, shape, len(outputs), is_transposed, score, iou)
+
+        c_outputs = []  # keeps any copies alive during the call
         for job, output, mapping in zip(call.jobs, outputs, mappings, strict=True):
-            if output.shape != first.shape:
-                raise ValueError(f"outputs of shape {first.shape} do not fit the YOLO's layout")
-            numbers.append(_floats(output.T if transposed else output))
-            job.output, job.mapping = numbers[-1], mapping
-        jobs = call.jobs
-        code = lib.edge_yolo_detect(*call.arguments, jobs, len(jobs), *_scratch_for(len(first)))
+            if output.shape != shape:
+                raise ValueError(f"outputs of shape {shape} do not fit the YOLO's layout")
+            c_output = _c_floats(output.T if is_transposed else output)
+            c_outputs.append(c_output)
+            job.output = c_output
+            job.mapping = mapping
+
+        row_count = shape[0]
+        code = lib.edge_yolo_detect(
+            call.yolo, call.selection, call.jobs, len(call.jobs), *_scratch_for(row_count)
+        )
         if code < 0:
-            check_sizes(code, f"a YOLO's output of shape {first.shape}")
+            check_sizes(code, f"a YOLO's output of shape {shape}")
         return [
-            _copy_first_rows(room, job.found.count)
-            for room, job in zip(call.rooms, jobs, strict=True)
+            _copy_first_rows(result_buffer, job.found.count)
+            for result_buffer, job in zip(call.result_buffers, call.jobs, strict=True)
         ]
 
-    def _yolo_call(self, form: tuple[Any, ...], layout: YoloLayout) -> _YoloCall:
-        *_, (rows, columns), images, transposed, score, iou = form
-        classes = columns - 4 - layout.objectness - layout.extra
-        if classes < 0 or not (layout.cells is None or layout.cells.shape == (rows, 3)):
-            raise ValueError(f"outputs of shape {(rows, columns)} do not fit the YOLO's layout")
-        cells = ffi.NULL if layout.cells is None else _floats(layout.cells)
-        yolo = (
-            *(rows, classes, transposed, columns, layout.objectness, layout.oriented),
-            *(_UNITS[layout.normalised], *layout.size, cells, score),
+    def _yolo_call(
+        self,
+        layout: YoloLayout,
+        shape: tuple[int, ...],
+        image_count: int,
+        is_transposed: bool,
+        score: float,
+        iou: float | None,
+    ) -> _YoloCall:
+        """Returns the C arguments for a batch: this thread's last ones, if they still apply."""
+        # The layout's last field is an array, which is compared by identity.
+        key = layout[:-1], id(layout.cells), shape, image_count, is_transposed, score, iou
+        call: _YoloCall | None = getattr(self._thread_local, "call", None)
+        if call is not None and call.key == key:
+            return call
+
+        yolo, c_cells = _c_yolo(layout, shape, is_transposed, score)
+        row_count = shape[0]
+        result_buffers = [self._allocate_results(row_count) for _ in range(image_count)]
+        job_fields = [{"found": _c_fields(result_buffer)} for result_buffer in result_buffers]
+        jobs = ffi.new("edge_yolo_job[]", job_fields)
+
+        call = _YoloCall(key, yolo, self._c_selection(iou), jobs, result_buffers, (layout, c_cells))
+        self._thread_local.call = call
+        return call
+
+    def _c_selection(self, iou: float | None) -> Any:
+        suppresses = iou is not None
+        fields = (
+            self._keep,
+            suppresses,
+            self._agnostic,
+            iou or 0.0,
+            self._class_offset,
+            self._ignored,
+            len(self._ignored),
         )
-        rooms = [self._allocate_output(rows) for _ in range(images)]
-        jobs = ffi.new("edge_yolo_job[]", [{"found": _fields(room)} for room in rooms])
-        arguments = ffi.new("edge_yolo *", yolo), self._selection(iou)
-        return _YoloCall(form, arguments, jobs, rooms, (layout, cells))
+        return ffi.new("edge_selection *", fields)
 
-    def _selection(self, iou: float | None) -> Any:
-        rule = (self._keep, iou is not None, self._agnostic, iou or 0.0, self._class_offset)
-        return ffi.new("edge_selection *", (*rule, self._ignored, len(self._ignored)))
-
-    def _allocate_output(self, candidates: int) -> ScoredBoxes:
-        n = min(self._keep, candidates)
+    def _allocate_results(self, candidate_count: int) -> ScoredBoxes:
+        capacity = min(self._keep, candidate_count)
         return ScoredBoxes(
-            np.empty((n, 4), np.float32),
-            np.empty(n, np.float32),
-            np.empty(n, np.int32),
-            np.empty(n, np.uint32),
+            np.empty((capacity, _BOX_COLUMNS), np.float32),
+            np.empty(capacity, np.float32),
+            np.empty(capacity, np.int32),
+            np.empty(capacity, np.uint32),
         )
 
 
-def _floats(array: NDArray[Any]) -> Any:
+def _c_yolo(
+    layout: YoloLayout, shape: tuple[int, ...], is_transposed: bool, score: float
+) -> tuple[Any, Any]:
+    """Returns the ``edge_yolo`` for outputs of *shape*, and the cells that it points to."""
+    rows, columns = shape
+    objectness_columns = 1 if layout.objectness else 0
+    classes = columns - _BOX_COLUMNS - objectness_columns - layout.extra
+    has_wrong_cells = layout.cells is not None and layout.cells.shape != (rows, 3)
+    if classes < 0 or has_wrong_cells:
+        raise ValueError(f"outputs of shape {(rows, columns)} do not fit the YOLO's layout")
+
+    width, height = layout.size
+    c_cells = ffi.NULL if layout.cells is None else _c_floats(layout.cells)
+    fields = {
+        "rows": rows,
+        "classes": classes,
+        "transposed": is_transposed,
+        "columns": columns,
+        "objectness": layout.objectness,
+        "oriented": layout.oriented,
+        "units": _UNITS[layout.normalised],
+        "width": width,
+        "height": height,
+        "cells": c_cells,
+        "threshold": score,
+    }
+    return ffi.new("edge_yolo *", fields), c_cells
+
+
+def _c_floats(array: NDArray[Any]) -> Any:
     return ffi.from_buffer("float[]", dense(array, np.float32))
 
 
-def _fields(scored: ScoredBoxes, count: int = 0) -> tuple[Any, ...]:
+def _c_fields(scored: ScoredBoxes, count: int = 0) -> tuple[Any, ...]:
     """Returns the fields of an ``edge_boxes``; they keep the arrays alive."""
     return (
         ffi.from_buffer("float[]", scored.boxes),
@@ -192,15 +265,16 @@ def _fields(scored: ScoredBoxes, count: int = 0) -> tuple[Any, ...]:
     )
 
 
-def _copy_first_rows(room: ScoredBoxes, count: int) -> ScoredBoxes:
-    """Copies the rows, because views would keep all of *room* alive."""
-    boxes, scores, classes, rows = room
+def _copy_first_rows(result_buffer: ScoredBoxes, count: int) -> ScoredBoxes:
+    """Copies the rows, because views would keep all of *result_buffer* alive."""
+    boxes, scores, classes, rows = result_buffer
     assert rows is not None
     return ScoredBoxes(
         boxes[:count].copy(), scores[:count].copy(), classes[:count].copy(), rows[:count].copy()
     )
 
 
-def _scratch_for(boxes: int) -> tuple[Any, int]:
+def _scratch_for(box_count: int) -> tuple[Any, int]:
     # The kernel refuses more than the maximum, so no memory is needed for them.
-    return scratch((min(boxes, lib.EDGE_BOXES_MAX) + lib.EDGE_BOXES_SPARE) * lib.EDGE_BOXES_SCRATCH)
+    capacity = min(box_count, lib.EDGE_BOXES_MAX) + lib.EDGE_BOXES_SPARE
+    return scratch(capacity * lib.EDGE_BOXES_SCRATCH)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import math
 
 from edgesdk.core._native import ffi, lib
@@ -16,39 +17,40 @@ class RingFull(RingBusy):
     """Readers hold every slot, or more frames are begun than the ring allows."""
 
 
-_BUSY = {-lib.EDGE_E_WRITER, -lib.EDGE_E_READERS, -lib.EDGE_E_HOLDS}
-_INVALID = {
-    -code
-    for code in (
-        lib.EDGE_E_MAGIC,
-        lib.EDGE_E_VERSION,
-        lib.EDGE_E_HEADER,
-        lib.EDGE_E_TRUNCATED,
-        lib.EDGE_E_OWNER,
-        lib.EDGE_E_NAME,
-    )
+# The library returns its own errors, and those of errno, as negative numbers.
+_BUSY_ERRORS = {lib.EDGE_E_WRITER, lib.EDGE_E_READERS, lib.EDGE_E_HOLDS}
+_INVALID_ERRORS = {
+    lib.EDGE_E_MAGIC,
+    lib.EDGE_E_VERSION,
+    lib.EDGE_E_HEADER,
+    lib.EDGE_E_TRUNCATED,
+    lib.EDGE_E_OWNER,
+    lib.EDGE_E_NAME,
+    errno.EBADMSG,
 }
-_FOREVER = 2**64 - 1
-_EBUSY, _EAGAIN, _ENOENT, _ENOSPC, _ESTALE, _EBADMSG = -16, -11, -2, -28, -116, -74
+_FOREVER_NS = 2**64 - 1
+_MAX_TIMEOUT_S = 1e9
 
 
 def check(code: int, subject: str) -> int:
     """Returns *code*, or raises the matching exception with *subject* and the C error message."""
     if code >= 0:
         return code
+
+    error_number = -code
     text = f"{subject}: {ffi.string(lib.edge_strerror(code)).decode()}"
-    if code == _ENOENT:
+    if error_number == errno.ENOENT:
         raise RingMissing(text, code)
-    if code == _ENOSPC:
+    if error_number == errno.ENOSPC:
         text += "; not enough space in /dev/shm for the ring: use fewer slots, or increase its size"
         raise RingError(text + " (docker run --shm-size)", code)
-    if code == _ESTALE:
+    if error_number == errno.ESTALE:
         raise RingStale(text, code)
-    if code in (_EAGAIN, _EBUSY):
+    if error_number in (errno.EAGAIN, errno.EBUSY):
         raise RingFull(text, code)
-    if code in _BUSY:
+    if error_number in _BUSY_ERRORS:
         raise RingBusy(text, code)
-    if code in _INVALID or code == _EBADMSG:
+    if error_number in _INVALID_ERRORS:
         raise RingInvalid(text, code)
     raise RingError(text, code)
 
@@ -57,4 +59,6 @@ def timeout_ns(seconds: float) -> int:
     """Converts a timeout to nanoseconds. Infinite and very large values mean no timeout."""
     if math.isnan(seconds):
         raise ValueError("timeout is not a number")
-    return int(_FOREVER if seconds > 1e9 else max(0.0, seconds) * 1e9)
+    if seconds > _MAX_TIMEOUT_S:
+        return _FOREVER_NS
+    return int(max(0.0, seconds) * 1e9)

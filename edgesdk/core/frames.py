@@ -65,16 +65,16 @@ class FrameProperties:
 class Slot:
     """A reader's hold on the slot of one frame."""
 
-    __slots__ = ("_held",)
+    __slots__ = ("_hold",)
 
     def __init__(self, handle: ReaderHandle, c_frame: Any) -> None:
-        self._held = [(handle, c_frame)]
+        self._hold = [(handle, c_frame)]  # a list, so that only one thread can pop it
 
     def release(self) -> None:
         """Returns the slot to the writer, which may then overwrite the pixels of arrays that still
         refer to it. Idempotent and thread-safe."""
         try:
-            handle, c_frame = self._held.pop()  # atomic; a lock could deadlock in a finaliser
+            handle, c_frame = self._hold.pop()  # atomic; a lock could deadlock in a finaliser
         except IndexError:
             return
         lib.edge_ring_release(handle.pointer, c_frame, 1)
@@ -91,17 +91,16 @@ class Frame:
         self.sequence: int = held.sequence
         self.epoch: int = held.epoch
         """The epoch of the frame's writer, which increases each time the writer restarts."""
-        self._c_frame = held
+        self._c_frame = held  # the edge_frame that the reader has taken
         self._properties: FrameProperties | None = None
         self._data: Pixels | None = data
 
     @property
     def properties(self) -> FrameProperties:
         """The properties set by the writer. They remain readable after the frame is released."""
-        properties = self._properties
-        if properties is None:
+        if self._properties is None:
             c_frame = self._c_frame
-            properties = self._properties = FrameProperties(
+            self._properties = FrameProperties(
                 c_frame.width,
                 c_frame.height,
                 _FORMATS.get(c_frame.format, PixelFormat.JPEG),
@@ -110,10 +109,10 @@ class Frame:
                 c_frame.capture_utc_ns,
                 _SPACES.get(c_frame.colour_space, ColourSpace.UNKNOWN),
                 _RANGES.get(c_frame.colour_range, ColourRange.UNKNOWN),
-                c_frame.frame_rate_mhz / 1000,
+                c_frame.frame_rate_mhz / 1000,  # from millihertz
                 c_frame.qp,
             )
-        return properties
+        return self._properties
 
     @property
     def data(self) -> Pixels:
@@ -128,24 +127,27 @@ class Frame:
         The shape is [h, w, 3] for BGR and RGB, [h, w] for GRAY, [h * 3 / 2, w] for NV12 and I420,
         and [n] for JPEG. Raises RingInvalid if the properties do not match the data size.
         """
-        data, p = self.data, self.properties
-        if p.format == PixelFormat.JPEG:
+        data = self.data
+        properties = self.properties
+        if properties.format == PixelFormat.JPEG:
             return data
-        channels = 3 if p.format in (PixelFormat.BGR, PixelFormat.RGB) else 1
-        planar = p.format in (PixelFormat.NV12, PixelFormat.I420)
-        rows = p.height * 3 // 2 if planar else p.height
-        # The last row need not be padded to the full stride.
-        if (
-            p.width * channels > p.stride
-            or rows == 0
-            or (rows - 1) * p.stride + p.width * channels > data.nbytes
-        ):
+
+        width = properties.width
+        stride = properties.stride
+        channels = 3 if properties.format in (PixelFormat.BGR, PixelFormat.RGB) else 1
+        is_yuv = properties.format in (PixelFormat.NV12, PixelFormat.I420)
+        rows = properties.height * 3 // 2 if is_yuv else properties.height
+
+        row_bytes = width * channels
+        needed_bytes = (rows - 1) * stride + row_bytes  # the last row need not be padded
+        if row_bytes > stride or rows == 0 or needed_bytes > data.nbytes:
             raise RingInvalid(
-                f"frame {self.sequence}: {data.nbytes} bytes do not match {p.width}x{p.height} "
-                f"{p.format.name} with {p.stride} bytes per row"
+                f"frame {self.sequence}: {data.nbytes} bytes do not match "
+                f"{width}x{properties.height} {properties.format.name} with {stride} bytes per row"
             )
-        shape = (rows, p.width, 3) if channels == 3 else (rows, p.width)
-        strides = (p.stride, 3, 1) if channels == 3 else (p.stride, 1)
+
+        shape = (rows, width, 3) if channels == 3 else (rows, width)
+        strides = (stride, 3, 1) if channels == 3 else (stride, 1)
         return np.lib.stride_tricks.as_strided(data, shape, strides, writeable=False)
 
     def detach(self) -> None:

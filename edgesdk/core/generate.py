@@ -15,7 +15,8 @@ import sys
 import warnings
 from pathlib import Path
 
-BEGIN, END = "/* cffi: begin */", "/* cffi: end */"
+BEGIN = "/* cffi: begin */"
+END = "/* cffi: end */"
 
 RELEASES_GIL_IF = {
     r"edge_sched_\w+": "0",
@@ -28,6 +29,7 @@ RELEASES_GIL_IF = {
 """Functions that never block, by a pattern of their names. Each has the C condition, over its
 arguments x0, x1..., under which it is slow enough to release the GIL. Other functions always do."""
 
+# Matches how cffi releases the GIL around a call to one of {names}. Group 1 is the code in between.
 _WRAPPER = (
     r"Py_BEGIN_ALLOW_THREADS(\s+_cffi_restore_errno\(\);\s+\{{ (?:result = )?(?:{names})\(.*"
     r"\s+_cffi_save_errno\(\);\s+)Py_END_ALLOW_THREADS"
@@ -53,7 +55,9 @@ def keep_gil(source: str) -> str:
 def declarations(header: Path) -> str:
     """Returns the text of *header* between its cffi markers; several pairs are joined."""
     text = header.read_text(encoding="utf-8")
-    parts = [rest.split(END, 1)[0] for rest in text.split(BEGIN)[1:]]
+    _, *sections = text.split(BEGIN)
+    parts = [section.partition(END)[0] for section in sections]
+
     errors = re.findall(r"X\((EDGE_E_\w+), (\d+),", text)
     parts += [f"#define {name} {number}" for name, number in errors]
     return re.sub(r"\bEDGE_API\b", "", "\n".join(parts))
@@ -62,13 +66,15 @@ def declarations(header: Path) -> str:
 def main(output: str, *headers: str) -> None:
     import cffi
 
-    ordered = sorted((Path(h) for h in headers), key=_include_order)
+    header_paths = sorted(map(Path, headers), key=_include_order)
     builder = cffi.FFI()
-    for header in ordered:
+    for header in header_paths:
         builder.cdef(declarations(header))
-    includes = "\n".join(f"#include <edgesdk/{header.name}>" for header in ordered)
+
+    includes = "\n".join(f"#include <edgesdk/{header.name}>" for header in header_paths)
     builder.set_source("edgesdk.core._native", includes)
     builder.emit_c_code(output)
+
     file = Path(output)
     file.write_text(keep_gil(file.read_text(encoding="utf-8")), encoding="utf-8")
 

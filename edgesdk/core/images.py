@@ -20,11 +20,13 @@ Rectangle = tuple[int, int, int, int]
 _KINDS = {"GRAY": lib.EDGE_PLANES_GRAY, "RGB": lib.EDGE_PLANES_RGB, "BGR": lib.EDGE_PLANES_BGR}
 _BYTE_POINTER = ffi.typeof("uint8_t *")
 _BYTES = ffi.typeof("uint8_t[]")
-_LARGEST_STEP = 4
+_MAX_COLUMN_STRIDE = 4  # the most bytes between a row's pixels that the kernels support
+_LEVELS = 256  # of a uint8
 
 
 class ImagePlanes(NamedTuple):
-    """Describes an image to the kernels: the *fields* of an ``edge_image``, and its *arrays*."""
+    """Describes an image to the kernels: the *fields* of an ``edge_image``, and the *arrays* that
+    they point into, which this keeps alive."""
 
     width: int
     height: int
@@ -36,14 +38,18 @@ class ImagePlanes(NamedTuple):
         """Describes uint8 ``[height, width, 3]`` pixels that are ``BGR`` or ``RGB``, or ``GRAY``
         ones ``[height, width]``, with any strides. Raises ValueError for anything else.
         """
-        channels = pixels.shape[2] if pixels.ndim == 3 else 1 if pixels.ndim == 2 else 0
-        fits = channels == 1 if colour == "GRAY" else channels in (3, 4)
-        if not fits or pixels.dtype != np.uint8 or not pixels.size:
+        channels = _channel_count(pixels)
+        has_right_channels = channels == 1 if colour == "GRAY" else channels in (3, 4)
+        if not has_right_channels or pixels.dtype != np.uint8 or not pixels.size:
             raise ValueError(f"an array {pixels.shape} of {pixels.dtype} is not a {colour} image")
+
         pixels = _with_supported_strides(pixels)
-        planes = [_pointer(pixels)]
+        first_channel = _pointer(pixels)
+        planes = [first_channel]
         if channels > 1:
-            planes += [planes[0] + c * pixels.strides[2] for c in (1, 2)]
+            channel_stride = pixels.strides[2]
+            planes += [first_channel + channel_stride, first_channel + 2 * channel_stride]
+
         height, width = pixels.shape[:2]
         fields = (planes, _KINDS[colour], width, height, *pixels.strides[:2])
         return cls(width, height, fields, (pixels,))
@@ -66,15 +72,24 @@ class ImagePlanes(NamedTuple):
             check_yuv(y, u, v)
             y, u, v = map(_with_supported_strides, planes)
             if u.strides != v.strides:
-                u, v = u.copy(), v.copy()
+                u = u.copy()
+                v = v.copy()
             pointers = [_pointer(y), _pointer(u), _pointer(v)]
         else:
-            start = ffi.from_buffer(_BYTES, within[0])
-            pointers = [start + 0, start + within[1], start + within[2]]
+            buffer, u_offset, v_offset = within
+            start = ffi.from_buffer(_BYTES, buffer) + 0  # adding turns a C array into a pointer
+            pointers = [start, start + u_offset, start + v_offset]
+
         height, width = y.shape
+        strides = (*y.strides, *u.strides)
         fields = (
-            *(pointers, lib.EDGE_PLANES_YUV, width, height),
-            *(*y.strides[:2], *u.strides[:2], colour_space, colour_range),
+            pointers,
+            lib.EDGE_PLANES_YUV,
+            width,
+            height,
+            *strides,
+            colour_space,
+            colour_range,
         )
         return cls(width, height, fields, (y, u, v))
 
@@ -91,13 +106,21 @@ def check_yuv(y: NDArray[Any], u: NDArray[Any], v: NDArray[Any]) -> None:
         raise ValueError(f"the planes {planes} are not those of an 8-bit YUV 4:2:0 image")
 
 
+def _channel_count(pixels: NDArray[Any]) -> int:
+    """Returns the number of channels of an image, or 0 if *pixels* has no image's shape."""
+    if pixels.ndim == 3:
+        return int(pixels.shape[2])
+    return 1 if pixels.ndim == 2 else 0
+
+
 def _with_supported_strides(array: NDArray[np.uint8]) -> NDArray[np.uint8]:
-    return array if 0 < array.strides[1] <= _LARGEST_STEP else array.copy()
+    return array if 0 < array.strides[1] <= _MAX_COLUMN_STRIDE else array.copy()
 
 
 def _pointer(array: NDArray[np.uint8]) -> Any:
+    """Returns a C pointer to the first byte of *array*. It does not keep the array alive."""
     if array.flags.c_contiguous:
-        return ffi.from_buffer(_BYTES, array) + 0
+        return ffi.from_buffer(_BYTES, array) + 0  # adding turns a C array into a pointer
     return ffi.cast(_BYTE_POINTER, array.ctypes.data)
 
 
@@ -131,25 +154,32 @@ class TensorFormat:
         affine: tuple[NDArray[np.float32], NDArray[np.float32]] | None = None,
         dtype: DTypeLike = np.float32,
     ) -> None:
-        alpha = colour in ("RGBA", "BGRA")
-        channels = 1 if colour == "GRAY" else 3 + alpha
-        kind = _KINDS[colour.removesuffix("A")]
+        has_alpha = colour in ("RGBA", "BGRA")
+        colour_channels = 1 if colour == "GRAY" else 3
+        channels = colour_channels + 1 if has_alpha else colour_channels
         self.shape = (channels, height, width) if planar else (height, width, channels)
-        self._format = ffi.new("edge_tensor_format *", (width, height, kind, alpha, planar, pad))
+
+        kind = _KINDS[colour.removesuffix("A")]
+        self._format = ffi.new(
+            "edge_tensor_format *", (width, height, kind, has_alpha, planar, pad)
+        )
+        self._scratch_bytes = _scratch_bytes(width)
+
         if affine is not None:
             factor, shift = affine
-            table = (np.arange(256, dtype=np.float32) * factor[:, None] + shift[:, None]).astype(
-                dtype
-            )
+            levels = np.arange(_LEVELS, dtype=np.float32)
+            table = (levels * factor[:, None] + shift[:, None]).astype(dtype)
             self._format.affine = table.dtype == np.float32
-            self._format.factor, self._format.shift = factor.tolist(), shift.tolist()
+            self._format.factor = factor.tolist()
+            self._format.shift = shift.tolist()
+
         self.dtype = np.dtype(np.uint8) if table is None else table.dtype
         self._format.item_bytes = self.dtype.itemsize
         if table is not None:
-            if table.shape != (channels, 256):
+            if table.shape != (channels, _LEVELS):
                 raise ValueError(f"a table {table.shape} does not fit {channels} channels")
-            self._table = self._format.table = ffi.from_buffer(table.copy())
-        self._scratch_bytes = (width + lib.EDGE_IMAGE_SPARE_COLUMNS) * lib.EDGE_IMAGE_SCRATCH
+            self._table = ffi.from_buffer(table.copy())  # the C format does not keep it alive
+            self._format.table = self._table
 
     def fill(
         self, out: NDArray[Any], jobs: Sequence[tuple[ImagePlanes, Rectangle, Rectangle]]
@@ -159,12 +189,13 @@ class TensorFormat:
         Each job is an image, the part of it to take, and where in the tensor's image that goes.
         Raises ValueError if *out* or a rectangle does not fit.
         """
-        fits = out.shape[1:] == self.shape and out.dtype == self.dtype and len(out) >= len(jobs)
-        if not fits or not out.flags.carray:
+        holds_images = out.shape[1:] == self.shape and out.dtype == self.dtype
+        if not holds_images or len(out) < len(jobs) or not out.flags.carray:
             raise ValueError(
                 f"{len(jobs)} images {self.shape} of {self.dtype} need a writable, contiguous "
                 f"array of that form, not {out.shape} of {out.dtype}"
             )
+
         c_jobs = ffi.new(
             "edge_image_job[]", [(image.fields, part, target) for image, part, target in jobs]
         )
@@ -180,6 +211,10 @@ class TensorFormat:
         return out
 
 
+def _scratch_bytes(output_width: int) -> int:
+    return int((output_width + lib.EDGE_IMAGE_SPARE_COLUMNS) * lib.EDGE_IMAGE_SCRATCH)
+
+
 def to_jfif(
     image: ImagePlanes, part: Rectangle, to: Rectangle, size: tuple[int, int], pad: int
 ) -> NDArray[np.uint8]:
@@ -191,8 +226,9 @@ def to_jfif(
     width, height = size
     out = np.empty(width * height * 3 // 2, np.uint8)
     job = ffi.new("edge_image_job *", (image.fields, part, to))
-    room = scratch((width + lib.EDGE_IMAGE_SPARE_COLUMNS) * lib.EDGE_IMAGE_SCRATCH)
-    code = lib.edge_image_to_jfif(job, width, height, pad, ffi.from_buffer(_BYTES, out), *room)
+    code = lib.edge_image_to_jfif(
+        job, width, height, pad, ffi.from_buffer(_BYTES, out), *scratch(_scratch_bytes(width))
+    )
     check_sizes(code, "an image")
     return out
 
@@ -204,15 +240,14 @@ def tensor_to_pixels(tensor: NDArray[Any], *, planar: bool, scale: float = 1) ->
     multiplied by *scale*, rounded and saturated; NaN becomes 0. A uint8 tensor that is not planar
     is returned itself. Raises ValueError for another shape or dtype.
     """
-    floats = tensor.dtype.kind == "f"
-    if (
-        tensor.ndim != 3
-        or tensor.shape[0 if planar else 2] != 3
-        or not (floats or tensor.dtype == np.uint8)
-    ):
+    has_floats = tensor.dtype.kind == "f"
+    channel_axis = 0 if planar else 2
+    has_three_channels = tensor.ndim == 3 and tensor.shape[channel_axis] == 3
+    if not has_three_channels or not (has_floats or tensor.dtype == np.uint8):
         raise ValueError(f"a tensor {tensor.shape} of {tensor.dtype} is not an image of 3 channels")
+
     height, width = tensor.shape[1:] if planar else tensor.shape[:2]
-    if floats:
+    if has_floats:
         out = np.empty((height, width, 3), np.uint8)
         values = ffi.from_buffer("float[]", dense(tensor, np.float32))
         pixels = ffi.from_buffer("uint8_t[]", out)
@@ -220,10 +255,9 @@ def tensor_to_pixels(tensor: NDArray[Any], *, planar: bool, scale: float = 1) ->
         return out
     if not planar:
         return tensor
-    image, full_rectangle = (
-        ImagePlanes.of_pixels(tensor.transpose(1, 2, 0), "RGB"),
-        (0, 0, width, height),
-    )
+
+    image = ImagePlanes.of_pixels(tensor.transpose(1, 2, 0), "RGB")
+    full_rectangle = 0, 0, width, height
     return TensorFormat(width, height, "RGB").convert(image, full_rectangle, full_rectangle)
 
 

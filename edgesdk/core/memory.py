@@ -10,18 +10,20 @@ from numpy.typing import NDArray
 
 from edgesdk.core._native import ffi
 
-_RETAINED = 1 << 20  # per thread; pages that are never touched use no memory
-_thread = threading.local()
+_RETAINED_BYTES = 1 << 20  # per thread; pages that are never touched use no memory
+_thread_local = threading.local()
 
 
 def scratch(size: int) -> tuple[Any, int]:
-    """Returns the two arguments for *size* bytes of uninitialised scratch memory, valid until
-    this thread's next call."""
-    if size > _RETAINED:
+    """Returns a kernel's pointer and size arguments for *size* bytes of uninitialised scratch
+    memory, which is valid until this thread's next call."""
+    if size > _RETAINED_BYTES:
         return ffi.from_buffer(np.empty(size, np.uint8)), size
-    memory = getattr(_thread, "memory", None)
+
+    memory = getattr(_thread_local, "memory", None)
     if memory is None:
-        memory = _thread.memory = ffi.from_buffer(np.empty(_RETAINED, np.uint8))
+        memory = ffi.from_buffer(np.empty(_RETAINED_BYTES, np.uint8))
+        _thread_local.memory = memory
     return memory, size
 
 

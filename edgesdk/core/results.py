@@ -28,7 +28,11 @@ STATE_NUMBERS = {
     "failed": lib.EDGE_RESULT_FAILED,
 }
 _STATE_NAMES = {number: name for name, number in STATE_NUMBERS.items()}
+# The fields that a record of measurements shares with its frame's result.
 _FRAME_FIELDS = "frame_sequence", "capture_mono_ns", "frame_epoch", "state", "application", "camera"
+_RECORDS_PER_TAKE = 16
+_INT64_MIN = -(2**63)
+_INT64_MAX = 2**63 - 1
 
 
 @dataclass(frozen=True, eq=False)
@@ -50,7 +54,7 @@ class Result:
 
 
 class ResultWriter:
-    """Writes ``NAME.results``; RingBusy if another process does. One thread at a time."""
+    """Writes ``NAME.results``, from one thread at a time. Raises RingBusy if it has a writer."""
 
     def __init__(self, name: str, *, records: int = 32, mode: int = 0o600) -> None:
         self.name = name
@@ -58,7 +62,8 @@ class ResultWriter:
         check(lib.edge_results_create(out, name.encode(), records, mode), f"results of {name!r}")
         self._writer: Any = out[0]
         self._record = ffi.new("edge_result *")
-        self._records, self._mode = records, mode
+        self._record_count = records
+        self._mode = mode
         self._measurements_writer: Any = None
 
     def publish(
@@ -84,24 +89,19 @@ class ResultWriter:
         """
         if self._writer is None:
             raise ValueError(f"results of {self.name!r} are closed")
-        detected = detections if detections is not None else Detections.empty()
+        if detections is None:
+            detections = Detections.empty()
+
         record = self._record
         record.frame_sequence = sequence
         record.frame_epoch = epoch
         record.capture_mono_ns = capture_mono_ns
         record.state = STATE_NUMBERS[state]
-        record.count = len(detected)
-        record.items_count = min(len(detected), lib.EDGE_RESULT_ITEMS)
-        record.measure[0], record.measure[1] = map(_clamp, measure)
-        record.application = _text(application)
-        record.camera = _text(camera)
-        for i in range(record.items_count):
-            item = record.items[i]
-            item.x1, item.y1, item.x2, item.y2 = detected.boxes[i].tolist()
-            item.score = float(detected.scores[i])
-            item.label_id = int(detected.label_ids[i])
-            item.label = _text(detected.labels[i])
-            item.track_id = 0 if detected.track_ids is None else max(0, int(detected.track_ids[i]))
+        record.measure[0], record.measure[1] = map(_clamp_to_int64, measure)
+        record.application = _c_string(application)
+        record.camera = _c_string(camera)
+        _store_detections(record, detections)
+
         try:
             if measurements:
                 self._publish_measurements(measurements)
@@ -111,9 +111,11 @@ class ResultWriter:
     def _publish_measurements(self, measurements: Mapping[str, Any]) -> None:
         subject = f"measurements of {self.name!r}"
         if self._measurements_writer is None:
-            out, name = ffi.new("edge_results_writer **"), self.name.encode()
-            check(lib.edge_measurements_create(out, name, self._records, self._mode), subject)
+            out = ffi.new("edge_results_writer **")
+            name = self.name.encode()
+            check(lib.edge_measurements_create(out, name, self._record_count, self._mode), subject)
             self._measurements_writer = out[0]
+
         record = ffi.new("edge_measurements *")
         for field in _FRAME_FIELDS:
             setattr(record, field, getattr(self._record, field))
@@ -127,7 +129,8 @@ class ResultWriter:
         if self._writer is not None:
             lib.edge_results_writer_close(self._writer, unlink)
             lib.edge_results_writer_close(self._measurements_writer or ffi.NULL, unlink)
-            self._writer = self._measurements_writer = None
+            self._writer = None
+            self._measurements_writer = None
 
     def __enter__(self) -> ResultWriter:
         return self
@@ -145,28 +148,28 @@ class ResultReader:
         flags = lib.EDGE_RING_ANY_USER if any_user else 0
         check(lib.edge_results_open(out, name.encode(), flags), f"results of {name!r}")
         self._reader: Any = out[0]
-        self._records = ffi.new("edge_result[]", 16)
+        self._records = ffi.new("edge_result[]", _RECORDS_PER_TAKE)
 
     def take(self) -> list[Result]:
         """Returns up to 16 unseen records, oldest first, without blocking.
 
         Raises RingStale if the ring must be reopened.
         """
-        count = lib.edge_results_take(self._open(), self._records, len(self._records))
-        if count == -lib.EDGE_E_ENDED:
+        code = lib.edge_results_take(self._pointer(), self._records, len(self._records))
+        if code == -lib.EDGE_E_ENDED:
             return []
-        n = check(count, f"results of {self.name!r}")
-        return [_result(self._records[i]) for i in range(n)]
+        count = check(code, f"results of {self.name!r}")
+        return [_read_result(self._records[index]) for index in range(count)]
 
     def wait(self, timeout: float) -> bool:
         """Waits up to *timeout* seconds for a record. Raises RingStale like :meth:`take`."""
-        code = lib.edge_results_wait(self._open(), timeout_ns(timeout))
+        code = lib.edge_results_wait(self._pointer(), timeout_ns(timeout))
         return code != -lib.EDGE_E_ENDED and bool(check(code, f"results of {self.name!r}"))
 
     @property
     def lost(self) -> int:
         """The number of records that were overwritten before this reader took them."""
-        return int(lib.edge_results_lost(self._open()))
+        return int(lib.edge_results_lost(self._pointer()))
 
     def close(self) -> None:
         """Closes the reader. Idempotent. Records already taken remain valid."""
@@ -180,20 +183,39 @@ class ResultReader:
     def __exit__(self, *exc: object) -> None:
         self.close()
 
-    def _open(self) -> Any:
+    def _pointer(self) -> Any:
         if self._reader is None:
             raise ValueError(f"results of {self.name!r} are closed")
         return self._reader
 
 
-def _text(text: str, size: int = lib.EDGE_RESULT_TEXT) -> bytes:
+def _store_detections(record: Any, detections: Detections) -> None:
+    """Stores the number of *detections* in an ``edge_result``, and as many of them as fit."""
+    record.count = len(detections)
+    record.items_count = min(len(detections), lib.EDGE_RESULT_ITEMS)
+
+    track_ids = detections.track_ids
+    for index in range(record.items_count):
+        item = record.items[index]
+        item.x1, item.y1, item.x2, item.y2 = detections.boxes[index].tolist()
+        item.score = float(detections.scores[index])
+        item.label_id = int(detections.label_ids[index])
+        item.label = _c_string(detections.labels[index])
+        item.track_id = 0 if track_ids is None else max(0, int(track_ids[index]))
+
+
+def _c_string(text: str, size: int = lib.EDGE_RESULT_TEXT) -> bytes:
     """Encodes a C string of *size* bytes as UTF-8, truncated at a character boundary."""
     data = text.encode(errors="replace").partition(b"\0")[0]
     return data[: size - 1].decode(errors="ignore").encode()
 
 
-def _clamp(number: float) -> int:
-    return int(max(-(2**63), min(2**63 - 1, number)))
+def _python_string(c_string: Any) -> str:
+    return str(ffi.string(c_string).decode(errors="replace"))
+
+
+def _clamp_to_int64(number: float) -> int:
+    return int(max(_INT64_MIN, min(_INT64_MAX, number)))
 
 
 def measurement_items(measurements: Mapping[str, Any]) -> tuple[int, list[dict[str, Any]]]:
@@ -203,8 +225,8 @@ def measurement_items(measurements: Mapping[str, Any]) -> tuple[int, list[dict[s
     for path, value in _flatten(measurements):
         count += 1
         name = path.encode(errors="replace")
-        fits = len(name) < lib.EDGE_MEASUREMENT_TEXT and b"\0" not in name
-        if fits and len(items) < lib.EDGE_MEASUREMENT_ITEMS:
+        is_valid_name = len(name) < lib.EDGE_MEASUREMENT_TEXT and b"\0" not in name
+        if is_valid_name and len(items) < lib.EDGE_MEASUREMENT_ITEMS:
             items.append({"name": name, **_value_fields(value)})
     return count, items
 
@@ -225,30 +247,37 @@ def _flatten(values: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
 def _value_fields(value: Any) -> dict[str, Any]:
     """Returns the fields of the ``edge_value`` that holds *value*."""
     if isinstance(value, str):
-        text = _text(value, lib.EDGE_MEASUREMENT_TEXT)
+        text = _c_string(value, lib.EDGE_MEASUREMENT_TEXT)
         return {"type": lib.EDGE_VALUE_TEXT, "text": text, "truncated": text.decode() != value}
     if isinstance(value, list):
         return {"type": lib.EDGE_VALUE_LIST, "integer": len(value), "number": len(value)}
+
     if isinstance(value, float):
-        kind, number = lib.EDGE_VALUE_NUMBER, value
+        value_type = lib.EDGE_VALUE_NUMBER
+        number = value
     elif isinstance(value, int):
-        kind = lib.EDGE_VALUE_BOOLEAN if isinstance(value, bool) else lib.EDGE_VALUE_INTEGER
+        value_type = lib.EDGE_VALUE_BOOLEAN if isinstance(value, bool) else lib.EDGE_VALUE_INTEGER
         number = max(-sys.float_info.max, min(sys.float_info.max, value))
     else:
         return {"type": lib.EDGE_VALUE_NULL}
-    whole = 0 if math.isnan(number) else value
-    is_clamped = not -(2**63) <= whole < 2**63
-    return {"type": kind, "integer": _clamp(whole), "number": number, "truncated": is_clamped}
+
+    # Every number is stored both as a double and as an int64.
+    value_or_zero = 0 if math.isnan(number) else value
+    is_clamped = not _INT64_MIN <= value_or_zero <= _INT64_MAX
+    integer = _clamp_to_int64(value_or_zero)
+    return {"type": value_type, "integer": integer, "number": number, "truncated": is_clamped}
 
 
-def _result(record: Any) -> Result:
-    items = [record.items[i] for i in range(record.items_count)]
+def _read_result(record: Any) -> Result:
+    """Copies an ``edge_result``."""
+    items = [record.items[index] for index in range(record.items_count)]
+    boxes = [(item.x1, item.y1, item.x2, item.y2) for item in items]
     detections = Detections(
-        boxes=np.array([(i.x1, i.y1, i.x2, i.y2) for i in items], np.float32).reshape(-1, 4),
-        scores=np.array([i.score for i in items], np.float32),
-        label_ids=np.array([i.label_id for i in items], np.int32),
-        labels=tuple(ffi.string(i.label).decode(errors="replace") for i in items),
-        track_ids=np.array([i.track_id for i in items], np.int64),
+        boxes=np.array(boxes, np.float32).reshape(-1, 4),
+        scores=np.array([item.score for item in items], np.float32),
+        label_ids=np.array([item.label_id for item in items], np.int32),
+        labels=tuple(_python_string(item.label) for item in items),
+        track_ids=np.array([item.track_id for item in items], np.int64),
     )
     return Result(
         sequence=record.frame_sequence,
@@ -258,6 +287,6 @@ def _result(record: Any) -> Result:
         count=record.count,
         detections=detections,
         measure=(record.measure[0], record.measure[1]),
-        application=ffi.string(record.application).decode(errors="replace"),
-        camera=ffi.string(record.camera).decode(errors="replace"),
+        application=_python_string(record.application),
+        camera=_python_string(record.camera),
     )

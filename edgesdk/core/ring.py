@@ -10,7 +10,7 @@ that point into the ring's segment, so neither writing nor reading copies them::
     with RingReader("door") as reader:
         while reader.wait(1.0):
             for frame in reader.take():
-                look_at(frame.pixels())
+                process(frame.pixels())
 
 A frame is held until the last array that refers to it is freed, or until :meth:`Frame.release`. Use
 each writer or reader from one thread at a time; any thread may release frames. Handles do not
@@ -54,6 +54,10 @@ __all__ = [
     "unlink",
 ]
 
+# Keeps a reader that holds its maximum number of frames from spinning until it releases one.
+_HOLDS_PAUSE_S = 0.005
+_REOPEN_RETRY_S = 0.001
+
 
 def unlink(name: str) -> None:
     """Removes a ring whose writer has exited.
@@ -78,10 +82,11 @@ class RingWriter:
     ) -> None:
         self.name = name
         self.epoch = 0
-        """The number of this writer among the ring's writers, from 1. Set by the first commit."""
-        self._frame_open = False
+        """The number of this writer among the ring's writers, from 1."""
+        self._has_begun_frame = False
         self._writer: Any = None
         self._frame = ffi.new("edge_frame *")
+
         config = ffi.new(
             "edge_ring_config *",
             {"slot_bytes": slot_bytes, "slots": slots, "max_holds": max_holds, "mode": mode},
@@ -97,16 +102,17 @@ class RingWriter:
         The array points into the segment. An uncommitted earlier frame is discarded. Raises
         RingFull if no slot is free at the moment; try again.
         """
-        if self._frame_open:
+        if self._has_begun_frame:
             self.abort()
-        self._check(lib.edge_ring_begin(self._open(), nbytes, self._frame))
-        self._frame_open = True
+        self._check(lib.edge_ring_begin(self._pointer(), nbytes, self._frame))
+        self._has_begun_frame = True
         return np.frombuffer(ffi.buffer(self._frame.data, nbytes), np.uint8)
 
     def commit(self, properties: FrameProperties, nbytes: int | None = None) -> int:
         """Publishes the begun frame, or its first *nbytes*, and returns its sequence number."""
-        if not self._frame_open:
+        if not self._has_begun_frame:
             raise ValueError(f"ring {self.name!r}: commit without begin")
+
         frame = self._frame
         if nbytes is not None:
             frame.bytes = nbytes
@@ -118,17 +124,18 @@ class RingWriter:
         frame.capture_utc_ns = properties.capture_utc_ns
         frame.colour_space = properties.colour_space
         frame.colour_range = properties.colour_range
-        frame.frame_rate_mhz = round(properties.frame_rate * 1000)
+        frame.frame_rate_mhz = round(properties.frame_rate * 1000)  # millihertz
         frame.qp = properties.qp
-        self._check(lib.edge_ring_commit(self._open(), frame))
-        self._frame_open = False
+
+        self._check(lib.edge_ring_commit(self._pointer(), frame))
+        self._has_begun_frame = False
         return int(frame.sequence)
 
     def abort(self) -> None:
         """Discards the begun frame without using a sequence number."""
-        if self._frame_open:
-            self._frame_open = False
-            self._check(lib.edge_ring_abort(self._open(), self._frame))
+        if self._has_begun_frame:
+            self._has_begun_frame = False
+            self._check(lib.edge_ring_abort(self._pointer(), self._frame))
 
     def publish(self, array: NDArray[np.uint8], properties: FrameProperties) -> int:
         """Copies *array* into the ring as one frame and returns its sequence number."""
@@ -140,21 +147,19 @@ class RingWriter:
 
         Returns False on timeout. Use it for lossless sources that can wait, such as files.
         """
-        code = lib.edge_ring_wait_taken(self._open(), timeout_ns(timeout))
+        code = lib.edge_ring_wait_taken(self._pointer(), timeout_ns(timeout))
         return bool(self._check(code))
 
     def end(self) -> None:
         """Marks the end of the stream. Readers report ``ended`` once they have seen every frame."""
-        self._check(lib.edge_ring_end(self._open()))
+        self._check(lib.edge_ring_end(self._pointer()))
 
     def close(self, unlink: bool = True) -> None:
-        """Closes the writer. With *unlink* the ring is removed; otherwise the next writer reuses
-        it.
-        """
+        """Closes the writer. With *unlink* the ring is removed; otherwise a writer reuses it."""
         if self._writer is not None:
             lib.edge_ring_writer_close(self._writer, unlink)
             self._writer = None
-            self._frame_open = False
+            self._has_begun_frame = False
 
     def __del__(self) -> None:
         # A leaked writer must not block other writers until the process exits.
@@ -172,7 +177,7 @@ class RingWriter:
     ) -> None:
         self.close()
 
-    def _open(self) -> Any:
+    def _pointer(self) -> Any:
         if self._writer is None:
             raise ValueError(f"ring {self.name!r} is closed")
         return self._writer
@@ -195,7 +200,7 @@ class RingReader:
         self._flags = lib.EDGE_RING_ANY_USER if any_user else 0
         self._tag = bell.admit(self) if bell is not None else 0
         self._handle: ReaderHandle | None = None
-        self._lost = 0
+        self._earlier_overruns = 0  # before the last reopen()
         self._frames = ffi.new("edge_frame[]", lib.EDGE_RING_SLOTS_MAX)
         self._info = ffi.new("edge_ring_info *")
         try:
@@ -212,7 +217,7 @@ class RingReader:
         gets the rest after releasing some. Raises RingStale if the ring has moved and no frames
         remain; call :meth:`reopen`.
         """
-        handle = self._open()
+        handle = self._live_handle()
         mode = lib.EDGE_TAKE_LATEST if latest else lib.EDGE_TAKE_NEXT
         n = min(n, len(self._frames))
         count = lib.edge_ring_take(handle.pointer, mode, self._frames, n)
@@ -227,10 +232,9 @@ class RingReader:
         Returns False immediately if the stream has ended, and within 5 ms if this reader holds its
         maximum number of frames. Raises RingStale like :meth:`take`.
         """
-        code = lib.edge_ring_wait(self._open().pointer, timeout_ns(timeout))
+        code = lib.edge_ring_wait(self._live_handle().pointer, timeout_ns(timeout))
         if code == -lib.EDGE_E_HOLDS:
-            # Keep the caller from spinning until it releases a frame.
-            time.sleep(min(timeout, 0.005))
+            time.sleep(min(timeout, _HOLDS_PAUSE_S))
             return False
         return code != -lib.EDGE_E_ENDED and bool(self._check(code))
 
@@ -242,18 +246,11 @@ class RingReader:
         raises RingMissing.
         """
         last_seen = self._read_info().seen
-        lost = self.overruns
-        deadline = time.monotonic() + timeout
-        while True:
-            try:
-                handle = self._attach()
-                break
-            except RingMissing:
-                if time.monotonic() >= deadline:
-                    raise
-                time.sleep(0.001)
+        overruns = self.overruns
+
+        handle = self._attach_within(timeout)
         self._handle = handle
-        self._lost = lost
+        self._earlier_overruns = overruns
         if self._read_info().sequence >= last_seen:
             self._check(lib.edge_ring_skip(handle.pointer, last_seen))
 
@@ -291,7 +288,7 @@ class RingReader:
     @property
     def overruns(self) -> int:
         """The number of frames overwritten before they were taken, excluding ``latest`` skips."""
-        return self._lost + int(self._read_info().overruns)
+        return self._earlier_overruns + int(self._read_info().overruns)
 
     def close(self) -> None:
         """Closes the reader. Frames still held stay valid until they are released."""
@@ -313,13 +310,24 @@ class RingReader:
         self._check(code)
         return ReaderHandle(out[0])
 
-    def _open(self) -> ReaderHandle:
+    def _attach_within(self, timeout: float) -> ReaderHandle:
+        """Like :meth:`_attach`, but waits up to *timeout* seconds for a missing ring."""
+        deadline = time.monotonic() + timeout
+        while True:
+            try:
+                return self._attach()
+            except RingMissing:  # noqa: PERF203
+                if time.monotonic() >= deadline:
+                    raise
+                time.sleep(_REOPEN_RETRY_S)
+
+    def _live_handle(self) -> ReaderHandle:
         if self._handle is None:
             raise ValueError(f"ring {self.name!r} is closed")
         return self._handle
 
     def _read_info(self) -> Any:
-        self._check(lib.edge_ring_get_info(self._open().pointer, self._info))
+        self._check(lib.edge_ring_get_info(self._live_handle().pointer, self._info))
         return self._info
 
     def _check(self, code: int) -> int:

@@ -9,23 +9,27 @@ from __future__ import annotations
 
 import math
 
-_EARLY = 0.05  # of a period
+# A frame may be early by this share of a period.
+_EARLY_SHARE = 0.05
+# A camera that reports up to this many times the sampling rate has every frame picked.
+_RATE_TOLERANCE = 1.01
+# The keyframe interval that stands for "no keyframe yet": longer than any period.
 _NO_KEYFRAME_NS = 1 << 62
 
 
 def keyframes_suffice(interval_ns: int, fps: float) -> bool:
     """Returns whether keyframes that are *interval_ns* apart can supply *fps* frames per second."""
-    return interval_ns * fps <= 1e9 * (1 + _EARLY)
+    return interval_ns * fps <= 1e9 * (1 + _EARLY_SHARE)
 
 
 def periods_between(earlier_ns: int, later_ns: int, fps: float) -> int:
-    """Returns the number of sampling periods after that of *earlier_ns*, and before that of
-    *later_ns*."""
+    """Returns the number of whole sampling periods between those that contain the two times."""
     return max(0, _period(later_ns, fps) - _period(earlier_ns, fps) - 1)
 
 
 def _period(time_ns: int, fps: float) -> int:
-    return math.floor((time_ns * fps) / 1e9 + _EARLY)
+    """Returns the number of the sampling period that a frame at *time_ns* belongs to."""
+    return math.floor((time_ns * fps) / 1e9 + _EARLY_SHARE)
 
 
 class KeyframeClock:
@@ -40,7 +44,10 @@ class KeyframeClock:
         """Returns 0 for a keyframe. For another frame it returns the last interval between
         keyframes or the time since the last one, whichever is longer."""
         if incarnation != self._incarnation:
-            self._incarnation, self._keyframe_ns, self._interval_ns = incarnation, None, 0
+            self._incarnation = incarnation
+            self._keyframe_ns = None
+            self._interval_ns = 0
+
         if key:
             if self._keyframe_ns is not None:
                 self._interval_ns = capture_ns - self._keyframe_ns
@@ -62,8 +69,9 @@ class RateSampler:
     """
 
     def __init__(self, fps: float, *, keyframes: bool = False) -> None:
-        self._fps, self._keyframes = fps, keyframes
-        self._last: int | None = None
+        self._fps = fps
+        self._prefers_keyframes = keyframes
+        self._last_period: int | None = None  # of the last picked frame
         self._incarnation: int | None = None
 
     def is_due(self, time_ns: int, incarnation: int, frame_rate: float, interval_ns: int) -> bool:
@@ -72,15 +80,22 @@ class RateSampler:
         *time_ns* counts from the stream's origin, *frame_rate* is the camera's (0 if unknown), and
         *interval_ns* is the result of :meth:`KeyframeClock.observe`.
         """
-        if self._keyframes and interval_ns and keyframes_suffice(interval_ns, self._fps):
+        is_keyframe = not interval_ns
+        if (
+            self._prefers_keyframes
+            and not is_keyframe
+            and keyframes_suffice(interval_ns, self._fps)
+        ):
             return False
-        if self._last is None or incarnation != self._incarnation:
+        if self._last_period is None or incarnation != self._incarnation:
             return True
+
         # Jitter may move a timestamp back by one period. A larger jump (another machine's frames in
         # the same ring) restarts sampling.
-        served = self._last - 1 <= _period(time_ns, self._fps) <= self._last
-        return not served or 0 < frame_rate <= self._fps * 1.01
+        is_served = self._last_period - 1 <= _period(time_ns, self._fps) <= self._last_period
+        return not is_served or 0 < frame_rate <= self._fps * _RATE_TOLERANCE
 
     def picked(self, time_ns: int, incarnation: int) -> None:
         """Records that the frame at *time_ns* serves its period."""
-        self._last, self._incarnation = _period(time_ns, self._fps), incarnation
+        self._last_period = _period(time_ns, self._fps)
+        self._incarnation = incarnation

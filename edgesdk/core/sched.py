@@ -3,10 +3,13 @@
 The scheduler has no clock or thread: calls take ``now_ns``, and the results are deterministic. It
 is not thread-safe, so guard all calls on a scheduler with one lock. Times are integer nanoseconds
 of one monotonic clock.
+
+In C, each kind of id is a struct with one field. It is passed as a tuple, such as ``(model,)``.
 """
 
 from __future__ import annotations
 
+import errno
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -23,7 +26,7 @@ _REASONS = {
     lib.EDGE_DROP_THINNED: "thinned",
     lib.EDGE_DROP_SHUTDOWN: "shutdown",
 }
-_EAGAIN, _EBUSY, _EINVAL, _ENOENT, _ENOSPC, _EDQUOT = -11, -16, -22, -2, -28, -122
+_DROPS_PER_CALL = 64
 
 
 class SchedulerFull(EdgeError):
@@ -88,20 +91,20 @@ class Scheduler:
                 f"max_reservations={max_reservations}: a size is out of range"
             )
         self._sched = ffi.gc(out[0], lib.edge_sched_destroy)
+
+        # Arguments and results of C calls, allocated once.
         self._job = ffi.new("edge_sched_job *")
         self._batch = ffi.new("edge_sched_batch *")
-        self._drops = ffi.new("edge_sched_drop[64]")
-        self._ends = ffi.new("edge_ns *")
+        self._drops = ffi.new("edge_sched_drop[]", _DROPS_PER_CALL)
+        self._out_ns = ffi.new("edge_ns *")
 
     def add_app(self, weight: float = 1.0, *, archive: bool = False) -> int:
         """Adds an application with a relative weight under overload (0.001 to 1000).
 
         An *archive* application gets the capacity that live ones leave unused, and at least 1 %.
         """
-        if not 0.001 <= weight <= 1000:
-            raise UsageError(f"weight is {weight}; it must be between 0.001 and 1000")
+        spec = ffi.new("edge_sched_app_spec *", (_weight_in_thousandths(weight), archive))
         app = ffi.new("edge_sched_app *")
-        spec = ffi.new("edge_sched_app_spec *", (round(weight * 1000), archive))
         _check(lib.edge_sched_add_app(self._sched, spec, app), "max_apps")
         return int(app.id)
 
@@ -112,10 +115,10 @@ class Scheduler:
         *devices* lists the devices that can run the model; empty means all.
         """
         model = ffi.new("edge_sched_model *")
-        mask = sum(1 << device for device in set(devices))
-        cost = ffi.new("edge_ns[]", list(cost_ns))
-        code = lib.edge_sched_add_model(self._sched, cost, len(cost), mask, model)
-        if code == _EINVAL:
+        device_mask = sum(1 << device for device in set(devices))
+        costs = ffi.new("edge_ns[]", list(cost_ns))
+        code = lib.edge_sched_add_model(self._sched, costs, len(costs), device_mask, model)
+        if code == -errno.EINVAL:
             raise UsageError(
                 f"invalid model with cost_ns={list(cost_ns)}, devices={sorted(set(devices))}: "
                 f"expected 1 to {lib.EDGE_SCHED_BATCH_MAX} positive, non-decreasing costs, and "
@@ -130,9 +133,11 @@ class Scheduler:
         A cost of None disables the model on that device and moves its queued jobs to its other
         devices. If it has no other device, nothing changes and the result is False.
         """
-        cost = ffi.NULL if cost_ns is None else ffi.new("edge_ns[]", list(cost_ns))
-        code = lib.edge_sched_set_device(self._sched, (model,), device, cost)
-        return code != _EBUSY and _check(code) == 0
+        costs = ffi.NULL if cost_ns is None else ffi.new("edge_ns[]", list(cost_ns))
+        code = lib.edge_sched_set_device(self._sched, (model,), device, costs)
+        if code == -errno.EBUSY:
+            return False
+        return _check(code) == 0
 
     def add_stream(
         self, app: int, model: int, *, period_ns: int, deadline_ns: int, depth: int = 1
@@ -146,14 +151,14 @@ class Scheduler:
         spec = ffi.new(
             "edge_sched_stream_spec *", ((app,), (model,), period_ns, deadline_ns, depth)
         )
-        code = lib.edge_sched_add_stream(self._sched, spec, stream, self._ends)
-        if code == _EDQUOT:
-            needed = int(self._ends[0])
+        code = lib.edge_sched_add_stream(self._sched, spec, stream, self._out_ns)
+        if code == -errno.EDQUOT:
+            needed_ns = int(self._out_ns[0])
             raise AdmissionRefused(
                 f"a deadline of {deadline_ns / 1e6:g} ms cannot be met on this node: the model "
-                f"and the work that may run before it take {needed / 1e6:g} ms; allow at least "
+                f"and the work that may run before it take {needed_ns / 1e6:g} ms; allow at least "
                 "that, or use a smaller model",
-                needed_ns=needed,
+                needed_ns=needed_ns,
             )
         _check(code, "max_streams")
         return int(stream.id)
@@ -176,9 +181,7 @@ class Scheduler:
 
     def set_weight(self, app: int, weight: float) -> None:
         """Changes the weight of *app* (0.001 to 1000)."""
-        if not 0.001 <= weight <= 1000:
-            raise UsageError(f"weight is {weight}; it must be between 0.001 and 1000")
-        _check(lib.edge_sched_set_weight(self._sched, (app,), round(weight * 1000)))
+        _check(lib.edge_sched_set_weight(self._sched, (app,), _weight_in_thousandths(weight)))
 
     def submit(
         self, stream: int, job: int, *, items: int = 1, deadline_ns: int, now_ns: int
@@ -211,10 +214,10 @@ class Scheduler:
         """
         batch = self._batch
         code = lib.edge_sched_next(self._sched, device, batch, now_ns)
-        if code > 0:
+        if code > 0:  # the number of jobs
             jobs = tuple(ffi.unpack(batch.jobs, code))
             return Batch(batch.id, batch.model.id, jobs, batch.items, batch.ends)
-        if code == _EBUSY:
+        if code == -errno.EBUSY:
             raise UsageError(f"device {device} is still running a batch: call done() first")
         _check(code)
         return int(batch.wait_until) or None
@@ -228,13 +231,12 @@ class Scheduler:
 
     def drops(self) -> list[tuple[int, str]]:
         """Returns each dropped job once, oldest first, with the reason used in result records."""
-        drops = self._drops
-        dropped: list[tuple[int, str]] = []
-        while True:
-            count = lib.edge_sched_drops(self._sched, drops, 64)
-            if not count:
-                return dropped
-            dropped += [(drops[i].job, _REASONS[drops[i].reason]) for i in range(count)]
+        dropped_jobs: list[tuple[int, str]] = []
+        while count := lib.edge_sched_drops(self._sched, self._drops, _DROPS_PER_CALL):
+            for index in range(count):
+                drop = self._drops[index]
+                dropped_jobs.append((drop.job, _REASONS[drop.reason]))
+        return dropped_jobs
 
     def shutdown(self) -> None:
         """Drops all queued jobs and cancels all reservations. Later submissions are dropped."""
@@ -249,12 +251,12 @@ class Scheduler:
         """
         reservation = ffi.new("edge_sched_reservation *")
         code = lib.edge_sched_reserve(
-            self._sched, (model,), items, release_ns, deadline_ns, now_ns, reservation, self._ends
+            self._sched, (model,), items, release_ns, deadline_ns, now_ns, reservation, self._out_ns
         )
-        if code == _EAGAIN:
+        if code == -errno.EAGAIN:
             return None
         _check(code, "max_reservations")
-        return Reservation(int(reservation.id), int(self._ends[0]))
+        return Reservation(int(reservation.id), int(self._out_ns[0]))
 
     def offer(
         self, model: int, items: int, *, release_ns: int, deadline_ns: int, now_ns: int
@@ -270,9 +272,11 @@ class Scheduler:
     ) -> int | None:
         """Returns the completion time that :meth:`reserve` would give, without reserving."""
         code = lib.edge_sched_quote(
-            self._sched, (model,), items, release_ns, deadline_ns, now_ns, self._ends
+            self._sched, (model,), items, release_ns, deadline_ns, now_ns, self._out_ns
         )
-        return None if code == _EAGAIN or _check(code, "max_reservations") else int(self._ends[0])
+        if code == -errno.EAGAIN or _check(code, "max_reservations") != 0:
+            return None
+        return int(self._out_ns[0])
 
     def claim(self, reservation: Reservation, job: int, *, now_ns: int) -> bool:
         """Converts a reservation whose data has arrived into the submitted job *job*.
@@ -284,14 +288,14 @@ class Scheduler:
             KeyError: the reservation was cancelled, claimed or has expired. Nothing was submitted.
         """
         code = lib.edge_sched_claim(self._sched, (reservation.id,), job, now_ns)
-        if code == _ENOENT:
+        if code == -errno.ENOENT:
             raise KeyError(f"reservation {reservation.id} is no longer open")
         return bool(_check(code, "max_jobs"))
 
     def cancel(self, reservation: Reservation) -> bool:
         """Cancels a reservation. Returns False if it was no longer open."""
         code = lib.edge_sched_cancel(self._sched, (reservation.id,))
-        if code == _ENOENT:
+        if code == -errno.ENOENT:
             return False
         _check(code)
         return True
@@ -307,13 +311,14 @@ class Scheduler:
     def cost_upper(self, model: int, batch: int, *, device: int = 0) -> int:
         """Returns the cost estimate used for deadline tests, which 1 batch in 64 exceeds."""
         self._cost(model, batch, device)
-        return int(self._ends[0])
+        return int(self._out_ns[0])
 
     def _cost(self, model: int, batch: int, device: int) -> int:
-        mean: int = lib.edge_sched_cost(self._sched, (model,), device, batch, self._ends)
-        if not mean:
+        """Returns the mean cost, and leaves the upper estimate in ``_out_ns``."""
+        mean_ns: int = lib.edge_sched_cost(self._sched, (model,), device, batch, self._out_ns)
+        if not mean_ns:
             raise UsageError(f"model {model} has no batch of {batch} on device {device}")
-        return mean
+        return mean_ns
 
     def stats(self) -> dict[str, int]:
         """Returns cumulative counters; submitted = done + dropped + queued + running always holds.
@@ -321,35 +326,44 @@ class Scheduler:
         ``late`` and ``failed`` are included in ``done``. The ``dropped_<reason>`` counters add up
         to ``dropped``.
         """
-        raw = ffi.new("edge_sched_stats *")
-        _check(lib.edge_sched_get_stats(self._sched, raw))
-        counts = {name: int(getattr(raw, name)) for name in _COUNTS}
-        counts["dropped"] = int(raw.dropped[0])
+        c_stats = ffi.new("edge_sched_stats *")
+        _check(lib.edge_sched_get_stats(self._sched, c_stats))
+
+        counts = {name: int(getattr(c_stats, name)) for name in _COUNTS}
+        counts["dropped"] = int(c_stats.dropped[0])  # the total; the other entries are by reason
         for number, reason in _REASONS.items():
-            counts[f"dropped_{reason}"] = int(raw.dropped[number])
+            counts[f"dropped_{reason}"] = int(c_stats.dropped[number])
         return counts
 
     def app_stats(self, app: int) -> dict[str, int]:
-        """Returns an application's counters. ``keep_ppm`` is the share of its jobs it is entitled
-        to.
+        """Returns an application's counters.
+
+        ``keep_ppm`` is the share of its jobs that it is entitled to, in parts per million.
         """
-        raw = ffi.new("edge_sched_app_stats *")
-        _check(lib.edge_sched_get_app_stats(self._sched, (app,), raw))
-        return {name: int(getattr(raw, name)) for name in _APP_COUNTS}
+        c_stats = ffi.new("edge_sched_app_stats *")
+        _check(lib.edge_sched_get_app_stats(self._sched, (app,), c_stats))
+        return {name: int(getattr(c_stats, name)) for name in _APP_COUNTS}
 
 
-def _fields(struct: str) -> list[str]:
+def _scalar_fields(struct: str) -> list[str]:
     return [name for name, field in ffi.typeof(struct).fields if field.type.kind == "primitive"]
 
 
-_COUNTS = _fields("edge_sched_stats")
-_APP_COUNTS = _fields("edge_sched_app_stats")
+_COUNTS = _scalar_fields("edge_sched_stats")
+_APP_COUNTS = _scalar_fields("edge_sched_app_stats")
+
+
+def _weight_in_thousandths(weight: float) -> int:
+    if not 0.001 <= weight <= 1000:
+        raise UsageError(f"weight is {weight}; it must be between 0.001 and 1000")
+    return round(weight * 1000)
 
 
 def _check(code: Any, pool: str = "") -> int:
+    """Returns a C call's result, or raises its error. *pool* names the limit that it may hit."""
     if code >= 0:
         return int(code)
-    if code == _ENOSPC:
+    if code == -errno.ENOSPC:
         raise SchedulerFull(
             f"all of the scheduler's {pool} are in use; create it with a higher limit"
         )

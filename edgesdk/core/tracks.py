@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -12,7 +12,10 @@ from edgesdk.core._native import ffi, lib
 from edgesdk.core.memory import check_sizes, dense, scratch
 from edgesdk.values import Detections
 
-_LARGEST = 1 << 62  # more hits or nanoseconds than any stream has
+_MAX_HITS = 1 << 62  # more than any track has, and it fits an int64
+# An edge_filter has five quantities, each for four coordinates; see TrackRow.numbers.
+_FILTER_SHAPE = 5, 4
+_FILTER_NUMBERS = _FILTER_SHAPE[0] * _FILTER_SHAPE[1]
 
 
 class TrackRow(NamedTuple):
@@ -40,7 +43,7 @@ class TrackTable:
     def __init__(
         self, *, high: float, low: float, start: float, overlap: float, lost_ns: int, confirm: int
     ) -> None:
-        settings = (high, low, start, overlap, lost_ns, min(confirm, _LARGEST))
+        settings = (high, low, start, overlap, lost_ns, min(confirm, _MAX_HITS))
         self._tracker = ffi.new("edge_tracker *", settings)
         self._tracks = ffi.new("edge_track[]", 0)
 
@@ -58,19 +61,19 @@ class TrackTable:
         self._tracker.count = 0
 
     def reconnect(self, now_ns: int) -> None:
-        """Ends the tracks that were moving. The next step has the time *now_ns*, and none has
-        elapsed."""
+        """Ends the tracks that were moving. The next step must have the time *now_ns*, and an
+        *elapsed_ns* of 0."""
         lib.edge_tracker_reconnect(self._tracker, now_ns)
 
     def first_boxes(self, after_id: int) -> dict[int, list[float]]:
         """Returns where each track with an id above *after_id* was first detected, by id."""
         boxes = {}
-        expected = self.last_id - after_id
+        new_id_count = self.last_id - after_id
         for index in reversed(range(self._tracker.count)):  # new tracks are at the end
             track = self._tracks[index]
             if track.id > after_id:
                 boxes[track.id] = list(track.first_box)
-            if len(boxes) == expected:
+            if len(boxes) == new_id_count:
                 break
         return boxes
 
@@ -92,35 +95,39 @@ class TrackTable:
         if the arrays of *detected* differ in length.
         """
         count = len(detected)
-        boxes, scores = dense(detected.boxes, np.float64), dense(detected.scores, np.float64)
+        boxes = dense(detected.boxes, np.float64)
+        scores = dense(detected.scores, np.float64)
         labels = dense(detected.label_ids, np.int32)
         if count and (boxes.shape, scores.shape, labels.shape) != ((count, 4), (count,), (count,)):
             raise ValueError(
                 f"cannot track boxes {boxes.shape} with scores {scores.shape} and label ids "
                 f"{labels.shape}: expected [n, 4], [n] and [n]"
             )
-        # The kernel refuses more than the maximum, so no memory is needed for them.
-        total = min(self._tracker.count + count, lib.EDGE_TRACKER_MAX)
-        if total > self._tracker.capacity:
-            self._reserve(2 * total)
+
+        # Each detection may start a track. The kernel refuses more than the maximum, so no memory
+        # is needed for them.
+        max_tracks = min(self._tracker.count + count, lib.EDGE_TRACKER_MAX)
+        if max_tracks > self._tracker.capacity:
+            self._reserve(2 * max_tracks)
+
         columns = (
             ffi.from_buffer("double[]", boxes),
             ffi.from_buffer("double[]", scores),
             ffi.from_buffer("int32_t[]", labels),
         )
-        frame = (now_ns, elapsed_ns, retention_ns, first, count, *columns, *size)
+        frame_fields = (now_ns, elapsed_ns, retention_ns, first, count, *columns, *size)
         ids = np.empty(count, np.int64)
-        tracked = lib.edge_tracker_step(
+        code = lib.edge_tracker_step(
             self._tracker,
-            ffi.new("edge_tracker_frame *", frame),
+            ffi.new("edge_tracker_frame *", frame_fields),
             ffi.from_buffer("int64_t[]", ids),
-            *scratch((total + lib.EDGE_TRACKER_SPARE) * lib.EDGE_TRACKER_SCRATCH),
+            *scratch((max_tracks + lib.EDGE_TRACKER_SPARE) * lib.EDGE_TRACKER_SCRATCH),
         )
-        return ids, check_sizes(tracked, f"{count} detections")
+        return ids, check_sizes(code, f"{count} detections")
 
     def export(self) -> list[TrackRow]:
         """Returns all tracks, the oldest first."""
-        filters = np.empty((self._tracker.count, 20))
+        filters = np.empty((self._tracker.count, _FILTER_NUMBERS))
         lib.edge_tracker_export(self._tracker, ffi.from_buffer("edge_filter[]", filters))
         return [
             TrackRow(track.id, track.hits, track.label, track.matched, bool(track.lost), numbers)
@@ -129,15 +136,25 @@ class TrackTable:
 
     def restore(self, rows: Sequence[TrackRow], last_id: int) -> None:
         """Replaces all tracks. If a number is too large, raises OverflowError instead."""
-        fields = [(*row[:5], np.reshape(row.numbers, (5, 4)).tolist()) for row in rows]
-        tracks = ffi.new("edge_track[]", fields)
+        tracks = ffi.new("edge_track[]", [_track_fields(row) for row in rows])
         self._tracker.last_id = last_id
-        self._tracks = self._tracker.tracks = tracks
-        self._tracker.count = self._tracker.capacity = len(rows)
+        self._use_memory(tracks)
+        self._tracker.count = len(rows)
         lib.edge_tracker_import(self._tracker)
 
     def _reserve(self, capacity: int) -> None:
         tracks = ffi.new("edge_track[]", capacity)
         ffi.memmove(tracks, self._tracks, self._tracker.count * ffi.sizeof("edge_track"))
-        self._tracks = self._tracker.tracks = tracks
-        self._tracker.capacity = capacity
+        self._use_memory(tracks)
+
+    def _use_memory(self, tracks: Any) -> None:
+        """Points the kernel at the C array *tracks*, and keeps that alive."""
+        self._tracks = tracks
+        self._tracker.tracks = tracks
+        self._tracker.capacity = len(tracks)
+
+
+def _track_fields(row: TrackRow) -> tuple[Any, ...]:
+    """Returns the first fields of an ``edge_track``; the kernel derives the others."""
+    kalman_filter = np.reshape(row.numbers, _FILTER_SHAPE).tolist()
+    return row.id, row.hits, row.label, row.matched_ns, row.lost, kalman_filter

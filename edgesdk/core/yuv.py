@@ -31,8 +31,11 @@ class YuvImage:
         self, luma: Plane, u: Plane, v: Plane, colour_space: int = 0, colour_range: int = 0
     ) -> None:
         check_yuv(luma, u, v)
-        self.luma, self.u, self.v = luma, u, v
-        self.colour_space, self.colour_range = colour_space, colour_range
+        self.luma = luma
+        self.u = u
+        self.v = v
+        self.colour_space = colour_space
+        self.colour_range = colour_range
         self.shape = (*luma.shape, 3)
         self._buffer: tuple[Plane, int, int] | None = None  # with the offsets of U and V
 
@@ -53,21 +56,27 @@ class YuvImage:
 
         Raises ValueError if *stride* or *data* is too short.
         """
-        rows, columns = (height + 1) // 2, (width + 1) // 2
-        steps = (stride, 2) if nv12 else (stride // 2, 1)
-        u_at = height * stride
-        v_at = u_at + (1 if nv12 else rows * steps[0])
-        end = v_at + (rows - 1) * steps[0] + (columns - 1) * steps[1] + 1
-        if min(width, height) < 1 or stride < 2 * columns or end > data.nbytes:
+        chroma_rows = (height + 1) // 2
+        chroma_columns = (width + 1) // 2
+        row_step = stride if nv12 else stride // 2
+        column_step = 2 if nv12 else 1
+
+        u_offset = height * stride
+        v_offset = u_offset + 1 if nv12 else u_offset + chroma_rows * row_step
+        last_offset = v_offset + (chroma_rows - 1) * row_step + (chroma_columns - 1) * column_step
+        if min(width, height) < 1 or stride < 2 * chroma_columns or last_offset >= data.nbytes:
             raise ValueError(
                 f"{data.nbytes} bytes do not match {width}x{height} {'NV12' if nv12 else 'I420'} "
                 f"with {stride} bytes per row"
             )
+
+        chroma_shape = chroma_rows, chroma_columns
+        chroma_strides = row_step, column_step
         luma: Plane = np.ndarray((height, width), np.uint8, data, 0, (stride, 1))
-        u: Plane = np.ndarray((rows, columns), np.uint8, data, u_at, steps)
-        v: Plane = np.ndarray((rows, columns), np.uint8, data, v_at, steps)
+        u: Plane = np.ndarray(chroma_shape, np.uint8, data, u_offset, chroma_strides)
+        v: Plane = np.ndarray(chroma_shape, np.uint8, data, v_offset, chroma_strides)
         image = cls(luma, u, v, colour_space, colour_range)
-        image._buffer = data, u_at, v_at
+        image._buffer = data, u_offset, v_offset
         return image
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -94,6 +103,7 @@ class YuvImage:
         x1, y1, x2, y2 = (0, 0, width, height) if box is None else map(int, box)
         if not (0 <= x1 < x2 <= width and 0 <= y1 < y2 <= height):
             raise ValueError(f"the box {box} is empty or not within a {width}x{height} image")
-        part = (x1, y1, x2 - x1, y2 - y1)
-        size = size or part[2:]
-        return TensorFormat(*size, "BGR").convert(self.planes(), part, (0, 0, *size))
+
+        box_size = x2 - x1, y2 - y1
+        size = size or box_size
+        return TensorFormat(*size, "BGR").convert(self.planes(), (x1, y1, *box_size), (0, 0, *size))
