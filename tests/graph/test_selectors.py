@@ -251,7 +251,7 @@ def test_grey_frames_and_crops_are_accepted() -> None:
 def test_a_frame_of_any_shape_is_accepted_and_never_enlarged(shape: tuple[int, ...]) -> None:
     gate, image = Gate(**OPTIONS), np.zeros(shape, np.uint8)
     assert [gate.step(FrameView(image), frame(k / 10)) for k in range(3)] == [True, False, False]
-    assert max(gate._recent[0][1].shape) <= (80 if max(shape) <= 1024 else 400)
+    assert max(gate._recent_images[0].image.shape) <= (80 if max(shape) <= 1024 else 400)
 
 
 @pytest.mark.slow

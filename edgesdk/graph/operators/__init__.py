@@ -144,13 +144,13 @@ def numbers_of(kind: str) -> tuple[str, ...] | None:
 
 
 def total_fields(kind: str) -> list[str]:
-    """Returns the fields that are totals, of the operator *kind*."""
+    """Returns those fields of the operator *kind* that are totals."""
     fields = OPERATORS[kind].fields if kind in OPERATORS else {}
     return [field for field, field_type in fields.items() if field_type == "total"]
 
 
 def kinds_counting(counted: Counted) -> tuple[str, ...]:
-    """Returns the kinds of the counters of *counted*."""
+    """Returns the kinds of the operators that count *counted*: tracks, a zone or a line."""
     return tuple(kind for kind, spec in OPERATORS.items() if spec.counts == counted)
 
 
@@ -169,7 +169,8 @@ def start(planned: PlannedOperator) -> Step:
         return CustomStep(planned.custom, planned.arguments)
     if planned.kind not in OPERATORS:
         raise TypeError(f"{planned.role} operators such as {planned.kind} have no steps")
-    module, _, name = OPERATORS[planned.kind].step.partition(":")
-    kind = getattr(importlib.import_module(f"edgesdk.graph.operators.{module}"), name)
-    step: Step = kind(**planned.params)
+
+    module_name, _, class_name = OPERATORS[planned.kind].step.partition(":")
+    module = importlib.import_module(f"edgesdk.graph.operators.{module_name}")
+    step: Step = getattr(module, class_name)(**planned.params)
     return step

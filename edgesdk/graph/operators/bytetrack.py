@@ -23,13 +23,21 @@ from edgesdk.values import Detections
 
 # The minimum track retention in frame intervals, for slow cameras: two misses plus timestamp
 # jitter.
-_FRAMES_LOST = 3.5
-_CARRIED = 256  # tracks that move to another node with their stream
-_LARGEST = 1e9  # the bound on a filter's numbers; beyond it, the next step may overflow
+_MIN_LOST_FRAMES = 3.5
+_MAX_EXPORTED_TRACKS = 256
+
+# The layout of TrackRow.numbers, a Kalman filter: five groups of four values.
+_FILTER_LENGTH = 20
+_VARIANCE_COLUMNS = [8, 9, 10, 11, 16, 17, 18, 19]  # of the position and of the velocity
+_MAX_FILTER_VALUE = 1e9  # beyond it, the next step may overflow
 
 _Label = Annotated[int, msgspec.Meta(ge=-(1 << 31), lt=1 << 31)]
-_Numbers = Annotated[list[float], msgspec.Meta(min_length=20, max_length=20)]
-_VEHICLES, _TWO_WHEELERS, _ANIMALS = -101, -102, -103  # not any model's class ids
+_Filter = Annotated[list[float], msgspec.Meta(min_length=_FILTER_LENGTH, max_length=_FILTER_LENGTH)]
+
+# Label ids for the groups of classes that detectors confuse. No model has negative ones.
+_VEHICLES = -101
+_TWO_WHEELERS = -102
+_ANIMALS = -103
 _GROUPS = {
     **dict.fromkeys(("car", "truck", "bus", "van", "pickup", "suv", "lorry", "vehicle"), _VEHICLES),
     **dict.fromkeys(("bicycle", "bike", "motorcycle", "motorbike", "scooter"), _TWO_WHEELERS),
@@ -37,23 +45,24 @@ _GROUPS = {
 }
 _PEOPLE = frozenset({"person", "pedestrian", "rider", "cyclist"})
 # The IoU from which two boxes are one object. Unrelated classes may be an object and its part.
-_SAME_IN_GROUP, _SAME = 0.7, 0.9
+_DUPLICATE_IOU_IN_GROUP = 0.7
+_DUPLICATE_IOU_UNRELATED = 0.9
 _MAX_COMPARED = 500  # the best boxes of a frame; the cost is quadratic
 
 
 class _TrackState(StateV1, frozen=True):
     """Holds the exported tracker state.
 
-    Each of *tracks* is: id (0 if unconfirmed), hits, label, time of the last match, whether it was
-    missed in the last frame, and its filter's 20 numbers. *seen_ns* is the time of the last frame.
+    Each of *tracks* has the fields of a :class:`~edgesdk.core.tracks.TrackRow`. *frames* is the
+    number of frames so far, and *seen_ns* is the time of the last one.
     """
 
     last_id: NonNegative
     frames: NonNegative
     seen_ns: Nanoseconds
     tracks: Annotated[
-        list[tuple[NonNegative, NonNegative, _Label, Nanoseconds, bool, _Numbers]],
-        msgspec.Meta(max_length=_CARRIED),
+        list[tuple[NonNegative, NonNegative, _Label, Nanoseconds, bool, _Filter]],
+        msgspec.Meta(max_length=_MAX_EXPORTED_TRACKS),
     ]
 
 
@@ -83,7 +92,7 @@ class ByteTrack:
 
     Attributes:
         moving_camera: Whether its counters go on while the whole view moves.
-        context: What the counters need to know about the last step.
+        context: Describes the last step to the counters.
     """
 
     def __init__(
@@ -101,11 +110,11 @@ class ByteTrack:
             high=high, low=low, start=start, overlap=overlap, lost_ns=lost_ns, confirm=confirm
         )
         self._lost_ns = lost_ns
-        self._frames = 0
-        # The last frame's incarnation (None: accept the next frame's) and time.
-        self._last_frame: tuple[int | None, int] = (0, 0)
-        self._step_ns = 0  # between the last two frames; 0 while it is not known
-        self._size: tuple[int, int] | None = None  # of the last frame
+        self._frame_count = 0
+        self._last_incarnation: int | None = 0  # None after an import: any incarnation continues
+        self._last_frame_ns = 0
+        self._last_interval_ns = 0  # between the last two frames; 0 while it is not known
+        self._last_size: tuple[int, int] | None = None
         self.moving_camera = moving_camera
         self.context = TrackContext()
 
@@ -115,88 +124,104 @@ class ByteTrack:
 
     def export_state(self) -> dict[str, Any]:
         """Returns all tracks; if there are too many, the most recently seen confirmed ones."""
-        sane = [row for row in self._tracks.export() if all(abs(x) < _LARGEST for x in row.numbers)]
-        latest = sorted(range(len(sane)), key=lambda i: (sane[i].id > 0, sane[i].matched_ns))
+        rows = [row for row in self._tracks.export() if _is_bounded(row)]
+        by_priority = sorted(
+            range(len(rows)), key=lambda index: (rows[index].id > 0, rows[index].matched_ns)
+        )
+        exported_indices = sorted(by_priority[-_MAX_EXPORTED_TRACKS:])
         return {
             "v": 1,
             "last_id": self._tracks.last_id,
-            "frames": self._frames,
-            "seen_ns": self._last_frame[1],
-            "tracks": [list(sane[i]) for i in sorted(latest[-_CARRIED:])],
+            "frames": self._frame_count,
+            "seen_ns": self._last_frame_ns,
+            "tracks": [list(rows[index]) for index in exported_indices],
         }
 
     def import_state(self, state: Any, ahead_ns: int = 0) -> None:
         imported = read_state(state, _TrackState)
-        ids = [track[0] for track in imported.tracks if track[0]]
-        if len(set(ids)) < len(ids) or max(ids, default=0) > imported.last_id:
-            raise ValueError("the state has unknown or duplicate track ids")
-        numbers = np.array([track[5] for track in imported.tracks], float).reshape(-1, 20)
-        check_finite(*numbers.ravel())
-        if (np.abs(numbers) > _LARGEST).any() or (
-            numbers[:, [8, 9, 10, 11, 16, 17, 18, 19]] < 0
-        ).any():
-            raise ValueError("the state has boxes with impossible coordinates")
-        rows = [
-            TrackRow(*track)._replace(matched_ns=track[3] + ahead_ns) for track in imported.tracks
-        ]
+        rows = [TrackRow(*track) for track in imported.tracks]
+        _check_rows(rows, imported.last_id)
+
+        rows = [row._replace(matched_ns=row.matched_ns + ahead_ns) for row in rows]
         self._tracks.restore(rows, imported.last_id)
-        self._frames = imported.frames
-        self._last_frame = (None, imported.seen_ns + ahead_ns)
+        self._frame_count = imported.frames
+        self._last_incarnation = None
+        self._last_frame_ns = imported.seen_ns + ahead_ns
 
     def step(self, detections: Detections, info: FrameInfo) -> Detections:
         elapsed_ns = self._advance_clock(info)
         # The longer of two intervals may include held frames.
-        usual_ns = min(self._step_ns, elapsed_ns)
-        self._step_ns = elapsed_ns
-        lost_ns = max(self._lost_ns, _FRAMES_LOST * usual_ns)
+        frame_interval_ns = min(self._last_interval_ns, elapsed_ns)
+        self._last_interval_ns = elapsed_ns
+        lost_ns = max(self._lost_ns, _MIN_LOST_FRAMES * frame_interval_ns)
 
         detections = without_duplicates(detections)
-        previous_id = self._tracks.last_id
-        ids, tracked = self._tracks.step(
+        previous_last_id = self._tracks.last_id
+        ids, tracked_count = self._tracks.step(
             grouped(detections),
             info.capture_mono_ns,
             elapsed_ns,
             lost_ns,
-            first=self._frames == 1,
+            first=self._frame_count == 1,
             size=(info.width, info.height),
         )
-        if tracked < len(ids):
+        if tracked_count < len(ids):  # a detection without a confirmed track has the id 0
             rows = np.flatnonzero(ids)
             detections = detections.select(rows)
             ids = ids[rows]
 
         tracks = detections.with_track_ids(ids)
-        self.context = TrackContext(ids, self._arrivals(tracks, previous_id))
+        self.context = TrackContext(ids, self._arrivals(tracks, previous_last_id))
         return tracks
 
     def _advance_clock(self, info: FrameInfo) -> int:
         """Returns the time since the last frame; 0 if the source has reconnected."""
         now_ns = info.capture_mono_ns
         size = info.width, info.height
-        incarnation, before_ns = self._last_frame
-        has_reconnected = incarnation not in (None, info.incarnation) or now_ns < before_ns
-        if self._frames and has_reconnected:
-            if self._size in (None, size):
+        elapsed_ns = now_ns - self._last_frame_ns
+        has_reconnected = self._last_incarnation not in (None, info.incarnation) or elapsed_ns < 0
+        if self._frame_count and has_reconnected:
+            if self._last_size in (None, size):
                 self._tracks.reconnect(now_ns)
             else:
                 self._tracks.clear()
-            before_ns = now_ns
+            elapsed_ns = 0
 
-        self._last_frame = (info.incarnation, now_ns)
-        self._size = size
-        self._frames += 1
-        return now_ns - before_ns
+        self._last_incarnation = info.incarnation
+        self._last_frame_ns = now_ns
+        self._last_size = size
+        self._frame_count += 1
+        return elapsed_ns
 
-    def _arrivals(self, tracks: Detections, previous_id: int) -> dict[int, Arrival]:
+    def _arrivals(self, tracks: Detections, previous_last_id: int) -> dict[int, Arrival]:
+        """Returns the tracks that this step has confirmed, by id."""
         arrivals: dict[int, Arrival] = {}
-        if self._tracks.last_id == previous_id or tracks.track_ids is None:
+        if self._tracks.last_id == previous_last_id or tracks.track_ids is None:
             return arrivals
 
-        first_boxes = self._tracks.first_boxes(previous_id)
-        for row in np.flatnonzero(tracks.track_ids > previous_id).tolist():
+        first_boxes = self._tracks.first_boxes(previous_last_id)
+        for row in np.flatnonzero(tracks.track_ids > previous_last_id).tolist():
             track = int(tracks.track_ids[row])
             arrivals[track] = Arrival(first_boxes[track], tracks.boxes[row].tolist())
         return arrivals
+
+
+def _is_bounded(row: TrackRow) -> bool:
+    return all(abs(number) < _MAX_FILTER_VALUE for number in row.numbers)
+
+
+def _check_rows(rows: list[TrackRow], last_id: int) -> None:
+    """Raises ValueError if imported tracks have invalid ids or filters."""
+    ids = [row.id for row in rows if row.id]
+    if len(set(ids)) < len(ids) or max(ids, default=0) > last_id:
+        raise ValueError("the state has unknown or duplicate track ids")
+
+    filters = np.array([row.numbers for row in rows], float).reshape(-1, _FILTER_LENGTH)
+    check_finite(*filters.ravel())
+    is_too_large = (np.abs(filters) > _MAX_FILTER_VALUE).any()
+    has_negative_variance = (filters[:, _VARIANCE_COLUMNS] < 0).any()
+    if is_too_large or has_negative_variance:
+        raise ValueError("the state has boxes with impossible coordinates")
 
 
 def grouped(detections: Detections) -> Detections:
@@ -220,17 +245,24 @@ def without_duplicates(detections: Detections) -> Detections:
     """
     if len(set(detections.labels)) < 2:
         return detections
+
     rows = np.argsort(-detections.scores, kind="stable")[:_MAX_COMPARED]
-    boxes, groups = detections.boxes[rows], grouped(detections).label_ids[rows]
+    boxes = detections.boxes[rows]
+    groups = grouped(detections).label_ids[rows]
     with np.errstate(invalid="ignore", over="ignore"):
         overlaps = np.triu(iou(boxes[:, None], boxes[None]), 1)
+
     is_retained = np.ones(len(detections), bool)
-    for better, worse in np.argwhere(overlaps >= _SAME_IN_GROUP).tolist():
+    for better, worse in np.argwhere(overlaps >= _DUPLICATE_IOU_IN_GROUP).tolist():
         labels = {detections.labels[rows[better]].lower(), detections.labels[rows[worse]].lower()}
         if labels & _PEOPLE:
-            is_same = labels <= _PEOPLE
+            is_same_object = labels <= _PEOPLE
+        elif groups[better] == groups[worse]:
+            is_same_object = True
         else:
-            is_same = groups[better] == groups[worse] or overlaps[better, worse] >= _SAME
-        if is_same and len(labels) == 2 and is_retained[rows[better]]:
+            is_same_object = overlaps[better, worse] >= _DUPLICATE_IOU_UNRELATED
+
+        classes_differ = len(labels) == 2
+        if is_same_object and classes_differ and is_retained[rows[better]]:
             is_retained[rows[worse]] = False
     return detections if is_retained.all() else detections.select(is_retained)

@@ -4,7 +4,7 @@ A single frame is unreliable: a detector that briefly misses a person's legs mov
 half their height. A track therefore enters or leaves a zone only after *confirm* consecutive
 frames. Being undetected for more than *confirm* frames resets that count.
 
-No total grows while a camera pans: what comes into view or into a zone then has not arrived.
+No total grows while a camera pans, because objects then enter the view or a zone without moving.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from edgesdk.graph.operators.state import (
     MAX_TRACKS,
     Nanoseconds,
     NonNegative,
+    Sighting,
     StateV1,
     StateV2,
     TrackId,
@@ -35,52 +36,55 @@ from edgesdk.values import Detections, Measurement
 _TrackListLimit = msgspec.Meta(max_length=MAX_TRACKS)
 _LastSighting = tuple[TrackId, NonNegative, Nanoseconds]  # id, steps since it was seen, and when
 
-_RETURN_NS = 2 * SECOND
-_RETURN_FRAMES = 4  # behind a gate, frames may be far apart
+# After a restart, objects that were counted before reappear within this time or these frames.
+_REAPPEARANCE_NS = 2 * SECOND
+_REAPPEARANCE_FRAMES = 4  # behind a gate, frames may be far apart
 # In heights of a box: its jitter between two frames, and a move that no jitter explains.
-_STILL = 0.1
-_MOVED = 1.0
+_MAX_JITTER = 0.1
+_MIN_REAL_MOVE = 1.0
 
 
 class CountedBefore:
-    """Exempts the objects that an earlier counter saw last, and had counted.
+    """Keeps a restarted counter from counting the objects in view a second time.
 
-    After a restart they have new track ids. So that parked cars are not counted again, as many
-    tracks are exempt: any in the first frame, and those that appear standing in the next few.
+    After a restart, objects such as parked cars have new track ids. So as many new tracks are
+    exempt as the earlier counter last had in view: any track in the first frame, and those that
+    appear standing in the next few.
     """
 
     def __init__(self) -> None:
-        self._objects = 0
-        self._frames = 0
-        self._first_ns = 0
+        self._exemptions_left = 0
+        self._frame_count = 0
+        self._first_frame_ns = 0
 
     def expect(self, objects: int) -> None:
-        """Sets their number. It has no effect after the first frame."""
-        if not self._frames:
-            self._objects = objects
+        """Sets the number of tracks to exempt. It has no effect after the first frame."""
+        if not self._frame_count:
+            self._exemptions_left = objects
 
     def expect_none(self) -> None:
         """Exempts nothing from now on, because the counter knows its objects by their track ids."""
-        self._objects = 0
-        self._frames = max(1, self._frames)
+        self._exemptions_left = 0
+        self._frame_count = max(1, self._frame_count)
 
     def remove_from(self, tracks: list[int], info: FrameInfo, context: TrackContext) -> list[int]:
-        """Returns those of the next frame's new *tracks* that were not counted before."""
-        if not self._frames:
-            self._first_ns = info.capture_mono_ns
-        self._frames += 1
-        if self._frames > _RETURN_FRAMES and info.capture_mono_ns - self._first_ns > _RETURN_NS:
-            self._objects = 0
+        """Takes the new *tracks* of the next frame, and returns those that are not exempt."""
+        if not self._frame_count:
+            self._first_frame_ns = info.capture_mono_ns
+        self._frame_count += 1
+        elapsed_ns = info.capture_mono_ns - self._first_frame_ns
+        if self._frame_count > _REAPPEARANCE_FRAMES and elapsed_ns > _REAPPEARANCE_NS:
+            self._exemptions_left = 0
 
-        remaining = []
+        tracks_to_count = []
         for track in tracks:
             arrival = context.arrivals.get(track)
-            is_standing = arrival is not None and _shift(*arrival) <= _STILL
-            if self._objects and (self._frames == 1 or is_standing):
-                self._objects -= 1
+            is_standing = arrival is not None and _displacement(*arrival) <= _MAX_JITTER
+            if self._exemptions_left and (self._frame_count == 1 or is_standing):
+                self._exemptions_left -= 1
             else:
-                remaining.append(track)
-        return remaining
+                tracks_to_count.append(track)
+        return tracks_to_count
 
 
 class _CountState(StateV1, frozen=True):
@@ -100,10 +104,11 @@ class TrackCount:
         self.totals = {"total": 0}
         self.counted_before = CountedBefore()
         self._memory: TrackMemory[None] = TrackMemory(lambda: None)
-        self._uncounted: dict[int, Box] = {}  # where each was when the view last moved
+        # The tracks that a pan brought into view, with their boxes when the view last moved.
+        self._deferred: dict[int, Box] = {}
 
     def export_state(self) -> dict[str, Any]:
-        tracks = [track[:3] for track in self._memory.export()]
+        tracks = [sighting for *sighting, _entry in self._memory.export()]
         return {"v": 1, **self.totals, "tracks": tracks}
 
     def import_state(self, state: Any, ahead_ns: int = 0) -> None:
@@ -116,32 +121,37 @@ class TrackCount:
         self, tracks: Detections, info: FrameInfo, context: TrackContext = NO_CONTEXT
     ) -> Measurement:
         sightings = self._memory.observe(track_ids(tracks), info.capture_mono_ns)
-        new = [sighting.track for sighting in sightings if sighting.is_new]
-        new = self.counted_before.remove_from(new, info, context)
-        if context.is_pan or self._uncounted:
-            new = self._defer(new, tracks, is_panning=context.is_pan)
+        new_ids = [sighting.track for sighting in sightings if sighting.is_new]
+        new_ids = self.counted_before.remove_from(new_ids, info, context)
+        if context.is_pan or self._deferred:
+            new_ids = self._defer(new_ids, tracks, is_panning=context.is_pan)
 
-        self.totals["total"] += len(new)
-        return Measurement("count", {"now": len(sightings), **self.totals, "new": new})
+        self.totals["total"] += len(new_ids)
+        return Measurement("count", {"now": len(sightings), **self.totals, "new": new_ids})
 
-    def _defer(self, new: list[int], tracks: Detections, *, is_panning: bool) -> list[int]:
-        """Returns the tracks to count now, of the *new* ones and those from a pan."""
-        counted = []
+    def _defer(self, new_ids: list[int], tracks: Detections, *, is_panning: bool) -> list[int]:
+        """Defers new tracks during a pan. Returns the tracks to count now: outside a pan, the new
+        ones, and the deferred ones that have moved."""
+        ids_to_count = []
         for track, box in zip(track_ids(tracks), tracks.boxes.tolist(), strict=True):
-            if track not in new and track not in self._uncounted:
+            if track not in new_ids and track not in self._deferred:
                 continue
             if is_panning:
-                self._uncounted[track] = box
-            elif track in new or _shift(self._uncounted[track], box) > _MOVED:
-                self._uncounted.pop(track, None)
-                counted.append(track)
+                self._deferred[track] = box
+            elif track in new_ids or _displacement(self._deferred[track], box) > _MIN_REAL_MOVE:
+                self._deferred.pop(track, None)
+                ids_to_count.append(track)
 
-        self._uncounted = {t: box for t, box in self._uncounted.items() if t in self._memory}
-        return counted
+        self._deferred = {
+            track: box for track, box in self._deferred.items() if track in self._memory
+        }
+        return ids_to_count
 
 
 @dataclass(slots=True)
 class _Occupant:
+    """Holds a track in a zone: its last box, and in how many frames it has been missed since."""
+
     box: Box
     is_still: bool
     misses: int = 0
@@ -160,45 +170,52 @@ class _Zone:
     def observations(
         self, tracks: Detections, info: FrameInfo, context: TrackContext
     ) -> list[list[bool]]:
-        """Returns for each track whether it is inside: in the frames before it had an id, if this
-        frame has confirmed it, and then in this frame."""
-        # A gate may hold the frames after the first for long, so that one decides alone.
+        """Returns a list of observations for each track, each of which is True for inside.
+
+        A track usually has one, for this frame. If this frame has confirmed the track, one for its
+        first box precedes that.
+        """
+        # A gate may hold the frames after the first for long, so the first counts *confirm* times.
         is_decisive = self._is_first_frame and context.detected_ids is not None
         self._is_first_frame = False
         repeats = self._confirm if is_decisive else 1
         observations = [[is_inside] * repeats for is_inside in self._contains(tracks, info)]
+        if not context.arrivals:
+            return observations
 
-        for row, track in enumerate(track_ids(tracks) if context.arrivals else ()):
+        for row, track in enumerate(track_ids(tracks)):
             earlier_box = context.earlier_box(track, tracks.boxes[row].tolist())
             if earlier_box is not None:
                 earlier = replace(tracks.select([row]), boxes=np.array([earlier_box], np.float32))
                 observations[row] = self._contains(earlier, info) + observations[row]
         return observations
 
-    def hidden(self, tracks: Detections, inside: list[int], context: TrackContext) -> list[int]:
-        """Takes a frame's *tracks*, and the ids of those *inside*. Returns the occupants that are
-        undetected, but stood still and have been missed in fewer than *confirm* frames.
+    def update_occupants(
+        self, tracks: Detections, inside_ids: list[int], context: TrackContext
+    ) -> list[int]:
+        """Records which of a frame's *tracks* are inside, and returns the hidden occupants.
 
-        Behind a gate, the result of one frame may stand for many seconds.
+        These are undetected, but stood still and have been missed in fewer than *confirm* frames.
+        They stay in the count because, behind a gate, one frame's result may stand for long.
         """
         boxes = dict(zip(track_ids(tracks), tracks.boxes.tolist(), strict=True))
-        elsewhere = boxes.keys() | context.filtered_out(boxes)
+        detected_ids = boxes.keys() | context.filtered_out(boxes)
         occupants = {}
         for track, occupant in self._occupants.items():
-            if track not in elsewhere and occupant.is_still:
+            if track not in detected_ids and occupant.is_still:
                 occupant.misses += 1
                 if occupant.misses < self._confirm:
                     occupants[track] = occupant
-        hidden = list(occupants)
+        hidden_ids = list(occupants)
 
-        for track in inside:
+        for track in inside_ids:
             box = boxes[track]
             previous = self._occupants.get(track)
             previous_box = context.earlier_box(track, box) if previous is None else previous.box
-            is_still = previous_box is None or _shift(previous_box, box) <= _STILL
+            is_still = previous_box is None or _displacement(previous_box, box) <= _MAX_JITTER
             occupants[track] = _Occupant(box, is_still)
         self._occupants = occupants
-        return hidden
+        return hidden_ids
 
     def _contains(self, tracks: Detections, info: FrameInfo) -> list[bool]:
         if self._polygon is None:
@@ -207,14 +224,20 @@ class _Zone:
         return flags
 
 
-def _shift(before: Box, after: Box) -> float:
-    """Returns how far the edge of a box has moved that moved farthest, in its heights."""
+def _displacement(before: Box, after: Box) -> float:
+    """Returns the largest movement of any edge of a box, as a fraction of the box's height."""
     farthest = max(abs(after[edge] - before[edge]) for edge in range(4))
     return farthest / max(after[3] - after[1], 1.0)
 
 
 class _Visit(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
-    """Holds whether a track is inside, and the number of consecutive frames that contradict it."""
+    """Holds a track's state in a zone counter. It is exported, so its fields must not change.
+
+    Attributes:
+        inside: Whether the track is confirmed to be inside.
+        against: The number of consecutive frames that contradict *inside*.
+        counted: Whether its entry has been counted.
+    """
 
     inside: bool = False
     against: NonNegative = 0
@@ -259,39 +282,47 @@ class ZoneCount:
     ) -> Measurement:
         sightings = self._memory.observe(track_ids(tracks), info.capture_mono_ns)
         observations = self._zone.observations(tracks, info, context)
-        inside = []
-        entered = []
-        for sighting, flags in zip(sightings, observations, strict=True):
+        inside_ids = []
+        entered_ids = []
+        for sighting, inside_flags in zip(sightings, observations, strict=True):
             visit = sighting.entry
             if sighting.missed > self._confirm:
                 visit.against = 0
-            for is_inside in flags:
+            for is_inside in inside_flags:
                 visit.observe(is_inside, self._confirm)
+
             if visit.inside:
-                inside.append(sighting.track)
+                inside_ids.append(sighting.track)
             if visit.inside and not visit.counted:
-                entered.append(sighting.track)
+                entered_ids.append(sighting.track)
                 visit.counted = True
 
-        entered = self.counted_before.remove_from(entered, info, context)
-        entries = [] if context.view_moves else _entries(tracks, entered)
+        entered_ids = self.counted_before.remove_from(entered_ids, info, context)
+        entries = [] if context.view_moves else _entries(tracks, entered_ids)
         self.totals["total"] += len(entries)
-        inside += self._zone.hidden(tracks, inside, context)
-        fields = {"now": len(inside), **self.totals, "inside": inside, "entries": entries}
+
+        inside_ids += self._zone.update_occupants(tracks, inside_ids, context)
+        fields = {"now": len(inside_ids), **self.totals, "inside": inside_ids, "entries": entries}
         return Measurement("zone_count", fields)
 
 
-def _entries(tracks: Detections, entered: list[int]) -> list[dict[str, Any]]:
-    if not entered:
+def _entries(tracks: Detections, entered_ids: list[int]) -> list[dict[str, Any]]:
+    if not entered_ids:
         return []
     # A custom operator may have given no labels.
     labels = dict(zip(track_ids(tracks), tracks.labels, strict=False))
-    return [{"track_id": track, "label": labels.get(track, "")} for track in entered]
+    return [{"track_id": track, "label": labels.get(track, "")} for track in entered_ids]
 
 
 class _Stay(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
-    """Holds a track's zone state as in :class:`_Visit`, its dwell time, and the pending time that
-    is added if an entry is confirmed or an exit is not.
+    """Holds a track's state in a dwell timer. It is exported, so its fields must not change.
+
+    Attributes:
+        inside: Whether the track is confirmed to be inside.
+        against: The number of consecutive frames that contradict *inside*.
+        counted_ns: Its dwell time.
+        open_ns: The time spent in those frames. It is added to the dwell time if the entry is
+            confirmed, or if the exit is not.
     """
 
     inside: bool
@@ -304,15 +335,22 @@ class _Stay(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
         if is_inside == self.inside:
             if is_inside:
                 self.counted_ns += self.open_ns + elapsed_ns
-            self.against = self.open_ns = 0
+            self.cancel_transition()
             return
+
         if self.inside or self.against:
             self.open_ns += elapsed_ns
         self.against += 1
         if self.against >= confirm:
             if is_inside:
                 self.counted_ns += self.open_ns
-            self.inside, self.against, self.open_ns = is_inside, 0, 0
+            self.inside = is_inside
+            self.cancel_transition()
+
+    def cancel_transition(self) -> None:
+        """Forgets the frames of a pending entry or exit."""
+        self.against = 0
+        self.open_ns = 0
 
 
 class _DwellState(StateV2, frozen=True):
@@ -329,8 +367,9 @@ class Dwell:
     def __init__(self, *, polygon: Points | None, anchor: str, confirm: int) -> None:
         self._zone = _Zone(polygon, anchor, confirm)
         self._confirm = confirm
-        self._memory: TrackMemory[_Stay] = TrackMemory(lambda: _Stay(polygon is None))
-        self._filtered_out: set[int] = set()  # since they were last seen
+        self._memory: TrackMemory[_Stay] = TrackMemory(lambda: _Stay(inside=polygon is None))
+        # The tracks that a filter has removed since they were last seen. They were not hidden.
+        self._filtered_out: set[int] = set()
 
     def export_state(self) -> dict[str, Any]:
         return {"v": 2, "tracks": self._memory.export()}
@@ -345,30 +384,35 @@ class Dwell:
         ids = track_ids(tracks)
         sightings = self._memory.observe(ids, info.capture_mono_ns)
         observations = self._zone.observations(tracks, info, context)
-        inside = []
-        for sighting, flags in zip(sightings, observations, strict=True):
-            stay = sighting.entry
-            if sighting.missed > self._confirm:
-                stay.against = stay.open_ns = 0
-            has_left = sighting.track in self._filtered_out and sighting.missed >= self._confirm
-            elapsed_ns = 0 if has_left else sighting.elapsed_ns
-            for is_inside in flags:
-                stay.observe(is_inside, elapsed_ns, self._confirm)
-                elapsed_ns = 0
-            if stay.inside:
-                inside.append(sighting.track)
+        inside_ids = []
+        for sighting, inside_flags in zip(sightings, observations, strict=True):
+            self._update_stay(sighting, inside_flags)
+            if sighting.entry.inside:
+                inside_ids.append(sighting.track)
 
         filtered_out = self._filtered_out.difference(ids) | context.filtered_out(ids)
         self._filtered_out = {track for track in filtered_out if track in self._memory}
-        inside += self._zone.hidden(tracks, inside, context)
-        seconds = {track: round(self._memory[track].counted_ns / 1e9, 3) for track in inside}
-        durations = seconds.values()
-        return Measurement(
-            "dwell",
-            {
-                "tracks": [{"track_id": t, "seconds": stayed} for t, stayed in seconds.items()],
-                "now": len(seconds),
-                "mean": round(sum(durations) / len(durations), 3) if durations else None,
-                "max": max(durations, default=None),
-            },
-        )
+        inside_ids += self._zone.update_occupants(tracks, inside_ids, context)
+        return self._measurement(inside_ids)
+
+    def _update_stay(self, sighting: Sighting[_Stay], inside_flags: list[bool]) -> None:
+        stay = sighting.entry
+        if sighting.missed > self._confirm:
+            stay.cancel_transition()
+
+        has_left = sighting.track in self._filtered_out and sighting.missed >= self._confirm
+        elapsed_ns = 0 if has_left else sighting.elapsed_ns
+        for is_inside in inside_flags:
+            stay.observe(is_inside, elapsed_ns, self._confirm)
+            elapsed_ns = 0  # it counts once, however many observations there are
+
+    def _measurement(self, inside_ids: list[int]) -> Measurement:
+        dwell_s = {track: round(self._memory[track].counted_ns / 1e9, 3) for track in inside_ids}
+        durations = dwell_s.values()
+        fields = {
+            "tracks": [{"track_id": track, "seconds": dwell_s[track]} for track in dwell_s],
+            "now": len(dwell_s),
+            "mean": round(sum(durations) / len(durations), 3) if durations else None,
+            "max": max(durations, default=None),
+        }
+        return Measurement("dwell", fields)

@@ -45,15 +45,16 @@ class Filter:
             keep &= anchors_in(self._zone, detections, self._anchor, info)
         if self._ignore:
             keep &= ~ignored(self._ignore, detections, self._anchor, info)
+
         boxes = detections.boxes
         if self._min_size is not None:
-            width, height = self._min_size[0] * info.width, self._min_size[1] * info.height
-            keep &= (boxes[:, 2] - boxes[:, 0] >= width) & (boxes[:, 3] - boxes[:, 1] >= height)
+            keep &= boxes[:, 2] - boxes[:, 0] >= self._min_size[0] * info.width
+            keep &= boxes[:, 3] - boxes[:, 1] >= self._min_size[1] * info.height
         if self._max_size is not None:
-            width, height = self._max_size[0] * info.width, self._max_size[1] * info.height
-            if width > 0:  # a height alone was given
-                keep &= boxes[:, 2] - boxes[:, 0] <= width
-            keep &= boxes[:, 3] - boxes[:, 1] <= height
+            max_width = self._max_size[0] * info.width
+            if max_width > 0:  # it is 0 if only a height was given
+                keep &= boxes[:, 2] - boxes[:, 0] <= max_width
+            keep &= boxes[:, 3] - boxes[:, 1] <= self._max_size[1] * info.height
         return detections if keep.all() else detections.select(keep)
 
 
@@ -64,12 +65,11 @@ class Top:
         self._top = top
 
     def step(self, classification: Classification, info: FrameInfo) -> Classification:
-        n = self._top
         heads = {name: self.step(head, info) for name, head in classification.heads.items()}
         return Classification(
-            classification.label_ids[:n],
-            classification.labels[:n],
-            classification.scores[:n],
+            classification.label_ids[: self._top],
+            classification.labels[: self._top],
+            classification.scores[: self._top],
             heads,
         )
 
@@ -92,19 +92,19 @@ class Attach:
         info: FrameInfo,
     ) -> Detections:
         heads = results[0].heads if results and isinstance(results[0], Classification) else {}
+        if not heads:
+            return detections.with_attribute(self._name, tuple(map(self._entry, results)))
+
         for head in heads:
             column = (self._entry(result.heads[head]) for result in results)  # type: ignore[union-attr]
             name = f"{self._name}_{head}" if head in OWN_COLUMNS else head
             detections = detections.with_attribute(name, tuple(column))
-        if heads:
-            return detections
-        return detections.with_attribute(
-            self._name, tuple(self._entry(result) for result in results)
-        )
+        return detections
 
     def _entry(self, result: Classification | Embedding) -> JsonValue:
+        """Returns the column's value for one detection."""
         if isinstance(result, Embedding):
-            return [round(float(v), 6) for v in result.vector]
+            return [round(float(component), 6) for component in result.vector]
         items = result.to_json()["items"][: self._top]
         if self._top == 1:
             return items[0] if items else None

@@ -7,12 +7,13 @@ from functools import lru_cache
 
 log = logging.getLogger(__name__)
 
-_SLACK = 0.9  # capture times jitter, and sampling picks the nearest frame
+# This share of a rate is enough: capture times jitter, and sampling picks the nearest frame.
+_SUFFICIENT_SHARE = 0.9
 
 
 def is_too_slow(fps: float, needed: int) -> bool:
     """Returns whether *fps* is clearly below the *needed* frame rate."""
-    return fps < _SLACK * needed
+    return fps < _SUFFICIENT_SHARE * needed
 
 
 @lru_cache(maxsize=256)  # an application is built for each camera, and again on reload

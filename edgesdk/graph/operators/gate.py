@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -13,27 +13,55 @@ from edgesdk.graph.frames import FrameInfo, FrameView
 from edgesdk.graph.operators.gate_areas import GateAreas
 from edgesdk.graph.operators.geometry import Points
 from edgesdk.graph.operators.motion_images import SIDE, small_grey
+from edgesdk.support.time_units import MILLISECOND, SECOND
 
-# Frames longer than _LARGE are compared in cells of _CELL pixels instead, as a 768x576 frame is.
-# An 80 px person would otherwise be a single pixel of a 4K frame's copy.
-_LARGE, _CELL, _MAX_SIDE = 1024, 9.6, 400
 DEFAULT_THRESHOLD = 0.004
-_USUAL_SENSITIVITY = 10
-_RARE_NS = 5_000_000_000
+_DEFAULT_SENSITIVITY = 10
+# A gate that must pass frames more often than this cannot work with those of an idle camera.
+_MIN_IDLE_INTERVAL_NS = 5 * SECOND
+
+# A frame with a side above _LARGE_FRAME_SIDE gets a finer copy, with one pixel for each cell of
+# _CELL_SIDE pixels, as a 768x576 frame has. An 80 px person would otherwise be a single pixel of a
+# 4K frame's copy. The threshold then refers to _REFERENCE_PIXELS, the size of the usual copy.
+_LARGE_FRAME_SIDE = 1024
+_CELL_SIDE = 9.6
+_MAX_COPY_SIDE = 400
 _REFERENCE_PIXELS = 80 * 60
-_SQUARE = np.ones((2, 2), np.uint8)  # pixels that must move together
-# In fine cells, streaks of rain can be as large as a distant person. Rain shows as this many
-# specks, and a small object must then be seen in consecutive frames.
-_RAIN_SPECKS, _RAIN_FRAMES = 20, 3
-_SPEED, _SHORTEST_S = 6.0, 0.2  # of such an object, in its own sizes per second
+
+_REFERENCE_AGE_NS = 500 * MILLISECOND  # of the image with which a frame is compared
+_OPENING_KERNEL = np.ones((2, 2), np.uint8)  # pixels that must move together
+
+# In fine cells, streaks of rain can be as large as a distant person. Rain shows as _RAIN_SPECKS
+# specks or more, and a small object must then be seen in _RAIN_FRAMES consecutive frames.
+_RAIN_SPECKS = 20
+_RAIN_FRAMES = 3
+_MAX_SIZES_PER_SECOND = 6.0  # the speed of such an object, in its own size
+_MIN_INTERVAL_S = 0.2  # it may travel for this long, even if its frames are closer together
 _NO_BLOBS = np.zeros((0, 3))
-_RECENT_NS = 500_000_000
-# Learning is expensive, so it skips frames. The pattern is uneven, or a lamp flickering in step
-# with it would always be seen in one state.
-_LEARNS_NS = (130_000_000, 90_000_000, 170_000_000, 110_000_000, 150_000_000)
-_DARK, _GAIN_MAX = 30.0, 4.0  # a frame darker than this grey level is brightened to it
-# the fraction of time for which a pixel must have a value for it to become background
-_COMMON = 0.1
+
+# Learning the background is expensive, so it skips frames. The intervals are uneven, or a lamp
+# flickering in step with them would always be seen in one state.
+_LEARNING_INTERVALS_NS = tuple(ms * MILLISECOND for ms in (130, 90, 170, 110, 150))
+# The share of time for which a pixel must have a value for that value to become background.
+_BACKGROUND_SHARE = 0.1
+
+_MIN_CONTRAST_GAIN = 0.6
+_MAX_CONTRAST_GAIN = 1.6
+_DARK_LEVEL = 30.0  # a frame darker than this grey level is brightened to it
+_MAX_DARKNESS_GAIN = 4.0
+_MID_GREY = 128
+
+
+class _TimedImage(NamedTuple):
+    captured_ns: int
+    image: NDArray[np.uint8]
+
+
+class _TimedBlobs(NamedTuple):
+    """Holds a frame's connected areas of motion: *blobs* ``[n, 3]`` of centre x, y and area."""
+
+    captured_ns: int
+    blobs: NDArray[Any]
 
 
 class Gate:
@@ -70,150 +98,207 @@ class Gate:
         self._every_ns = every_ns
         self._polygons = zone, ignore, ignore_until_entered
         self._areas: GateAreas | None = None  # if there are any polygons
-        self._background: Any = None
-        self._contrast = self._light = 0.0
-        self._intervals_ns = deque(_LEARNS_NS)
-        self._recent: deque[tuple[int, NDArray[np.uint8]]] = deque()  # time and image
-        self._last_frame: tuple[int, int] = (0, 0)  # incarnation and time of the last frame
-        self._pixels = 0  # the pixels that count: all, or those inside the zone
-        self._first_frame_ns = 0  # the time of the first frame
-        self._blobs: deque[tuple[int, NDArray[Any]]] = deque(maxlen=_RAIN_FRAMES)
-        self._moved_ns = 0
-        self._passed_ns = 0
+        self._pixel_count = 0  # of which the threshold is a fraction
+
+        self._background: Any = None  # OpenCV's MOG2 model
+        self._mean_contrast = 0.0
+        self._mean_brightness = 0.0
+        self._learning_intervals_ns = deque(_LEARNING_INTERVALS_NS)  # the current one is first
+        self._recent_images: deque[_TimedImage] = deque()  # those that the background has learnt
+        self._recent_blobs: deque[_TimedBlobs] = deque(maxlen=_RAIN_FRAMES)
+
+        self._incarnation = 0
+        self._first_frame_ns = 0
+        self._last_frame_ns = 0
+        self._last_motion_ns = 0
+        self._last_pass_ns = 0
 
     @property
     def still_ns(self) -> int:
         """Returns the capture time from the last motion to the last frame; 0 during the hold."""
-        elapsed_ns = self._last_frame[1] - self._moved_ns
+        elapsed_ns = self._last_frame_ns - self._last_motion_ns
         return elapsed_ns if elapsed_ns >= self._hold_ns else 0
 
     @property
     def needs_every_frame(self) -> bool:
-        """Returns whether it notices changes that a capture worker would miss, or passes frames
-        more often than an idle camera has any."""
-        is_sensitive = self._threshold < DEFAULT_THRESHOLD or self._sensitivity < _USUAL_SENSITIVITY
-        return is_sensitive or (self._every_ns is not None and self._every_ns < _RARE_NS)
+        """Returns whether the camera must not idle: the gate notices changes that a capture worker
+        would miss, or must pass frames more often than an idle camera delivers them."""
+        if self._threshold < DEFAULT_THRESHOLD or self._sensitivity < _DEFAULT_SENSITIVITY:
+            return True
+        return self._every_ns is not None and self._every_ns < _MIN_IDLE_INTERVAL_NS
 
     def counted_pixels(self, shape: tuple[int, int]) -> NDArray[np.bool_]:
         """Marks where motion opens the gate, in an image of the whole frame that has *shape*."""
         return GateAreas(FrameView(np.zeros(shape, np.uint8)), shape, *self._polygons).counted
 
     def step(self, view: FrameView, info: FrameInfo) -> bool:
-        now = info.capture_mono_ns
-        x1, y1, x2, y2 = view.area
-        longest = max(x2 - x1, y2 - y1)
-        large = longest > _LARGE and self._threshold <= DEFAULT_THRESHOLD
-        side = min(_MAX_SIDE, round(longest / _CELL)) if large else SIDE
-        small = small_grey(view, side, without_streaks=large)
-        incarnation, before = self._last_frame
-        self._last_frame = (info.incarnation, now)
-        if (
-            not self._recent
-            or self._recent[0][1].shape != small.shape
-            or incarnation != info.incarnation
-            or now < before
-        ):
-            self._begin(small, view, now)
-            return self._pass(now)
-        if self._moves(small, now):
-            self._moved_ns = now
-            return self._pass(now)
-        if now - self._moved_ns < self._hold_ns:
-            return self._pass(now)
-        if self._every_ns is not None and now - self._passed_ns >= self._every_ns:
-            return self._pass(now)
+        now_ns = info.capture_mono_ns
+        grey = self._grey_copy(view)
+        is_new_stream = (
+            not self._recent_images
+            or self._recent_images[0].image.shape != grey.shape
+            or self._incarnation != info.incarnation
+            or now_ns < self._last_frame_ns
+        )
+        self._incarnation = info.incarnation
+        self._last_frame_ns = now_ns
+
+        if is_new_stream:
+            self._restart(grey, view, now_ns)
+            return self._pass(now_ns)
+        if self._has_motion(grey, now_ns):
+            self._last_motion_ns = now_ns
+            return self._pass(now_ns)
+        if now_ns - self._last_motion_ns < self._hold_ns:
+            return self._pass(now_ns)
+        if self._every_ns is not None and now_ns - self._last_pass_ns >= self._every_ns:
+            return self._pass(now_ns)
         return False
 
-    def _begin(self, small: NDArray[np.uint8], view: FrameView, now: int) -> None:
+    def _grey_copy(self, view: FrameView) -> NDArray[np.uint8]:
+        """Returns the small grey copy of *view* in which motion is measured."""
+        x1, y1, x2, y2 = view.area
+        longest_side = max(x2 - x1, y2 - y1)
+        uses_fine_cells = longest_side > _LARGE_FRAME_SIDE and self._threshold <= DEFAULT_THRESHOLD
+        side = min(_MAX_COPY_SIDE, round(longest_side / _CELL_SIDE)) if uses_fine_cells else SIDE
+        return small_grey(view, side, without_streaks=uses_fine_cells)
+
+    def _restart(self, grey: NDArray[np.uint8], view: FrameView, now_ns: int) -> None:
+        """Discards the background model, and starts a new one from this frame."""
         import cv2
 
-        self._first_frame_ns = now
-        self._contrast = 0.0
-        self._blobs.clear()
+        self._first_frame_ns = now_ns
+        self._mean_contrast = 0.0
+        self._recent_blobs.clear()
         if any(self._polygons):
-            self._areas = GateAreas(view, small.shape, *self._polygons)
-        image = self._without_light(small, 1.0)
-        self._background = cv2.createBackgroundSubtractorMOG2(varThreshold=25, detectShadows=False)
-        self._background.setBackgroundRatio(1 - _COMMON)
-        self._background.apply(image)
-        self._recent = deque([(now, image)])
-        self._pixels = image.size if self._areas is None else self._areas.zone_pixels
-        if max(image.shape) > SIDE:
-            self._pixels = min(self._pixels, _REFERENCE_PIXELS)
-        # Results that are kept current must not rest on a single frame until the next is due.
-        self._moved_ns = now - self._hold_ns if self._every_ns is None else now
+            self._areas = GateAreas(view, grey.shape, *self._polygons)
 
-    def _moves(self, small: NDArray[np.uint8], now: int) -> bool:
+        image = self._normalise_lighting(grey, learning_rate=1.0)
+        self._background = cv2.createBackgroundSubtractorMOG2(varThreshold=25, detectShadows=False)
+        self._background.setBackgroundRatio(1 - _BACKGROUND_SHARE)
+        self._background.apply(image)
+        self._recent_images = deque([_TimedImage(now_ns, image)])
+
+        self._pixel_count = image.size if self._areas is None else self._areas.zone_pixels
+        if max(image.shape) > SIDE:
+            self._pixel_count = min(self._pixel_count, _REFERENCE_PIXELS)
+
+        # With `every`, the first frame starts the hold. Otherwise the results would rest on this
+        # single frame until the next one is due.
+        self._last_motion_ns = now_ns - self._hold_ns if self._every_ns is None else now_ns
+
+    def _has_motion(self, grey: NDArray[np.uint8], now_ns: int) -> bool:
         """Returns whether a sufficiently large object moves, and updates the background model."""
         import cv2
 
-        self._blobs.append((now, _NO_BLOBS))
-        elapsed_ns = now - self._recent[-1][0]
-        learns = elapsed_ns >= self._intervals_ns[0]
-        # Learn faster at first. The cap keeps one frame after a long gap from becoming background.
-        memory_ns = min(2 * (now - self._first_frame_ns), self._adapt_ns / _COMMON)
-        weight = min(_COMMON / 2, elapsed_ns / memory_ns) if learns else 0.0
-        image = self._without_light(small, weight)
-        while len(self._recent) > 1 and self._recent[1][0] <= now - _RECENT_NS:
-            self._recent.popleft()
-        moved = (cv2.absdiff(image, self._recent[0][1]) > self._sensitivity).view(np.uint8)
-        if self._areas is not None:
-            moved &= self._areas.watched(now)
-        # A moving object changes two areas: its old position, which is background, and its new one.
-        min_pixels = self._threshold * self._pixels / 2
-        if learns:
-            self._recent.append((now, image))
-            self._intervals_ns.rotate()
-        elif cv2.countNonZero(moved) <= min_pixels:
-            return False
-        moved &= self._background.apply(image, learningRate=weight)
-        if cv2.countNonZero(moved) <= min_pixels:
-            return False
-        solid = np.asarray(cv2.morphologyEx(moved, cv2.MORPH_OPEN, _SQUARE), np.uint8)
-        count, _, stats, centres = cv2.connectedComponentsWithStats(solid)
-        blobs = np.column_stack([centres, stats[:, cv2.CC_STAT_AREA]])[1:]
-        blobs = blobs[blobs[:, 2] > min_pixels]
-        if self._areas is not None and len(blobs):
-            self._areas.follow(solid, now)
-        if max(image.shape) <= SIDE or not len(blobs):
-            return len(blobs) > 0
-        self._blobs[-1] = now, blobs
-        is_raining = cv2.connectedComponents(moved)[0] - count >= _RAIN_SPECKS
-        is_large = blobs[:, 2].max() > self._threshold * image.size
-        return not is_raining or bool(is_large) or _persists(self._blobs)
+        self._recent_blobs.append(_TimedBlobs(now_ns, _NO_BLOBS))
+        since_learning_ns = now_ns - self._recent_images[-1].captured_ns
+        is_learning = since_learning_ns >= self._learning_intervals_ns[0]
+        learning_rate = self._learning_rate(since_learning_ns, now_ns) if is_learning else 0.0
+        image = self._normalise_lighting(grey, learning_rate)
+        motion_mask = self._changed_pixels(image, now_ns)
 
-    def _without_light(self, small: NDArray[np.uint8], weight: float) -> NDArray[np.uint8]:
-        """Subtracts each row's median from an image, and scales it to its usual contrast."""
+        # A moving object changes two areas: its old position, which is background, and its new one.
+        min_pixels = self._threshold * self._pixel_count / 2
+        if is_learning:
+            self._recent_images.append(_TimedImage(now_ns, image))
+            self._learning_intervals_ns.rotate()
+        elif cv2.countNonZero(motion_mask) <= min_pixels:
+            return False
+
+        motion_mask &= self._background.apply(image, learningRate=learning_rate)
+        if cv2.countNonZero(motion_mask) <= min_pixels:
+            return False
+        return self._contains_object(motion_mask, min_pixels, now_ns)
+
+    def _learning_rate(self, since_learning_ns: int, now_ns: int) -> float:
+        # Learn faster at first. The cap keeps one frame after a long gap from becoming background.
+        memory_ns = min(2 * (now_ns - self._first_frame_ns), self._adapt_ns / _BACKGROUND_SHARE)
+        return min(_BACKGROUND_SHARE / 2, since_learning_ns / memory_ns)
+
+    def _changed_pixels(self, image: NDArray[np.uint8], now_ns: int) -> NDArray[np.uint8]:
+        """Marks the watched pixels in which *image* differs from that of half a second ago."""
+        import cv2
+
+        images = self._recent_images
+        while len(images) > 1 and images[1].captured_ns <= now_ns - _REFERENCE_AGE_NS:
+            images.popleft()
+
+        mask: NDArray[np.uint8]
+        mask = (cv2.absdiff(image, images[0].image) > self._sensitivity).view(np.uint8)
+        if self._areas is not None:
+            mask &= self._areas.watched_pixels(now_ns)
+        return mask
+
+    def _contains_object(
+        self, motion_mask: NDArray[np.uint8], min_pixels: float, now_ns: int
+    ) -> bool:
+        """Returns whether *motion_mask* has a blob of more than *min_pixels* that is not rain."""
+        import cv2
+
+        solid_mask = np.asarray(
+            cv2.morphologyEx(motion_mask, cv2.MORPH_OPEN, _OPENING_KERNEL), np.uint8
+        )
+        solid_count, _, stats, centres = cv2.connectedComponentsWithStats(solid_mask)
+        blobs = np.column_stack([centres, stats[:, cv2.CC_STAT_AREA]])[1:]  # 0 is the background
+        blobs = blobs[blobs[:, 2] > min_pixels]
+        if not len(blobs):
+            return False
+
+        if self._areas is not None:
+            self._areas.update_entries(solid_mask, now_ns)
+        if max(motion_mask.shape) <= SIDE:  # only in fine cells can rain look like an object
+            return True
+
+        self._recent_blobs[-1] = _TimedBlobs(now_ns, blobs)
+        speck_count = cv2.connectedComponents(motion_mask)[0] - solid_count
+        is_raining = speck_count >= _RAIN_SPECKS
+        is_large = blobs[:, 2].max() > self._threshold * motion_mask.size
+        return not is_raining or bool(is_large) or _persists(self._recent_blobs)
+
+    def _normalise_lighting(
+        self, grey: NDArray[np.uint8], learning_rate: float
+    ) -> NDArray[np.uint8]:
+        """Subtracts each row's median from *grey*, and scales it to the mean contrast. The running
+        means of contrast and brightness are updated with *learning_rate*."""
         import cv2
 
         if self._areas is None:
-            counted = None
-            middle = small.shape[1] // 2
-            medians = np.partition(small, middle, axis=1)[:, middle, None]
+            mask = None
+            middle = grey.shape[1] // 2
+            medians = np.partition(grey, middle, axis=1)[:, middle, None]
         else:
-            counted = self._areas.counted.view(np.uint8)
-            medians = self._areas.row_medians(small)
+            mask = self._areas.counted.view(np.uint8)
+            medians = self._areas.row_medians(grey)
+        image = np.subtract(grey, medians, dtype=np.float32)
 
-        image = np.subtract(small, medians, dtype=np.float32)
-        contrast = max(cv2.norm(image, cv2.NORM_L1, counted), 1.0)
-        self._contrast += weight * (contrast - self._contrast)
-        gain = min(max(self._contrast / contrast, 0.6), 1.6)
-        self._light += weight * (cv2.mean(small, counted)[0] - self._light)
-        gain *= min(max(_DARK / max(self._light, 1.0), 1.0), _GAIN_MAX)
-        return np.clip(image * gain + 128, 0, 255).astype(np.uint8)
+        contrast = max(cv2.norm(image, cv2.NORM_L1, mask), 1.0)
+        self._mean_contrast += learning_rate * (contrast - self._mean_contrast)
+        contrast_gain = self._mean_contrast / contrast
+        contrast_gain = min(max(contrast_gain, _MIN_CONTRAST_GAIN), _MAX_CONTRAST_GAIN)
 
-    def _pass(self, now: int) -> bool:
-        self._passed_ns = now
+        brightness = cv2.mean(grey, mask)[0]
+        self._mean_brightness += learning_rate * (brightness - self._mean_brightness)
+        darkness_gain = _DARK_LEVEL / max(self._mean_brightness, 1.0)
+        darkness_gain = min(max(darkness_gain, 1.0), _MAX_DARKNESS_GAIN)
+
+        gain = contrast_gain * darkness_gain
+        return np.clip(image * gain + _MID_GREY, 0, 255).astype(np.uint8)
+
+    def _pass(self, now_ns: int) -> bool:
+        self._last_pass_ns = now_ns
         return True
 
 
-def _persists(frames: Sequence[tuple[int, NDArray[Any]]]) -> bool:
-    """Returns whether one object has a blob in each of *frames*, which are times with rows of
-    centre x, centre y and area."""
-    then_ns, reached = frames[0]
-    for now_ns, blobs in list(frames)[1:]:
-        distances = np.linalg.norm(blobs[:, None, :2] - reached[:, :2], axis=2)
-        sizes = np.sqrt(np.minimum(blobs[:, None, 2], reached[:, 2]))
-        seconds = max((now_ns - then_ns) / 1e9, _SHORTEST_S)
-        then_ns, reached = now_ns, blobs[(distances < _SPEED * seconds * sizes).any(axis=1)]
-    return len(reached) > 0
+def _persists(frames: Sequence[_TimedBlobs]) -> bool:
+    """Returns whether one object has a blob in each of *frames*. A blob continues one of the
+    previous frame if an object of its size could have travelled between them."""
+    previous_ns, survivors = frames[0]
+    for captured_ns, blobs in list(frames)[1:]:
+        distances = np.linalg.norm(blobs[:, None, :2] - survivors[:, :2], axis=2)
+        sizes = np.sqrt(np.minimum(blobs[:, None, 2], survivors[:, 2]))
+        interval_s = max((captured_ns - previous_ns) / 1e9, _MIN_INTERVAL_S)
+        is_reachable = distances < _MAX_SIZES_PER_SECOND * interval_s * sizes
+        survivors = blobs[is_reachable.any(axis=1)]
+        previous_ns = captured_ns
+    return len(survivors) > 0

@@ -17,20 +17,26 @@ from edgesdk.support.time_units import SECOND
 _VISIT_NS = 30 * SECOND
 # An object that is seen clear of an area this soon after touching it has not stayed inside.
 _LEAVING_NS = SECOND
-_BORDER = np.ones((7, 7), np.uint8)
+_BORDER_KERNEL = np.ones((7, 7), np.uint8)
 # In a shorter row, an object could be the median.
 _MIN_ROW_SHARE = 0.2
 
 
 @dataclass(slots=True)
-class _PassableArea:
-    """Holds an area whose motion counts until *open_until_ns*. *surroundings* includes its border,
-    and *visitor* is the box of the motion that touched it last."""
+class _EntryArea:
+    """Holds a polygon of ``ignore_until_entered``.
+
+    Attributes:
+        pixels: Marks the area.
+        surroundings: Marks the area and a border around it.
+        open_until_ns: Until this time, motion in the area counts.
+        visitor_box: A box, with a margin, around the motion that last touched the area.
+    """
 
     pixels: NDArray[np.bool_]
     surroundings: NDArray[np.uint8]
     open_until_ns: int = 0
-    visitor: tuple[int, int, int, int] = (0, 0, 0, 0)
+    visitor_box: tuple[int, int, int, int] = (0, 0, 0, 0)
 
 
 class GateAreas:
@@ -38,7 +44,7 @@ class GateAreas:
 
     Attributes:
         counted: Marks the pixels that always count. Only they enter the lighting statistics.
-        zone_pixels: The number of pixels in the zone, or of all.
+        zone_pixels: The number of pixels in the zone; without a zone, in the whole image.
     """
 
     def __init__(
@@ -55,11 +61,12 @@ class GateAreas:
         eligible = in_zone & ~mask_of(ignore, view, shape)
         self.zone_pixels = int(in_zone.sum())
         self.counted: NDArray[np.bool_] = eligible.copy()
-        self._passable = []
+
+        self._entry_areas = []
         for polygon in ignore_until_entered:
             pixels = eligible & mask_of([polygon], view, shape)
-            surroundings = np.asarray(cv2.dilate(pixels.view(np.uint8), _BORDER), np.uint8)
-            self._passable.append(_PassableArea(pixels, surroundings))
+            surroundings = np.asarray(cv2.dilate(pixels.view(np.uint8), _BORDER_KERNEL), np.uint8)
+            self._entry_areas.append(_EntryArea(pixels, surroundings))
             self.counted &= ~pixels
 
         self._row_counts = self.counted.sum(axis=1)
@@ -69,34 +76,37 @@ class GateAreas:
         """Returns ``[rows, 1]``: the median of each row's counted pixels, or of the whole image's
         for a row that has few."""
         rows, columns = image.shape
-        ordered = np.sort(image | self._uncounted, axis=1, kind="stable")
-        medians = ordered[np.arange(rows), self._row_counts // 2]
+        # Uncounted pixels become 255, so that each sorted row begins with the counted ones.
+        sorted_rows = np.sort(image | self._uncounted, axis=1, kind="stable")
+        medians = sorted_rows[np.arange(rows), self._row_counts // 2]
+
         is_short = self._row_counts < _MIN_ROW_SHARE * columns
         if is_short.any() and self._row_counts.any():
             medians[is_short] = np.median(image[self.counted])
         return np.asarray(medians[:, None], np.uint8)
 
-    def watched(self, now_ns: int) -> NDArray[np.uint8]:
+    def watched_pixels(self, now_ns: int) -> NDArray[np.uint8]:
         """Marks the pixels whose motion counts now."""
-        watched = self.counted
-        for area in self._passable:
+        mask = self.counted
+        for area in self._entry_areas:
             if now_ns < area.open_until_ns:
-                watched = watched | area.pixels
-        return np.asarray(watched.view(np.uint8))
+                mask = mask | area.pixels
+        return np.asarray(mask.view(np.uint8))
 
-    def follow(self, moving: NDArray[np.uint8], now_ns: int) -> None:
-        """Opens the areas that *moving* pixels touch from outside, and closes those they leave."""
+    def update_entries(self, motion_mask: NDArray[np.uint8], now_ns: int) -> None:
+        """Opens the areas that motion touches from outside, and closes those that it leaves."""
         import cv2
 
-        outside = moving & self.counted
-        for area in self._passable:
-            touching = outside & area.surroundings
-            if touching.any():
+        outside_motion = motion_mask & self.counted
+        for area in self._entry_areas:
+            border_motion = outside_motion & area.surroundings
+            last_touch_ns = area.open_until_ns - _VISIT_NS
+            if border_motion.any():
                 area.open_until_ns = now_ns + _VISIT_NS
-                x, y, width, height = cv2.boundingRect(touching)
-                reach = max(width, height)
-                area.visitor = max(0, x - reach), max(0, y - reach), x + 2 * reach, y + 2 * reach
-            elif now_ns < area.open_until_ns - _VISIT_NS + _LEAVING_NS:
-                x1, y1, x2, y2 = area.visitor
-                if outside[y1:y2, x1:x2].any():
+                x, y, width, height = cv2.boundingRect(border_motion)
+                size = max(width, height)
+                area.visitor_box = max(0, x - size), max(0, y - size), x + 2 * size, y + 2 * size
+            elif now_ns < last_touch_ns + _LEAVING_NS:
+                x1, y1, x2, y2 = area.visitor_box
+                if outside_motion[y1:y2, x1:x2].any():
                     area.open_until_ns = 0

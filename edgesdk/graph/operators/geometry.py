@@ -13,8 +13,8 @@ from edgesdk.values import Detections
 
 Points = Sequence[Sequence[float]]
 
-_BORDER = 1.5  # pixels
-_OVERSHOOT = 0.05  # of a box's height
+_BORDER_PIXELS = 1.5  # see anchors_in
+_OVERSHOOT = 0.05  # the fraction of its height by which a box may extend below an ignored polygon
 
 
 def anchor_of(box: Sequence[float], anchor: str, info: FrameInfo) -> tuple[float, float]:
@@ -43,7 +43,7 @@ def anchors_in(
     is moved to 1.5 pixels inside the frame, because polygons are often drawn to the last pixel
     rather than to 1.0.
     """
-    border = _BORDER / np.maximum([info.width, info.height], 2 * _BORDER)
+    border = _BORDER_PIXELS / np.maximum([info.width, info.height], 2 * _BORDER_PIXELS)
     points = np.clip(anchors(detections, anchor, info), border, 1 - border)
     return inside(points, polygon)
 
@@ -71,12 +71,15 @@ def inside(points: NDArray[np.float64], polygon: Points) -> NDArray[np.bool_]:
     """Returns which *points*, float64 ``[n, 2]``, lie in *polygon*: bool ``[n]``, by the even-odd
     rule. Of two polygons with a common edge, a point on it lies in one.
     """
-    corners = np.asarray(polygon, np.float64)
-    following = np.roll(corners, -1, axis=0)
-    x, y = points[:, 0, None], points[:, 1, None]
-    spans = (corners[:, 1] > y) != (following[:, 1] > y)
-    rise = following[:, 1] - corners[:, 1]
-    run = following[:, 0] - corners[:, 0]
-    crossing_x = corners[:, 0] + (y - corners[:, 1]) * run / np.where(rise == 0, 1.0, rise)
-    crossings = np.count_nonzero(spans & (x < crossing_x), axis=1)
+    starts = np.asarray(polygon, np.float64)  # of the edges
+    ends = np.roll(starts, -1, axis=0)
+    rise = ends[:, 1] - starts[:, 1]
+    run = ends[:, 0] - starts[:, 0]
+
+    # Count the edges that a ray from each point to the right crosses. Arrays are [points, edges].
+    x = points[:, 0, None]
+    y = points[:, 1, None]
+    spans_y = (starts[:, 1] > y) != (ends[:, 1] > y)
+    crossing_x = starts[:, 0] + (y - starts[:, 1]) * run / np.where(rise == 0, 1.0, rise)
+    crossings = np.count_nonzero(spans_y & (x < crossing_x), axis=1)
     return np.asarray(crossings % 2 == 1, np.bool_)

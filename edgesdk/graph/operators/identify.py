@@ -26,10 +26,10 @@ class TrackSample:
         self.identities: CameraIdentities | None = None
 
     def step(self, tracks: Detections, info: FrameInfo) -> Detections:
-        due = []
+        due_rows = []
         if self.identities is not None:
-            due = self.identities.due(_numbers(tracks), info.capture_utc_ns)
-        return tracks.select(np.array(due, np.int64))
+            due_rows = self.identities.due(_ids_of(tracks), info.capture_utc_ns)
+        return tracks.select(np.array(due_rows, np.int64))
 
 
 class Identify:
@@ -42,19 +42,22 @@ class Identify:
     def step(
         self, tracks: Detections, sample: Detections, embeddings: Any, info: FrameInfo
     ) -> Detections:
-        identities: list[str | None] = [None] * len(tracks)
+        """*sample* has the tracks that :class:`TrackSample` selected, and *embeddings* has the
+        embedder's output for them."""
+        names: list[str | None] = [None] * len(tracks)
         if self.identities is not None:
-            vectors = dict(zip(_numbers(sample), _vectors(embeddings, len(sample)), strict=True))
-            identities = self.identities.identify(_numbers(tracks), vectors, info.capture_utc_ns)
-        return tracks.with_attribute(self._name, tuple(identities))
+            vectors = dict(zip(_ids_of(sample), _vectors(embeddings, len(sample)), strict=True))
+            names = self.identities.identify(_ids_of(tracks), vectors, info.capture_utc_ns)
+        return tracks.with_attribute(self._name, tuple(names))
 
 
-def _numbers(tracks: Detections) -> list[int]:
-    return [] if tracks.track_ids is None else [int(number) for number in tracks.track_ids]
+def _ids_of(tracks: Detections) -> list[int]:
+    return [] if tracks.track_ids is None else [int(track) for track in tracks.track_ids]
 
 
 def _vectors(embeddings: Any, count: int) -> list[Vector]:
-    """Validates an embedder's output; a custom embedder may return anything."""
+    """Returns an embedder's output as *count* vectors of equal length. Raises GraphError, since a
+    custom embedder may return anything."""
     items = list(embeddings) if isinstance(embeddings, (list, tuple, np.ndarray)) else []
     try:
         vectors = [
@@ -63,7 +66,9 @@ def _vectors(embeddings: Any, count: int) -> list[Vector]:
         ]
     except (TypeError, ValueError):
         vectors = []
-    if len(vectors) != count or len({len(vector) for vector in vectors}) > 1:
+
+    lengths = {len(vector) for vector in vectors}
+    if len(vectors) != count or len(lengths) > 1:
         raise GraphError(
             f"identify: the embedder returned {len(items)} embeddings for {count} tracks; "
             "expected a list with one numeric vector per track, all of equal length"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Annotated, Any, NamedTuple
 
@@ -29,18 +30,24 @@ from edgesdk.values import Detections, Measurement
 _Side = Annotated[int, msgspec.Meta(ge=-1, le=1)]
 
 _BOX_MARGIN = 0.05  # the minimum jitter of a detector's boxes, as a fraction of their height
-_END = 0.01  # as a fraction of a line's length: many lines end at the last pixel, not at the border
-# A steady step is at most five times the one before. An edge that moves five times as far as the
+# A line is extended by this fraction of its length: many end at the last pixel, not at the border.
+_END_TOLERANCE = 0.01
+# A steady step is less than five times the one before. An edge that moves five times as far as the
 # opposite one, and by a fifth of the box, has been covered or uncovered.
-_STEADY = 0.2
-_BORDER = 0.01  # of the frame; an edge of a box that is this close may be cut off
+_STEADY_RATIO = 0.2
+_FRAME_BORDER = 0.01  # of the frame; an edge of a box that is this close may be cut off
 
 
-class _Walk(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
-    """Holds a track's confirmed side of the line (-1 left, 1 right, 0 unknown) and last position
-    there, and its tentative side with the number of consecutive frames and the first position.
+class _SideState(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
+    """Holds on which side of the line a track is. It is exported, so its fields must not change.
 
-    Positions are in units of the frame height.
+    A side is -1 for left, 1 for right and 0 for none. Positions are in units of the frame height.
+
+    Attributes:
+        side: The confirmed side. *x* and *y* are the track's last position there.
+        next_side: The side that awaits confirmation. *next_x* and *next_y* are the track's first
+            position there.
+        frames: The number of consecutive frames in which the track has been on *next_side*.
     """
 
     side: _Side = 0
@@ -51,7 +58,7 @@ class _Walk(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
     next_x: Number = 0.0
     next_y: Number = 0.0
 
-    def settle(self, side: int, x: float, y: float) -> None:
+    def confirm(self, side: int, x: float, y: float) -> None:
         """Confirms *side*, where the track is at *x*, *y*."""
         self.side = side
         self.x = x
@@ -62,12 +69,12 @@ class _Walk(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
 
 @dataclass(slots=True)
 class _Path:
-    """Holds a track's *walk*, which migrates, and its latest motion, which does not.
+    """Holds a track's *sides*, which are exported, and its latest motion, which is not.
 
-    *distance* is the last box's signed distance from the line, and *step* its last change.
+    *distance* is the last *box*'s signed distance from the line, and *step* its last change.
     """
 
-    walk: _Walk = field(default_factory=_Walk)
+    sides: _SideState = field(default_factory=_SideState)
     box: Box | None = None
     distance: float = 0.0
     step: float | None = None
@@ -86,25 +93,29 @@ class _Line(NamedTuple):
         length = math.hypot(self.along_x, self.along_y) or math.nan
         return (self.along_x * (y - self.y) - self.along_y * (x - self.x)) / length
 
-    def is_crossed_by(self, walk: _Walk) -> bool:
+    def is_crossed_by(self, sides: _SideState) -> bool:
         """Returns whether the path between the two sides meets the line between its ends."""
-        before = self.distance(walk.x, walk.y)
-        after = self.distance(walk.next_x, walk.next_y)
-        if before == after:  # only with imported positions, or after the frame's shape changed
+        distance_before = self.distance(sides.x, sides.y)
+        distance_after = self.distance(sides.next_x, sides.next_y)
+        # This happens only with imported positions, or after the frame's shape has changed.
+        if distance_before == distance_after:
             return False
 
-        part = before / (before - after)
-        x = walk.x + (walk.next_x - walk.x) * part
-        y = walk.y + (walk.next_y - walk.y) * part
-        projected = (x - self.x) * self.along_x + (y - self.y) * self.along_y
-        return -_END <= projected / (self.along_x**2 + self.along_y**2) <= 1 + _END
+        path_fraction = distance_before / (distance_before - distance_after)
+        crossing_x = sides.x + (sides.next_x - sides.x) * path_fraction
+        crossing_y = sides.y + (sides.next_y - sides.y) * path_fraction
+
+        projection = (crossing_x - self.x) * self.along_x + (crossing_y - self.y) * self.along_y
+        line_fraction = projection / (self.along_x**2 + self.along_y**2)
+        return -_END_TOLERANCE <= line_fraction <= 1 + _END_TOLERANCE
 
 
 class _LineState(StateV2, frozen=True):
     came_in: NonNegative
     went_out: NonNegative
     tracks: Annotated[
-        list[tuple[TrackId, NonNegative, Nanoseconds, _Walk]], msgspec.Meta(max_length=MAX_TRACKS)
+        list[tuple[TrackId, NonNegative, Nanoseconds, _SideState]],
+        msgspec.Meta(max_length=MAX_TRACKS),
     ]
 
 
@@ -134,7 +145,10 @@ class LineCount:
         self._memory: TrackMemory[_Path] = TrackMemory(_Path)
 
     def export_state(self) -> dict[str, Any]:
-        tracks = [[*seen, msgspec.to_builtins(path.walk)] for *seen, path in self._memory.latest()]
+        tracks = [
+            [track, steps_ago, seen_ns, msgspec.to_builtins(path.sides)]
+            for track, steps_ago, seen_ns, path in self._memory.latest()
+        ]
         return {
             "v": 2,
             "came_in": self.totals["in"],
@@ -145,16 +159,16 @@ class LineCount:
     def import_state(self, state: Any, ahead_ns: int = 0) -> None:
         imported = read_state(state, _LineState)
         paths = []
-        for track, steps, seen_ns, walk in imported.tracks:
-            check_finite(walk.x, walk.y, walk.next_x, walk.next_y)
-            paths.append((track, steps, seen_ns, _Path(walk)))
+        for track, steps_ago, seen_ns, sides in imported.tracks:
+            check_finite(sides.x, sides.y, sides.next_x, sides.next_y)
+            paths.append((track, steps_ago, seen_ns, _Path(sides)))
         self._memory.restore(paths, ahead_ns)
         self.totals = {"in": imported.came_in, "out": imported.went_out}
 
     def step(
         self, tracks: Detections, info: FrameInfo, context: TrackContext = NO_CONTEXT
     ) -> Measurement:
-        if context.view_moves:  # a track's side says nothing about its side after the motion
+        if context.view_moves:  # the line moves through the scene, so all known sides are void
             self._memory = TrackMemory(_Path)
             crossings = []
         else:
@@ -184,12 +198,12 @@ class LineCount:
             if earlier_box is not None:
                 self._advance(path, earlier_box, line, info)
             if sighting.missed > self._confirm:
-                path.walk.next_side = 0
+                path.sides.next_side = 0
 
             if self._advance(path, box, line, info):
                 # A custom operator may have given no labels.
                 label = tracks.labels[row] if row < len(tracks.labels) else ""
-                direction = "in" if path.walk.side > 0 else "out"
+                direction = "in" if path.sides.side > 0 else "out"
                 crossings.append(
                     {"track_id": sighting.track, "label": label, "direction": direction}
                 )
@@ -201,40 +215,51 @@ class LineCount:
         x, y = anchor_of(box, self._anchor, info)
         x = min(max(x, 0.0), 1.0) * info.width / height
         y = min(max(y, 0.0), 1.0)
+
         distance = line.distance(x, y)
+        margin = max(_BOX_MARGIN * (box[3] - box[1]) / height, self._margin)
         side = 0
-        if abs(distance) > max(_BOX_MARGIN * (box[3] - box[1]) / height, self._margin):
+        if abs(distance) > margin:
             side = 1 if distance > 0 else -1
 
-        is_new_side = side not in (0, path.walk.side) or path.walk.next_side != 0
-        may_be_steady = is_new_side and self._confirm <= USUAL_CONFIRM
+        sides = path.sides
+        is_changing_sides = side not in (0, sides.side) or sides.next_side != 0
+        may_be_steady = is_changing_sides and self._confirm <= USUAL_CONFIRM
         is_steady = may_be_steady and _is_steady(path, box, distance, info)
         path.step = None if path.box is None else distance - path.distance
         path.box = box
         path.distance = distance
 
-        walk = path.walk
-        if is_steady and not walk.side and walk.next_side not in (0, side):
-            walk.settle(walk.next_side, walk.next_x, walk.next_y)  # it was there in one frame only
-        if side in (0, walk.side):
-            walk.next_side = 0
-            walk.frames = 0
-            if side:
-                walk.settle(side, x, y)
+        if not self._confirms_new_side(sides, side, x, y, is_steady=is_steady):
             return False
-
-        if side != walk.next_side:
-            walk.next_side = side
-            walk.frames = 0
-            walk.next_x = x
-            walk.next_y = y
-        walk.frames += 1
-        if walk.frames < self._confirm and not is_steady:
-            return False
-
-        has_crossed = bool(walk.side) and line.is_crossed_by(walk)
-        walk.settle(side, x, y)
+        has_crossed = sides.side != 0 and line.is_crossed_by(sides)
+        sides.confirm(side, x, y)
         return has_crossed
+
+    def _confirms_new_side(
+        self, sides: _SideState, side: int, x: float, y: float, *, is_steady: bool
+    ) -> bool:
+        """Records that a track is at *x*, *y* on *side*, which is 0 within the margin. Returns
+        whether this frame completes the evidence for a side other than the confirmed one."""
+        if is_steady and sides.side == 0 and sides.next_side not in (0, side):
+            # A fast object was on its first side in one frame only.
+            sides.confirm(sides.next_side, sides.next_x, sides.next_y)
+
+        if side == 0:
+            sides.next_side = 0
+            sides.frames = 0
+            return False
+        if side == sides.side:
+            sides.confirm(side, x, y)
+            return False
+
+        if side != sides.next_side:
+            sides.next_side = side
+            sides.frames = 0
+            sides.next_x = x
+            sides.next_y = y
+        sides.frames += 1
+        return sides.frames >= self._confirm or is_steady
 
 
 def _is_steady(path: _Path, box: Box, distance: float, info: FrameInfo) -> bool:
@@ -244,18 +269,22 @@ def _is_steady(path: _Path, box: Box, distance: float, info: FrameInfo) -> bool:
         return False
 
     step = distance - path.distance
-    if path.step is not None and path.step * step <= _STEADY * step**2:
+    # The step reverses the last one, or is much longer.
+    if path.step is not None and path.step * step <= _STEADY_RATIO * step**2:
         return False
     is_deformed_in_x = _is_deformed(path.box[0::2], box[0::2], info.width)
     return not is_deformed_in_x and not _is_deformed(path.box[1::2], box[1::2], info.height)
 
 
-def _is_deformed(before: Box, after: Box, frame_side: int) -> bool:
-    """Returns whether only one of a box's two edges on an axis has jumped, between two frames."""
+def _is_deformed(before: Sequence[float], after: Sequence[float], frame_side: int) -> bool:
+    """Returns whether only one of a box's two edges on an axis has jumped between two frames.
+    *before* and *after* have the positions of the two edges, in pixels."""
     moves = [abs(after[edge] - before[edge]) for edge in (0, 1)]
-    if max(moves) <= _STEADY * (before[1] - before[0]) or min(moves) >= _STEADY * max(moves):
+    is_small_move = max(moves) <= _STEADY_RATIO * (before[1] - before[0])
+    both_edges_move = min(moves) >= _STEADY_RATIO * max(moves)
+    if is_small_move or both_edges_move:
         return False
 
     # While an object enters or leaves the frame, one edge stays at the border.
     still_edge = after[moves.index(min(moves))]
-    return _BORDER < still_edge / max(frame_side, 1) < 1 - _BORDER
+    return _FRAME_BORDER < still_edge / max(frame_side, 1) < 1 - _FRAME_BORDER

@@ -14,7 +14,8 @@ from edgesdk.graph.operators.geometry import Points, inside
 SIDE = 80
 """The longer side of the usual copy, in pixels."""
 
-_FULL_RANGE = np.clip(np.rint((np.arange(256) - 16) * 255 / 219), 0, 255).astype(np.uint8)
+# A look-up table from limited-range luma (16 to 235) to full range.
+_TO_FULL_RANGE = np.clip(np.rint((np.arange(256) - 16) * 255 / 219), 0, 255).astype(np.uint8)
 
 
 def small_grey(
@@ -37,14 +38,16 @@ def small_grey(
 
     source = view.source
     pixels = (source if isinstance(source, np.ndarray) else source.luma)[y1:y2, x1:x2]
-    longest = max(pixels.shape[:2])
-    samples = 4 if side <= 2 * SIDE and not without_streaks else 2
-    is_large = longest >= 2 * samples * side
-    if is_large or (reduced is not None and longest > samples * side):
-        # Subsample first: averaging over every pixel is slow, most of all by an uneven factor.
-        thinned = (samples * size[0], samples * size[1])
+    longest_side = max(pixels.shape[:2])
+
+    # Subsample first: averaging over every pixel is slow, most of all by an uneven factor.
+    # The subsampled image is `oversampling` times as wide and high as the copy.
+    oversampling = 4 if side <= 2 * SIDE and not without_streaks else 2
+    is_large = longest_side >= 2 * oversampling * side
+    if is_large or (reduced is not None and longest_side > oversampling * side):
+        subsampled_size = (oversampling * size[0], oversampling * size[1])
         method = cv2.INTER_NEAREST if is_large else cv2.INTER_LINEAR
-        pixels = np.asarray(cv2.resize(pixels, thinned, interpolation=method), np.uint8)
+        pixels = np.asarray(cv2.resize(pixels, subsampled_size, interpolation=method), np.uint8)
         if without_streaks:
             pixels = np.asarray(cv2.medianBlur(pixels, 3), np.uint8)
 
@@ -53,7 +56,7 @@ def small_grey(
         code = cv2.COLOR_RGB2GRAY if view.colour == "RGB" else cv2.COLOR_BGR2GRAY
         small = cv2.cvtColor(small, code)
     elif not isinstance(source, np.ndarray) and source.colour_range != ColourRange.FULL:
-        small = cv2.LUT(small, _FULL_RANGE)
+        small = cv2.LUT(small, _TO_FULL_RANGE)
     return np.asarray(small, np.uint8)
 
 
@@ -63,7 +66,7 @@ def mask_of(
     """Marks the pixels of a small copy of *view* that lie in any of *polygons*, in [0, 1]."""
     width, height = view.size
     x1, y1, x2, y2 = view.area
-    rows, columns = np.mgrid[: shape[0], : shape[1]] + 0.5
+    rows, columns = np.mgrid[: shape[0], : shape[1]] + 0.5  # the centres of the pixels
     x = (x1 + columns / shape[1] * (x2 - x1)) / width
     y = (y1 + rows / shape[0] * (y2 - y1)) / height
     centres = np.stack([x.ravel(), y.ravel()], axis=1)

@@ -17,11 +17,13 @@ class Sample:
         self._sampler = RateSampler(fps, keyframes=keyframes)
 
     def step(self, view: object, info: FrameInfo) -> bool:
-        timing = info.capture_mono_ns - info.origin_ns, info.incarnation
-        passes = self._sampler.is_due(*timing, info.frame_rate, info.keyframe_interval_ns)
-        if passes:
-            self._sampler.picked(*timing)
-        return passes
+        time_ns = info.capture_mono_ns - info.origin_ns
+        is_due = self._sampler.is_due(
+            time_ns, info.incarnation, info.frame_rate, info.keyframe_interval_ns
+        )
+        if is_due:
+            self._sampler.picked(time_ns, info.incarnation)
+        return is_due
 
 
 class Burst:
@@ -31,14 +33,19 @@ class Burst:
     """
 
     def __init__(self, *, frames: int, one_in: int) -> None:
-        self._frames, self._lasts = frames, one_in * frames / (frames - 1)
-        self._passed: list[int] = []
+        self._burst_length = frames
+        # A burst spans frames - 1 intervals, and the next one begins after one_in * frames.
+        self._period_in_bursts = one_in * frames / (frames - 1)
+        self._burst_times_ns: list[int] = []
 
     def step(self, view: object, info: FrameInfo) -> bool:
-        passed, now = self._passed, info.capture_mono_ns
-        if len(passed) == self._frames:
-            if 0 <= now - passed[0] < (passed[-1] - passed[0]) * self._lasts:
+        now_ns = info.capture_mono_ns
+        times_ns = self._burst_times_ns
+        if len(times_ns) == self._burst_length:
+            period_ns = (times_ns[-1] - times_ns[0]) * self._period_in_bursts
+            if 0 <= now_ns - times_ns[0] < period_ns:
                 return False
-            passed.clear()
-        passed.append(now)
+            times_ns.clear()
+
+        times_ns.append(now_ns)
         return True

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable, Sequence
-from typing import Annotated, Any
+from typing import Annotated, Any, NamedTuple
 
 import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
-from edgesdk.graph import parameters as checks
+from edgesdk.graph import parameters as check
 from edgesdk.graph.frames import FrameInfo
 from edgesdk.graph.operators.geometry import anchors
 from edgesdk.graph.operators.state import (
@@ -22,28 +22,46 @@ from edgesdk.graph.operators.state import (
     TrackMemory,
     check_finite,
     read_state,
+    track_ids,
 )
 from edgesdk.values import Detections
 
-_MAX_PLACES = 256
+Homography = tuple[tuple[float, float, float], ...]
 
-# The limits on tracks and positions in exported state, to bound its size.
-_MOVED_TRACKS = 256
-_MOVED_PLACES = 2000
+_MAX_POSITIONS = 256  # of one track
+# The limits on tracks, and on the positions of all of them, bound the size of exported state.
+_MAX_EXPORTED_TRACKS = 256
+_MAX_EXPORTED_POSITIONS = 2000
+# A track has a speed once its history covers one part in this many of the measuring time.
+_MIN_HISTORY_DIVISOR = 4
+_MIN_DEPTH = 1e-9  # avoids a division by zero at the horizon
+_MIN_DETERMINANT = 1e-12
+_EXPECTED_SCALE = (
+    "metres per pixel (a number above 0), or 3 rows of 3 numbers (an invertible homography)"
+)
 
-Place = tuple[int, float, float]  # capture time in ns, and metres on the ground
 
-_Places = Annotated[list[tuple[Nanoseconds, Number, Number]], msgspec.Meta(max_length=_MAX_PLACES)]
+class _Position(NamedTuple):
+    """Holds where a track was at a capture time, in metres on the ground."""
+
+    time_ns: int
+    x: float
+    y: float
+
+
+_ExportedPositions = Annotated[
+    list[tuple[Nanoseconds, Number, Number]], msgspec.Meta(max_length=_MAX_POSITIONS)
+]
 
 
 class _SpeedState(StateV1, frozen=True):
-    """Each of *ways* is a track's id, steps since last seen, last time, and positions (oldest
-    first).
+    """Holds the exported state. Each of *ways* is a track's id, the steps since it was last seen,
+    the time of that, and its positions, oldest first.
     """
 
     ways: Annotated[
-        list[tuple[TrackId, NonNegative, Nanoseconds, _Places]],
-        msgspec.Meta(max_length=_MOVED_TRACKS),
+        list[tuple[TrackId, NonNegative, Nanoseconds, _ExportedPositions]],
+        msgspec.Meta(max_length=_MAX_EXPORTED_TRACKS),
     ]
 
 
@@ -60,112 +78,108 @@ class Speed:
         self._scale = np.asarray(scale, np.float64)
         self._over_ns = over_ns
         self._name = name
-        self._memory: TrackMemory[deque[Place]] = TrackMemory(lambda: deque(maxlen=_MAX_PLACES))
+        self._memory: TrackMemory[deque[_Position]] = TrackMemory(
+            lambda: deque(maxlen=_MAX_POSITIONS)
+        )
 
     def export_state(self) -> dict[str, Any]:
-        """Returns the tracks' positions. Long histories are subsampled, keeping the
-        first and last.
-        """
-        latest = list(self._memory.latest(_MOVED_TRACKS))
-        max_places = max(2, _MOVED_PLACES // max(len(latest), 1))
-        return {
-            "v": 1,
-            "ways": [[*head, _subsample(places, max_places)] for *head, places in latest],
-        }
+        """Returns the tracks' positions. Long histories are subsampled, but keep both ends."""
+        latest = list(self._memory.latest(_MAX_EXPORTED_TRACKS))
+        positions_per_track = max(2, _MAX_EXPORTED_POSITIONS // max(len(latest), 1))
+        ways = [
+            [track, steps_ago, seen_ns, _subsample(history, positions_per_track)]
+            for track, steps_ago, seen_ns, history in latest
+        ]
+        return {"v": 1, "ways": ways}
 
     def import_state(self, state: Any, ahead_ns: int = 0) -> None:
         imported = read_state(state, _SpeedState)
-        check_finite(
-            *(number for track in imported.ways for place in track[3] for number in place[1:])
-        )
-        self._memory.restore(
-            (
-                (t, ago, last_ns, deque(_shift_times(places, ahead_ns), _MAX_PLACES))
-                for t, ago, last_ns, places in imported.ways
-            ),
-            ahead_ns,
-        )
+        tracks = []
+        for track, steps_ago, seen_ns, positions in imported.ways:
+            history = []
+            for time_ns, x, y in positions:
+                check_finite(x, y)
+                history.append(_Position(time_ns + ahead_ns, x, y))
+            tracks.append((track, steps_ago, seen_ns, deque(sorted(history), _MAX_POSITIONS)))
+        self._memory.restore(tracks, ahead_ns)
 
     def step(self, tracks: Detections, info: FrameInfo) -> Detections:
-        ground = self._on_ground(anchors(tracks, "bottom", info), info).tolist()
-        ids = [] if tracks.track_ids is None else tracks.track_ids.tolist()
+        ground_points = self._on_ground(anchors(tracks, "bottom", info), info).tolist()
+        sightings = self._memory.observe(track_ids(tracks), info.capture_mono_ns)
         speeds = []
-        for sighting, (x, y) in zip(
-            self._memory.observe(ids, info.capture_mono_ns), ground, strict=True
-        ):
-            places, now = sighting.entry, info.capture_mono_ns
-            if places and now < places[-1][0]:
-                if places[-1][0] - now > self._over_ns:
-                    places.clear()  # another clock
-                else:
-                    now = places[-1][0]  # timestamp jitter
-            places.append((now, x, y))
-            while len(places) > 2 and places[1][0] <= now - self._over_ns:
-                places.popleft()
-            has_enough_history = (now - places[0][0]) * 4 >= self._over_ns
-            speeds.append(round(_speed(places), 3) if has_enough_history else None)
+        for sighting, (x, y) in zip(sightings, ground_points, strict=True):
+            history = sighting.entry
+            self._record(history, info.capture_mono_ns, x, y)
+            covered_ns = history[-1].time_ns - history[0].time_ns
+            has_enough_history = covered_ns * _MIN_HISTORY_DIVISOR >= self._over_ns
+            speeds.append(round(_speed(history), 3) if has_enough_history else None)
         return tracks.with_attribute(self._name, tuple(speeds))
 
+    def _record(self, history: deque[_Position], time_ns: int, x: float, y: float) -> None:
+        """Appends a position to *history*, and drops those from before the measuring time."""
+        if history and time_ns < history[-1].time_ns:
+            if history[-1].time_ns - time_ns > self._over_ns:
+                history.clear()  # another clock
+            else:
+                time_ns = history[-1].time_ns  # timestamp jitter
+
+        history.append(_Position(time_ns, x, y))
+        while len(history) > 2 and history[1].time_ns <= time_ns - self._over_ns:
+            history.popleft()
+
     def _on_ground(self, points: NDArray[np.float64], info: FrameInfo) -> NDArray[np.float64]:
+        """Converts *points* ``[n, 2]`` from [0, 1] of the frame to metres."""
         if self._scale.ndim == 0:
             return np.asarray(points * (info.width, info.height) * self._scale)
-        mapped = np.c_[points, np.ones(len(points))] @ self._scale.T
-        depth = mapped[:, 2:]
-        return np.asarray(mapped[:, :2] / np.where(np.abs(depth) < 1e-9, 1e-9, depth))
+
+        projected = np.c_[points, np.ones(len(points))] @ self._scale.T
+        depth = projected[:, 2:]
+        depth = np.where(np.abs(depth) < _MIN_DEPTH, _MIN_DEPTH, depth)
+        return np.asarray(projected[:, :2] / depth)
 
 
-def _speed(places: Sequence[Place]) -> float:
-    """Returns the speed in metres per second of the least-squares line through *places*.
+def _speed(history: Sequence[_Position]) -> float:
+    """Returns the speed in metres per second of the least-squares line through *history*.
 
     A fit is less sensitive to box and timestamp jitter than the first and last positions alone.
     """
-    first = places[0][0]
-    samples = np.array([((time_ns - first) / 1e9, x, y) for time_ns, x, y in places])
+    start_ns = history[0].time_ns
+    samples = np.array([((time_ns - start_ns) / 1e9, x, y) for time_ns, x, y in history])
     samples -= samples.mean(axis=0)
     times = samples[:, 0]
-    return float(np.hypot(*(times @ samples[:, 1:] / (times @ times))))
+    velocity = times @ samples[:, 1:] / (times @ times)
+    return float(np.hypot(*velocity))
 
 
-def _subsample(places: Sequence[Place], limit: int) -> list[list[Any]]:
-    indices = np.unique(
-        np.linspace(0, len(places) - 1, min(limit, len(places))).round().astype(int)
-    )
-    return [list(places[i]) for i in indices]
+def _subsample(history: Sequence[_Position], limit: int) -> list[list[Any]]:
+    """Returns at most *limit* evenly spaced positions, as plain data."""
+    fractional_indices = np.linspace(0, len(history) - 1, min(limit, len(history)))
+    indices = np.unique(fractional_indices.round().astype(int))
+    return [list(history[index]) for index in indices]
 
 
-def _shift_times(places: Sequence[Place], ahead_ns: int) -> list[Place]:
-    return sorted((time_ns + ahead_ns, x, y) for time_ns, x, y in places)
-
-
-Homography = tuple[tuple[float, float, float], ...]
-
-_EXPECTED = "metres per pixel (a number above 0), or 3 rows of 3 numbers (an invertible homography)"
-
-
-def plane_of(scale: object) -> float | Homography:
-    """Checks and returns the parameter ``scale`` of speed."""
-    if checks.is_number(scale):
-        return checks.number("speed", "scale", scale, low=0, above=True)
+def check_scale(scale: object) -> float | Homography:
+    """Checks the parameter ``scale`` of ``speed``, and returns its canonical form."""
+    if check.is_number(scale):
+        return check.number("speed", "scale", scale, low=0, above=True)
     if isinstance(scale, str) or not isinstance(scale, Iterable):
-        raise checks.wrong("speed", "scale", scale, _EXPECTED)
+        raise check.wrong("speed", "scale", scale, _EXPECTED_SCALE)
+
     try:
-        matrix = np.asarray([[float(item) for item in row] for row in scale], np.float64)
+        matrix = np.asarray([list(map(float, row)) for row in scale], np.float64)
     except (TypeError, ValueError):
-        raise checks.wrong("speed", "scale", scale, _EXPECTED) from None
-    if (
-        matrix.shape != (3, 3)
-        or not np.isfinite(matrix).all()
-        or abs(np.linalg.det(matrix)) < 1e-12
-    ):
-        raise checks.wrong("speed", "scale", scale, _EXPECTED)
-    return _rows(matrix)
+        raise check.wrong("speed", "scale", scale, _EXPECTED_SCALE) from None
+    is_finite_3x3 = matrix.shape == (3, 3) and np.isfinite(matrix).all()
+    if not is_finite_3x3 or abs(np.linalg.det(matrix)) < _MIN_DETERMINANT:
+        raise check.wrong("speed", "scale", scale, _EXPECTED_SCALE)
+    return _as_tuples(matrix)
 
 
-def _rows(matrix: Any) -> Homography:
+def _as_tuples(matrix: Any) -> Homography:
     return tuple((float(a), float(b), float(c)) for a, b, c in matrix)
 
 
-def ground_plane(*, image: checks.Points, metres: checks.Points) -> Homography:
+def ground_plane(*, image: check.Points, metres: check.Points) -> Homography:
     """Computes the homography for ``tracks.speed(scale=)`` from four point correspondences.
 
     Args:
@@ -179,19 +193,22 @@ def ground_plane(*, image: checks.Points, metres: checks.Points) -> Homography:
         ... )
         >>> with_speed = tracks.speed(scale=plane)
     """
-    image_points = checks.points("ground_plane", "image", image, minimum=4, exactly=True)
+    image_points = check.points("ground_plane", "image", image, minimum=4, exactly=True)
     try:
-        measured = [(float(x), float(y)) for x, y in metres]
+        ground_points = [(float(x), float(y)) for x, y in metres]
     except (TypeError, ValueError):
-        measured = []
-    if len(measured) != 4 or not np.isfinite(measured).all():
-        raise checks.wrong("ground_plane", "metres", metres, "4 points (x, y) in metres")
-    rows = []
-    for (x, y), (u, v) in zip(image_points, measured, strict=True):
-        rows.append([x, y, 1, 0, 0, 0, -u * x, -u * y])
-        rows.append([0, 0, 0, x, y, 1, -v * x, -v * y])
-    system = np.asarray(rows, np.float64)
-    if np.linalg.matrix_rank(system, tol=1e-9) < 8:
-        raise checks.wrong("ground_plane", "image", image, "4 points, no three of them on a line")
-    solved = np.linalg.solve(system, np.asarray(measured, np.float64).ravel())
-    return _rows(np.append(solved, 1.0).reshape(3, 3))
+        ground_points = []
+    if len(ground_points) != 4 or not np.isfinite(ground_points).all():
+        raise check.wrong("ground_plane", "metres", metres, "4 points (x, y) in metres")
+
+    # Each pair of points gives two linear equations for 8 of the matrix's entries. The last is 1.
+    equations = []
+    for (x, y), (ground_x, ground_y) in zip(image_points, ground_points, strict=True):
+        equations.append([x, y, 1, 0, 0, 0, -ground_x * x, -ground_x * y])
+        equations.append([0, 0, 0, x, y, 1, -ground_y * x, -ground_y * y])
+    system = np.asarray(equations, np.float64)
+    if np.linalg.matrix_rank(system, tol=1e-9) < len(equations):
+        raise check.wrong("ground_plane", "image", image, "4 points, no three of them on a line")
+
+    entries = np.linalg.solve(system, np.asarray(ground_points, np.float64).ravel())
+    return _as_tuples(np.append(entries, 1.0).reshape(3, 3))

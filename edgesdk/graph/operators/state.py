@@ -14,13 +14,15 @@ from typing import Annotated, Any, Generic, Literal, TypeVar
 
 import msgspec
 
+from edgesdk.support.time_units import SECOND
 from edgesdk.values import Detections
 
 MAX_TRACKS = 800
 """The number of most recently seen tracks that are exported, since they may reappear."""
 
-_STEPS = 2000  # more than the frames for which a tracker retains a hidden object, at 60 FPS
-_NANOSECONDS = 60_000_000_000
+# More than the frames for which a tracker retains a hidden object, at 60 FPS.
+_RETENTION_STEPS = 2000
+_RETENTION_NS = 60 * SECOND
 _MAX_REMEMBERED = 100_000
 
 NonNegative = Annotated[int, msgspec.Meta(ge=0, lt=1 << 53)]
@@ -88,7 +90,7 @@ class TrackMemory(Generic[E]):
 
     def __init__(self, new_entry: Callable[[], E]) -> None:
         self._new_entry = new_entry
-        # Entry, last step, last time in ns; the track seen longest ago comes first.
+        # By track: its entry, and the step and time at which it was last seen. Oldest first.
         self._entries: dict[int, tuple[E, int, int]] = {}
         self._steps = 0
 
@@ -96,7 +98,8 @@ class TrackMemory(Generic[E]):
         return track in self._entries
 
     def __getitem__(self, track: int) -> E:
-        return self._entries[track][0]
+        entry, _, _ = self._entries[track]
+        return entry
 
     def observe(self, tracks: Iterable[int], now_ns: int) -> list[Sighting[E]]:
         """Records the tracks of a frame, and returns a sighting for each, in order."""
@@ -106,21 +109,26 @@ class TrackMemory(Generic[E]):
             previous = self._entries.pop(track, None)
             if previous is None:
                 entry = self._new_entry()
-                sightings.append(Sighting(track, entry, True, 0, 0))
+                sightings.append(Sighting(track, entry, is_new=True, missed=0, elapsed_ns=0))
             else:
-                entry, step, seen_ns = previous
-                missed = max(0, self._steps - step - 1)
-                sightings.append(Sighting(track, entry, False, missed, max(0, now_ns - seen_ns)))
+                entry, seen_step, seen_ns = previous
+                missed = max(0, self._steps - seen_step - 1)
+                elapsed_ns = max(0, now_ns - seen_ns)
+                sightings.append(
+                    Sighting(track, entry, is_new=False, missed=missed, elapsed_ns=elapsed_ns)
+                )
             self._entries[track] = (entry, self._steps, now_ns)
+
         self._forget(now_ns)
         return sightings
 
     def latest(self, limit: int = MAX_TRACKS) -> Iterator[tuple[int, int, int, E]]:
-        """Returns (id, steps since, last time in ns, entry) of the *limit* latest, oldest first."""
-        first = max(0, len(self._entries) - limit)
-        for index, (track, (entry, step, seen_ns)) in enumerate(self._entries.items()):
-            if index >= first:
-                yield track, self._steps - step, seen_ns, entry
+        """Yields the *limit* most recently seen tracks, oldest first. Each is its id, the steps
+        since it was last seen, the time of that in nanoseconds, and its entry."""
+        first_index = max(0, len(self._entries) - limit)
+        for index, (track, (entry, seen_step, seen_ns)) in enumerate(self._entries.items()):
+            if index >= first_index:
+                yield track, self._steps - seen_step, seen_ns, entry
 
     def export(self) -> list[list[Any]]:
         """Returns the result of :meth:`latest` as plain data."""
@@ -131,13 +139,17 @@ class TrackMemory(Generic[E]):
         """Replaces its content with the result of another memory's :meth:`latest`. The local clock
         is *ahead_ns* ahead of that memory's.
         """
-        self._entries = {t: (entry, -ago, last_ns + ahead_ns) for t, ago, last_ns, entry in latest}
+        self._entries = {
+            track: (entry, -steps_ago, seen_ns + ahead_ns)
+            for track, steps_ago, seen_ns, entry in latest
+        }
         self._steps = 0
 
     def _forget(self, now_ns: int) -> None:
         while self._entries:
-            track, (_, step, seen_ns) = next(iter(self._entries.items()))
-            old = self._steps - step > _STEPS and now_ns - seen_ns > _NANOSECONDS
-            if not old and len(self._entries) <= _MAX_REMEMBERED:
+            track, (_, seen_step, seen_ns) = next(iter(self._entries.items()))
+            unseen_steps = self._steps - seen_step
+            has_expired = unseen_steps > _RETENTION_STEPS and now_ns - seen_ns > _RETENTION_NS
+            if not has_expired and len(self._entries) <= _MAX_REMEMBERED:
                 return
             del self._entries[track]

@@ -35,9 +35,9 @@ class TrackContext(NamedTuple):
     is_pan: bool = False
 
     def earlier_box(self, track: int, box: Box) -> Box | None:
-        """Returns where *track* was before this frame confirmed it at *box*, if it was anywhere.
+        """Returns the first box of *track* if this frame has confirmed it at *box*, else None.
 
-        Also None if a custom operator has changed the box, because the two are not comparable.
+        It is also None if a custom operator has changed the box: the two are then not comparable.
         """
         arrival = self.arrivals.get(track)
         return arrival.first_box if arrival is not None and arrival.box == box else None

@@ -14,44 +14,47 @@ from edgesdk.graph.regions.merging import iou, shown_by
 from edgesdk.graph.regions.motion import MotionMap
 from edgesdk.values import Detections
 
-# Weaker detections get no region of their own.
-_CREDIBLE = 0.35
-# With this score in the whole area, an object needs no crop however small it is.
-_CLEAR = 0.6
+# A detection with this score is *credible*. Weaker ones get no region of their own.
+_CREDIBLE_SCORE = 0.35
+# With this score in the whole area, an object is *clear*: it needs no crop however small it is.
+_CLEAR_SCORE = 0.6
 # A credible object that was not found again is searched for in this many further frames.
 _RETRIES = 2
-_SAME_PLACE = 0.5  # intersection over union
-_NEW_SCORE_WEIGHT = 0.3
+_SAME_PLACE_IOU = 0.5
+_NEW_SCORE_WEIGHT = 0.3  # in the running mean of a stationary object's score
 # The share of its score that a stationary detection keeps if it is tiny or unexpected.
 _DOUBTFUL_WEIGHT = 0.75
 _RESOLUTION_MARGIN = 1.5  # times the usual resolution
-_PATH = 0.5  # the margin around a moving object that its motion covers, in its sizes
+_PATH_MARGIN = 0.5  # the margin around a moving object that its motion covers, in its sizes
+# The confirmation step of an object that was moving when it was last detected: always overdue.
 _UNCONFIRMED = -(1 << 62)
 
 
 class KnownObjects:
     """Holds the detections of a stream's latest frame. Not thread-safe.
 
-    Their age is counted in steps of the sweep, of which *sweep_length* cover the frame once.
+    The *sweep* examines one more region of the frame at each of its steps, and covers the frame in
+    *sweep_length* steps. An object is *overdue* if no inference has confirmed it for that long.
     """
 
     def __init__(self, layout: Layout, sweep_length: int) -> None:
         self._layout = layout
         self._sweep_length = sweep_length
         self._objects = Detections.empty()
-        self._confirmed_steps: NDArray[np.int64] = np.zeros(0, np.int64)  # one per object
+        # For each object, the step of the sweep at which an inference last found it.
+        self._confirmed_steps: NDArray[np.int64] = np.zeros(0, np.int64)
         self._clear_boxes = self._objects.boxes
         self._lost: list[tuple[Target, int]] = []  # with the retries left
 
     @property
     def has_large_object(self) -> bool:
         """Returns whether a credible object needs no crop to be found."""
-        boxes = self._objects.boxes[self._objects.scores >= _CREDIBLE]
+        boxes = self._objects.boxes[self._objects.scores >= _CREDIBLE_SCORE]
         return bool((object_sizes(boxes) >= self._layout.large_size).any())
 
     def targets(self, motion: MotionMap, sweep_step: int) -> tuple[list[Target], list[Target]]:
-        """Returns the objects that move or were just lost, and those that await confirmation."""
-        is_credible = self._objects.scores >= _CREDIBLE
+        """Returns the objects that move or were just lost, and those that are overdue."""
+        is_credible = self._objects.scores >= _CREDIBLE_SCORE
         boxes = self._objects.boxes[is_credible]
         is_moving = self._moving(motion)[is_credible]
         is_overdue = self._overdue(sweep_step)[is_credible]
@@ -60,18 +63,18 @@ class KnownObjects:
         large_size = self._layout.large_size
         if any(targets[row].size >= large_size for row in np.flatnonzero(is_moving)):
             # The whole area is examined anyway, and suffices for the objects that it has shown.
-            is_clear = (iou(boxes[:, None], self._clear_boxes[None]) > _SAME_PLACE).any(axis=1)
+            is_clear = _at_same_place(boxes, self._clear_boxes).any(axis=1)
             for row in np.flatnonzero(is_clear & is_moving).tolist():
                 targets[row] = targets[row]._replace(size=max(large_size, targets[row].size))
 
-        moving = [target for target, _ in self._lost]
-        overdue = []
+        moving_targets = [target for target, _ in self._lost]
+        overdue_targets = []
         for row, target in enumerate(targets):
             if is_moving[row]:
-                moving.append(target)
+                moving_targets.append(target)
             elif is_overdue[row]:
-                overdue.append(target)
-        return moving, overdue
+                overdue_targets.append(target)
+        return moving_targets, overdue_targets
 
     def unchanged(
         self,
@@ -80,24 +83,23 @@ class KnownObjects:
         motion: MotionMap | None,
         sweep_step: int,
     ) -> Detections:
-        """Returns the detections to repeat, given the *region_detections* of each of a frame's
-        *regions*."""
+        """Returns the known objects to repeat in a frame: those that do not move, and that none of
+        its *regions* has examined. *region_detections* has the detections of each region."""
         objects = self._objects
         if motion is None:
             return Detections.empty()
 
-        detected_boxes = np.concatenate(
-            [objects.boxes[:0], *(part.boxes for part in region_detections)]
-        )
-        is_found = (iou(objects.boxes[:, None], detected_boxes[None]) > _SAME_PLACE).any(axis=1)
-        is_weak = objects.scores < _CREDIBLE
+        no_boxes = objects.boxes[:0]  # there may be no regions
+        detected_boxes = np.concatenate([no_boxes, *(part.boxes for part in region_detections)])
+        is_found = _at_same_place(objects.boxes, detected_boxes).any(axis=1)
+        is_weak = objects.scores < _CREDIBLE_SCORE
         is_overdue = self._overdue(sweep_step)
+
         # A region that is only just fine enough can confirm a parked object, but not end it.
-        is_examined = np.where(
-            is_found | is_weak | is_overdue,
-            shown_by(objects.boxes, regions, self._layout),
-            shown_by(objects.boxes, regions, self._layout, _RESOLUTION_MARGIN),
-        )
+        is_shown = shown_by(objects.boxes, regions, self._layout)
+        is_shown_in_detail = shown_by(objects.boxes, regions, self._layout, _RESOLUTION_MARGIN)
+        is_examined = np.where(is_found | is_weak | is_overdue, is_shown, is_shown_in_detail)
+
         # A weak detection gets no region that could confirm it.
         has_expired = is_weak & is_overdue
         return objects.select(~(is_examined | has_expired | self._moving(motion)))
@@ -107,40 +109,42 @@ class KnownObjects:
 
         Such a detection is repeated for many frames, so one high score would make a post a person.
         """
-        is_same = iou(detections.boxes[:, None], self._objects.boxes[None]) > _SAME_PLACE
-        is_same &= detections.label_ids[:, None] == self._objects.label_ids
-        earlier_scores = (is_same * self._objects.scores).max(axis=1, initial=0)
+        is_same_object = _at_same_place(detections.boxes, self._objects.boxes)
+        is_same_object &= detections.label_ids[:, None] == self._objects.label_ids
+        # For each detection, the best score among its known objects; 0 if it has none.
+        earlier_scores = (is_same_object * self._objects.scores).max(axis=1, initial=0)
 
         doubtful_scores = _DOUBTFUL_WEIGHT * detections.scores
         is_tiny = object_sizes(detections.boxes) < self._layout.tiny_size
         new_scores = np.where(is_tiny, doubtful_scores, detections.scores)
-        averaged = earlier_scores + _NEW_SCORE_WEIGHT * (new_scores - earlier_scores)
-        # An object cannot arrive without motion, so earlier inferences have not found a new one.
-        averaged = np.maximum(averaged, doubtful_scores)
+        mean_scores = earlier_scores + _NEW_SCORE_WEIGHT * (new_scores - earlier_scores)
+        # An object that appears without motion was missed before: it is doubtful, but not absent.
+        mean_scores = np.maximum(mean_scores, doubtful_scores)
 
-        keeps_score = motion.affects(detections.boxes) | (self._rows_of(detections) >= 0)
-        return replace(
-            detections, scores=np.where(keeps_score, detections.scores, averaged).astype(np.float32)
-        )
+        is_repeated = self._rows_of(detections) >= 0
+        keeps_score = motion.affects(detections.boxes) | is_repeated
+        scores = np.where(keeps_score, detections.scores, mean_scores)
+        return replace(detections, scores=scores.astype(np.float32))
 
     def update(
         self,
         detections: Detections,
-        in_whole: Detections,
+        whole_detections: Detections,
         motion: MotionMap | None,
         sweep_step: int,
     ) -> None:
         """Replaces the objects with the *detections* of a newer frame, including repeated ones.
-        *in_whole* has the detections of the whole area, if that was one of its regions."""
+        *whole_detections* are those of the whole area, if that was one of its regions."""
         self._note_lost(detections)
-        self._clear_boxes = in_whole.boxes[in_whole.scores >= _CLEAR]
+        self._clear_boxes = whole_detections.boxes[whole_detections.scores >= _CLEAR_SCORE]
 
         steps = np.full(len(detections), sweep_step, np.int64)
-        rows = self._rows_of(detections)
-        steps[rows >= 0] = self._confirmed_steps[rows[rows >= 0]]
+        known_rows = self._rows_of(detections)
+        is_repeated = known_rows >= 0
+        steps[is_repeated] = self._confirmed_steps[known_rows[is_repeated]]
         if motion is not None:
             # Whatever moved there may have hidden a part, so it is examined again when still.
-            steps[motion.affects(detections.boxes) & (rows < 0)] = _UNCONFIRMED
+            steps[motion.affects(detections.boxes) & ~is_repeated] = _UNCONFIRMED
         self._objects = detections
         self._confirmed_steps = steps
 
@@ -149,25 +153,28 @@ class KnownObjects:
         boxes = self._objects.boxes
         sizes = object_sizes(boxes)
         has_motion = motion.affects(boxes)
-        has_moved = self._confirmed_steps == _UNCONFIRMED
+        was_moving = self._confirmed_steps == _UNCONFIRMED
         is_large = sizes >= self._layout.large_size
+        is_credible = self._objects.scores >= _CREDIBLE_SCORE
 
-        is_passing = has_motion & has_moved & is_large & (self._objects.scores >= _CREDIBLE)
-        paths = (boxes + sizes[:, None] * [-_PATH, -_PATH, _PATH, _PATH])[is_passing]
-        is_passed = (iou(boxes[:, None], paths[None]) > 0).any(axis=1)
-        return np.asarray(has_motion & (has_moved | is_large | ~is_passed))
+        is_passing = has_motion & was_moving & is_large & is_credible
+        margins = sizes[:, None] * [-_PATH_MARGIN, -_PATH_MARGIN, _PATH_MARGIN, _PATH_MARGIN]
+        paths = (boxes + margins)[is_passing]
+        is_in_a_path = (iou(boxes[:, None], paths[None]) > 0).any(axis=1)
+        return np.asarray(has_motion & (was_moving | is_large | ~is_in_a_path))
 
     def _note_lost(self, detections: Detections) -> None:
-        searched = [(target, retries - 1) for target, retries in self._lost if retries > 1]
-        for target in _targets_of(self._objects.boxes[self._objects.scores >= _CREDIBLE]):
-            if target.size < self._layout.large_size:
+        """Records the credible and the recently lost objects that none of *detections* touches."""
+        candidates = [(target, retries - 1) for target, retries in self._lost if retries > 1]
+        for target in _targets_of(self._objects.boxes[self._objects.scores >= _CREDIBLE_SCORE]):
+            if target.size < self._layout.large_size:  # search for it at a higher resolution
                 target = target._replace(size=target.size / _RESOLUTION_MARGIN)
-            searched.append((target, _RETRIES))
+            candidates.append((target, _RETRIES))
 
-        searched_boxes = np.reshape([target.box for target, _ in searched], (-1, 1, 4))
-        detected_boxes = detections.boxes[detections.scores >= _CREDIBLE / 2]
-        is_found = (iou(searched_boxes, detected_boxes[None]) > 0).any(axis=1)
-        self._lost = [searched[row] for row in np.flatnonzero(~is_found)]
+        candidate_boxes = np.reshape([target.box for target, _ in candidates], (-1, 1, 4))
+        detected_boxes = detections.boxes[detections.scores >= _CREDIBLE_SCORE / 2]
+        is_found = (iou(candidate_boxes, detected_boxes[None]) > 0).any(axis=1)
+        self._lost = [candidates[row] for row in np.flatnonzero(~is_found)]
 
     def _rows_of(self, detections: Detections) -> NDArray[np.int64]:
         """Returns for each of *detections* the row of the known object that it repeats, or -1."""
@@ -179,7 +186,13 @@ class KnownObjects:
         return self._confirmed_steps < sweep_step - self._sweep_length
 
 
+def _at_same_place(boxes: NDArray[Any], known_boxes: NDArray[Any]) -> NDArray[np.bool_]:
+    """Marks the pairs ``[n, m]`` of *boxes* ``[n, 4]`` and *known_boxes* ``[m, 4]`` that match."""
+    return iou(boxes[:, None], known_boxes[None]) > _SAME_PLACE_IOU
+
+
 def _keys_of(detections: Detections) -> list[tuple[float, ...]]:
+    """Returns the box and score of each detection, by which a repeated one is recognised."""
     return list(map(tuple, np.column_stack([detections.boxes, detections.scores]).tolist()))
 
 
@@ -189,7 +202,8 @@ def _targets_of(boxes: NDArray[Any]) -> list[Target]:
     So a handbag, or a shoe that was taken for an object, does not demand a crop of its own.
     """
     centres = (boxes[:, None, :2] + boxes[:, None, 2:]) / 2
-    is_held = ((boxes[:, :2] <= centres) & (centres <= boxes[:, 2:])).all(axis=2)
-    sizes = (is_held * object_sizes(boxes)).max(axis=1, initial=0)
+    is_centre_in_box = ((boxes[:, :2] <= centres) & (centres <= boxes[:, 2:])).all(axis=2)
+    # Multiplying by the mask [centres, boxes] leaves 0 for the boxes that miss a centre.
+    sizes = (is_centre_in_box * object_sizes(boxes)).max(axis=1, initial=0)
     corners = boxes.astype(int).tolist()
     return [Target(tuple(box), "object", size) for box, size in zip(corners, sizes, strict=True)]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import math
 from collections.abc import Sequence
 from typing import Any, Literal, NamedTuple
@@ -18,13 +19,19 @@ MAX_REGIONS = 33
 """The most regions of one frame: the 32 tiles of a 4K frame, and the whole frame."""
 
 # Detectors tolerate this much downscaling, and larger tiles need fewer inferences.
-_TILE_SCALE, _MIN_TILE = 1.5, 640
-_OVERLAP = 0.2
+_TILE_SCALE = 1.5
+_MIN_TILE_SIDE = 640
+_TILE_OVERLAP = 0.2
+_TILE_GROWTH = 1.05  # per attempt, while a grid has too many tiles
 # A frame that exceeds one tile by no more than this factor gains too little from being split.
-_SMALL = 1.25
+_MAX_UNSPLIT_RATIO = 1.25
 # Crops are at least this share of the largest that suits their objects: a detector needs context.
-_MIN_CROP = 0.8
+_MIN_CROP_SHARE = 0.8
 _SCALE_TOLERANCE = 1.05
+# The margin around a target is a share of a tile plus a share of the target, up to a maximum.
+_MARGIN_OF_TILE = 0.03
+_MARGIN_OF_TARGET = 0.15
+_MAX_MARGIN_OF_TILE = 0.1
 
 MIN_OBJECT_SIZE = 28.0
 """The :func:`object_size` in the model's input from which detectors are reliable: a person of
@@ -61,12 +68,12 @@ def as_detections(regions: Sequence[Region]) -> Detections:
 
 def contains(outer: Sequence[float], inner: Sequence[float]) -> bool:
     """Returns whether the box *inner* lies within the box *outer*."""
-    return all(outer[i] <= inner[i] and inner[i + 2] <= outer[i + 2] for i in (0, 1))
+    return all(outer[axis] <= inner[axis] and inner[axis + 2] <= outer[axis + 2] for axis in (0, 1))
 
 
 def intersects(first: Box, second: Box) -> bool:
     """Returns whether two boxes share an area."""
-    return all(first[i] < second[i + 2] and second[i] < first[i + 2] for i in (0, 1))
+    return all(first[axis] < second[axis + 2] and second[axis] < first[axis + 2] for axis in (0, 1))
 
 
 def object_sizes(boxes: NDArray[Any]) -> NDArray[Any]:
@@ -84,9 +91,14 @@ class Layout:
     height).
 
     Regions have the aspect ratio of the model's input where the area allows it. A region's *scale*
-    is the factor by which the model scales it down. *tile* is the width and height of a tile. An
-    object of *large_size* is found in the whole area, and one below *tiny_size* is unreliable even
-    in a tile.
+    is the factor by which the model scales it down.
+
+    Attributes:
+        whole: The region of the whole area.
+        tile: The width and height of a tile.
+        is_small: Whether the area is too small to be split.
+        large_size: The :func:`object_size` from which an object is found in the whole area.
+        tiny_size: The :func:`object_size` below which an object is unreliable even in a tile.
     """
 
     def __init__(self, area: Box, model_size: tuple[int, int]) -> None:
@@ -94,9 +106,11 @@ class Layout:
         self.whole = Region(area, "frame")
         self._model_size = model_size
         self._size = area[2] - area[0], area[3] - area[1]
-        self._tile_scale = max(_TILE_SCALE, _MIN_TILE / max(model_size))
+        self._tile_scale = max(_TILE_SCALE, _MIN_TILE_SIDE / max(model_size))
         self.tile = self._sides(self._tile_scale)
-        self.is_small = all(self._size[i] <= _SMALL * self.tile[i] for i in (0, 1))
+        self.is_small = all(
+            self._size[axis] <= _MAX_UNSPLIT_RATIO * self.tile[axis] for axis in (0, 1)
+        )
         self.large_size = MIN_OBJECT_SIZE * self.scale_of(area)
         self.tiny_size = _TINY_OBJECT_SIZE * self._tile_scale
 
@@ -107,10 +121,17 @@ class Layout:
         """
         if self.is_small:
             return [self.whole]
+
         scale = self._tile_scale
-        while len(grid := self._grid(self.area, scale)) > max(1, limit - 1):
-            scale *= 1.05
-        return [*(Region(box, "tile") for box in grid if len(grid) > 1), self.whole]
+        max_tiles = max(1, limit - 1)
+        grid = self._grid(self.area, scale)
+        while len(grid) > max_tiles:
+            scale *= _TILE_GROWTH
+            grid = self._grid(self.area, scale)
+
+        if len(grid) == 1:  # that tile is the whole area
+            return [self.whole]
+        return [*(Region(box, "tile") for box in grid), self.whole]
 
     def cover(self, targets: Sequence[Target]) -> list[Region]:
         """Returns few regions that contain all *targets*, each at a scale that suits its size.
@@ -130,7 +151,7 @@ class Layout:
             sorted(pieces, key=lambda piece: piece.box[1]),
             sorted(pieces, key=lambda piece: piece.size),
         )
-        groups = min(map(self._group, orders), key=len)
+        groups = min(map(self._pack, orders), key=len)
         return list(dict.fromkeys(map(self._region_around, groups)))
 
     def scale_of(self, box: Sequence[float]) -> float:
@@ -147,12 +168,16 @@ class Layout:
     def padded(self, box: Sequence[float]) -> Box:
         """Returns *box* with a margin for movement and for parts that did not move, clipped to
         the area."""
-        margin = 0.03 * max(self.tile) + 0.15 * max(box[2] - box[0], box[3] - box[1])
-        margin = min(margin, 0.1 * max(self.tile))
+        tile_side = max(self.tile)
+        box_side = max(box[2] - box[0], box[3] - box[1])
+        margin = _MARGIN_OF_TILE * tile_side + _MARGIN_OF_TARGET * box_side
+        margin = min(margin, _MAX_MARGIN_OF_TILE * tile_side)
+
         x1, y1, x2, y2 = self.area
-        left, top = min(max(x1, int(box[0] - margin)), x2 - 1), int(box[1] - margin)
-        top = min(max(y1, top), y2 - 1)
-        right, bottom = min(x2, int(box[2] + margin)), min(y2, int(box[3] + margin))
+        left = min(max(x1, int(box[0] - margin)), x2 - 1)
+        top = min(max(y1, int(box[1] - margin)), y2 - 1)
+        right = min(x2, int(box[2] + margin))
+        bottom = min(y2, int(box[3] + margin))
         return left, top, max(right, left + 1), max(bottom, top + 1)
 
     def _scale_for(self, size: float) -> float:
@@ -160,10 +185,11 @@ class Layout:
         return max(self._tile_scale, size / MIN_OBJECT_SIZE)
 
     def _sides(self, scale: float) -> tuple[int, int]:
+        """Returns the width and height of a region with this *scale*."""
         return round(self._model_size[0] * scale), round(self._model_size[1] * scale)
 
-    def _group(self, pieces: Sequence[Target]) -> list[Target]:
-        """Adds each piece to the first group that has room for it."""
+    def _pack(self, pieces: Sequence[Target]) -> list[Target]:
+        """Joins *pieces* into groups that each fit one region, by first fit."""
         groups: list[Target] = []
         for piece in pieces:
             for index, group in enumerate(groups):
@@ -177,26 +203,28 @@ class Layout:
         return groups
 
     def _region_around(self, group: Target) -> Region:
+        """Returns a region that is centred on *group*, as far as the area allows."""
         if group.size >= self.large_size:
             return self.whole
 
-        scale = max(self.scale_of(group.box), _MIN_CROP * self._scale_for(group.size))
+        scale = max(self.scale_of(group.box), _MIN_CROP_SHARE * self._scale_for(group.size))
         starts = []
         ends = []
-        for axis, wanted_side in enumerate(self._sides(scale)):
-            side = min(self._size[axis], wanted_side)
-            centred = (group.box[axis] + group.box[axis + 2] - side) // 2
-            start = min(max(centred, self.area[axis]), self.area[axis + 2] - side)
+        for axis, full_side in enumerate(self._sides(scale)):
+            side = min(self._size[axis], full_side)
+            centred_start = (group.box[axis] + group.box[axis + 2] - side) // 2
+            start = min(max(centred_start, self.area[axis]), self.area[axis + 2] - side)
             starts.append(start)
             ends.append(start + side)
         box = starts[0], starts[1], ends[0], ends[1]
         return self.whole if box == self.area else Region(box, group.kind)
 
     def _grid(self, box: Box, scale: float) -> list[Box]:
+        """Returns overlapping boxes with this *scale* that cover *box*, row by row."""
         width, height = self._sides(scale)
         columns = _spans(box[0], box[2], width)
         rows = _spans(box[1], box[3], height)
-        return [(x1, y1, x2, y2) for y1, y2 in rows for x1, x2 in columns]
+        return [(x1, y1, x2, y2) for (y1, y2), (x1, x2) in itertools.product(rows, columns)]
 
 
 def _union(first: Box, second: Box) -> Box:
@@ -207,9 +235,10 @@ def _union(first: Box, second: Box) -> Box:
 
 def _spans(start: int, end: int, side: int) -> list[tuple[int, int]]:
     """Returns evenly spaced, overlapping spans of length *side* from *start* to *end*."""
-    spare = end - start - side
-    if spare <= 0:
+    excess = end - start - side
+    if excess <= 0:
         return [(start, end)]
-    steps = math.ceil(spare / (side * (1 - _OVERLAP)))
-    starts = (start + round(step * spare / steps) for step in range(steps + 1))
-    return [(first, first + side) for first in starts]
+
+    steps = math.ceil(excess / (side * (1 - _TILE_OVERLAP)))
+    span_starts = (start + round(step * excess / steps) for step in range(steps + 1))
+    return [(span_start, span_start + side) for span_start in span_starts]

@@ -9,7 +9,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import Any
+from itertools import chain
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -19,166 +20,260 @@ from edgesdk.values import Detections
 
 Array = NDArray[Any]
 
-_SAME = 0.5  # intersection over union
-_EDGE = 0.012  # of a region's side: a box this close to the edge is cut by it
+_SAME_OBJECT_IOU = 0.5  # of two boxes from different regions, within the area that both cover
+_DUPLICATE_IOU = 0.65  # of two merged boxes
+_CONTAINED_SHARE = 0.75  # a fragment with this share of its area in another box is a part of that
+_EDGE_MARGIN = 0.012  # of a region's side: a box this close to the edge is cut by it
 # A box with less than this share of the best score among its matches is no evidence of the extent.
-_CREDIBLE = 0.5
-_MAX_CANDIDATES, _MAX_DETECTIONS = 1000, 500
+_CREDIBLE_SHARE = 0.5
+_MAX_CANDIDATES = 1000
+_MAX_DETECTIONS = 500
+
+
+class _Candidates(NamedTuple):
+    """Holds the detections of all regions, best first. The arrays have one entry for each.
+
+    Attributes:
+        region_indices: The region in which it was found.
+        region_boxes: The box of that region.
+        is_cut: Whether an edge of that region cuts it.
+        is_coarse: Whether that region's resolution is too low for its size.
+        is_superseded: Whether it is cut or coarse, although another region shows all of it well. It
+            is then either found there too, or a misleading fragment.
+    """
+
+    detections: Detections
+    region_indices: Array
+    region_boxes: Array
+    is_cut: Array
+    is_coarse: Array
+    is_superseded: Array
 
 
 def merge(
-    found: Sequence[Detections],
+    region_detections: Sequence[Detections],
     regions: Sequence[Region],
     layout: Layout,
     still: Detections | None = None,
 ) -> Detections:
     """Returns the detections of one frame, best first.
 
-    *found* has the detections of each of *regions*, in frame pixels. The edges of the
-    *layout*'s area cut nothing off. *still* has earlier detections of
-    stationary objects that no crop shows.
+    *region_detections* has the detections of each of *regions*, in frame pixels. The edges of the
+    *layout*'s area cut nothing off. *still* has earlier detections of stationary objects that no
+    crop shows.
     """
-    area = layout.area
-    examined = regions
-    if still is not None and len(still):
-        found, regions = [*found, still], [*regions, Region(area, "object")]
-    if len(found) == 1:
-        return found[0]
-    if not any(map(len, found)):
-        return found[0] if found else Detections.empty()
-    keypoints = [part.keypoints for part in found if part.keypoints is not None]
-    combined = Detections(
-        np.concatenate([part.boxes for part in found]),
-        np.concatenate([part.scores for part in found]),
-        np.concatenate([part.label_ids for part in found]),
-        tuple(label for part in found for label in part.labels),
+    parts = list(region_detections)
+    region_boxes = [region.box for region in regions]
+    if still is not None and len(still):  # they count as found in one more region: the whole area
+        parts.append(still)
+        region_boxes.append(layout.area)
+
+    if not parts:
+        return Detections.empty()
+    if len(parts) == 1 or not any(map(len, parts)):
+        return parts[0]
+
+    candidates = _candidates(parts, np.array(region_boxes, np.float32), regions, layout)
+    clusters = _clusters(_matching_pairs(candidates), candidates.region_indices)
+    objects, is_partial = _fuse(candidates, clusters)
+    kept_rows = np.flatnonzero(~_redundant(objects, is_partial))
+    return objects.select(kept_rows[:_MAX_DETECTIONS])
+
+
+def _candidates(
+    parts: Sequence[Detections], part_boxes: Array, regions: Sequence[Region], layout: Layout
+) -> _Candidates:
+    """Collects the best detections of *parts*, which were found in *part_boxes* ``[parts, 4]``. The
+    first parts are those of the frame's *regions*; a further one has repeated detections."""
+    detections = _concatenate(parts)
+    order = np.argsort(-detections.scores, kind="stable")[:_MAX_CANDIDATES]
+    region_indices = np.repeat(np.arange(len(parts)), [len(part) for part in parts])[order]
+    detections = detections.select(order)
+
+    region_boxes = part_boxes[region_indices]
+    interiors = _interiors(part_boxes, layout.area)[region_indices]
+    is_cut = ~_is_inside(detections.boxes, interiors)
+    is_new = region_indices < len(regions)
+    is_coarse = ~layout.resolves(region_boxes, detections.boxes) & is_new
+    is_superseded = (is_cut | is_coarse) & shown_by(detections.boxes, regions, layout)
+    return _Candidates(detections, region_indices, region_boxes, is_cut, is_coarse, is_superseded)
+
+
+def _concatenate(parts: Sequence[Detections]) -> Detections:
+    keypoints = [part.keypoints for part in parts if part.keypoints is not None]
+    return Detections(
+        np.concatenate([part.boxes for part in parts]),
+        np.concatenate([part.scores for part in parts]),
+        np.concatenate([part.label_ids for part in parts]),
+        tuple(chain.from_iterable(part.labels for part in parts)),
         keypoints=np.concatenate(keypoints) if keypoints else None,
     )
-    order = np.argsort(-combined.scores, kind="stable")[:_MAX_CANDIDATES]
-    source = np.repeat(np.arange(len(found)), [len(part) for part in found])[order]
-    combined = combined.select(order)
-    windows = np.array([region.box for region in regions], np.float32)
-    cut = ~_is_inside(combined.boxes, _interiors(windows, area)[source])
-    resolved = layout.resolves(windows[source], combined.boxes)
-    coarse = ~resolved & (source < len(examined))
-    # Another region shows all of the box, so it is either found there or a misleading fragment.
-    superseded = (cut | coarse) & shown_by(combined.boxes, examined, layout)
-    same = _same_object(combined, windows[source], source, cut)
-    rows, boxes, shown_in, partial = [], [], [], []
-    for members in _clusters(same, source):
-        if superseded[members].all():
+
+
+def _matching_pairs(candidates: _Candidates) -> list[tuple[int, int]]:
+    """Returns the pairs of rows that show one object in two regions, the most certain first."""
+    detections = candidates.detections
+    better, worse = _intersecting_pairs(detections)
+    has_same_label = detections.label_ids[better] == detections.label_ids[worse]
+    regions_differ = candidates.region_indices[better] != candidates.region_indices[worse]
+    may_match = has_same_label & regions_differ
+    better = better[may_match]
+    worse = worse[may_match]
+
+    overlaps = iou(
+        _comparable_boxes(candidates, better, worse), _comparable_boxes(candidates, worse, better)
+    )
+    order = np.argsort(-overlaps * detections.scores[worse], kind="stable")
+    order = order[overlaps[order] > _SAME_OBJECT_IOU]
+    return list(zip(better[order].tolist(), worse[order].tolist(), strict=True))
+
+
+def _comparable_boxes(candidates: _Candidates, rows: Array, partner_rows: Array) -> Array:
+    """Returns the boxes of *rows*, each clipped to its partner's region if the partner is cut.
+
+    Only a box that was cut justifies ignoring the part of the other one beyond its region.
+    """
+    boxes = candidates.detections.boxes[rows]
+    clipped_boxes = _intersection(boxes, candidates.region_boxes[partner_rows])
+    return np.where(candidates.is_cut[partner_rows, None], clipped_boxes, boxes)
+
+
+def _clusters(pairs: Sequence[tuple[int, int]], region_indices: Array) -> list[Array]:
+    """Joins *pairs* into objects; returns the sorted rows of each, the best object first.
+
+    Two boxes of one region stay apart: the detector itself told them apart.
+    """
+    cluster_of = [[row] for row in range(len(region_indices))]
+    region_of = region_indices.tolist()
+    for first_row, second_row in pairs:
+        first_cluster = cluster_of[first_row]
+        second_cluster = cluster_of[second_row]
+        first_regions = {region_of[row] for row in first_cluster}
+        if first_regions.isdisjoint(region_of[row] for row in second_cluster):
+            first_cluster += second_cluster
+            for row in second_cluster:
+                cluster_of[row] = first_cluster
+    return [np.array(sorted(rows)) for row, rows in enumerate(cluster_of) if row == min(rows)]
+
+
+def _fuse(candidates: _Candidates, clusters: Sequence[Array]) -> tuple[Detections, Array]:
+    """Returns one detection for each cluster, with the score and class of its best member, and
+    whether each is *partial*: assembled from boxes that were all cut."""
+    detections = candidates.detections
+    best_rows = []
+    boxes = []
+    box_sources = []  # for each object, the rows that define its box
+    is_partial = []
+    for rows in clusters:
+        if candidates.is_superseded[rows].all():
             continue
-        credible = members[combined.scores[members] >= _CREDIBLE * combined.scores[members[0]]]
-        complete = credible[~cut[credible]]
-        precise = complete[~coarse[complete]]
-        best = precise if len(precise) else complete
-        shown_in.append(best[:1] if len(best) else credible)
-        parts = combined.boxes[shown_in[-1]]
-        rows.append(members[0])
-        boxes.append([*parts[:, :2].min(axis=0), *parts[:, 2:].max(axis=0)])
-        partial.append(not len(best))
-    merged = replace(combined.select(rows), boxes=np.array(boxes, np.float32).reshape(-1, 4))
-    if combined.keypoints is not None and rows:
-        points = [_most_confident(combined.keypoints[members]) for members in shown_in]
-        merged = replace(merged, keypoints=np.array(points))
-    kept_rows = np.flatnonzero(~_redundant(merged, np.array(partial, np.bool_)))
-    return merged.select(kept_rows[:_MAX_DETECTIONS])
+        source_rows, is_whole = _box_source(candidates, rows)
+        source_boxes = detections.boxes[source_rows]
+        best_rows.append(rows[0])
+        boxes.append([*source_boxes[:, :2].min(axis=0), *source_boxes[:, 2:].max(axis=0)])
+        box_sources.append(source_rows)
+        is_partial.append(not is_whole)
+
+    objects = detections.select(best_rows)
+    objects = replace(objects, boxes=np.array(boxes, np.float32).reshape(-1, 4))
+    if detections.keypoints is not None and best_rows:
+        keypoints = [_most_confident(detections.keypoints[rows]) for rows in box_sources]
+        objects = replace(objects, keypoints=np.array(keypoints))
+    return objects, np.array(is_partial, np.bool_)
+
+
+def _box_source(candidates: _Candidates, rows: Array) -> tuple[Array, bool]:
+    """Returns those of a cluster's *rows* whose union is the object's box, and whether that is one
+    uncut box. It prefers the best uncut box at a sufficient resolution, then the best uncut one,
+    and otherwise takes all credible fragments."""
+    scores = candidates.detections.scores
+    credible_rows = rows[scores[rows] >= _CREDIBLE_SHARE * scores[rows[0]]]
+    uncut_rows = credible_rows[~candidates.is_cut[credible_rows]]
+    precise_rows = uncut_rows[~candidates.is_coarse[uncut_rows]]
+    if len(precise_rows):
+        return precise_rows[:1], True
+    if len(uncut_rows):
+        return uncut_rows[:1], True
+    return credible_rows, False
+
+
+def _most_confident(keypoints: Array) -> Array:
+    """Joins the key points ``[parts, k, 3]`` of one object's parts into ``[k, 3]``."""
+    best_parts = keypoints[..., 2].argmax(axis=0)
+    return np.asarray(keypoints[best_parts, np.arange(keypoints.shape[1])])
+
+
+def _redundant(detections: Detections, is_partial: Array) -> Array:
+    """Marks duplicates of a better box, and partial boxes that lie within a credible one."""
+    better, worse = _intersecting_pairs(detections)
+    better_boxes = detections.boxes[better]
+    worse_boxes = detections.boxes[worse]
+    shared_areas = _area(_intersection(better_boxes, worse_boxes))
+    has_same_label = detections.label_ids[better] == detections.label_ids[worse]
+
+    is_redundant = np.zeros(len(detections), np.bool_)
+    is_duplicate = has_same_label & (iou(better_boxes, worse_boxes) > _DUPLICATE_IOU)
+    is_redundant[worse[is_duplicate]] = True
+
+    # Of any class: a fragment of a bus is often taken for a train or a truck.
+    is_worse_contained = shared_areas > _CONTAINED_SHARE * _area(worse_boxes)
+    is_redundant[worse[is_partial[worse] & is_worse_contained]] = True
+
+    # A fragment may also have a higher score than its whole object.
+    is_better_contained = shared_areas > _CONTAINED_SHARE * _area(better_boxes)
+    is_worse_credible = detections.scores[worse] >= _CREDIBLE_SHARE * detections.scores[better]
+    can_replace = has_same_label & ~is_redundant[worse] & is_worse_credible
+    is_redundant[better[is_partial[better] & can_replace & is_better_contained]] = True
+    return is_redundant
 
 
 def shown_by(boxes: Array, regions: Sequence[Region], layout: Layout, margin: float = 1.0) -> Array:
     """Marks each of *boxes* ``[n, 4]`` that lies in one of *regions*, clear of its cutting edges
     and at a scale that would suit it if it were *margin* times smaller."""
-    windows = np.array([region.box for region in regions], np.float32).reshape(1, -1, 4)
-    is_inside = _is_inside(boxes[:, None], _interiors(windows[0], layout.area)[None])
-    return np.asarray((is_inside & layout.resolves(windows, boxes[:, None] / margin)).any(axis=1))
+    region_boxes = np.array([region.box for region in regions], np.float32).reshape(-1, 4)
+    is_inside = _is_inside(boxes[:, None], _interiors(region_boxes, layout.area)[None])
+    is_resolved = layout.resolves(region_boxes[None], boxes[:, None] / margin)
+    return np.asarray((is_inside & is_resolved).any(axis=1))
 
 
-def _most_confident(keypoints: Array) -> Array:
-    """Joins the key points ``[parts, k, 3]`` of one object's parts into ``[k, 3]``."""
-    return np.asarray(keypoints[keypoints[..., 2].argmax(axis=0), np.arange(keypoints.shape[1])])
-
-
-def _interiors(windows: Array, area: Box) -> Array:
-    """Returns *windows* ``[n, 4]`` without a margin at each edge that lies inside *area*."""
-    margin = _EDGE * (windows[:, 2:] - windows[:, :2]).max(axis=1, keepdims=True)
-    low = np.where(windows[:, :2] > area[:2], windows[:, :2] + margin, -np.inf)
-    high = np.where(windows[:, 2:] < area[2:], windows[:, 2:] - margin, np.inf)
-    return np.concatenate([low, high], axis=1)
+def _interiors(region_boxes: Array, area: Box) -> Array:
+    """Returns *region_boxes* ``[n, 4]`` shrunk by a margin. An edge on the border of *area* cuts
+    nothing, and is moved to infinity instead."""
+    starts = region_boxes[:, :2]
+    ends = region_boxes[:, 2:]
+    margins = _EDGE_MARGIN * (ends - starts).max(axis=1, keepdims=True)
+    inner_starts = np.where(starts > area[:2], starts + margins, -np.inf)
+    inner_ends = np.where(ends < area[2:], ends - margins, np.inf)
+    return np.concatenate([inner_starts, inner_ends], axis=1)
 
 
 def _is_inside(boxes: Array, outer: Array) -> Array:
-    inside = (boxes[..., :2] >= outer[..., :2]) & (boxes[..., 2:] <= outer[..., 2:])
-    return np.asarray(inside.all(axis=-1))
+    is_within_edges = (boxes[..., :2] >= outer[..., :2]) & (boxes[..., 2:] <= outer[..., 2:])
+    return np.asarray(is_within_edges.all(axis=-1))
 
 
-def _clip_boxes(a: Array, b: Array) -> Array:
-    low, high = np.maximum(a[..., :2], b[..., :2]), np.minimum(a[..., 2:], b[..., 2:])
-    return np.concatenate([low, high], axis=-1)
+def _intersection(first: Array, second: Array) -> Array:
+    starts = np.maximum(first[..., :2], second[..., :2])
+    ends = np.minimum(first[..., 2:], second[..., 2:])
+    return np.concatenate([starts, ends], axis=-1)
 
 
 def _area(boxes: Array) -> Array:
     return np.asarray(np.maximum(boxes[..., 2:] - boxes[..., :2], 0).prod(axis=-1))
 
 
-def iou(a: Array, b: Array) -> Array:
+def iou(first: Array, second: Array) -> Array:
     """Returns the intersection over union of boxes ``[..., 4]``, which are broadcast."""
-    shared = _area(_clip_boxes(a, b))
-    return np.asarray(shared / np.maximum(_area(a) + _area(b) - shared, 1e-6))
+    shared_area = _area(_intersection(first, second))
+    union_area = _area(first) + _area(second) - shared_area
+    return np.asarray(shared_area / np.maximum(union_area, 1e-6))
 
 
 def _intersecting_pairs(detections: Detections) -> tuple[Array, Array]:
-    """Returns the rows of all pairs of boxes that intersect, the better box first."""
+    """Returns the row of the better box, and that of the worse, for all pairs that intersect.
+    *detections* must be sorted, best first."""
     x1, y1, x2, y2 = detections.boxes.T
-    touch = (x1[:, None] < x2) & (x1 < x2[:, None]) & (y1[:, None] < y2) & (y1 < y2[:, None])
-    first, second = np.nonzero(np.triu(touch, 1))
-    return first, second
-
-
-def _same_object(
-    detections: Detections, windows: Array, source: Array, cut: Array
-) -> list[tuple[int, int]]:
-    """Returns the pairs of rows that show one object in two regions, the most certain first."""
-    i, j = _intersecting_pairs(detections)
-    related = (detections.label_ids[i] == detections.label_ids[j]) & (source[i] != source[j])
-    i, j = i[related], j[related]
-    a, b = detections.boxes[i], detections.boxes[j]
-    # Only a box that was cut justifies ignoring the part of the other one beyond its region.
-    a = np.where(cut[j, None], _clip_boxes(a, windows[j]), a)
-    b = np.where(cut[i, None], _clip_boxes(b, windows[i]), b)
-    overlap = iou(a, b)
-    order = np.argsort(-overlap * detections.scores[j], kind="stable")
-    order = order[overlap[order] > _SAME]
-    return list(zip(i[order].tolist(), j[order].tolist(), strict=True))
-
-
-def _clusters(pairs: Sequence[tuple[int, int]], source: Array) -> list[Array]:
-    """Joins *pairs* into objects; returns the sorted rows of each, the best object first.
-
-    Two boxes of one region stay apart: the detector itself told them apart.
-    """
-    cluster = [[row] for row in range(len(source))]
-    region = source.tolist()
-    for i, j in pairs:
-        first_cluster, second_cluster = cluster[i], cluster[j]
-        if {region[row] for row in first_cluster}.isdisjoint(region[row] for row in second_cluster):
-            first_cluster += second_cluster
-            for row in second_cluster:
-                cluster[row] = first_cluster
-    return [np.array(sorted(rows)) for row, rows in enumerate(cluster) if row == min(rows)]
-
-
-def _redundant(detections: Detections, partial: Array) -> Array:
-    """Marks duplicates of a better box, and *partial* boxes that lie within a credible one."""
-    i, j = _intersecting_pairs(detections)
-    a, b = detections.boxes[i], detections.boxes[j]
-    shared = _area(_clip_boxes(a, b))
-    same_label = detections.label_ids[i] == detections.label_ids[j]
-    redundant = np.zeros(len(detections), np.bool_)
-    redundant[j[same_label & (iou(a, b) > 0.65)]] = True
-    # Of any class: a fragment of a bus is often taken for a train or a truck.
-    redundant[j[partial[j] & (shared > 0.75 * _area(b))]] = True
-    credible = (
-        same_label & ~redundant[j] & (detections.scores[j] >= _CREDIBLE * detections.scores[i])
-    )
-    redundant[i[partial[i] & credible & (shared > 0.75 * _area(a))]] = True
-    return redundant
+    overlaps_in_x = (x1[:, None] < x2) & (x1 < x2[:, None])
+    overlaps_in_y = (y1[:, None] < y2) & (y1 < y2[:, None])
+    better, worse = np.nonzero(np.triu(overlaps_in_x & overlaps_in_y, 1))
+    return better, worse

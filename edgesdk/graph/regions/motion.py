@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -15,16 +15,25 @@ from edgesdk.graph.operators.motion_images import mask_of, small_grey
 from edgesdk.graph.regions.layout import Box
 
 _MAX_SIDE = 480  # cells; bounds the cost for frames larger than 4K
-_MIN_DIFFERENCE = 12.0  # grey levels
-_NOISE_FACTOR = 6.0  # times the median difference, which is sensor noise in a still scene
+# A cell has changed if it differs by this many times the median difference, which is sensor noise
+# in a still scene. That threshold is kept between the two limits, in grey levels.
+_NOISE_FACTOR = 6.0
+_MIN_DIFFERENCE = 12.0
+_MAX_DIFFERENCE = 24.0
+_NOISE_SAMPLES = np.s_[::4, ::4]  # the cells from which noise and exposure are estimated
 # A longer interval shows slower objects, but leaves a longer trail behind the others.
 _REFERENCE_AGE_NS = 350_000_000
-_MIN_CELLS = 3
+_MIN_CELLS = 3  # of a blob, which is a connected group of moving cells
 _SPECK_SHARE = 0.02  # of a box
 # Beyond these the whole scene changes: rain, a moving camera, a light switched on.
-_MAX_SHARE = 0.4
+_MAX_CHANGED_SHARE = 0.4
 _MAX_BLOBS = 100
-_JOIN = np.ones((3, 3), np.uint8)
+_DILATION_KERNEL = np.ones((3, 3), np.uint8)  # joins cells that are close to each other
+
+
+class _TimedCopy(NamedTuple):
+    captured_ns: int
+    grey: NDArray[np.float32]
 
 
 class MotionMap:
@@ -40,22 +49,23 @@ class MotionMap:
         import cv2
 
         rows, columns = cells.shape
-        self._origin = np.array(area[:2] * 2)
-        self._cell_size = np.array([(area[2] - area[0]) / columns, (area[3] - area[1]) / rows] * 2)
-        self._sums = cv2.integral(cells)
+        x1, y1, x2, y2 = area
+        cell_width = (x2 - x1) / columns
+        cell_height = (y2 - y1) / rows
+        # Both have four entries, so that they convert whole boxes between cells and pixels.
+        self._origin = np.array([x1, y1, x1, y1])
+        self._cell_size = np.array([cell_width, cell_height, cell_width, cell_height])
+        self._integral = cv2.integral(cells)
         self._ignored = ignored
 
         if ignored is not None:
             cells = cells & ~ignored
-        count, labels, blobs, _ = cv2.connectedComponentsWithStats(cv2.dilate(cells, _JOIN))
-        cell_counts = np.bincount(labels[cells > 0], minlength=count)
-        corners = blobs[1:, :4][cell_counts[1:] >= _MIN_CELLS].astype(float)
-        corners[:, 2:] += corners[:, :2]
-        pixels = (self._origin + corners * self._cell_size).astype(int)
-        self.boxes: list[Box] = [tuple(box) for box in pixels.tolist()]
+        pixel_boxes = (self._origin + _blob_boxes(cells) * self._cell_size).astype(int)
+        self.boxes: list[Box] = [tuple(box) for box in pixel_boxes.tolist()]
 
     @classmethod
     def everywhere(cls, area: Box) -> MotionMap:
+        """Returns a map in which all of *area* moves."""
         return cls(np.ones((_MIN_CELLS, _MIN_CELLS), np.uint8), area)
 
     def ignores(self, box: Box) -> bool:
@@ -70,13 +80,27 @@ class MotionMap:
 
     def affects(self, boxes: NDArray[Any]) -> NDArray[np.bool_]:
         """Marks each of *boxes* ``[n, 4]`` of which more than a speck moves."""
-        sums = self._sums
-        corners = (boxes - self._origin) / self._cell_size
-        corners = np.hstack([np.floor(corners[:, :2]), np.ceil(corners[:, 2:])])
-        limits = [sums.shape[1] - 1, sums.shape[0] - 1] * 2
-        x1, y1, x2, y2 = corners.clip(0, limits).astype(int).T
-        moving_cells = sums[y2, x2] - sums[y1, x2] - sums[y2, x1] + sums[y1, x1]
+        cell_boxes = (boxes - self._origin) / self._cell_size
+        cell_boxes = np.hstack([np.floor(cell_boxes[:, :2]), np.ceil(cell_boxes[:, 2:])])
+
+        integral = self._integral  # has one more row and column than there are cells
+        rows = integral.shape[0] - 1
+        columns = integral.shape[1] - 1
+        x1, y1, x2, y2 = cell_boxes.clip(0, [columns, rows, columns, rows]).astype(int).T
+        moving_cells = integral[y2, x2] - integral[y1, x2] - integral[y2, x1] + integral[y1, x1]
         return np.asarray(moving_cells > _SPECK_SHARE * (x2 - x1) * (y2 - y1))
+
+
+def _blob_boxes(cells: NDArray[np.uint8]) -> NDArray[np.float64]:
+    """Returns x1, y1, x2, y2 in cells, ``[n, 4]``, of each blob that has enough moving *cells*."""
+    import cv2
+
+    count, labels, stats, _ = cv2.connectedComponentsWithStats(cv2.dilate(cells, _DILATION_KERNEL))
+    cell_counts = np.bincount(labels[cells > 0], minlength=count)
+    is_large_enough = cell_counts[1:] >= _MIN_CELLS  # the label 0 is the background
+    boxes: NDArray[np.float64] = stats[1:, :4][is_large_enough].astype(float)
+    boxes[:, 2:] += boxes[:, :2]  # from width and height
+    return boxes
 
 
 class MotionLocator:
@@ -87,13 +111,13 @@ class MotionLocator:
     """
 
     def __init__(self, cell: float, hold_ns: int, ignore: Sequence[Points] = ()) -> None:
-        self._ignore = ignore
+        self._ignored_polygons = ignore
         self._ignored: NDArray[np.bool_] = np.zeros(0, np.bool_)
         self._cell = cell
         self._hold_ns = hold_ns
         self._was_reduced = False
-        self._earlier: deque[tuple[int, NDArray[np.float32]]] = deque()  # time and grey copy
-        self._moved_ns: NDArray[np.int64] = np.zeros(0, np.int64)
+        self._history: deque[_TimedCopy] = deque()
+        self._last_change_ns: NDArray[np.int64] = np.zeros(0, np.int64)  # of each cell
 
     def step(self, view: FrameView, area: Box, now_ns: int) -> MotionMap | None:
         """Returns the motion within *area*, the part that *view* shows.
@@ -101,48 +125,50 @@ class MotionLocator:
         Returns None if motion cannot be located: in the first frame, and while the whole scene
         changes.
         """
-        longest = max(area[2] - area[0], area[3] - area[1])
-        side = min(_MAX_SIDE, max(1, round(longest / self._cell)))
+        longest_side = max(area[2] - area[0], area[3] - area[1])
+        side = min(_MAX_SIDE, max(1, round(longest_side / self._cell)))
         grey = small_grey(view, side).astype(np.float32)
-        if not self._earlier:
-            self._ignored = mask_of(self._ignore, view, grey.shape)
+        if not self._history:
+            self._ignored = mask_of(self._ignored_polygons, view, grey.shape)
 
         is_reduced = view.reduced is not None
-        if self._earlier and is_reduced != self._was_reduced:
+        if self._history and is_reduced != self._was_reduced:
             # Every edge differs between a main stream and its sub-stream.
-            self._earlier = deque([(now_ns, grey)])
+            self._history = deque([_TimedCopy(now_ns, grey)])
         self._was_reduced = is_reduced
 
-        changed = self._changed_cells(grey, now_ns)
-        if changed is None or _is_everywhere(changed & ~self._ignored):
-            self._earlier = deque([(now_ns, grey)])
-            self._moved_ns = np.full(grey.shape, np.iinfo(np.int64).min, np.int64)
+        is_changed = self._changed_cells(grey, now_ns)
+        if is_changed is None or _is_everywhere(is_changed & ~self._ignored):
+            self._history = deque([_TimedCopy(now_ns, grey)])
+            self._last_change_ns = np.full(grey.shape, np.iinfo(np.int64).min, np.int64)
             return None
 
-        self._earlier.append((now_ns, grey))
-        self._moved_ns[changed] = now_ns
-        is_moving = self._moved_ns >= now_ns - self._hold_ns
+        self._history.append(_TimedCopy(now_ns, grey))
+        self._last_change_ns[is_changed] = now_ns
+        is_moving = self._last_change_ns >= now_ns - self._hold_ns
         motion = MotionMap(is_moving.view(np.uint8), area, self._ignored)
         return motion if len(motion.boxes) <= _MAX_BLOBS else None
 
     def _changed_cells(self, grey: NDArray[np.float32], now_ns: int) -> NDArray[np.bool_] | None:
-        while len(self._earlier) > 1 and self._earlier[1][0] <= now_ns - _REFERENCE_AGE_NS:
-            self._earlier.popleft()
-        if not self._earlier:
+        """Marks the cells that differ from those of a moment ago; None in the first frame."""
+        while len(self._history) > 1 and self._history[1].captured_ns <= now_ns - _REFERENCE_AGE_NS:
+            self._history.popleft()
+        if not self._history:
             return None
 
-        difference = grey - self._earlier[0][1]
-        samples = difference[::4, ::4][~self._ignored[::4, ::4]]
+        difference = grey - self._history[0].grey
+        samples = difference[_NOISE_SAMPLES][~self._ignored[_NOISE_SAMPLES]]
         if not len(samples):
             return np.zeros(grey.shape, np.bool_)
 
-        shift = np.median(samples)  # automatic exposure shifts all pixels alike
-        noise = float(np.median(np.abs(samples - shift)))
-        threshold = min(max(_MIN_DIFFERENCE, _NOISE_FACTOR * noise), 2 * _MIN_DIFFERENCE)
-        return np.asarray(np.abs(difference - shift) > threshold)
+        exposure_shift = np.median(samples)  # automatic exposure shifts all pixels alike
+        noise = float(np.median(np.abs(samples - exposure_shift)))
+        threshold = min(max(_MIN_DIFFERENCE, _NOISE_FACTOR * noise), _MAX_DIFFERENCE)
+        return np.asarray(np.abs(difference - exposure_shift) > threshold)
 
 
-def _is_everywhere(changed: NDArray[np.bool_]) -> bool:
+def _is_everywhere(is_changed: NDArray[np.bool_]) -> bool:
     import cv2
 
-    return cv2.countNonZero(cv2.dilate(changed.view(np.uint8), _JOIN)) > _MAX_SHARE * changed.size
+    changed_count = cv2.countNonZero(cv2.dilate(is_changed.view(np.uint8), _DILATION_KERNEL))
+    return changed_count > _MAX_CHANGED_SHARE * is_changed.size

@@ -2,7 +2,8 @@
 
 In mode ``auto``, an object is examined again while there is motion at its position, in a region
 that suits its size. Otherwise its last detection is repeated, so a full car park costs no more
-inferences than an empty one. The sweep confirms the object or finds that it is gone.
+inferences than an empty one. Every few seconds, the *sweep* adds the next tile of the frame, in
+turn. It finds stationary objects, and confirms known ones or finds that they are gone.
 """
 
 from __future__ import annotations
@@ -73,35 +74,34 @@ class RegionPlanner:
         self._ignore = ignore
         self._model_size = model_size
         self._incarnation = 0
-        self._seen_ns = 0
-        points = np.zeros((0, keypoint_count, 3), np.float32) if keypoint_count else None
-        self._nothing = replace(Detections.empty(), keypoints=points)
-        self._restart((0, 0, 1, 1))
+        self._last_frame_ns = 0
+        keypoints = np.zeros((0, keypoint_count, 3), np.float32) if keypoint_count else None
+        self._no_detections = replace(Detections.empty(), keypoints=keypoints)
+        self._restart((0, 0, 1, 1))  # a placeholder until the first frame
 
     def _restart(self, area: Box) -> None:
         self._layout = Layout(area, self._model_size)
         *tiles, whole = self._layout.tiles()
         self._sweep_regions = [*(Region(tile.box, "sweep") for tile in tiles), whole]
         self._sweep_step = 0
-        self._swept_ns = 0
+        self._last_sweep_ns = 0
 
         hold_ns = _MOTION_HOLD_NS if self.mode == "motion" else 0
-        self._motion = MotionLocator(
-            max(self._layout.tile) / _CELLS_PER_TILE, hold_ns, self._ignore
-        )
+        cell_side = max(self._layout.tile) / _CELLS_PER_TILE
+        self._motion = MotionLocator(cell_side, hold_ns, self._ignore)
         self._search = MotionSearch()
-        self._known = KnownObjects(self._layout, len(self._sweep_regions))
-        self._known_ns = 0  # capture time of the frame that the objects are from
+        self._known_objects = KnownObjects(self._layout, len(self._sweep_regions))
+        self._known_objects_ns = 0  # the capture time of the frame that they are from
 
     def plan(self, view: FrameView, info: FrameInfo, limit: int = MAX_REGIONS) -> FramePlan:
         """Returns at most *limit* regions for a frame; none if nothing needs to be examined."""
         now_ns = info.capture_mono_ns
         area = view.area
-        is_same_stream = (area, info.incarnation) == (self._layout.area, self._incarnation)
-        if not is_same_stream or now_ns < self._seen_ns:
+        is_same_stream = area == self._layout.area and info.incarnation == self._incarnation
+        if not is_same_stream or now_ns < self._last_frame_ns:
             self._restart(area)
         self._incarnation = info.incarnation
-        self._seen_ns = now_ns
+        self._last_frame_ns = now_ns
 
         layout = self._layout
         plan = None
@@ -112,30 +112,40 @@ class RegionPlanner:
             if plan is not None and len(plan.regions) < limit:
                 plan = self._with_sweep(plan, view)
 
+        # Fall back to tiles if there is no plan, or if tiles need fewer regions.
         if plan is None or len(plan.regions) > min(limit, len(self._sweep_regions)):
-            self._swept_ns = now_ns
+            self._last_sweep_ns = now_ns
             return FramePlan(layout.tiles(limit), layout, now_ns)
         return plan
 
-    def finish(self, plan: FramePlan, found: Sequence[Detections]) -> Detections:
-        """Returns the detections of a frame, given those *found* in each region of its *plan*."""
+    def finish(self, plan: FramePlan, region_detections: Sequence[Detections]) -> Detections:
+        """Returns the detections of a frame, given those of each region of its *plan*."""
         layout = plan.layout
-        if self.mode != "auto" or layout is not self._layout or layout.is_small:
-            return merge(found, plan.regions, layout) if found else self._nothing
+        is_from_before_restart = layout is not self._layout
+        if self.mode != "auto" or is_from_before_restart or layout.is_small:
+            if not region_detections:
+                return self._no_detections
+            return merge(region_detections, plan.regions, layout)
 
-        still = self._known.unchanged(plan.regions, found, plan.motion, self._sweep_step)
-        merged = merge(found, plan.regions, layout, still) if found or len(still) else self._nothing
+        known_objects = self._known_objects
+        stationary = known_objects.unchanged(
+            plan.regions, region_detections, plan.motion, self._sweep_step
+        )
+        detections = self._no_detections
+        if region_detections or len(stationary):
+            detections = merge(region_detections, plan.regions, layout, stationary)
         if plan.motion is not None:
-            merged = self._known.with_steady_scores(merged, plan.motion)
+            detections = known_objects.with_steady_scores(detections, plan.motion)
 
-        if plan.captured_ns >= self._known_ns:
-            by_region = dict(zip(plan.regions, found, strict=True))
-            in_whole = by_region.get(layout.whole, self._nothing)
-            self._known.update(merged, in_whole, plan.motion, self._sweep_step)
-            self._known_ns = plan.captured_ns
-        return merged
+        if plan.captured_ns >= self._known_objects_ns:  # an older frame must not replace them
+            by_region = dict(zip(plan.regions, region_detections, strict=True))
+            whole_detections = by_region.get(layout.whole, self._no_detections)
+            known_objects.update(detections, whole_detections, plan.motion, self._sweep_step)
+            self._known_objects_ns = plan.captured_ns
+        return detections
 
     def _plan_motion(self, motion: MotionMap | None, now_ns: int) -> FramePlan | None:
+        """Plans crops around the *motion*; None if the frame needs tiles."""
         layout = self._layout
         if motion is None:
             return None
@@ -149,18 +159,19 @@ class RegionPlanner:
         return FramePlan([*crops, layout.whole], layout, now_ns, motion)
 
     def _plan_auto(self, motion: MotionMap | None, now_ns: int) -> FramePlan | None:
+        """Plans crops for known objects and for new *motion*; None if the frame needs tiles."""
         layout = self._layout
         if motion is None:
             # Large objects change most of the frame by themselves. Without any, it may be rain.
-            if not self._known.has_large_object:
+            if not self._known_objects.has_large_object:
                 return None
             motion = MotionMap.everywhere(layout.area)
 
-        moving, overdue = self._known.targets(motion, self._sweep_step)
+        moving, overdue = self._known_objects.targets(motion, self._sweep_step)
         moving = [target for target in moving if not motion.ignores(target.box)]
         overdue = [target for target in overdue if not motion.ignores(target.box)]
         targets, unexplained = _split_motion(motion.boxes, moving)
-        for target in [*moving, *overdue[:1]]:
+        for target in [*moving, *overdue[:1]]:  # one overdue object per frame
             targets.append(target._replace(box=layout.padded(target.box)))
 
         regions = self._search.extend(layout, targets, unexplained, now_ns)
@@ -170,15 +181,15 @@ class RegionPlanner:
         """Adds the next region of the sweep, if it is due."""
         is_decoded_anyway = view.reduced is None or view.reduced.lacks_detail(plan.finest_scale)
         step_ns = _SWEEP_STEP_NS if is_decoded_anyway else _COSTLY_SWEEP_STEP_NS
-        if plan.captured_ns - self._swept_ns < step_ns:
+        if plan.captured_ns - self._last_sweep_ns < step_ns:
             return plan
 
-        swept = self._sweep_regions[self._sweep_step % len(self._sweep_regions)]
+        sweep_region = self._sweep_regions[self._sweep_step % len(self._sweep_regions)]
         self._sweep_step += 1
-        self._swept_ns = plan.captured_ns
-        if any(region.box == swept.box for region in plan.regions):
+        self._last_sweep_ns = plan.captured_ns
+        if any(region.box == sweep_region.box for region in plan.regions):
             return plan
-        return plan._replace(regions=[*plan.regions, swept])
+        return plan._replace(regions=[*plan.regions, sweep_region])
 
 
 def _split_motion(

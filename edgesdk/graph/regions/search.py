@@ -15,6 +15,8 @@ _IMMEDIATE_ATTEMPTS = 3
 _RETRY_NS = 2 * SECOND
 # Such motion pauses, and must not count as new afterwards.
 _MEMORY_NS = 5 * SECOND
+# Motion that is more than this many times as large as before counts as new.
+_MAX_GROWTH = 2
 # The budget for regions that serve no known object. One that finds an object is refunded.
 _REGIONS_PER_SECOND = 0.25
 _BURST_REGIONS = 3.0
@@ -23,8 +25,9 @@ _MAX_SEARCHES = 8  # per frame, since each repeats the packing
 
 
 @dataclass(slots=True)
-class _Place:
-    """Holds where motion was first seen, and how often it has been examined there."""
+class _MotionSite:
+    """Holds where motion was first seen, how often it has been examined there, and when it was last
+    examined and last moved."""
 
     box: Box
     attempts: int = 0
@@ -42,65 +45,77 @@ class MotionSearch:
     """
 
     def __init__(self) -> None:
-        self._places: list[_Place] = []
+        self._sites: list[_MotionSite] = []
         self._budget = _BURST_REGIONS
-        self._budget_ns = 0
-        self._paid: list[tuple[Box, int]] = []  # the last frame's searches, with their costs
+        self._budget_updated_ns = 0
+        self._last_searches: list[tuple[Box, int]] = []  # the last frame's, with their costs
 
     def extend(
         self, layout: Layout, targets: Sequence[Target], unexplained: Sequence[Box], now_ns: int
     ) -> list[Region]:
         """Returns regions for all *targets*, and for the boxes of *unexplained* that are due."""
-        earned = _REGIONS_PER_SECOND * (now_ns - self._budget_ns) / SECOND
-        refunded = sum(cost for box, cost in self._paid if _has_object(box, targets))
-        self._budget = min(_BURST_REGIONS, self._budget + earned + refunded)
-        self._budget_ns = now_ns
-        self._paid = []
+        self._refill_budget(targets, now_ns)
 
         regions = layout.cover(targets)
-        for box, place in self._due(unexplained, now_ns):
-            size = 0.0 if place.attempts else _OBJECT_SHARE * object_size(box)
+        for box, site in self._due(unexplained, now_ns):
+            is_first_attempt = site.attempts == 0
+            size = _OBJECT_SHARE * object_size(box) if is_first_attempt else 0.0
             target = Target(layout.padded(box), "motion", size)
             extended_targets = [*targets, target]
-            extended = layout.cover(extended_targets)
-            cost = max(0, len(extended) - len(regions))
-            available = self._budget - (_RESERVE_REGIONS if place.attempts else 0)
-            is_urgent = not place.attempts and (not regions or size >= layout.large_size)
-            if cost > max(0, available) and not is_urgent:
+            extended_regions = layout.cover(extended_targets)
+
+            cost = max(0, len(extended_regions) - len(regions))
+            spendable = self._budget if is_first_attempt else self._budget - _RESERVE_REGIONS
+            is_urgent = is_first_attempt and (not regions or size >= layout.large_size)
+            if cost > max(0, spendable) and not is_urgent:
                 continue
 
             self._budget = max(0.0, self._budget - cost)
-            self._paid.append((target.box, cost))
+            self._last_searches.append((target.box, cost))
             targets = extended_targets
-            regions = extended
-            place.attempts += place.examined_ns != now_ns
-            place.examined_ns = now_ns
+            regions = extended_regions
+            if site.examined_ns != now_ns:  # several boxes of one frame are one attempt
+                site.attempts += 1
+            site.examined_ns = now_ns
         return regions
 
-    def _due(self, boxes: Sequence[Box], now_ns: int) -> list[tuple[Box, _Place]]:
-        """Returns the boxes to examine with their places, new and large ones first."""
-        self._places = [place for place in self._places if now_ns - place.moved_ns < _MEMORY_NS]
-        due = []
-        for box in boxes:
-            place = self._place_of(box)
-            place.moved_ns = now_ns
-            if place.attempts < _IMMEDIATE_ATTEMPTS or now_ns - place.examined_ns >= _RETRY_NS:
-                due.append((box, place))
-        due.sort(key=lambda entry: (entry[1].attempts, -object_size(entry[0])))
-        return due[:_MAX_SEARCHES]
+    def _refill_budget(self, targets: Sequence[Target], now_ns: int) -> None:
+        """Adds the regions earned since the last frame, and refunds its successful searches."""
+        earnings = _REGIONS_PER_SECOND * (now_ns - self._budget_updated_ns) / SECOND
+        refund = sum(cost for box, cost in self._last_searches if _has_object(box, targets))
+        self._budget = min(_BURST_REGIONS, self._budget + earnings + refund)
+        self._budget_updated_ns = now_ns
+        self._last_searches = []
 
-    def _place_of(self, box: Box) -> _Place:
-        """Returns the place that contains the centre of *box* and is of its size, or a new one."""
+    def _due(self, boxes: Sequence[Box], now_ns: int) -> list[tuple[Box, _MotionSite]]:
+        """Returns the boxes to examine with their sites, new and large ones first."""
+        self._sites = [site for site in self._sites if now_ns - site.moved_ns < _MEMORY_NS]
+        searches = []
+        for box in boxes:
+            site = self._site_of(box)
+            site.moved_ns = now_ns
+            if site.attempts < _IMMEDIATE_ATTEMPTS or now_ns - site.examined_ns >= _RETRY_NS:
+                searches.append((box, site))
+        searches.sort(key=_search_order)
+        return searches[:_MAX_SEARCHES]
+
+    def _site_of(self, box: Box) -> _MotionSite:
+        """Returns the site that contains the centre of *box* and is of its size, or a new one."""
         x = (box[0] + box[2]) / 2
         y = (box[1] + box[3]) / 2
-        for place in self._places:
-            left, top, right, bottom = place.box
-            has_grown = object_size(box) > 2 * object_size(place.box)
+        for site in self._sites:
+            left, top, right, bottom = site.box
+            has_grown = object_size(box) > _MAX_GROWTH * object_size(site.box)
             if left <= x <= right and top <= y <= bottom and not has_grown:
-                return place
+                return site
 
-        self._places.append(_Place(box))
-        return self._places[-1]
+        self._sites.append(_MotionSite(box))
+        return self._sites[-1]
+
+
+def _search_order(search: tuple[Box, _MotionSite]) -> tuple[int, float]:
+    box, site = search
+    return site.attempts, -object_size(box)
 
 
 def _has_object(box: Box, targets: Sequence[Target]) -> bool:

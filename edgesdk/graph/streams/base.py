@@ -28,9 +28,18 @@ if TYPE_CHECKING:
 V = TypeVar("V")
 W = TypeVar("W")
 
+_WRITER_METHODS = ("deliver", "open", "route", "abort", "close")
+# How to get from one kind of stream to another, for error messages.
+_CONVERSION_HINTS = {
+    ("frames", "detections"): "call .detect(MODEL) first",
+    ("frames", "tracks"): "call .detect(MODEL).track() first",
+    ("detections", "tracks"): "call .track() first",
+}
+
 
 class UnknownOperator(GraphError, AttributeError):
-    """Also an AttributeError, so that hasattr and copy work on streams."""
+    """Reports a method that a stream does not have. It is also an AttributeError, so that
+    ``hasattr`` and ``copy`` work on streams."""
 
 
 @dataclass(frozen=True)
@@ -46,7 +55,7 @@ class CustomWriter:
 class Stream(Generic[V]):
     """Carries one value of type *V* for each frame that passes the stream's selectors."""
 
-    _noun: ClassVar[str] = "values"
+    _noun: ClassVar[str] = "values"  # how messages name its values
     _class_of_kind: ClassVar[dict[str, type[Stream[Any]]]] = {}
 
     __slots__ = ("_node", "_selectors")
@@ -101,19 +110,22 @@ class Stream(Generic[V]):
         custom: Operator[Any, Any] | None = None,
         written: str = "",
     ) -> GraphNode:
-        effective_selectors = self._selectors if selectors is None else selectors
+        """Returns a new node at the user's line. By default, it has this stream as its input, and
+        this stream's selectors. The arguments are described in :class:`GraphNode`."""
+        if selectors is None:
+            selectors = self._selectors
         return GraphNode(
-            kind,
-            role,
-            self._node.build,
-            Place.of_caller(),
-            output_kind,
-            (self._node,) if inputs is None else inputs,
-            effective_selectors if role in ("selector", "stateful") else (),
-            params or {},
-            model,
-            custom,
-            written,
+            kind=kind,
+            role=role,
+            build=self._node.build,
+            place=Place.of_caller(),
+            output_kind=output_kind,
+            inputs=(self._node,) if inputs is None else inputs,
+            selectors=selectors if role in ("selector", "stateful") else (),
+            params=params or {},
+            model=model,
+            custom=custom,
+            written=written,
         )
 
     @overload
@@ -151,39 +163,22 @@ class Stream(Generic[V]):
             ...     return detections.select(np.argsort(-detections.scores)[:limit])
             >>> best_three = detections.apply(best, limit=3)
         """
-        name = getattr(function, "__name__", type(function).__name__)
-        if not isinstance(function, Operator):
-            raise graph_error(
-                "apply",
-                f"{name} is not an operator; write @edge.operator(version=1) above it"
-                if callable(function)
-                else f"expected a function decorated with @edge.operator, not {function!r:.60}",
-            )
-        for other in others:
-            if not isinstance(other, Stream):
-                raise graph_error(
-                    function.name,
-                    f"expected a stream, not {other!r:.60}; pass parameters by name",
-                )
-            _check_same_build(function.name, self._node.build, other._node.build)
-        for key, value in params.items():
-            if isinstance(value, Stream):
-                raise graph_error(
-                    function.name,
-                    f"{key}= received a stream; pass streams as positional arguments",
-                )
+        _check_is_operator(function)
+        _check_apply_arguments(function.name, self._node.build, others, params)
+
         streams = (self, *others)
         call = function._bind_call([stream._node.output_kind for stream in streams], params)
+        selectors = _combined_selectors(streams)
         node = self._add(
             "custom",
             "stateful" if function.stateful else "value",
             function.gives(self._node.output_kind),
             call.params,
             inputs=tuple(stream._node for stream in streams),
-            selectors=(joined := join(streams)),
+            selectors=selectors,
             custom=function,
         )
-        return stream_of(replace(node, arguments=call.arguments), joined)
+        return stream_of(replace(node, arguments=call.arguments), selectors)
 
     @check.call_checked
     def window(
@@ -217,19 +212,20 @@ class Stream(Generic[V]):
         """
         if self._node.output_kind == "frames":
             raise _no_such_operator(self, "window")
-        length = check.seconds("window", "seconds", seconds)
+
+        length_ns = check.seconds("window", "seconds", seconds)
         aggregates = ("mean", "max", "min", "sum", "last")
         params = {
-            "nanoseconds": length,
+            "nanoseconds": length_ns,
             "aggregate": check.choice("window", "aggregate", aggregate, aggregates),
             "field": _window_field(self._node, field),
         }
         # Absent by default: the parameters are hashed into ids that key stored values.
         if timezone is not None:
-            params["timezone"] = _window_timezone(timezone, seconds, length)
-        return MeasurementStream(
-            self._add("window", "stateful", "measurement", params), self._selectors
-        )
+            params["timezone"] = _window_timezone(timezone, seconds, length_ns)
+
+        node = self._add("window", "stateful", "measurement", params)
+        return MeasurementStream(node, self._selectors)
 
     @check.call_checked
     def to_jsonl(self, path: str, *, name: str | None = None) -> Self:
@@ -312,15 +308,17 @@ class Stream(Generic[V]):
             ...         print([entry.record for entry in entries])
             >>> counts = tracks.count().to_sink(Console())
         """
-        methods = ("deliver", "open", "route", "abort", "close")
-        if isinstance(writer, type) or not all(callable(getattr(writer, m, 0)) for m in methods):
+        has_methods = all(callable(getattr(writer, method, None)) for method in _WRITER_METHODS)
+        if isinstance(writer, type) or not has_methods:
             raise check.wrong(
                 "to_sink",
                 "writer",
                 writer,
                 "an instance of a subclass of edgesdk.sinks.RecordWriter",
             )
-        kind, target = getattr(writer, "kind", None), getattr(writer, "target", None)
+
+        kind = getattr(writer, "kind", None)
+        target = getattr(writer, "target", None)
         if not (kind and target and isinstance(kind, str) and isinstance(target, str)):
             raise graph_error(
                 "to_sink",
@@ -332,11 +330,11 @@ class Stream(Generic[V]):
     def _sink(self, kind: str, params: dict[str, Any], name: str | None) -> Self:
         if self._node.output_kind == "frames":
             raise _no_such_operator(self, f"to_{kind}")
-        chosen = None if name is None else check.text(f"to_{kind}", "name", name)
-        build = self._node.build
-        build.sinks.append(
-            DeclaredSink(kind, params, self._node, self._selectors, chosen, Place.of_caller())
-        )
+        if name is not None:
+            name = check.text(f"to_{kind}", "name", name)
+
+        sink = DeclaredSink(kind, params, self._node, self._selectors, name, Place.of_caller())
+        self._node.build.sinks.append(sink)
         return self
 
 
@@ -371,54 +369,86 @@ def stream_of(node: GraphNode, selectors: tuple[GraphNode, ...]) -> Stream[Any]:
     return Stream._class_of_kind.get(node.output_kind, Stream)(node, selectors)
 
 
-def join(streams: Sequence[Stream[Any]]) -> tuple[GraphNode, ...]:
+def _combined_selectors(streams: Sequence[Stream[Any]]) -> tuple[GraphNode, ...]:
     """Returns the selectors that must pass for every one of *streams* to have a value."""
-    return tuple({id(node): node for stream in streams for node in stream._selectors}.values())
+    selectors: list[GraphNode] = []
+    for stream in streams:
+        selectors.extend(stream._selectors)
+    return tuple(dict.fromkeys(selectors))
 
 
-_FIRST = {
-    ("frames", "detections"): "call .detect(MODEL) first",
-    ("frames", "tracks"): "call .detect(MODEL).track() first",
-    ("detections", "tracks"): "call .track() first",
-}
+def _check_is_operator(function: object) -> None:
+    if isinstance(function, Operator):
+        return
+    if callable(function):
+        name = getattr(function, "__name__", type(function).__name__)
+        text = f"{name} is not an operator; write @edge.operator(version=1) above it"
+    else:
+        text = f"expected a function decorated with @edge.operator, not {function!r:.60}"
+    raise graph_error("apply", text)
+
+
+def _check_apply_arguments(
+    operator: str, build: Build, positional: Sequence[object], keywords: Mapping[str, object]
+) -> None:
+    """Raises GraphError unless the *positional* arguments are streams of *build*, and none of the
+    *keywords* is a stream."""
+    for argument in positional:
+        if not isinstance(argument, Stream):
+            text = f"expected a stream, not {argument!r:.60}; pass parameters by name"
+            raise graph_error(operator, text)
+        _check_same_build(operator, build, argument._node.build)
+
+    for name, value in keywords.items():
+        if isinstance(value, Stream):
+            text = f"{name}= received a stream; pass streams as positional arguments"
+            raise graph_error(operator, text)
 
 
 def _no_such_operator(stream: Stream[Any], name: str) -> GraphError:
-    noun = type(stream)._noun
-    for output_kind in ("frames", "detections", "tracks"):
-        if hasattr(Stream._class_of_kind[output_kind], name) and not isinstance(
-            stream, Stream._class_of_kind[output_kind]
-        ):
-            first = _FIRST.get((stream._node.output_kind, output_kind))
-            if stream._node.custom is not None and stream._node.output_kind == "value":
-                noun = f"values of {stream._node.custom.name}"
-                first = "annotate its return type, such as -> edge.Detections"
-            elif first is None:
-                first = (
-                    f"call it on a stream of {output_kind}"
-                    if output_kind != "frames"
-                    else "call it on the camera"
-                )
-            text = f"needs {output_kind}, and this is a stream of {noun}; {first}"
+    """Returns the error for calling the method *name* on a *stream* that does not support it."""
+    for required_kind in ("frames", "detections", "tracks"):
+        stream_class = Stream._class_of_kind[required_kind]
+        if hasattr(stream_class, name) and not isinstance(stream, stream_class):
+            text = _wrong_kind_message(stream, required_kind)
             return UnknownOperator(f"{Place.of_caller()}: {name}: {text}")
+
     methods = [method for method in dir(type(stream)) if not method.startswith("_")]
     if stream._node.output_kind == "frames":
         methods = [
             method for method in methods if method != "window" and not method.startswith("to_")
         ]
+    hint = did_you_mean(name, methods) or f"; it has {', '.join(methods)}"
     return UnknownOperator(
-        f"{Place.of_caller()}: {name}: a stream of {noun} has no such operator"
-        f"{did_you_mean(name, methods) or '; it has ' + ', '.join(methods)}"
+        f"{Place.of_caller()}: {name}: a stream of {stream._noun} has no such operator{hint}"
     )
 
 
+def _wrong_kind_message(stream: Stream[Any], required_kind: str) -> str:
+    """Explains that an operator needs another kind of stream than *stream*, and how to get one."""
+    node = stream._node
+    noun = stream._noun
+    if node.custom is not None and node.output_kind == "value":
+        noun = f"values of {node.custom.name}"
+        remedy = "annotate its return type, such as -> edge.Detections"
+    elif (node.output_kind, required_kind) in _CONVERSION_HINTS:
+        remedy = _CONVERSION_HINTS[node.output_kind, required_kind]
+    elif required_kind == "frames":
+        remedy = "call it on the camera"
+    else:
+        remedy = f"call it on a stream of {required_kind}"
+    return f"needs {required_kind}, and this is a stream of {noun}; {remedy}"
+
+
 def _window_field(node: GraphNode, field: str | None) -> str | None:
+    """Checks the *field* of a window over the values of *node*."""
     if node.output_kind in ("embedding", "raw"):
         raise graph_error("window", f"needs numbers, and this is a stream of {node.output_kind}s")
     if node.output_kind == "classification" and field is not None:
         raise check.wrong(
             "window", "field", field, "no field: a classification has one number, its best score"
         )
+
     valid_fields = numbers_of(node.kind) if node.output_kind == "measurement" else _columns(node)
     if valid_fields is None:  # a custom operator
         return None if field is None else check.text("window", "field", field)
@@ -441,9 +471,8 @@ def _window_timezone(timezone: str, seconds: float | str, length_ns: int) -> str
 
 
 def _columns(node: GraphNode) -> tuple[str, ...] | None:
-    """Returns the detection fields that a window can read; None if a custom operator
-    may add more.
-    """
+    """Returns the detection fields that a window can read; None if a custom operator may add
+    more."""
     fields = ["count", "score"]
     while node.output_kind in ("detections", "tracks") and node.role != "inference":
         if node.custom is not None:

@@ -12,7 +12,7 @@ from edgesdk.graph.custom import Operator
 from edgesdk.graph.node import GraphNode, camera_of
 from edgesdk.graph.operators import OPERATORS
 from edgesdk.graph.operators.frame_rate import is_too_slow, warn_too_slow
-from edgesdk.graph.operators.speed import plane_of
+from edgesdk.graph.operators.speed import check_scale
 from edgesdk.graph.parameters import Model, Points
 from edgesdk.graph.streams.base import MeasurementStream, Stream
 from edgesdk.values import OWN_COLUMNS, Detections, Measurement
@@ -121,8 +121,8 @@ class DetectionStream(Stream[Detections], output_kind="detections", noun="detect
         Examples:
             >>> with_colour = detections.classify("./colour.onnx", name="colour")
         """
-        best = int(check.number("classify", "top", top, low=1, high=1000, integer=True))
-        return self._on_crops("classify", model, {"top": best}, name, pad)
+        class_count = int(check.number("classify", "top", top, low=1, high=1000, integer=True))
+        return self._on_crops("classify", model, {"top": class_count}, name, pad)
 
     @check.call_checked
     def embed(self, model: Model, *, name: str = "embedding", pad: float = 0.0) -> Self:
@@ -138,20 +138,23 @@ class DetectionStream(Stream[Detections], output_kind="detections", noun="detect
     def _on_crops(
         self, kind: str, model: Model, params: dict[str, Any], name: str, pad: float
     ) -> Self:
+        """Runs *model* on the crop of each detection, and attaches its results as the column
+        *name*. *params* are further parameters of the ``attach`` operator."""
         column = _column_name(kind, name)
-        wider = check.number(kind, "pad", pad, low=0, high=2)
+        padding = check.number(kind, "pad", pad, low=0, high=2)
         reference = check.model(kind, "model", model)
-        camera_node = camera_of(self._node)
-        boxes = self._node
+
         # Added columns change no box, so skipping them lets equal crops share one inference.
-        while boxes.kind == "attach":
-            boxes = boxes.inputs[0]
-        crops = self._add(
+        boxes_node = self._node
+        while boxes_node.kind == "attach":
+            boxes_node = boxes_node.inputs[0]
+
+        inference = self._add(
             kind,
             "inference",
             f"{kind}-crops",
-            {"pad": wider},
-            inputs=(camera_node, boxes),
+            {"pad": padding},
+            inputs=(camera_of(self._node), boxes_node),
             model=reference,
         )
         node = self._add(
@@ -159,7 +162,7 @@ class DetectionStream(Stream[Detections], output_kind="detections", noun="detect
             "value",
             self._node.output_kind,
             {"name": column, **params},
-            inputs=(self._node, crops),
+            inputs=(self._node, inference),
         )
         return type(self)(node, self._selectors)
 
@@ -269,23 +272,23 @@ class TrackStream(DetectionStream, output_kind="tracks", noun="tracks"):
         Examples:
             >>> crossings = tracks.line_count(line=[(0.5, 0), (0.5, 1)])
         """
-        ends = check.points("line_count", "line", line, minimum=2, exactly=True)
-        frames = check.count("line_count", "confirm", confirm)
+        end_points = check.points("line_count", "line", line, minimum=2, exactly=True)
+        confirm_frames = check.count("line_count", "confirm", confirm)
+
         build = self._node.build
         fps = _sampled_fps(self._selectors) / build.pace  # the rate as written, before degradation
-        needed = OPERATORS["line_count"].needed_fps({"confirm": frames})
-        if is_too_slow(fps, needed):
+        needed_fps = OPERATORS["line_count"].needed_fps({"confirm": confirm_frames})
+        if is_too_slow(fps, needed_fps):
             source = f"sample() in application {build.application!r}"
-            warn_too_slow("line_count", source, round(fps, 3), needed)
-        return self._measure(
-            "line_count",
-            {
-                "line": ends,
-                "margin": check.number("line_count", "margin", margin, low=0, high=0.5),
-                "anchor": check.choice("line_count", "anchor", anchor, _ANCHORS),
-                "confirm": frames,
-            },
-        )
+            warn_too_slow("line_count", source, round(fps, 3), needed_fps)
+
+        params = {
+            "line": end_points,
+            "margin": check.number("line_count", "margin", margin, low=0, high=0.5),
+            "anchor": check.choice("line_count", "anchor", anchor, _ANCHORS),
+            "confirm": confirm_frames,
+        }
+        return self._measure("line_count", params)
 
     @check.call_checked
     def zone_count(
@@ -374,28 +377,32 @@ class TrackStream(DetectionStream, output_kind="tracks", noun="tracks"):
         Examples:
             >>> identified = tracks.identify("person-reid-large", memory="2m")
         """
+        memory_ns = check.seconds("identify", "memory", memory, high=86400)
+        if similarity is not None:
+            similarity = check.number("identify", "similarity", similarity, low=-1, high=1)
         params = {
-            "memory_ns": check.seconds("identify", "memory", memory, high=86400),
-            "similarity": None
-            if similarity is None
-            else check.number("identify", "similarity", similarity, low=-1, high=1),
+            "memory_ns": memory_ns,
+            "similarity": similarity,
             "everywhere": bool(everywhere),
             "name": _column_name("identify", name),
         }
-        wider = check.number("identify", "pad", pad, low=0, high=2)
-        camera_node = camera_of(self._node)
+        padding = check.number("identify", "pad", pad, low=0, high=2)
+
         custom = embedder if isinstance(embedder, Operator) else None
         if custom is None:
             expected = "a model's name, or a function decorated with @edge.operator"
             model = check.model("identify", "embedder", embedder, expected)
             # The id must not depend on the folder of a path, which differs between machines.
             reference = model if isinstance(embedder, str) else model.rpartition("/")[2]
-            crop_params: dict[str, Any] = {"pad": wider}
+            crop_params: dict[str, Any] = {"pad": padding}
         else:
             if custom.stateful:
                 raise check.wrong("identify", "embedder", custom, "a stateless operator")
-            model, reference = None, custom.name
+            model = None
+            reference = custom.name
             crop_params = custom.bind(["frames", "tracks"], {})
+
+        # Three operators: choose the tracks to embed, embed their crops, and assign identities.
         sample = self._add(
             "track_sample", "stateful", "tracks", {**params, "embedder": reference}, model=model
         )
@@ -404,7 +411,7 @@ class TrackStream(DetectionStream, output_kind="tracks", noun="tracks"):
             "inference" if custom is None else "value",
             "value",
             crop_params,
-            inputs=(camera_node, sample),
+            inputs=(camera_of(self._node), sample),
             model=model,
             custom=custom,
         )
@@ -440,7 +447,7 @@ class TrackStream(DetectionStream, output_kind="tracks", noun="tracks"):
             >>> with_speed = tracks.speed(scale=0.02)
         """
         params = {
-            "scale": plane_of(scale),
+            "scale": check_scale(scale),
             "over_ns": check.seconds("speed", "over", over),
             "name": check.text("speed", "name", name, "a column name"),
         }
@@ -449,7 +456,8 @@ class TrackStream(DetectionStream, output_kind="tracks", noun="tracks"):
 
 
 def with_weak_detections(detections: DetectionStream, score: float) -> DetectionStream:
-    """Returns the stream that ``detect`` gave with the lower threshold *score*, and the same id."""
+    """Returns *detections*, a result of ``detect``, with the lower threshold *score*. Its operator
+    keeps its id."""
     node = replace(detections._node, overrides={"score": score})
     return DetectionStream(node, detections._selectors)
 
@@ -457,7 +465,8 @@ def with_weak_detections(detections: DetectionStream, score: float) -> Detection
 def _sampled_fps(selectors: Sequence[GraphNode]) -> float:
     """Returns the lowest sampling rate among *selectors* and those before them; inf for none."""
     rates = [node.params["fps"] for node in selectors if node.kind == "sample"]
-    return min([math.inf, *rates, *(_sampled_fps(node.selectors) for node in selectors)])
+    rates += [_sampled_fps(node.selectors) for node in selectors]
+    return min(rates, default=math.inf)
 
 
 def _column_name(operator: str, name: str) -> str:

@@ -44,6 +44,7 @@ class Frames(Stream[NDArray[np.uint8]], output_kind="frames", noun="frames"):
         rate = check.number("sample", "fps", fps, low=0, high=1000, above=True)
         if not isinstance(keyframes, bool):
             raise check.wrong("sample", "keyframes", keyframes, "True or False")
+
         build = self._node.build
         build.rates.append(rate)
         params: dict[str, Any] = {"fps": rate * build.pace}
@@ -127,8 +128,10 @@ class Frames(Stream[NDArray[np.uint8]], output_kind="frames", noun="frames"):
     def _region_stream(
         self, kind: str, parameter: str, argument: object, value: tuple[Any, ...]
     ) -> Frames:
+        """Adds a crop or a zone. *argument* is the user's value of *parameter*, for the error
+        message, and *value* is its canonical form."""
         node = self._add(kind, "value", "frames", {parameter: value})
-        if not box_of(node) is not None:
+        if box_of(node) is None:
             raise check.wrong(
                 kind, parameter, argument, "a region that overlaps the stream's current region"
             )
@@ -174,13 +177,16 @@ class Frames(Stream[NDArray[np.uint8]], output_kind="frames", noun="frames"):
         # Absent by default: the parameters are hashed into ids that key stored values.
         if regions is not None and check.choice("detect", "regions", regions, MODES) != "frame":
             params["regions"] = regions
+
         inference = self._infer("detect", "detections", model, params)
         if keeps_state(params):
             inference = replace(inference, selectors=self._selectors)
+
         build = self._node.build
         build.detectors.append(str(inference.model))
         mocks = build.mock_detectors
         inference = mocks.get(inference.model) or mocks.get(None) or inference
+
         filter_params = {
             "classes": class_names,
             "score": threshold,
@@ -207,9 +213,9 @@ class Frames(Stream[NDArray[np.uint8]], output_kind="frames", noun="frames"):
         Examples:
             >>> scenes = camera.classify("hf://microsoft/resnet-50", top=3)
         """
-        best = int(check.number("classify", "top", top, low=1, high=1000, integer=True))
+        params = {"top": int(check.number("classify", "top", top, low=1, high=1000, integer=True))}
         inference = self._infer("classify", "classification", model, {})
-        node = self._add("top", "value", "classification", {"top": best}, inputs=(inference,))
+        node = self._add("top", "value", "classification", params, inputs=(inference,))
         return ClassificationStream(node, self._selectors)
 
     @check.call_checked

@@ -91,7 +91,7 @@ def test_a_departure_is_sent_once_and_only_to_the_same_application() -> None:
 def test_departures_go_only_to_nodes_with_likely_next_cameras(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(IdentityDirectory.__module__ + "._EXPLORED", 1 << 64)  # else one in 64
+    monkeypatch.setattr(IdentityDirectory.__module__ + "._EXPLORE_ONE_IN", 1 << 64)  # not 64
     site = Site()
     door = site.add("a")
     site.add("b")
