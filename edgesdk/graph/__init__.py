@@ -58,15 +58,17 @@ __all__ = [
     "operator_id",
 ]
 
-_HOMES = ("frames", "custom", "plan", "streams", "application", "compiler", "operators.speed")
+# The submodules that are searched, in this order, for the names in __all__.
+_SUBMODULES = ("frames", "custom", "plan", "streams", "application", "compiler", "operators.speed")
 
 
 def _load(name: str) -> Any:
     """Imports a name on first use: an SQL query needs the operators' traits, but not NumPy."""
-    for home in _HOMES if name in __all__ else ():
-        names = vars(importlib.import_module(f"{__name__}.{home}"))
-        if name in names:
-            return names[name]
+    if name in __all__:
+        for submodule in _SUBMODULES:
+            namespace = vars(importlib.import_module(f"{__name__}.{submodule}"))
+            if name in namespace:
+                return namespace[name]
     return aliases.find_moved_name(__name__, name)
 
 

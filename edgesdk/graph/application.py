@@ -24,7 +24,7 @@ from edgesdk.support.toml.places import LocatedTable
 
 Returned = TypeVar("Returned", covariant=True)
 
-_DEADLINE_NS = 1_000_000_000
+_DEFAULT_DEADLINE_NS = 1_000_000_000
 
 
 @dataclass(frozen=True, eq=False)
@@ -47,14 +47,19 @@ class BuiltApplication:
     def nodes(self) -> list[GraphNode]:
         """Returns its nodes, each after those that it refers to."""
         ends: list[DeclaredOutput | DeclaredSink] = [*self.outputs.values(), *self.sinks]
-        waiting = [node for end in ends for node in (end.node, *end.selectors)][::-1]
-        ordered: dict[GraphNode, None] = {}
-        while waiting:
-            needed = [n for n in (*waiting[-1].inputs, *waiting[-1].selectors) if n not in ordered]
-            if needed:
-                waiting += needed
+        stack: list[GraphNode] = []
+        for end in ends:
+            stack += [end.node, *end.selectors]
+        stack.reverse()
+
+        ordered: dict[GraphNode, None] = {}  # an ordered set
+        while stack:
+            dependencies = (*stack[-1].inputs, *stack[-1].selectors)
+            unvisited = [node for node in dependencies if node not in ordered]
+            if unvisited:
+                stack += unvisited
             else:
-                ordered.setdefault(waiting.pop())
+                ordered.setdefault(stack.pop())
         return list(ordered)
 
 
@@ -66,6 +71,8 @@ class Application(Generic[Returned]):
         deadline_ns: The time allowed from capture to result.
         weight: Its share of an overloaded node, relative to other applications.
         cameras: Camera names or patterns (``"door-*"``). None matches every camera.
+        rate: The frames per second that :meth:`at_rate` has set; otherwise None.
+        keyframes: Whether :meth:`at_rate` has made every ``sample()`` prefer keyframes.
         exact: In a cluster, accept only results that are byte-identical to local ones.
         accuracy: The minimum fraction of the best configuration's detections that must still be
             found when the application degrades under load.
@@ -79,7 +86,7 @@ class Application(Generic[Returned]):
         *,
         name: str,
         place: Place,
-        deadline_ns: int = _DEADLINE_NS,
+        deadline_ns: int = _DEFAULT_DEADLINE_NS,
         weight: float = 1.0,
         cameras: tuple[str, ...] | None = None,
         rate: float | None = None,
@@ -108,7 +115,9 @@ class Application(Generic[Returned]):
 
     def wants(self, camera: str) -> bool:
         """Returns whether the application runs on the camera with this name."""
-        return self.cameras is None or any(fnmatch.fnmatchcase(camera, c) for c in self.cameras)
+        if self.cameras is None:
+            return True
+        return any(fnmatch.fnmatchcase(camera, pattern) for pattern in self.cameras)
 
     def at_rate(self, fps: float, *, keyframes: bool = False) -> Application[Returned]:
         """Returns a copy of the application that processes *fps* frames per second.
@@ -118,9 +127,10 @@ class Application(Generic[Returned]):
         every ``sample()`` has ``keyframes=True``.
         """
         rate = check.number("at_rate", "fps", fps, low=0, high=1000, above=True)
-        other = copy(self)
-        other.rate, other.keyframes = rate, keyframes
-        return other
+        application = copy(self)
+        application.rate = rate
+        application.keyframes = keyframes
+        return application
 
     def with_params(self, /, **params: object) -> Application[Returned]:
         """Returns a copy of the application with values for its function's keyword parameters.
@@ -132,24 +142,27 @@ class Application(Generic[Returned]):
             >>> watch = edge.load_application("edgesdk.programs:watch")
             >>> cars = watch.with_params(classes=["car"], lines={"gate": [(0.5, 0), (0.5, 1)]})
         """
-        other = self._configured(self.name, params)
-        other.params = {**self.params, **params}
-        return other
+        application = self._configured(self.name, params)
+        application.params = {**self.params, **params}
+        return application
 
     def _configured(self, name: str, params: Mapping[str, object] | None) -> Application[Returned]:
-        """Returns a copy under *name* with *params*, whose errors have a line if they are from a
-        file. Other parameters keep the values that the code has set."""
-        other = self.renamed(name)
+        """Returns a copy called *name* that has *params*. Other parameters keep their values.
+
+        If *params* come from a configuration file, errors in them name the file and line.
+        """
+        application = self.renamed(name)
         if params:
-            other.params = params
-            other._arguments = self._arguments | convert_params(name, self.function, params)
-        return other
+            application.params = params
+            application._arguments = self._arguments | convert_params(name, self.function, params)
+        return application
 
     def renamed(self, name: str) -> Application[Returned]:
         """Returns a copy of the application that is called *name* in results."""
-        other = copy(self)
-        other.name = other.__name__ = name
-        return other
+        application = copy(self)
+        application.name = name
+        application.__name__ = name
+        return application
 
     def _locate_model(self, reference: str) -> str:
         """See :func:`~edgesdk.graph.model_lookup.locate_model`."""
@@ -165,19 +178,21 @@ class Application(Generic[Returned]):
         """
         if not isinstance(camera, Frames):
             raise graph_error(self.name, f"was called with {camera!r:.60}; expected a camera")
-        build = camera._node.build
-        if self.name in build.entered:
-            chain = " -> ".join([*build.entered[build.entered.index(self.name) :], self.name])
-            raise graph_error(self.name, f"the graph has a cycle: {chain}")
+        call_stack = camera._node.build.call_stack
+        if self.name in call_stack:
+            cycle = " -> ".join([*call_stack[call_stack.index(self.name) :], self.name])
+            raise graph_error(self.name, f"the graph has a cycle: {cycle}")
+
         arguments = self._arguments | params
         if missing := missing_params(self.function, arguments):
             remedy = f"set it in params of [apps.NAME], or with --param {missing[0]}=VALUE"
             raise graph_error(self.name, f"needs {', '.join(missing)}; {remedy}", self.place)
-        build.entered.append(self.name)
+
+        call_stack.append(self.name)
         try:
             return self.function(camera, **arguments)
         finally:
-            build.entered.pop()
+            call_stack.pop()
 
     def build(self, camera: str = "camera") -> BuiltApplication:
         """Builds the graph by calling the function once with a symbolic camera.
@@ -189,19 +204,25 @@ class Application(Generic[Returned]):
         built = self._build(camera)
         if self.rate is None:
             return built
-        written = next(iter(built.outputs.values())).node.build.rates
-        if not written:
-            return self._build(camera, presampled=self.rate)
-        return self._build(camera, pace=self.rate / max(written))
+
+        # The first build has shown the rates in the code. A second one applies the requested rate.
+        first_output = next(iter(built.outputs.values()))
+        sample_rates = first_output.node.build.rates
+        if not sample_rates:
+            return self._build(camera, camera_fps=self.rate)
+        return self._build(camera, pace=self.rate / max(sample_rates))
 
     def _build(
-        self, camera: str, *, pace: float = 1.0, presampled: float | None = None
+        self, camera: str, *, pace: float = 1.0, camera_fps: float | None = None
     ) -> BuiltApplication:
+        """Calls the function once. *pace* scales the rate of each ``sample()``. With *camera_fps*,
+        the camera is sampled before the function receives it."""
         build = Build(self.name, camera, self.place, pace=pace, keyframes=self.keyframes)
         source = GraphNode("camera", "source", build, self.place, "frames")
         frames = Camera(source)
-        if presampled is not None:
-            frames = Camera(source, frames.sample(fps=presampled)._selectors)
+        if camera_fps is not None:
+            frames = Camera(source, frames.sample(fps=camera_fps)._selectors)
+
         try:
             returned = self(frames)
         except UnknownOperator as error:
@@ -209,10 +230,11 @@ class Application(Generic[Returned]):
         except EdgeError:
             raise
         except (Exception, SystemExit) as error:
-            cyclic = isinstance(error, UnboundLocalError | RecursionError)
+            suggests_cycle = isinstance(error, UnboundLocalError | RecursionError)
             place = Place.of_traceback(error.__traceback__, self.place.file) or self.place
-            hint = "; a stream cannot feed itself: a graph has no cycles" if cyclic else ""
+            hint = "; a stream cannot feed itself: a graph has no cycles" if suggests_cycle else ""
             raise graph_error(self.name, format_user_error(error) + hint, place) from error
+
         outputs = {
             name: self._output(name, stream, build)
             for name, stream in self._named_outputs(returned).items()
@@ -233,20 +255,20 @@ class Application(Generic[Returned]):
 
     def _output(self, name: str, stream: object, build: Build) -> DeclaredOutput:
         if not isinstance(stream, Stream):
-            wrong = f"expected a stream, got {stream!r:.60}"
+            problem = f"expected a stream, got {stream!r:.60}"
         elif stream._node.build is not build:
-            wrong = (
+            problem = (
                 f"a stream of {stream._node.build}, created at {stream._node.place}, cannot be "
                 f"used in {build}; build it from this camera"
             )
         elif isinstance(stream, Frames):
-            wrong = (
+            problem = (
                 "is a stream of frames, which cannot be a result; add an operator such as "
                 ".detect(MODEL)"
             )
         else:
             return DeclaredOutput(stream._node, stream._selectors)
-        raise graph_error(f"{self.name}: output {name!r}", wrong, self.place)
+        raise graph_error(f"{self.name}: output {name!r}", problem, self.place)
 
 
 @overload
@@ -288,17 +310,18 @@ def app(*args: Any, **kwargs: Any) -> Any:
         ...     return {"cars": camera.detect("yolox-nano", classes="car").track().count()}
     """
     if len(args) == 1 and not kwargs and isinstance(args[0], FunctionType):
-        return _make(args[0])
-    check.check_call("app", inspect.signature(_options), args, kwargs)
-    options = _options(**kwargs)
+        return _create_application(args[0])
+
+    check.check_call("app", inspect.signature(_checked_options), args, kwargs)
+    options = _checked_options(**kwargs)
 
     def decorate(function: Callable[[Camera], Any]) -> Application[Any]:
-        return _make(function, **options)
+        return _create_application(function, **options)
 
     return decorate
 
 
-def _options(
+def _checked_options(
     *,
     deadline: object = None,
     weight: object = 1.0,
@@ -307,19 +330,16 @@ def _options(
     exact: object = False,
     accuracy: object = 1.0,
 ) -> dict[str, Any]:
-    nanoseconds = _DEADLINE_NS if deadline is None else check.seconds("app", "deadline", deadline)
-    patterns = None
-    if cameras is not None:
-        names = [cameras] if isinstance(cameras, str) else cameras
-        if not isinstance(names, (list, tuple, set, frozenset)) or not names:
-            raise check.wrong("app", "cameras", cameras, 'camera names, such as ["door", "yard-*"]')
-        patterns = tuple(
-            sorted({check.text("app", "cameras", pattern, "camera names") for pattern in names})
-        )
+    """Checks the arguments of :func:`app`, and returns them as those of :class:`Application`."""
+    deadline_ns = _DEFAULT_DEADLINE_NS
+    if deadline is not None:
+        deadline_ns = check.seconds("app", "deadline", deadline)
+    patterns = None if cameras is None else _camera_patterns(cameras)
     if not isinstance(exact, bool):
         raise check.wrong("app", "exact", exact, "True or False")
+
     return {
-        "deadline_ns": nanoseconds,
+        "deadline_ns": deadline_ns,
         "weight": check.number("app", "weight", weight, low=0, high=1e6, above=True),
         "cameras": patterns,
         "name": None if name is None else check.text("app", "name", name),
@@ -328,29 +348,49 @@ def _options(
     }
 
 
-def _make(
+def _camera_patterns(cameras: object) -> tuple[str, ...]:
+    """Checks the option ``cameras``, and returns its patterns, sorted and unique."""
+    names = [cameras] if isinstance(cameras, str) else cameras
+    if not isinstance(names, (list, tuple, set, frozenset)) or not names:
+        raise check.wrong("app", "cameras", cameras, 'camera names, such as ["door", "yard-*"]')
+    patterns = {check.text("app", "cameras", name, "camera names") for name in names}
+    return tuple(sorted(patterns))
+
+
+def _create_application(
     function: Callable[[Camera], Any], *, name: str | None = None, **options: Any
 ) -> Application[Any]:
     if not isinstance(function, FunctionType):
         raise graph_error("app", f"expected a function that takes a camera, not {function!r:.60}")
     code = function.__code__
     place = Place(code.co_filename, code.co_firstlineno)
-    called = name or function.__name__
-    if not re.fullmatch(r"\w[\w.-]{0,63}", called):
+
+    name = name or function.__name__
+    if not re.fullmatch(r"\w[\w.-]{0,63}", name):
         expected = "up to 64 letters, digits, and . _ -"
-        raise check.wrong("app", "name", called, expected, place)
+        raise check.wrong("app", "name", name, expected, place)
     if inspect.iscoroutinefunction(function) or inspect.isgeneratorfunction(function):
-        raise graph_error(called, "must be a plain function that returns its streams", place)
-    needed = [
-        p
-        for p in inspect.signature(function).parameters.values()
-        if p.default is p.empty and p.kind in (p.POSITIONAL_ONLY, p.POSITIONAL_OR_KEYWORD)
-    ]
-    if len(needed) != 1:
-        text = f"takes {len(needed)} parameters; expected one, the camera"
-        remedy = "; give the others defaults, or put them after a *" if needed else ""
+        raise graph_error(name, "must be a plain function that returns its streams", place)
+
+    _check_takes_one_camera(function, place)
+    return Application(function, name=name, place=place, **options)
+
+
+def _check_takes_one_camera(function: FunctionType, place: Place) -> None:
+    """Raises GraphError unless *function* has exactly one required positional parameter."""
+    required_count = 0
+    for parameter in inspect.signature(function).parameters.values():
+        is_positional = parameter.kind in (
+            parameter.POSITIONAL_ONLY,
+            parameter.POSITIONAL_OR_KEYWORD,
+        )
+        if is_positional and parameter.default is parameter.empty:
+            required_count += 1
+
+    if required_count != 1:
+        text = f"takes {required_count} parameters; expected one, the camera"
+        remedy = "; give the others defaults, or put them after a *" if required_count else ""
         raise graph_error(function.__name__, text + remedy, place)
-    return Application(function, name=called, place=place, **options)
 
 
 aliases.forward_moved_names(__name__)

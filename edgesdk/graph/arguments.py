@@ -1,9 +1,10 @@
 """Describes the arguments of a custom operator as parameters for its id. Pure.
 
 An operator receives its arguments as they were given. Its id hashes their *plain form*, which
-ignores the order of a dict and the type of a sequence. Ids are a stored format, so of all arguments
-with one plain form, the usual one has the id of that form alone: a dict with sorted keys, a list,
-or a list of tuples. The others add a digest of their exact content.
+ignores the order of a dict and the type of a sequence, so different arguments can have one plain
+form. Ids are a stored format, so one of these arguments, the *usual form*, keeps the id of the
+plain form alone: a dict with sorted keys, a list, or a list of tuples. For the others, a digest of
+their exact content is added to the id.
 """
 
 from __future__ import annotations
@@ -58,7 +59,7 @@ def bind_call(
     if digests:
         params[EXACT_CONTENT] = digests
 
-    # Streams must not share a default that a step may change.
+    # Mutable defaults are passed as copies too: streams must not share one that a step may change.
     arguments = dict(keywords)
     for name, parameter in signature.parameters.items():
         if isinstance(parameter.default, (list, dict)):
@@ -91,7 +92,7 @@ def _plain_form(value: object) -> Any:
     """Returns *value* as JSON can hold it; for any other type, its name."""
     if isinstance(value, (list, tuple)):
         return tuple(_plain_form(item) for item in value)
-    if _is_table(value):
+    if _is_string_keyed_dict(value):
         assert isinstance(value, dict)
         return {key: _plain_form(item) for key, item in value.items()}
     if _is_scalar(value):
@@ -105,7 +106,7 @@ def _is_scalar(value: object) -> bool:
     return type(value) is not tuple and is_plain(value)
 
 
-def _is_table(value: object) -> bool:
+def _is_string_keyed_dict(value: object) -> bool:
     return isinstance(value, dict) and all(type(key) is str and is_plain(key) for key in value)
 
 
@@ -114,20 +115,21 @@ def _has_usual_form(value: Any, parameter: inspect.Parameter) -> bool:
     if parameter.kind is parameter.VAR_KEYWORD:
         return not value  # values stored under the plain form came from a call without them
 
-    # A default is the usual one for its plain form, whichever sequences it has.
+    # The default is the usual form of its own plain form, whichever sequence types it has.
     default = parameter.default
     is_container = type(value) in (list, tuple, dict)
     if is_container and repr(with_tuples(value)) == repr(with_tuples(default)):
-        return repr(value) == repr(default) and _is_usual(value, (list, tuple), (list, tuple))
-    return _is_usual(value, (list,), (tuple,))
+        is_default = repr(value) == repr(default)
+        return is_default and _is_usual(value, outer=(list, tuple), inner=(list, tuple))
+    return _is_usual(value, outer=(list,), inner=(tuple,))
 
 
 def _is_usual(value: Any, outer: tuple[type, ...], inner: tuple[type, ...]) -> bool:
-    """Returns whether *value* has only scalars, sorted dicts, and sequences of the types *outer*,
-    or *inner* inside another sequence."""
+    """Returns whether *value* consists of scalars, dicts with sorted keys, and sequences. An
+    outermost sequence must have one of the types *outer*, and a nested one of *inner*."""
     if type(value) in outer:
         return all(_is_usual(item, inner, inner) for item in value)
-    if type(value) is dict and _is_table(value):
+    if type(value) is dict and _is_string_keyed_dict(value):
         is_sorted = list(value) == sorted(value)
         return is_sorted and all(_is_usual(item, outer, inner) for item in value.values())
     return _is_scalar(value)

@@ -11,7 +11,7 @@ import hashlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from types import MappingProxyType
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -22,6 +22,16 @@ from edgesdk.graph.node import GraphNode
 from edgesdk.graph.operators import version_of
 from edgesdk.graph.place import graph_error
 from edgesdk.graph.plan import Card, ExecutionPlan, OperatorProxy, PlannedOperator, PlannedSink
+
+# The task that an operator's model must have, for the kinds that are not named after their task.
+_TASK_BY_KIND = {
+    "infer": "raw",
+    "appearance": "embed",
+    "track_sample": "embed",
+    "identify": "embed",
+}
+_VARIANT_DIGITS = 16
+_MAX_LISTED_LABELS = 20  # in an error message
 
 
 def _digest(parts: list[Any]) -> str:
@@ -72,9 +82,6 @@ def execution_id(
     return _digest(["edgesdk.execution/1", operator, *execution])
 
 
-_TASKS = {"infer": "raw", "appearance": "embed", "track_sample": "embed", "identify": "embed"}
-
-
 def compile_applications(
     applications: Iterable[tuple[Application[Any], str]],
     resolve: Callable[[str], Card],
@@ -108,12 +115,25 @@ def compile_applications(
     return compiler.finish()
 
 
+class _MergeKey(NamedTuple):
+    """Holds what must be equal for two nodes to become one :class:`PlannedOperator`."""
+
+    camera: str
+    id: str
+    variant: str
+    since: int
+    exact: bool
+    owner: str
+
+
 @dataclass
 class _Compiler:
+    """Accumulates the parts of an :class:`ExecutionPlan`, over all applications and cameras."""
+
     resolve: Callable[[str], Card]
     since: Mapping[tuple[str, str], int]
     operators: list[PlannedOperator] = field(default_factory=list)
-    by_id: dict[tuple[str, str, int, bool, str], int] = field(default_factory=dict)
+    index_by_key: dict[_MergeKey, int] = field(default_factory=dict)
     cards: dict[str, Card] = field(default_factory=dict)
     applications: dict[str, Application[Any]] = field(default_factory=dict)
     outputs: dict[tuple[str, str], Mapping[str, int]] = field(default_factory=dict)
@@ -121,6 +141,7 @@ class _Compiler:
     sinks: list[PlannedSink] = field(default_factory=list)
 
     def add(self, application: Application[Any], camera: str) -> None:
+        """Builds *application* for *camera*, and adds its operators, outputs and sinks."""
         existing = self.applications.setdefault(application.name, application)
         if existing is not application:
             raise graph_error(
@@ -131,25 +152,29 @@ class _Compiler:
             )
         if (application.name, camera) in self.outputs:
             return
+
         built = application.build(camera)
-        adding = _Adding(self, application.name, camera)
-        outputs, selectors = {}, {}
+        pipeline = _PipelineCompiler(self, application.name, camera)
+        outputs = {}
+        selectors = {}
         for name, output in built.outputs.items():
-            outputs[name] = adding.index_of(output.node)
-            selectors[name] = adding.selection_of(output.selectors)
+            outputs[name] = pipeline.index_of(output.node)
+            selectors[name] = pipeline.selector_indices(output.selectors)
         self.outputs[application.name, camera] = MappingProxyType(outputs)
         self.selectors[application.name, camera] = MappingProxyType(selectors)
+
         for sink in built.sinks:
+            output_name = sink.name or _output_name(sink.node, built.outputs)
             self.sinks.append(
                 PlannedSink(
-                    application.name,
-                    camera,
-                    sink.kind,
-                    MappingProxyType(dict(sink.params)),
-                    adding.index_of(sink.node),
-                    sink.name or _name_of(sink.node, built.outputs) or sink.node.output_kind,
-                    adding.selection_of(sink.selectors),
-                    sink.place,
+                    application=application.name,
+                    camera=camera,
+                    kind=sink.kind,
+                    params=MappingProxyType(dict(sink.params)),
+                    operator=pipeline.index_of(sink.node),
+                    output=output_name or sink.node.output_kind,
+                    selectors=pipeline.selector_indices(sink.selectors),
+                    place=sink.place,
                 )
             )
 
@@ -163,6 +188,7 @@ class _Compiler:
         )
 
     def card_of(self, node: GraphNode, application: str) -> Card:
+        """Resolves the model of *node*, and checks that it has the task that the node needs."""
         assert node.model is not None
         try:
             # One path may mean different files in two applications.
@@ -174,7 +200,8 @@ class _Compiler:
             error.args = (f"{node.place}: {node.kind}: {error}", *error.args[1:])
             raise
         self.cards[reference] = card
-        task = _TASKS.get(node.kind, node.kind)
+
+        task = _TASK_BY_KIND.get(node.kind, node.kind)
         if card.task != task:
             raise graph_error(
                 node.kind,
@@ -193,124 +220,113 @@ def _with_threshold(node: GraphNode, embedder: Card) -> GraphNode:
     return replace(node, params={**node.params, "similarity": threshold})
 
 
-def _name_of(node: GraphNode, outputs: Mapping[str, Any]) -> str | None:
+def _output_name(node: GraphNode, outputs: Mapping[str, Any]) -> str | None:
     return next((name for name, output in outputs.items() if output.node is node), None)
 
 
 @dataclass
-class _Adding:
+class _PipelineCompiler:
     """Adds one application on one camera to the plan, merging equal nodes into one operator."""
 
     compiler: _Compiler
     application: str
     camera: str
-    index_by_node: dict[int, int] = field(default_factory=dict)
+    index_by_node: dict[int, int] = field(default_factory=dict)  # by the id() of the node
 
     def index_of(self, target: GraphNode) -> int:
-        waiting = [target]
-        while waiting:
-            node = waiting[-1]
-            needed = (n for n in (*node.inputs, *node.selectors) if id(n) not in self.index_by_node)
-            if (first := next(needed, None)) is not None:
-                if first in waiting:
-                    kinds = [n.kind for n in reversed(waiting[waiting.index(first) :])]
-                    chain = " -> ".join([*kinds, kinds[0]])
-                    raise graph_error(first.kind, f"the graph has a cycle: {chain}", first.place)
-                waiting.append(first)
-                continue
-            waiting.pop()
-            if id(node) not in self.index_by_node:
-                self.index_by_node[id(node)] = self._merge(node)
+        """Returns the index of the operator for *target*, after adding it and its dependencies."""
+        path = [target]  # of a depth-first search: each node depends on the next
+        while path:
+            node = path[-1]
+            dependency = self._first_missing_dependency(node)
+            if dependency is None:
+                path.pop()
+                if id(node) not in self.index_by_node:
+                    self.index_by_node[id(node)] = self._add_node(node)
+            elif dependency in path:
+                kinds = [member.kind for member in reversed(path[path.index(dependency) :])]
+                text = "the graph has a cycle: " + " -> ".join([*kinds, kinds[0]])
+                raise graph_error(dependency.kind, text, dependency.place)
+            else:
+                path.append(dependency)
         return self.index_by_node[id(target)]
 
-    def selection_of(self, nodes: Sequence[GraphNode]) -> frozenset[int]:
+    def _first_missing_dependency(self, node: GraphNode) -> GraphNode | None:
+        for dependency in (*node.inputs, *node.selectors):
+            if id(dependency) not in self.index_by_node:
+                return dependency
+        return None
+
+    def selector_indices(self, nodes: Sequence[GraphNode]) -> frozenset[int]:
         """Returns the selectors that must all pass, omitting those implied by another.
 
         Equal samples are already merged at this point, so their consumers get one id.
         """
         indices = {self.index_of(node) for node in nodes}
+        stack: list[int] = []
+        for index in indices:
+            stack.extend(self.compiler.operators[index].selectors)
+
         implied: set[int] = set()
-        waiting = [i for index in indices for i in self.compiler.operators[index].selectors]
-        while waiting:
-            index = waiting.pop()
+        while stack:
+            index = stack.pop()
             if index not in implied:
                 implied.add(index)
-                waiting.extend(self.compiler.operators[index].selectors)
+                stack.extend(self.compiler.operators[index].selectors)
         return frozenset(indices - implied)
 
-    def _merge(self, node: GraphNode) -> int:
-        """Returns the operator equal to *node*, creating it if the plan has none yet."""
+    def _add_node(self, node: GraphNode) -> int:
+        """Checks *node*, whose dependencies are in the plan, and returns its operator's index."""
         card = self.compiler.card_of(node, self.application) if node.model is not None else None
         if node.kind == "filter":
             self._check_classes(node)
-        if card is not None and node.role == "stateful":  # a part of identify
-            node, card = _with_threshold(node, card), None
-        inputs = tuple(self.index_by_node[id(n)] for n in node.inputs)
+        if card is not None and node.role == "stateful":
+            # The stateful parts of identify run no model. They need only its match threshold.
+            node = _with_threshold(node, card)
+            card = None
+
+        inputs = tuple(self.index_by_node[id(source)] for source in node.inputs)
         if card is not None and card.backbone is not None:
             if "regions" in node.params:
                 text = f"model {card.name!r} runs on a backbone's outputs; remove regions="
                 raise graph_error(node.kind, text, node.place)
             inputs = (self._add_backbone(node, card.backbone, inputs),)
-        return self._add(node, card, inputs, self.selection_of(node.selectors))
+        return self._add_operator(node, card, inputs, self.selector_indices(node.selectors))
 
     def _add_backbone(self, head: GraphNode, card: Card, inputs: tuple[int, ...]) -> int:
         """Returns the backbone operator of *head*, which is the one that ``infer`` would create."""
         if card.backbone is not None:
             inputs = (self._add_backbone(head, card.backbone, inputs),)
-        params = {name: head.params[name] for name in ("pad",) if name in head.params}
+        params = {"pad": head.params["pad"]} if "pad" in head.params else {}
         node = replace(head, kind="infer", output_kind="raw", params=params, selectors=())
-        return self._add(node, card, inputs, frozenset())
+        return self._add_operator(node, card, inputs, frozenset())
 
-    def _add(
+    def _add_operator(
         self, node: GraphNode, card: Card | None, inputs: tuple[int, ...], selectors: frozenset[int]
     ) -> int:
+        """Returns the index of the operator equal to *node*, creating it if the plan has none."""
         operators = self.compiler.operators
-        custom = node.custom
-        version: int | str = version_of(node.kind, node.params)
-        if custom is not None:
-            version = f"{custom.version} {custom.source}{custom.identity.instance}"
-        identity = operator_id(
-            name=node.kind if custom is None else f"custom {custom.name}",
-            version=version,
-            parameters=node.params,
-            model=None if card is None else card.digest,
-            preprocessing=None,
-            inputs=[operators[i].id for i in inputs],
-            selectors=[operators[i].id for i in selectors],
-        )
-        since = max((operators[i].since for i in inputs), default=0)
-        if node.role == "stateful":
-            since = self.compiler.since.get((self.application, self.camera), 0)
-        # Score heads and ladders change detections, but not those of an exact application. So its
-        # detector, and all that follows, is not merged with that of other applications.
-        exact = any(operators[i].exact for i in inputs) or (
-            node.kind == "detect" and self.compiler.applications[self.application].exact
-        )
-        # An application must not depend on the worker of another, which may crash.
-        is_private = isinstance(custom, OperatorProxy) or any(
-            operators[i].owner for i in (*inputs, *selectors)
-        )
-        owner = self.application if is_private else ""
+        content_id = self._operator_id(node, card, inputs, selectors)
         overrides = self._overrides(node)
-        variant = "".join(operators[i].variant for i in inputs)
-        variant = f" {_digest([variant, overrides])[:16]}" if variant or overrides else ""
-        key = self.camera, identity + variant, since, exact, owner
-        index = self.compiler.by_id.get(key)
+        key = _MergeKey(
+            camera=self.camera,
+            id=content_id,
+            variant=self._variant(inputs, overrides),
+            since=self._start_time(node, inputs),
+            exact=self._is_exact(node, inputs),
+            owner=self._owner(node, (*inputs, *selectors)),
+        )
+        index = self.compiler.index_by_key.get(key)
         if index is not None:
-            existing = operators[index]
-            places = (
-                existing.places if node.place in existing.places else (*existing.places, node.place)
-            )
-            operators[index] = replace(
-                existing, applications=existing.applications | {self.application}, places=places
-            )
+            operators[index] = self._shared(operators[index], node)
             return index
+
         index = len(operators)
-        self.compiler.by_id[key] = index
+        self.compiler.index_by_key[key] = index
         operators.append(
             PlannedOperator(
                 index=index,
-                id=identity,
+                id=key.id,
                 kind=node.kind,
                 role=node.role,
                 gives=node.output_kind,
@@ -321,15 +337,74 @@ class _Adding:
                 model=card,
                 applications=frozenset({self.application}),
                 places=(node.place,),
-                custom=custom,
-                since=since,
-                exact=exact,
-                owner=owner,
+                custom=node.custom,
+                since=key.since,
+                exact=key.exact,
+                owner=key.owner,
                 arguments=node.arguments,
-                variant=variant,
+                variant=key.variant,
             )
         )
         return index
+
+    def _shared(self, operator: PlannedOperator, node: GraphNode) -> PlannedOperator:
+        """Returns *operator* with this application among its users, and with *node*'s location."""
+        places = operator.places
+        if node.place not in places:
+            places = (*places, node.place)
+        applications = operator.applications | {self.application}
+        return replace(operator, applications=applications, places=places)
+
+    def _operator_id(
+        self, node: GraphNode, card: Card | None, inputs: tuple[int, ...], selectors: frozenset[int]
+    ) -> str:
+        operators = self.compiler.operators
+        custom = node.custom
+        version: int | str = version_of(node.kind, node.params)
+        if custom is not None:
+            version = f"{custom.version} {custom.source}{custom.identity.instance}"
+        return operator_id(
+            name=node.kind if custom is None else f"custom {custom.name}",
+            version=version,
+            parameters=node.params,
+            model=None if card is None else card.digest,
+            preprocessing=None,
+            inputs=[operators[index].id for index in inputs],
+            selectors=[operators[index].id for index in selectors],
+        )
+
+    def _variant(self, inputs: tuple[int, ...], overrides: dict[str, float]) -> str:
+        """Returns a hash of *overrides* and of the inputs' overrides; empty if there are none."""
+        input_variants = "".join(self.compiler.operators[index].variant for index in inputs)
+        if not input_variants and not overrides:
+            return ""
+        return " " + _digest([input_variants, overrides])[:_VARIANT_DIGITS]
+
+    def _start_time(self, node: GraphNode, inputs: tuple[int, ...]) -> int:
+        """Returns when the state that *node*'s value depends on was started."""
+        if node.role == "stateful":
+            return self.compiler.since.get((self.application, self.camera), 0)
+        return max((self.compiler.operators[index].since for index in inputs), default=0)
+
+    def _is_exact(self, node: GraphNode, inputs: tuple[int, ...]) -> bool:
+        """Returns whether *node* is, or follows, the detector of an exact application.
+
+        Score heads and ladders change detections, but not those of an exact application. So such an
+        operator is not merged with those of applications that are not exact.
+        """
+        if any(self.compiler.operators[index].exact for index in inputs):
+            return True
+        return node.kind == "detect" and self.compiler.applications[self.application].exact
+
+    def _owner(self, node: GraphNode, dependencies: tuple[int, ...]) -> str:
+        """Returns this application if *node* runs in its worker process, or follows an operator
+        that does; otherwise an empty text.
+
+        An application must not depend on the worker of another, which may crash.
+        """
+        runs_in_worker = isinstance(node.custom, OperatorProxy)
+        follows_worker = any(self.compiler.operators[index].owner for index in dependencies)
+        return self.application if runs_in_worker or follows_worker else ""
 
     def _overrides(self, node: GraphNode) -> dict[str, float]:
         """Returns the values of *node*'s overrides that differ from its parameters."""
@@ -352,21 +427,29 @@ class _Adding:
         return self.compiler.card_of(source, self.application) if source.kind == "detect" else None
 
     def _check_classes(self, node: GraphNode) -> None:
-        requested = node.params["classes"]
-        card = None if requested is None else self._detector_of(node)
+        """Raises GraphError if the filter *node* names a class that its detector does not have."""
+        class_names = node.params["classes"]
+        card = None if class_names is None else self._detector_of(node)
         if card is None:
             return
-        labels = list(dict.fromkeys(card.labels.values()))
-        for name in requested:
-            if labels and name.casefold() not in map(str.casefold, labels):
-                label_list = ", ".join(labels[:20])
-                label_list += f" and {len(labels) - 20} more" if labels[20:] else ""
-                from edgesdk.models.labels import similar_class  # slow to import
 
-                similar = similar_class(name, labels)
-                hint = "" if similar is None else f" did you mean {similar!r}?"
+        labels = list(dict.fromkeys(card.labels.values()))
+        for name in class_names:
+            if labels and name.casefold() not in map(str.casefold, labels):
                 raise graph_error(
-                    f"{node.written or node.kind}(classes={list(requested)!r})",
-                    f"model {card.name!r} has no class {name!r};{hint} it has {label_list}",
+                    f"{node.written or node.kind}(classes={list(class_names)!r})",
+                    _unknown_class_message(card.name, name, labels),
                     node.place,
                 )
+
+
+def _unknown_class_message(model: str, name: str, labels: list[str]) -> str:
+    from edgesdk.models.labels import similar_class  # slow to import
+
+    label_list = ", ".join(labels[:_MAX_LISTED_LABELS])
+    if len(labels) > _MAX_LISTED_LABELS:
+        label_list += f" and {len(labels) - _MAX_LISTED_LABELS} more"
+
+    suggestion = similar_class(name, labels)
+    hint = "" if suggestion is None else f" did you mean {suggestion!r}?"
+    return f"model {model!r} has no class {name!r};{hint} it has {label_list}"

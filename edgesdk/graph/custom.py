@@ -48,12 +48,14 @@ _STREAM_KIND_OF_TYPE: dict[object, str] = {
     RawOutputs: "raw",
     Picture: "value",
 }
+# The kinds of stream that a parameter accepts, by its annotation.
 _ACCEPTED_KINDS: dict[object, tuple[str, ...]] = {
-    **{kind: (stream_kind,) for kind, stream_kind in _STREAM_KIND_OF_TYPE.items()},
+    **{value_type: (stream_kind,) for value_type, stream_kind in _STREAM_KIND_OF_TYPE.items()},
     Detections: ("detections", "tracks"),
     FrameView: ("frames",),
     np.ndarray: ("frames",),
 }
+_POSITIONAL_KINDS = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
 # How NumPy, OpenCV and Cython refuse to write into a read-only array.
 _READ_ONLY = re.compile(r"(?:destination|array|operand|output)\b.* (?:is|marked as) read-?only")
 _COPY_FIRST = (
@@ -74,6 +76,9 @@ class Operator(Generic[V, W]):
     It is called once per frame with the values of its streams, in order. If it has a parameter
     named ``info``, that receives a :class:`~edgesdk.graph.FrameInfo`. The parameters given to
     ``apply`` are passed by name; a class receives them in its constructor, once per stream.
+
+    Attributes:
+        state: Creates the initial state of a stateful function; otherwise None.
     """
 
     def __init__(
@@ -84,7 +89,8 @@ class Operator(Generic[V, W]):
         stateful: bool,
         state: Callable[[], Any] | None,
     ) -> None:
-        self.function = self.__wrapped__ = function
+        self.function = function
+        self.__wrapped__ = function
         self.name: str = function.__name__
         self.__name__ = self.name
         self.__doc__ = function.__doc__
@@ -127,24 +133,26 @@ class Operator(Generic[V, W]):
 
     @cached_property
     def _hints(self) -> dict[str, Any]:
-        result: dict[str, Any] = {}
+        """Returns those annotations of the step that can be evaluated, by parameter name."""
+        hints: dict[str, Any] = {}
         for name, annotation in self._step.__annotations__.items():
             holder = SimpleNamespace(__annotations__={name: annotation})
             # Resolve one by one: a name that exists only for the type checker must not hide the
             # others.
             with contextlib.suppress(Exception):
-                result |= typing.get_type_hints(holder, self._step.__globals__)
-        return result
+                hints |= typing.get_type_hints(holder, self._step.__globals__)
+        return hints
 
     @cached_property
     def _step_parameters(self) -> list[inspect.Parameter]:
         """Returns the parameters of a step, excluding self and the state."""
-        result = list(inspect.signature(self._step).parameters.values())
-        return result[1:] if self.stateful else result
+        parameters = list(inspect.signature(self._step).parameters.values())
+        return parameters[1:] if self.stateful else parameters
 
     @property
     def takes_info(self) -> bool:
-        return any(p.name == "info" for p in self._step_parameters)
+        """Returns whether its step has the parameter ``info``."""
+        return any(parameter.name == "info" for parameter in self._step_parameters)
 
     @property
     def declares_close(self) -> bool:
@@ -157,51 +165,63 @@ class Operator(Generic[V, W]):
         return self._bind_call(streams, params).params
 
     def _bind_call(self, streams: Sequence[str], params: Mapping[str, Any]) -> BoundCall:
+        """Like :meth:`bind`, but also returns the arguments for the operator's calls."""
         positional = [
-            p
-            for p in self._step_parameters
-            if p.kind in (p.POSITIONAL_ONLY, p.POSITIONAL_OR_KEYWORD) and p.name != "info"
+            parameter
+            for parameter in self._step_parameters
+            if parameter.kind in _POSITIONAL_KINDS and parameter.name != "info"
         ]
-        values = positional[: len(streams)]
-        before = [p.name for p in self._step_parameters[: len(values)]]
-        if "info" in before:
+        stream_parameters = positional[: len(streams)]
+        self._check_streams(stream_parameters, streams)
+
+        if isinstance(self.function, FunctionType):
+            settable = [
+                parameter
+                for parameter in self._step_parameters
+                if parameter not in stream_parameters and parameter.name != "info"
+            ]
+        else:  # the parameters go to the constructor, so step() gets nothing but the streams
+            for parameter in positional[len(streams) :]:
+                if parameter.default is parameter.empty:
+                    raise graph_error(
+                        self.name,
+                        f"its step() also takes {parameter.name!r}: pass one more stream to apply",
+                    )
+            settable = list(inspect.signature(self.function).parameters.values())
+        return bind_call(self.name, self.function, _keyword_only_signature(settable), params)
+
+    def _check_streams(
+        self, stream_parameters: Sequence[inspect.Parameter], stream_kinds: Sequence[str]
+    ) -> None:
+        """Raises GraphError unless the step's first parameters accept streams of these kinds."""
+        count = len(stream_parameters)
+        if any(parameter.name == "info" for parameter in self._step_parameters[:count]):
             raise graph_error(
                 self.name, "declare the parameter 'info' after the stream parameters", self.place
             )
-        is_variadic = any(p.kind is p.VAR_POSITIONAL for p in self._step_parameters)
-        if len(values) < len(streams) and not is_variadic:
+
+        is_variadic = any(
+            parameter.kind is parameter.VAR_POSITIONAL for parameter in self._step_parameters
+        )
+        if count < len(stream_kinds) and not is_variadic:
             raise graph_error(
                 self.name,
-                f"was given {len(streams)} streams, but takes {len(values)} ({self.place})",
+                f"was given {len(stream_kinds)} streams, but takes {count} ({self.place})",
             )
-        for value, stream_kind in zip(values, streams, strict=False):
-            self._check_kind(value.name, stream_kind)
-        if isinstance(self.function, FunctionType):
-            settable = [p for p in self._step_parameters if p not in values and p.name != "info"]
-        else:
-            missing = [p.name for p in positional[len(streams) :] if p.default is p.empty]
-            if missing:
-                raise graph_error(
-                    self.name,
-                    f"its step() also takes {missing[0]!r}: pass one more stream to apply",
-                )
-            settable = list(inspect.signature(self.function).parameters.values())
-        keywords = [
-            p if p.kind is p.VAR_KEYWORD else p.replace(kind=p.KEYWORD_ONLY)
-            for p in settable
-            if p.kind is not p.VAR_POSITIONAL
-        ]
-        return bind_call(self.name, self.function, inspect.Signature(keywords), params)
+
+        for parameter, stream_kind in zip(stream_parameters, stream_kinds, strict=False):
+            self._check_kind(parameter.name, stream_kind)
 
     def _check_kind(self, parameter: str, stream_kind: str) -> None:
         hint = self._hints.get(parameter)
-        accepted = _ACCEPTED_KINDS.get(typing.get_origin(hint) or hint)
-        if accepted is not None and stream_kind != "value" and stream_kind not in accepted:
+        accepted_kinds = _ACCEPTED_KINDS.get(typing.get_origin(hint) or hint)
+        if accepted_kinds is None or stream_kind == "value":  # one of the two types is unknown
+            return
+        if stream_kind not in accepted_kinds:
             raise graph_error(
                 self.name,
-                f"{parameter!r} takes {' or '.join(accepted)}, and this is a stream of "
-                f"{stream_kind} "
-                f"({self.place})",
+                f"{parameter!r} takes {' or '.join(accepted_kinds)}, and this is a stream of "
+                f"{stream_kind} ({self.place})",
             )
 
     def gives(self, first: str) -> str:
@@ -223,32 +243,52 @@ class Operator(Generic[V, W]):
     def start(
         self, params: Mapping[str, Any]
     ) -> tuple[Callable[[Sequence[Any], FrameInfo], Any], Any]:
-        """Starts the operator for one stream, with the keyword arguments *params*; returns a
-        callable and the object that holds its state.
+        """Starts the operator for one stream, with the keyword arguments *params*.
+
+        Returns a function that takes a frame's values and its FrameInfo, and the object that holds
+        the state: the instance of a class, the state of a stateful function, or None.
         """
+        step: Any
         if isinstance(self.function, FunctionType):
-            keeper = self.state() if self.stateful and self.state else None
-            step: Any = partial(self.function, *([keeper] if self.stateful else []))
-            bound = params
+            state = self.state() if self.stateful and self.state else None
+            step = partial(self.function, state) if self.stateful else partial(self.function)
+            keywords = params
         else:
-            keeper, bound = self.function(**params), {}
-            step = keeper.step
+            state = self.function(**params)
+            step = state.step
+            keywords = {}
+
         if self.takes_info:
-            return lambda values, info: step(*values, info=info, **bound), keeper
-        return lambda values, info: step(*values, **bound), keeper
+            return lambda values, info: step(*values, info=info, **keywords), state
+        return lambda values, info: step(*values, **keywords), state
+
+
+def _keyword_only_signature(parameters: Sequence[inspect.Parameter]) -> inspect.Signature:
+    """Returns a signature in which *parameters* can be passed only by name, without ``*args``."""
+    keywords = []
+    for parameter in parameters:
+        if parameter.kind is parameter.VAR_KEYWORD:
+            keywords.append(parameter)
+        elif parameter.kind is not parameter.VAR_POSITIONAL:
+            keywords.append(parameter.replace(kind=parameter.KEYWORD_ONLY))
+    return inspect.Signature(keywords)
 
 
 class CustomStep:
     """Calls a custom operator's function or ``step`` method, and at the end its ``close``.
 
     Raises GraphError, with the operator and its source line, if the operator raises an exception or
-    returns a type that differs from its annotation. *closes* is whether the instance, or the state
-    of a function, has ``close()``. Then calls exclude each other, and raise Cancelled after it.
+    returns a type that differs from its annotation.
+
+    Attributes:
+        closes: Whether the instance, or the state of a function, has ``close()``. If so, a lock
+            serialises the calls, and those after :meth:`close` raise Cancelled.
     """
 
     def __init__(self, operator: Operator[Any, Any], arguments: Mapping[str, Any]) -> None:
         self._operator = operator
         self._arguments = copy_arguments(arguments)
+        # The object that holds the operator's state: see Operator.start.
         self._keeper: Any = None
         try:
             self._run, self._keeper = self._call(operator.start, self._arguments)
@@ -261,13 +301,9 @@ class CustomStep:
         self._is_closed = False
 
     def step(self, *arguments: Any) -> Any:
+        """Takes the values of the operator's inputs, then the frame's FrameInfo."""
         *values, info = arguments
-        step_inputs = [
-            _bgr(value)
-            if isinstance(value, FrameView) and not self._operator.takes_view(i)
-            else value
-            for i, value in enumerate(values)
-        ]
+        step_inputs = [self._step_input(index, value) for index, value in enumerate(values)]
         try:
             with self._lock:
                 self._require_open()
@@ -276,13 +312,21 @@ class CustomStep:
             raise
         except (Exception, SystemExit) as error:
             raise self._graph_error(error) from error
-        announced = self._operator.announced
-        if announced is not None and not isinstance(output, announced):
+
+        return_type = self._operator.announced
+        if return_type is not None and not isinstance(output, return_type):
             raise GraphError(
                 f"{self._operator.place}: {self._operator.name}: returned a "
-                f"{type(output).__name__}, but is annotated to return {announced.__name__}"
+                f"{type(output).__name__}, but is annotated to return {return_type.__name__}"
             )
         return output
+
+    def _step_input(self, index: int, value: Any) -> Any:
+        """Returns *value* as the operator takes it: a frame as BGR pixels, unless the parameter at
+        *index* is annotated as a FrameView."""
+        if isinstance(value, FrameView) and not self._operator.takes_view(index):
+            return _bgr(value)
+        return value
 
     def retire(self) -> bool:
         """Returns whether :meth:`close` must be called, now that its stream has ended."""
@@ -324,6 +368,8 @@ class CustomStep:
             raise TypeError("it has no import_state(), and its state is not a dict")
 
     def _call(self, function: Callable[..., V], *arguments: Any) -> V:
+        """Calls *function*, and once more with tuples if it fails on a list among the operator's
+        arguments."""
         try:
             return function(*arguments)
         except TypeError as error:
@@ -362,10 +408,10 @@ class CustomStep:
         return GraphError(f"{place}: {operator.name}: {reason}")
 
 
-def _has_close(keeper: object) -> bool:
-    """Returns whether *keeper* has a ``close`` that needs no arguments. One that does, such as
+def _has_close(state: object) -> bool:
+    """Returns whether *state* has a ``close`` that needs no arguments. One that does, such as
     ``close(self, track)``, is an ordinary method."""
-    close = getattr(keeper, "close", None)
+    close = getattr(state, "close", None)
     try:
         inspect.signature(close).bind()  # type: ignore[arg-type]
     except TypeError:
@@ -409,6 +455,7 @@ def operator(
     ``import_state(state)``.
 
     Args:
+        function: Do not pass it. It detects ``@edge.operator`` written without parentheses.
         version: Increase it when behaviour changes without a change to the source, for example
             after a library upgrade.
         stateful: Whether the operator keeps state between frames.
@@ -433,7 +480,9 @@ def operator(
         raise graph_error(
             "operator", f"write @edge.operator(version=1) above {name}, with parentheses"
         )
-    number = int(check.number("operator", "version", version, low=1, high=2**31, integer=True))
+    version_number = int(
+        check.number("operator", "version", version, low=1, high=2**31, integer=True)
+    )
     if state is not None and not callable(state):
         raise check.wrong(
             "operator", "state", state, "a function that creates the initial state, such as dict"
@@ -443,7 +492,8 @@ def operator(
         if isinstance(subject, type):
             if not isinstance(getattr(subject, "step", None), FunctionType):
                 raise graph_error(subject.__name__, "a class needs a method step(self, value)")
-            return Operator(subject, version=number, stateful=True, state=None)
+            return Operator(subject, version=version_number, stateful=True, state=None)
+
         if not isinstance(subject, FunctionType):
             raise graph_error("operator", f"expected a function or a class, not {subject!r:.60}")
         if inspect.iscoroutinefunction(subject) or inspect.isgeneratorfunction(subject):
@@ -454,7 +504,7 @@ def operator(
                 "a stateful function needs state=, a function that creates its initial state, "
                 "such as state=dict",
             )
-        return Operator(subject, version=number, stateful=state is not None, state=state)
+        return Operator(subject, version=version_number, stateful=state is not None, state=state)
 
     return decorate
 
@@ -471,6 +521,8 @@ if TYPE_CHECKING:
     Applicable: TypeAlias = Operator[V, W] | type[Steps[V, W]]
 
     class _Stateless:
+        """Types the decorator that :func:`operator` returns without ``state``."""
+
         @overload
         def __call__(self, function: type[Any], /) -> Operator[Any, Any]: ...
         @overload
@@ -478,6 +530,8 @@ if TYPE_CHECKING:
         def __call__(self, function: Any, /) -> NoReturn: ...
 
     class _Stateful:
+        """Types the decorator that :func:`operator` returns with ``state``."""
+
         def __call__(
             self, function: Callable[Concatenate[Any, V, ...], W], /
         ) -> Operator[V, W]: ...

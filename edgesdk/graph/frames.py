@@ -96,9 +96,10 @@ class FrameView:
         vars(view).update(_reduced=reduced, colour="BGR", box=None)
         return view
 
-    if not TYPE_CHECKING:
+    if not TYPE_CHECKING:  # or a type checker would accept any attribute
 
         def __getattr__(self, name: str) -> Any:
+            # of_planes and of_reduced leave `image` unset, so that it is computed only on demand.
             if name == "image" and "_conversion" in vars(self):
                 return self._conversion.bgr()
             if name == "image" and "_reduced" in vars(self):

@@ -1,5 +1,8 @@
-"""Builds cheaper, less accurate variants of an inference, for measurement and as a
-plan's ladder.
+"""Builds the ladders with which an application degrades gracefully under load.
+
+A *ladder* lists cheaper, less accurate ways to run an inference: another model, fewer frames, or
+both. Each is a *rung*. :func:`comparison` makes the application with which rungs are measured, and
+:func:`add_ladders` adds the measured rungs to a plan.
 """
 
 from __future__ import annotations
@@ -28,9 +31,15 @@ from edgesdk.values import Detections
 log = logging.getLogger(__name__)
 
 JITTER = 0.3
-"""The fraction by which the frame interval may differ from the one at which a ladder
-was measured.
-"""
+"""The fraction by which the frame interval may differ from that of a ladder's measurement."""
+
+BURST = 4
+"""The number of consecutive frames used to measure the effect of frame skipping."""
+
+# The differences between two scenes that each add 1 to their distance.
+_LARGE_SIZE_DIFFERENCE = 0.7  # of logarithms: objects of half the size
+_LARGE_SLOPE_DIFFERENCE = 4
+_LARGE_LIGHT_DIFFERENCE = 0.5
 
 
 class MeasuredRung(msgspec.Struct, frozen=True, kw_only=True):
@@ -48,9 +57,15 @@ class MeasuredRung(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class SceneSummary(msgspec.Struct, frozen=True, kw_only=True):
-    """Summarises a camera's scene: class frequencies, object height (mean and deviation of the
-    logarithm of its fraction of the frame), how height grows from top to bottom (which indicates
-    the camera angle), and brightness from 0 to 1.
+    """Summarises a camera's scene, so that similar cameras can share a ladder.
+
+    Attributes:
+        labels: Each class's share of the detections.
+        size: The mean logarithm of the objects' heights, as fractions of the frame's.
+        sizes: The standard deviation of that logarithm.
+        slope: How that logarithm grows from the top of the frame to the bottom, which indicates the
+            camera angle.
+        light: The brightness, from 0 to 1.
     """
 
     labels: dict[str, float]
@@ -63,19 +78,19 @@ class SceneSummary(msgspec.Struct, frozen=True, kw_only=True):
         """Returns the distance between two scenes. 1 is large: different classes, or objects half
         the size.
         """
-        own_shares, other_shares = (
-            {n.casefold(): s for n, s in scene.labels.items()} for scene in (self, other)
-        )
-        labels = (
-            sum(
-                abs(own_shares.get(n, 0) - other_shares.get(n, 0))
-                for n in own_shares | other_shares
-            )
-            / 2
-        )
-        size = abs(self.size - other.size) + abs(self.sizes - other.sizes)
-        angle, light = abs(self.slope - other.slope) / 4, abs(self.light - other.light)
-        return labels + size / 0.7 + angle + 2 * light
+        own_shares = {name.casefold(): share for name, share in self.labels.items()}
+        other_shares = {name.casefold(): share for name, share in other.labels.items()}
+        share_differences = [
+            abs(own_shares.get(name, 0) - other_shares.get(name, 0))
+            for name in own_shares | other_shares
+        ]
+        label_distance = sum(share_differences) / 2  # 1 if they have no class in common
+
+        size_difference = abs(self.size - other.size) + abs(self.sizes - other.sizes)
+        size_distance = size_difference / _LARGE_SIZE_DIFFERENCE
+        angle_distance = abs(self.slope - other.slope) / _LARGE_SLOPE_DIFFERENCE
+        light_distance = abs(self.light - other.light) / _LARGE_LIGHT_DIFFERENCE
+        return label_distance + size_distance + angle_distance + light_distance
 
 
 class Ladder(msgspec.Struct, frozen=True, kw_only=True):
@@ -117,11 +132,13 @@ def in_classes_of(detections: Detections, labels: Mapping[int, str]) -> Detectio
     rung's model, so that trackers and sinks see no change of class. Other classes are dropped."""
     if not labels:
         return detections
-    ids = {name.casefold(): number for number, name in reversed(list(labels.items()))}
-    detections = detections.select([label.casefold() in ids for label in detections.labels])
-    numbers = [ids[label.casefold()] for label in detections.labels]
-    names = tuple(labels[number] for number in numbers)
-    return replace(detections, label_ids=np.array(numbers, np.int32), labels=names)
+
+    # Reversed, so that the first of several classes with one name wins.
+    id_by_name = {name.casefold(): label_id for label_id, name in reversed(list(labels.items()))}
+    detections = detections.select([label.casefold() in id_by_name for label in detections.labels])
+    label_ids = [id_by_name[label.casefold()] for label in detections.labels]
+    names = tuple(labels[label_id] for label_id in label_ids)
+    return replace(detections, label_ids=np.array(label_ids, np.int32), labels=names)
 
 
 def add_ladders(
@@ -135,45 +152,85 @@ def add_ladders(
     application's accuracy. An application with several ladders splits its allowed loss among them.
     """
     inferences = [
-        p for p in plan.operators if (p.camera, p.id) in ladders and p.role == "inference"
+        operator
+        for operator in plan.operators
+        if (operator.camera, operator.id) in ladders and operator.role == "inference"
     ]
     operators = list(plan.operators)
-    planned = {}
-    for operator in inferences:
-        floor = 0.0
-        for name in operator.applications:
-            app = plan.applications[name]
-            own = [p for p in inferences if p.camera == operator.camera and name in p.applications]
-            floor = max(floor, 1.0 if app.exact else app.accuracy ** (1 / len(own)))
-        rungs: list[PlannedRung] = []
-        ladder = ladders[operator.camera, operator.id]
-        for number, rung in enumerate(ladder.rungs):
-            if rung.accuracy < floor:
-                continue
-            index = operator.index
-            if number and rung.model != operator.model.name:  # type: ignore[union-attr]
-                try:
-                    other = with_model(plan, operator.index, resolve(rung.model))
-                except ModelError as error:
-                    log.warning("the ladder of %s omits a rung: %s", operator.camera, error)
-                    continue
-                same = (p.index for p in operators[len(plan.operators) :] if p.id == other.id)
-                index = next(same, len(operators))
-                if index == len(operators):
-                    operators.append(replace(other, index=index))
-            age_ns = (1 / rung.frames - 1 + JITTER) * ladder.interval_ns or math.inf
-            work_ns = rung.work_ms * 1e6
-            rungs.append(PlannedRung(number, index, rung.frames, rung.accuracy, work_ns, age_ns))
+    planned_ladders = {}
+    for inference in inferences:
+        min_accuracy = _min_accuracy(plan, inference, inferences)
+        ladder = ladders[inference.camera, inference.id]
+        rungs = _plan_rungs(plan, inference, ladder, min_accuracy, resolve, operators)
         if len(rungs) > 1:
-            weight = sum(plan.applications[name].weight for name in operator.applications)
-            planned[operator.index] = PlannedLadder(tuple(rungs), weight)
-    if not planned:
+            weight = sum(plan.applications[name].weight for name in inference.applications)
+            planned_ladders[inference.index] = PlannedLadder(tuple(rungs), weight)
+
+    if not planned_ladders:
         return plan
-    return replace(plan, operators=tuple(operators), ladders=MappingProxyType(planned))
+    return replace(plan, operators=tuple(operators), ladders=MappingProxyType(planned_ladders))
 
 
-BURST = 4
-"""The number of consecutive frames used to measure the effect of frame skipping."""
+def _min_accuracy(
+    plan: ExecutionPlan, inference: PlannedOperator, with_ladders: Sequence[PlannedOperator]
+) -> float:
+    """Returns the accuracy that the strictest application requires of *inference*. *with_ladders*
+    has all inferences that have a ladder."""
+    on_camera = [operator for operator in with_ladders if operator.camera == inference.camera]
+    min_accuracy = 0.0
+    for name in inference.applications:
+        application = plan.applications[name]
+        ladder_count = len([operator for operator in on_camera if name in operator.applications])
+        required = 1.0 if application.exact else application.accuracy ** (1 / ladder_count)
+        min_accuracy = max(min_accuracy, required)
+    return min_accuracy
+
+
+def _plan_rungs(
+    plan: ExecutionPlan,
+    inference: PlannedOperator,
+    ladder: Ladder,
+    min_accuracy: float,
+    resolve: Callable[[str], Card],
+    operators: list[PlannedOperator],
+) -> list[PlannedRung]:
+    """Returns the rungs of *ladder* that reach *min_accuracy*. The inferences of their models are
+    appended to *operators*, which begins with those of *plan*."""
+    rungs = []
+    for number, rung in enumerate(ladder.rungs):
+        if rung.accuracy < min_accuracy:
+            continue
+
+        index = inference.index
+        if number and rung.model != inference.model.name:  # type: ignore[union-attr]
+            try:
+                substitute = with_model(plan, inference.index, resolve(rung.model))
+            except ModelError as error:
+                log.warning("the ladder of %s omits a rung: %s", inference.camera, error)
+                continue
+            index = _append_once(operators, substitute, search_from=len(plan.operators))
+
+        skipped_per_processed = 1 / rung.frames - 1
+        # Without a measured interval, the age is not limited.
+        age_ns = (skipped_per_processed + JITTER) * ladder.interval_ns or math.inf
+        work_ns = rung.work_ms * 1e6
+        rungs.append(PlannedRung(number, index, rung.frames, rung.accuracy, work_ns, age_ns))
+    return rungs
+
+
+def _append_once(
+    operators: list[PlannedOperator], new: PlannedOperator, *, search_from: int
+) -> int:
+    """Returns the index of the operator with the id of *new*, and appends *new* if there is none
+    from the index *search_from* on."""
+    for operator in operators[search_from:]:
+        if operator.id == new.id:
+            return operator.index
+
+    index = len(operators)
+    operators.append(replace(new, index=index))
+    return index
+
 
 Others = Callable[[str, "Sequence[str] | None"], Sequence[str]]
 """Returns the names of models that could replace another, given its reference and the required
@@ -194,21 +251,24 @@ def comparison(application: Application[Any], others: Others, one_in: int = 1) -
         returned = application.function(camera, **application._arguments)
         camera._node.build.sinks.clear()
         streams = list(returned.values()) if isinstance(returned, Mapping) else [returned]
+
         outputs: dict[str, Stream[Any]] = {}
-        for number, (filtered, selectors) in enumerate(_detections(streams)):
+        for number, (filter_node, selectors) in enumerate(_detector_filters(streams)):
             if one_in > 1:
                 params = {"frames": BURST, "one_in": one_in}
                 burst = camera._add("burst", "selector", "selection", params, selectors=selectors)
                 selectors = (burst,)
-            (inference,) = filtered.inputs
+            (inference,) = filter_node.inputs
             if keeps_state(inference.params):
                 inference = replace(inference, selectors=selectors)
+
             assert inference.model is not None
             reference = application._locate_model(inference.model)
-            for model in ("", *others(reference, filtered.params["classes"])):
+            for model in ("", *others(reference, filter_node.params["classes"])):
                 node = replace(inference, model=model) if model else inference
-                stream = DetectionStream(replace(filtered, inputs=(node,)), selectors)
+                stream = DetectionStream(replace(filter_node, inputs=(node,)), selectors)
                 outputs[f"{number}/{model}"] = stream
+
         if not outputs:
             raise graph_error(
                 application.name,
@@ -229,14 +289,14 @@ def comparison(application: Application[Any], others: Others, one_in: int = 1) -
     )
 
 
-def _detections(streams: Sequence[Any]) -> list[tuple[GraphNode, tuple[GraphNode, ...]]]:
-    """Returns the filtered output of each whole-frame detector, with its selectors."""
+def _detector_filters(streams: Sequence[Any]) -> list[tuple[GraphNode, tuple[GraphNode, ...]]]:
+    """Returns the filter node that follows each whole-frame detector, with its selectors."""
     by_detector: dict[int, tuple[GraphNode, tuple[GraphNode, ...]]] = {}
     for stream in streams:
-        waiting: list[GraphNode] = [stream._node]
-        while waiting:
-            node = waiting.pop()
+        stack: list[GraphNode] = [stream._node]
+        while stack:
+            node = stack.pop()
             if node.kind == "filter" and node.inputs[0].kind == "detect":
                 by_detector.setdefault(id(node.inputs[0]), (node, stream._selectors))
-            waiting.extend(node.inputs)
+            stack.extend(node.inputs)
     return list(by_detector.values())

@@ -1,4 +1,8 @@
-"""Imports an application from a file or a module, as its source files are now."""
+"""Imports an application by its address: ``FILE.py:NAME`` or ``package.module:NAME``.
+
+The part before the colon is the *location*. It is imported again if one of its source files has
+changed since the last import.
+"""
 
 from __future__ import annotations
 
@@ -30,6 +34,8 @@ from edgesdk.graph.source_files import (
 
 _SOURCES = "__edgesdk_sources__"  # the attribute with the SourceVersions of an application's module
 
+_application_folders: set[str] = set()  # of all application files that this process has run
+
 
 class ImportedApplication(NamedTuple):
     """Holds an *application*, and the *sources* that it was imported from. An installed one has
@@ -41,50 +47,55 @@ class ImportedApplication(NamedTuple):
 
 def script_at(address: str) -> str | None:
     """Returns the file of *address* if it names an OpenCV script, otherwise None."""
-    where, name = _split(address)
-    is_script = _is_file(where) and (name == "script" or (not name and _is_script(where)))
-    return where if is_script else None
+    location, name = _split(address)
+    if not _is_file(location):
+        return None
+    is_script = name == "script" or (not name and _is_script(location))
+    return location if is_script else None
 
 
 def import_application(address: str) -> ImportedApplication:
-    """Imports the application at *address*, which is no script. Raises GraphError."""
-    where, name = _split(address)
-    module = _run_file(where) if _is_file(where) else _import_module(where)
-    return ImportedApplication(_find(module, where, name), vars(module).get(_SOURCES, {}))
+    """Imports the application at *address*, which must not be a script. Raises GraphError."""
+    location, name = _split(address)
+    module = _run_file(location) if _is_file(location) else _import_current(location)
+    application = _find_application(module, location, name)
+    return ImportedApplication(application, vars(module).get(_SOURCES, {}))
 
 
 def _split(address: str) -> tuple[str, str]:
-    where, _, name = address.rpartition(":") if ":" in address else (address, "", "")
-    if not where:
+    """Returns the location and the application's name, which may be empty."""
+    location, _, name = address.rpartition(":") if ":" in address else (address, "", "")
+    if not location:
         raise GraphError(f"{address!r}: expected FILE.py:NAME, such as people.py:people")
-    return where, name
+    return location, name
 
 
-def _is_file(where: str) -> bool:
-    return where.endswith(".py") or os.sep in where
+def _is_file(location: str) -> bool:
+    return location.endswith(".py") or os.sep in location
 
 
-def _find(module: ModuleType, where: str, name: str) -> Application[Any]:
+def _find_application(module: ModuleType, location: str, name: str) -> Application[Any]:
+    """Returns the application *name* of *module*, or its only one if *name* is empty."""
     applications = {
         key: value for key, value in vars(module).items() if isinstance(value, Application)
     }
     if not name:
         if len(applications) == 1:
             return next(iter(applications.values()))
-        raise GraphError(f"{where}: {_list_choices(where, applications)}")
-    application = applications.get(name)
-    if application is not None:
-        return application
-    other = vars(module).get(name)
-    if callable(other) and not isinstance(other, type):
-        raise GraphError(f"{where}: {name} is a plain function; write @edge.app above it")
-    if other is not None:
-        raise GraphError(f"{where}: {name} is {other!r:.40}, not an application")
+        raise GraphError(f"{location}: {_list_choices(location, applications)}")
+    if name in applications:
+        return applications[name]
+
+    attribute = vars(module).get(name)
+    if callable(attribute) and not isinstance(attribute, type):
+        raise GraphError(f"{location}: {name} is a plain function; write @edge.app above it")
+    if attribute is not None:
+        raise GraphError(f"{location}: {name} is {attribute!r:.40}, not an application")
+
     suggestion = did_you_mean(name, applications)
-    joint = " " if suggestion.endswith("?") else "; "
-    raise GraphError(
-        f"{where}: has no {name!r}{suggestion}{joint}{_list_choices(where, applications)}"
-    )
+    separator = " " if suggestion.endswith("?") else "; "
+    choices = _list_choices(location, applications)
+    raise GraphError(f"{location}: has no {name!r}{suggestion}{separator}{choices}")
 
 
 def _is_script(file: str) -> bool:
@@ -95,38 +106,45 @@ def _is_script(file: str) -> bool:
             tree = ast.parse(text.read())
     except (OSError, SyntaxError, ValueError, RecursionError):
         return False  # the error is reported when the file is run
-    imported = set()
+
+    imported: set[str] = set()
     for node in ast.walk(tree):
         if isinstance(node, ast.Import):
-            imported |= {alias.name for alias in node.names}
+            imported.update(alias.name for alias in node.names)
         elif isinstance(node, ast.ImportFrom) and not node.level:
-            imported |= {f"{node.module}.{alias.name}" for alias in node.names} | {str(node.module)}
+            imported.add(str(node.module))
+            imported.update(f"{node.module}.{alias.name}" for alias in node.names)
     packages = {name.partition(".")[0] for name in imported}
     return "edgesdk.camera" in imported or ("cv2" in packages and "edgesdk" not in packages)
 
 
-def _list_choices(where: str, applications: dict[str, Application[Any]]) -> str:
+def _list_choices(location: str, applications: dict[str, Application[Any]]) -> str:
     if not applications:
         return "it has no applications; write @edge.app above a function that takes a camera"
-    return "name one of its applications: " + ", ".join(f"{where}:{name}" for name in applications)
+    addresses = ", ".join(f"{location}:{name}" for name in applications)
+    return f"name one of its applications: {addresses}"
 
 
 def _run_file(file: str) -> ModuleType:
+    """Runs *file* as a module, unless it has already run and its sources are unchanged. After a
+    failure, the previous module stays loaded."""
     path = os.path.abspath(file)
     if os.path.isdir(path):
         raise GraphError(f"{file}: is a directory; expected FILE.py:NAME")
     if not os.path.exists(path):
         raise GraphError(f"{file}: no such file (searched in {os.getcwd()})")
-    name = "edgesdk_app_" + hashlib.sha256(path.encode()).hexdigest()[:12]
-    loaded = sys.modules.get(name)
-    earlier = {} if loaded is None else vars(loaded).get(_SOURCES, {})
-    if loaded is not None and earlier and is_current(earlier):
-        return loaded
 
-    spec = importlib.util.spec_from_file_location(name, path, loader=_AsItIs(name, path))
+    name = "edgesdk_app_" + hashlib.sha256(path.encode()).hexdigest()[:12]
+    previous_module = sys.modules.get(name)
+    previous_versions = {} if previous_module is None else vars(previous_module).get(_SOURCES, {})
+    if previous_module is not None and previous_versions and is_current(previous_versions):
+        return previous_module
+
+    spec = importlib.util.spec_from_file_location(name, path, loader=_UncachedLoader(name, path))
     if spec is None or spec.loader is None:
         raise GraphError(f"{file}: is not a Python file")
-    module, loader = importlib.util.module_from_spec(spec), spec.loader
+    module = importlib.util.module_from_spec(spec)
+    loader = spec.loader
 
     def run() -> ModuleType:
         sys.modules[name] = module
@@ -135,72 +153,86 @@ def _run_file(file: str) -> ModuleType:
 
     _prepend_import_path(os.path.dirname(path))
     try:
-        return _with_sources(run, Path(path), Path(path).parent, earlier)
+        return _import_with_sources(run, Path(path), Path(path).parent, previous_versions)
     except BaseException as error:
         sys.modules.pop(name, None)
-        if loaded is not None:
-            sys.modules[name] = loaded
+        if previous_module is not None:
+            sys.modules[name] = previous_module
         if isinstance(error, (KeyboardInterrupt, EdgeError)):
             raise
         raise _graph_error(file, path, error) from error
 
 
-def _import_module(name: str) -> ModuleType:
+def _import_current(name: str) -> ModuleType:
     """Imports the module *name*. One of the user's own is imported again after a change."""
-    before = set(user_modules().values())
+    files_before = set(user_modules().values())
     module = _import(name)
     file = user_modules().get(name)
-    earlier = vars(module).get(_SOURCES, {})
-    if file is None or (earlier and is_current(earlier)):
+    previous_versions = vars(module).get(_SOURCES, {})
+    if file is None or (previous_versions and is_current(previous_versions)):
         return module
 
-    root = file.parents[name.count(".") + hasattr(module, "__path__")]
-    earlier = earlier or versions_of({*user_modules().values()} - before)
-    return _with_sources(lambda: _import(name), file, root, earlier)
+    depth = name.count(".")
+    if hasattr(module, "__path__"):  # a package, whose file is NAME/__init__.py
+        depth += 1
+    root = file.parents[depth]
+    if not previous_versions:
+        previous_versions = versions_of(set(user_modules().values()) - files_before)
+    return _import_with_sources(lambda: _import(name), file, root, previous_versions)
 
 
-def _with_sources(
-    run: Callable[[], ModuleType], file: Path, root: Path, earlier: SourceVersions
+def _import_with_sources(
+    run: Callable[[], ModuleType], file: Path, root: Path, previous_versions: SourceVersions
 ) -> ModuleType:
-    """Calls *run* to import *file* with current modules, and records its sources in the module.
-    *earlier* has those of its last import, which include the dynamically imported ones."""
-    versions = versions_of(source_files(file, root, map(Path, earlier)))
-    with without_outdated_modules(versions, earlier, root):
-        before = user_modules()
+    """Unloads outdated modules, calls *run* to import *file*, and records the module's sources.
+
+    *previous_versions* has the sources of its last import, including dynamically imported ones.
+    """
+    versions = versions_of(source_files(file, root, map(Path, previous_versions)))
+    with without_outdated_modules(versions, previous_versions, root):
+        modules_before = user_modules()
         module = run()
 
-    imported = [path for name, path in user_modules().items() if name not in before]
-    versions = versions_of(source_files(file, root, imported)) | versions
+    new_files = [path for name, path in user_modules().items() if name not in modules_before]
+    versions = versions_of(source_files(file, root, new_files)) | versions
     note_versions(versions)
     vars(module)[_SOURCES] = versions
     return module
-
-
-_folders: set[str] = set()
 
 
 def _prepend_import_path(directory: str) -> None:
     """Puts *directory* first on the import path and unloads other applications' modules with
     conflicting names: two programs may both have a ``tools.py``.
     """
-    _folders.add(directory)
+    _application_folders.add(directory)
     # Located before the path changes, because namespace packages follow it.
     files = {name: module_location(module) for name, module in list(sys.modules.items())}
     if directory in sys.path:
         sys.path.remove(directory)
     sys.path.insert(0, directory)
+
     for name, file in files.items():
-        # The innermost folder: a node's state, with uploaded programs, may be beside its own.
-        home = max(
-            (folder for folder in _folders if file.startswith(folder + os.sep)), key=len, default=""
-        )
-        if home not in ("", directory):
-            own = os.path.join(directory, name.partition(".")[0])
-            if not file.startswith(own) and (os.path.exists(f"{own}.py") or os.path.isdir(own)):
-                sys.modules.pop(name, None)
+        belongs_to_other_application = _application_folder_of(file) not in ("", directory)
+        if belongs_to_other_application and _is_shadowed(name, file, directory):
+            sys.modules.pop(name, None)
 
 
-class _AsItIs(SourceFileLoader):
+def _application_folder_of(file: str) -> str:
+    """Returns the folder of the application that *file* belongs to; empty if there is none."""
+    folders = [folder for folder in _application_folders if file.startswith(folder + os.sep)]
+    # The innermost folder: a node's state, with uploaded programs, may be beside its own.
+    return max(folders, key=len, default="")
+
+
+def _is_shadowed(name: str, file: str, directory: str) -> bool:
+    """Returns whether *directory* has its own version of the module *name*, which is at *file*."""
+    package_path = os.path.join(directory, name.partition(".")[0])
+    if file.startswith(package_path):
+        return False
+    return os.path.exists(f"{package_path}.py") or os.path.isdir(package_path)
+
+
+class _UncachedLoader(SourceFileLoader):
     """Bypasses the bytecode cache, which is stale if a file is rewritten within one second."""
 
     def get_code(self, fullname: str) -> CodeType:
@@ -208,24 +240,26 @@ class _AsItIs(SourceFileLoader):
         return code
 
 
-def _import(where: str) -> ModuleType:
+def _import(name: str) -> ModuleType:
+    """Imports the module *name*, also from the working directory. Raises GraphError."""
     if os.getcwd() not in sys.path:
         sys.path.insert(0, os.getcwd())
     try:
-        return importlib.import_module(where)
+        return importlib.import_module(name)
     except (KeyboardInterrupt, EdgeError):
         raise
     except ModuleNotFoundError as error:
-        if error.name and (where == error.name or where.startswith(f"{error.name}.")):
+        if error.name and (name == error.name or name.startswith(f"{error.name}.")):
             raise GraphError(
-                f"{where}: no such module; expected FILE.py:NAME or package.module:NAME"
+                f"{name}: no such module; expected FILE.py:NAME or package.module:NAME"
             ) from error
-        raise _graph_error(where, "", error) from error
+        raise _graph_error(name, "", error) from error
     except BaseException as error:
-        raise _graph_error(where, "", error) from error
+        raise _graph_error(name, "", error) from error
 
 
 def _graph_error(display_name: str, path: str, error: BaseException) -> GraphError:
+    """Converts an *error* from importing the user's code, with its line in *path* if possible."""
     if isinstance(error, SyntaxError):
         place = Place(error.filename or display_name, error.lineno or 1)
         return GraphError(f"{place}: {type(error).__name__}: {error.msg}")

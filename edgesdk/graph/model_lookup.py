@@ -1,4 +1,8 @@
-"""Finds the model that a reference means in one application: its pin, or the path of its file."""
+"""Finds the model that a reference means in one application: its pin, or the path of its file.
+
+A deployment *pins* the references of its applications to fixed models, so that all nodes run the
+same ones. A reference may end in an input size, which is kept.
+"""
 
 from __future__ import annotations
 
@@ -30,35 +34,45 @@ def locate_model(reference: str, file: str, pins: Mapping[str, str] | None) -> s
     """
     model, size = split_size(reference)
     if pins is not None:
-        if pinned := next((pins[key] for key in pin_keys(model, file) if key in pins), ""):
-            return pinned + size
-        if not states_requirements(model) and (os.path.isabs(model) or not is_path(model)):
+        pinned_reference = next((pins[key] for key in pin_keys(model, file) if key in pins), "")
+        if pinned_reference:
+            return pinned_reference + size
+        is_relative_path = is_path(model) and not os.path.isabs(model)
+        if not states_requirements(model) and not is_relative_path:
             _warn_unpinned(model, file)
-    return locate_file(
-        reference, file, is_deployed=bool(pins is not None or deployed_version(file))
-    )
+
+    is_deployed = pins is not None or bool(deployed_version(file))
+    return locate_file(reference, file, is_deployed=is_deployed)
 
 
 def locate_file(reference: str, file: str, *, is_deployed: bool) -> str:
-    """Looks a relative path up in the working directory, unless the application *is_deployed*, and
-    then beside its *file*. Returns other references unchanged. Raises as :func:`locate_model`."""
+    """Resolves a *reference* that is a path, and returns any other unchanged.
+
+    A relative path is searched for in the working directory, unless the application *is_deployed*,
+    and then beside the application's *file*. Raises as :func:`locate_model`.
+    """
     path, size = split_size(reference)
     if not is_path(path) or path.lower().endswith(PYTORCH_SUFFIXES):
         return reference  # the registry explains how to export a PyTorch file, even a missing one
-    if os.path.isabs(expanded := os.path.expanduser(path)):
-        return expanded + size
+    expanded_path = os.path.expanduser(path)
+    if os.path.isabs(expanded_path):
+        return expanded_path + size
+
     error_type = CardError if path.endswith(CARD_SUFFIXES) else ModelNotFound
-    if is_deployed and os.path.normpath(path).partition(os.sep)[0] == os.pardir:
+    leaves_folder = os.path.normpath(path).partition(os.sep)[0] == os.pardir
+    if is_deployed and leaves_folder:
         raise error_type(
             f"{path} is outside the application's folder, where a deployed application finds its "
             "models; copy or link it into that folder, or register it with edgesdk models add"
         )
+
     if not is_deployed and os.path.exists(path):
         return reference
     folder = _folder_of(file)
     path_in_folder = os.path.normpath(os.path.join(folder, path))
     if folder and os.path.exists(path_in_folder):
         return path_in_folder + size
+
     if is_deployed:
         raise error_type(
             f"{path}: no such file beside {os.path.basename(file)}; a deployed application does "
@@ -72,8 +86,9 @@ def locate_file(reference: str, file: str, *, is_deployed: bool) -> str:
 def has_reference(value: object, reference: str) -> bool:
     """Returns whether *value*, or a part of it, is the model *reference*, at any size."""
     if isinstance(value, str | os.PathLike):
-        written = os.path.normpath(split_size(str(value))[0])
-        return written == os.path.normpath(split_size(reference)[0])
+        value_model, _ = split_size(str(value))
+        model, _ = split_size(reference)
+        return os.path.normpath(value_model) == os.path.normpath(model)
     if isinstance(value, Mapping):
         value = list(value.values())
     return isinstance(value, list | tuple) and any(has_reference(item, reference) for item in value)
@@ -88,12 +103,13 @@ def pin_keys(model: str, file: str) -> list[str]:
     forms = [model]
     if os.path.isabs(model) and (folder := _folder_of(file)):
         parent, name = os.path.split(model)
-        forms.append(f"./{os.path.relpath(os.path.join(os.path.realpath(parent), name), folder)}")
+        real_path = os.path.join(os.path.realpath(parent), name)
+        forms.append(f"./{os.path.relpath(real_path, folder)}")
     return [hashlib.sha256(os.fsencode(form)).hexdigest()[:32] for form in forms]
 
 
 def _folder_of(file: str) -> str:
-    """Returns an empty text for code without a file, as in a notebook."""
+    """Returns the real folder of *file*; empty for code without a file, as in a notebook."""
     return os.path.dirname(os.path.realpath(file)) if os.path.isfile(file) else ""
 
 

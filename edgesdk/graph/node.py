@@ -12,6 +12,9 @@ if TYPE_CHECKING:
     from edgesdk.graph.custom import Operator
 
 Role = Literal["source", "selector", "value", "inference", "stateful"]
+"""How an operator is run. A *source* is a camera. A *selector*, such as a sample or a gate, decides
+whether a frame passes. An *inference* runs a model. A *value* depends on the current frame only,
+and a *stateful* operator also on earlier ones."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -28,18 +31,27 @@ class DeclaredSink:
 
 @dataclass(eq=False)
 class Build:
-    """Identifies one call of one application's function: streams of two builds never mix."""
+    """Holds the state of one call of an application's function. Streams of two builds never mix.
+
+    Attributes:
+        call_stack: The applications whose functions are running, outermost first.
+        pace: The factor that is applied to the rate of each ``sample()``.
+        keyframes: Whether each ``sample()`` prefers keyframes.
+        rates: The rates of the ``sample()`` calls as written, without *pace*.
+        detectors: The model references of the ``detect()`` calls.
+        mock_detectors: For tests, the nodes that replace the inference of ``detect()``, by model
+            reference. The key None matches any model.
+    """
 
     application: str
     camera: str
     place: Place
     sinks: list[DeclaredSink] = field(default_factory=list)
-    entered: list[str] = field(default_factory=list)  # applications whose functions are running
-    pace: float = 1.0  # the factor applied to each sample's rate
-    keyframes: bool = False  # whether each sample prefers keyframes
-    rates: list[float] = field(default_factory=list)  # the sample rates as written
-    detectors: list[str] = field(default_factory=list)  # the model references of detect
-    # Nodes that replace the inference of detect in tests, by model reference; None is any model.
+    call_stack: list[str] = field(default_factory=list)
+    pace: float = 1.0
+    keyframes: bool = False
+    rates: list[float] = field(default_factory=list)
+    detectors: list[str] = field(default_factory=list)
     mock_detectors: dict[str | None, GraphNode] = field(default_factory=dict)
 
     def __str__(self) -> str:
@@ -51,12 +63,18 @@ class GraphNode:
     """Describes one operator as the user wrote it. Nodes compare by identity, and are merged by id
     during compilation.
 
-    *inputs* are the nodes whose values it takes. *selectors* must pass before it runs; only
-    selectors and stateful operators keep them, because they are part of their ids. *output_kind*
-    names its value type. *params* enter its id; a custom operator is called with *arguments*.
-
-    *overrides* replace *params* without entering the id, because released ids are a stored format.
-    None stands for the threshold of that name in the detector's card, if it has one.
+    Attributes:
+        output_kind: The name of its value type, such as ``detections``.
+        inputs: The nodes whose values it takes.
+        selectors: The selectors that must pass before it runs. Only selectors and operators with
+            state have them, because they are part of their ids.
+        params: The parameters that enter its id.
+        model: The reference of its model, as written.
+        written: The method that the user called, if that differs from *kind*.
+        arguments: The keyword arguments with which a custom operator is called.
+        overrides: Values that replace *params* without entering the id, because released ids are a
+            stored format. None stands for the threshold of that name in the detector's card, if
+            the card has one.
     """
 
     kind: str
@@ -69,17 +87,19 @@ class GraphNode:
     params: Mapping[str, Any] = field(default_factory=dict)
     model: str | None = None
     custom: Operator[Any, Any] | None = None
-    written: str = ""  # the method that the user called, if it differs from the kind
+    written: str = ""
     arguments: Mapping[str, Any] = field(default_factory=dict)
     overrides: Mapping[str, float | None] = field(default_factory=dict)
 
 
 Box = tuple[float, float, float, float]
+_WHOLE_FRAME: Box = (0.0, 0.0, 1.0, 1.0)
 
 
 def box_of(node: GraphNode) -> Box | None:
-    """Returns the part of the frame that *node* covers, in [0, 1]; None if nothing is left."""
-    x1, y1, x2, y2 = 0.0, 0.0, 1.0, 1.0
+    """Returns the box, in [0, 1] of the frame, that remains after the chain of crops and zones that
+    ends at *node*; None if they do not overlap."""
+    x1, y1, x2, y2 = _WHOLE_FRAME
     while node.inputs:
         if node.kind == "crop":
             corners = [node.params["box"][:2], node.params["box"][2:]]
@@ -95,10 +115,10 @@ def box_of(node: GraphNode) -> Box | None:
 
 def camera_of(node: GraphNode) -> GraphNode:
     """Returns the source node from which *node* derives."""
-    waiting = [node]
-    while waiting:
-        node = waiting.pop()
+    stack = [node]
+    while stack:
+        node = stack.pop()
         if node.role == "source":
             return node
-        waiting.extend(node.inputs)
+        stack.extend(node.inputs)
     raise AssertionError("every stream begins at a camera")

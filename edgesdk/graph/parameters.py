@@ -29,11 +29,15 @@ Model = str | os.PathLike[str]
 """A model reference: a name, a path, an address, ``sha256:...``, or requirements."""
 
 _MAX_POLYGONS = 100
+_MAX_POINTS = 1000
+_MAX_REPR_LENGTH = 60
 
 
 def _short_repr(value: object) -> str:
     text = repr(value)
-    return text if len(text) <= 60 else text[:57] + "..."
+    if len(text) <= _MAX_REPR_LENGTH:
+        return text
+    return text[: _MAX_REPR_LENGTH - len("...")] + "..."
 
 
 def is_number(value: object) -> TypeGuard[float]:
@@ -61,8 +65,9 @@ def number(
 ) -> float:
     """Checks a finite number in [low, high], or (low, high] if *above*."""
     parsed = float(value) if is_number(value) else math.nan
-    is_right = low <= parsed <= high and math.isfinite(parsed) and not (above and parsed == low)
-    if not is_right or (integer and parsed != int(parsed)):
+    meets_low = parsed > low if above else parsed >= low
+    is_in_range = meets_low and parsed <= high and math.isfinite(parsed)
+    if not is_in_range or (integer and parsed != int(parsed)):
         bounds = f"above {low:g} up to {high:g}" if above else f"from {low:g} to {high:g}"
         noun = "a whole number" if integer else "a number"
         raise wrong(operator, parameter, value, f"{noun} {bounds.removesuffix(' up to inf')}")
@@ -90,15 +95,18 @@ def duration(value: object) -> int | None:
 def seconds(
     operator: str, parameter: str, value: object, *, zero: bool = False, high: float = 86400 * 31
 ) -> int:
-    """Converts a duration to integer nanoseconds, above zero unless *zero*."""
-    parsed = duration(value)
-    if parsed is None or parsed < 0 or (parsed == 0 and not zero) or parsed > high * 1e9:
+    """Checks a duration of at most *high* seconds, and returns it in nanoseconds. It may be zero
+    only with *zero*."""
+    duration_ns = duration(value)
+    min_ns = 0 if zero else 1
+    if duration_ns is None or not min_ns <= duration_ns <= high * 1e9:
         bound = "" if zero else ", above zero"
         raise wrong(operator, parameter, value, f"{DURATION_FORM}, or a number of seconds{bound}")
-    return parsed
+    return duration_ns
 
 
 def text(operator: str, parameter: str, value: object, expected: str = "a non-empty string") -> str:
+    """Checks a string that is not blank, and strips it."""
     if not isinstance(value, str) or not value.strip():
         raise wrong(operator, parameter, value, expected)
     return value.strip()
@@ -113,6 +121,7 @@ def model(operator: str, parameter: str, value: object, expected: str = "") -> s
 
 
 def choice(operator: str, parameter: str, value: object, choices: Sequence[str]) -> str:
+    """Checks a string that is one of *choices*."""
     if not isinstance(value, str) or value not in choices:
         hint = did_you_mean(value, choices) if isinstance(value, str) else ""
         raise wrong(operator, parameter, value, f"one of {', '.join(choices)}{hint}")
@@ -120,24 +129,28 @@ def choice(operator: str, parameter: str, value: object, choices: Sequence[str])
 
 
 def names(operator: str, parameter: str, value: object) -> tuple[str, ...] | None:
-    """Returns class names, sorted and unique. A string is one name; None (all classes)
-    stays None.
-    """
+    """Returns class names, sorted and unique. A string is one name. None means all classes."""
     if value is None:
         return None
-    items: list[object] = (
-        [value] if isinstance(value, str) else list(value) if isinstance(value, Iterable) else []
-    )
+    items = [value] if isinstance(value, str) else _items(value)
     if not items or not all(isinstance(name, str) and name for name in items):
         raise wrong(operator, parameter, value, 'a list of class names, such as ["person"]')
     return tuple(sorted({str(name) for name in items}))
 
 
+def _items(value: object) -> list[Any]:
+    """Returns the items of an iterable; none for a string or any other value."""
+    if isinstance(value, str) or not isinstance(value, Iterable):
+        return []
+    return list(value)
+
+
 def _unit_coordinates(value: object, length: int) -> tuple[float, ...] | None:
-    items = [] if isinstance(value, str) or not isinstance(value, Iterable) else list(value)
+    """Returns *value* as *length* floats in [0, 1]; None if it is anything else."""
+    items = _items(value)
     if len(items) != length or not all(is_number(item) and 0 <= item <= 1 for item in items):
         return None
-    return tuple(float(item) + 0.0 for item in items)
+    return tuple(float(item) + 0.0 for item in items)  # -0.0 becomes 0.0
 
 
 def box(operator: str, parameter: str, value: object) -> tuple[float, ...]:
@@ -152,15 +165,22 @@ def box(operator: str, parameter: str, value: object) -> tuple[float, ...]:
 def points(
     operator: str, parameter: str, value: object, *, minimum: int, exactly: bool = False
 ) -> tuple[tuple[float, ...], ...]:
-    """Checks points ``(x, y)`` in [0, 1] of the frame: a line has two, a polygon three at least."""
-    count = f"{minimum}" if exactly else f"{minimum} or more"
-    expected = f"{count} points (x, y) in [0, 1] of the frame, all different"
-    items = [] if isinstance(value, str) or not isinstance(value, Iterable) else list(value)
-    parsed = tuple(point for item in items if (point := _unit_coordinates(item, 2)) is not None)
-    few_enough = len(items) == minimum if exactly else len(items) <= 1000
-    if len(parsed) != len(items) or len(set(parsed)) < minimum or not few_enough:
+    """Checks points ``(x, y)`` in [0, 1] of the frame: at least *minimum* different ones, and with
+    *exactly* no more."""
+    items = _items(value)
+    valid_points = []
+    for item in items:
+        point = _unit_coordinates(item, 2)
+        if point is not None:
+            valid_points.append(point)
+
+    are_all_valid = len(valid_points) == len(items)
+    maximum = minimum if exactly else _MAX_POINTS
+    if not are_all_valid or len(set(valid_points)) < minimum or len(items) > maximum:
+        amount = f"{minimum}" if exactly else f"{minimum} or more"
+        expected = f"{amount} points (x, y) in [0, 1] of the frame, all different"
         raise wrong(operator, parameter, value, expected)
-    return parsed
+    return tuple(valid_points)
 
 
 def polygon_params(operator: str, **values: object) -> dict[str, Any]:
@@ -170,11 +190,15 @@ def polygon_params(operator: str, **values: object) -> dict[str, Any]:
         expected = f"a list of up to {_MAX_POLYGONS} polygons, each a list of points (x, y)"
         if not isinstance(value, Iterable) or isinstance(value, str | Mapping):
             raise wrong(operator, parameter, value, expected)
+
         polygons = list(value)
+        # A point among the items means that one polygon was given instead of a list of them.
         if len(polygons) > _MAX_POLYGONS or any(_unit_coordinates(item, 2) for item in polygons):
             raise wrong(operator, parameter, value, expected)
         if polygons:
-            params[parameter] = tuple(points(operator, parameter, p, minimum=3) for p in polygons)
+            params[parameter] = tuple(
+                points(operator, parameter, polygon, minimum=3) for polygon in polygons
+            )
     return params
 
 
@@ -195,33 +219,49 @@ def check_call(
     operator: str, signature: inspect.Signature, args: Sequence[object], kwargs: dict[str, Any]
 ) -> inspect.BoundArguments:
     """Binds *args* and *kwargs* to *signature*; a call that does not fit is a GraphError."""
-    parameter_names = [
-        p.name
-        for p in signature.parameters.values()
-        if p.name != "self" and p.kind in (p.POSITIONAL_OR_KEYWORD, p.KEYWORD_ONLY)
-    ]
     place = Place.of_caller()
-    accepted_text = f"it takes {', '.join(parameter_names)}" if parameter_names else "it takes none"
-    open_ended = any(p.kind is p.VAR_KEYWORD for p in signature.parameters.values())
+    kinds = [parameter.kind for parameter in signature.parameters.values()]
+    keyword_names = _keyword_names(signature)
+    accepted_text = f"it takes {', '.join(keyword_names)}" if keyword_names else "it takes none"
+
     for name, value in kwargs.items():
-        if name not in parameter_names and not open_ended:
+        if name not in keyword_names and inspect.Parameter.VAR_KEYWORD not in kinds:
             raise GraphError(
                 f"{place}: {operator}({name}={_short_repr(value)}): unknown parameter {name!r}"
-                f"{did_you_mean(name, parameter_names) or ';'} {accepted_text}"
+                f"{did_you_mean(name, keyword_names) or ';'} {accepted_text}"
             )
-    positional = [p for p in signature.parameters.values() if p.kind is p.POSITIONAL_OR_KEYWORD]
-    unnamed = args[len(positional) :]
-    if unnamed and not any(p.kind is p.VAR_POSITIONAL for p in signature.parameters.values()):
+
+    surplus_args = args[kinds.count(inspect.Parameter.POSITIONAL_OR_KEYWORD) :]
+    if surplus_args and inspect.Parameter.VAR_POSITIONAL not in kinds:
         raise GraphError(
-            f"{place}: {operator}({_short_repr(unnamed[0])}): pass parameters by name; "
+            f"{place}: {operator}({_short_repr(surplus_args[0])}): pass parameters by name; "
             f"{accepted_text}"
         )
+
     try:
         return signature.bind(*args, **kwargs)
     except TypeError as error:
-        missing = str(error).partition("missing a required ")[2].partition(": ")[2]
-        problem = f"needs {missing.strip(chr(39))}=" if missing else str(error)
-        raise GraphError(f"{place}: {operator}: {problem}; {accepted_text}") from None
+        raise GraphError(f"{place}: {operator}: {_bind_problem(error)}; {accepted_text}") from None
+
+
+def _keyword_names(signature: inspect.Signature) -> list[str]:
+    """Returns the parameters that can be passed by name, without ``self``."""
+    keyword_kinds = (inspect.Parameter.POSITIONAL_OR_KEYWORD, inspect.Parameter.KEYWORD_ONLY)
+    return [
+        name
+        for name, parameter in signature.parameters.items()
+        if name != "self" and parameter.kind in keyword_kinds
+    ]
+
+
+def _bind_problem(error: TypeError) -> str:
+    """Rewords Python's ``missing a required argument: 'fps'`` as ``needs fps=``."""
+    _, _, missing_argument = str(error).partition("missing a required ")
+    _, _, quoted_name = missing_argument.partition(": ")
+    if not quoted_name:
+        return str(error)
+    name = quoted_name.strip("'")
+    return f"needs {name}="
 
 
 def call_checked(method: Callable[P, R]) -> Callable[P, R]:

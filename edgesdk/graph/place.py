@@ -78,5 +78,5 @@ def format_user_error(error: BaseException) -> str:
 
 def did_you_mean(text: str, candidates: Iterable[str]) -> str:
     """Returns ``"; did you mean 'threshold'?"``, or an empty text if no known word is similar."""
-    near = difflib.get_close_matches(text, list(candidates), n=1, cutoff=0.6)
-    return f"; did you mean {near[0]!r}?" if near else ""
+    matches = difflib.get_close_matches(text, list(candidates), n=1, cutoff=0.6)
+    return f"; did you mean {matches[0]!r}?" if matches else ""

@@ -10,7 +10,7 @@ frame passes through it like this::
     for i in plan.wanted(camera, passed):         # in order: views, inferences, values, state
         ...
     for app in plan.applications_on(camera):
-        plan.outputs_of(app, camera, passed)      # its record's outputs; none: not passed
+        plan.outputs_of(app, camera, passed)      # empty if the frame was not selected for it
 """
 
 from __future__ import annotations
@@ -77,7 +77,7 @@ class PlannedOperator:
             operator steps. Stateless operators run whenever a consumer needs them.
         gives: The type of its value.
         params: Its parameters, as plain data.
-        origin: Its source locations in the applications.
+        places: Its source locations in the applications.
         since: When the state that its value depends on was started (see
             :func:`compile_applications`).
         exact: Whether it is, or follows, the detector of exact applications. An operator with the
@@ -155,19 +155,18 @@ class PlannedOperator:
 
         A selector's step returns a bool. Every other step returns a value of the type *gives*.
         """
-        return (
-            self.custom.new_step(self.params)
-            if isinstance(self.custom, OperatorProxy)
-            else start(self)
-        )
+        if isinstance(self.custom, OperatorProxy):
+            return self.custom.new_step(self.params)
+        return start(self)
 
 
 @dataclass(frozen=True, eq=False)
 class PlannedSink:
     """Describes a destination for an application's values.
 
-    *kind* is jsonl, callback, mqtt or webhook. The sink receives a record for each frame that
-    passes *selectors*; its ``outputs`` hold the value of *operator* under the name *output*.
+    *kind* is jsonl, callback, mqtt, webhook, or sink for a custom writer. The sink receives a
+    record for each frame that passes *selectors*; its ``outputs`` hold the value of *operator*
+    under the name *output*.
     """
 
     application: str
@@ -223,6 +222,7 @@ class ExecutionPlan:
         selectors: The selectors that must pass for each output to have a value, with the same keys.
         ladders: The ladders of inferences that may degrade, by operator index (see
             :func:`edgesdk.graph.ladders.add_ladders`).
+        selectors_of: The indices of each camera's selectors, in order.
     """
 
     operators: tuple[PlannedOperator, ...]
@@ -233,30 +233,28 @@ class ExecutionPlan:
     ladders: Mapping[int, PlannedLadder] = field(default_factory=dict)
     selectors_of: Mapping[str, tuple[int, ...]] = field(init=False)
     cameras: tuple[str, ...] = field(init=False)
-    _needed_cache: dict[tuple[str, frozenset[int]], tuple[int, ...]] = field(
+    _wanted_cache: dict[tuple[str, frozenset[int]], tuple[int, ...]] = field(
         init=False, default_factory=dict, repr=False
     )
 
     def __post_init__(self) -> None:
         cameras = tuple(dict.fromkeys(camera for _, camera in self.outputs))
-        chosen = {
-            camera: tuple(
-                p.index for p in self.operators if p.camera == camera and p.role == "selector"
-            )
+        selectors = [operator for operator in self.operators if operator.role == "selector"]
+        selectors_of = {
+            camera: tuple(selector.index for selector in selectors if selector.camera == camera)
             for camera in cameras
         }
         object.__setattr__(self, "cameras", cameras)
-        object.__setattr__(self, "selectors_of", MappingProxyType(chosen))
+        object.__setattr__(self, "selectors_of", MappingProxyType(selectors_of))
 
     @property
     def shares_pixels(self) -> bool:
         """Returns whether several operators, other than selectors, read one camera's pixels."""
-        cameras = [
-            operator.camera
-            for operator in self.operators
-            if operator.role != "selector"
-            and any(self.operators[index].gives == "frames" for index in operator.inputs)
-        ]
+        cameras = []  # one entry for each such operator
+        for operator in self.operators:
+            reads_pixels = any(self.operators[index].gives == "frames" for index in operator.inputs)
+            if reads_pixels and operator.role != "selector":
+                cameras.append(operator.camera)
         return len(cameras) > len(set(cameras))
 
     @property
@@ -267,15 +265,15 @@ class ExecutionPlan:
 
     def applications_on(self, camera: str) -> tuple[str, ...]:
         """Returns the applications that run on *camera*."""
-        return tuple(app for app, where in self.outputs if where == camera)
+        return tuple(app for app, app_camera in self.outputs if app_camera == camera)
 
     def outputs_of(self, application: str, camera: str, passed: AbstractSet[int]) -> dict[str, int]:
         """Returns the outputs that a frame has for *application* if these selectors *passed*."""
-        needs = self.selectors[application, camera]
+        selectors_by_output = self.selectors[application, camera]
         return {
             name: operator
             for name, operator in self.outputs[application, camera].items()
-            if needs[name] <= passed
+            if selectors_by_output[name] <= passed
         }
 
     def verdict(self, application: str, camera: str, passed: AbstractSet[int]) -> Verdict:
@@ -286,15 +284,16 @@ class ExecutionPlan:
         """
         if self.outputs_of(application, camera, passed):
             return "passed"
-        for needs in self.selectors[application, camera].values():
-            waiting = list(needs)
-            while waiting:
-                selector = self.operators[waiting.pop()]
+
+        for output_selectors in self.selectors[application, camera].values():
+            stack = list(output_selectors)
+            while stack:
+                selector = self.operators[stack.pop()]
                 if selector.index in passed:
                     continue
                 if selector.kind == "gate" and selector.selectors <= passed:
                     return "held"
-                waiting.extend(selector.selectors)
+                stack.extend(selector.selectors)
         return "skipped_sample"
 
     def wanted(self, camera: str, passed: AbstractSet[int]) -> tuple[int, ...]:
@@ -306,36 +305,47 @@ class ExecutionPlan:
         consumer skips it.
         """
         key = (camera, frozenset(passed))
-        needed = self._needed_cache.get(key)
-        if needed is None:
-            needed = self._needed_cache[key] = self._find_wanted(camera, key[1])
-        return needed
+        indices = self._wanted_cache.get(key)
+        if indices is None:
+            indices = self._find_wanted(*key)
+            self._wanted_cache[key] = indices
+        return indices
 
     def _find_wanted(self, camera: str, passed: frozenset[int]) -> tuple[int, ...]:
-        consumed = {index for p in self.operators for index in p.inputs}
-        waiting = [
-            p.index
-            for p in self.operators
-            if p.camera == camera
-            and p.selectors <= passed
-            and (
-                p.role == "stateful"
-                # A ladder's other rungs have no consumer: they only stand in for the first.
-                or (p.role == "inference" and keeps_state(p.params) and p.index in consumed)
-            )
-        ]
+        stack = self._stateful_operators(camera, passed)
         for app in self.applications_on(camera):
-            waiting.extend(self.outputs_of(app, camera, passed).values())
-        waiting.extend(
-            sink.operator
-            for sink in self.sinks
-            if sink.camera == camera and sink.selectors <= passed
+            stack.extend(self.outputs_of(app, camera, passed).values())
+        for sink in self.sinks:
+            if sink.camera == camera and sink.selectors <= passed:
+                stack.append(sink.operator)
+
+        indices: set[int] = set()
+        while stack:
+            index = stack.pop()
+            if index not in indices:
+                indices.add(index)
+                stack.extend(self.operators[index].inputs)
+
+        excluded_roles = ("source", "selector")
+        return tuple(
+            index for index in sorted(indices) if self.operators[index].role not in excluded_roles
         )
-        needed: set[int] = set()
-        while waiting:
-            index = waiting.pop()
-            if index not in needed:
-                needed.add(index)
-                waiting.extend(self.operators[index].inputs)
-        skipped = ("source", "selector")
-        return tuple(i for i in sorted(needed) if self.operators[i].role not in skipped)
+
+    def _stateful_operators(self, camera: str, passed: frozenset[int]) -> list[int]:
+        """Returns the operators of *camera* that keep state, and whose selectors have *passed*."""
+        with_consumers: set[int] = set()
+        for operator in self.operators:
+            with_consumers.update(operator.inputs)
+
+        indices = []
+        for operator in self.operators:
+            if operator.camera != camera or not operator.selectors <= passed:
+                continue
+            if operator.role == "inference":
+                # A ladder's other rungs have no consumer: they only stand in for the first.
+                is_stateful = keeps_state(operator.params) and operator.index in with_consumers
+            else:
+                is_stateful = operator.role == "stateful"
+            if is_stateful:
+                indices.append(operator.index)
+        return indices

@@ -16,10 +16,11 @@ _MAX_ENLARGEMENT = 1.25
 
 
 class ReducedFrame:
-    """Holds *small*, which owns its pixels, as a frame of *size*: the main stream's width and
-    height. Owned by the dispatcher, except that any thread may read the views.
+    """Presents the sub-stream's frame *small* as a frame of *size*, the main stream's width and
+    height. *small* must own its pixels. The dispatcher's thread calls the methods that request and
+    deliver the main stream's frame; any thread may read the views.
 
-    *fetch* asks for the main stream's frame, and must lead to one later call of :meth:`settle`. It
+    *fetch* requests the main stream's frame, and must lead to one later call of :meth:`settle`. It
     is None if the main stream has failed.
     """
 
@@ -33,7 +34,7 @@ class ReducedFrame:
         self.size = size
         self._fetch = fetch
         self._full_view: FrameView | None = None
-        self._waiting: list[Callable[[], object]] = []
+        self._callbacks: list[Callable[[], object]] = []
 
     @property
     def full_view(self) -> FrameView:
@@ -59,28 +60,30 @@ class ReducedFrame:
         return source.to_bgr(size=size) if isinstance(source, YuvImage) else _resized(source, size)
 
     def lacks_detail(self, scale: float = 0.0) -> bool:
-        """Returns whether the main stream's frame is still to be had, and would be better for a
+        """Returns whether the main stream's frame can still be requested, and would show more to a
         reader that scales it down by *scale*."""
         width, height = self.small.size
         reduction = math.sqrt(self.size[0] * self.size[1] / (width * height))
         return self._fetch is not None and scale * _MAX_ENLARGEMENT < reduction
 
-    def request_detail(self, then: Callable[[], object]) -> None:
-        """Asks for the main stream's frame, and calls *then* later, with or without it. Only valid
-        while :meth:`lacks_detail`."""
+    def request_detail(self, on_settled: Callable[[], object]) -> None:
+        """Requests the main stream's frame, and calls *on_settled* later, whether or not it has
+        arrived. Only valid while :meth:`lacks_detail`."""
         assert self._fetch is not None
-        self._waiting.append(then)
-        if len(self._waiting) == 1:
+        self._callbacks.append(on_settled)
+        if len(self._callbacks) == 1:
             self._fetch(self)
 
     def settle(self, detail: FrameView | None) -> None:
-        """Ends the request. *detail* must own its pixels; None means that there is none."""
+        """Ends the request with the main stream's frame *detail*, which must own its pixels, or
+        with None if that is not available."""
         if detail is not None and detail.size == self.size:
             self._full_view = detail
         self._fetch = None
-        waiting, self._waiting = self._waiting, []
-        for then in waiting:
-            then()
+
+        callbacks, self._callbacks = self._callbacks, []
+        for on_settled in callbacks:
+            on_settled()
 
 
 def _enlarged(small: FrameView, size: tuple[int, int]) -> FrameView:

@@ -1,4 +1,8 @@
-"""Answers questions about Python source and bytecode, for operator ids."""
+"""Analyses Python source and bytecode for :mod:`~edgesdk.graph.source_digest`.
+
+It finds the variables that a file's functions change, the expressions of defaults and class
+attributes, and the names that a function uses. It also tells libraries from the user's modules.
+"""
 
 from __future__ import annotations
 
@@ -49,8 +53,23 @@ class Writes(NamedTuple):
         return name in self.attributes or (is_mutable and name in self.containers)
 
 
+class _Mutation(NamedTuple):
+    """Describes an assignment to an attribute or item, or the use of a mutating method.
+
+    Attributes:
+        root: The variable through which the changed object is reached: ``self`` in
+            ``self.zones.append(zone)``. Empty if the expression begins with a call.
+        path: The attributes that lead from there to the object: ``["zones"]``.
+        assigned_attribute: The object's attribute that is assigned or deleted, if any.
+    """
+
+    root: str
+    path: list[str]
+    assigned_attribute: str
+
+
 def writes_in(file: str) -> Writes:
-    """Returns what the functions in *file* change by name. Changes through an alias are missed."""
+    """Returns the names that functions in *file* change. Changes through an alias are missed."""
     return _writes("".join(linecache.getlines(file)))
 
 
@@ -60,50 +79,60 @@ def _writes(text: str) -> Writes:
     for node in ast.walk(_parse(text)):
         if isinstance(node, _Function):
             _add_writes(node, writes)
-        elif isinstance(node, ast.ClassDef):
-            methods = [item for item in node.body if isinstance(item, ast.FunctionDef)]
-            for method in (method for method in methods if method.name not in _CONSTRUCTORS):
-                if any(path[0] == "self" for path, _ in _changes(method)):
-                    writes.classes.add(node.name)
+        elif isinstance(node, ast.ClassDef) and _changes_self(node):
+            writes.classes.add(node.name)
     return writes
+
+
+def _changes_self(cls: ast.ClassDef) -> bool:
+    """Returns whether a method of *cls*, other than a constructor, changes ``self``."""
+    for method in cls.body:
+        if not isinstance(method, ast.FunctionDef) or method.name in _CONSTRUCTORS:
+            continue
+        if any(mutation.root == "self" for mutation in _mutations(method)):
+            return True
+    return False
 
 
 def _add_writes(function: ast.AST, writes: Writes) -> None:
     local_names = _local_names(function)
     writes.variables.update(_assigned_names(function) - local_names)
-    for (root, *attributes), assigned in _changes(function):
-        writes.containers.update(attributes)
+    for root, path, assigned_attribute in _mutations(function):
+        writes.containers.update(path)
         if root not in local_names:
             writes.variables.add(root)
-        if assigned and (root == "cls" or root not in local_names):
-            writes.attributes.add(assigned)
+        if assigned_attribute and (root == "cls" or root not in local_names):
+            writes.attributes.add(assigned_attribute)
 
 
-def _changes(function: ast.AST) -> Iterator[tuple[list[str], str]]:
-    """Yields the path of each object that a function changes, such as ``["self", "zones"]``, and
-    the attribute that it assigns, if any. A path that begins with a call has an empty root."""
+def _mutations(function: ast.AST) -> Iterator[_Mutation]:
+    """Yields each change that a function makes to an object."""
     for node in _own_nodes(function):
         if not isinstance(node, (ast.Attribute, ast.Subscript)):
             continue
-        attribute, is_stored = getattr(node, "attr", ""), not isinstance(node.ctx, ast.Load)
-        if not is_stored and attribute not in _MUTATING_METHODS:
+        attribute = getattr(node, "attr", "")
+        is_assigned = not isinstance(node.ctx, ast.Load)
+        if not is_assigned and attribute not in _MUTATING_METHODS:
             continue
-        path, target = [], node.value
+
+        path: list[str] = []
+        target = node.value
         while isinstance(target, (ast.Attribute, ast.Subscript)):
-            path += [target.attr] if isinstance(target, ast.Attribute) else []
+            if isinstance(target, ast.Attribute):
+                path.insert(0, target.attr)
             target = target.value
         root = target.id if isinstance(target, ast.Name) else ""
-        yield [root, *reversed(path)], attribute if is_stored else ""
+        yield _Mutation(root, path, attribute if is_assigned else "")
 
 
 def _own_nodes(function: ast.AST) -> Iterator[ast.AST]:
     """Yields the nodes of a function, without those of the functions inside it."""
-    waiting = list(ast.iter_child_nodes(function))
-    while waiting:
-        node = waiting.pop()
+    stack = list(ast.iter_child_nodes(function))
+    while stack:
+        node = stack.pop()
         yield node
         if not isinstance(node, _Function):
-            waiting.extend(ast.iter_child_nodes(node))
+            stack.extend(ast.iter_child_nodes(node))
 
 
 def _assigned_names(function: ast.AST) -> set[str]:
@@ -131,16 +160,21 @@ def _parse(text: str) -> ast.Module:
 def initial_values(text: str) -> dict[str, ast.expr]:
     """Returns the expressions of the class attributes, or of the defaults, in the source of a class
     or function. Those of methods are named ``method.parameter``."""
+    statements = _parse(text).body
+    if not statements:
+        return {}
+    definition = statements[0]
+    if not isinstance(definition, ast.ClassDef):
+        return _defaults(definition)
+
     expressions: dict[str, ast.expr] = {}
-    for definition in _parse(text).body[:1]:
-        expressions.update(_defaults(definition))
-        for statement in definition.body if isinstance(definition, ast.ClassDef) else ():
-            if isinstance(statement, ast.FunctionDef):
-                for name, default in _defaults(statement).items():
-                    expressions[f"{statement.name}.{name}"] = default
-            elif isinstance(statement, (ast.Assign, ast.AnnAssign)) and statement.value:
-                for target in _targets(statement):
-                    expressions.update(_unpack_assignment(target, statement.value))
+    for statement in definition.body:
+        if isinstance(statement, ast.FunctionDef):
+            for name, default in _defaults(statement).items():
+                expressions[f"{statement.name}.{name}"] = default
+        elif isinstance(statement, (ast.Assign, ast.AnnAssign)) and statement.value:
+            for target in _targets(statement):
+                expressions.update(_unpack_assignment(target, statement.value))
     return expressions
 
 
@@ -168,11 +202,12 @@ def _defaults(definition: ast.stmt) -> dict[str, ast.expr]:
 
 
 def keyword_value(expression: ast.expr | None, keyword: str) -> ast.expr:
-    """Returns the argument *keyword* of a call such as ``field(default=1)``, and any other
-    *expression* itself. Without one, the result names nothing."""
-    for argument in expression.keywords if isinstance(expression, ast.Call) else ():
-        if argument.arg == keyword:
-            return argument.value
+    """Returns the argument *keyword* if *expression* is a call such as ``field(default=1)``, and
+    otherwise *expression* itself. For None, it returns the placeholder name ``_``."""
+    if isinstance(expression, ast.Call):
+        for argument in expression.keywords:
+            if argument.arg == keyword:
+                return argument.value
     return expression or ast.Name("_", ast.Load())
 
 
@@ -183,11 +218,13 @@ def constant_value(expression: ast.expr, names: Mapping[str, object]) -> object:
     """
     for node in ast.walk(expression):
         if isinstance(node, ast.Call):
-            is_constant = getattr(node.func, "attr", getattr(node.func, "id", "")) in _PURE_CALLS
+            function_name = getattr(node.func, "attr", getattr(node.func, "id", ""))
+            is_constant = function_name in _PURE_CALLS
         else:
             is_constant = not isinstance(node, (ast.Subscript, ast.Lambda))
         if not is_constant:
             raise ValueError("the expression is not constant")
+
     try:
         code = compile(ast.Expression(expression), "<constant>", "eval")
         return eval(code, dict(names))  # noqa: S307  # the user's own code, which has already run
@@ -196,8 +233,10 @@ def constant_value(expression: ast.expr, names: Mapping[str, object]) -> object:
 
 
 def names_in(code: CodeType, *instructions: str) -> set[str]:
-    """Returns the names that *code* and its nested functions use: as variables, attributes or
-    imports, or only as the arguments of the bytecode *instructions*."""
+    """Returns the names that *code* and its nested functions use as globals, attributes or imports.
+
+    With *instructions*, such as ``LOAD_GLOBAL``, it returns only their arguments.
+    """
     names = set(code.co_names)
     if instructions:
         names = {step.argval for step in dis.get_instructions(code) if step.opname in instructions}
@@ -209,9 +248,12 @@ def names_in(code: CodeType, *instructions: str) -> set[str]:
 
 def module_location(module: object) -> str:
     """Returns a module's file, a namespace package's first folder, or an empty text."""
-    names = getattr(module, "__dict__", {})
+    namespace = getattr(module, "__dict__", {})
     try:
-        return str(names.get("__file__") or next(iter(names.get("__path__") or ()), ""))
+        if file := namespace.get("__file__"):
+            return str(file)
+        folders = namespace.get("__path__") or ()
+        return str(next(iter(folders), ""))
     except (KeyError, AttributeError, TypeError):  # the parent package was unloaded
         return ""
 
@@ -224,15 +266,26 @@ def is_library(module: ModuleType | str | None) -> bool:
         return True
     if package == "__main__" or package.startswith("edgesdk_app_"):
         return False
-    if isinstance(module, ModuleType) or package in sys.modules:
-        location = module_location(
-            module if isinstance(module, ModuleType) else sys.modules[package]
-        )
+
+    if isinstance(module, ModuleType):
+        location = module_location(module)
+    elif package in sys.modules:
+        location = module_location(sys.modules[package])
     else:
-        spec = importlib.util.find_spec(package)
-        folders = list(spec.submodule_search_locations or []) if spec else []
-        location = next(iter(folders), (spec.origin or "") if spec else "")
+        location = _find_package(package)
     if not os.path.isabs(location):  # built in, frozen or missing
         return True
+
     is_installed = not {"site-packages", "dist-packages"}.isdisjoint(location.split(os.sep))
     return is_installed or location.startswith(sysconfig.get_path("stdlib") + os.sep)
+
+
+def _find_package(package: str) -> str:
+    """Returns the folder or file from which *package* would be imported; empty if it is missing."""
+    spec = importlib.util.find_spec(package)
+    if spec is None:
+        return ""
+    folders = list(spec.submodule_search_locations or [])
+    if folders:
+        return folders[0]
+    return spec.origin or ""

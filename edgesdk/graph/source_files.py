@@ -28,23 +28,24 @@ def program_folder(file: Path) -> Path | None:
     That is the case if the file is ``__main__.py``, or if the folder is named by a SHA-256, as
     unpacked programs are.
     """
-    own = file.name == "__main__.py" or re.fullmatch("[0-9a-f]{64}", file.parent.name)
-    return file.parent if own else None
+    if file.name == "__main__.py" or re.fullmatch("[0-9a-f]{64}", file.parent.name):
+        return file.parent
+    return None
 
 
 def source_files(file: Path, root: Path, imported: Iterable[Path] = ()) -> set[Path]:
-    """Returns *file*, the files that it has *imported*, and the user's modules that the import
-    statements of all these name: those inside functions have not run yet.
+    """Returns *file*, the files that it has *imported*, and the user's modules that these import.
 
+    Import statements are read from the source, because those inside functions have not run yet.
     *root* is the application's folder on the import path. All paths are absolute.
     """
     files = set()
-    waiting = [file, *imported]
-    while waiting:
-        path = waiting.pop()
+    stack = [file, *imported]
+    while stack:
+        path = stack.pop()
         if path not in files:
             files.add(path)
-            waiting += _named_by(path, root)
+            stack += _imported_files(path, root)
     return files
 
 
@@ -75,7 +76,8 @@ def is_current(versions: SourceVersions) -> bool:
 
 
 def note_versions(versions: SourceVersions) -> None:
-    """Records in each module among the files of *versions* which text it has run."""
+    """Records the version of its file in each loaded module that *versions* covers, unless the
+    module already has one."""
     for name, file in user_modules().items():
         if str(file) in versions:
             vars(sys.modules[name]).setdefault(_LOADED_VERSION, versions[str(file)])
@@ -85,47 +87,50 @@ def note_versions(versions: SourceVersions) -> None:
 def without_outdated_modules(
     versions: SourceVersions, earlier: SourceVersions, root: Path
 ) -> Iterator[None]:
-    """Unloads the modules that do not have their *versions*, and those that import them, so that
-    the block imports them anew. If it raises, its modules are unloaded and these are put back.
+    """Unloads the modules that were loaded from other *versions* of their files, and those that
+    import them, so that the ``with`` block imports them anew. If the block raises, the modules that
+    it imported are unloaded, and the old ones are restored.
 
     *earlier* has the versions at the application's last load, for modules that it imported later.
     """
-    unloaded = {name: sys.modules[name] for name in _outdated_modules(versions, earlier, root)}
-    for name in unloaded:
-        _install(name, None)
+    old_modules = {name: sys.modules[name] for name in _outdated_modules(versions, earlier, root)}
+    for name in old_modules:
+        _set_module(name, None)
     for file in versions:
         discard_cached(file)
     importlib.invalidate_caches()
 
-    remaining = user_modules()
+    modules_before = user_modules()
     try:
         yield
     except BaseException:
-        for name in user_modules().keys() - remaining.keys():
-            _install(name, None)
-        for name, module in unloaded.items():
-            _install(name, module)
+        for name in user_modules().keys() - modules_before.keys():
+            _set_module(name, None)
+        for name, module in old_modules.items():
+            _set_module(name, module)
         raise
 
 
 def _outdated_modules(versions: SourceVersions, earlier: SourceVersions, root: Path) -> list[str]:
     """Returns the names of the modules to import anew, each package before its submodules."""
     files = {name: file for name, file in user_modules().items() if str(file) in versions}
-    changed = set()
+    changed_files = set()
     for name, file in files.items():
-        version = versions[str(file)]
-        if vars(sys.modules[name]).get(_LOADED_VERSION, earlier.get(str(file), version)) != version:
-            changed.add(file)
-    if not changed:
+        current_version = versions[str(file)]
+        assumed_version = earlier.get(str(file), current_version)
+        loaded_version = vars(sys.modules[name]).get(_LOADED_VERSION, assumed_version)
+        if loaded_version != current_version:
+            changed_files.add(file)
+    if not changed_files:
         return []
 
-    outdated = [name for name, file in files.items() if changed & source_files(file, root)]
+    outdated = [name for name, file in files.items() if changed_files & source_files(file, root)]
     # A new package would lack the submodules that stay loaded.
     prefixes = tuple(f"{name}." for name in outdated)
     return sorted(name for name in list(sys.modules) if f"{name}.".startswith(prefixes))
 
 
-def _install(name: str, module: ModuleType | None) -> None:
+def _set_module(name: str, module: ModuleType | None) -> None:
     """Sets or removes the module *name*, also in its package, where ``from`` looks first."""
     package_name, _, attribute = name.rpartition(".")
     package = getattr(sys.modules.get(package_name), "__dict__", {})
@@ -133,7 +138,8 @@ def _install(name: str, module: ModuleType | None) -> None:
         del sys.modules[name]
         package.pop(attribute, None)
     else:
-        sys.modules[name] = package[attribute] = module
+        sys.modules[name] = module
+        package[attribute] = module
 
 
 def discard_cached(file: str) -> None:
@@ -146,30 +152,37 @@ def discard_cached(file: str) -> None:
             os.unlink(bytecode)
 
 
-def _named_by(file: Path, root: Path) -> Iterator[Path]:
+def _imported_files(file: Path, root: Path) -> Iterator[Path]:
     """Yields the files of the user's modules that the import statements of *file* name."""
     try:
         tree = ast.parse(file.read_bytes())
     except (OSError, SyntaxError, ValueError, RecursionError):
         return  # reported when it is imported
+
     for node in ast.walk(tree):
         if not isinstance(node, ast.Import | ast.ImportFrom):
             continue
-        level = getattr(node, "level", 0)
+        level = getattr(node, "level", 0)  # the number of leading dots of a relative import
         module = getattr(node, "module", None) or ""
         for alias in node.names:
             parts = f"{module}.{alias.name}".strip(".").split(".")
             if level > len(file.parents) or (not level and parts[0] == "edgesdk"):
                 continue
-            folder = file.parents[level - 1] if level else _folder_with(parts[0], root)
-            for part in parts:
-                candidates = folder / f"{part}.py", folder / part / "__init__.py"
-                yield from filter(Path.is_file, candidates)
-                folder /= part
+            folder = file.parents[level - 1] if level else _folder_containing(parts[0], root)
+            yield from _files_along(folder, parts)
 
 
-def _folder_with(package: str, root: Path) -> Path:
-    """Returns *root*, unless the user's *package* was imported from elsewhere on the path."""
+def _files_along(folder: Path, parts: Iterable[str]) -> Iterator[Path]:
+    """Yields the file of each package and module along a dotted name, starting in *folder*."""
+    for part in parts:
+        candidates = folder / f"{part}.py", folder / part / "__init__.py"
+        yield from filter(Path.is_file, candidates)
+        folder /= part
+
+
+def _folder_containing(package: str, root: Path) -> Path:
+    """Returns the folder on the import path that has *package*: *root*, unless it is one of the
+    user's and was imported from elsewhere."""
     module = sys.modules.get(package)
     file = getattr(module, "__dict__", {}).get("__file__")
     is_in_root = (root / f"{package}.py").exists() or (root / package).exists()
