@@ -38,10 +38,11 @@ LIBRARY = "libedgetpu.so.1"
 OPERATOR = b"edgetpu-custom-op"
 PERFORMANCE = ("low", "medium", "high", "max")
 _BUSES: dict[int, Literal["pci", "usb"]] = {0: "pci", 1: "usb"}  # enum edgetpu_device_type
+# Keys in the result of versions().
 _BUILT_FOR = "libedgetpu's TensorFlow"
-_UNUSED = "unusable tflite-runtime"
-# The release that Google's last libedgetpu, 16.0, is built for.
-_GOOGLES = "2.5"
+_UNUSABLE_RUNTIME = "unusable tflite-runtime"
+# The TensorFlow release that Google's last libedgetpu, 16.0, is built for.
+_GOOGLE_BUILD_RELEASE = "2.5"
 _LITERT = "ai-edge-litert"
 _LITERT_LAYOUT = (2, 17)  # the first TensorFlow release that is known to have LiteRT's layouts
 # The symptoms of a mismatch. They depend on what lies in memory beyond libedgetpu's structs.
@@ -49,7 +50,7 @@ _MISMATCH = re.compile(
     r"SIGSEGV|SIGBUS|SIGILL|unresolved custom op\. Did you miss|lacks (edgetpu-custom-op|EdgeTpu)"
     r"|Unsupported data type in custom op handler"
 )
-_PAIR = (
+_INSTALL_ADVICE = (
     "install libedgetpu1-std 16.0tf2.19.1-1 from github.com/feranick/libedgetpu/releases, and "
     "ai-edge-litert (the litert extra); see Coral in docs/operation/accelerators.md"
 )
@@ -79,29 +80,35 @@ class Coral(WorkerBackend):
     name = "coral"
     suffixes = (".tflite",)
     chip = "Edge TPU"
-    install = _PAIR
+    install = _INSTALL_ADVICE
     variant_from = (
         "run edgetpu_compiler on the model's int8 .tflite, and add the result as a variant for "
         "the backend coral"
     )
 
-    _versions: Mapping[str, str] = {}
+    _versions: Mapping[str, str] = {}  # of the last probe; the interpreter's package is first
 
     def probe(self) -> Probe:
         probe: Probe = litert.backend().probe()
         if not probe.available:
-            return replace(probe, detail=f"LiteRT is needed: {probe.detail}", next_step=_PAIR)
+            detail = f"LiteRT is needed: {probe.detail}"
+            return replace(probe, detail=detail, next_step=_INSTALL_ADVICE)
+
         probe = super().probe()
         self._versions = probe.versions
-        built_for = probe.versions.get(_BUILT_FOR)
-        if _UNUSED in probe.versions:
+        if _UNUSABLE_RUNTIME in probe.versions:
             probe = replace(probe, warning="tflite-runtime fails here; it needs 'numpy<2'")
-        if not built_for or _matches(built_for, next(iter(probe.versions)), probe.version):
+
+        built_for = probe.versions.get(_BUILT_FOR)
+        if not built_for or _matches(built_for, _interpreter_package(probe), probe.version):
             return probe
-        if built_for != _GOOGLES:  # neighbouring releases often have the same layouts
-            return replace(probe, warning=f"{self._parts()} may not match: {_PAIR}")
-        detail = f"version mismatch: {self._parts()} crash together"
-        return replace(probe, available=False, reason="abi", detail=detail, next_step=_PAIR)
+        if built_for != _GOOGLE_BUILD_RELEASE:  # neighbouring releases often have the same layouts
+            warning = f"{self._describe_versions()} may not match: {_INSTALL_ADVICE}"
+            return replace(probe, warning=warning)
+        detail = f"version mismatch: {self._describe_versions()} crash together"
+        return replace(
+            probe, available=False, reason="abi", detail=detail, next_step=_INSTALL_ADVICE
+        )
 
     def check_runtime(self, device: str) -> None:
         """Raises a BackendError, naming the versions, if libedgetpu and the interpreter do not
@@ -114,19 +121,22 @@ class Coral(WorkerBackend):
         releases it; empty if there is no such sign."""
         if self.ask("is_claimed", device) is False:
             return "no process is using it"
+
         probe = self.probe()
-        built_for, package = probe.versions.get(_BUILT_FOR, ""), next(iter(probe.versions), "")
-        if _matches(built_for, package, probe.version):
+        built_for = probe.versions.get(_BUILT_FOR, "")
+        if _matches(built_for, _interpreter_package(probe), probe.version):
             return ""
-        return f"its versions are not known to match: stop its user for a test, or {_PAIR}"
+        return (
+            f"its versions are not known to match: stop its user for a test, or {_INSTALL_ADVICE}"
+        )
 
     def explain(self, error: EdgeError, output: str) -> EdgeError:
         if self._versions and _MISMATCH.search(str(error)):
-            cause = f"probably a version mismatch: {self._parts()} do not match; {_PAIR}"
-            return amended(error, cause)
+            cause = f"probably a version mismatch: {self._describe_versions()} do not match"
+            return amended(error, f"{cause}; {_INSTALL_ADVICE}")
         return super().explain(error, output)
 
-    def _parts(self) -> str:
+    def _describe_versions(self) -> str:
         package, version = next(iter(self._versions.items()))
         built_for = self._versions.get(_BUILT_FOR)
         library = f"built for TensorFlow {built_for}" if built_for else self._versions["libedgetpu"]
@@ -134,6 +144,10 @@ class Coral(WorkerBackend):
 
     def address(self, device: str) -> str:
         return f"{device}?{_options(device)}"
+
+
+def _interpreter_package(probe: Probe) -> str:
+    return next(iter(probe.versions), "")
 
 
 def _matches(built_for: str, package: str, version: str) -> bool:
@@ -154,10 +168,12 @@ def _release(version: str) -> tuple[int, ...]:
 
 def _options(device: str) -> str:
     """Returns the query options declared for *device*."""
-    options_by_device = dict(
-        declaration.partition("?")[::2] for declaration in declared_devices(Coral.name)
-    )
-    options = options_by_device.get(device, "")
+    options = ""
+    for declaration in declared_devices(Coral.name):
+        name, _, query = declaration.partition("?")
+        if name == device:
+            options = query
+
     for key, value in parse_qsl(options):
         if key != "performance" or value not in PERFORMANCE:
             valid_levels = ", ".join(PERFORMANCE)
@@ -169,6 +185,8 @@ def _options(device: str) -> str:
 
 
 class _DeviceRecord(ctypes.Structure):
+    """Mirrors an entry of the list that ``edgetpu_list_devices`` returns."""
+
     _fields_ = (("type", ctypes.c_int), ("path", ctypes.c_char_p))
 
 
@@ -195,25 +213,28 @@ def _built_for() -> str:
     Only its Debian package records that: Google's is version 16.0, and the rebuilt ones have
     versions such as 16.0tf2.17.1-1.
     """
-    _library()
-    loaded = re.search(r"/.*/libedgetpu\.so.*", Path("/proc/self/maps").read_text())
-    owner = _dpkg("--search", loaded[0]).partition(": ")[0] if loaded else ""
-    version = _dpkg("--show", "--showformat=${Version}", owner) if owner else ""
-    if rebuilt := re.search(r"tf(\d+(?:\.\d+)+)", version, re.I):
-        return rebuilt[1]
-    return _GOOGLES if version == "16.0" else ""
+    _library()  # loads it, so that it appears in this process's memory map
+    library_path = re.search(r"/.*/libedgetpu\.so.*", Path("/proc/self/maps").read_text())
+    package = _dpkg("--search", library_path[0]).partition(": ")[0] if library_path else ""
+    version = _dpkg("--show", "--showformat=${Version}", package) if package else ""
+
+    if tensorflow_release := re.search(r"tf(\d+(?:\.\d+)+)", version, re.I):
+        return tensorflow_release[1]
+    return _GOOGLE_BUILD_RELEASE if version == "16.0" else ""
 
 
 def _dpkg(*arguments: str) -> str:
+    """Returns the output of ``dpkg-query``; empty if it cannot be run."""
+    command = ["dpkg-query", *arguments]
     try:
-        done = subprocess.run(["dpkg-query", *arguments], capture_output=True, text=True, timeout=5)
+        result = subprocess.run(command, capture_output=True, text=True, timeout=5)
     except (OSError, subprocess.TimeoutExpired):
         return ""
-    return done.stdout.strip()
+    return result.stdout.strip()
 
 
 def _preferred_package() -> str:
-    """Returns an installed interpreter that matches libedgetpu, first one of its own release.
+    """Returns an installed interpreter that matches libedgetpu, preferably of the same release.
 
     If none is known to match, it is tflite-runtime: older builds were published together with one.
     """
@@ -224,25 +245,30 @@ def _preferred_package() -> str:
 
 
 def _runtime() -> tuple[litert.Runtime, Any]:
-    """Returns the interpreter's package, and Google's pycoral if it is installed, else None."""
+    """Returns the interpreter's package, and Google's pycoral if it is installed and that package
+    is tflite-runtime, else None."""
     try:
         pycoral = importlib.import_module("pycoral.utils.edgetpu")
     except Exception:  # it is missing, broken, or the unrelated package of that name
         pycoral = None
-    used = litert.runtime(_preferred_package())
-    return used, pycoral if used.package == "tflite-runtime" else None
+    runtime = litert.runtime(_preferred_package())
+    if runtime.package != "tflite-runtime":
+        pycoral = None
+    return runtime, pycoral
 
 
 def versions() -> dict[str, str]:
     """Returns the versions of the interpreter, of libedgetpu, and of Google's pycoral where it is
     used.
     """
-    used, pycoral = _runtime()
-    library = re.sub(r"BuildLabel\(.*?\), ", "", _library_version())
-    by_package = {used.package: used.version, "libedgetpu": library}
-    other = litert.version_of("tflite-runtime")
-    if used.package == _LITERT and _preferred_package() != _LITERT and other != "unknown":
-        by_package[_UNUSED] = other
+    runtime, pycoral = _runtime()
+    library_version = re.sub(r"BuildLabel\(.*?\), ", "", _library_version())
+    by_package = {runtime.package: runtime.version, "libedgetpu": library_version}
+
+    tflite_version = litert.version_of("tflite-runtime")
+    is_fallback = runtime.package == _LITERT and _preferred_package() != _LITERT
+    if is_fallback and tflite_version != "unknown":
+        by_package[_UNUSABLE_RUNTIME] = tflite_version
     if _built_for():
         by_package[_BUILT_FOR] = _built_for()
     if pycoral:
@@ -261,14 +287,16 @@ def _paths() -> dict[str, str]:
     library.edgetpu_list_devices.restype = ctypes.POINTER(_DeviceRecord)
     count = ctypes.c_size_t()
     device_list = library.edgetpu_list_devices(ctypes.byref(count))
+    if not device_list:
+        return {}
+
     paths = {}
-    numbers = dict.fromkeys(_BUSES, 0)
-    for entry in device_list[: count.value] if device_list else ():
-        name = f"{_BUSES[entry.type]}:{numbers[entry.type]}"
-        numbers[entry.type] += 1
+    count_by_bus = dict.fromkeys(_BUSES, 0)
+    for entry in device_list[: count.value]:
+        name = f"{_BUSES[entry.type]}:{count_by_bus[entry.type]}"
+        count_by_bus[entry.type] += 1
         paths[name] = entry.path.decode("utf-8", "replace")
-    if device_list:
-        library.edgetpu_free_devices(device_list)
+    library.edgetpu_free_devices(device_list)
     return paths
 
 
@@ -280,7 +308,7 @@ def is_claimed(name: str) -> bool | None:
     return Path(f"{path}:1.0/driver").exists()
 
 
-_opened: set[str] = set()  # by this process
+_opened_devices: set[str] = set()  # by this process
 
 
 def _delegate(device: str) -> Any:
@@ -288,17 +316,19 @@ def _delegate(device: str) -> Any:
     name, _, query = device.partition("?")
     delegate_options = {"device": name}
     delegate_options |= {key.capitalize(): value.capitalize() for key, value in parse_qsl(query)}
-    used, pycoral = _runtime()
+    runtime, pycoral = _runtime()
+
     # libedgetpu resets a USB device before it claims it (PrepareUsbDevice in usb_driver.cc), which
     # would break the program that uses it, such as Frigate.
-    if name not in _opened and is_claimed(name):
+    if name not in _opened_devices and is_claimed(name):
         message = f"the Edge TPU {name} is in use by another process"
         raise DeviceUnavailable(message, backend="coral", device=name)
+
     try:
         if pycoral:
             delegate = pycoral.load_edgetpu_delegate(delegate_options)
         else:
-            delegate = used.module.load_delegate(LIBRARY, delegate_options)
+            delegate = runtime.module.load_delegate(LIBRARY, delegate_options)
     except (ValueError, OSError):  # libedgetpu gives no reason
         raise DeviceUnavailable(
             f"the Edge TPU {name} does not open: another process is using it, this user lacks "
@@ -306,7 +336,7 @@ def _delegate(device: str) -> Any:
             backend="coral",
             device=name,
         ) from None
-    _opened.add(name)
+    _opened_devices.add(name)
     return delegate
 
 
@@ -318,7 +348,8 @@ def delegate_empty_operator(device: str) -> None:
     """
     delegates = [_delegate(device)]
     try:
-        interpreter = _runtime()[0].module.Interpreter(
+        runtime, _ = _runtime()
+        interpreter = runtime.module.Interpreter(
             model_content=_EMPTY_OPERATOR, experimental_delegates=delegates
         )
         interpreter.allocate_tensors()
@@ -330,19 +361,23 @@ def delegate_empty_operator(device: str) -> None:
 
 def load_here(artifact: Artifact, device: str, options: LoadOptions) -> Session:
     """Loads a model on *device* in this process."""
-    name, delegate, (used, _) = device.partition("?")[0], _delegate(device), _runtime()
+    name = device.partition("?")[0]
+    delegate = _delegate(device)
+    runtime, _ = _runtime()
+
     model = artifact.model
-    interpreter = litert.Interpreter(model, 1, 1, (delegate,))
+    interpreter = litert.Interpreter(model, threads=1, batch=1, delegates=(delegate,))
     check_outputs(model, [spec.name for spec in interpreter.outputs])
     if OPERATOR not in model.path.read_bytes():
         raise ModelUnsupported(
             f"{model.path.name} is not compiled for the Edge TPU: {Coral.variant_from}"
         )
+
     session: Session = litert.LiteRtSession(
         [{1: interpreter}],
         model,
-        used.version,
-        1,
+        runtime.version,
+        threads=1,
         backend="coral",
         device=name,
         executed_on=f"EdgeTPU {name}",

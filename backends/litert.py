@@ -49,7 +49,11 @@ PACKAGES = (
     ("tensorflow", "tensorflow.lite.python.interpreter"),
 )
 _POST_PROCESSING = "TFLite_Detection_PostProcess"
-_MAX_TEXT = 8 << 20
+_POST_PROCESSING_ROLES = ("boxes", "classes", "scores", "count")  # of its outputs, in order
+# Limits on the metadata that is read from a model's zip.
+_MAX_METADATA_FILES = 64
+_MAX_METADATA_BYTES = 8 << 20
+_STDERR_FD = 2
 
 # edgesdk.testing.models.tflite_relu(), compressed.
 _RELU = zlib.decompress(
@@ -75,6 +79,7 @@ class LiteRt(PackageBackend):
     title = "LiteRT"
     caps = Caps(concurrent=True)
     suffixes = (".tflite",)
+    # Patterns that extract the names of unsupported operators from the runtime's errors.
     lacking = (
         re.compile(r"unresolved custom op: ([\w.\-]+)"),
         re.compile(r"Didn't find op for builtin opcode '(\w+' version '\d+)'"),
@@ -112,16 +117,21 @@ class LiteRt(PackageBackend):
         model = artifact.model
         threads = options.threads or cores()
         threads_each = math.ceil(threads / options.parallel)
-        places = [
+        interpreter_sets = [
             open_batches(options, lambda size: Interpreter(model, threads_each, size))
             for _ in range(options.parallel)
         ]
-        check_outputs(model, [s.name for s in places[0][1].outputs])
-        return LiteRtSession(places, model, artifact.backend_version, threads)
+        single_batch = interpreter_sets[0][1]
+        check_outputs(model, [spec.name for spec in single_batch.outputs])
+        return LiteRtSession(interpreter_sets, model, artifact.backend_version, threads)
 
 
 class Interpreter:
-    """Holds one interpreter of the runtime's, set up for one batch size. One caller at a time."""
+    """Wraps a LiteRT interpreter that is set up for one batch size. One caller at a time.
+
+    Attributes:
+        class_count: The number of classes of the model's post-processing operator, if it has one.
+    """
 
     def __init__(
         self, model: ModelFile, threads: int, batch: int, delegates: Sequence[Any] = ()
@@ -135,68 +145,62 @@ class Interpreter:
         except Exception as error:
             invalid = ModelInvalid(f"LiteRT cannot read {model.path}: {LiteRt.brief(error)}")
             raise LiteRt.refusal(model.path, "CPU", error) or invalid from error
-        self._resize(model, batch, fixed=bool(delegates))
-        ins, outs = self._runtime.get_input_details(), self._runtime.get_output_details()
-        roles, self.classes = self._post_processing()
-        self.inputs = tuple(map(_spec, ins))
-        self.outputs = tuple(replace(_spec(d), role=roles.get(d["index"], "")) for d in outs)
-        self._inputs = [(d["name"], d["index"]) for d in ins]
-        self._outputs = [(d["name"], d["index"]) for d in outs]
+        self._allocate(model, batch, has_fixed_shapes=bool(delegates))
+
+        input_details = self._runtime.get_input_details()
+        output_details = self._runtime.get_output_details()
+        roles, self.class_count = self._post_processing()
+        self.inputs = tuple(map(_spec, input_details))
+        self.outputs = tuple(
+            replace(_spec(detail), role=roles.get(detail["index"], "")) for detail in output_details
+        )
+        self._input_indices = [(detail["name"], detail["index"]) for detail in input_details]
+        self._output_indices = [(detail["name"], detail["index"]) for detail in output_details]
 
     def run(self, inputs: Tensors) -> Tensors:
         """Runs one inference and copies its outputs; the GIL is free in ``invoke``."""
         try:
-            for name, index in self._inputs:
+            for name, index in self._input_indices:
                 self._runtime.set_tensor(index, inputs[name])
             self._runtime.invoke()
         except (RuntimeError, ValueError) as error:
             raise LiteRt.failure(error, "CPU") from error
-        return {name: self._runtime.get_tensor(index) for name, index in self._outputs}
+        return {name: self._runtime.get_tensor(index) for name, index in self._output_indices}
 
     def precision(self) -> str:
         """Returns the type of the activations: LiteRT computes in the type that the file gives
         them."""
         details = self._runtime.get_tensor_details()
-        kinds = {np.dtype(d["dtype"]).name for d in details if d["name"]}
-        integer_types = kinds & {"int8", "uint8"}
-        if "float32" in kinds:
-            return "fp32+int8" if integer_types else "fp32"
-        return "int8" if integer_types else "unknown"
+        dtypes = {np.dtype(detail["dtype"]).name for detail in details if detail["name"]}
+        is_quantised = bool(dtypes & {"int8", "uint8"})
+        if "float32" in dtypes:
+            return "fp32+int8" if is_quantised else "fp32"
+        return "int8" if is_quantised else "unknown"
 
-    def _resize(self, model: ModelFile, batch: int, *, fixed: bool) -> None:
-        """*fixed*: the model is compiled for its shapes, and a resize would only appear
-        to succeed.
+    def _allocate(self, model: ModelFile, batch: int, *, has_fixed_shapes: bool) -> None:
+        """Resizes the inputs to the card's shapes at *batch*, and allocates the tensors.
+
+        A model that *has_fixed_shapes* is compiled for them, and a resize would only appear to
+        succeed.
         """
         details = self._runtime.get_input_details()
-        card_input_shapes = card_shapes(model, [(d["name"],) for d in details])
+        card_input_shapes = card_shapes(model, [(detail["name"],) for detail in details])
         try:
             for detail, card_shape in zip(details, card_input_shapes, strict=True):
-                own = tuple(int(n) for n in detail["shape"])
-                shape = own if card_shape is None else card_shape
-                if len(shape) == len(own):
-                    shape = tuple(o if s < 0 else s for s, o in zip(shape, own, strict=True))
-                shape = batched(shape, batch)
-                item = np.dtype(detail["dtype"]).itemsize
-                check_size(model.path.name, detail["name"], shape, item)
-                if own != shape and fixed:
-                    raise LiteRt.misfit(model, ValueError(f"it is compiled for {list(own)}"))
-                if own != shape:
-                    self._runtime.resize_tensor_input(detail["index"], list(shape))
+                file_shape = _shape_of(detail)
+                shape = batched(_completed_shape(card_shape, file_shape), batch)
+                item_bytes = np.dtype(detail["dtype"]).itemsize
+                check_size(model.path.name, detail["name"], shape, item_bytes)
+                if shape == file_shape:
+                    continue
+                if has_fixed_shapes:
+                    raise LiteRt.misfit(model, ValueError(f"it is compiled for {list(file_shape)}"))
+                self._runtime.resize_tensor_input(detail["index"], list(shape))
             self._runtime.allocate_tensors()
         except EdgeError:
             raise
         except Exception as error:
-            refusal = LiteRt.refusal(model.path, "CPU", error)
-            if refusal is not None:
-                raise refusal from error
-            if batch == 1 and model.inputs:
-                raise LiteRt.misfit(model, error) from error
-            raise PrepareFailed(
-                f"LiteRT cannot set up {model.path.name}: {LiteRt.brief(error)}",
-                backend=LiteRt.name,
-                device="CPU",
-                detail=str(error),
-            ) from error
+            raise _allocation_error(model, batch, error) from error
 
     def _post_processing(self) -> tuple[dict[int, str], int | None]:
         """Returns the output roles of the op TFLite_Detection_PostProcess by tensor, and its class
@@ -204,65 +208,106 @@ class Interpreter:
 
         Output names and order vary between files, but the op's order does not.
         """
+        # A private method of the runtime, which not every version has.
         operators: list[Any] = getattr(self._runtime, "_get_ops_details", list)()
         for operator in operators:
-            if operator["op_name"] == _POST_PROCESSING:
-                roles = zip(
-                    operator["outputs"], ("boxes", "classes", "scores", "count"), strict=False
-                )
-                scores = int(operator["inputs"][1])
-                shapes = {d["index"]: d["shape"] for d in self._runtime.get_tensor_details()}
-                return {int(i): role for i, role in roles}, int(shapes[scores][-1])
+            if operator["op_name"] != _POST_PROCESSING:
+                continue
+            output_indices = map(int, operator["outputs"])
+            roles = dict(zip(output_indices, _POST_PROCESSING_ROLES, strict=False))
+
+            scores_index = int(operator["inputs"][1])
+            details = self._runtime.get_tensor_details()
+            shapes = {detail["index"]: detail["shape"] for detail in details}
+            return roles, int(shapes[scores_index][-1])
         return {}, None
 
 
+def _completed_shape(
+    card_shape: tuple[int, ...] | None, file_shape: tuple[int, ...]
+) -> tuple[int, ...]:
+    """Returns the card's shape, with the file's sizes where the card has none."""
+    if card_shape is None:
+        return file_shape
+    if len(card_shape) != len(file_shape):
+        return card_shape
+    return tuple(
+        file_size if card_size < 0 else card_size
+        for card_size, file_size in zip(card_shape, file_shape, strict=True)
+    )
+
+
+def _allocation_error(model: ModelFile, batch: int, error: Exception) -> EdgeError:
+    """Converts the runtime's *error* from resizing the inputs or allocating the tensors."""
+    refusal: EdgeError | None = LiteRt.refusal(model.path, "CPU", error)
+    if refusal is not None:
+        return refusal
+    if batch == 1 and model.inputs:  # the card's own shapes do not fit the file
+        return LiteRt.misfit(model, error)
+    return PrepareFailed(
+        f"LiteRT cannot set up {model.path.name}: {LiteRt.brief(error)}",
+        backend=LiteRt.name,
+        device="CPU",
+        detail=str(error),
+    )
+
+
 class LiteRtSession(CheckedSession):
-    """Runs a model with one interpreter per batch size and concurrent inference."""
+    """Runs a model in LiteRT's interpreters.
+
+    Each of *interpreter_sets* has one interpreter per batch size, and serves one inference at a
+    time. *device_fields* replace the IOSpec fields that describe the device, if it is not the CPU.
+    """
 
     def __init__(
         self,
-        places: list[dict[int, Interpreter]],
+        interpreter_sets: list[dict[int, Interpreter]],
         model: ModelFile,
         version: str,
         threads: int,
-        **place: Any,
+        **device_fields: Any,
     ) -> None:
-        """*place* holds the IOSpec fields that describe the device, if it is not the CPU."""
-        self._idle = places
-        first_place = places[0][1]
+        self._idle_sets = interpreter_sets
+        by_batch = interpreter_sets[0]
+        single_batch = by_batch[1]
         metadata = _metadata(model)
-        if first_place.classes is not None:
-            metadata["num_classes"] = str(first_place.classes)
+        if single_batch.class_count is not None:
+            metadata["num_classes"] = str(single_batch.class_count)
+
         spec = IOSpec(
-            first_place.inputs,
-            first_place.outputs,
-            tuple(sorted(places[0])),
+            single_batch.inputs,
+            single_batch.outputs,
+            tuple(sorted(by_batch)),
             LiteRt.name,
             version,
             "CPU",
             executed_on="CPU",
-            precision=first_place.precision(),
+            precision=single_batch.precision(),
             threads=threads,
             metadata=metadata,
         )
-        super().__init__(replace(spec, **place), len(places))
+        super().__init__(replace(spec, **device_fields), len(interpreter_sets))
 
     def _run(self, inputs: Tensors, batch: int) -> Tensors:
-        interpreters = self._idle.pop()
+        interpreters = self._idle_sets.pop()
         try:
             return interpreters[batch].run(inputs)
         finally:
-            self._idle.append(interpreters)
+            self._idle_sets.append(interpreters)
 
     def _release(self) -> None:
-        self._idle = []
+        self._idle_sets = []
+
+
+def _shape_of(detail: dict[str, Any]) -> tuple[int, ...]:
+    return tuple(int(size) for size in detail["shape"])
 
 
 def _spec(detail: dict[str, Any]) -> TensorSpec:
     scale, zero_point = detail["quantization"]  # (0, 0) where there is none
     quantisation = Quantisation(float(scale), int(zero_point)) if scale > 0 else None
-    shape = tuple(int(n) for n in detail["shape"])
-    return TensorSpec(detail["name"], shape, np.dtype(detail["dtype"]).name, quantisation)
+    dtype = np.dtype(detail["dtype"]).name
+    return TensorSpec(detail["name"], _shape_of(detail), dtype, quantisation)
 
 
 def _metadata(model: ModelFile) -> dict[str, str]:
@@ -272,12 +317,12 @@ def _metadata(model: ModelFile) -> dict[str, str]:
     metadata: dict[str, str] = {}
     try:
         with zipfile.ZipFile(model.path) as archive:
-            for info in archive.infolist()[:64]:
-                if info.file_size > _MAX_TEXT:
+            for info in archive.infolist()[:_MAX_METADATA_FILES]:
+                if info.file_size > _MAX_METADATA_BYTES:
                     continue
                 text = archive.read(info).decode("utf-8", "replace")
                 if text.lstrip().startswith("{"):
-                    metadata.update({str(k): str(v) for k, v in _dict_of(text).items()})
+                    metadata.update({str(key): str(value) for key, value in _dict_of(text).items()})
                 elif info.filename.lower().endswith((".txt", ".names", ".labels")):
                     metadata.setdefault("labels", text)
     except (zipfile.BadZipFile, ValueError, SyntaxError, OSError, RuntimeError, EOFError):
@@ -316,21 +361,23 @@ def runtime(preferred: str = "") -> Runtime:
     global _runtime_cache
     with _lock:
         if _runtime_cache is None:
-            _runtime_cache = _search(preferred)
+            _runtime_cache = _find_runtime(preferred)
         return _runtime_cache
 
 
-def _search(preferred: str) -> Runtime:
+def _find_runtime(preferred: str) -> Runtime:
+    """Tries the package *preferred* first, and then the others in order."""
     failures = []
     reason: Reason = "package"
-    for package, name in sorted(PACKAGES, key=lambda candidate: candidate[0] != preferred):
+    for package, module_name in sorted(PACKAGES, key=lambda candidate: candidate[0] != preferred):
         try:
             with warnings.catch_warnings():
                 # Its warning about future Python support is not relevant to users.
                 warnings.simplefilter("ignore", FutureWarning)
-                module = importlib.import_module(name)
+                module = importlib.import_module(module_name)
         except ImportError as error:
-            if (error.name or "").split(".")[0] != name.split(".")[0]:
+            missing_package = (error.name or "").split(".")[0]
+            if missing_package != module_name.split(".")[0]:  # it is installed, but broken
                 failures.append(f"{package}: {error}")
                 reason = "library"
             continue
@@ -338,6 +385,7 @@ def _search(preferred: str) -> Runtime:
             failures.append(f"{package}: {type(error).__name__}: {error}")
             reason = "library"
             continue
+
         try:
             PackageBackend.check(partial(_relu, module))
         except Exception as error:
@@ -345,7 +393,9 @@ def _search(preferred: str) -> Runtime:
             reason = "abi"
             continue
         return Runtime(package, version_of(package), module)
-    detail = "; ".join(failures) or f"none of {', '.join(p for p, _ in PACKAGES)} is installed"
+
+    package_names = ", ".join(package for package, _ in PACKAGES)
+    detail = "; ".join(failures) or f"none of {package_names} is installed"
     raise BackendUnavailable(
         f"LiteRT cannot be used: {detail}; pip install ai-edge-litert",
         reason=reason,
@@ -364,7 +414,7 @@ def version_of(package: str) -> str:
 
 def _relu(module: Any, values: NDArray[np.float32]) -> NDArray[Any]:
     interpreter = module.Interpreter(model_content=_RELU)
-    # XNNPACK prints a banner once per process; trigger it while output is suppressed
+    # XNNPACK prints a banner once per process; trigger it while output is suppressed.
     with _no_stderr():
         interpreter.allocate_tensors()
     interpreter.set_tensor(interpreter.get_input_details()[0]["index"], values)
@@ -376,11 +426,12 @@ def _relu(module: Any, values: NDArray[np.float32]) -> NDArray[Any]:
 @contextlib.contextmanager
 def _no_stderr() -> Iterator[None]:
     """Temporarily discards native code's output on standard error."""
-    saved_stderr, null_device = os.dup(2), os.open(os.devnull, os.O_WRONLY)
-    os.dup2(null_device, 2)
+    saved_stderr = os.dup(_STDERR_FD)
+    null_device = os.open(os.devnull, os.O_WRONLY)
+    os.dup2(null_device, _STDERR_FD)
     try:
         yield
     finally:
-        os.dup2(saved_stderr, 2)
+        os.dup2(saved_stderr, _STDERR_FD)
         os.close(saved_stderr)
         os.close(null_device)

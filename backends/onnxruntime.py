@@ -22,7 +22,7 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import cache
 from pathlib import Path
-from typing import Any, cast
+from typing import Any, Literal
 
 import numpy as np
 from numpy.typing import NDArray
@@ -69,6 +69,13 @@ SUFFIX = "ExecutionProvider"
 # The Azure provider sends inputs to a server, so it is not a local device.
 REMOTE = ("AzureExecutionProvider",)
 _RECORD_ASSIGNMENT_KEY = "session.record_ep_graph_assignment_info"
+_LOG_FATAL_ONLY = 4
+_MAX_MESSAGE_LENGTH = 300
+_CHUNK_BYTES = 1 << 20
+_CHUNK_OVERLAP_BYTES = 32  # more than the length of an operator's name
+
+# Providers by the hardware that they use.
+_CPU = ("CPU", "XNNPACK", "Dnnl", "ACL")
 _CUDA = ("CUDA", "Tensorrt", "NvTensorRTRTX")
 _GPU = (*_CUDA, "ROCM", "MIGraphX", "DML", "WebGpu")
 _NPU = ("QNN", "VitisAI", "CANN", "RKNPU", "OpenVINO")
@@ -98,10 +105,12 @@ def backend() -> OnnxRuntime:
 class OnnxRuntime(PackageBackend):
     """Runs models in ONNX Runtime, in this process. Thread-safe."""
 
-    name = package = "onnxruntime"
+    name = "onnxruntime"
+    package = "onnxruntime"
     title = "ONNX Runtime"
     caps = Caps(concurrent=True)
     suffixes = (".onnx", ".ort")
+    # Patterns that extract the names of unsupported operators from the runtime's errors.
     lacking = (
         re.compile(r"([\w.]+:\w+)\(-?\d+\) is not a registered function/op"),
         re.compile(r"No Op registered for (\S+) with domain_version"),
@@ -110,19 +119,20 @@ class OnnxRuntime(PackageBackend):
 
     def __init__(self) -> None:
         self._module: Any = None
-        self._own: list[str] = []  # built-in providers
+        self._builtin_providers: list[str] = []
         self._plugins: dict[str, Any] = {}  # OrtEpDevice by the device's name
         self._lock = threading.Lock()
 
     def module(self) -> Any:
+        """Returns ``onnxruntime``. The first call imports it, and registers its plugins."""
         with self._lock:
             if self._module is None:
                 # Its telemetry sends events to the vendor, and stores an id in the home directory.
                 os.environ.setdefault("ORT_DISABLE_TELEMETRY", "1")
                 runtime = self.imported()
                 runtime.disable_telemetry_events()
-                self._own = runtime.get_available_providers()
-                self._plugins = _plugins(runtime, self._own)
+                self._builtin_providers = runtime.get_available_providers()
+                self._plugins = _plugin_devices(runtime, self._builtin_providers)
                 self._module = runtime
             return self._module
 
@@ -132,7 +142,8 @@ class OnnxRuntime(PackageBackend):
 
     @classmethod
     def brief(cls, error: BaseException) -> str:
-        return str(error).split(" : ")[-1].strip()[:300] or type(error).__name__
+        message = str(error).split(" : ")[-1].strip()
+        return message[:_MAX_MESSAGE_LENGTH] or type(error).__name__
 
     @classmethod
     def failure(cls, error: BaseException, device: str = "") -> BackendError:
@@ -146,32 +157,22 @@ class OnnxRuntime(PackageBackend):
 
     def devices(self) -> list[Device]:
         self.module()
-        device_list = []
-        for provider in self._own:
-            if provider in REMOTE:
-                continue
-            name = provider.removesuffix(SUFFIX)
-            kind = "cpu" if name in ("CPU", "XNNPACK", "Dnnl", "ACL") else "other"
-            kind = "gpu" if name in _GPU else "npu" if name in _NPU else kind
-            full = processor() if name == "CPU" else provider
-            pci = _first_gpu() if name in _CUDA else ""
-            device_list.append(Device(name, cast(Any, kind), full, pci))
-        for name, plugin in self._plugins.items():
-            hardware = plugin.device
-            full = hardware.metadata.get("Description") or f"{hardware.vendor} {hardware.type.name}"
-            pci = hardware.metadata.get("pci_bus_id", "")
-            device_list.append(Device(name, hardware.type.name.lower(), full, pci))
+        device_list = [
+            _builtin_device(provider)
+            for provider in self._builtin_providers
+            if provider not in REMOTE
+        ]
+        device_list += [_plugin_device(name, plugin) for name, plugin in self._plugins.items()]
         # The runtime lists by preference; a default must not depend on what else is installed.
-        return sorted(device_list, key=lambda d: d.name != "CPU")
+        return sorted(device_list, key=lambda device: device.name != "CPU")
 
     def load(self, artifact: Artifact, device: str, options: LoadOptions) -> Session:
         self.require(device)
         threads = options.threads or cores()
         threads_each = math.ceil(threads / options.parallel)
-        exact = options.precision == "exact"
-        graph = Graph(
-            self._session(artifact.model.path, device, threads_each, exact), artifact.model
-        )
+        is_exact = options.precision == "exact"
+        session = self._session(artifact.model.path, device, threads_each, is_exact)
+        graph = Graph(session, artifact.model)
         if device.partition(":")[0] not in graph.providers:
             raise DeviceUnavailable(
                 f"ONNX Runtime runs no part of {artifact.model.path.name} on {device}; all of it "
@@ -179,33 +180,33 @@ class OnnxRuntime(PackageBackend):
                 backend=self.name,
                 device=device,
             )
-        requested_batches = (
-            sorted({b for b in options.batches if b > 1}) if graph.open_batch else []
-        )
-        verified_batches = [
-            b for b in requested_batches if rows_agree(graph.inputs, graph.run, graph.run, b)
-        ]
-        release_memory()  # parsing the file has left a freed copy of the weights
-        return OnnxSession(graph, (1, *verified_batches), artifact, device, options)
 
-    def _session(self, path: Path, device: str, threads: int, exact: bool = False) -> Any:
+        batches = [1]
+        if graph.has_dynamic_batch:
+            for size in sorted(set(options.batches)):
+                if size > 1 and rows_agree(graph.inputs, graph.run, graph.run, size):
+                    batches.append(size)
+        release_memory()  # parsing the file has left a freed copy of the weights
+        return OnnxSession(graph, tuple(batches), artifact, device, options)
+
+    def _session(self, path: Path, device: str, threads: int, is_exact: bool = False) -> Any:
+        """Returns the runtime's ``InferenceSession`` for the model at *path*."""
         ort = self.module()
         options = ort.SessionOptions()
         options.intra_op_num_threads = threads
         options.inter_op_num_threads = 1
-        options.log_severity_level = 4
+        options.log_severity_level = _LOG_FATAL_ONLY
         # Spinning threads would take CPU time from decoding the next frame.
         options.add_session_config_entry("session.intra_op.allow_spinning", "0")
         options.add_session_config_entry(_RECORD_ASSIGNMENT_KEY, "1")
-        own = _float32_options(device) if exact else {}
-        providers: list[Any] | None = [
-            (device + SUFFIX, own) if own else device + SUFFIX,
-            "CPUExecutionProvider",
-        ][: 1 + (device != "CPU")]
+
         if device in self._plugins:
             plugin = self._plugins[device]
             options.add_provider_for_devices([plugin], _plugin_options(plugin))
             providers = None
+        else:
+            providers = _provider_list(device, is_exact)
+
         try:
             weights = _read_weights(path, options)
             # Its fallback prints to standard output and hides the original error.
@@ -221,15 +222,17 @@ class OnnxRuntime(PackageBackend):
         refusal = self.refusal(path, device, error)
         if refusal is not None:
             return refusal
-        brief, kind = self.brief(error), type(error).__name__
+
+        brief = self.brief(error)
+        class_name = type(error).__name__
         # A provider that lacks its libraries raises Python's own RuntimeError.
-        of_provider = kind in ("RuntimeException", "RuntimeError", "Fail")
-        if kind == "EPFail" or (device != "CPU" and of_provider):
+        may_be_from_provider = class_name in ("RuntimeException", "RuntimeError", "Fail")
+        if class_name == "EPFail" or (device != "CPU" and may_be_from_provider):
             error_type: type[BackendError] = DeviceUnavailable
             if nvidia.is_fatal(str(error)):
                 error_type = DeviceLost
             text = f"ONNX Runtime cannot set up {device}: {brief}"
-        elif kind == "RuntimeException":
+        elif class_name == "RuntimeException":
             error_type = PrepareFailed
             text = f"ONNX Runtime cannot set up {path.name} on {device}: {brief}"
         else:
@@ -245,7 +248,7 @@ class IsolatedOnnxRuntime(OnnxRuntime):
         self._workers = DeviceWorkers(
             self.title, f"{__name__}:load_here", nvidia.explain, compiles=True
         )
-        self._without_tensorrt = ""
+        self._no_tensorrt_message = ""  # the error of a load that found no TensorRT libraries
 
     def load(self, artifact: Artifact, device: str, options: LoadOptions) -> Session:
         if device.partition(":")[0] not in _CUDA:
@@ -254,18 +257,19 @@ class IsolatedOnnxRuntime(OnnxRuntime):
         if device == "CUDA":
             nvidia.check_supported(str(getattr(self.module(), "cuda_version", "")))
         # The GPU build always lists Tensorrt; do not start a worker for it with every model.
-        if device == "Tensorrt" and self._without_tensorrt:
-            raise DeviceUnavailable(self._without_tensorrt, backend=self.name, device=device)
+        if device == "Tensorrt" and self._no_tensorrt_message:
+            raise DeviceUnavailable(self._no_tensorrt_message, backend=self.name, device=device)
+
         try:
             return self._workers.load(artifact, device, replace(options, store=None, parallel=1))
         except DeviceUnavailable as error:
             if nvidia.NO_TENSORRT in str(error):
-                self._without_tensorrt = str(error)
+                self._no_tensorrt_message = str(error)
             raise
 
 
 @cache
-def _with_cuda() -> OnnxRuntime:
+def _worker_backend() -> OnnxRuntime:
     """Returns a worker's backend, with CUDA's libraries loaded."""
     backend = OnnxRuntime()
     # The providers have no search path to NVIDIA's wheels. Before 1.21 there is no such function.
@@ -276,80 +280,126 @@ def _with_cuda() -> OnnxRuntime:
 
 def load_here(artifact: Artifact, device: str, options: LoadOptions) -> Session:
     """Loads a model on one of NVIDIA's providers; runs in a worker."""
-    local = _with_cuda()
+    worker_backend = _worker_backend()
     with suppress(BackendError):  # the provider reports what is missing
         cuda().use(int(device.partition(":")[2] or 0))
-    return local.load(artifact, device, options)
+    return worker_backend.load(artifact, device, options)
 
 
 class Graph:
-    """Holds a runtime session with the specs of its tensors.
+    """Holds a runtime session with the specs of its tensors. Raises CardError and ModelUnsupported.
 
-    open_batch: every input leaves axis 0 open. Raises CardError, ModelUnsupported.
+    In the runtime's shapes, a fixed size is an integer, and a dynamic one is a name or None.
+
+    Attributes:
+        providers: The providers that run its operators, busiest first.
+        has_dynamic_batch: Whether the axis 0 of every input is dynamic.
     """
 
     def __init__(self, session: Any, card: ModelFile) -> None:
         self.session = session
-        inputs, outputs = session.get_inputs(), session.get_outputs()
-        card_input_shapes = card_shapes(card, [(i.name,) for i in inputs])
-        check_outputs(card, [o.name for o in outputs])
-        self.providers = _places(session)
-        self.open_batch = all(i.shape and not isinstance(i.shape[0], int) for i in inputs)
-        named_sizes: dict[str, int] = {}
+        input_args = session.get_inputs()
+        output_args = session.get_outputs()
+        card_input_shapes = card_shapes(card, [(arg.name,) for arg in input_args])
+        self._output_names = [arg.name for arg in output_args]
+        check_outputs(card, self._output_names)
+
+        self.providers = _active_providers(session)
+        self.has_dynamic_batch = all(
+            arg.shape and not isinstance(arg.shape[0], int) for arg in input_args
+        )
+
+        sizes_by_name: dict[str, int] = {}
         self.inputs = tuple(
-            self._input(i, shape, card, named_sizes)
-            for i, shape in zip(inputs, card_input_shapes, strict=True)
+            _input_spec(arg, card_shape, card, sizes_by_name)
+            for arg, card_shape in zip(input_args, card_input_shapes, strict=True)
         )
         for spec in self.inputs:
-            item = np.dtype(spec.dtype).itemsize
-            check_size(card.path.name, spec.name, spec.shape, item)
-        self.outputs = tuple(
-            TensorSpec(
-                o.name,
-                tuple(d if isinstance(d, int) else named_sizes.get(d) for d in o.shape or ()),
-                _dtype(o),
-            )
-            for o in outputs
-        )
-        self._names = [o.name for o in outputs]
+            check_size(card.path.name, spec.name, spec.shape, np.dtype(spec.dtype).itemsize)
+        self.outputs = tuple(_output_spec(arg, sizes_by_name) for arg in output_args)
+
         model_meta = session.get_modelmeta()
         self.metadata = {"producer": model_meta.producer_name, **model_meta.custom_metadata_map}
 
     def run(self, inputs: Tensors) -> Tensors:
         """Runs one inference with the GIL released. The runtime returns new arrays."""
         try:
-            return dict(zip(self._names, self.session.run(self._names, inputs), strict=True))
+            arrays = self.session.run(self._output_names, inputs)
+            return dict(zip(self._output_names, arrays, strict=True))
         except Exception as error:
             raise OnnxRuntime.failure(error) from error
 
-    def _input(
-        self,
-        node_arg: Any,
-        card_shape: tuple[int, ...] | None,
-        card: ModelFile,
-        named_sizes: dict[str, int],
-    ) -> TensorSpec:
-        own = node_arg.shape or []
-        if card_shape is not None and (
-            len(card_shape) != len(own)
-            or any(isinstance(d, int) and d != g >= 0 for d, g in zip(own, card_shape, strict=True))
-        ):
-            raise CardError(
-                f"the card of {card.path.name} gives input {node_arg.name!r} the shape "
-                f"{list(card_shape)}; the file has {own}"
-            )
-        shape: list[int | None] = []
-        for axis, size in enumerate(own):
-            if card_shape is not None and card_shape[axis] >= 0:
-                shape.append(card_shape[axis])
-            elif isinstance(size, int):
-                shape.append(size)
-            else:
-                shape.append(1 if axis == 0 else None)
-            last_size = shape[-1]
-            if isinstance(size, str) and last_size is not None:
-                named_sizes.setdefault(size, last_size)
-        return TensorSpec(node_arg.name, tuple(shape), _dtype(node_arg))
+
+def _input_spec(
+    node_arg: Any,
+    card_shape: tuple[int, ...] | None,
+    card: ModelFile,
+    sizes_by_name: dict[str, int],
+) -> TensorSpec:
+    """Describes an input for a batch of one, with the card's sizes for its dynamic ones. The sizes
+    that this gives to named dimensions are added to *sizes_by_name*."""
+    file_shape = node_arg.shape or []
+    if card_shape is not None and not _shapes_agree(file_shape, card_shape):
+        raise CardError(
+            f"the card of {card.path.name} gives input {node_arg.name!r} the shape "
+            f"{list(card_shape)}; the file has {file_shape}"
+        )
+
+    shape = []
+    for axis, dimension in enumerate(file_shape):
+        size: int | None
+        if card_shape is not None and card_shape[axis] >= 0:
+            size = card_shape[axis]
+        elif isinstance(dimension, int):
+            size = dimension
+        else:
+            size = 1 if axis == 0 else None
+        shape.append(size)
+        if isinstance(dimension, str) and size is not None:
+            sizes_by_name.setdefault(dimension, size)
+    return TensorSpec(node_arg.name, tuple(shape), _dtype(node_arg))
+
+
+def _shapes_agree(file_shape: list[Any], card_shape: tuple[int, ...]) -> bool:
+    """Returns whether both have the same rank, and equal sizes wherever both fix one."""
+    if len(card_shape) != len(file_shape):
+        return False
+    for file_size, card_size in zip(file_shape, card_shape, strict=True):
+        if isinstance(file_size, int) and card_size >= 0 and file_size != card_size:
+            return False
+    return True
+
+
+def _output_spec(node_arg: Any, sizes_by_name: dict[str, int]) -> TensorSpec:
+    shape = tuple(
+        dimension if isinstance(dimension, int) else sizes_by_name.get(dimension)
+        for dimension in node_arg.shape or ()
+    )
+    return TensorSpec(node_arg.name, shape, _dtype(node_arg))
+
+
+def _builtin_device(provider: str) -> Device:
+    name = provider.removesuffix(SUFFIX)
+    full_name = processor() if name == "CPU" else provider
+    pci = _first_gpu() if name in _CUDA else ""
+    return Device(name, _device_kind(name), full_name, pci)
+
+
+def _device_kind(name: str) -> Literal["cpu", "gpu", "npu", "other"]:
+    if name in _CPU:
+        return "cpu"
+    if name in _GPU:
+        return "gpu"
+    if name in _NPU:
+        return "npu"
+    return "other"
+
+
+def _plugin_device(name: str, plugin: Any) -> Device:
+    hardware = plugin.device
+    full_name = hardware.metadata.get("Description") or f"{hardware.vendor} {hardware.type.name}"
+    pci = hardware.metadata.get("pci_bus_id", "")
+    return Device(name, hardware.type.name.lower(), full_name, pci)
 
 
 def _first_gpu() -> str:
@@ -359,29 +409,55 @@ def _first_gpu() -> str:
     return ""
 
 
-def _plugins(ort: Any, own: list[str]) -> dict[str, Any]:
-    """Registers the plugin providers that are installed beside its *own*; returns their devices by
-    name."""
+def _plugin_devices(ort: Any, builtin_providers: list[str]) -> dict[str, Any]:
+    """Registers the installed plugin providers, and returns their devices by name. The further
+    devices of one provider are named ``NAME:1``, ``NAME:2``, ..."""
     if not hasattr(ort, "register_execution_provider_library"):
         return {}  # before 1.23
-    # pkgutil scans every file, which takes longer than loading a model.
-    packages = [p for folder in sys.path for p in Path(folder).glob("onnxruntime_*/__init__.py")]
-    for name in dict.fromkeys(package.parent.name for package in packages):
-        if name.startswith("onnxruntime_ep_") or name == "onnxruntime_qnn":
-            try:
-                plugin = importlib.import_module(name)
-                # Some plugins name their provider after their registration name.
-                called = getattr(plugin, "get_ep_name", lambda name=name: name)()
-                ort.register_execution_provider_library(called, plugin.get_library_path())
-            except Exception as error:  # made for another version, or its driver is missing
-                log.warning("%s cannot be used: %s", name, str(error)[:300])
-    plugins: dict[str, Any] = {}
+    for package in _plugin_packages():
+        _register_plugin(ort, package)
+
+    devices: dict[str, Any] = {}
+    device_counts: Counter[str] = Counter()
     for ep_device in ort.get_ep_devices():
-        if ep_device.ep_name not in own:
+        if ep_device.ep_name not in builtin_providers:
             name = ep_device.ep_name.removesuffix(SUFFIX)
-            same = sum(plugin_name.partition(":")[0] == name for plugin_name in plugins)
-            plugins[f"{name}:{same}" if same else name] = ep_device
-    return plugins
+            number = device_counts[name]
+            device_counts[name] += 1
+            devices[f"{name}:{number}" if number else name] = ep_device
+    return devices
+
+
+def _plugin_packages() -> list[str]:
+    """Returns the names of the installed packages that contain a plugin provider."""
+    # Not with pkgutil: it scans every file, which takes longer than loading a model.
+    names = []
+    for folder in sys.path:
+        for init_file in Path(folder).glob("onnxruntime_*/__init__.py"):
+            name = init_file.parent.name
+            if name.startswith("onnxruntime_ep_") or name == "onnxruntime_qnn":
+                names.append(name)
+    return list(dict.fromkeys(names))
+
+
+def _register_plugin(ort: Any, package: str) -> None:
+    try:
+        plugin = importlib.import_module(package)
+        # Some plugins name their provider after their registration name.
+        registration_name = plugin.get_ep_name() if hasattr(plugin, "get_ep_name") else package
+        ort.register_execution_provider_library(registration_name, plugin.get_library_path())
+    except Exception as error:  # made for another version, or its driver is missing
+        log.warning("%s cannot be used: %s", package, str(error)[:_MAX_MESSAGE_LENGTH])
+
+
+def _provider_list(device: str, is_exact: bool) -> list[Any]:
+    """Returns a session's providers: the built-in one of *device*, and the CPU's for the rest."""
+    provider = device + SUFFIX
+    provider_options = _float32_options(device) if is_exact else {}
+    providers: list[Any] = [(provider, provider_options) if provider_options else provider]
+    if device != "CPU":
+        providers.append("CPUExecutionProvider")
+    return providers
 
 
 def _float32_options(device: str) -> dict[str, str]:
@@ -399,19 +475,20 @@ def _plugin_options(plugin: Any) -> dict[str, str]:
     if plugin.ep_name != "QNN" + SUFFIX:
         return {}
     module = importlib.import_module("onnxruntime_qnn")
-    gpu = plugin.device.type.name == "GPU"
-    path = module.get_qnn_gpu_path() if gpu else module.get_qnn_htp_path()
+    is_gpu = plugin.device.type.name == "GPU"
+    path = module.get_qnn_gpu_path() if is_gpu else module.get_qnn_htp_path()
     return {"backend_path": path}
 
 
-def _places(session: Any) -> list[str]:
+def _active_providers(session: Any) -> list[str]:
     """Returns the providers that run the model's operators, busiest first. The requested provider
     may run none.
     """
     try:
         graphs = session.get_provider_graph_assignment_info()
     except (AttributeError, RuntimeError):  # before 1.24: those that were set up
-        return [p.removesuffix(SUFFIX) for p in session.get_providers()]
+        return [provider.removesuffix(SUFFIX) for provider in session.get_providers()]
+
     counts: Counter[str] = Counter()
     for graph in graphs:
         counts[graph.ep_name.removesuffix(SUFFIX)] += len(graph.get_nodes())
@@ -419,7 +496,7 @@ def _places(session: Any) -> list[str]:
 
 
 class OnnxSession(CheckedSession):
-    """Runs a model in a session of ONNX Runtime's."""
+    """Runs a model in an ONNX Runtime session."""
 
     def __init__(
         self,
@@ -474,21 +551,21 @@ def _read_weights(path: Path, options: Any) -> list[bytes]:
 
 def _precision(graph: Graph, path: Path) -> str:
     """Returns the file's precision, which is what the runtime computes in."""
-    with path.open("rb") as f:  # in chunks: a mapping would make all weights resident again
-        chunk = b""
-        while part := f.read(1 << 20):
-            chunk = chunk[-32:] + part  # a name may span two chunks
-            if any(name in chunk for name in _QUANTISED):
+    with path.open("rb") as file:  # in chunks: a mapping would make all weights resident again
+        window = b""
+        while chunk := file.read(_CHUNK_BYTES):
+            window = window[-_CHUNK_OVERLAP_BYTES:] + chunk  # a name may span two chunks
+            if any(name in window for name in _QUANTISED):
                 return "int8"
-    return "fp16" if any(s.dtype == "float16" for s in graph.inputs) else "fp32"
+    return "fp16" if any(spec.dtype == "float16" for spec in graph.inputs) else "fp32"
 
 
 def _dtype(node_arg: Any) -> str:
-    kind: str = node_arg.type.removeprefix("tensor(").removesuffix(")")
-    if kind in _DTYPES or re.fullmatch(r"u?int\d+", kind):
-        return _DTYPES.get(kind, kind)
+    """Returns NumPy's name for the type of an input or output. Raises ModelUnsupported."""
+    element_type: str = node_arg.type.removeprefix("tensor(").removesuffix(")")
+    if element_type in _DTYPES or re.fullmatch(r"u?int\d+", element_type):
+        return _DTYPES.get(element_type, element_type)
     raise ModelUnsupported(
         f"{node_arg.name!r} is a {node_arg.type}; edgesdk supports numeric tensors only (export "
-        "the "
-        "model without ZipMap or strings)"
+        "the model without ZipMap or strings)"
     )

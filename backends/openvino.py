@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from edgesdk.backends.openvino_file import (
     check_format,
-    give_real_outputs,
+    dequantise_outputs,
     input_shapes,
     metadata_of,
     names_of,
@@ -70,21 +70,26 @@ if TYPE_CHECKING:
 Specs = tuple[TensorSpec, ...]
 
 # Layers that do a model's work; they run in 8 bits where the model is quantised.
-_HEAVY = ("Convolution", "FullyConnected", "MatMul", "Deconvolution")
-# the version of the graph rewrites before compilation; changing it invalidates the cache
-_CHANGES = 2
+_HEAVY_LAYERS = ("Convolution", "FullyConnected", "MatMul", "Deconvolution")
+# The version of the graph rewrites before compilation. Changing it invalidates the cache.
+_REWRITES_VERSION = 2
 # For the CPU, verifying and importing a larger compiled model takes as long as compiling it, and
 # needs another copy of the weights in memory.
 _CACHED_CPU_BYTES = 64 << 20
-VIRTUAL = ("AUTO", "HETERO", "MULTI", "BATCH")
+VIRTUAL = ("AUTO", "HETERO", "MULTI", "BATCH")  # devices that distribute work to physical ones
 _KINDS: dict[str, Any] = {"CPU": "cpu", "GPU": "gpu", "NPU": "npu"}
-_DTYPES = {"f16": "float16", "f32": "float32", "f64": "float64", "boolean": "bool"}
-_DTYPES |= {
-    f"{sign[0]}{bits}": f"{sign}{bits}" for sign in ("int", "uint") for bits in (8, 16, 32, 64)
+_DTYPES = {
+    "boolean": "bool",
+    **{f"f{bits}": f"float{bits}" for bits in (16, 32, 64)},
+    **{f"i{bits}": f"int{bits}" for bits in (8, 16, 32, 64)},
+    **{f"u{bits}": f"uint{bits}" for bits in (8, 16, 32, 64)},
 }
+_PRECISIONS = {"f32": "fp32", "f16": "fp16", "bf16": "bf16"}
+_MAX_MESSAGE_LENGTH = 300
 _TELEMETRY = "openvino_telemetry"
-_lock = threading.Lock()
-_with_threads: weakref.WeakSet[object] = weakref.WeakSet()
+
+_import_lock = threading.Lock()
+_objects_with_threads: weakref.WeakSet[object] = weakref.WeakSet()  # see _keep_until_exit
 
 
 @cache
@@ -98,7 +103,7 @@ def _start_core() -> tuple[ov.Core, OwnerProcess]:
     core = runtime().Core()
     # Mapped weights would change under a running model when their file is exported again.
     core.set_property({"ENABLE_MMAP": False})
-    _with_threads.add(core)
+    _objects_with_threads.add(core)
     os.register_at_fork(after_in_child=_keep_until_exit)
     return core, OwnerProcess("OpenVINO")
 
@@ -106,16 +111,18 @@ def _start_core() -> tuple[ov.Core, OwnerProcess]:
 def _keep_until_exit() -> None:
     """Keeps a forked child from destroying the objects that it has inherited. Their destructors
     wait for threads that only the parent has, so the child would hang or crash when it exits."""
-    ctypes.pythonapi.Py_IncRef(ctypes.py_object(list(_with_threads)))
+    ctypes.pythonapi.Py_IncRef(ctypes.py_object(list(_objects_with_threads)))
 
 
 class OpenVino(CompilerBackend["Compiled"]):
-    """Runs models in OpenVINO. Thread-safe; one ``ov.Core`` a process."""
+    """Runs models in OpenVINO. Thread-safe. A process has one ``ov.Core``."""
 
-    name = package = "openvino"
+    name = "openvino"
+    package = "openvino"
     title = "OpenVINO"
     suffixes = (".xml", ".onnx", ".pb", ".tflite")
     caps = Caps(concurrent=True, max_inflight=2, prepare_cost="seconds")
+    # Patterns that extract the names of unsupported operators from the runtime's errors.
     lacking = (
         re.compile(r"No translator found for:? ?([\w.\-]+(?:, ?[\w.\-]+)*)"),
         re.compile(r"does not support the following ONNX operations:\s*([\w.\-]+(?:, ?[\w.\-]+)*)"),
@@ -126,8 +133,8 @@ class OpenVino(CompilerBackend["Compiled"]):
 
     @staticmethod
     def core() -> ov.Core:
-        """Raises UsageError in a process that was forked after the first call, where OpenVINO would
-        wait for ever for its threads."""
+        """Returns the process's core. Raises UsageError in a process that was forked after the
+        first call, where OpenVINO would wait for ever for its threads."""
         core, owner = _start_core()
         owner.require()
         return core
@@ -136,7 +143,8 @@ class OpenVino(CompilerBackend["Compiled"]):
         return str(runtime().__version__).split("-")[0]
 
     def relu(self, values: NDArray[np.float32]) -> NDArray[Any]:
-        core, ov = self.core(), runtime()
+        core = self.core()
+        ov = runtime()
         value = ov.opset13.parameter(list(values.shape), ov.Type.f32)
         model = ov.Model([ov.opset13.relu(value)], [value])
         return np.asarray(core.compile_model(model, "CPU")(values)[0])
@@ -145,25 +153,28 @@ class OpenVino(CompilerBackend["Compiled"]):
     def brief(cls, error: BaseException) -> str:
         """Returns the last informative line. The first lines are locations in OpenVINO's source."""
         lines = [line.strip() for line in str(error).splitlines()]
-        informative = [x for x in lines if x and not x.startswith(("Exception from", "Check '"))]
-        return (informative or lines or [type(error).__name__])[-1][:300]
+        location_prefixes = ("Exception from", "Check '")
+        informative = [line for line in lines if line and not line.startswith(location_prefixes)]
+        candidates = informative or lines or [type(error).__name__]
+        return candidates[-1][:_MAX_MESSAGE_LENGTH]
 
     def devices(self) -> list[Device]:
         """Returns the runtime's devices. If a virtual device such as ``openvino:AUTO`` is declared,
         returns only that, since the runtime then chooses among them.
         """
         core = self.core()
-        device_list = []
+        physical_devices = []
         for name in core.available_devices:
-            full = str(core.get_property(name, "FULL_DEVICE_NAME"))
+            full_name = str(core.get_property(name, "FULL_DEVICE_NAME"))
             kind: Any = _KINDS.get(name.split(".")[0], "other")
-            device_list.append(Device(name, kind, full, self._pci(name)))
-        among = ", ".join(device.name for device in device_list)
-        kind = "cpu" if among == "CPU" else "other"
-        chosen = [name for name in declared_devices(self.name) if name.split(":")[0] in VIRTUAL]
-        return [
-            Device(name, kind, f"as OpenVINO chooses: {among}") for name in chosen
-        ] or device_list
+            physical_devices.append(Device(name, kind, full_name, self._pci(name)))
+
+        virtual_names = [name for name in declared_devices(self.name) if _is_virtual(name)]
+        if not virtual_names:
+            return physical_devices
+        members = ", ".join(device.name for device in physical_devices)
+        kind = "cpu" if members == "CPU" else "other"
+        return [Device(name, kind, f"as OpenVINO chooses: {members}") for name in virtual_names]
 
     def _pci(self, device: str) -> str:
         try:
@@ -175,10 +186,12 @@ class OpenVino(CompilerBackend["Compiled"]):
         )
 
     def require(self, device: str) -> None:
-        """Raises DeviceUnavailable; ``AUTO:GPU,CPU`` and the like name several devices."""
+        """Raises DeviceUnavailable unless *device* is present, or all members of a virtual device
+        such as ``AUTO:GPU,CPU``."""
         available = self.core().available_devices
+        unnumbered_names = [name.split(".")[0] for name in available]  # GPU for GPU.0
         for name in _members(device):
-            if name not in available and not any(h.split(".")[0] == name for h in available):
+            if name not in available and name not in unnumbered_names:
                 raise DeviceUnavailable(
                     f"OpenVINO has no device {name!r} on this node; available: "
                     f"{', '.join(available)}",
@@ -213,41 +226,42 @@ class OpenVino(CompilerBackend["Compiled"]):
         progress: Progress | None = None,
         cancel: threading.Event | None = None,
     ) -> Callable[[int], Compiled]:
-        read: list[ov.Model] = []
+        network: ov.Model | None = None
 
         def compile_one(batch: int) -> Compiled:
-            if not read:  # once: reading a file can take longer than compiling it
+            nonlocal network
+            if network is None:  # once: reading a file can take longer than compiling it
                 check_format(model.path)
                 try:
-                    read.append(self.core().read_model(real_path(model.path)))
+                    network = self.core().read_model(real_path(model.path))
                 except Exception as error:
                     raise self._read_error(model.path, device, error) from error
                 release_memory()  # parsing the file has left a freed copy of the weights
-            return self._compile(read[0].clone(), model, device, options, batch)
+            return self._compile(network.clone(), model, device, options, batch)
 
         return compile_one
 
     def write(self, compiled: Compiled, path: Path) -> None:
         """Writes the metadata on the first line, since a compiled model has none; then the blob."""
-        with path.open("wb") as f:
-            f.write(json.dumps(compiled.metadata).encode() + b"\n")
-            f.write(compiled.model.export_model().getbuffer())
+        with path.open("wb") as file:
+            file.write(json.dumps(compiled.metadata).encode() + b"\n")
+            file.write(compiled.model.export_model().getbuffer())
 
     def read(self, path: Path, model: ModelFile, device: str, options: LoadOptions) -> Compiled:
-        with path.open("rb") as f:
-            metadata, blob = json.loads(f.readline()), io.BytesIO(f.read())
+        with path.open("rb") as file:
+            metadata = json.loads(file.readline())
+            blob = io.BytesIO(file.read())
         # Without the options of the compilation the CPU would compute in bfloat16 again.
         config = self._config(device, options)
         return Compiled(self.core().import_model(blob, device, config), metadata, model)
 
     def traits(self, device: str, options: LoadOptions) -> list[Any]:
-        # a model compiled for several devices cannot be exported
-        if device.split(":")[0] in VIRTUAL:
+        if _is_virtual(device):  # a model compiled for several devices cannot be exported
             return []
         name = str(self.core().get_property(device, "FULL_DEVICE_NAME"))
         machine = [name, *sorted(self.core().get_property(device, "OPTIMIZATION_CAPABILITIES"))]
         config = sorted(self._config(device, options).items())
-        return [_CHANGES, str(runtime().__version__), machine, config]
+        return [_REWRITES_VERSION, str(runtime().__version__), machine, config]
 
     def _config(self, device: str, options: LoadOptions) -> dict[str, Any]:
         config: dict[str, Any] = {"PERFORMANCE_HINT": "LATENCY"}
@@ -269,28 +283,31 @@ class OpenVino(CompilerBackend["Compiled"]):
         """
         hint = {"INFERENCE_PRECISION_HINT": "f32"}
         members = _members(device) or self.core().available_devices
-        capable = [name for name in members if not name.startswith("NPU")]
-        if len(capable) == len(members):
+        float32_members = [name for name in members if not name.startswith("NPU")]
+        if len(float32_members) == len(members):
             return hint
-        return {"DEVICE_PROPERTIES": dict.fromkeys(capable, hint)} if capable else {}
+        if not float32_members:
+            return {}
+        return {"DEVICE_PROPERTIES": dict.fromkeys(float32_members, hint)}
 
     def _compile(
         self, network: ov.Model, model: ModelFile, device: str, options: LoadOptions, batch: int
     ) -> Compiled:
         metadata = metadata_of(network)
-        give_real_outputs(network)
+        dequantise_outputs(network)
+
         shapes = input_shapes(network, model, batch)
         for port, shape in shapes.items():
-            if shape.rank.is_dynamic:
-                continue
-            dims = [None if d.is_dynamic else d.get_length() for d in shape]
-            check_size(model.path.name, names_of(port)[0], dims, port.element_type.size)
+            if not shape.rank.is_dynamic:
+                name = names_of(port)[0]
+                check_size(model.path.name, name, _sizes_of(shape), port.element_type.size)
         try:
             network.reshape(shapes)
         except Exception as error:
-            if batch == 1 and model.inputs:
+            if batch == 1 and model.inputs:  # the card's own shapes do not fit the file
                 raise self.misfit(model, error) from error
             raise self._compile_error(model.path, device, error) from error
+
         skip_needless_resizing(network, self.core())
         try:
             compiled = self.core().compile_model(network, device, self._config(device, options))
@@ -311,25 +328,39 @@ class OpenVino(CompilerBackend["Compiled"]):
         )
 
 
+def _is_virtual(device: str) -> bool:
+    return device.split(":")[0] in VIRTUAL
+
+
 def _members(device: str) -> list[str]:
     """Returns the physical devices that *device* names; empty for a bare ``AUTO``."""
-    prefix, _, members = device.partition(":")
-    if prefix not in VIRTUAL:
+    if not _is_virtual(device):
         return [device]
-    return [m.split("(")[0].lstrip("-") for m in members.split(",") if m]
+    # A member may be written with an argument, "GPU(4)", or as an exclusion, "-CPU".
+    members = device.partition(":")[2].split(",")
+    return [member.split("(")[0].lstrip("-") for member in members if member]
 
 
-def _spec(port: Any, preferred: tuple[str, ...]) -> TensorSpec:
+def _sizes_of(shape: ov.PartialShape) -> list[int | None]:
+    """Returns the sizes of a *shape* of known rank, with None for a dynamic one."""
+    return [None if dimension.is_dynamic else dimension.get_length() for dimension in shape]
+
+
+def _spec(port: Any, card_names: tuple[str, ...]) -> TensorSpec:
+    """Describes an input or output. Of its names, it prefers one that the card uses."""
     names = names_of(port)
-    name = next((n for n in preferred if n in names), names[0])
-    kind = port.element_type.get_type_name()
-    dtype = _DTYPES.get(kind)
+    name = next((card_name for card_name in card_names if card_name in names), names[0])
+    aliases = tuple(alias for alias in names if alias != name)
+
+    type_name = port.element_type.get_type_name()
+    dtype = _DTYPES.get(type_name)
     if dtype is None:
-        raise ModelUnsupported(f"tensor {name!r} has type {kind}, which numpy does not support")
-    shape: tuple[int | None, ...] = ()
-    if port.partial_shape.rank.is_static:
-        shape = tuple(None if d.is_dynamic else d.get_length() for d in port.partial_shape)
-    return TensorSpec(name, shape, dtype, aliases=tuple(n for n in names if n != name))
+        raise ModelUnsupported(
+            f"tensor {name!r} has type {type_name}, which numpy does not support"
+        )
+
+    shape = tuple(_sizes_of(port.partial_shape)) if port.partial_shape.rank.is_static else ()
+    return TensorSpec(name, shape, dtype, aliases=aliases)
 
 
 class InferRequest:
@@ -340,33 +371,33 @@ class InferRequest:
     def __init__(self, model: ov.CompiledModel) -> None:
         ov = runtime()
         self._request = model.create_infer_request()
-        self._slots: list[NDArray[Any] | None] = []
+        self._input_buffers: list[NDArray[Any] | None] = []  # None for a dynamic shape
         for index, port in enumerate(model.inputs):
             if port.partial_shape.is_dynamic:
-                self._slots.append(None)
+                self._input_buffers.append(None)
                 continue
-            slot = np.zeros(tuple(port.shape), port.element_type.to_dtype())
-            self._request.set_input_tensor(index, ov.Tensor(slot, shared_memory=True))
-            self._slots.append(slot)
+            buffer = np.zeros(tuple(port.shape), port.element_type.to_dtype())
+            self._request.set_input_tensor(index, ov.Tensor(buffer, shared_memory=True))
+            self._input_buffers.append(buffer)
 
-    def run(self, inputs: Tensors, ins: Specs, outs: Specs) -> Tensors:
+    def run(self, inputs: Tensors, input_specs: Specs, output_specs: Specs) -> Tensors:
         """Infers with the GIL free; the outputs are copies."""
-        self._fill(inputs, ins)
+        self._fill(inputs, input_specs)
         outputs = self._request.infer().values()
-        return {spec.name: array for spec, array in zip(outs, outputs, strict=True)}
+        return {spec.name: array for spec, array in zip(output_specs, outputs, strict=True)}
 
     def start(self, inputs: Tensors, specs: Specs) -> None:
-        """Copies the inputs and starts; they may change afterwards."""
+        """Starts an inference on a copy of *inputs*, which may change afterwards."""
         self._fill(inputs, specs)
         self._request.start_async()
 
     def _fill(self, inputs: Tensors, specs: Specs) -> None:
         for index, spec in enumerate(specs):
-            slot = self._slots[index]
-            if slot is None:
+            buffer = self._input_buffers[index]
+            if buffer is None:
                 self._request.set_input_tensor(index, runtime().Tensor(inputs[spec.name]))
             else:
-                np.copyto(slot, inputs[spec.name])
+                np.copyto(buffer, inputs[spec.name])
 
     def finish(self, specs: Specs) -> Tensors:
         """Waits with the GIL free; the outputs are copies, since the next start overwrites."""
@@ -391,9 +422,9 @@ class Compiled:
         self.metadata = metadata
         self.inputs = tuple(_spec(port, tuple(card.inputs)) for port in model.inputs)
         self.outputs = tuple(_spec(port, card.outputs) for port in model.outputs)
-        check_outputs(card, [s.name for s in self.outputs])
+        check_outputs(card, [spec.name for spec in self.outputs])
         self.idle: list[InferRequest] = []
-        _with_threads.add(self)
+        _objects_with_threads.add(self)
 
     def take(self) -> InferRequest:
         """Returns an unused request; append it to ``idle`` afterwards. Any thread."""
@@ -417,9 +448,9 @@ class Compiled:
 class OpenVinoSession(CheckedSession):
     """Runs a model that OpenVINO compiled for one or more batch sizes.
 
-    ``submit`` starts a request of the runtime's and one thread waits for them in the order of
-    submission: so tickets end in order and an error always reaches its ticket (a runtime callback
-    is not called for a request that failed).
+    ``submit`` starts an infer request, and one thread waits for the requests in the order of
+    submission. So tickets end in order, and an error always reaches its ticket: the runtime would
+    not call a callback for a request that failed.
     """
 
     def __init__(
@@ -432,16 +463,18 @@ class OpenVinoSession(CheckedSession):
     ) -> None:
         single_batch = compiled[1].model
         self._compiled = compiled
-        self._ins, self._outs = compiled[1].inputs, compiled[1].outputs
+        self._input_specs = compiled[1].inputs
+        self._output_specs = compiled[1].outputs
+
+        concurrency = int(_property(single_batch, "OPTIMAL_NUMBER_OF_INFER_REQUESTS") or 1)
         # One more than the concurrency, so that the next request is ready when one finishes.
-        self.max_inflight = 1 + int(
-            _property(single_batch, "OPTIMAL_NUMBER_OF_INFER_REQUESTS") or 1
-        )
-        self._started: queue.Queue[Any] = queue.Queue()  # consumed by _reap; None stops it
+        self.max_inflight = concurrency + 1
+        self._started: queue.Queue[Any] = queue.Queue()  # for _finish_requests; None stops it
+
         super().__init__(
             IOSpec(
-                self._ins,
-                self._outs,
+                self._input_specs,
+                self._output_specs,
                 tuple(sorted(compiled)),
                 OpenVino.name,
                 version,
@@ -457,60 +490,68 @@ class OpenVinoSession(CheckedSession):
 
     def describe(self) -> IOSpec:
         single_batch = self._compiled.get(1)
+        if single_batch is None:  # unloaded
+            return self._spec
         # AUTO starts on a temporary device and switches when the target is ready.
-        return (
-            self._spec
-            if single_batch is None
-            else replace(self._spec, executed_on=_executed_on(single_batch.model))
-        )
+        return replace(self._spec, executed_on=_executed_on(single_batch.model))
 
     def submit(
         self, inputs: Mapping[str, NDArray[Any]], done: Callable[[Ticket], None] | None = None
     ) -> Ticket:
-        checked, batch = self._checker.check(inputs)
+        checked_inputs, batch = self._checker.check(inputs)
         self._slots.acquire()
         try:
             with self._submit_lock:
-                if self._unloaded:
-                    raise self._unloaded_error()
-                compiled = self._compiled[batch]
-                request = compiled.take()
-                ticket = Ticket(self._tickets)
-                ticket.notify(done)
-                ticket.start()
-                try:
-                    request.start(checked, self._ins)
-                except RuntimeError as error:
-                    raise OpenVino.failure(error) from error
-                self._tickets += 1
-                self._started.put((ticket, request, compiled, batch, time.perf_counter_ns()))
-                if self._thread is None:
-                    self._thread = threading.Thread(
-                        target=self._reap, name="infer-openvino", daemon=True
-                    )
-                    self._thread.start()
+                return self._start_request(checked_inputs, batch, done)
         except BaseException:
             self._slots.release()
             raise
+
+    def _start_request(
+        self, inputs: Tensors, batch: int, done: Callable[[Ticket], None] | None
+    ) -> Ticket:
+        """The caller holds the submit lock and a slot."""
+        if self._unloaded:
+            raise self._unloaded_error()
+
+        compiled = self._compiled[batch]
+        request = compiled.take()
+        ticket = Ticket(self._tickets)
+        ticket.notify(done)
+        ticket.start()
+        try:
+            request.start(inputs, self._input_specs)
+        except RuntimeError as error:
+            raise OpenVino.failure(error) from error
+        self._tickets += 1
+
+        self._started.put((ticket, request, compiled, batch, time.perf_counter_ns()))
+        if self._thread is None:
+            self._thread = threading.Thread(
+                target=self._finish_requests, name="infer-openvino", daemon=True
+            )
+            self._thread.start()
         return ticket
 
     def _end_queue(self) -> None:
         self._started.put(None)
 
-    def _reap(self) -> None:
-        free = time.perf_counter_ns()
+    def _finish_requests(self) -> None:
+        """Waits for each started request, and ends its ticket. Runs on the session's thread."""
+        previous_end_ns = time.perf_counter_ns()
         while (item := self._started.get()) is not None:
-            ticket, request, compiled, batch, start = item
+            ticket, request, compiled, batch, start_ns = item
             try:
-                outputs = request.finish(self._outs)
+                outputs = request.finish(self._output_specs)
             except Exception as error:
                 self._count()
                 self._reuse(request, compiled)
                 ticket.fail(OpenVino.failure(error))
             else:
-                now = time.perf_counter_ns()
-                self._count(batch, now - max(start, free))
-                free = now
+                # The time spent behind the previous request is not this one's work.
+                end_ns = time.perf_counter_ns()
+                self._count(batch, end_ns - max(start_ns, previous_end_ns))
+                previous_end_ns = end_ns
                 self._reuse(request, compiled)
                 ticket.finish(outputs)
 
@@ -538,28 +579,29 @@ def _executed_on(model: ov.CompiledModel) -> str:
     if isinstance(devices, str):
         devices = [devices]
     # Parentheses mark a temporary device, used while the requested one compiles.
-    return ",".join(str(d).strip("()") for d in devices)
+    return ",".join(str(device).strip("()") for device in devices)
 
 
 def _precision(model: ov.CompiledModel) -> str:
-    """Returns the precision from the runtime's per-layer report; quantised layers take
-    precedence.
-    """
-    value = _property(model, "INFERENCE_PRECISION_HINT")
-    hint = getattr(value, "get_type_name", lambda: "")() if value is not None else ""
-    names = {"f32": "fp32", "f16": "fp16", "bf16": "bf16"}
+    """Returns ``int8`` if the model has quantised layers, and otherwise the precision hint."""
+    hint = _property(model, "INFERENCE_PRECISION_HINT")
+    type_name = hint.get_type_name() if hasattr(hint, "get_type_name") else ""
+    if _heavy_layer_types(model) & {"i8", "u8"}:
+        return "int8"
+    return _PRECISIONS.get(type_name, type_name or "unknown")
+
+
+def _heavy_layer_types(model: ov.CompiledModel) -> set[str]:
+    """Returns the types in which the heavy layers compute, if the device reports them."""
     try:
         layers = [layer.get_rt_info() for layer in model.get_runtime_model().get_ops()]
-        kinds = {
+        return {
             layer["runtimePrecision"].value
             for layer in layers
-            if layer["layerType"].value in _HEAVY
+            if layer["layerType"].value in _HEAVY_LAYERS
         }
-    except (RuntimeError, KeyError):  # the device does not report it
-        kinds = set()
-    if kinds & {"i8", "u8"}:
-        return "int8"
-    return names.get(hint, hint or "unknown")
+    except (RuntimeError, KeyError):
+        return set()
 
 
 def runtime() -> Any:
@@ -569,7 +611,7 @@ def runtime() -> Any:
     directory. Its converter falls back to a stub if ``openvino_telemetry`` cannot be imported, so
     that package is hidden during the import.
     """
-    with _lock:
+    with _import_lock:
         if "openvino" in sys.modules:
             return OpenVino.imported()  # blocks while another thread imports it
         missing: Any = None  # None makes an import statement raise ImportError

@@ -40,7 +40,8 @@ _MAGIC = b"RKNN"
 # The number of individually addressable cores. Other SoCs select a core themselves or have only
 # one.
 _CORES = {"rk3588": 3, "rk3576": 2}
-COMPATIBLE = Path("/proc/device-tree/compatible")
+COMPATIBLE = Path("/proc/device-tree/compatible")  # lists names such as "rockchip,rk3588s"
+_SOC_NAME_LENGTH = len("rk3588")  # a longer name is a variant of that SoC
 
 
 @cache
@@ -68,8 +69,10 @@ class Rknn(WorkerBackend):
 
     def devices(self) -> list[Device]:
         soc_name = soc()
-        cores = _CORES.get(soc_name, 1) if soc_name else 0
-        return [Device(f"npu:{core}", "npu", f"{soc_name} core {core}") for core in range(cores)]
+        if not soc_name:
+            return []
+        cores = range(_CORES.get(soc_name, 1))
+        return [Device(f"npu:{core}", "npu", f"{soc_name} core {core}") for core in cores]
 
     def address(self, device: str) -> str:
         return f"{soc()} {device}"
@@ -81,7 +84,11 @@ def soc() -> str:
         names = COMPATIBLE.read_text(errors="replace").split("\0")
     except OSError:
         return ""
-    return next((name[9:15] for name in names if name.startswith("rockchip,rk35")), "")
+
+    for name in names:
+        if name.startswith("rockchip,rk35"):
+            return name.removeprefix("rockchip,")[:_SOC_NAME_LENGTH]
+    return ""
 
 
 # The following functions run in a worker.
@@ -99,27 +106,25 @@ def versions() -> dict[str, str]:
 
 
 def load_here(artifact: Artifact, device: str, options: LoadOptions) -> Session:
-    """Loads a model on *device* in this process."""
+    """Loads a model in this process. *device* is the SoC and the core: ``rk3588 npu:0``."""
     from rknnlite.api import RKNNLite
 
-    model, (soc_name, device) = artifact.model, device.split(" ")
+    model = artifact.model
+    soc_name, device = device.split(" ")
     with model.path.open("rb") as file:
-        if file.read(4) != _MAGIC:
+        if file.read(len(_MAGIC)) != _MAGIC:
             raise ModelInvalid(f"{model.path} is not an .rknn file")
+
     runtime = RKNNLite()
-    platforms = (runtime.list_support_target_platform(str(model.path)) or {}).get(
-        "support_target_platform", ()
-    )
-    if platforms and soc_name not in [platform.lower()[:6] for platform in platforms]:
-        platform_names = ", ".join(platforms)
-        raise ModelUnsupported(
-            f"{model.path.name} is converted for {platform_names}, and this is a {soc_name}"
-        )
+    _check_platform(runtime, model, soc_name)
     if runtime.load_rknn(str(model.path)) != 0:
         raise ModelInvalid(f"rknn-toolkit-lite2 cannot read {model.path}")
-    # Only SoCs with several cores take a mask.
-    where = {"core_mask": 1 << int(device.partition(":")[2])} if soc_name in _CORES else {}
-    if runtime.init_runtime(**where) != 0:
+
+    init_options = {}
+    if soc_name in _CORES:  # only SoCs with several cores take a mask
+        core = int(device.partition(":")[2])
+        init_options["core_mask"] = 1 << core
+    if runtime.init_runtime(**init_options) != 0:
         runtime.release()
         raise DeviceUnavailable(
             f"{model.path.name} does not start on {device}: librknnrt.so and the rknpu driver must "
@@ -130,21 +135,33 @@ def load_here(artifact: Artifact, device: str, options: LoadOptions) -> Session:
     return RknnSession(runtime, artifact, soc_name, device)
 
 
+def _check_platform(runtime: Any, model: ModelFile, soc_name: str) -> None:
+    """Raises ModelUnsupported if the file names its SoCs, and *soc_name* is not among them."""
+    report = runtime.list_support_target_platform(str(model.path)) or {}
+    platforms = report.get("support_target_platform", ())
+    if platforms and soc_name not in [name.lower()[:_SOC_NAME_LENGTH] for name in platforms]:
+        raise ModelUnsupported(
+            f"{model.path.name} is converted for {', '.join(platforms)}, and this is a {soc_name}"
+        )
+
+
 class RknnSession(CheckedSession):
-    """Runs a model in a runtime of the toolkit's."""
+    """Runs a model in one of the toolkit's ``RKNNLite`` runtimes."""
 
     def __init__(self, runtime: Any, artifact: Artifact, soc_name: str, device: str) -> None:
         model = artifact.model
         inputs = _inputs(model)
-        self._runtime, self._names = runtime, [spec.name for spec in inputs]
-        output_arrays = self._infer(
-            [np.zeros([n or 1 for n in spec.shape], spec.dtype) for spec in inputs]
-        )
+        self._runtime = runtime
+        self._input_names = [spec.name for spec in inputs]
+
+        # The toolkit does not report the outputs, so one inference on zeros shows them.
+        output_arrays = self._infer([_zeros(spec) for spec in inputs])
         outputs = tuple(
             TensorSpec(str(number), array.shape, array.dtype.name)
             for number, array in enumerate(output_arrays)
         )
         check_outputs(model, [spec.name for spec in outputs])
+
         version = artifact.backend_version
         super().__init__(
             IOSpec(
@@ -162,7 +179,7 @@ class RknnSession(CheckedSession):
         )
 
     def _run(self, inputs: Tensors, batch: int) -> Tensors:
-        output_arrays = self._infer([inputs[name] for name in self._names])
+        output_arrays = self._infer([inputs[name] for name in self._input_names])
         return {str(number): array for number, array in enumerate(output_arrays)}
 
     def _infer(self, arrays: list[NDArray[Any]]) -> list[NDArray[Any]]:
@@ -173,6 +190,10 @@ class RknnSession(CheckedSession):
 
     def _release(self) -> None:
         self._runtime.release()
+
+
+def _zeros(spec: TensorSpec) -> NDArray[Any]:
+    return np.zeros([size or 1 for size in spec.shape], spec.dtype)
 
 
 def _inputs(model: ModelFile) -> tuple[TensorSpec, ...]:

@@ -21,9 +21,9 @@ from edgesdk.backends.tensorrt_engine import (
     Engine,
     build_plan,
     cleared_log,
-    created,
     fp16_flag,
     gpu_of,
+    instantiate,
 )
 
 from edgesdk.errors import BackendError, BackendUnavailable
@@ -47,9 +47,11 @@ from edgesdk.inference.session import CheckedSession, rows_agree
 from edgesdk.inference.worker import COMPILE_S, LOAD_S, DeviceWorkers, evidence
 from edgesdk.inference.worker_process import call_once, report
 
-_OLDEST = 10
-_UPGRADE = "install TensorRT 10.3 or newer; on a Jetson Orin, upgrade to JetPack 6.1 or newer"
-_MATCHING = (
+_MIN_MAJOR_VERSION = 10
+_UPGRADE_ADVICE = (
+    "install TensorRT 10.3 or newer; on a Jetson Orin, upgrade to JetPack 6.1 or newer"
+)
+_MISMATCH_ADVICE = (
     "install matching releases of TensorRT, CUDA and the driver; on a Jetson, take all from one "
     "JetPack"
 )
@@ -68,29 +70,34 @@ class TensorRt(CompilerBackend["Engine"]):
     saves power rather than time, and needs its own engine.
     """
 
-    name = package = "tensorrt"
+    name = "tensorrt"
+    package = "tensorrt"
     title = "TensorRT"
     suffixes = (".onnx",)
     runs_variants_of = ("onnxruntime",)
     caps = Caps(prepare_cost="minutes", isolation="advised", deterministic=False)
 
     def attempt(self) -> None:
+        """Raises an exception unless TensorRT is recent enough, and both it and CUDA start."""
         trt = self.imported()
-        if int(self.version().partition(".")[0]) < _OLDEST:
-            text = f"TensorRT {self.version()} is too old: version {_OLDEST} or newer is needed"
+        version = self.version()
+        if int(version.partition(".")[0]) < _MIN_MAJOR_VERSION:
+            text = f"TensorRT {version} is too old: version {_MIN_MAJOR_VERSION} or newer is needed"
             raise BackendUnavailable(text, reason="version", detail=text)
+
         cuda().count()
-        created(trt.Runtime, cleared_log(trt))
+        instantiate(trt.Runtime, cleared_log(trt))
 
     def probe(self) -> Probe:
         probe = super().probe()
         if probe.reason == "package":
             step = "it comes with JetPack: create the environment with --system-site-packages"
             return replace(probe, next_step=step)
+
         versions: dict[str, str] = {}
         with suppress(BackendError):
             versions = {self.title: self.version(), **cuda().versions()}
-        step = _UPGRADE if "too old" in probe.detail else _MATCHING
+        step = _UPGRADE_ADVICE if "too old" in probe.detail else _MISMATCH_ADVICE
         return replace(probe, versions=versions, next_step="" if probe.available else step)
 
     def version(self) -> str:
@@ -98,16 +105,23 @@ class TensorRt(CompilerBackend["Engine"]):
 
     def devices(self) -> list[Device]:
         runtime = cuda()
-        device_list = []
+        gpus = []
         for number in range(runtime.count()):
-            full = f"{processor()}, compute capability {runtime.capability(number)}"
-            device_list.append(Device(f"gpu:{number}", "gpu", full, runtime.pci(number)))
-        declared_dlas = [name for name in declared_devices(self.name) if name.startswith("dla:")]
+            full_name = f"{processor()}, compute capability {runtime.capability(number)}"
+            gpus.append(Device(f"gpu:{number}", "gpu", full_name, runtime.pci(number)))
+        return gpus + self._dlas()
+
+    def _dlas(self) -> list[Device]:
+        """Returns the DLAs that are both declared and present."""
+        declared_names = [name for name in declared_devices(self.name) if name.startswith("dla:")]
         trt = self.imported()
-        cores = created(trt.Runtime, cleared_log(trt)).num_DLA_cores if declared_dlas else 0
-        available_dlas = [f"dla:{core}" for core in range(cores)]
-        return device_list + [
-            Device(name, "npu", processor()) for name in declared_dlas if name in available_dlas
+        if not declared_names:
+            return []
+
+        core_count = instantiate(trt.Runtime, cleared_log(trt)).num_DLA_cores
+        present_names = [f"dla:{core}" for core in range(core_count)]
+        return [
+            Device(name, "npu", processor()) for name in declared_names if name in present_names
         ]
 
     def prepare(
@@ -118,18 +132,25 @@ class TensorRt(CompilerBackend["Engine"]):
         progress: Progress | None = None,
         cancel: threading.Event | None = None,
     ) -> Artifact:
+        # One engine serves all batch sizes.
         return super().prepare(model, device, replace(options, batches=(1,)), progress, cancel)
 
     def load(self, artifact: Artifact, device: str, options: LoadOptions) -> Session:
         self.require(device)
         engines, from_cache = self.open(artifact, device, replace(options, batches=(1,)))
         engine = engines[1]
-        requested_batches = sorted({b for b in options.batches if 1 < b <= engine.max_batch})
+
+        requested_batches = sorted(
+            {size for size in options.batches if 1 < size <= engine.max_batch}
+        )
         verified_batches = [
-            b for b in requested_batches if rows_agree(engine.inputs, engine.run, engine.run, b)
+            size
+            for size in requested_batches
+            if rows_agree(engine.inputs, engine.run, engine.run, size)
         ]
-        half = fp16_flag(self.imported(), device, options) is not None
-        precision = "fp16" if half else artifact.model.precision
+
+        uses_fp16 = fp16_flag(self.imported(), device, options) is not None
+        precision = "fp16" if uses_fp16 else artifact.model.precision
         return TensorRtSession(
             engine, (1, *verified_batches), artifact, device, precision, from_cache
         )
@@ -169,7 +190,8 @@ class IsolatedTensorRt(TensorRt):
         self._surveys: dict[tuple[str, ...], tuple[Probe, list[Device]]] = {}
 
     def probe(self) -> Probe:
-        return self._survey()[0]
+        probe, _ = self._survey()
+        return probe
 
     def version(self) -> str:
         return self.probe().version
@@ -194,7 +216,9 @@ class IsolatedTensorRt(TensorRt):
         artifact: Artifact = call_once(
             f"TensorRT's build of {model.path.name}",
             f"{__name__}:prepare_here",
-            *(model, device, options),
+            model,
+            device,
+            options,
             seconds=COMPILE_S,
             progress=progress,
             cancel=cancel,
@@ -206,23 +230,26 @@ class IsolatedTensorRt(TensorRt):
         return self._workers.load(artifact, device, options)
 
     def _survey(self) -> tuple[Probe, list[Device]]:
+        """Returns the result of :func:`survey` in a worker, cached for the declared devices."""
         if find_spec(self.package) is None:
             return TensorRt().probe(), []
-        declared = tuple(declared_devices(self.name))
+
+        declared_names = tuple(declared_devices(self.name))
         with self._lock:
-            if declared not in self._surveys:
+            if declared_names not in self._surveys:
                 try:
                     survey_result = call_once(self.title, f"{__name__}:survey", seconds=LOAD_S)
                 except BackendError as error:
-                    return Probe(False, "", "library", str(error), _MATCHING), []
-                self._surveys[declared] = survey_result
-            return self._surveys[declared]
+                    return Probe(False, "", "library", str(error), _MISMATCH_ADVICE), []
+                self._surveys[declared_names] = survey_result
+            return self._surveys[declared_names]
 
 
 def survey() -> tuple[Probe, list[Device]]:
     """Returns the probe and the devices; runs in a worker."""
     probe = TensorRt().probe()
-    return probe, TensorRt().devices() if probe.available else []
+    devices = TensorRt().devices() if probe.available else []
+    return probe, devices
 
 
 def prepare_here(model: ModelFile, device: str, options: LoadOptions) -> Artifact:
@@ -236,7 +263,7 @@ def load_here(artifact: Artifact, device: str, options: LoadOptions) -> Session:
 
 
 class TensorRtSession(CheckedSession):
-    """Runs a model in an engine of TensorRT's."""
+    """Runs a model in a TensorRT engine."""
 
     def __init__(
         self,

@@ -1,11 +1,15 @@
-"""Builds and runs TensorRT engines in this process. *trt* is the ``tensorrt`` module."""
+"""Builds and runs TensorRT engines in this process.
+
+The parameter *trt* is the ``tensorrt`` module. In TensorRT's shapes, a negative size is dynamic.
+"""
 
 from __future__ import annotations
 
 import mmap
 import threading
+from collections.abc import Sequence
 from functools import cache
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -27,9 +31,18 @@ from edgesdk.inference.nvidia import is_fatal
 
 # One engine runs all batches up to this, where the file leaves the batch open.
 MAX_BATCH = 8
-_MAX_ERRORS = 50
+_MAX_ERRORS = 50  # that the logger retains
+_MAX_MESSAGE_LENGTH = 300
+_FLOAT32_BYTES = 4
 # The ONNX operators whose output size depends on the values of their inputs.
 _DATA_DEPENDENT = (b"NonMaxSuppression", b"NonZero", b"Unique", b"Compress")
+
+
+class _ShapeRange(NamedTuple):
+    """Holds the smallest and the largest shape that an input may have."""
+
+    smallest: tuple[int, ...]
+    largest: tuple[int, ...]
 
 
 def gpu_of(device: str) -> int:
@@ -61,12 +74,16 @@ def _logger(trt: Any) -> Any:
     return Log()
 
 
-def created(kind: Any, log: Any) -> Any:
+def _summary(errors: Sequence[str]) -> str:
+    return "; ".join(errors)[:_MAX_MESSAGE_LENGTH]
+
+
+def instantiate(trt_class: Any, log: Any) -> Any:
     """Returns a new Builder or Runtime. Raises DeviceUnavailable with TensorRT's message."""
     try:
-        return kind(log)
+        return trt_class(log)
     except TypeError:  # its libraries returned null
-        message = "; ".join(log.errors)[:300] or "its libraries are incompatible with the driver"
+        message = _summary(log.errors) or "its libraries are incompatible with the driver"
         raise DeviceUnavailable(f"TensorRT does not start: {message}", backend="tensorrt") from None
 
 
@@ -76,15 +93,18 @@ def _monitor(trt: Any, progress: Progress | None, cancel: threading.Event | None
     class Monitor(trt.IProgressMonitor):  # type: ignore[misc]
         def __init__(self) -> None:
             trt.IProgressMonitor.__init__(self)
-            self._first: tuple[str, int] | None = None
+            self._first_phase: str | None = None  # only its steps are reported
+            self._step_count = 1
 
         def phase_start(self, phase_name: str, parent_phase: str | None, num_steps: int) -> None:
-            if self._first is None:
-                self._first = phase_name, max(1, num_steps)
+            if self._first_phase is None:
+                self._step_count = max(1, num_steps)
+                self._first_phase = phase_name
 
         def step_complete(self, phase_name: str, step: int) -> bool:
-            if progress is not None and self._first and phase_name == self._first[0]:
-                progress(min(1.0, (step + 1) / self._first[1]), "building the engine")
+            """Returns whether the build is to continue."""
+            if progress is not None and phase_name == self._first_phase:
+                progress(min(1.0, (step + 1) / self._step_count), "building the engine")
             return cancel is None or not cancel.is_set()
 
         def phase_finish(self, phase_name: str) -> None:
@@ -104,37 +124,46 @@ def build_plan(
     """Builds a serialised engine for *device*."""
     cuda().use(gpu_of(device))
     log = cleared_log(trt)
-    builder = created(trt.Builder, log)
+    builder = instantiate(trt.Builder, log)
     network = builder.create_network()
     parser = trt.OnnxParser(network, log)
     if not parser.parse_from_file(str(model.path)):
-        raise _read_error(model, [parser.get_error(i) for i in range(parser.num_errors)])
+        raise _read_error(model, [parser.get_error(index) for index in range(parser.num_errors)])
+
     config = builder.create_builder_config()
     config.progress_monitor = _monitor(trt, progress, cancel)
     profile = builder.create_optimization_profile()
     if _set_shapes(network, model, profile):
         config.add_optimization_profile(profile)
-    half = fp16_flag(trt, device, options)
-    if half is not None:
-        config.set_flag(half)
-    if options.precision == "exact":
-        config.clear_flag(trt.BuilderFlag.TF32)
-    if device.startswith("dla:"):
-        config.default_device_type = trt.DeviceType.DLA
-        config.DLA_core = int(device.partition(":")[2])
-        config.set_flag(trt.BuilderFlag.GPU_FALLBACK)
+    _configure_precision_and_device(trt, config, device, options)
+
     plan = builder.build_serialized_network(network, config)
     if cancel is not None and cancel.is_set():
         raise Cancelled(f"preparing {model.path.name} was cancelled", backend="tensorrt")
     if plan is None:
-        message = "; ".join(log.errors[-2:]) or "no reason was reported"
+        message = _summary(log.errors[-2:]) or "no reason was reported"
         raise PrepareFailed(
-            f"TensorRT cannot build {model.path.name} for {device}: {message[:300]}",
+            f"TensorRT cannot build {model.path.name} for {device}: {message}",
             backend="tensorrt",
             device=device,
             detail="\n".join(log.errors),
         )
     return bytes(plan)
+
+
+def _configure_precision_and_device(
+    trt: Any, config: Any, device: str, options: LoadOptions
+) -> None:
+    flag = fp16_flag(trt, device, options)
+    if flag is not None:
+        config.set_flag(flag)
+    if options.precision == "exact":
+        config.clear_flag(trt.BuilderFlag.TF32)
+
+    if device.startswith("dla:"):
+        config.default_device_type = trt.DeviceType.DLA
+        config.DLA_core = int(device.partition(":")[2])
+        config.set_flag(trt.BuilderFlag.GPU_FALLBACK)
 
 
 def fp16_flag(trt: Any, device: str, options: LoadOptions) -> Any:
@@ -145,10 +174,10 @@ def fp16_flag(trt: Any, device: str, options: LoadOptions) -> Any:
 
 
 def _read_error(model: ModelFile, errors: list[Any]) -> EdgeError:
-    text = "; ".join(error.desc() for error in errors)[:300]
-    missing_operators = sorted(
-        {e.node_operator() for e in errors if "Plugin not found" in e.desc()} - {""}
-    )
+    """Converts the *errors* of the ONNX parser."""
+    text = _summary([error.desc() for error in errors])
+    operators = {error.node_operator() for error in errors if "Plugin not found" in error.desc()}
+    missing_operators = sorted(operators - {""})
     if missing_operators:
         missing_names = ", ".join(missing_operators)
         return ModelUnsupported(
@@ -158,46 +187,63 @@ def _read_error(model: ModelFile, errors: list[Any]) -> EdgeError:
     return ModelInvalid(f"TensorRT cannot read {model.path}: {text}")
 
 
+def _is_dynamic(shape: Sequence[int]) -> bool:
+    return min(shape, default=1) < 0
+
+
 def _set_shapes(network: Any, model: ModelFile, profile: Any) -> bool:
     """Fixes the file's dynamic dimensions. Returns whether the batch stays dynamic, as set in
     *profile*.
     """
-    inputs = [network.get_input(number) for number in range(network.num_inputs)]
-    is_open = False
-    was_static = all(min(tensor.shape, default=1) >= 0 for tensor in inputs)
-    singles = []
-    for tensor, card_shape in zip(
-        inputs, card_shapes(model, [(i.name,) for i in inputs]), strict=True
-    ):
-        own = tuple(tensor.shape)
-        if card_shape is not None and (
-            len(card_shape) != len(own)
-            or any(d != s for d, s in zip(own, card_shape, strict=True) if d >= 0)
-        ):
-            raise CardError(
-                f"the card of {model.path.name} gives input {tensor.name!r} the shape "
-                f"{list(card_shape)}; the file has {list(own)}"
-            )
-        single_shape = [
-            d if d >= 0 else s for d, s in zip(own, card_shape or (1, *own[1:]), strict=True)
-        ]
-        if min(single_shape, default=1) < 0:
-            raise CardError(
-                f"{model.path.name} has a dynamic size for {tensor.name!r}: {single_shape}"
-            )
-        check_size(model.path.name, tensor.name, single_shape, 4)
-        singles.append((tensor, own, single_shape))
-        if min(own, default=1) < 0:
+    inputs = [network.get_input(index) for index in range(network.num_inputs)]
+    was_static = not any(_is_dynamic(tensor.shape) for tensor in inputs)
+    card_input_shapes = card_shapes(model, [(tensor.name,) for tensor in inputs])
+
+    # All shapes are fixed first, so that the outputs can be checked.
+    batchable_inputs = []
+    for tensor, card_shape in zip(inputs, card_input_shapes, strict=True):
+        file_shape = tuple(tensor.shape)
+        single_shape = _single_shape(model, tensor.name, file_shape, card_shape)
+        if _is_dynamic(file_shape):
             tensor.shape = tuple(single_shape)
+        if file_shape and file_shape[0] < 0:
+            batchable_inputs.append((tensor, single_shape))
     _check_static(network, model, was_static)
-    for tensor, own, single_shape in singles:
-        if own and own[0] < 0:
-            is_open = True
-            tensor.shape = (-1, *single_shape[1:])
-            profile.set_shape(
-                tensor.name, single_shape, single_shape, batched(tuple(single_shape), MAX_BATCH)
-            )
-    return is_open
+
+    for tensor, single_shape in batchable_inputs:
+        tensor.shape = (-1, *single_shape[1:])
+        largest_shape = batched(tuple(single_shape), MAX_BATCH)
+        profile.set_shape(tensor.name, single_shape, single_shape, largest_shape)
+    return bool(batchable_inputs)
+
+
+def _single_shape(
+    model: ModelFile, name: str, file_shape: tuple[int, ...], card_shape: tuple[int, ...] | None
+) -> list[int]:
+    """Returns the shape of the input *name* for a batch of one: the file's, with the card's sizes
+    for its dynamic ones. Raises CardError if the two conflict, or if a size stays dynamic."""
+    if card_shape is not None and not _shapes_agree(file_shape, card_shape):
+        raise CardError(
+            f"the card of {model.path.name} gives input {name!r} the shape "
+            f"{list(card_shape)}; the file has {list(file_shape)}"
+        )
+
+    fallback_shape = card_shape or (1, *file_shape[1:])
+    shape = [
+        file_size if file_size >= 0 else fallback_size
+        for file_size, fallback_size in zip(file_shape, fallback_shape, strict=True)
+    ]
+    if _is_dynamic(shape):
+        raise CardError(f"{model.path.name} has a dynamic size for {name!r}: {shape}")
+    check_size(model.path.name, name, shape, _FLOAT32_BYTES)
+    return shape
+
+
+def _shapes_agree(file_shape: tuple[int, ...], card_shape: tuple[int, ...]) -> bool:
+    if len(card_shape) != len(file_shape):
+        return False
+    sizes = zip(file_shape, card_shape, strict=True)
+    return all(file_size < 0 or file_size == card_size for file_size, card_size in sizes)
 
 
 def _check_static(network: Any, model: ModelFile, was_static: bool) -> None:
@@ -206,13 +252,17 @@ def _check_static(network: Any, model: ModelFile, was_static: bool) -> None:
     The inputs of *network* must have fixed shapes. If the file left them open, TensorRT may resolve
     an output's shape only when it builds, so an operator has to confirm the suspicion.
     """
-    outputs = [network.get_output(number) for number in range(network.num_outputs)]
-    unknown = [tensor.name for tensor in outputs if min(tensor.shape, default=1) < 0]
-    if not unknown:
+    outputs = [network.get_output(index) for index in range(network.num_outputs)]
+    dynamic_outputs = [tensor.name for tensor in outputs if _is_dynamic(tensor.shape)]
+    if not dynamic_outputs:
         return
-    with model.path.open("rb") as f, mmap.mmap(f.fileno(), 0, access=mmap.ACCESS_READ) as data:
+
+    with (
+        model.path.open("rb") as file,
+        mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as data,
+    ):
         if was_static or any(data.find(name) >= 0 for name in _DATA_DEPENDENT):
-            raise _depends_on_data(model, unknown[0])
+            raise _depends_on_data(model, dynamic_outputs[0])
 
 
 def _depends_on_data(model: ModelFile, output: str) -> ModelUnsupported:
@@ -227,45 +277,66 @@ class Engine:
     """Holds an engine that is ready to run, with memory that it shares with the CPU."""
 
     def __init__(self, trt: Any, plan: bytes, device: str, card: ModelFile) -> None:
-        log = cleared_log(trt)
+        self._log = cleared_log(trt)
         self.plan = plan
-        self._cuda, self._gpu = cuda(), gpu_of(device)
+        self._cuda = cuda()
+        self._gpu = gpu_of(device)
         self._cuda.use(self._gpu)
-        self._log = log
-        self._runtime = runtime = created(trt.Runtime, log)
-        if device.startswith("dla:"):
-            runtime.DLA_core = int(device.partition(":")[2])
-        self._engine = runtime.deserialize_cuda_engine(plan)
-        self._context = self._engine and self._engine.create_execution_context()
-        if self._context is None:
-            message = "; ".join(log.errors)[:300]
-            kind = DeviceLost if is_fatal(message) else PrepareFailed
-            raise kind(f"TensorRT rejected the engine: {message}")
-        engine, context = self._engine, self._context
-        names = [engine.get_tensor_name(n) for n in range(engine.num_io_tensors)]
-        input_names = [n for n in names if engine.get_tensor_mode(n) == trt.TensorIOMode.INPUT]
-        limits = {name: _limits(engine, name) for name in input_names}
-        self.max_batch = min((high[0] // low[0] for low, high in limits.values() if low), default=1)
-        self._memory: dict[str, SharedArray] = {}
-        for name, (_, high) in limits.items():
-            context.set_input_shape(name, high)
-        for name in names:
-            shape = tuple(context.get_tensor_shape(name))
-            if min(shape, default=1) < 0:
-                raise _depends_on_data(card, name)
-            dtype = trt.nptype(engine.get_tensor_dtype(name))
-            self._memory[name] = memory = SharedArray(self._cuda, shape, dtype)
-            context.set_tensor_address(name, memory.address)
-        for name, (low, _) in limits.items():
-            context.set_input_shape(name, low)
-        specs = [
-            TensorSpec(n, tuple(context.get_tensor_shape(n)), self._memory[n].array.dtype.name)
-            for n in names
+        self._deserialise(trt, device)
+
+        engine = self._engine
+        names = [engine.get_tensor_name(index) for index in range(engine.num_io_tensors)]
+        input_names = [
+            name for name in names if engine.get_tensor_mode(name) == trt.TensorIOMode.INPUT
         ]
+        ranges = {name: _shape_range(engine, name) for name in input_names}
+        self.max_batch = min(
+            (largest[0] // smallest[0] for smallest, largest in ranges.values() if smallest),
+            default=1,
+        )
+
+        # The memory is for the largest batch, and the specs describe the smallest.
+        for name, shape_range in ranges.items():
+            self._context.set_input_shape(name, shape_range.largest)
+        self._memory: dict[str, SharedArray] = {}
+        for name in names:
+            self._allocate(trt, name, card)
+        for name, shape_range in ranges.items():
+            self._context.set_input_shape(name, shape_range.smallest)
+
+        specs = [self._spec_of(name) for name in names]
         self.inputs = tuple(spec for spec in specs if spec.name in input_names)
         self.outputs = tuple(spec for spec in specs if spec.name not in input_names)
         check_outputs(card, [spec.name for spec in self.outputs])
         self._stream = self._cuda.stream()
+
+    def _deserialise(self, trt: Any, device: str) -> None:
+        """Creates the runtime, the engine and its context. Raises PrepareFailed or DeviceLost."""
+        self._runtime = instantiate(trt.Runtime, self._log)
+        if device.startswith("dla:"):
+            self._runtime.DLA_core = int(device.partition(":")[2])
+
+        self._engine: Any = self._runtime.deserialize_cuda_engine(self.plan)
+        self._context: Any = None
+        if self._engine is not None:
+            self._context = self._engine.create_execution_context()
+        if self._context is None:
+            message = _summary(self._log.errors)
+            error_type = DeviceLost if is_fatal(message) else PrepareFailed
+            raise error_type(f"TensorRT rejected the engine: {message}")
+
+    def _allocate(self, trt: Any, name: str, card: ModelFile) -> None:
+        """Binds the tensor *name* to new memory for its current shape."""
+        shape = tuple(self._context.get_tensor_shape(name))
+        if _is_dynamic(shape):
+            raise _depends_on_data(card, name)
+        dtype = trt.nptype(self._engine.get_tensor_dtype(name))
+        self._memory[name] = SharedArray(self._cuda, shape, dtype)
+        self._context.set_tensor_address(name, self._memory[name].address)
+
+    def _spec_of(self, name: str) -> TensorSpec:
+        shape = tuple(self._context.get_tensor_shape(name))
+        return TensorSpec(name, shape, self._memory[name].array.dtype.name)
 
     def run(self, inputs: Tensors) -> Tensors:
         """Runs one inference; one caller at a time. The outputs are copies."""
@@ -273,12 +344,16 @@ class Engine:
         for name, array in inputs.items():
             self._context.set_input_shape(name, array.shape)
             np.copyto(self._memory[name].array.reshape(-1)[: array.size], array.reshape(-1))
+
         if not self._context.execute_async_v3(self._stream):
-            message, self._log.errors = "; ".join(self._log.errors[-2:])[:300], []
+            message = _summary(self._log.errors[-2:])
+            self._log.errors = []
             self._cuda.wait(self._stream)  # raises CUDA's error if that is permanent
             text = f"TensorRT did not start an inference: {message or 'no reason was reported'}"
-            raise (DeviceLost if is_fatal(message) else InferFailed)(text, backend="tensorrt")
+            error_type = DeviceLost if is_fatal(message) else InferFailed
+            raise error_type(text, backend="tensorrt")
         self._cuda.wait(self._stream)
+
         output_arrays = {}
         for spec in self.outputs:
             shape = tuple(self._context.get_tensor_shape(spec.name))
@@ -289,14 +364,14 @@ class Engine:
     def close(self) -> None:
         """Frees the GPU memory."""
         self._cuda.end(self._stream)
-        self._context = self._engine = None
+        self._context = None
+        self._engine = None
         self._memory = {}
 
 
-def _limits(engine: Any, name: str) -> tuple[tuple[int, ...], tuple[int, ...]]:
-    """Returns the smallest and the largest shape that an input may have."""
-    own = tuple(engine.get_tensor_shape(name))
-    if min(own, default=1) >= 0:
-        return own, own
-    low, _, high = engine.get_tensor_profile_shape(name, 0)
-    return tuple(low), tuple(high)
+def _shape_range(engine: Any, name: str) -> _ShapeRange:
+    shape = tuple(engine.get_tensor_shape(name))
+    if not _is_dynamic(shape):
+        return _ShapeRange(shape, shape)
+    smallest, _, largest = engine.get_tensor_profile_shape(name, 0)
+    return _ShapeRange(tuple(smallest), tuple(largest))

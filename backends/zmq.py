@@ -15,6 +15,7 @@ from typing import Any
 
 import msgspec
 import numpy as np
+from numpy.typing import NDArray
 
 from edgesdk.errors import (
     DeviceLost,
@@ -38,19 +39,29 @@ from edgesdk.inference import (
 from edgesdk.inference.discovery import declared_devices
 from edgesdk.inference.model_file import ModelFile, check_size, model_files
 
+# A response is float32 [_ROWS, _COLUMNS].
 _ROWS = 20
-_NUMBERS = 6 * _ROWS
-_LOAD_S = 30.0
-"""Frigate's own timeout for sending and loading the file."""
-_ANSWER_S = 1.0
-_MAX_ANSWER = 1 << 16
+_COLUMNS = 6
+_FLOAT32_BYTES = 4
+_MAX_RESPONSE_BYTES = 1 << 16
+_MAX_SCORE = 1.01
 _MAX_CLASS = 100_000
+
+_UPLOAD_TIMEOUT_S = 30.0  # Frigate's own timeout for sending and loading the file
+_QUERY_TIMEOUT_S = 5.0
+_INFERENCE_TIMEOUT_S = 1.0
+
 # The protocol's model type, by the card's [decode] kind.
-_TYPES = {"ssd-nms": "ssd", "tflite-postprocess": "ssd", "yolo-v8": "yologeneric", "yolox": "yolox"}
+_MODEL_TYPES = {
+    "ssd-nms": "ssd",
+    "tflite-postprocess": "ssd",
+    "yolo-v8": "yologeneric",
+    "yolox": "yolox",
+}
 
 
 class _Reply(msgspec.Struct):
-    """Is a server's JSON response to any kind of request."""
+    """Holds a server's JSON response to a query for a model, or to its upload."""
 
     model_available: bool = False
     model_saved: bool = False
@@ -87,7 +98,7 @@ class ZmqServers(BaseBackend):
         return [Device(address, "other", address) for address in declared_devices(self.name)]
 
     def supports(self, model: ModelFile, device: str) -> Support:
-        if model.decode not in _TYPES:
+        if model.decode not in _MODEL_TYPES:
             return Support("no", f"the protocol does not support models of kind {model.decode!r}")
         return super().supports(model, device)
 
@@ -101,29 +112,20 @@ class ZmqSession(CheckedSession):
 
     def __init__(self, artifact: Artifact, address: str) -> None:
         model = artifact.model
-        self._type = _TYPES.get(model.decode, "")
-        if not self._type:
-            raise ModelUnsupported(
-                "Frigate's protocol does not support models of kind "
-                f"{model.decode or 'unknown'!r}; supported: {', '.join(_TYPES)}"
-            )
-        if len(model.inputs) != 1:
-            raise ModelUnsupported(f"{model.path.name} has several inputs; the protocol sends one")
-        if len(model_files(model.path)) > 1:
-            raise ModelUnsupported(
-                f"{model.path.name} has its weights in other files, and the protocol sends one; "
-                "export it with external_data=False"
-            )
+        _check_model(model)
+        self._model_type = _MODEL_TYPES[model.decode]
         self._address = address
         self._socket: Any = None
+
         ((name, shape),) = model.inputs.items()
         name = name or "image"
-        check_size(model.path.name, name, shape, 4)
+        check_size(model.path.name, name, shape, _FLOAT32_BYTES)
         try:
-            self._introduce(model)
+            self._load_on_server(model)
         except BaseException:
             self._release()
             raise
+
         output_shapes = {
             "boxes": (1, _ROWS, 4),
             "classes": (1, _ROWS),
@@ -134,7 +136,8 @@ class ZmqSession(CheckedSession):
             IOSpec(
                 inputs=(TensorSpec(name, shape, model.dtypes.get(name, "float32")),),
                 outputs=tuple(
-                    TensorSpec(k, v, "float32", role=k) for k, v in output_shapes.items()
+                    TensorSpec(role, output_shape, "float32", role=role)
+                    for role, output_shape in output_shapes.items()
                 ),
                 batches=(1,),
                 backend=artifact.backend,
@@ -147,7 +150,7 @@ class ZmqSession(CheckedSession):
             )
         )
 
-    def _introduce(self, model: ModelFile) -> None:
+    def _load_on_server(self, model: ModelFile) -> None:
         """Sends the model's file, unless the server has it."""
         # The name includes the digest, so that two versions of one file are different models.
         name = f"{model.path.stem}-{model.sha256[:12]}.onnx"
@@ -159,9 +162,10 @@ class ZmqSession(CheckedSession):
             raise ModelInvalid(f"{self._address} rejected {model.path}: see its log")
 
     def _request_json(self, header: dict[str, Any], *frames: bytes) -> _Reply:
-        answer = self._ask(header, *frames, seconds=_LOAD_S if frames else 5.0)
+        timeout_s = _UPLOAD_TIMEOUT_S if frames else _QUERY_TIMEOUT_S
+        response = self._request(header, *frames, timeout_s=timeout_s)
         try:
-            return msgspec.json.decode(answer[0], type=_Reply)
+            return msgspec.json.decode(response[0], type=_Reply)
         except msgspec.DecodeError:
             raise DeviceUnavailable(
                 f"{self._address} responds, but not with Frigate's zmq protocol",
@@ -171,21 +175,21 @@ class ZmqSession(CheckedSession):
 
     def _run(self, inputs: Tensors, batch: int) -> Tensors:
         ((_, array),) = inputs.items()
-        header = {"shape": array.shape, "dtype": array.dtype.name, "model_type": self._type}
-        answer = self._ask(header, array.data.cast("B"), seconds=_ANSWER_S)
-        if len(answer[-1]) != 4 * _NUMBERS:
+        header = {"shape": array.shape, "dtype": array.dtype.name, "model_type": self._model_type}
+        response = self._request(header, array.data.cast("B"), timeout_s=_INFERENCE_TIMEOUT_S)
+        payload = response[-1]
+        if len(payload) != _ROWS * _COLUMNS * _FLOAT32_BYTES:
             raise InferFailed(
-                f"{self._address} returned {len(answer[-1])} bytes instead of 20 rows",
+                f"{self._address} returned {len(payload)} bytes instead of {_ROWS} rows",
                 backend="zmq",
                 device=self._address,
             )
-        rows = np.frombuffer(answer[-1], np.float32).reshape(1, _ROWS, 6)
-        classes, scores, boxes = rows[..., 0], rows[..., 1], rows[..., 2:]
-        sound = np.isfinite(rows).all() and scores.min() >= 0 and scores.max() <= 1.01
-        sound &= classes.min() >= 0 and classes.max() < _MAX_CLASS and not (classes % 1).any()
-        sound &= (boxes[..., :2] <= boxes[..., 2:]).all()
-        # Boxes may extend beyond the image, but by less than its size.
-        if not sound or np.abs(boxes - 0.5).max() > 1.5:
+
+        rows = np.frombuffer(payload, np.float32).reshape(1, _ROWS, _COLUMNS)
+        classes = rows[..., 0]
+        scores = rows[..., 1]
+        boxes = rows[..., 2:]
+        if not np.isfinite(rows).all() or not _are_valid(classes, scores, boxes):
             raise InferFailed(
                 f"{self._address} returned rows that are not valid boxes", backend="zmq"
             )
@@ -196,39 +200,71 @@ class ZmqSession(CheckedSession):
             "count": np.array([np.count_nonzero(scores)], np.float32),
         }
 
-    def _ask(self, header: dict[str, Any], *frames: Any, seconds: float) -> list[bytes]:
-        """Sends one request and returns its response.
+    def _request(self, header: dict[str, Any], *frames: Any, timeout_s: float) -> list[bytes]:
+        """Sends one request and returns the frames of its response.
 
         After a timeout the socket is replaced, or a late response would be matched to the next
         request.
         """
-        import zmq
-
         if self._socket is None:
-            self._socket = zmq.Context.instance().socket(zmq.REQ)
-            self._socket.setsockopt(zmq.LINGER, 0)
-            self._socket.setsockopt(zmq.MAXMSGSIZE, _MAX_ANSWER)
-            try:
-                self._socket.connect(self._address)
-            except zmq.ZMQError as error:
-                raise DeviceUnavailable(
-                    f"{self._address!r} is not a ZeroMQ address: {error}; example: "
-                    "tcp://mac.local:5555",
-                    backend="zmq",
-                    device=self._address,
-                ) from None
+            self._connect()
         self._socket.send_multipart([msgspec.json.encode(header), *frames])
-        if self._socket.poll(1000 * seconds):
-            answer: list[bytes] = self._socket.recv_multipart()
-            return answer
+        if self._socket.poll(1000 * timeout_s):
+            response: list[bytes] = self._socket.recv_multipart()
+            return response
+
         self._release()
         raise DeviceLost(
-            f"{self._address} did not respond within {seconds:g} s",
+            f"{self._address} did not respond within {timeout_s:g} s",
             backend="zmq",
             device=self._address,
         )
 
+    def _connect(self) -> None:
+        import zmq
+
+        self._socket = zmq.Context.instance().socket(zmq.REQ)
+        self._socket.setsockopt(zmq.LINGER, 0)
+        self._socket.setsockopt(zmq.MAXMSGSIZE, _MAX_RESPONSE_BYTES)
+        try:
+            self._socket.connect(self._address)
+        except zmq.ZMQError as error:
+            raise DeviceUnavailable(
+                f"{self._address!r} is not a ZeroMQ address: {error}; example: "
+                "tcp://mac.local:5555",
+                backend="zmq",
+                device=self._address,
+            ) from None
+
     def _release(self) -> None:
-        with contextlib.suppress(AttributeError):
+        with contextlib.suppress(AttributeError):  # there may be no socket
             self._socket.close()
         self._socket = None
+
+
+def _check_model(model: ModelFile) -> None:
+    """Raises ModelUnsupported if the protocol cannot run *model*."""
+    if model.decode not in _MODEL_TYPES:
+        raise ModelUnsupported(
+            "Frigate's protocol does not support models of kind "
+            f"{model.decode or 'unknown'!r}; supported: {', '.join(_MODEL_TYPES)}"
+        )
+    if len(model.inputs) != 1:
+        raise ModelUnsupported(f"{model.path.name} has several inputs; the protocol sends one")
+    if len(model_files(model.path)) > 1:
+        raise ModelUnsupported(
+            f"{model.path.name} has its weights in other files, and the protocol sends one; "
+            "export it with external_data=False"
+        )
+
+
+def _are_valid(classes: NDArray[Any], scores: NDArray[Any], boxes: NDArray[Any]) -> bool:
+    """Returns whether the finite columns of a response describe detections."""
+    if scores.min() < 0 or scores.max() > _MAX_SCORE:
+        return False
+    if classes.min() < 0 or classes.max() >= _MAX_CLASS or (classes % 1).any():
+        return False
+    if (boxes[..., :2] > boxes[..., 2:]).any():
+        return False
+    # Boxes may extend beyond the image, but by no more than its size: from -1 to 2.
+    return bool(np.abs(boxes - 0.5).max() <= 1.5)

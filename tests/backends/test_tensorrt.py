@@ -164,7 +164,7 @@ for name, kind in vars(stand_in).items():
 sys.modules["tensorrt"] = real
 from edgesdk.backends import tensorrt_engine as engine
 try:
-    engine.created(real.Runtime, engine.cleared_log(real))
+    engine.instantiate(real.Runtime, engine.cleared_log(real))
 except Exception as error:
     print("Error:", error)
 """

@@ -25,7 +25,7 @@ def server(monkeypatch: pytest.MonkeyPatch) -> Iterator[DetectionServer]:
 def test_a_server_that_misbehaves_costs_one_inference_and_no_later_one_gets_its_answer(
     server: DetectionServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(backends_zmq, "_ANSWER_S", 0.2)
+    monkeypatch.setattr(backends_zmq, "_INFERENCE_TIMEOUT_S", 0.2)
     known = models(tmp_path)
     session = open_session(backends_zmq.backend(), known.file(known.cnn))
     (inputs,) = samples(session.describe().inputs, 1)
