@@ -30,7 +30,7 @@ from edgesdk.fleet.providers.interface import Provider, WatchedProvider
 from edgesdk.planner import Plan, Problem
 from edgesdk.support.files import write_atomically
 
-_STOPPED_S = 60.0
+_SHUTDOWN_TIMEOUT_S = 60.0  # the longest wait for terminated machines to disappear
 
 
 class FleetRun(NamedTuple):
@@ -86,15 +86,17 @@ def apply_plan(
     *interruptibly* runs work that may be abandoned at *stop*. Raises ProviderError, and
     ProgramError if an application cannot be uploaded.
     """
-    is_local, is_watched = document.provider == "local", isinstance(machines, WatchedProvider)
+    is_local = document.provider == "local"
+    is_watched = isinstance(machines, WatchedProvider)
     with collecting_results(machines, operator, folder, run.jobs, stop, report) as (source, ask):
         if isinstance(account, Account):
             account.begin(source.hosts(), ended_with_it=is_local)
         programs = ProgramSender(ask, report, share_files=is_local)
         if run.duration != 0:  # a run of no duration only cleans up
             programs.pack(run.streams)  # before machines cost money
+
         journal = HandoverJournal(folder / "handovers" if is_watched else None)
-        live = FleetController(
+        controller = FleetController(
             run.problem,
             run.streams,
             source,
@@ -105,35 +107,44 @@ def apply_plan(
             results=True,
             journal=journal,
         )
-        manage = partial(manage_fleet, live, run.plan, run.period, run.duration, stop, report)
+
+        manage = partial(manage_fleet, controller, run.plan, run.period, run.duration, stop, report)
         if isinstance(machines, WatchedProvider):
             machines.check_applications({stream.app for stream in run.streams})
-            applied = _AppliedPlan(folder / "applied.sha256", run)
+            applied_plan = _AppliedPlan(folder / "applied.sha256", run)
             manage = partial(
-                manage, changed=machines.changed, resume=applied.is_same, on_settled=applied.save
+                manage,
+                changed=machines.changed,
+                resume=applied_plan.is_same,
+                on_settled=applied_plan.save,
             )
+
         start_s = time.monotonic()
-        terminates = source.spends and run.duration is not None
-        if terminates:  # pending launch requests must finish, or instances would leak
+        must_terminate = source.spends and run.duration is not None
+        if must_terminate:  # pending launch requests must finish, or instances would leak
             try:
                 manage()
             finally:
                 release_machines(source, account, report)
                 journal.clear()
-                waits = is_watched and not stop.is_set()
-                if waits and not cast(WatchedProvider, machines).wait_until_stopped(_STOPPED_S):
+                should_wait = is_watched and not stop.is_set()
+                if should_wait and not cast(WatchedProvider, machines).wait_until_stopped(
+                    _SHUTDOWN_TIMEOUT_S
+                ):
                     report("some machines are still shutting down")
         else:
             interruptibly(manage)  # an unresponsive machine must not block the exit
-            if is_watched and live.machines:
+            if is_watched and controller.machines:
                 report(
-                    f"{len(live.machines)} machines keep running until their lease ends. Run this "
-                    "command again to adopt them, or with --duration 0 to terminate them"
+                    f"{len(controller.machines)} machines keep running until their lease ends. Run "
+                    "this command again to adopt them, or with --duration 0 to terminate them"
                 )
+
         document = msgspec.structs.replace(
-            final_report(document, live, time.monotonic() - start_s),
-            released=terminates or not source.spends,
+            final_report(document, controller, time.monotonic() - start_s),
+            released=must_terminate or not source.spends,
         )
+
     if document.released and isinstance(account, Account):
         account.begin((), ended_with_it=False)  # nothing is billed any more
     return document

@@ -1,4 +1,10 @@
-"""Assigns streams to machines and ensures that no stream is lost during a migration."""
+"""Assigns streams to machines and ensures that no stream is lost during a migration.
+
+A stream migrates in three steps. Its new machine gets an assignment in which the camera waits for
+operator state. The old machine pauses the stream, and its state is passed on. Finally the old
+machine gets an assignment without the stream. A stream is identified by its slot, which is its
+index in the fleet's streams.
+"""
 
 from __future__ import annotations
 
@@ -21,16 +27,20 @@ from edgesdk.runtime.pipeline.operator_state import StateBundle
 
 Address = tuple[str, int]
 
-_OPENING_S = 6.0
+_CAMERA_OPEN_TIMEOUT_S = 6.0  # the longest wait for a new machine's cameras before state is taken
 _POLL_S = 0.1
-_STREAMS_PER_REQUEST = 4  # streams per request, to bound the size of the operator state
-_PAUSE_S = 30.0  # the old machine resumes if this manager dies before it removes the stream
-_DRAINED_S = 3600.0
-_RESTART_S = 120.0  # a camera waits this long for a drained state, in case this manager restarts
-_RESUME_S = 0.001  # a pause that replaces a longer one
+_STREAMS_PER_REQUEST = 4  # bounds the size of the operator state in a request
 
-Stream = tuple[str, str]
-"""An application and a camera."""
+# How long the old machine pauses a stream whose state has been taken.
+_MIGRATION_PAUSE_S = 30.0  # it resumes if this manager dies before it removes the stream
+_DRAIN_PAUSE_S = 3600.0  # on a machine that is leaving
+_RESUME_PAUSE_S = 0.001  # replaces a longer pause, and so resumes the stream
+
+# A camera waits this long for the state of a drained stream, in case this manager restarts.
+_DRAINED_STATE_WAIT_S = 120.0
+
+StreamKey = tuple[str, str]
+"""An application and a camera, which identify a stream in requests to an agent."""
 
 
 class FleetAssigner:
@@ -50,9 +60,12 @@ class FleetAssigner:
         results: bool = False,
         journal: HandoverJournal | None = None,
     ) -> None:
-        self._state, self._streams = state, state.streams
-        self._ask, self._report = ask, report
-        self._programs, self._results = programs, results
+        self._state = state
+        self._streams = state.streams
+        self._ask = ask
+        self._report = report
+        self._programs = programs
+        self._results = results
         self._revision = 0
         self._journal = journal or HandoverJournal()
         self._rejections: dict[str, str] = {}  # the last one of each machine
@@ -64,21 +77,20 @@ class FleetAssigner:
         that their handover is repeated.
         """
         slots = {stream.name: slot for slot, stream in enumerate(self._streams)}
-        undone = set()
+        changed_ids = set()
         for name, handover in list(self._journal.open.items()):
             if slots.get(name) in running.get(handover.target, ()):
                 running[handover.target].remove(slots[name])
-                undone.add(handover.target)
-        for id_ in sorted(undone):
-            self._send(hosts[id_], self.document(running[id_]))
-        staying = {
-            s
-            for id_, running_here in running.items()
-            if hosts[id_].state == "ready"
-            for s in running_here
-        }
+                changed_ids.add(handover.target)
+        for machine_id in sorted(changed_ids):
+            self._send(hosts[machine_id], self.document(running[machine_id]))
+
+        staying_slots: set[int] = set()
+        for machine_id, machine_slots in running.items():
+            if hosts[machine_id].state == "ready":
+                staying_slots.update(machine_slots)
         for name in list(self._journal.open):
-            if name not in slots or slots[name] in staying:
+            if name not in slots or slots[name] in staying_slots:
                 self._journal.finish(name)
             else:
                 self._journal.record(name)
@@ -88,11 +100,15 @@ class FleetAssigner:
         """Stops the streams *slots* on *host*, and holds their state until they are assigned."""
         for slot in slots:
             self._state.park(slot)
-        for batch in _batches([self._stream_key(s) for s in slots]) if host.live_address else ():
+        if not host.live_address:
+            return
+        for batch in _batches([self._stream_key(slot) for slot in slots]):
             assert host.address is not None
-            self._hold(batch, _take(self._ask, host.address, batch, _DRAINED_S, self._report))
+            states = _take_states(self._ask, host.address, batch, _DRAIN_PAUSE_S, self._report)
+            self._hold(batch, states)
 
-    def _hold(self, batch: Sequence[Stream], states: StateBundle, target: str = "") -> None:
+    def _hold(self, batch: Sequence[StreamKey], states: StateBundle, target: str = "") -> None:
+        """Records each stream's part of *states* in the journal, for the machine *target*."""
         for stream in batch:
             own_state = _select_states([states], [stream]) if states.states else None
             self._journal.record("/".join(stream), target, own_state)
@@ -108,7 +124,7 @@ class FleetAssigner:
             or self._held_state(stream) is not None
         )
 
-    def _stream_key(self, slot: int) -> Stream:
+    def _stream_key(self, slot: int) -> StreamKey:
         return self._streams[slot].class_name, self._streams[slot].camera
 
     def assign(self, hosts: Mapping[str, Host], now_s: float) -> None:
@@ -118,56 +134,64 @@ class FleetAssigner:
         """
         self._update_changed_machines(hosts, now_s)
         machine_ids = self._state.ids_by_slot()
-        arrived = [
+        moved_streams = [
             stream
             for stream, machine_id in self._state.temporary.items()
             if self._has_left(stream, machine_id, machine_ids)
         ]
-        if arrived:
-            for stream in arrived:
+        if moved_streams:
+            for stream in moved_streams:
                 self._state.end_temporary(stream)
             self._update_changed_machines(hosts, now_s)
 
     def _has_left(self, stream: int, source_id: str, machine_ids: Mapping[int, str]) -> bool:
-        """Returns whether the planned machine of *stream* has accepted it, and is not the
-        source."""
+        """Returns whether the planned machine of *stream* has accepted it, and is not the machine
+        *source_id*. *machine_ids* are by slot."""
         planned_id = machine_ids.get(self._state.slot_of(stream), source_id)
         if planned_id == source_id:
             return False
         return stream in (self._state.machines[planned_id].assigned or ())
 
     def _update_changed_machines(self, hosts: Mapping[str, Host], now_s: float) -> None:
-        machines, machine_ids = self._state.machines, self._state.ids_by_slot()
-        placed = self._state.arrays.streams_by_machine()
-        desired = {id_: set(placed.get(machine.slot, ())) for id_, machine in machines.items()}
+        machines = self._state.machines
+        machine_ids = self._state.ids_by_slot()
+        streams_by_slot = self._state.arrays.streams_by_machine()
+        desired_streams = {
+            id_: set(streams_by_slot.get(machine.slot, ())) for id_, machine in machines.items()
+        }
         for stream, machine_id in self._state.temporary.items():
-            if machine_id in desired:
-                desired[machine_id].add(stream)
+            if machine_id in desired_streams:
+                desired_streams[machine_id].add(stream)
 
-        gaining, shrinking = [], []
-        for machine_id, streams in sorted(desired.items()):
-            host, assigned = hosts.get(machine_id), machines[machine_id].assigned
+        gaining_ids = []
+        shrinking_ids = []
+        for machine_id, streams in sorted(desired_streams.items()):
+            host = hosts.get(machine_id)
+            assigned = machines[machine_id].assigned
             if host is None or host.state != "ready" or not host.address:
                 continue
             if not streams.issubset(assigned or ()):
-                gaining.append(machine_id)
+                gaining_ids.append(machine_id)
             elif tuple(sorted(streams)) != assigned:
-                shrinking.append(machine_id)
+                shrinking_ids.append(machine_id)
 
-        for machine_id in gaining + shrinking:
-            streams, previous = desired[machine_id], set(machines[machine_id].assigned or ())
-            if not all(self._has_left(s, machine_id, machine_ids) for s in previous - streams):
+        for machine_id in gaining_ids + shrinking_ids:
+            streams = desired_streams[machine_id]
+            previous_streams = set(machines[machine_id].assigned or ())
+            removed_streams = previous_streams - streams
+            if not all(self._has_left(slot, machine_id, machine_ids) for slot in removed_streams):
                 continue  # the new machine has not accepted it yet, so it keeps running here
-            if self._assign_machine(hosts[machine_id], sorted(streams), streams - previous, hosts):
+            new_streams = streams - previous_streams
+            if self._assign_machine(hosts[machine_id], sorted(streams), new_streams, hosts):
                 self._state.record_assignment(machine_id, streams, now_s)
 
     def document(self, slots: Sequence[int], awaits: Sequence[str] = ()) -> dict[str, Any]:
-        """Makes the assignment for a machine that has the streams *slots*: see
-        :mod:`edgesdk.runtime.agent`."""
-        cameras = {self._streams[s].camera: {"uri": self._streams[s].uri} for s in slots}
+        """Returns the assignment for a machine that has the streams *slots*: see
+        :mod:`edgesdk.runtime.agent`. The cameras *awaits* wait for operator state."""
+        cameras = {self._streams[slot].camera: {"uri": self._streams[slot].uri} for slot in slots}
         apps: dict[str, Any] = {}
-        for s in slots:
-            stream = self._streams[s]
+        for slot in slots:
+            stream = self._streams[slot]
             rate = {"fps": stream.fps} if stream.fps else {}
             if stream.fps and stream.keyframes:
                 rate["keyframes"] = True  # earlier releases ignore it
@@ -177,84 +201,118 @@ class FleetAssigner:
                 app["params"] = dict(stream.params)
             if stream.models:
                 app["models"] = dict(stream.models)  # earlier releases ignore it
+
         assignment = {"schema": 1, "revision": self._revision, "cameras": cameras, "apps": apps}
         if self._results:
             assignment["results"] = True
         return {**assignment, "awaits": list(awaits)} if awaits else assignment
 
-    def _sources(self, host: Host, new: set[int], hosts: Mapping[str, Host]) -> dict[str, set[int]]:
-        """Groups the streams that are *new* on *host* by the machine that has their state."""
+    def _sources(
+        self, host: Host, new_slots: set[int], hosts: Mapping[str, Host]
+    ) -> dict[str, set[int]]:
+        """Groups the streams *new_slots* of *host* by the machine that has their state."""
         sources: dict[str, set[int]] = {}
-        for stream in sorted(new):
-            id_ = self._state.sources.get(stream)
-            if self._state.temporary.get(stream, host.id) != host.id and (
-                stream in self._state.drained or not self._streams[stream].stateless
-            ):
-                id_ = self._state.temporary[stream]
-            if id_ is None or id_ == host.id:
+        for slot in sorted(new_slots):
+            stream = self._streams[slot]
+            source_id = self._state.sources.get(slot)
+            temporary_id = self._state.temporary.get(slot, host.id)
+            needs_handover = slot in self._state.drained or not stream.stateless
+            if temporary_id != host.id and needs_handover:
+                source_id = temporary_id
+            if source_id is None or source_id == host.id:
                 continue
-            if id_ in hosts and hosts[id_].live_address:
-                sources.setdefault(id_, set()).add(stream)
-            elif not self._streams[stream].stateless and self._held_state(stream) is None:
-                name = self._streams[stream].name
-                self._report(f"{name}: starting without its previous state: {id_} is gone")
+
+            if source_id in hosts and hosts[source_id].live_address:
+                sources.setdefault(source_id, set()).add(slot)
+            elif not stream.stateless and self._held_state(slot) is None:
+                self._report(
+                    f"{stream.name}: starting without its previous state: {source_id} is gone"
+                )
         return sources
 
     def _assign_machine(
         self,
         host: Host,
-        streams: Sequence[int],
-        new: set[int],
+        slots: Sequence[int],
+        new_slots: set[int],
         hosts: Mapping[str, Host],
     ) -> bool:
-        """Assigns the streams *streams* to *host*, with the state of those that are *new* there."""
+        """Assigns the streams *slots* to *host*, with the state of the *new_slots* among them.
+
+        Returns False if the assignment must be repeated.
+        """
         assert host.address is not None  # it is ready
-        sources = self._sources(host, new, hosts)
-        arriving = set().union(*sources.values(), (s for s in new if self._held_state(s)))
-        joining = self._slots_needing_state(host, self._state.machines[host.id], arriving, sources)
-        awaited = {self._streams[s].camera for s in arriving - joining}
-        is_repeated = any(self._target(s) == host.id for s in arriving)
-        is_drained = not self._state.drained.isdisjoint(arriving - joining)
-        for stream in arriving:
-            self._journal.record(self._streams[stream].name, host.id)
-        self._transfer(host, joining, sources, hosts, in_advance=True)
-        document = self.document(streams, sorted(awaited))
-        if not self._send(host, document | ({"awaits_s": _RESTART_S} if is_drained else {})):
-            self._resume(joining, sources, hosts)
+        sources = self._sources(host, new_slots, hosts)
+        parked_slots = (slot for slot in new_slots if self._held_state(slot))
+        handover_slots = set().union(*sources.values(), parked_slots)
+        # The state of the early streams is sent before the assignment, the rest after it.
+        machine = self._state.machines[host.id]
+        early_slots = self._slots_needing_state(host, machine, handover_slots, sources)
+        late_slots = handover_slots - early_slots
+        waiting_cameras = {self._streams[slot].camera for slot in late_slots}
+        is_retry = any(self._handover_target(slot) == host.id for slot in handover_slots)
+        has_drained_streams = not self._state.drained.isdisjoint(late_slots)
+
+        for slot in handover_slots:
+            self._journal.record(self._streams[slot].name, host.id)
+        self._transfer(host, early_slots, sources, hosts, in_advance=True)
+
+        document = self.document(slots, sorted(waiting_cameras))
+        if has_drained_streams:
+            document["awaits_s"] = _DRAINED_STATE_WAIT_S
+        if not self._send(host, document):
+            self._resume(early_slots, sources, hosts)
             return False
+
         # Operator states are fetched as late as possible; the old machine goes on until then.
-        end = time.monotonic() + _OPENING_S
-        while (
-            time.monotonic() < end and awaited and not awaited <= streaming(self._ask, host.address)
-        ):
-            time.sleep(_POLL_S)
-        is_whole = self._transfer(host, arriving - joining, sources, hosts)
-        if not is_whole and is_drained and not is_repeated:
+        self._wait_for_cameras(host.address, waiting_cameras)
+        is_delivered = self._transfer(host, late_slots, sources, hosts)
+        if not is_delivered and has_drained_streams and not is_retry:
             return False  # the state is held, for this machine or for its replacement
-        for stream in streams:
-            self._state.finish_migration(stream, host.id)
-            self._journal.finish(self._streams[stream].name)
+
+        for slot in slots:
+            self._state.finish_migration(slot, host.id)
+            self._journal.finish(self._streams[slot].name)
         return True
+
+    def _wait_for_cameras(self, address: Address, cameras: set[str]) -> None:
+        """Waits until the agent at *address* gets frames from *cameras*, or until the timeout."""
+        deadline_s = time.monotonic() + _CAMERA_OPEN_TIMEOUT_S
+        while cameras and time.monotonic() < deadline_s:
+            if cameras <= streaming(self._ask, address):
+                return
+            time.sleep(_POLL_S)
 
     def _slots_needing_state(
         self, host: Host, machine: ManagedMachine, slots: set[int], sources: Mapping[str, set[int]]
     ) -> set[int]:
         """Returns those of *slots* whose state must be sent ahead of the assignment.
 
-        A camera cannot wait for a state if *host* already analyses it, and it starts with the first
-        one that arrives, so it cannot wait for those of several machines either.
+        A camera cannot wait for a state if *host* already analyses it. It also starts with the
+        first state that arrives, so it cannot wait for the states of several machines.
         """
         assert host.address is not None
-        cameras = {s: self._streams[s].camera for s in slots}
-        busy = {self._streams[s].camera for s in machine.assigned or ()}
-        if slots and machine.assigned is None:
-            waiting = {cameras[s] for s in slots if self._target(s) == host.id}
-            busy = _cameras(self._ask, host.address).keys() - waiting
-        origins = (*sources.values(), slots.difference(*sources.values()))
-        parts = Counter(camera for origin in origins for camera in {cameras[s] for s in origin})
-        return {s for s, camera in cameras.items() if camera in busy or parts[camera] > 1}
+        cameras = {slot: self._streams[slot].camera for slot in slots}
+        running_cameras = {self._streams[slot].camera for slot in machine.assigned or ()}
+        if slots and machine.assigned is None:  # only its agent knows what it runs
+            waiting_cameras = {
+                cameras[slot] for slot in slots if self._handover_target(slot) == host.id
+            }
+            running_cameras = _camera_states(self._ask, host.address).keys() - waiting_cameras
 
-    def _target(self, stream: int) -> str:
+        # Each source machine is one origin of state, and the journal is another.
+        parked_slots = slots.difference(*sources.values())
+        origin_counts: Counter[str] = Counter()
+        for origin_slots in (*sources.values(), parked_slots):
+            origin_counts.update({cameras[slot] for slot in origin_slots})
+        return {
+            slot
+            for slot, camera in cameras.items()
+            if camera in running_cameras or origin_counts[camera] > 1
+        }
+
+    def _handover_target(self, stream: int) -> str:
+        """Returns the machine to which the journal says that *stream* is moving, or ""."""
         handover = self._journal.open.get(self._streams[stream].name)
         return handover.target if handover else ""
 
@@ -289,45 +347,46 @@ class FleetAssigner:
         returns whether it received them all. *in_advance* is as in :func:`hand_over`."""
         assert host.address is not None
         machines = self._state.machines
-        is_whole = True
-        for id_, moved in sources.items():
-            source = hosts[id_]
+        is_delivered = True
+        for source_id, moving_slots in sources.items():
+            source = hosts[source_id]
             assert source.address is not None
-            staying = set(machines[id_].assigned or ()) - moved if id_ in machines else set()
-            is_whole &= hand_over(
+            staying_slots = set()
+            if source_id in machines:
+                staying_slots = set(machines[source_id].assigned or ()) - moving_slots
+            is_delivered &= hand_over(
                 self._ask,
                 source.address,
                 host.address,
-                [self._stream_key(s) for s in sorted(moved & slots)],
+                [self._stream_key(slot) for slot in sorted(moving_slots & slots)],
                 self._report,
-                pause_s=_DRAINED_S if source.state == "leaving" else _PAUSE_S,
-                in_use={self._streams[s].camera for s in staying},
+                pause_s=_DRAIN_PAUSE_S if source.state == "leaving" else _MIGRATION_PAUSE_S,
+                in_use={self._streams[slot].camera for slot in staying_slots},
                 in_advance=in_advance,
                 on_taken=lambda batch, states: self._hold(batch, states, host.id),
             )
-        parked = {
-            self._stream_key(s): self._held_state(s) for s in slots.difference(*sources.values())
-        }
-        for batch in _batches(list(parked)):
-            states = _select_states(
-                [bundle for stream in batch if (bundle := parked[stream])], batch
-            )
-            is_whole &= _send_states(
+
+        parked_slots = slots.difference(*sources.values())
+        held_states = {self._stream_key(slot): self._held_state(slot) for slot in parked_slots}
+        for batch in _batches(list(held_states)):
+            bundles = [bundle for stream in batch if (bundle := held_states[stream])]
+            states = _select_states(bundles, batch)
+            is_delivered &= _send_states(
                 self._ask, host.address, batch, states, self._report, in_advance=in_advance
             )
-        return is_whole
+        return is_delivered
 
     def _resume(
         self, slots: set[int], sources: Mapping[str, set[int]], hosts: Mapping[str, Host]
     ) -> None:
-        """Lets the streams of *sources* continue there, of which *slots* have been paused."""
-        for id_, moved in sources.items():
-            address = hosts[id_].address
+        """Cancels the handovers from *sources*, and resumes the paused streams *slots* there."""
+        for source_id, moving_slots in sources.items():
+            address = hosts[source_id].address
             assert address is not None
-            for batch in _batches([self._stream_key(s) for s in moved & slots]):
+            for batch in _batches([self._stream_key(slot) for slot in moving_slots & slots]):
                 with suppress(EdgeError):
-                    _ask_for_states(self._ask, address, batch, _RESUME_S)
-            for stream in moved:
+                    _ask_for_states(self._ask, address, batch, _RESUME_PAUSE_S)
+            for stream in moving_slots:
                 self._journal.finish(self._streams[stream].name)
 
 
@@ -335,13 +394,13 @@ def hand_over(
     ask: Ask,
     source: Address,
     target: Address,
-    streams: Sequence[Stream],
+    streams: Sequence[StreamKey],
     report: Callable[[str], None],
     *,
     pause_s: float = 0.0,
     in_use: AbstractSet[str] = frozenset(),
     in_advance: bool = False,
-    on_taken: Callable[[Sequence[Stream], StateBundle], object] = lambda batch, states: None,
+    on_taken: Callable[[Sequence[StreamKey], StateBundle], object] = lambda batch, states: None,
 ) -> bool:
     """Moves the state of *streams* (application, camera) from *source* to *target*, and returns
     whether *target* accepted all that was taken.
@@ -354,40 +413,45 @@ def hand_over(
         are.
     on_taken: receives each part of the state before *target* does.
     """
-    is_whole = True
-    for shared, seconds in ((False, pause_s), (True, 0.0)):
-        for batch in _batches([stream for stream in streams if (stream[1] in in_use) == shared]):
-            states = _take(ask, source, batch, seconds, report)
+    exclusive_streams = [(app, camera) for app, camera in streams if camera not in in_use]
+    shared_streams = [(app, camera) for app, camera in streams if camera in in_use]
+    is_delivered = True
+    for group, group_pause_s in ((exclusive_streams, pause_s), (shared_streams, 0.0)):
+        for batch in _batches(group):
+            states = _take_states(ask, source, batch, group_pause_s, report)
             on_taken(batch, states)
-            is_whole &= _send_states(ask, target, batch, states, report, in_advance=in_advance)
-    return is_whole
+            is_delivered &= _send_states(ask, target, batch, states, report, in_advance=in_advance)
+    return is_delivered
 
 
-def _batches(streams: Sequence[Stream]) -> Iterator[list[Stream]]:
+def _batches(streams: Sequence[StreamKey]) -> Iterator[list[StreamKey]]:
     """Splits *streams* into requests. A camera starts with its first state, so it is not split."""
-    batch: list[Stream] = []
-    for stream in sorted(streams, key=lambda stream: stream[1]):
-        if len(batch) >= _STREAMS_PER_REQUEST and batch[-1][1] != stream[1]:
+    batch: list[StreamKey] = []
+    previous_camera = None
+    for app, camera in sorted(streams, key=lambda stream: stream[1]):
+        if len(batch) >= _STREAMS_PER_REQUEST and camera != previous_camera:
             yield batch
             batch = []
-        batch.append(stream)
+        batch.append((app, camera))
+        previous_camera = camera
     if batch:
         yield batch
 
 
-def _ask_for_states(ask: Ask, source: Address, batch: Sequence[Stream], pause_s: float) -> Any:
+def _ask_for_states(ask: Ask, source: Address, batch: Sequence[StreamKey], pause_s: float) -> Any:
     return ask(
         source, "state.take", {"streams": [list(stream) for stream in batch], "pause_s": pause_s}
     )
 
 
-def _take(
+def _take_states(
     ask: Ask,
     source: Address,
-    batch: Sequence[Stream],
+    batch: Sequence[StreamKey],
     pause_s: float,
     report: Callable[[str], None],
 ) -> StateBundle:
+    """Returns the states of *batch*. If that fails, reports it and returns an empty bundle."""
     try:
         return msgspec.convert(_ask_for_states(ask, source, batch, pause_s), StateBundle)
     except (EdgeError, msgspec.ValidationError) as error:
@@ -398,12 +462,13 @@ def _take(
 def _send_states(
     ask: Ask,
     target: Address,
-    batch: Sequence[Stream],
+    batch: Sequence[StreamKey],
     states: StateBundle,
     report: Callable[[str], None],
     *,
     in_advance: bool,
 ) -> bool:
+    """Gives *states* to *target*, reports the outcome, and returns whether it accepted them."""
     if in_advance:  # no camera waits for them
         states = msgspec.structs.replace(states, cameras=[])
     try:
@@ -421,18 +486,23 @@ def _send_states(
     return True
 
 
-def _select_states(bundles: Sequence[StateBundle], batch: Sequence[Stream]) -> StateBundle:
-    """Returns the part of the bundles *bundles* that belongs to the streams *batch*."""
+def _select_states(bundles: Sequence[StateBundle], batch: Sequence[StreamKey]) -> StateBundle:
+    """Returns the part of *bundles* that belongs to the streams *batch*, without duplicates."""
     cameras = {camera for _, camera in batch}
-    states = {
-        (s.camera, s.operator, s.apps): s
-        for bundle in bundles
-        for s in bundle.states
-        if any((app, s.camera) in batch for app in s.apps) or (not s.apps and s.camera in cameras)
-    }
-    restarts = {
-        (s.camera, s.operator): s for bundle in bundles for s in bundle.anew if s.camera in cameras
-    }
+    states = {}
+    restarts = {}
+    for bundle in bundles:
+        for state in bundle.states:
+            if state.apps:
+                is_selected = any((app, state.camera) in batch for app in state.apps)
+            else:
+                is_selected = state.camera in cameras
+            if is_selected:
+                states[state.camera, state.operator, state.apps] = state
+        for restart in bundle.anew:
+            if restart.camera in cameras:
+                restarts[restart.camera, restart.operator] = restart
+
     return msgspec.structs.replace(
         bundles[0],
         states=list(states.values()),
@@ -443,10 +513,11 @@ def _select_states(bundles: Sequence[StateBundle], batch: Sequence[Stream]) -> S
 
 def streaming(ask: Ask, address: Address) -> set[str]:
     """Returns the cameras from which the agent gets frames; none if it does not answer."""
-    return {camera for camera, state in _cameras(ask, address).items() if state == "streaming"}
+    states = _camera_states(ask, address)
+    return {camera for camera, state in states.items() if state == "streaming"}
 
 
-def _cameras(ask: Ask, address: Address) -> dict[str, str]:
+def _camera_states(ask: Ask, address: Address) -> dict[str, str]:
     """Returns the state of each camera that the agent analyses."""
     try:
         status = STATUS.read_reply(ask(address, STATUS.verb, {}))

@@ -1,4 +1,4 @@
-"""Tracks the amount spent on machines and the remaining budget. Pure."""
+"""Tracks the amount spent on machines and the remaining budget, in memory or in a file."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ import time
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from typing import NamedTuple
 
 import msgspec
 
@@ -19,6 +20,21 @@ log = logging.getLogger(__name__)
 
 _FORMAT = 1
 _MAX_BYTES = 4 << 20
+_ROUNDING_ERROR = 1e-9
+
+
+class _Rental(NamedTuple):
+    """A machine that has been billed at *price* dollars per hour since *since_s*."""
+
+    price: float
+    since_s: float
+
+
+class _Commitment(NamedTuple):
+    """The dollars that are due at the time *at_s*."""
+
+    at_s: float
+    usd: float
 
 
 class Budget:
@@ -37,20 +53,23 @@ class Budget:
             raise UsageError(f"invalid billing increment {billed_s} s: expected more than 0")
         self.usd = usd
         self.billed_s = billed_s
-        self._ended = 0.0
-        self._running: dict[str, tuple[float, float]] = {}
-        self._due: tuple[float, float] | None = None  # a time, and the dollars committed then
+        self._ended_usd = 0.0  # the cost of the machines that have been terminated
+        self._running: dict[str, _Rental] = {}
+        # Caches `committed`, because all machines of a plan are launched at one time.
+        self._commitment: _Commitment | None = None
 
     def may_launch(self, price: float, now_s: float) -> bool:
         """Returns whether the budget allows another machine at *price* dollars per hour."""
-        return self.committed(now_s) + price * self.billed_s / 3600 <= self.usd + 1e-9
+        return self.committed(now_s) + price * self.billed_s / 3600 <= self.usd + _ROUNDING_ERROR
 
     def record_launch(self, machine: str, price: float, now_s: float) -> None:
-        if self._due is not None and self._due[0] == now_s and machine not in self._running:
-            self._due = now_s, self._due[1] + self._cost(price, now_s, now_s)
+        """Begins the payment for a machine at *price* dollars per hour."""
+        cached = self._commitment
+        if cached is not None and cached.at_s == now_s and machine not in self._running:
+            self._commitment = _Commitment(now_s, cached.usd + self._cost(price, now_s, now_s))
         else:
-            self._due = None
-        self._running[machine] = (price, now_s)
+            self._commitment = None
+        self._running[machine] = _Rental(price, now_s)
 
     @contextmanager
     def batched(self) -> Iterator[None]:
@@ -63,21 +82,20 @@ class Budget:
 
     @property
     def machines(self) -> Collection[str]:
-        """Returns those that are being paid for."""
+        """Returns the machines that are being paid for."""
         return self._running.keys()
 
     def returned(self, machine: str, now_s: float) -> None:
         """Ends the payment for a machine; unknown ones are ignored."""
-        price, since = self._running.pop(machine, (0.0, now_s))
-        self._ended += self._cost(price, since, now_s)
-        self._due = None
+        price, since_s = self._running.pop(machine, _Rental(0.0, now_s))
+        self._ended_usd += self._cost(price, since_s, now_s)
+        self._commitment = None
 
     def committed(self, now_s: float) -> float:
-        """Dollars that are due even if every machine is terminated now."""
-        if self._due is None or self._due[0] != now_s:  # a whole plan is launched at one time
-            running = (self._cost(price, since, now_s) for price, since in self._running.values())
-            self._due = now_s, self._ended + sum(running)
-        return self._due[1]
+        """Returns the dollars that are due even if every machine is terminated now."""
+        if self._commitment is None or self._commitment.at_s != now_s:
+            self._commitment = _Commitment(now_s, self._total_cost(now_s))
+        return self._commitment.usd
 
     def must_stop(self, now_s: float, within_s: float) -> list[str]:
         """Returns the machines to terminate because the budget cannot cover their next period.
@@ -86,19 +104,25 @@ class Budget:
         first, and no more are returned than necessary.
         """
         horizon_s = now_s + within_s
-        due = self._ended + sum(self._cost(p, s, horizon_s) for p, s in self._running.values())
-        stop = []
-        for machine, (price, since) in sorted(self._running.items(), key=lambda item: -item[1][0]):
-            if due <= self.usd + 1e-9:
+        due_usd = self._total_cost(horizon_s)
+        by_price = sorted(self._running.items(), key=lambda item: -item[1].price)
+        to_terminate = []
+        for machine, (price, since_s) in by_price:
+            if due_usd <= self.usd + _ROUNDING_ERROR:
                 break
-            saved = self._cost(price, since, horizon_s) - self._cost(price, since, now_s)
-            if saved > 0:
-                due -= saved
-                stop.append(machine)
-        return stop
+            saved_usd = self._cost(price, since_s, horizon_s) - self._cost(price, since_s, now_s)
+            if saved_usd > 0:
+                due_usd -= saved_usd
+                to_terminate.append(machine)
+        return to_terminate
 
-    def _cost(self, price: float, since: float, now_s: float) -> float:
-        periods = max(1, math.ceil((now_s - since) / self.billed_s - 1e-9))
+    def _total_cost(self, until_s: float) -> float:
+        """Returns the dollars for all machines if the running ones end at *until_s*."""
+        costs = (self._cost(price, since_s, until_s) for price, since_s in self._running.values())
+        return self._ended_usd + sum(costs)
+
+    def _cost(self, price: float, since_s: float, until_s: float) -> float:
+        periods = max(1, math.ceil((until_s - since_s) / self.billed_s - _ROUNDING_ERROR))
         return price * periods * self.billed_s / 3600
 
 
@@ -127,22 +151,23 @@ class Account(Budget):
     def __init__(self, path: Path, usd: float, *, billed_s: float = 3600.0) -> None:
         super().__init__(usd, billed_s=billed_s)
         self.path = path
-        self._deferred: int | None = None  # the changes in the current batch
-        self._seen_s = time.monotonic()
-        before = _read(path)
-        if before is None:
+        self._batch_changes: int | None = None  # their number so far; None outside a batch
+        self._written_s = time.monotonic()  # when the file was last written
+        record = _read(path)
+        if record is None:
             return
-        now_s, now_utc_s = time.monotonic(), time.time()
+        now_s = time.monotonic()
+        now_utc_s = time.time()
 
         def to_monotonic(utc_s: float) -> float:
             return now_s - max(0.0, now_utc_s - utc_s)
 
-        self._ended = before.ended_usd
+        self._ended_usd = record.ended_usd
         self._running = {
-            id_: (paid.price, to_monotonic(paid.since_utc_s))
-            for id_, paid in before.running.items()
+            id_: _Rental(paid.price, to_monotonic(paid.since_utc_s))
+            for id_, paid in record.running.items()
         }
-        self._seen_s = to_monotonic(before.as_of_utc_s)
+        self._written_s = to_monotonic(record.as_of_utc_s)
 
     def begin(self, existing: Collection[str], *, ended_with_it: bool) -> None:
         """Settles machines that are not *existing* any more.
@@ -152,7 +177,7 @@ class Account(Budget):
 
         :raises UsageError: the file cannot be written.
         """
-        until_s = self._seen_s if ended_with_it else time.monotonic()
+        until_s = self._written_s if ended_with_it else time.monotonic()
         for id_ in [id_ for id_ in self._running if id_ not in existing]:
             super().returned(id_, until_s)
         self._write()
@@ -167,20 +192,20 @@ class Account(Budget):
 
     @contextmanager
     def batched(self) -> Iterator[None]:
-        self._deferred = 0
+        self._batch_changes = 0
         try:
             yield
         finally:
-            changes, self._deferred = self._deferred, None
+            changes, self._batch_changes = self._batch_changes, None
             if changes:
                 self.keep()
 
     def keep(self) -> None:
         """Writes the file, whole or not at all."""
-        if self._deferred is not None:
-            self._deferred += 1
+        if self._batch_changes is not None:
+            self._batch_changes += 1
             # The 1st, 2nd, 4th... change is saved at once: a crash loses at most half of a batch.
-            if self._deferred.bit_count() > 1:
+            if self._batch_changes.bit_count() > 1:
                 return
         try:
             self._write()
@@ -188,13 +213,14 @@ class Account(Budget):
             log.error("%s", error)
 
     def _write(self) -> None:
-        now_s, now_utc_s = time.monotonic(), time.time()
-        self._seen_s = now_s
+        now_s = time.monotonic()
+        now_utc_s = time.time()
+        self._written_s = now_s
         running = {
             id_: _Paid(price, now_utc_s - (now_s - since))
             for id_, (price, since) in self._running.items()
         }
-        data = msgspec.json.encode(_File(_FORMAT, self._ended, running, now_utc_s))
+        data = msgspec.json.encode(_File(_FORMAT, self._ended_usd, running, now_utc_s))
         try:
             write_atomically(self.path, data, durable=True)
         except OSError as error:

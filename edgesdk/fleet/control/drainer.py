@@ -13,9 +13,10 @@ from edgesdk.fleet.control.assigner import FleetAssigner
 from edgesdk.fleet.control.state import FleetState
 from edgesdk.fleet.providers.interface import Ask, Host
 
-_MARGIN_S = 15.0  # for taking the state and fetching the last results
-_PER_STREAM_S = 0.05
-_DELIVERY_S = 300.0
+# A machine is stopped this long before its end, for taking the state and fetching the last results.
+_MARGIN_S = 15.0
+_MARGIN_PER_STREAM_S = 0.05
+_SINK_DELIVERY_TIMEOUT_S = 300.0  # the longest wait for an emptied machine's outboxes
 
 
 class FleetDrainer:
@@ -28,44 +29,51 @@ class FleetDrainer:
     def __init__(
         self, state: FleetState, assigner: FleetAssigner, ask: Ask, report: Callable[[str], None]
     ) -> None:
-        self._state, self._assigner, self._ask, self._report = state, assigner, ask, report
+        self._state = state
+        self._assigner = assigner
+        self._ask = ask
+        self._report = report
         self.machines: dict[str, list[int]] = {}
         """The leaving machines, with the streams that still run there."""
-        self._emptied_s: dict[str, float] = {}
+        self._emptied_s: dict[str, float] = {}  # when each machine was first seen without streams
 
     def begin(self, host: Host, streams: Iterable[int]) -> None:
         """Starts to drain *host*, which runs *streams*."""
-        self.machines[host.id] = running = list(streams)
+        running = list(streams)
+        self.machines[host.id] = running
         self._report(f"{host.id} is leaving ({host.reason}); {len(running)} streams move")
         for stream in running:
             self._state.begin_drain(stream, host.id)
 
     def advance(self, hosts: Mapping[str, Host], now_s: float) -> tuple[set[str], set[int]]:
         """Returns the machines that can be terminated, and their streams that run nowhere now."""
-        ended: set[str] = set()
-        waiting: set[int] = set()
-        for id_, streams in self.machines.items():
-            streams[:] = [stream for stream in streams if self._state.sources.get(stream) == id_]
-            host = hosts.get(id_)
+        ended_ids: set[str] = set()
+        unplaced_streams: set[int] = set()
+        for machine_id, streams in self.machines.items():
+            streams[:] = [
+                stream for stream in streams if self._state.sources.get(stream) == machine_id
+            ]
+            host = hosts.get(machine_id)
             if host is None or host.live_address is None:
                 if streams:
-                    self._report(f"{id_} ended before it handed over {len(streams)} streams")
-            elif self._waits(host, len(streams), now_s):
+                    self._report(f"{machine_id} ended before it handed over {len(streams)} streams")
+            elif self._should_wait(host, len(streams), now_s):
                 continue
             else:
                 self._hand_over_streams(host, streams)
-            ended.add(id_)
-            waiting.update(streams)
-        for id_ in ended:
-            del self.machines[id_]
-            self._emptied_s.pop(id_, None)
-        return ended, waiting
+            ended_ids.add(machine_id)
+            unplaced_streams.update(streams)
 
-    def _waits(self, host: Host, streams: int, now_s: float) -> bool:
-        """Returns whether *host* has time left, and *streams* or records for its own sinks."""
-        if streams:
-            return now_s < host.ends_s - _MARGIN_S - _PER_STREAM_S * streams
-        end_s = self._emptied_s.setdefault(host.id, now_s) + _DELIVERY_S
+        for machine_id in ended_ids:
+            del self.machines[machine_id]
+            self._emptied_s.pop(machine_id, None)
+        return ended_ids, unplaced_streams
+
+    def _should_wait(self, host: Host, stream_count: int, now_s: float) -> bool:
+        """Returns whether *host* has time left, and either streams or records for its own sinks."""
+        if stream_count:
+            return now_s < host.ends_s - _MARGIN_S - _MARGIN_PER_STREAM_S * stream_count
+        end_s = self._emptied_s.setdefault(host.id, now_s) + _SINK_DELIVERY_TIMEOUT_S
         return now_s < min(end_s, host.ends_s - _MARGIN_S) and self._count_undelivered(host) > 0
 
     def _count_undelivered(self, host: Host) -> int:

@@ -34,8 +34,9 @@ from edgesdk.planner.problem import Machine, Plan, Problem
 __all__ = ["FleetController", "ManageDocument", "RateDocument", "failover_targets"]
 
 _FREE_SLOTS = 256  # the most machines that the autoscaler may add in one step
-_REPEAT_S = 60.0  # a recurring problem is reported at most this often
-_REFUSED_SHARE = 0.4  # of the timeout: a refused connection shows that no agent is running
+_REPORT_INTERVAL_S = 60.0  # a recurring problem is reported at most this often
+# A refused connection shows that no agent is running, so only this share of the timeout applies.
+_REFUSED_SHARE = 0.4
 _BOOT_TIME_FACTOR = 5  # give up on a machine after this multiple of the boot time
 
 
@@ -45,7 +46,7 @@ class FleetController:
 
     Call :meth:`step` periodically with the current time in seconds.
 
-    streams: in slot order.
+    streams: all streams. Elsewhere a stream is identified by its index here, its "slot".
     report: receives a human-readable message for each action.
     warm_s: a machine's use is ignored for this long after an assignment, because starting
         cameras and loading models costs more than running them.
@@ -67,6 +68,7 @@ class FleetController:
     journal: HandoverJournal | None = None
 
     def __post_init__(self) -> None:
+        # The machine types by name, in the order of the autoscaler's type indices.
         self.kinds = _machine_types(self.problem)
         self.autoscaler = Autoscaler(tuple(self.kinds.values()), self.settings)
         self.state = FleetState(self.streams, _initial_arrays(self.problem, self.streams))
@@ -74,12 +76,14 @@ class FleetController:
         self.losses: list[Loss] = []
         self.last_failure = ""
         """Why the most recent machine was lost or could not be started."""
+
         self.observer = FleetObserver(self.problem, self.state, self.ask, self.report, self.warm_s)
         self.assigner = FleetAssigner(
             self.state, self.ask, self.report, self.programs, self.results, self.journal
         )
         self.drainer = FleetDrainer(self.state, self.assigner, self.ask, self.report)
         self._is_hard_limit = np.array([r.name != "cpu" for r in self.problem.resources])
+
         # Machines, by id.
         self._scaling_down: set[str] = set()  # being emptied to save money
         self._to_terminate: set[str] = set()
@@ -144,31 +148,41 @@ class FleetController:
         hosts = {id_: host for id_, host in self.provider.hosts().items() if host.state != "gone"}
         running = self.observer.running(list(hosts.values()))
         self.assigner.recover(hosts, running)
-        leaving = {host: running.pop(host.id) for host in hosts.values() if host.state == "leaving"}
+        # These machines are about to stop, so they no longer count as running anything.
+        leaving_streams = {}
+        for host in hosts.values():
+            if host.state == "leaving":
+                leaving_streams[host] = running.pop(host.id)
         usable_types = {id_: hosts[id_].kind for id_ in running if hosts[id_].kind in self.kinds}
+
         self.fleet.started_s[:] = now_s
         with self.budget.batched():
             if resume and any(running.values()):
-                placement = {stream: id_ for id_ in usable_types for stream in running[id_]}
+                placement = {}
+                for machine_id in usable_types:
+                    placement.update(dict.fromkeys(running[machine_id], machine_id))
             else:
                 placement = self._provide_machines(plan, usable_types, running, now_s)
             # Also adopt instances that an earlier manager launched, to use or terminate them.
             for machine_id, machine_type in usable_types.items():
                 if machine_id not in self.machines:
                     self._adopt(machine_id, machine_type, now_s)
+
         for stream, machine_id in placement.items():
             self.state.place(stream, self.machines[machine_id].slot)
         self._migrate_misplaced_streams(running, now_s)
-        taken_over = set().union(*running.values())
-        for host, streams in leaving.items():
-            self.drainer.begin(host, [stream for stream in streams if stream not in taken_over])
+
+        streams_running_elsewhere = set().union(*running.values())
+        for host, streams in leaving_streams.items():
+            to_drain = [stream for stream in streams if stream not in streams_running_elsewhere]
+            self.drainer.begin(host, to_drain)
         self.fleet.observe(now_s, self.observer.planned)
 
     def step(self, now_s: float, *, fresh_s: float = 0.0) -> Decisions:
         """Checks every machine and applies the autoscaler's decisions.
 
         Machines that responded less than *fresh_s* seconds ago are not queried again. Machine
-        errors are reported through *report*, not raised.
+        errors are reported, not raised.
         """
         try:
             hosts = self.provider.hosts()
@@ -179,11 +193,11 @@ class FleetController:
 
         # Keep querying lost machines while they are listed.
         self._unresponsive &= {id_ for id_, host in hosts.items() if host.state == "ready"}
-        silent = self.observer.poll(hosts, now_s, also=self._unresponsive, fresh_s=fresh_s)
+        silent_ids = self.observer.poll(hosts, now_s, also=self._unresponsive, fresh_s=fresh_s)
         self._remove_lost_machines(hosts, now_s)
         self._replace_leaving_machines(hosts, now_s)
         if not self.provider.owns:
-            self._adopt_available_machines(hosts, silent, now_s)
+            self._adopt_available_machines(hosts, silent_ids, now_s)
 
         self.fleet.observe(now_s, self.observer.measured)
         self.fleet.reserve(_FREE_SLOTS)
@@ -248,10 +262,12 @@ class FleetController:
 
     def _report_problem(self, message: str, now_s: float) -> None:
         """Reports a recurring problem at most once per minute."""
-        if now_s - self._reported_s.get(message, -np.inf) < _REPEAT_S:
+        if now_s - self._reported_s.get(message, -np.inf) < _REPORT_INTERVAL_S:
             return
         self._reported_s = {
-            text: time_s for text, time_s in self._reported_s.items() if now_s - time_s < _REPEAT_S
+            text: time_s
+            for text, time_s in self._reported_s.items()
+            if now_s - time_s < _REPORT_INTERVAL_S
         }
         self._reported_s[message] = now_s
         self.report(message)
@@ -278,7 +294,8 @@ class FleetController:
 
     def _adopt(self, machine_id: str, type_name: str, now_s: float) -> int:
         """Manages a machine from now on, and pays for it; returns its slot."""
-        machine_type, type_index = self.kinds[type_name], list(self.kinds).index(type_name)
+        machine_type = self.kinds[type_name]
+        type_index = list(self.kinds).index(type_name)
         slot = self.state.add_machine(machine_id, type_index, machine_type, now_s)
         if machine_type.price and not self.budget.is_billed(machine_id):
             self.budget.record_launch(machine_id, machine_type.price, now_s)
@@ -350,10 +367,14 @@ class FleetController:
         return None
 
     def _adopt_available_machines(
-        self, hosts: Mapping[str, Host], silent: set[str], now_s: float
+        self, hosts: Mapping[str, Host], silent_ids: set[str], now_s: float
     ) -> None:
-        """Adopts new machines, and lost ones that have responded again."""
-        for machine_id in sorted((self._unresponsive - silent) & self._unresponsive_before):
+        """Adopts new machines, and lost ones that have responded again.
+
+        *silent_ids* are the lost machines that did not respond in this step.
+        """
+        recovered_ids = (self._unresponsive - silent_ids) & self._unresponsive_before
+        for machine_id in sorted(recovered_ids):
             self._unresponsive.discard(machine_id)
             self.report(f"{machine_id} is responding again")
         self._unresponsive_before = set(self._unresponsive)

@@ -32,11 +32,20 @@ from edgesdk.planner.autoscaler import AnalysisRate
 from edgesdk.planner.plan_file import PlanInput
 from edgesdk.runtime.loader import load_entry
 
-_RECHECK_S = 2.0
+_RECHECK_S = 2.0  # the longest interval of checks while something is pending
+_STARTUP_CHECK_S = 0.5  # the same, until all streams are first assigned
 _GATHER_S = 0.2  # changes within this time are handled together
-_END_S = 1.7
+_FRESH_SHARE = 0.9  # a status stays fresh for this share of the period
+
 # With --duration, give up after this many lost machines or seconds without a running stream.
-_TRIED, _NEVER_S, _NONE_S = 3, 1500.0, 60.0
+_MAX_LOSSES = 3
+_START_TIMEOUT_S = 1500.0
+_START_TIMEOUT_WITHOUT_MACHINES_S = 60.0
+
+# The time for closing the provider: counted from the stop signal, without one, and at least.
+_CLOSE_AFTER_STOP_S = 1.7
+_CLOSE_TIMEOUT_S = 1.6
+_MIN_CLOSE_TIMEOUT_S = 0.3
 
 
 def managed_streams(plan_input: PlanInput, file: Path) -> list[ManagedStream]:
@@ -54,6 +63,7 @@ def managed_streams(plan_input: PlanInput, file: Path) -> list[ManagedStream]:
                 f"{file}: [streams.{name}] cannot be applied without an application and "
                 'cameras: add app = "FILE.py:NAME" and cameras = { name = URI }'
             )
+
         path, _, attribute = entry.app.rpartition(":")
         app = f"{(file.parent / path).resolve()}:{attribute}" if path.endswith(".py") else entry.app
         params = located_params(file, name, entry.params) if entry.params else None
@@ -61,15 +71,13 @@ def managed_streams(plan_input: PlanInput, file: Path) -> list[ManagedStream]:
         plan = compile_applications([(application, "camera")], ModelRegistry().resolve)
         stateless = all(p.role != "stateful" for p in plan.operators)
         width, _, height = (entry.resolution or "0x0").partition("x")
+
         for camera, uri in entry.cameras.items():
-            place, mark, query = uri.partition("?")
-            if "://" not in place and (file.parent / place).exists():
-                uri = f"{(file.parent / place).resolve()}{mark}{query}"
             streams.append(
                 ManagedStream(
                     class_name=name,
                     camera=camera,
-                    uri=uri,
+                    uri=_absolute_uri(uri, file.parent),
                     app=app,
                     fps=entry.fps or 0.0,
                     pixels=int(width) * int(height),
@@ -81,21 +89,30 @@ def managed_streams(plan_input: PlanInput, file: Path) -> list[ManagedStream]:
     return streams
 
 
+def _absolute_uri(uri: str, folder: Path) -> str:
+    """Returns *uri* with an absolute path if it names a file relative to *folder*."""
+    path, separator, query = uri.partition("?")
+    if "://" not in path and (folder / path).exists():
+        return f"{(folder / path).resolve()}{separator}{query}"
+    return uri
+
+
 def planned_cameras(plan: Plan, streams: list[ManagedStream]) -> dict[str, str]:
     """Returns the machine of each ``class/camera``, as a new fleet would place them."""
     unplaced: dict[str, list[str]] = {}
     for stream in streams:
         unplaced.setdefault(stream.class_name, []).append(stream.camera)
-    return {
-        f"{name}/{unplaced[name].pop()}": machine.id
-        for machine in plan.machines
-        for name, count in machine.streams.items()
-        for _ in range(count)
-    }
+
+    machine_ids = {}
+    for machine in plan.machines:
+        for name, count in machine.streams.items():
+            for _ in range(count):
+                machine_ids[f"{name}/{unplaced[name].pop()}"] = machine.id
+    return machine_ids
 
 
 def manage_fleet(
-    live: FleetController,
+    controller: FleetController,
     plan: Plan,
     period: float,
     duration: float | None,
@@ -116,32 +133,37 @@ def manage_fleet(
     """
     if duration == 0:
         return
-    live.carry_out(plan, time.monotonic(), resume=resume)
-    start_s, settled, end = time.monotonic(), False, math.inf
+    controller.carry_out(plan, time.monotonic(), resume=resume)
+    start_s = time.monotonic()
+    end_s = math.inf  # until the first stream starts
+    has_ever_settled = False
     # Each change causes a step, so querying every machine in each would cost their number squared.
-    fresh_s = 0.0 if changed is None else 0.9 * period
-    while time.monotonic() < end:
-        live.step(time.monotonic(), fresh_s=fresh_s)
-        if duration is not None and end == math.inf and live.has_started_streams:
-            end = time.monotonic() + duration
-        if duration is not None and end == math.inf:
-            _give_up(live, time.monotonic() - start_s)
-        if isinstance(live.budget, Account):
-            live.budget.keep()
-        is_settled = live.settled
-        if is_settled and not settled:
-            settled = True
+    fresh_s = 0.0 if changed is None else _FRESH_SHARE * period
+
+    while time.monotonic() < end_s:
+        controller.step(time.monotonic(), fresh_s=fresh_s)
+        if duration is not None and end_s == math.inf and controller.has_started_streams:
+            end_s = time.monotonic() + duration
+        if duration is not None and end_s == math.inf:
+            _check_start_timeout(controller, time.monotonic() - start_s)
+        if isinstance(controller.budget, Account):
+            controller.budget.keep()
+
+        is_settled = controller.settled
+        if is_settled and not has_ever_settled:
+            has_ever_settled = True
             on_settled()
             report(
-                f"all {len(live.streams)} streams are assigned to a machine"
-                if live.streams
+                f"all {len(controller.streams)} streams are assigned to a machine"
+                if controller.streams
                 else "the plan has no streams: the assigned ones are removed from every machine"
             )
-        # Poll faster while streams are starting.
-        pause = period if settled else min(period, 0.5)
-        if live.has_missed_response or not is_settled or live.drainer.machines:
-            pause = min(pause, _RECHECK_S)
-        if _wait(min(pause, max(0.0, end - time.monotonic())), stop, changed):
+
+        pause_s = period if has_ever_settled else min(period, _STARTUP_CHECK_S)
+        if controller.has_missed_response or not is_settled or controller.drainer.machines:
+            pause_s = min(pause_s, _RECHECK_S)
+        remaining_s = max(0.0, end_s - time.monotonic())
+        if _wait(min(pause_s, remaining_s), stop, changed):
             break
 
 
@@ -156,26 +178,29 @@ def _wait(seconds: float, stop: threading.Event, changed: threading.Event | None
     return stop.is_set()
 
 
-def _give_up(live: FleetController, seconds: float) -> None:
+def _check_start_timeout(controller: FleetController, seconds: float) -> None:
     """Raises ProviderError if no stream has started after *seconds* and a retry is unlikely to
     help.
     """
-    limit_s = _NEVER_S if live.machines else _NONE_S
-    if len(live.losses) >= _TRIED or seconds > limit_s:
-        raise ProviderError(f"no machine took a stream within {seconds:.0f} s: {live.last_failure}")
+    limit_s = _START_TIMEOUT_S if controller.machines else _START_TIMEOUT_WITHOUT_MACHINES_S
+    if len(controller.losses) >= _MAX_LOSSES or seconds > limit_s:
+        raise ProviderError(
+            f"no machine took a stream within {seconds:.0f} s: {controller.last_failure}"
+        )
 
 
 def release_machines(source: Provider, account: Budget, report: Callable[[str], object]) -> None:
     """Terminates all machines, retrying until it succeeds."""
     terminated: set[str] = set()
     while True:
-        remaining, failure = set[str](), ""
+        remaining: set[str] = set()
+        failure = ""
         try:
-            remaining = (
-                source.hosts().keys() - terminated
-            )  # a stopped instance still has a billed disk
+            # This includes stopped instances, whose disks are still billed.
+            remaining = source.hosts().keys() - terminated
         except ProviderError as error:
             failure = str(error)
+
         with account.batched():
             for machine in sorted(remaining):
                 try:
@@ -186,21 +211,25 @@ def release_machines(source: Provider, account: Budget, report: Callable[[str], 
                 terminated.add(machine)
                 account.returned(machine, time.monotonic())
                 report(f"terminated {machine}")
+
         if not failure:
             return
         report(f"{failure}; the instances are still running and billed: retrying")
         time.sleep(_RECHECK_S)  # between two tries at a cloud that is down
 
 
-def final_report(document: ManageDocument, live: FleetController, seconds: float) -> ManageDocument:
+def final_report(
+    document: ManageDocument, controller: FleetController, seconds: float
+) -> ManageDocument:
+    """Returns *document* with the final state of a fleet that ran for *seconds*."""
     rates: dict[str, list[AnalysisRate]] = {}
-    for slot, rate in live.rates.items():
-        rates.setdefault(live.streams[slot].class_name, []).append(rate)
+    for slot, rate in controller.rates.items():
+        rates.setdefault(controller.streams[slot].class_name, []).append(rate)
     return msgspec.structs.replace(
         document,
-        where=live.where(),
-        migrations=live.migrations,
-        eta=fmean(rate.eta for rate in live.rates.values()) if rates else None,
+        where=controller.where(),
+        migrations=controller.migrations,
+        eta=fmean(rate.eta for rate in controller.rates.values()) if rates else None,
         programs={
             name: RateDocument(
                 eta=fmean(rate.eta for rate in app_rates),
@@ -209,8 +238,8 @@ def final_report(document: ManageDocument, live: FleetController, seconds: float
             )
             for name, app_rates in rates.items()
         },
-        losses=live.losses,
-        spent_usd=live.budget.committed(time.monotonic()),
+        losses=controller.losses,
+        spent_usd=controller.budget.committed(time.monotonic()),
         seconds=round(seconds, 1),
     )
 
@@ -242,9 +271,11 @@ def collecting_results(
     file = folder / "results.jsonl"
     with closing(ResultFile(file)) as results:
         report(f"writing results to {file}")
-        fetching = ResultProvider(source, ask, jobs, results.keep)
+        provider = ResultProvider(source, ask, jobs, results.keep)
         try:
-            yield fetching, ask
+            yield provider, ask
         finally:
-            remaining_s = stop_times[0] + _END_S - time.monotonic() if stop_times else 1.6
-            fetching.close(max(0.3, remaining_s))
+            timeout_s = _CLOSE_TIMEOUT_S
+            if stop_times:
+                timeout_s = stop_times[0] + _CLOSE_AFTER_STOP_S - time.monotonic()
+            provider.close(max(_MIN_CLOSE_TIMEOUT_S, timeout_s))

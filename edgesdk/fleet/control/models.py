@@ -31,14 +31,19 @@ def with_fleet_models(
     The models are chosen, downloaded and recorded in *registry* as for a node, so a restart keeps
     them. *report* receives each choice, and why none could be made. *stop* cancels a download.
     """
-    models: dict[str, dict[str, str]] = {}
-    for name, stream in {stream.class_name: stream for stream in streams}.items():
+    models: dict[str, dict[str, str]] = {}  # by class: the model name for each requirement
+    stream_by_class = {stream.class_name: stream for stream in streams}
+    for name, stream in stream_by_class.items():
         try:
             models[name] = _choose(stream, registry, stop)
         except (Cancelled, ModelError, NetworkUnavailable) as error:  # noqa: PERF203
             report(f"{name}: each machine chooses its own model, because this one cannot: {error}")
             models[name] = {}
-    for requirement, name in sorted({pair for pairs in models.values() for pair in pairs.items()}):
+
+    choices: set[tuple[str, str]] = set()
+    for class_models in models.values():
+        choices.update(class_models.items())
+    for requirement, name in sorted(choices):
         warning = fallback_warning(registry, requirement, name)
         report(warning or f'the fleet uses {name} for "{requirement}"')
     return [replace(stream, models=tuple(models[stream.class_name].items())) for stream in streams]

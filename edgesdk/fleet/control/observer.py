@@ -7,7 +7,6 @@ from collections.abc import Callable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass
 from functools import partial
-from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -21,7 +20,9 @@ from edgesdk.planner.problem import Problem
 from edgesdk.support.node_requests import fan_out
 from edgesdk.support.snapshot import ApplicationHealth
 
+# Statuses are compared over at least this time. In less, a few frames would be a large share.
 _MIN_INTERVAL_S = 4.0
+_UPTIME_TOLERANCE = 0.9  # a process that kept running has at least this share of the elapsed time
 
 
 def status_of(ask: Ask, host: Host) -> MemberStatus:
@@ -43,7 +44,8 @@ def has_restarted(before: MemberStatus, after: MemberStatus, apart_s: float) -> 
 
     The uptime decides where the pid cannot: in a container it is always the same.
     """
-    return before.pid != after.pid or after.seconds < max(before.seconds, 0.9 * apart_s)
+    min_uptime_s = max(before.seconds, _UPTIME_TOLERANCE * apart_s)
+    return before.pid != after.pid or after.seconds < min_uptime_s
 
 
 class FleetObserver:
@@ -64,28 +66,36 @@ class FleetObserver:
         warm_s: float,
     ) -> None:
         streams = state.streams
-        self._state, self._streams = state, streams
-        self._ask, self._report, self._warm_s = ask, report, warm_s
+        self._state = state
+        self._streams = streams
+        self._ask = ask
+        self._report = report
+        self._warm_s = warm_s
+
         scale = np.array([r.scale for r in problem.resources], float)
         classes = {c.name: c for c in problem.classes}
         needs = np.array([classes[s.class_name].needs for s in streams], float)
         self.planned: NDArray[np.float64] = needs.reshape(len(streams), len(scale)) / scale
         self.measured = self.planned.copy()
         self.rates: dict[int, AnalysisRate] = {}
+
         self._reported: dict[tuple[str, str], str] = {}  # states, by node and application
-        names = [r.name for r in problem.resources]
-        self._cpu = names.index("cpu") if "cpu" in names else None
-        self._memory = names.index("memory") if "memory" in names else None
+        resource_names = [resource.name for resource in problem.resources]
+        self._cpu_column = resource_names.index("cpu") if "cpu" in resource_names else None
+        self._memory_column = resource_names.index("memory") if "memory" in resource_names else None
 
     def running(self, hosts: Sequence[Host]) -> dict[str, list[int]]:
         """Returns the slots of the streams that an earlier manager gave to each of *hosts*."""
         slots = {
             (stream.class_name, stream.camera): slot for slot, stream in enumerate(self._streams)
         }
-        live = [host for host in hosts if host.live_address]
-        answers = statuses(self._ask, live)
+
+        live_hosts = [host for host in hosts if host.live_address]
+        answers = statuses(self._ask, live_hosts)
         # The streams of a machine that does not answer would be started elsewhere, so ask twice.
-        answers |= statuses(self._ask, [h for h in live if isinstance(answers[h.id], EdgeError)])
+        silent_hosts = [host for host in live_hosts if isinstance(answers[host.id], EdgeError)]
+        answers |= statuses(self._ask, silent_hosts)
+
         streams_by_host: dict[str, list[int]] = {host.id: [] for host in hosts}
         for id_, status in answers.items():
             if isinstance(status, MemberStatus):
@@ -105,77 +115,93 @@ class FleetObserver:
     ) -> set[str]:
         """Queries all ready machines, keeping the previous values of those that do not respond.
 
-        *also* lists further machines to query, and those that do not respond are returned.
+        *also* lists further machines to query; returns those of them that do not respond.
         Machines that responded less than *fresh_s* seconds ago are not queried.
         """
         machines = self._state.machines
         # Their use cannot be attributed, because they also run the streams of other machines.
-        standing_in = set(self._state.temporary.values())
-        ids = [
-            id_
-            for id_, machine in machines.items()
-            if not fresh_s or machine.unanswered or now_s - machine.last_response_s >= fresh_s
-        ]
-        ids += sorted(also - machines.keys())
-        ready = [hosts[id_] for id_ in ids if id_ in hosts and hosts[id_].state == "ready"]
-        silent = set()
-        request_s, answers = time.monotonic(), statuses(self._ask, ready)
+        failover_ids = set(self._state.temporary.values())
+        ready_hosts = self._hosts_to_poll(hosts, now_s, also, fresh_s)
+        request_s = time.monotonic()
+        answers = statuses(self._ask, ready_hosts)
         answered_s = time.monotonic()
-        placed = self._state.arrays.streams_by_machine() if answers else {}
-        for id_, status in answers.items():
-            if id_ not in machines:
+        streams_by_slot = self._state.arrays.streams_by_machine() if answers else {}
+
+        silent_ids = set()
+        for machine_id, status in answers.items():
+            if machine_id not in machines:
                 if isinstance(status, EdgeError):
-                    silent.add(id_)
+                    silent_ids.add(machine_id)
                 continue
-            machine = machines[id_]
+            machine = machines[machine_id]
             if isinstance(status, EdgeError):
-                machine.refuses = isinstance(status, PeerError) and status.cause == "not listening"
-                machine.unanswered += 1
-                if machine.unanswered == 1:
-                    self._report(f"{id_} does not report its state: {status}")
+                self._record_missed_response(machine_id, status)
                 continue
-            machine.unanswered, machine.last_response_s = 0, now_s
-            before, before_s = machine.status, machine.at_s
-            is_same = before is not None and not has_restarted(
-                before, status, request_s - machine.received_s
+            machine.unanswered = 0
+            machine.last_response_s = now_s
+
+            previous_status = machine.status
+            interval_s = now_s - machine.status_s
+            is_same_process = previous_status is not None and not has_restarted(
+                previous_status, status, request_s - machine.received_s
             )
-            if is_same and now_s - before_s < _MIN_INTERVAL_S:
-                continue  # a few frames more or less would be a large share of so short a time
-            machine.status, machine.at_s, machine.received_s = status, now_s, answered_s
-            if before is None:
+            if is_same_process and interval_s < _MIN_INTERVAL_S:
                 continue
-            if not is_same:
-                self._state.forget_assignment(id_)
-            elif id_ not in standing_in:
-                self._compare(
-                    machine, placed.get(machine.slot, []), before, status, now_s - before_s
-                )
-        return silent
+            machine.status = status
+            machine.status_s = now_s
+            machine.received_s = answered_s
+
+            if previous_status is None:
+                continue
+            if not is_same_process:
+                self._state.forget_assignment(machine_id)
+            elif machine_id not in failover_ids:
+                slots = streams_by_slot.get(machine.slot, [])
+                self._measure(machine, slots, previous_status, status, interval_s)
+        return silent_ids
+
+    def _hosts_to_poll(
+        self, hosts: Mapping[str, Host], now_s: float, also: AbstractSet[str], fresh_s: float
+    ) -> list[Host]:
+        machines = self._state.machines
+        ids = []
+        for machine_id, machine in machines.items():
+            if not fresh_s or machine.unanswered or now_s - machine.last_response_s >= fresh_s:
+                ids.append(machine_id)
+        ids += sorted(also - machines.keys())
+        return [hosts[id_] for id_ in ids if id_ in hosts and hosts[id_].state == "ready"]
+
+    def _record_missed_response(self, machine_id: str, error: EdgeError) -> None:
+        machine = self._state.machines[machine_id]
+        machine.refuses = isinstance(error, PeerError) and error.cause == "not listening"
+        machine.unanswered += 1
+        if machine.unanswered == 1:
+            self._report(f"{machine_id} does not report its state: {error}")
 
     def _report_faulty_applications(
         self, before: MemberStatus, after: MemberStatus
     ) -> dict[str, bool]:
         """Reports and returns the applications whose own code has failed between two statuses, each
         with whether it was quarantined all that time."""
-        faulty = {}
-        for app, now in after.health.items():
+        faulty_apps = {}
+        for app, health in after.health.items():
             earlier = before.health.get(app, ApplicationHealth())
             key = after.node, app
-            if now.is_faulty or earlier.is_faulty or now.restarts > earlier.restarts:
-                faulty[app] = now.state == earlier.state == "quarantined"
-                if now.error and self._reported.get(key) != now.state:
-                    self._reported[key] = now.state
-                    state = now.state if now.is_faulty else "running again after a failure"
-                    cause = ": ".join(filter(None, (now.operator, now.error)))
+            if health.is_faulty or earlier.is_faulty or health.restarts > earlier.restarts:
+                faulty_apps[app] = health.state == earlier.state == "quarantined"
+                if health.error and self._reported.get(key) != health.state:
+                    self._reported[key] = health.state
+                    state = health.state if health.is_faulty else "running again after a failure"
+                    cause = ": ".join(filter(None, (health.operator, health.error)))
                     self._report(
                         f"application {app} is {state} on {after.node} ({cause}); its own code is "
                         "at fault, so it is not moved and no machine is added for it"
                     )
             else:
                 self._reported.pop(key, None)
-        return faulty
+        return faulty_apps
 
-    def _compare(
+    def _measure(
         self,
         machine: ManagedMachine,
         slots: list[int],
@@ -183,49 +209,72 @@ class FleetObserver:
         after: MemberStatus,
         seconds: float,
     ) -> None:
+        """Updates the rates and resource use of the streams *slots* of *machine*, from two statuses
+        that are *seconds* apart."""
         if before.machine is None or after.machine is None or not slots:
             return
-        earlier = {(s.app, s.camera): s for s in before.streams}
-        now = {(s.app, s.camera): s for s in after.streams}
-        faulty = self._report_faulty_applications(before, after)
+        faulty_apps = self._report_faulty_applications(before, after)
+        self._update_rates(slots, before, after, seconds, faulty_apps.keys())
+
+        faulty_slots = [slot for slot in slots if self._streams[slot].class_name in faulty_apps]
+        if faulty_slots:
+            # A worker that spins or leaks distorts the whole machine's figures; one that is
+            # quarantined uses nothing, and its streams keep their place for a corrected version.
+            are_all_quarantined = all(faulty_apps.values())
+            reset_slots = faulty_slots if are_all_quarantined else slots
+            self.measured[reset_slots] = self.planned[reset_slots]
+            slots = sorted(set(slots) - set(reset_slots))
+            if not slots:
+                return
+
+        cores = (after.machine.cpu_seconds - before.machine.cpu_seconds) / seconds
+        memory_gb = after.machine.memory / 1e9
+        if machine.status_s - machine.assigned_s < self._warm_s:
+            return
+        if self._cpu_column is not None:
+            self._attribute_use(slots, self._cpu_column, cores)
+        if self._memory_column is not None:
+            self._attribute_use(slots, self._memory_column, memory_gb)
+
+    def _update_rates(
+        self,
+        slots: list[int],
+        before: MemberStatus,
+        after: MemberStatus,
+        seconds: float,
+        faulty_apps: AbstractSet[str],
+    ) -> None:
+        streams_before = {(stream.app, stream.camera): stream for stream in before.streams}
+        streams_after = {(stream.app, stream.camera): stream for stream in after.streams}
         for slot in slots:
             stream = self._streams[slot]
             key = (stream.class_name, stream.camera)
-            if key in earlier and key in now:
-                a, b = earlier[key], now[key]
-                frames = FramesSeen(
-                    seconds=seconds,
-                    captured=b.captured - a.captured,
-                    analysed=(b.ok + b.late + b.held) - (a.ok + a.late + a.held),
-                    missed=(b.dropped + b.failed) - (a.dropped + a.failed),
-                    streaming=b.camera_state == "streaming",
-                )
-                self.rates[slot] = analysis_rate(frames, stream.fps)
-                if stream.class_name in faulty:
-                    self.rates[slot] = AnalysisRate(self.rates[slot].eta, "outside")
-        if any(self._streams[slot].class_name in faulty for slot in slots):
-            # A worker that spins or leaks distorts the whole machine's figures; one that is
-            # quarantined uses nothing, and its streams keep their place for a corrected version.
-            is_distorted = not all(faulty.values())
-            reset = [s for s in slots if is_distorted or self._streams[s].class_name in faulty]
-            self.measured[reset] = self.planned[reset]
-            slots = sorted(set(slots) - set(reset))
-            if not slots:
-                return
-        used: dict[Any, float] = {
-            self._cpu: (after.machine.cpu_seconds - before.machine.cpu_seconds) / seconds,
-            self._memory: after.machine.memory / 1e9,
-        }
-        for resource, amount in used.items():
-            if resource is None or machine.at_s - machine.assigned_s < self._warm_s:
+            if key not in streams_before or key not in streams_after:
                 continue
-            shares = self.planned[slots, resource]
-            total = float(shares.sum())
-            for slot, share in zip(slots, shares, strict=True):
-                part = amount * (float(share) / total if total else 1 / len(slots))
-                if resource == self._cpu and slot in self.rates:
-                    part = hidden_need(part, self.rates[slot])
-                self.measured[slot, resource] = part
+            old = streams_before[key]
+            new = streams_after[key]
+            frames = FramesSeen(
+                seconds=seconds,
+                captured=new.captured - old.captured,
+                analysed=(new.ok + new.late + new.held) - (old.ok + old.late + old.held),
+                missed=(new.dropped + new.failed) - (old.dropped + old.failed),
+                streaming=new.camera_state == "streaming",
+            )
+            self.rates[slot] = analysis_rate(frames, stream.fps)
+            if stream.class_name in faulty_apps:
+                self.rates[slot] = AnalysisRate(self.rates[slot].eta, "outside")
+
+    def _attribute_use(self, slots: list[int], column: int, machine_use: float) -> None:
+        """Divides a machine's use of the resource *column* among its streams *slots*, in proportion
+        to their planned needs."""
+        planned_needs = self.planned[slots, column]
+        total_need = float(planned_needs.sum())
+        for slot, planned_need in zip(slots, planned_needs, strict=True):
+            share = float(planned_need) / total_need if total_need else 1 / len(slots)
+            stream_use = machine_use * share
+            if column == self._cpu_column and slot in self.rates:
+                stream_use = hidden_need(stream_use, self.rates[slot])
+            self.measured[slot, column] = stream_use
 
 
 @dataclass(frozen=True, slots=True)

@@ -23,14 +23,18 @@ def failover_targets(
     nowhere are omitted.
     """
     slots = np.array(ready, np.int64)
-    used, capacity = fleet.used()[slots], np.maximum(fleet.capacity[slots], 1e-12)
+    used = fleet.used()[slots]  # of shape (machines, resources)
+    capacity = np.maximum(fleet.capacity[slots], 1e-12)
     max_share = np.where(hard, 1.0, _MAX_SHARE)
+
     targets: dict[int, int] = {}
-    for stream in sorted(lost, key=lambda s: float(fleet.need[s].sum())):
-        share = (used + fleet.need[stream]) / capacity
-        worst = np.where((share <= max_share).all(axis=1), share.max(axis=1, initial=0.0), np.inf)
-        if np.isfinite(worst).any():
-            best = int(np.argmin(worst))
+    for stream in sorted(lost, key=lambda stream: float(fleet.need[stream].sum())):
+        shares = (used + fleet.need[stream]) / capacity
+        fits = (shares <= max_share).all(axis=1)
+        # A machine's load is the share of its scarcest resource.
+        loads = np.where(fits, shares.max(axis=1, initial=0.0), np.inf)
+        if np.isfinite(loads).any():
+            best = int(np.argmin(loads))
             targets[stream] = ready[best]
             used[best] += fleet.need[stream]
     return targets
@@ -47,19 +51,21 @@ def planned_places(
     planned_counts: how many streams of each class the plan gives each machine.
     running: the streams that run on each machine. They stay where they are if the plan allows it.
     """
-    room = {id_: Counter(counts) for id_, counts in planned_counts.items()}
-    places: dict[int, str] = {}
-    for id_, counts in room.items():
-        for stream in running.get(id_, ()):
-            if stream not in places and counts[classes[stream]] > 0:
+    free_counts = {machine_id: Counter(counts) for machine_id, counts in planned_counts.items()}
+    placement: dict[int, str] = {}
+    for machine_id, counts in free_counts.items():
+        for stream in running.get(machine_id, ()):
+            if stream not in placement and counts[classes[stream]] > 0:
                 counts[classes[stream]] -= 1
-                places[stream] = id_
+                placement[stream] = machine_id
+
     unplaced: dict[str, list[int]] = {}
-    for stream, name in enumerate(classes):
-        if stream not in places:
-            unplaced.setdefault(name, []).append(stream)
-    for id_, counts in room.items():
-        for name, count in counts.items():
-            queue = unplaced.get(name, [])
-            places.update((queue.pop(), id_) for _ in range(min(count, len(queue))))
-    return places
+    for stream, class_name in enumerate(classes):
+        if stream not in placement:
+            unplaced.setdefault(class_name, []).append(stream)
+    for machine_id, counts in free_counts.items():
+        for class_name, count in counts.items():
+            queue = unplaced.get(class_name, [])
+            for _ in range(min(count, len(queue))):
+                placement[queue.pop()] = machine_id
+    return placement

@@ -18,6 +18,8 @@ from edgesdk.planner.problem import PPM
 from edgesdk.support.toml import read_text
 from edgesdk.support.toml.places import LocatedTable, locate, located
 
+_MAX_LIMIT_DIGITS = 9
+
 
 def problem_and_input(file: Path) -> tuple[Problem, PlanInput]:
     """Reads a plan file and returns the problem with its parsed input. Raises ConfigError."""
@@ -43,11 +45,13 @@ def read_problem(
     all_types: offer a scenario all machine types in the file, not only its own.
     """
     text = plan_file_text(file)
-    if not (_is_json(file, text) and '"instance_types"' in text and '"scenarios"' in text):
+    is_scenario_file = _is_json(file, text) and '"instance_types"' in text and '"scenarios"' in text
+    if not is_scenario_file:
         problem_with_input = problem_and_input(file)
         if scenario is not None:
             raise UsageError(f"--scenario {scenario}: {file} has no scenarios")
         return problem_with_input
+
     scenarios = read_scenarios(text, file=str(file))
     names = list(scenarios.scenarios)
     if scenario is None and len(names) != 1:
@@ -70,36 +74,51 @@ def restrict_problem(
                 f"--target {target}: expected a fraction above 0 and at most 1, such as 0.7"
             )
         problem = replace(problem, target_ppm=round(target * PPM))
-    type_names = [m.name for m in problem.machines]
-    limit_by_type: dict[str, int] = {}
-    for text in limits:
-        name, _, number = text.rpartition("=")
-        if not number.isdigit() or len(number) > 9:
-            raise UsageError(f"--limit {text!r}: expected TYPE=N, such as c4.xlarge=5")
-        limit_by_type[name] = int(number)
-    selected_types = (
-        type_names if types in (None, "all") else [t.strip() for t in str(types).split(",")]
-    )
+
+    type_names = [machine.name for machine in problem.machines]
+    limit_by_type = _parse_limits(limits)
+    if types is None or types == "all":
+        selected_types = type_names
+    else:
+        selected_types = [name.strip() for name in types.split(",")]
     for name in (*selected_types, *limit_by_type):
         if name not in type_names:
             raise UsageError(
                 f"there is no machine type {name!r} in {file}: {', '.join(type_names)}"
             )
     if types is None and limit_by_type:  # the scenario's own types, plus those named in --limit
-        selected_types = [
-            *(m.name for m in read_problem(file, scenario, all_types=False)[0].machines),
-            *limit_by_type,
-        ]
-    machines = [m for m in problem.machines if m.name in selected_types]
-    names = frozenset(m.name for m in machines)
-    return replace(
-        problem,
-        machines=tuple(replace(m, limit=limit_by_type.get(m.name, m.limit)) for m in machines),
-        classes=tuple(
-            c if c.machines is None else replace(c, machines=c.machines & names)
-            for c in problem.classes
-        ),
+        own_problem, _ = read_problem(file, scenario, all_types=False)
+        selected_types = [*(machine.name for machine in own_problem.machines), *limit_by_type]
+    return _with_machine_types(problem, selected_types, limit_by_type)
+
+
+def _parse_limits(limits: list[str]) -> dict[str, int]:
+    """Returns the most machines of each type, from ``TYPE=N`` options. Raises UsageError."""
+    limit_by_type = {}
+    for text in limits:
+        name, _, number = text.rpartition("=")
+        if not number.isdigit() or len(number) > _MAX_LIMIT_DIGITS:
+            raise UsageError(f"--limit {text!r}: expected TYPE=N, such as c4.xlarge=5")
+        limit_by_type[name] = int(number)
+    return limit_by_type
+
+
+def _with_machine_types(
+    problem: Problem, selected_types: list[str], limit_by_type: dict[str, int]
+) -> Problem:
+    machines = tuple(
+        replace(machine, limit=limit_by_type.get(machine.name, machine.limit))
+        for machine in problem.machines
+        if machine.name in selected_types
     )
+    names = frozenset(machine.name for machine in machines)
+    classes = []
+    for stream_class in problem.classes:
+        if stream_class.machines is None:
+            classes.append(stream_class)
+        else:
+            classes.append(replace(stream_class, machines=stream_class.machines & names))
+    return replace(problem, machines=machines, classes=tuple(classes))
 
 
 def repair_checked(problem: Problem, before: Plan, lost: list[str]) -> Plan:

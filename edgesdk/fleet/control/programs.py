@@ -47,9 +47,11 @@ class ProgramSender:
         *,
         share_files: bool = False,
     ) -> None:
-        self._ask, self._report, self._share_files = ask, report, share_files
+        self._ask = ask
+        self._report = report
+        self._share_files = share_files
         self._manifests: dict[str, ApplicationManifest] = {}
-        self._refused: set[Address] = set()
+        self._refused: set[Address] = set()  # the machines that do not accept programs
 
     def pack(self, streams: Sequence[ManagedStream]) -> None:
         """Packs the classes of *streams* that are not packed yet, and reports the files that are
@@ -58,7 +60,7 @@ class ProgramSender:
             # A parameter's model path is relative to the plan, which the machines do not have.
             is_needed = bool(stream.params) or not self._share_files
             if is_needed and stream.class_name not in self._manifests:
-                cameras = [one.camera for one in streams if one.class_name == stream.class_name]
+                cameras = [peer.camera for peer in streams if peer.class_name == stream.class_name]
                 self._manifests[stream.class_name] = self._manifest_of(stream, cameras)
 
     def forget(self, class_name: str) -> None:
@@ -104,8 +106,9 @@ class ProgramSender:
             choices=dict(stream.models),
         )
         packed = manifest.packed
-        for path, reason in () if self._share_files else packed.program.left_out.items():
-            self._report(f"{stream.app}: {path} is not uploaded: {reason}")
+        if not self._share_files:
+            for path, reason in packed.program.left_out.items():
+                self._report(f"{stream.app}: {path} is not uploaded: {reason}")
         if not manifest.has_custom_models:
             return manifest  # each machine downloads the catalogue's models from their publishers
 
@@ -115,6 +118,8 @@ class ProgramSender:
         return ApplicationManifest(packed, models)
 
     def _upload(self, machine: Address, manifest: ApplicationManifest) -> dict[str, Any]:
+        """Uploads a program and its models; returns the keys that :meth:`send` returns."""
+
         def put(verb: str, chunk: object) -> int:
             return converted(self._ask(machine, verb, chunk), int)
 

@@ -23,10 +23,10 @@ log = logging.getLogger(__name__)
 Keep = Callable[[Sequence[ResultRecord]], None]
 """Stores records durably before it returns, or raises EdgeError."""
 
-_EVERY_S = 2.0
-_LAST_S = 10.0
-_WRITTEN_S = 30.0
-_BACKLOG_S = 600.0
+_FETCH_INTERVAL_S = 2.0
+_FETCH_TIMEOUT_S = 10.0  # for all pending results of one machine
+_WRITE_TIMEOUT_S = 30.0
+_MAX_STOP_DELAY_S = 600.0  # how long a leaving machine may keep running for its results
 
 
 class ResultFile:
@@ -47,7 +47,7 @@ class ResultFile:
         for record in records:
             if key_of(record) not in self._written_keys:
                 self._sink.put(record)
-        if not self._sink.flush(_WRITTEN_S):
+        if not self._sink.flush(_WRITE_TIMEOUT_S):
             raise SinkError(f"results are waiting to be written: {self._sink.stats().last_error}")
 
     def close(self) -> None:
@@ -65,13 +65,18 @@ class ResultProvider:
     """
 
     def __init__(self, source: Provider, ask: Ask, jobs: Sequence[str], keep: Keep) -> None:
-        self.name, self.spends, self.owns = source.name, source.spends, source.owns
-        self._source, self._ask, self._jobs, self._keep = source, ask, jobs, keep
+        self.name = source.name
+        self.spends = source.spends
+        self.owns = source.owns
+        self._source = source
+        self._ask = ask
+        self._jobs = jobs
+        self._keep = keep
         self._hosts: Mapping[str, Host] = {}
-        self._offsets: dict[tuple[str, str], int] = {}
-        self._fetching: dict[str, threading.Lock] = {}
+        self._offsets: dict[tuple[str, str], int] = {}  # of the next result, by machine and job
+        self._fetch_locks: dict[str, threading.Lock] = {}
         self._write_lock = threading.Lock()
-        self._waits_s: dict[str, float] = {}  # until when a stop may be put off
+        self._stop_deadlines_s: dict[str, float] = {}  # until when a stop may be put off
         self._stopped: set[str] = set()  # since the last listing
         self._stop = threading.Event()
         self.discarded: dict[tuple[str, str], int] = {}
@@ -80,7 +85,8 @@ class ResultProvider:
         self._thread.start()
 
     def hosts(self) -> Mapping[str, Host]:
-        self._hosts, self._stopped = self._source.hosts(), set()
+        self._hosts = self._source.hosts()
+        self._stopped = set()
         return self._hosts
 
     def start(self, kind: str) -> str:
@@ -88,24 +94,26 @@ class ResultProvider:
 
     def stop(self, machine: str) -> None:
         host = self._hosts.get(machine)
-        is_fetched = host is None or self.fetch(host, time.monotonic() + _LAST_S)
+        is_fetched = host is None or self.fetch(host, time.monotonic() + _FETCH_TIMEOUT_S)
         if host is not None and host.state == "leaving" and not is_fetched:
-            limit_s = self._waits_s.setdefault(machine, time.monotonic() + _BACKLOG_S)
+            limit_s = self._stop_deadlines_s.setdefault(
+                machine, time.monotonic() + _MAX_STOP_DELAY_S
+            )
             if time.monotonic() < min(host.ends_s, limit_s):
                 raise ProviderError(f"{machine} keeps running until its results have arrived")
-        self._waits_s.pop(machine, None)
+        self._stop_deadlines_s.pop(machine, None)
         self._source.stop(machine)
         self._stopped.add(machine)
         if self.owns:
-            self._fetching.pop(machine, None)
+            self._fetch_locks.pop(machine, None)
 
     def close(self, within_s: float = 1.6) -> None:
         """Fetches the remaining results for up to half of the timeout, then closes the source."""
-        end = time.monotonic() + within_s
+        end_s = time.monotonic() + within_s
         self._stop.set()
         for host in self._hosts.values():
-            self.fetch(host, end - within_s / 2)
-        self._source.close(max(0.1, end - time.monotonic()))
+            self.fetch(host, end_s - within_s / 2)
+        self._source.close(max(0.1, end_s - time.monotonic()))
 
     def fetch(self, host: Host, until_s: float) -> bool:
         """Fetches the pending results of *host* until *until_s* on the monotonic clock, and
@@ -115,12 +123,12 @@ class ResultProvider:
         """
         if host.live_address is None or host.id in self._stopped:
             return True
-        fetching = self._fetching.setdefault(host.id, threading.Lock())
-        if not fetching.acquire(timeout=max(0.0, until_s - time.monotonic())):
+        lock = self._fetch_locks.setdefault(host.id, threading.Lock())
+        if not lock.acquire(timeout=max(0.0, until_s - time.monotonic())):
             return False
         try:
             for job in self._jobs:
-                while time.monotonic() < until_s and self._fetch_some(host, job):
+                while time.monotonic() < until_s and self._fetch_batch(host, job):
                     pass
             return time.monotonic() < until_s
         except PeerError as error:
@@ -128,10 +136,10 @@ class ResultProvider:
         except EdgeError as error:
             log.warning("%s", error)
         finally:
-            fetching.release()
+            lock.release()
         return False
 
-    def _fetch_some(self, host: Host, job: str) -> bool:
+    def _fetch_batch(self, host: Host, job: str) -> bool:
         """Fetches a batch; returns whether there was anything. Raises EdgeError."""
         assert host.address is not None
         key = host.id, job
@@ -161,8 +169,8 @@ class ResultProvider:
     def _run(self) -> None:
         def fetch(host: Host) -> None:
             if not self._stop.is_set():
-                self.fetch(host, time.monotonic() + _LAST_S)
+                self.fetch(host, time.monotonic() + _FETCH_TIMEOUT_S)
 
         # In parallel, so that a machine that has just died does not hold back the others' results.
-        while not self._stop.wait(_EVERY_S):
+        while not self._stop.wait(_FETCH_INTERVAL_S):
             fan_out(fetch, list(self._hosts.values()))

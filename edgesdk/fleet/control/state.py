@@ -18,7 +18,7 @@ class ManagedStream:
     """Describes one camera of one class: the application on it, and its desired rate.
 
     models: the fleet's model for each of the application's requirements; without one, a machine
-    chooses.
+        chooses.
     params: the application's parameters.
     """
 
@@ -50,9 +50,10 @@ class ManagedMachine:
     assigned: tuple[int, ...] | None = None
     """The streams of its last assignment; None before the first."""
     status: MemberStatus | None = None
-    at_s: float = 0.0
+    status_s: float = 0.0
+    """The time of the poll that returned *status*, on the controller's clock."""
     received_s: float = 0.0
-    """When *status* had arrived, on the monotonic clock."""
+    """When *status* arrived, on the monotonic clock."""
     assigned_s: float = 0.0
     adopted_s: float = 0.0
     last_response_s: float = 0.0
@@ -69,7 +70,8 @@ class FleetState:
     """
 
     def __init__(self, streams: Sequence[ManagedStream], arrays: RunningFleet) -> None:
-        self.streams, self.arrays = streams, arrays
+        self.streams = streams
+        self.arrays = arrays
         self._machines: dict[str, ManagedMachine] = {}
         self._sources: dict[int, str] = {}
         self._temporary: dict[int, str] = {}
@@ -115,7 +117,7 @@ class FleetState:
         """Returns the slot of the new machine."""
         arrays = self.arrays
         arrays.reserve(1)
-        slot = int(np.argmin(arrays.present))
+        slot = int(np.argmin(arrays.present))  # the first free one
         arrays.present[slot] = True
         arrays.kind[slot] = type_index
         arrays.capacity[slot] = machine_type.capacity
@@ -126,10 +128,12 @@ class FleetState:
 
     def remove_machine(self, machine_id: str) -> None:
         """Removes a machine, which leaves its streams unplaced."""
-        arrays, slot = self.arrays, self._machines.pop(machine_id).slot
+        arrays = self.arrays
+        slot = self._machines.pop(machine_id).slot
         arrays.machine[arrays.machine == slot] = NOWHERE
         arrays.present[slot] = False
-        arrays.capacity[slot] = arrays.price[slot] = 0
+        arrays.capacity[slot] = 0
+        arrays.price[slot] = 0
 
     def place(self, stream: int, slot: int, *, moved_s: float | None = None) -> None:
         """Decides where *stream* should run. *moved_s* is the time, if this is a migration."""
@@ -140,7 +144,8 @@ class FleetState:
     def record_assignment(self, machine_id: str, streams: Iterable[int], now_s: float) -> None:
         """Records that a machine has accepted *streams*."""
         machine = self._machines[machine_id]
-        machine.assigned, machine.assigned_s = tuple(sorted(streams)), now_s
+        machine.assigned = tuple(sorted(streams))
+        machine.assigned_s = now_s
 
     def forget_assignment(self, machine_id: str) -> None:
         """Records that a machine's agent has restarted, and may have lost its assignment."""

@@ -83,14 +83,14 @@ class Accounts(Passwords):
             role=role, most_cameras=most_cameras, most_usd=most_usd, tag=tag
         )
         try:
-            done = self._database.read.execute(
+            cursor = self._database.read.execute(
                 "INSERT INTO user (name, role, most_cameras, most_usd, tag) "
                 "VALUES (:name, :role, :most_cameras, :most_usd, :tag)",
                 {"name": name, **settings},
             )
         except sqlite3.IntegrityError:
             raise PortalError(f"the account {name!r} already exists") from None
-        return self.invite(done.lastrowid or 0)
+        return self.invite(cursor.lastrowid or 0)
 
     def of_session(self, secret: str) -> User | None:
         """Returns the session's user. Without a valid session, returns the guest or None."""
@@ -99,10 +99,8 @@ class Accounts(Passwords):
 
     def of_token(self, token: str) -> User | None:
         """Returns the user of an API token, or None."""
-        row = self._database.read.execute(
-            "SELECT * FROM user WHERE token = ?", [hash_secret(token)]
-        )
-        user_row = row.fetchone()
+        query = "SELECT * FROM user WHERE token = ?"
+        user_row = self._database.read.execute(query, [hash_secret(token)]).fetchone()
         return _user(user_row) if user_row else None
 
     def new_token(self, user: int) -> str:
@@ -147,26 +145,30 @@ class Accounts(Passwords):
         PortalError, also where no admin would be left.
         """
         requested = {"role": role, "most_cameras": most_cameras, "most_usd": most_usd, "tag": tag}
-        with self._database.write() as rows:
-            row = rows.execute("SELECT role FROM user WHERE id = ?", [user]).fetchone()
+        with self._database.write() as connection:
+            row = connection.execute("SELECT role FROM user WHERE id = ?", [user]).fetchone()
             if row is None:
                 raise PortalError(f"there is no account {user}", status=404)
+
             changes = {name: value for name, value in requested.items() if value is not UNSET}
             settings = _validate_settings(**{"role": row["role"], **changes})
-            names = ", ".join(f"{name} = :{name}" for name in settings)
-            done = rows.execute(f"UPDATE user SET {names} WHERE id = :id", {**settings, "id": user})
-            _check_left(rows, done.rowcount, user)
+            assignments = ", ".join(f"{name} = :{name}" for name in settings)
+            cursor = connection.execute(
+                f"UPDATE user SET {assignments} WHERE id = :id", {**settings, "id": user}
+            )
+            _check_change(connection, cursor.rowcount, user)
 
     def remove(self, user: int) -> None:
         """Deletes an account and its sessions; its jobs stay. Raises PortalError."""
-        with self._database.write() as rows:
-            done = rows.execute("DELETE FROM user WHERE id = ?", [user])
-            _check_left(rows, done.rowcount, user)
+        with self._database.write() as connection:
+            cursor = connection.execute("DELETE FROM user WHERE id = ?", [user])
+            _check_change(connection, cursor.rowcount, user)
 
 
 def _validate_settings(**settings: Any) -> dict[str, Any]:
     """Returns an account's *settings*, which include its role, as they are stored."""
-    role, most_usd = settings["role"], settings.get("most_usd")
+    role = settings["role"]
+    most_usd = settings.get("most_usd")
     if role not in ROLES:
         raise PortalError(f"the role {role[:20]!r}: expected one of {', '.join(ROLES)}")
     if not 0 <= settings.get("most_cameras", 0) <= 1_000_000:
@@ -182,11 +184,12 @@ def _validate_settings(**settings: Any) -> dict[str, Any]:
     return settings
 
 
-def _check_left(rows: sqlite3.Connection, changed: int, user: int) -> None:
-    if not changed:
+def _check_change(connection: sqlite3.Connection, changed_rows: int, user: int) -> None:
+    """Raises PortalError if a change of the account *user* found no row, or left no admin."""
+    if not changed_rows:
         raise PortalError(f"there is no account {user}", status=404)
     any_admin = "SELECT 1 FROM user WHERE role = 'admin' AND password IS NOT NULL"
-    if not rows.execute(any_admin).fetchone():
+    if not connection.execute(any_admin).fetchone():
         raise PortalError("this would leave the portal without an admin: add another admin first")
 
 

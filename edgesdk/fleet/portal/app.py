@@ -34,13 +34,13 @@ _log = logging.getLogger("edgesdk.fleet.portal")
 
 _COOKIE = "edgesdk-portal"
 _PAGES = {"/": "cameras", "/jobs": "jobs", "/jobs/{id:int}": "jobs", "/settings": "settings"}
-_TYPES = {
+_MEDIA_TYPES = {
     "css": "text/css",
     "js": "text/javascript",
     "json": "application/json",
     "html": "text/html",
 }
-_FILE = re.compile(r"(?:vendor/)?[a-z_]+\.(css|js|json)")
+_STATIC_FILE = re.compile(r"(?:vendor/)?[a-z_]+\.(css|js|json)")
 
 
 def make_portal_app(portal: Portal, *, names: Iterable[str] = ()) -> ASGIApp:
@@ -76,19 +76,17 @@ def make_portal_app(portal: Portal, *, names: Iterable[str] = ()) -> ASGIApp:
         """Returns a style sheet, script or data file of the portal's pages."""
         name = request.url.path.removeprefix("/page/")
         if (
-            not _FILE.fullmatch(name)
+            not _STATIC_FILE.fullmatch(name)
             or not (files("edgesdk.fleet.portal") / "page" / name).is_file()
         ):
             raise PortalError(f"there is no page {name[:60]!r}", status=404)
         return _file(name)
 
-    async def failed(request: Request, error: Exception) -> Response:
+    async def error_response(request: Request, error: Exception) -> Response:
+        if isinstance(error, PortalError):
+            return _json({"error": redact(str(error))}, error.status)
         if isinstance(error, EdgeError):
-            status = error.status if isinstance(error, PortalError) else 502
-            message = (
-                str(error) if isinstance(error, PortalError) else without_addresses(str(error))
-            )
-            return _json({"error": redact(message)}, status)
+            return _json({"error": redact(without_addresses(str(error)))}, 502)
         _log.error("%s: %s: %s", request.url.path, type(error).__name__, redact(str(error)))
         return _json({"error": "internal error; see the portal's log"}, 500)
 
@@ -105,12 +103,12 @@ def make_portal_app(portal: Portal, *, names: Iterable[str] = ()) -> ASGIApp:
             ),
         ],
         middleware=[Middleware(TilePolicy), Middleware(HostGuard, names=proxy_hosts)],
-        exception_handlers={EdgeError: failed, Exception: failed},
+        exception_handlers={EdgeError: error_response, Exception: error_response},
     )
 
 
 def _endpoint(portal: Portal, route: Route) -> Callable[[Request], Awaitable[Response]]:
-    def allowed(request: Request) -> User:
+    def authorise(request: Request) -> User:
         user = _user(portal, request)
         if user is None:
             raise PortalError("sign in first", status=401)
@@ -123,7 +121,9 @@ def _endpoint(portal: Portal, route: Route) -> Callable[[Request], Awaitable[Res
     def answer(request: Request, body: bytes) -> Response:
         # Authorise again now that the body has arrived: a client could delay it until its
         # credentials have been revoked.
-        call = Call(portal, allowed(request), request.path_params, dict(request.query_params), body)
+        call = Call(
+            portal, authorise(request), request.path_params, dict(request.query_params), body
+        )
         if request.path_params.get("id", 0) >= 1 << 63:  # SQLite cannot even compare it
             raise PortalError("there is no such id", status=404)
         if route.method != "GET":
@@ -137,7 +137,7 @@ def _endpoint(portal: Portal, route: Route) -> Callable[[Request], Awaitable[Res
         if bearer_token(request) is None:  # Browsers send the cookie with cross-site requests too.
             check_origin(request)
         # Authorise first, so that an unauthorised client cannot upload a large body.
-        await run_in_threadpool(allowed, request)
+        await run_in_threadpool(authorise, request)
         return await run_in_threadpool(answer, request, await read_body(request, route.max_bytes))
 
     return endpoint
@@ -154,7 +154,7 @@ def _json(document: Any, status: int = 200) -> Response:
 
 
 def _file(name: str) -> Response:
-    return Response(_read_file(name), media_type=_TYPES[name.rpartition(".")[2]])
+    return Response(_read_file(name), media_type=_MEDIA_TYPES[name.rpartition(".")[2]])
 
 
 def _read_file(name: str) -> bytes:

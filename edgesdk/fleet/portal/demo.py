@@ -10,35 +10,47 @@ from collections.abc import AsyncIterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import lru_cache
 from pathlib import Path
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from starlette.applications import Starlette
 from starlette.requests import Request
 from starlette.responses import Response, StreamingResponse
 from starlette.routing import Route
 
-from edgesdk.fleet.portal.demo_scene import FPS, DrawnScene
+from edgesdk.fleet.portal.demo_scene import FPS, HEIGHT, WIDTH, DrawnScene
 from edgesdk.fleet.portal.lists.reader import CameraList, read_camera_list
 from edgesdk.support.web.server import HttpServer
 
 __all__ = ["DemoCameras"]
 
 _BOUNDARY = b"demo"
-# name, place, country, latitude, longitude, tags
-_DRAWN = (
-    ("State Street", "Lafayette", "United States", 40.4187, -86.8920, "traffic people"),
-    ("Alexanderplatz", "Berlin", "Germany", 52.5219, 13.4132, "traffic people"),
-    ("Avenida Paulista", "São Paulo", "Brazil", -23.5614, -46.6559, "traffic people"),
-    ("Shibuya", "Tokyo", "Japan", 35.6595, 139.7005, "traffic people"),
-    ("Kenyatta Avenue", "Nairobi", "Kenya", -1.2846, 36.8172, "traffic people"),
-    ("Queen Street", "Auckland", "New Zealand", -36.8485, 174.7633, "traffic people"),
-    ("Marine Drive", "Mumbai", "India", 18.9430, 72.8230, "traffic people"),
-    ("Granville Street", "Vancouver", "Canada", 49.2790, -123.1210, "traffic people"),
-    ("Port entrance", "Bergen", "Norway", 60.3950, 5.3180, "harbour weather"),
-    ("Old harbour", "Cape Town", "South Africa", -33.9050, 18.4210, "harbour weather"),
-    ("Ferry pier", "Valparaíso", "Chile", -33.0350, -71.6270, "harbour weather"),
+
+
+class _Site(NamedTuple):
+    name: str
+    place: str
+    country: str
+    lat: float
+    lon: float
+    tags: str
+
+
+_DRAWN_SITES = (
+    _Site("State Street", "Lafayette", "United States", 40.4187, -86.8920, "traffic people"),
+    _Site("Alexanderplatz", "Berlin", "Germany", 52.5219, 13.4132, "traffic people"),
+    _Site("Avenida Paulista", "São Paulo", "Brazil", -23.5614, -46.6559, "traffic people"),
+    _Site("Shibuya", "Tokyo", "Japan", 35.6595, 139.7005, "traffic people"),
+    _Site("Kenyatta Avenue", "Nairobi", "Kenya", -1.2846, 36.8172, "traffic people"),
+    _Site("Queen Street", "Auckland", "New Zealand", -36.8485, 174.7633, "traffic people"),
+    _Site("Marine Drive", "Mumbai", "India", 18.9430, 72.8230, "traffic people"),
+    _Site("Granville Street", "Vancouver", "Canada", 49.2790, -123.1210, "traffic people"),
+    _Site("Port entrance", "Bergen", "Norway", 60.3950, 5.3180, "harbour weather"),
+    _Site("Old harbour", "Cape Town", "South Africa", -33.9050, 18.4210, "harbour weather"),
+    _Site("Ferry pier", "Valparaíso", "Chile", -33.0350, -71.6270, "harbour weather"),
 )
-_FILMED = ("Filmed street", "Austin", "United States", 30.2711, -97.7437, "traffic people filmed")
+_FILMED_SITE = _Site(
+    "Filmed street", "Austin", "United States", 30.2711, -97.7437, "traffic people filmed"
+)
 
 
 class _Scene(Protocol):
@@ -53,11 +65,11 @@ class _FilmedScene:
         import cv2
 
         with av.open(str(video)) as container:
-            rate = float(container.streams.video[0].average_rate or 25)
+            video_fps = float(container.streams.video[0].average_rate or 25)
             images = [frame.to_ndarray(format="bgr24") for frame in container.decode(video=0)]
-        step = rate / FPS
-        chosen = [images[int(i * step)] for i in range(int(len(images) / step))]
-        self._frames = [cv2.imencode(".jpg", image)[1].tobytes() for image in chosen]
+        step = video_fps / FPS
+        sampled_images = [images[int(i * step)] for i in range(int(len(images) / step))]
+        self._frames = [cv2.imencode(".jpg", image)[1].tobytes() for image in sampled_images]
 
     def jpeg(self, frame: int) -> bytes:
         return self._frames[frame % len(self._frames)]
@@ -68,15 +80,15 @@ class DemoCameras:
 
     def __init__(self) -> None:
         self._scenes: dict[str, _Scene] = {
-            str(i): DrawnScene(place, lon, i, harbour="harbour" in tags)
-            for i, (_, place, _, _, lon, tags) in enumerate(_DRAWN)
+            str(index): DrawnScene(site.place, site.lon, index, harbour="harbour" in site.tags)
+            for index, site in enumerate(_DRAWN_SITES)
         }
-        self._places = list(_DRAWN)
+        self._sites = list(_DRAWN_SITES)
         self._drawing = ThreadPoolExecutor(1, thread_name_prefix="demo")
         self._ended = threading.Event()
         routes = [Route("/{name}.jpg", self._snapshot), Route("/{name}.mjpg", self._stream)]
         self._server = HttpServer(Starlette(routes=routes), "127.0.0.1:0")
-        self._drawn = lru_cache(4 * len(_DRAWN))(self._draw)
+        self._draw_cached = lru_cache(4 * len(_DRAWN_SITES))(self._draw)
 
     def start(self) -> None:
         self._server.start()
@@ -88,25 +100,27 @@ class DemoCameras:
 
     def add_video(self, video: Path) -> None:
         """Adds a camera that plays *video* in a loop."""
-        self._scenes[str(len(_DRAWN))] = _FilmedScene(video)
-        self._places.append(_FILMED)
+        self._scenes[str(len(_DRAWN_SITES))] = _FilmedScene(video)
+        self._sites.append(_FILMED_SITE)
 
     def camera_list(self) -> CameraList:
         """Returns the cameras as a list to import. The server must be running."""
         rows = [
             {
-                **dict(zip(("name", "place", "country", "lat", "lon"), place, strict=False)),
-                **{
-                    "key": name,
-                    "tags": f"demo {place[5]}",
-                    "width": 640,
-                    "height": 360,
-                    "fps": FPS,
-                },
-                "url": f"{self._server.url}/{name}.mjpg",
-                "snapshot_url": f"{self._server.url}/{name}.jpg",
+                "name": site.name,
+                "place": site.place,
+                "country": site.country,
+                "lat": site.lat,
+                "lon": site.lon,
+                "key": key,
+                "tags": f"demo {site.tags}",
+                "width": WIDTH,
+                "height": HEIGHT,
+                "fps": FPS,
+                "url": f"{self._server.url}/{key}.mjpg",
+                "snapshot_url": f"{self._server.url}/{key}.jpg",
             }
-            for name, place in zip(self._scenes, self._places, strict=True)
+            for key, site in zip(self._scenes, self._sites, strict=True)
         ]
         return read_camera_list(json.dumps(rows).encode(), local=True)
 
@@ -115,7 +129,8 @@ class DemoCameras:
 
     async def _render(self, name: str) -> bytes:
         loop = asyncio.get_running_loop()
-        return await loop.run_in_executor(self._drawing, self._drawn, name, int(time.time() * FPS))
+        frame = int(time.time() * FPS)
+        return await loop.run_in_executor(self._drawing, self._draw_cached, name, frame)
 
     async def _snapshot(self, request: Request) -> Response:
         name = request.path_params["name"]
@@ -133,7 +148,7 @@ class DemoCameras:
                 jpeg = await self._render(name)
                 head = b"--%s\r\nContent-Type: image/jpeg\r\nContent-Length: %d\r\n\r\n"
                 yield head % (_BOUNDARY, len(jpeg)) + jpeg + b"\r\n"
-                await asyncio.sleep(1 / FPS - time.time() % (1 / FPS))
+                await asyncio.sleep(1 / FPS - time.time() % (1 / FPS))  # until the next frame
 
-        kind = f"multipart/x-mixed-replace; boundary={_BOUNDARY.decode()}"
-        return StreamingResponse(parts(), media_type=kind)
+        media_type = f"multipart/x-mixed-replace; boundary={_BOUNDARY.decode()}"
+        return StreamingResponse(parts(), media_type=media_type)

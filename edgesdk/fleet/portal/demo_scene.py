@@ -1,10 +1,13 @@
-"""Renders the demo portal's scenes: a street or a harbour, lit by the local solar time."""
+"""Renders the demo portal's scenes: a street or a harbour, lit by the local solar time.
+
+Sizes and positions are in pixels, and colours are BGR. *light* runs from 0 at night to 1 by day.
+"""
 
 from __future__ import annotations
 
 import time
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 import cv2
 import numpy as np
@@ -13,9 +16,13 @@ from numpy.typing import NDArray
 __all__ = ["FPS", "DrawnScene"]
 
 FPS = 8
-WIDTH, HEIGHT = 640, 360
-_HORIZON, _KERB = 196, 226
-_LANES = (262, 312)
+WIDTH = 640
+HEIGHT = 360
+# Rows of the image.
+_HORIZON = 196
+_KERB = 226
+_LEFTWARD_LANE = 262
+_RIGHTWARD_LANE = 312
 
 Image = NDArray[np.uint8]
 Colour = tuple[float, float, float]
@@ -35,12 +42,18 @@ _PAINTS: tuple[Colour, ...] = (
 
 @dataclass(frozen=True, slots=True)
 class _Mover:
-    """A car, a bus (*long*) or a ship. *speed* is in pixels per second."""
+    """A car, a bus or a ship. *speed* is in pixels per second, and negative to the left."""
 
     speed: float
-    begin: float
+    start_x: float
     paint: Colour
-    long: bool
+    is_bus: bool
+
+
+class _Walker(NamedTuple):
+    speed: float
+    start_x: float
+    paint: Colour
 
 
 class DrawnScene:
@@ -58,32 +71,39 @@ class DrawnScene:
         random = np.random.default_rng(seed)
         self._movers = [
             _Mover(
-                float(random.uniform(55, 130)) * (1 if i % 2 else -1),
-                float(random.uniform(0, 1400)),
-                _PAINTS[int(random.integers(len(_PAINTS)))],
-                bool(random.random() < 0.25),
+                speed=float(random.uniform(55, 130)) * (1 if i % 2 else -1),
+                start_x=float(random.uniform(0, 1400)),
+                paint=_PAINTS[int(random.integers(len(_PAINTS)))],
+                is_bus=bool(random.random() < 0.25),
             )
             for i in range(6)
         ]
         self._walkers = [
-            (float(random.uniform(8, 20)) * (1 if i % 2 else -1), float(random.uniform(0, 900)),
-             _PAINTS[int(random.integers(len(_PAINTS)))])
+            _Walker(
+                speed=float(random.uniform(8, 20)) * (1 if i % 2 else -1),
+                start_x=float(random.uniform(0, 900)),
+                paint=_PAINTS[int(random.integers(len(_PAINTS)))],
+            )
             for i in range(5)
-        ]  # fmt: skip
-        self._background: tuple[int, Image] = (-1, np.zeros((HEIGHT, WIDTH, 3), np.uint8))
+        ]
+        self._background: Image = np.zeros((HEIGHT, WIDTH, 3), np.uint8)
+        self._background_minute = -1  # it is drawn again each minute
 
     def jpeg(self, frame: int) -> bytes:
         """Returns frame *frame*, counted in 1/:data:`FPS` s since 1970, as a JPEG."""
         time_s = frame / FPS
         light = self._light(time_s)
         minute = int(time_s // 60)
-        if self._background[0] != minute:
-            self._background = minute, self._draw_background(light)
-        image = self._background[1].copy()
+        if self._background_minute != minute:
+            self._background = self._draw_background(light)
+            self._background_minute = minute
+
+        image = self._background.copy()
         if self._harbour:
             self._draw_ships(image, time_s)
         else:
-            self._traffic(image, time_s, light)
+            self._draw_traffic(image, time_s, light)
+
         caption = f"DEMO  {self._caption}  {time.strftime('%H:%M:%S', time.gmtime(time_s))} UTC"
         cv2.rectangle(image, (0, 0), (WIDTH, 22), (24, 22, 20), -1)
         cv2.putText(
@@ -97,10 +117,14 @@ class DrawnScene:
         return float(np.clip(0.5 - 1.3 * np.cos(hour / 12 * np.pi), 0, 1))
 
     def _draw_background(self, light: float) -> Image:
-        top, low = _mix(_SKY_TOP, light), _mix(_SKY_LOW, light)
-        part = np.linspace(0, 1, _HORIZON)[:, None, None]
+        top_colour = _mix(_SKY_TOP, light)
+        low_colour = _mix(_SKY_LOW, light)
+        blend = np.linspace(0, 1, _HORIZON)[:, None, None]
         image = np.zeros((HEIGHT, WIDTH, 3), np.uint8)
-        image[:_HORIZON] = (np.array(top) * (1 - part) + np.array(low) * part).astype(np.uint8)
+        image[:_HORIZON] = (
+            np.array(top_colour) * (1 - blend) + np.array(low_colour) * blend
+        ).astype(np.uint8)
+
         random = np.random.default_rng(self._seed)
         if self._harbour:
             self._draw_shore(image, light, random)
@@ -111,78 +135,63 @@ class DrawnScene:
     def _draw_houses(self, image: Image, light: float, random: np.random.Generator) -> None:
         x = -int(random.integers(0, 40))
         while x < WIDTH:
-            width, height = int(random.integers(58, 112)), int(random.integers(58, 150))
-            wall = random.uniform(105, 175) * random.uniform((0.78, 0.92, 1.0), (1.0, 1.06, 1.2))
+            width = int(random.integers(58, 112))
+            height = int(random.integers(58, 150))
+            wall_colour = random.uniform(105, 175) * random.uniform(
+                (0.78, 0.92, 1.0), (1.0, 1.06, 1.2)
+            )
             roof = _HORIZON - height
-            _box(image, x, roof, width, height, wall * (0.35 + 0.65 * light))
+            _box(image, x, roof, width, height, wall_colour * (0.35 + 0.65 * light))
             for row in range(roof + 12, _HORIZON - 16, 22):
                 for column in range(x + 10, x + width - 14, 18):
-                    lit = random.random() < 0.55 - 0.5 * light
-                    shade: Any = (120, 215, 250) if lit else wall * (0.12 + 0.45 * light)
-                    _box(image, column, row, 9, 12, shade)
+                    is_lit = random.random() < 0.55 - 0.5 * light
+                    window_colour: Any = (
+                        (120, 215, 250) if is_lit else wall_colour * (0.12 + 0.45 * light)
+                    )
+                    _box(image, column, row, 9, 12, window_colour)
             x += width + int(random.integers(0, 9))
-        ground = 0.42 + 0.58 * light
-        _box(image, 0, _HORIZON, WIDTH, _KERB - _HORIZON, np.array((168, 172, 176)) * ground)
-        _box(image, 0, _KERB, WIDTH, 110, np.array((88, 84, 82)) * ground)
-        _box(image, 0, _KERB + 110, WIDTH, 30, np.array((150, 155, 160)) * ground)
-        for x in range(8, WIDTH, 56):
-            _box(image, x, 281, 28, 3, np.array((225, 230, 232)) * ground)
 
-    def _traffic(self, image: Image, time_s: float, light: float) -> None:
-        shade = 0.42 + 0.58 * light
-        for speed, begin, paint in self._walkers:
-            x, foot = _place(speed, begin, time_s, 40), _HORIZON + 24
-            step = round(3 * np.sin(time_s * 7 + begin))
-            legs = (45 * shade,) * 3
-            cv2.line(image, (x, foot - 11), (x - step, foot), legs, 2, cv2.LINE_AA)
-            cv2.line(image, (x, foot - 11), (x + step, foot), legs, 2, cv2.LINE_AA)
-            cv2.ellipse(
-                image, (x, foot - 17), (4, 8), 0, 0, 360, _dim(paint, shade), -1, cv2.LINE_AA
-            )
-            cv2.circle(image, (x, foot - 28), 4, _dim((130, 165, 205), shade), -1, cv2.LINE_AA)
+        # The far pavement, the road, the near pavement and the lane markings.
+        shade = _shade(light)
+        _box(image, 0, _HORIZON, WIDTH, _KERB - _HORIZON, np.array((168, 172, 176)) * shade)
+        _box(image, 0, _KERB, WIDTH, 110, np.array((88, 84, 82)) * shade)
+        _box(image, 0, _KERB + 110, WIDTH, 30, np.array((150, 155, 160)) * shade)
+        for x in range(8, WIDTH, 56):
+            _box(image, x, 281, 28, 3, np.array((225, 230, 232)) * shade)
+
+    def _draw_traffic(self, image: Image, time_s: float, light: float) -> None:
+        shade = _shade(light)
+        for walker in self._walkers:
+            _draw_walker(image, walker, time_s, shade)
+        # The far lane, which runs to the left, is drawn first.
         for mover in sorted(self._movers, key=lambda mover: mover.speed > 0):
-            forward = mover.speed > 0
-            length, height = (104, 40) if mover.long else (68, 17)
-            x, ground = _place(mover.speed, mover.begin, time_s, 140), _LANES[forward]
-            paint = _dim(mover.paint, shade)
-            cv2.ellipse(
-                image, (x, ground + 2), (length // 2 + 4, 5), 0, 0, 360, (40 * shade,) * 3, -1
-            )
-            _box(image, x - length // 2, ground - 6 - height, length, height, paint)
-            glass: Colour = _dim((215, 190, 160), shade)
-            if mover.long:
-                _box(image, x - length // 2 + 8, ground - 40, length - 16, 12, glass)
-            else:
-                _shape(image, x, ground, [(-22, -22), (-14, -36), (14, -36), (23, -22)], paint)
-                _shape(image, x, ground, [(-16, -23), (-11, -33), (11, -33), (17, -23)], glass)
-            for wheel in (-length // 3, length // 3):
-                cv2.circle(image, (x + wheel, ground - 5), 8, (28, 26, 26), -1, cv2.LINE_AA)
-                cv2.circle(image, (x + wheel, ground - 5), 3, (150 * shade,) * 3, -1, cv2.LINE_AA)
-            front = x + (length // 2 - 2) * (1 if forward else -1)
-            cv2.circle(image, (front, ground - 15), 3, (190, 245, 255), -1, cv2.LINE_AA)
+            _draw_vehicle(image, mover, time_s, shade)
 
     def _draw_shore(self, image: Image, light: float, random: np.random.Generator) -> None:
-        shade = 0.42 + 0.58 * light
+        shade = _shade(light)
         x = np.arange(WIDTH)
         for height, colour in ((44, (150, 140, 118)), (24, (112, 118, 92))):
             waves = [np.sin(x / random.uniform(40, 120) + random.uniform(0, 6)) for _ in range(3)]
             ridge = _HORIZON - height - height * 0.25 * np.sum(waves, axis=0)
             rows = np.arange(_HORIZON)[:, None]
             image[:_HORIZON][rows > ridge[None, :]] = _dim(colour, shade)
+
         depth = np.linspace(1, 0.62, HEIGHT - _HORIZON)[:, None, None]
         image[_HORIZON:] = (np.array((168, 132, 78)) * shade * depth).astype(np.uint8)
 
     def _draw_ships(self, image: Image, time_s: float) -> None:
-        shade = 0.42 + 0.58 * self._light(time_s)
+        shade = _shade(self._light(time_s))
+        # Waves.
         for row in range(_HORIZON + 8, HEIGHT, 13):
             near = (row - _HORIZON) / (HEIGHT - _HORIZON)
             for x in range(int(time_s * (8 + 22 * near) + row * 37) % 90 - 90, WIDTH, 90):
                 end = x + 14 + int(26 * near)
                 cv2.line(image, (x, row), (end, row), _dim((205, 178, 128), shade), 1, cv2.LINE_AA)
+
         for index, mover in enumerate(self._movers[:4]):
             size = 0.7 + 0.35 * index
             y = _HORIZON + 16 + 34 * index + round(2 * np.sin(time_s * 1.4 + index))
-            x = _place(mover.speed / 4, mover.begin, time_s, 160)
+            x = _position_x(mover.speed / 4, mover.start_x, time_s, 160)
             hull = [(-46, -10), (50, -10), (38, 6), (-38, 6)]
             deck = [(-34, -10), (-34, -24), (2, -24), (8, -10)]
             funnel = [(-16, -24), (-16, -37), (-8, -37), (-8, -24)]
@@ -191,16 +200,61 @@ class DrawnScene:
             _shape(image, x, y, funnel, _dim((60, 70, 190), shade), size)
 
 
-def _place(speed: float, begin: float, time_s: float, margin: int) -> int:
+def _draw_walker(image: Image, walker: _Walker, time_s: float, shade: float) -> None:
+    x = _position_x(walker.speed, walker.start_x, time_s, 40)
+    foot_y = _HORIZON + 24
+    stride = round(3 * np.sin(time_s * 7 + walker.start_x))
+    leg_colour = (45 * shade,) * 3
+    body_colour = _dim(walker.paint, shade)
+    head_colour = _dim((130, 165, 205), shade)
+
+    cv2.line(image, (x, foot_y - 11), (x - stride, foot_y), leg_colour, 2, cv2.LINE_AA)
+    cv2.line(image, (x, foot_y - 11), (x + stride, foot_y), leg_colour, 2, cv2.LINE_AA)
+    cv2.ellipse(image, (x, foot_y - 17), (4, 8), 0, 0, 360, body_colour, -1, cv2.LINE_AA)
+    cv2.circle(image, (x, foot_y - 28), 4, head_colour, -1, cv2.LINE_AA)
+
+
+def _draw_vehicle(image: Image, mover: _Mover, time_s: float, shade: float) -> None:
+    is_rightward = mover.speed > 0
+    length, height = (104, 40) if mover.is_bus else (68, 17)
+    x = _position_x(mover.speed, mover.start_x, time_s, 140)
+    road_y = _RIGHTWARD_LANE if is_rightward else _LEFTWARD_LANE
+    paint = _dim(mover.paint, shade)
+    glass = _dim((215, 190, 160), shade)
+    shadow = (40 * shade,) * 3
+
+    cv2.ellipse(image, (x, road_y + 2), (length // 2 + 4, 5), 0, 0, 360, shadow, -1)
+    _box(image, x - length // 2, road_y - 6 - height, length, height, paint)
+    if mover.is_bus:
+        _box(image, x - length // 2 + 8, road_y - 40, length - 16, 12, glass)
+    else:
+        _shape(image, x, road_y, [(-22, -22), (-14, -36), (14, -36), (23, -22)], paint)
+        _shape(image, x, road_y, [(-16, -23), (-11, -33), (11, -33), (17, -23)], glass)
+
+    for wheel_x in (-length // 3, length // 3):
+        cv2.circle(image, (x + wheel_x, road_y - 5), 8, (28, 26, 26), -1, cv2.LINE_AA)
+        cv2.circle(image, (x + wheel_x, road_y - 5), 3, (150 * shade,) * 3, -1, cv2.LINE_AA)
+    headlight_x = x + (length // 2 - 2) * (1 if is_rightward else -1)
+    cv2.circle(image, (headlight_x, road_y - 15), 3, (190, 245, 255), -1, cv2.LINE_AA)
+
+
+def _position_x(speed: float, start_x: float, time_s: float, margin: int) -> int:
     """Returns the x position of an object that repeatedly crosses the frame."""
-    return int((begin + speed * time_s) % (WIDTH + 2 * margin + 300)) - margin
+    return int((start_x + speed * time_s) % (WIDTH + 2 * margin + 300)) - margin
+
+
+def _shade(light: float) -> float:
+    """Returns the factor by which *light* dims daytime colours."""
+    return 0.42 + 0.58 * light
 
 
 def _mix(colours: tuple[Colour, Colour, Colour], light: float) -> Colour:
+    """Interpolates between the *colours* of night, twilight and noon."""
     first = int(light >= 0.5)
-    part = light * 2 - first
-    low, high = np.array(colours[first]), np.array(colours[first + 1])
-    return tuple(low * (1 - part) + high * part)
+    blend = light * 2 - first
+    low = np.array(colours[first])
+    high = np.array(colours[first + 1])
+    return tuple(low * (1 - blend) + high * blend)
 
 
 def _dim(colour: Colour, shade: float) -> Colour:
@@ -208,7 +262,8 @@ def _dim(colour: Colour, shade: float) -> Colour:
 
 
 def _box(image: Image, x: int, y: int, width: int, height: int, colour: Any) -> None:
-    left, top = max(0, x), max(0, y)
+    left = max(0, x)
+    top = max(0, y)
     image[top : max(0, y + height), left : max(0, x + width)] = np.asarray(colour, np.uint8)
 
 

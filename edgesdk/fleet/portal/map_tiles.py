@@ -49,7 +49,8 @@ def save_tiles(database: Database, tiles: MapTiles) -> None:
     """Stores the setting. Raises PortalError if it is invalid."""
     if len(tiles.url) > 1000 or len(tiles.attribution) > 300:
         raise PortalError("the tile URL may have 1000 characters, and the attribution 300")
-    if tiles.url and not (tiles.origins() and all(p in tiles.url for p in ("{z}", "{x}", "y}"))):
+    has_placeholders = all(part in tiles.url for part in ("{z}", "{x}", "y}"))  # {y} or {-y}
+    if tiles.url and not (tiles.origins() and has_placeholders):
         raise PortalError(
             "the tile URL is invalid: expected one such as https://HOST/{z}/{x}/{y}.png, without "
             "a user name or password"
@@ -70,12 +71,13 @@ class TilePolicy:
         self._app = app
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        async def widened(message: Message) -> None:
+        async def send_with_origins(message: Message) -> None:
             if message["type"] == "http.response.start":
-                headers, name = MutableHeaders(scope=message), "content-security-policy"
+                headers = MutableHeaders(scope=message)
+                name = "content-security-policy"
                 if origins := headers.get(TILE_HEADER):
                     headers[name] = headers[name].replace("img-src ", f"img-src {origins} ")
                 del headers[TILE_HEADER]
             await send(message)
 
-        await self._app(scope, receive, widened)
+        await self._app(scope, receive, send_with_origins)

@@ -39,7 +39,8 @@ class Ownership:
         self._programs = programs
 
     def check(self, user: User, target: Owned | None) -> None:
-        """Raises PortalError (403) unless *user* may change *target*; None is the admins'."""
+        """Raises PortalError (403) unless *user* may change *target*. Only admins may if it is
+        None."""
         if user.has_role("admin"):
             return
         if target is None:
@@ -57,7 +58,7 @@ class Ownership:
     def writing(self, user: User, target: Owned) -> Iterator[None]:
         """Runs the block that stores a list or script, and makes *user* the owner of a new one.
 
-        One transaction with the check, so that two authors cannot both create a name.
+        The check and the block are one transaction, so that two authors cannot both create a name.
         """
         with self._database.write() as rows:
             self.check(user, target)
@@ -69,7 +70,8 @@ class Ownership:
         self._cameras.refresh_points()  # a reader may have cached them before the commit
 
     def assign(self, target: Owned, user: int | None) -> None:
-        """Gives a list or script to the account *user*; None: to the admins. Raises PortalError."""
+        """Gives a list or script to the account *user*, or to the admins if that is None. Raises
+        PortalError."""
         with self._database.write() as rows:
             if not self._exists(target):
                 raise PortalError(f"there is no {target.kind} {target.key!r}", status=404)
@@ -99,7 +101,8 @@ class Ownership:
     def _check_named(self, user: User, target: Owned) -> None:
         if not self._exists(target):
             return
-        subject, owner = f"the {target.kind} {target.key!r}", self._owner(target)
+        subject = f"the {target.kind} {target.key!r}"
+        owner = self._owner(target)
         if self._is_trusted(target):
             raise PortalError(f"{subject} belongs to an admin: choose another name", status=403)
         if owner is None or owner != user.id:

@@ -68,6 +68,7 @@ class Program:
             raise PortalError(f"{self.name} is a script, which has no parameters")
         if len(json.dumps(params)) > _MAX_PARAMS_BYTES:
             raise PortalError(f"the parameters have more than {_MAX_PARAMS_BYTES >> 10} kB")
+
         for name, value in _single_values(params):
             if value is None:
                 raise PortalError(f"parameter {name} is null; leave it out to use its default")
@@ -78,6 +79,7 @@ class Program:
                     "an address; for a model, give its name",
                     status=403,
                 )
+
         try:
             if self.application is not None and params:
                 self.application.with_params(**params).build()
@@ -143,6 +145,7 @@ class Programs:
                 f"the name {name[:50]!r}: expected up to 40 letters, digits, '-' and '_', and not "
                 "the name of a built-in program"
             )
+
         try:
             ast.parse(text)
         except (SyntaxError, ValueError, RecursionError, MemoryError) as error:
@@ -153,6 +156,7 @@ class Programs:
                 f"{name}.py contains a private key, which jobs would copy to other machines; "
                 "remove it from the script"
             )
+
         self._folder.mkdir(mode=0o700, exist_ok=True)
         temporary = self._folder / f"{name}.new"
         temporary.write_bytes(text)
@@ -161,13 +165,13 @@ class Programs:
 
 def _single_values(params: Mapping[str, Any]) -> Iterator[tuple[str, object]]:
     """Yields each key and value inside *params* that is no container, with its parameter."""
-    waiting = list(params.items())
-    while waiting:
-        name, value = waiting.pop()
+    pending = list(params.items())
+    while pending:
+        name, value = pending.pop()
         if isinstance(value, dict):
             value = [*value, *value.values()]
         if isinstance(value, list):
-            waiting += [(name, item) for item in value]
+            pending += [(name, item) for item in value]
         else:
             yield name, value
 

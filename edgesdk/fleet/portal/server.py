@@ -49,28 +49,30 @@ def run_portal(
     Raises EdgeError if *folder* cannot be used or *listen* is in use.
     """
     with ExitStack() as stack:
-        _occupy(folder, stack)
-        offered = Programs(folder / "programs", programs)
+        _lock_folder(folder, stack)
+        portal_programs = Programs(folder / "programs", programs)
         database = Database(folder / "portal.sqlite")
         cameras = Cameras(database)
         accounts = Accounts(database, guest=GUEST if demo else None)
         snapshots = Snapshots(cameras)
-        jobs = Jobs(database, cameras, offered, folder / "jobs", cluster, launch_settings)
-        parts = Portal(accounts, cameras, snapshots, offered, jobs, demo=demo)
-        server = HttpServer(make_portal_app(parts, names=names), listen)
+        jobs = Jobs(database, cameras, portal_programs, folder / "jobs", cluster, launch_settings)
+        portal = Portal(accounts, cameras, snapshots, portal_programs, jobs, demo=demo)
+
+        server = HttpServer(make_portal_app(portal, names=names), listen)
         server.start()
         stack.callback(server.close)
         if demo:
             _add_demo_cameras(cameras, stack)
+
         snapshots.start()
         stack.callback(snapshots.close)
         jobs.start()
         stack.callback(jobs.close, end_jobs=demo)
         cameras.points()  # warm the cache for the first visitor
-        yield parts, server.url
+        yield portal, server.url
 
 
-def _occupy(folder: Path, stack: ExitStack) -> None:
+def _lock_folder(folder: Path, stack: ExitStack) -> None:
     """Locks *folder*, because two portals would start each job twice."""
     try:
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)

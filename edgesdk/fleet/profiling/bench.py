@@ -20,8 +20,10 @@ from edgesdk.inference.host import cores, processor, resident_bytes
 from edgesdk.inference.session import samples
 from edgesdk.models import Codec, ModelCard, ModelRegistry, Variant
 
-_FILES = (".onnx", ".tflite", ".xml", ".pb", ".ort")
-_FRAME = (1080, 1920, 3)
+_MODEL_SUFFIXES = (".onnx", ".tflite", ".xml", ".pb", ".ort")
+_FRAME_SHAPE = (1080, 1920, 3)
+_WARM_UP_CALLS = 2
+_MIN_TIMED_CALLS = 5
 
 
 class ModelTiming(msgspec.Struct, frozen=True, kw_only=True):
@@ -103,45 +105,47 @@ def benchmark(
 
     An empty sequence means all that are installed. Raises ModelError and BackendUnavailable.
     """
-    chosen = _find_models(models)
-    places = list(_places(backends, devices))
-    if chosen and not places:
+    bench_models = _find_models(models)
+    targets = list(_available_devices(backends, devices))
+    if bench_models and not targets:
         requested = ", ".join([*backends, *devices]) or "backends"
         raise BackendUnavailable(
             f"{requested}: not available on this machine; run edgesdk doctor for the reason",
             reason="package",
         )
-    load = os.getloadavg()[0]
-    rows: list[ModelTiming] = []
+
+    load_average = os.getloadavg()[0]
+    all_timings: list[ModelTiming] = []
     codecs: dict[str, CodecRow] = {}
     failures: list[BenchFailure] = []
-    for model in chosen:
-        for where, name in places:
-            if not where.supports(model.file, name):
+    for model in bench_models:
+        for backend, device in targets:
+            if not backend.supports(model.file, device):
                 continue
-            progress(f"{model.name} on {where.name}:{name}")
+            progress(f"{model.name} on {backend.name}:{device}")
             try:
-                timings, codec = _measure(model, where, name, options, seconds)
+                timings, codec_timing = _measure(model, backend, device, options, seconds)
             except EdgeError as error:
                 failures.append(
                     BenchFailure(
                         model=model.name,
-                        backend=where.name,
-                        device=name,
+                        backend=backend.name,
+                        device=device,
                         error=type(error).__name__,
                         message=str(error),
                     )
                 )
                 continue
-            rows += timings
-            if codec is not None:
-                codecs.setdefault(model.name, codec)
+            all_timings += timings
+            if codec_timing is not None:
+                codecs.setdefault(model.name, codec_timing)
+
     return BenchDocument(
         edgesdk=__version__,
         processor=processor(),
         cores=cores(),
-        load_average=round(load, 2),
-        models=rows,
+        load_average=round(load_average, 2),
+        models=all_timings,
         codecs=list(codecs.values()),
         failures=failures,
     )
@@ -150,28 +154,35 @@ def benchmark(
 def _find_models(references: Sequence[str]) -> list[BenchModel]:
     """Resolves file paths and model references. With none, returns every installed model."""
     registry = ModelRegistry()
-    cards = [] if references else [e.card for e in registry.list() if e.present and e.card]
+    cards = []
+    if not references:
+        cards = [entry.card for entry in registry.list() if entry.present and entry.card]
     bench_models = []
     for reference in references:
         path = Path(reference)
-        if path.suffix not in _FILES:
+        if path.suffix not in _MODEL_SUFFIXES:
             cards.append(registry.resolve(reference))
         elif path.is_file():
             bench_models.append(BenchModel(path.name, ModelFile.of(path)))
         else:
             raise ModelInvalid(f"there is no model file at {path}")
+
     for card in cards:
-        present = [v for v in card.variants if card.is_present(v)]
-        if not present:
+        variants = [variant for variant in card.variants if card.is_present(variant)]
+        if not variants:
             card.check_file(card.variants[0])  # Raises, with download instructions.
-        bench_models += [BenchModel(card.name, card.model_file(v), card, v) for v in present]
+        for variant in variants:
+            bench_models.append(BenchModel(card.name, card.model_file(variant), card, variant))
     return bench_models
 
 
-def _places(names: Sequence[str], devices: Sequence[str]) -> Iterator[tuple[Backend, str]]:
-    """Returns the available backends and devices, limited to those asked for."""
+def _available_devices(
+    names: Sequence[str], devices: Sequence[str]
+) -> Iterator[tuple[Backend, str]]:
+    """Yields the available backends with their devices, limited to the backends *names* and to
+    *devices*. An empty sequence selects all."""
     for entry in discover():
-        is_selected = entry.backend is not None and (not names or entry.name in names)
+        is_selected = not names or entry.name in names
         if entry.backend is not None and is_selected and entry.probe().available:
             for device in entry.backend.devices():
                 if not devices or device.name in devices:
@@ -182,13 +193,14 @@ def _measure(
     model: BenchModel, backend: Backend, device: str, options: LoadOptions, seconds: float
 ) -> tuple[list[ModelTiming], CodecRow | None]:
     """Measures one model on one device, each batch size for *seconds*. Raises EdgeError."""
-    before, start = resident_bytes(), time.perf_counter_ns()
+    bytes_before = resident_bytes()
+    start_ns = time.perf_counter_ns()
     session = open_session(backend, model.file, device, options)
     try:
-        load_ns = time.perf_counter_ns() - start
+        load_ns = time.perf_counter_ns() - start_ns
         spec = session.describe()
-        ramp = np.linspace(0, 255, _FRAME[1], dtype=np.uint8)
-        image = np.broadcast_to(ramp[None, :, None], _FRAME).copy(), "BGR", None
+        ramp = np.linspace(0, 255, _FRAME_SHAPE[1], dtype=np.uint8)
+        image = np.broadcast_to(ramp[None, :, None], _FRAME_SHAPE).copy(), "BGR", None
         codec = Codec(model.card, model.variant, spec) if model.card and model.variant else None
 
         def inputs(batch: int) -> Tensors:
@@ -198,7 +210,8 @@ def _measure(
             return {name: np.concatenate([row[name] for row in rows]) for name in rows[0]}
 
         outputs = session.infer(inputs(1))
-        memory = max(0, resident_bytes() - before)
+        memory_bytes = max(0, resident_bytes() - bytes_before)
+
         timings = []
         for batch in spec.batches:
             durations_ns = _time_calls(partial(session.infer, inputs(batch)), seconds)
@@ -220,18 +233,19 @@ def _measure(
                     p99_ms=_ms(np.quantile(durations_ns, 0.99)),
                     items_per_second=round(batch * len(durations_ns) * 1e9 / sum(durations_ns), 2),
                     load_ms=_ms(load_ns),
-                    memory_mb=round(memory / 2**20, 1),
+                    memory_mb=round(memory_bytes / 2**20, 1),
                 )
             )
+
         if codec is None:
             return timings, None
         _, geometries = codec.encode([image])
-        encoding = _time_calls(partial(codec.encode, [image]), seconds / 2)
-        decoding = _time_calls(partial(codec.decode, outputs, geometries), seconds / 2)
+        encode_ns = _time_calls(partial(codec.encode, [image]), seconds / 2)
+        decode_ns = _time_calls(partial(codec.decode, outputs, geometries), seconds / 2)
         return timings, CodecRow(
             model=model.name,
-            encode_p50_ms=_ms(np.quantile(encoding, 0.5)),
-            decode_p50_ms=_ms(np.quantile(decoding, 0.5)),
+            encode_p50_ms=_ms(np.quantile(encode_ns, 0.5)),
+            decode_p50_ms=_ms(np.quantile(decode_ns, 0.5)),
         )
     finally:
         session.unload()
@@ -242,12 +256,12 @@ def _time_calls(call: Callable[[], object], seconds: float) -> list[int]:
     warm-up calls are discarded.
     """
     durations_ns: list[int] = []
-    until = time.monotonic() + seconds
-    while len(durations_ns) < 7 or time.monotonic() < until:
-        start = time.perf_counter_ns()
+    end_s = time.monotonic() + seconds
+    while len(durations_ns) < _WARM_UP_CALLS + _MIN_TIMED_CALLS or time.monotonic() < end_s:
+        start_ns = time.perf_counter_ns()
         call()
-        durations_ns.append(time.perf_counter_ns() - start)
-    return durations_ns[2:]
+        durations_ns.append(time.perf_counter_ns() - start_ns)
+    return durations_ns[_WARM_UP_CALLS:]
 
 
 def _ms(nanoseconds: Any) -> float:

@@ -21,9 +21,10 @@ from numpy.typing import NDArray
 
 from edgesdk.errors import UsageError
 
-SATURATED_ETA = 0.95
-_TELLING_ETA = 0.5
-_SETTLED = 0.05
+# "Eta" is the achieved frame rate divided by the desired one.
+SATURATED_ETA = 0.95  # below this, the machine did not keep up
+_MIN_USABLE_ETA = 0.5  # below this, a run does not even show the cost per frame
+_SETTLED_CHANGE = 0.05
 
 Amount = Annotated[float, msgspec.Meta(ge=0)]
 
@@ -32,9 +33,10 @@ class ResourceUse(msgspec.Struct, frozen=True, kw_only=True):
     """Holds the measurements of one run: *streams* cameras of one resolution, each analysed at
     *fps*.
 
-    cpu, memory and accelerator are of the machine, all streams together; cpu_seconds: cpu in each
-    second of the run, in order. eta: actual over desired rate, mean over the cameras. others: cores
-    that the rest of the machine used meanwhile.
+    cpu, memory, accelerator: the use of all streams together.
+    eta: the achieved rate divided by the desired one, averaged over the cameras.
+    cpu_seconds: the CPU use in each second of the run, in order.
+    others: the cores that the rest of the machine used meanwhile.
     """
 
     streams: Annotated[int, msgspec.Meta(ge=1)]
@@ -85,26 +87,29 @@ class Fit(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def per_stream(runs: Sequence[ResourceUse]) -> float:
-    """Cores that one more stream costs, over *runs* of one rate with different numbers of them."""
+    """Returns the cores that one more stream costs. *runs* have one rate, and different numbers of
+    streams."""
     if len(runs) == 1:
         return runs[0].cpu / runs[0].streams
     counts = np.array([run.streams for run in runs], dtype=np.float64)
     cpu = np.array([run.cpu for run in runs], dtype=np.float64)
-    return float(max(0.0, np.polyfit(counts, cpu, 1)[0]))
+    slope, _ = np.polyfit(counts, cpu, 1)
+    return float(max(0.0, slope))
 
 
 def has_settled(runs: Sequence[ResourceUse]) -> bool:
     """Returns whether the last run changed the estimate of one stream by less than 5 %.
 
-    runs: of one rate, in the order in which cameras were added. A machine that cannot keep up
-    settles it too: more cameras would measure the machine, not the streams.
+    *runs* have one rate, and are in the order in which cameras were added. Also returns True if the
+    machine cannot keep up: more cameras would measure the machine, not the streams.
     """
     if runs and runs[-1].eta < SATURATED_ETA:
         return True
     if len(runs) < 3:
         return False
-    now, before = per_stream(runs), per_stream(runs[:-1])
-    return abs(now - before) <= _SETTLED * max(now, 1e-3)
+    estimate = per_stream(runs)
+    previous_estimate = per_stream(runs[:-1])
+    return abs(estimate - previous_estimate) <= _SETTLED_CHANGE * max(estimate, 1e-3)
 
 
 def further_runs(
@@ -120,11 +125,13 @@ def further_runs(
     runs = [(1, rate) for rate in lower]
     if stream_count > 1:
         return [*runs, *((stream_count, rate) for rate in lower)]
-    return [*runs, (2, min(lower))] if lower and max_streams > 1 else runs
+    if lower and max_streams > 1:
+        return [*runs, (2, min(lower))]
+    return runs
 
 
 def fit(runs: Sequence[ResourceUse]) -> Fit:
-    """Fits *runs* of one resolution: :func:`fit_together` of one."""
+    """Fits the *runs* of a single resolution; see :func:`fit_together`."""
     return fit_together([runs])[0]
 
 
@@ -137,39 +144,47 @@ def fit_together(groups: Sequence[Sequence[ResourceUse]]) -> list[Fit]:
     Accelerator time per frame is the median of the runs with the fewest streams, in which no frame
     waits for another's batch. Raises UsageError if a group has no usable run.
     """
-    usable = [_unsaturated_runs(runs) for runs in groups]
-    runs = [run for group in usable for run in group]
-    group_of_run = np.repeat(np.arange(len(usable)), [len(group) for group in usable])
+    usable_groups = [_unsaturated_runs(runs) for runs in groups]
+    runs = [run for group in usable_groups for run in group]
+    group_of_run = np.repeat(np.arange(len(usable_groups)), [len(group) for group in usable_groups])
     streams = np.array([run.streams for run in runs], dtype=np.float64)
     frames = np.array([run.streams * run.fps for run in runs], dtype=np.float64)
     cpu = np.array([run.cpu for run in runs], dtype=np.float64)
     memory = np.array([run.memory for run in runs], dtype=np.float64)
     accelerator = np.array([run.accelerator for run in runs], dtype=np.float64)
+
+    # Each run is a row. The columns are the machine's constant, then each group's streams, then
+    # each group's frames per second. A run has zeros in the columns of the other groups.
     constant = np.ones_like(streams)
-    membership = (group_of_run[:, None] == np.arange(len(usable))).astype(np.float64)
-    streams_of, frames_of = membership * streams[:, None], membership * frames[:, None]
-    terms = np.column_stack([constant, streams_of, frames_of])
-    cpu_found = _solve_nnls(*_relative(terms, cpu))
-    memory_terms = np.column_stack([constant, streams_of])
-    memory_found = _solve_nnls(*_relative(memory_terms, memory))
-    cpu_fitted, memory_fitted = terms @ cpu_found, memory_terms @ memory_found
+    membership = (group_of_run[:, None] == np.arange(len(usable_groups))).astype(np.float64)
+    stream_columns = membership * streams[:, None]
+    frame_columns = membership * frames[:, None]
+    cpu_terms = np.column_stack([constant, stream_columns, frame_columns])
+    cpu_coefficients = _solve_nnls(*_weighted_by_value(cpu_terms, cpu))
+    memory_terms = np.column_stack([constant, stream_columns])
+    memory_coefficients = _solve_nnls(*_weighted_by_value(memory_terms, memory))
+    cpu_fitted = cpu_terms @ cpu_coefficients
+    memory_fitted = memory_terms @ memory_coefficients
+
     fits = []
-    for number in range(len(usable)):
-        in_group = group_of_run == number
-        smallest = in_group & (streams == streams[in_group].min())
+    for group_index in range(len(usable_groups)):
+        in_group = group_of_run == group_index
+        has_fewest_streams = in_group & (streams == streams[in_group].min())
+        accelerator_per_frame = accelerator[has_fewest_streams] / frames[has_fewest_streams]
+        variations = [_variation(run.cpu_seconds) for run in usable_groups[group_index]]
+        stream_column = 1 + group_index
+        frame_column = 1 + len(usable_groups) + group_index
         fits.append(
             Fit(
-                cpu_shared=cpu_found[0],
-                cpu_fixed=cpu_found[1 + number],
-                cpu_per_frame=cpu_found[1 + len(usable) + number],
-                memory_shared=memory_found[0],
-                memory=memory_found[1 + number],
-                accelerator_per_frame=float(np.median(accelerator[smallest] / frames[smallest])),
+                cpu_shared=cpu_coefficients[0],
+                cpu_fixed=cpu_coefficients[stream_column],
+                cpu_per_frame=cpu_coefficients[frame_column],
+                memory_shared=memory_coefficients[0],
+                memory=memory_coefficients[stream_column],
+                accelerator_per_frame=float(np.median(accelerator_per_frame)),
                 cpu_error=_largest_deviation(cpu_fitted[in_group], cpu[in_group]),
                 memory_error=_largest_deviation(memory_fitted[in_group], memory[in_group]),
-                content_variation=float(
-                    np.median([_variation(run.cpu_seconds) for run in usable[number]])
-                ),
+                content_variation=float(np.median(variations)),
             )
         )
     return fits
@@ -180,13 +195,13 @@ def _unsaturated_runs(runs: Sequence[ResourceUse]) -> list[ResourceUse]:
     if len({run.fps for run in usable}) == 1:
         # A single rate cannot give the cost per frame. Runs that missed their rate still show it,
         # although they do not show the machine's capacity.
-        short = (run for run in runs if _TELLING_ETA <= run.eta < SATURATED_ETA)
-        usable += [msgspec.structs.replace(run, fps=run.fps * run.eta) for run in short]
+        slow_runs = (run for run in runs if _MIN_USABLE_ETA <= run.eta < SATURATED_ETA)
+        usable += [msgspec.structs.replace(run, fps=run.fps * run.eta) for run in slow_runs]
     if not usable:
-        best = max((run.eta for run in runs), default=0.0)
+        best_eta = max((run.eta for run in runs), default=0.0)
         rates = sorted({run.fps for run in runs})
         raise UsageError(
-            f"this machine reached {best:.0%} of the desired rate at best (rates "
+            f"this machine reached {best_eta:.0%} of the desired rate at best (rates "
             f"{', '.join(f'{rate:g}' for rate in rates)} fps): measure at lower rates, with --fps"
         )
     return usable
@@ -203,14 +218,16 @@ def published_fit(
     rates, cpu, memory, accelerator = (np.array(c, np.float64) for c in zip(*figures, strict=True))
     terms = np.column_stack([np.ones_like(rates), rates])
     if len(set(rates.tolist())) > 1:
-        fixed, per_frame = _solve_nnls(*_relative(terms, cpu))
+        fixed, per_frame = _solve_nnls(*_weighted_by_value(terms, cpu))
     else:
-        fixed, per_frame = 0.0, float(cpu.mean() / rates[0])
+        fixed = 0.0
+        per_frame = float(cpu.mean() / rates[0])
+    machine_cpu, machine_memory = machine
     return Fit(
-        cpu_shared=machine[0],
+        cpu_shared=machine_cpu,
         cpu_fixed=fixed,
         cpu_per_frame=per_frame,
-        memory_shared=machine[1],
+        memory_shared=machine_memory,
         memory=float(memory.max()),
         accelerator_per_frame=float(np.median(accelerator / rates)),
         cpu_error=_largest_deviation(fixed + per_frame * rates, cpu) if cpu.any() else 0.0,
@@ -225,22 +242,25 @@ def interpolate(low: tuple[int, Needs], high: tuple[int, Needs], pixels: int) ->
     Decoding and resizing scale with the pixel count and inference does not, so requirements are
     affine in it. Extrapolated values are never negative.
     """
-    (low_pixels, at_few), (high_pixels, at_many) = low, high
+    (low_pixels, low_needs) = low
+    (high_pixels, high_needs) = high
     share = (pixels - low_pixels) / (high_pixels - low_pixels)
 
-    def on_line(a: float, b: float) -> float:
-        return max(0.0, a + share * (b - a))
+    def on_line(at_low: float, at_high: float) -> float:
+        return max(0.0, at_low + share * (at_high - at_low))
 
     return Needs(
-        cpu=on_line(at_few.cpu, at_many.cpu),
-        memory=on_line(at_few.memory, at_many.memory),
-        accelerator=on_line(at_few.accelerator, at_many.accelerator),
+        cpu=on_line(low_needs.cpu, high_needs.cpu),
+        memory=on_line(low_needs.memory, high_needs.memory),
+        accelerator=on_line(low_needs.accelerator, high_needs.accelerator),
     )
 
 
-def _relative(
+def _weighted_by_value(
     columns: NDArray[np.float64], values: NDArray[np.float64]
 ) -> tuple[NDArray[np.float64], NDArray[np.float64]]:
+    """Divides each row by its value, so that least squares minimises relative errors. Values below
+    a thousandth of the largest are weighted like that thousandth."""
     weight = 1.0 / np.maximum(values, 1e-3 * max(float(values.max()), 1e-9))
     return columns * weight[:, None], values * weight
 
@@ -251,16 +271,16 @@ def _solve_nnls(columns: NDArray[np.float64], values: NDArray[np.float64]) -> li
     Collinear columns (a single stream count or rate) share the cost: the result is the minimum-norm
     solution on normalised columns.
     """
-    used = list(range(columns.shape[1]))
+    active_columns = list(range(columns.shape[1]))
     coefficients = np.zeros(columns.shape[1])
-    while used:
-        part = columns[:, used]
-        scale = np.linalg.norm(part, axis=0)
-        solved = np.linalg.lstsq(part / scale, values, rcond=None)[0] / scale
-        if (solved >= 0).all():
-            coefficients[used] = solved
+    while active_columns:
+        submatrix = columns[:, active_columns]
+        scale = np.linalg.norm(submatrix, axis=0)
+        solution = np.linalg.lstsq(submatrix / scale, values, rcond=None)[0] / scale
+        if (solution >= 0).all():
+            coefficients[active_columns] = solution
             break
-        used.pop(int(np.argmin(solved * scale)))
+        active_columns.pop(int(np.argmin(solution * scale)))
     return [float(value) for value in coefficients]
 
 

@@ -52,12 +52,12 @@ class ResolutionProfile(msgspec.Struct, frozen=True, kw_only=True):
         return cls(width=size[0], height=size[1], source_fps=source_fps, runs=runs, fit=fit)
 
     @staticmethod
-    def together(found: Sequence[ResolutionProfile]) -> tuple[ResolutionProfile, ...]:
+    def together(resolutions: Sequence[ResolutionProfile]) -> tuple[ResolutionProfile, ...]:
         """Fits all resolutions of one application jointly; see ``estimation.fit_together``."""
-        fits = fit_together([resolution.runs for resolution in found])
+        fits = fit_together([resolution.runs for resolution in resolutions])
         return tuple(
             msgspec.structs.replace(resolution, fit=fitted)
-            for resolution, fitted in zip(found, fits, strict=True)
+            for resolution, fitted in zip(resolutions, fits, strict=True)
         )
 
 
@@ -109,22 +109,25 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True):
         """
         basis: Basis = "published" if self.evidence == "published" else "measured"
         fits = {(r.width, r.height): r.fit for r in self.resolutions}
-        machine = fits.get((width, height))
-        if machine is not None:
-            needs = machine.needs(fps)
+        fit = fits.get((width, height))
+        if fit is not None:
+            needs = fit.needs(fps)
         else:
-            by_pixels = {w * h: fit for (w, h), fit in fits.items()}
+            by_pixels = {w * h: size_fit for (w, h), size_fit in fits.items()}
             if len(by_pixels) < 2:
                 names = ", ".join(f"{w}x{h}" for w, h in fits) or "none"
                 raise UsageError(
                     f"{width}x{height} was not measured (only {names} was), and interpolation "
                     "needs two resolutions: add a camera with another resolution using --camera"
                 )
+            basis = "interpolated"
             pixels = width * height
-            low, high = sorted(sorted(by_pixels, key=lambda size: abs(size - pixels))[:2])
-            basis, machine = "interpolated", by_pixels[high]
-            ends = (low, by_pixels[low].needs(fps)), (high, machine.needs(fps))
-            needs = interpolate(*ends, pixels)
+            nearest_two = sorted(by_pixels, key=lambda size: abs(size - pixels))[:2]
+            low_pixels, high_pixels = sorted(nearest_two)
+            fit = by_pixels[high_pixels]  # gives the costs per machine
+            low_needs = by_pixels[low_pixels].needs(fps)
+            needs = interpolate((low_pixels, low_needs), (high_pixels, fit.needs(fps)), pixels)
+
         return Prediction(
             fps=fps,
             width=width,
@@ -132,8 +135,8 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True):
             cpu=needs.cpu,
             memory=needs.memory,
             accelerator=needs.accelerator,
-            machine_cpu=machine.cpu_shared,
-            machine_memory=machine.memory_shared,
+            machine_cpu=fit.cpu_shared,
+            machine_memory=fit.memory_shared,
             basis=basis,
         )
 
@@ -174,8 +177,8 @@ class Figure(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
 class PublishedFigures(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The input of ``edgesdk profile --published``.
 
-    *source* states who published the figures, where and when. *machine* holds the fixed
-    requirements per machine, regardless of the number of streams.
+    *source* states who published the figures, where and when. *machine_cpu* and *machine_memory*
+    are the fixed requirements per machine, regardless of the number of streams.
     """
 
     schema: Annotated[int, msgspec.Meta(ge=1, le=1, description="1")] = 1

@@ -31,8 +31,8 @@ from edgesdk.support.files import write_atomically
 from edgesdk.support.redaction import redact
 
 _WARM_SECONDS = 2
-_MIN_FRAMES = 50
-_MAX_LENGTH_FACTOR = 3
+_MIN_FRAMES = 50  # a run is extended to analyse this many,
+_MAX_LENGTH_FACTOR = 3  # but to at most this multiple of its normal length
 _METHOD = 3  # increment when the measurement method changes, to invalidate the cache
 
 
@@ -45,6 +45,7 @@ class Profiler:
     most: the maximum number of concurrent cameras.
     config: a node.toml, of which ``[node]`` and ``[emulated]`` are used.
     cache: the directory for cached profiles, or None to disable caching.
+    fresh: measure again even if a profile is cached.
     on_progress: receives progress messages.
     params: values for the applications' parameters.
     """
@@ -61,8 +62,10 @@ class Profiler:
     params: Mapping[str, Any] = field(default_factory=dict)
 
     def measure(self) -> Profile:
-        """Runs the test; takes minutes. Raises EdgeError: a camera without frames, a missing model,
-        ..."""
+        """Runs the test, which takes minutes.
+
+        Raises EdgeError, for example if a camera gives no frames or a model is missing.
+        """
         start_s = time.monotonic()
         if not self.fps:
             raise UsageError("no frame rate given: specify the target rate, such as --fps 10")
@@ -72,8 +75,8 @@ class Profiler:
         if config.emulated is not None:
             device = f"emulated:{config.emulated.name} on {device}"
         resolutions = [
-            self._resolution(size, names, rate, (operators, device))
-            for size, (names, rate) in self._by_size().items()
+            self._profile_resolution(size, names, rate, (operators, device))
+            for size, (names, rate) in self._cameras_by_size().items()
         ]
         return Profile(
             applications=tuple(self.apps),
@@ -87,40 +90,48 @@ class Profiler:
         )
 
     def _operators(self) -> tuple[tuple[str, ...], tuple[str, ...]]:
-        """Ids of all operators, and names of those that serve several applications."""
+        """Returns the ids of all operators, and the names of those that serve several
+        applications."""
         apps = Muted.load_all(self.apps, self.params, None)
         config = Config() if self.config is None else load_config(self.config)
         cache = None if config.node.cache is None else Path(config.node.cache)
         registry = ModelRegistry() if cache is None else ModelRegistry(cache)
         with registry.choosing() as resolve:  # as the test runs will, also if they are offline
             plan = compile_applications([(app, "camera") for app in apps], resolve)
-        ids = tuple(sorted(p.id for p in plan.operators if p.role != "source"))
+
+        operators = [operator for operator in plan.operators if operator.role != "source"]
+        ids = tuple(sorted(operator.id for operator in operators))
         shared = tuple(
-            f"{p.name} {p.id[:8]}"
-            for p in plan.operators
-            if p.role != "source" and len(p.applications) > 1
+            f"{operator.name} {operator.id[:8]}"
+            for operator in operators
+            if len(operator.applications) > 1
         )
         return ids, shared
 
-    def _by_size(self) -> dict[tuple[int, int], tuple[list[str], float]]:
-        """Groups the cameras by frame size, and measures their rates, after reading some frames of
-        each."""
+    def _cameras_by_size(self) -> dict[tuple[int, int], tuple[list[str], float]]:
+        """Reads some frames of each camera. Returns, for each frame size, the names of its cameras
+        and the frame rate of the first."""
         self.on_progress("probing the cameras")
         by_size: dict[tuple[int, int], tuple[list[str], float]] = {}
-        with self._node(dict(self.cameras), min(self.fps)) as lines:
-            ready = next(lines)
+        with self._node(dict(self.cameras), min(self.fps)) as reports:
+            ready = next(reports)
             assert isinstance(ready, Ready)
             for name, size in ready.sizes.items():
-                by_size.setdefault(size, ([], ready.rates[name]))[0].append(name)
+                names, _ = by_size.setdefault(size, ([], ready.rates[name]))
+                names.append(name)
         return by_size
 
-    def _resolution(
+    def _profile_resolution(
         self,
         size: tuple[int, int],
         names: Sequence[str],
         source_fps: float,
         identity: tuple[tuple[str, ...], str],
     ) -> ResolutionProfile:
+        """Measures the cameras *names* of one *size*, unless the result is cached.
+
+        *identity* holds the operator ids and the device, which are part of the cache key.
+        """
         key_parts = [
             _METHOD,
             *identity,
@@ -133,18 +144,20 @@ class Profiler:
         key = hashlib.sha256(json.dumps(key_parts).encode()).hexdigest()[:32]
         cache_file = None if self.cache is None else self.cache / f"{key}.json"
         if cache_file is not None and not self.fresh:
-            earlier = _read(cache_file)
-            if earlier is not None:
-                return msgspec.structs.replace(earlier, cached=True)
+            cached_profile = _read(cache_file)
+            if cached_profile is not None:
+                return msgspec.structs.replace(cached_profile, cached=True)
+
         runs: list[ResourceUse] = []
-        desired = self.fps[-1]
+        desired_fps = self.fps[-1]
         while len(runs) < self.most and not has_settled(runs):
-            runs.append(self._run(size, names, len(runs) + 1, desired))
+            runs.append(self._run(size, names, len(runs) + 1, desired_fps))
         sustained = max((r.streams for r in runs if r.eta >= SATURATED_ETA), default=1)
         runs += [
             self._run(size, names, streams, rate)
             for streams, rate in further_runs(self.fps[:-1], sustained, self.most)
         ]
+
         profile = ResolutionProfile.of(size, source_fps, tuple(runs))
         if cache_file is not None:
             _write(cache_file, profile)
@@ -153,29 +166,32 @@ class Profiler:
     def _run(
         self, size: tuple[int, int], names: Sequence[str], streams: int, fps: float
     ) -> ResourceUse:
+        """Measures *streams* streams at *fps*, which use the cameras *names* in turn."""
         self.on_progress(f"{size[0]}x{size[1]}: {streams} camera(s) at {fps:g} fps")
-        chosen = {
-            f"{names[i % len(names)]}-{i + 1}": self.cameras[names[i % len(names)]]
-            for i in range(streams)
-        }
+        cameras = {}
+        for index in range(streams):
+            name = names[index % len(names)]
+            cameras[f"{name}-{index + 1}"] = self.cameras[name]
+
         seconds: list[Second] = []
-        with self._node(chosen, fps) as lines:
-            for line in lines:
-                if isinstance(line, Second):
-                    seconds.append(line)
-                if len(seconds) > _WARM_SECONDS + self._length(streams * fps):
+        with self._node(cameras, fps) as reports:
+            for report in reports:
+                if isinstance(report, Second):
+                    seconds.append(report)
+                if len(seconds) > _WARM_SECONDS + self._run_length_s(streams * fps):
                     break
-        run = _total_resource_use(seconds[_WARM_SECONDS:], streams, fps, len(self.apps))
+
+        run = _total_resource_use(seconds[_WARM_SECONDS:], streams, fps)
         self.on_progress(
             f"  {run.cpu:.3f} cores, {run.memory / 1e6:.0f} MB, accelerator "
             f"{run.accelerator:.0%}, eta {run.eta:.2f}"
         )
         return run
 
-    def _length(self, frames_a_second: float) -> int:
+    def _run_length_s(self, total_fps: float) -> int:
         """Returns the seconds of a run: longer at low rates, so that one frame more or less does
         not matter."""
-        needed_s = math.ceil(_MIN_FRAMES / frames_a_second)
+        needed_s = math.ceil(_MIN_FRAMES / total_fps)
         return max(self.seconds, min(needed_s, _MAX_LENGTH_FACTOR * self.seconds))
 
     @contextmanager
@@ -205,22 +221,21 @@ def _reports(child: Child) -> Iterator[Ready | Second]:
         yield msgspec.json.decode(reply, type=Ready | Second)
 
 
-def _total_resource_use(
-    seconds: Sequence[Second], streams: int, fps: float, apps: int
-) -> ResourceUse:
-    first, last = seconds[0], seconds[-1]
-    span = last.at - first.at
-    done = {key: last.looked_at[key] - first.looked_at[key] for key in last.looked_at}
+def _total_resource_use(seconds: Sequence[Second], streams: int, fps: float) -> ResourceUse:
+    first = seconds[0]
+    last = seconds[-1]
+    span_s = last.at - first.at
+    analysed = {key: last.looked_at[key] - first.looked_at[key] for key in last.looked_at}
     missed = {key: last.missed[key] - first.missed[key] for key in last.missed}
-    shares = [done[key] / max(done[key] + missed[key], 1) for key in done]
+    shares = [analysed[key] / max(analysed[key] + missed[key], 1) for key in analysed]
     return ResourceUse(
         streams=streams,
         fps=fps,
-        cpu=(last.cpu - first.cpu) / span,
+        cpu=(last.cpu - first.cpu) / span_s,
         memory=int(statistics.median(second.memory for second in seconds)),
-        accelerator=(last.accelerator - first.accelerator) / span,
+        accelerator=(last.accelerator - first.accelerator) / span_s,
         eta=statistics.fmean(shares) if shares else 0.0,
-        others=max(0.0, (last.machine - first.machine - (last.cpu - first.cpu)) / span),
+        others=max(0.0, (last.machine - first.machine - (last.cpu - first.cpu)) / span_s),
         cpu_seconds=tuple(
             round((after.cpu - before.cpu) / (after.at - before.at), 4)
             for before, after in pairwise(seconds)

@@ -1,7 +1,7 @@
 """The process measured by a test run: a node that reports its counters every second.
 
-It reads one JSON document from standard input and writes JSON lines to standard output. Its
-analysis results are discarded. It exits when standard input is closed.
+It receives a :class:`Task` from its parent and replies with JSON documents. Its analysis results
+are discarded. It exits when the parent closes the channel.
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ from edgesdk.support.child import send_reply, wait_for_close
 from edgesdk.support.records import encode_line, error_document
 
 _TICK_S = 1.0
+_CAMERA_POLL_S = 0.05
 
 
 class Task(msgspec.Struct, frozen=True, kw_only=True):
@@ -113,37 +114,40 @@ def _run(task: Task, report: Callable[[object], None]) -> None:
 
     threading.Thread(target=wait_for_parent, daemon=True).start()
     with Node(apps, task.cameras, config=config, assembled=True) as node:
-        while not ended.wait(0.05):
-            camera_states = node.snapshot().cameras
-            if all(camera.frames and camera.width for camera in camera_states.values()):
-                break
-            dead = [name for name, camera in camera_states.items() if camera.state == "ended"]
-            if dead and not camera_states[dead[0]].frames:
-                raise EdgeError(
-                    f"camera {dead[0]} delivered no frame: {camera_states[dead[0]].reason}"
-                )
+        _wait_for_frames(node, ended)
         is_ready_sent = False
-        due = time.monotonic()
-        while not ended.wait(max(0.0, due - time.monotonic())):
-            due += _TICK_S
+        due_s = time.monotonic()
+        while not ended.wait(max(0.0, due_s - time.monotonic())):
+            due_s += _TICK_S
             snapshot = node.snapshot()
             if not is_ready_sent:
                 is_ready_sent = True
-                report(
-                    Ready(
-                        sizes={n: (c.width, c.height) for n, c in snapshot.cameras.items()},
-                        rates={n: c.fps for n, c in snapshot.cameras.items()},
-                    )
-                )
+                cameras = snapshot.cameras
+                sizes = {name: (camera.width, camera.height) for name, camera in cameras.items()}
+                rates = {name: camera.fps for name, camera in cameras.items()}
+                report(Ready(sizes=sizes, rates=rates))
             report(_sample_second(node))
+
+
+def _wait_for_frames(node: Any, ended: threading.Event) -> None:
+    """Waits until every camera has given a frame, or *ended* is set. Raises EdgeError."""
+    while not ended.wait(_CAMERA_POLL_S):
+        cameras = node.snapshot().cameras
+        if all(camera.frames and camera.width for camera in cameras.values()):
+            return
+        ended_names = [name for name, camera in cameras.items() if camera.state == "ended"]
+        if ended_names and not cameras[ended_names[0]].frames:
+            name = ended_names[0]
+            raise EdgeError(f"camera {name} delivered no frame: {cameras[name].reason}")
 
 
 def _sample_second(node: Any) -> Second:
     snapshot = node.snapshot()
     assert node.supervisor is not None
-    workers = [node.supervisor.status(name).pid for name in snapshot.cameras]
-    pids = [os.getpid(), *helpers, *(pid for pid in workers if pid)]
-    models = {p.id for p in node.plan.operators if p.role == "inference"}
+    worker_pids = [node.supervisor.status(name).pid for name in snapshot.cameras]
+    pids = [os.getpid(), *helpers, *(pid for pid in worker_pids if pid)]
+    inference_ids = {p.id for p in node.plan.operators if p.role == "inference"}
+
     analysed = {}
     missed = {}
     for app, summary in snapshot.applications.items():
@@ -155,7 +159,7 @@ def _sample_second(node: Any) -> Second:
         at=time.monotonic(),
         cpu=sum(cpu_seconds(pid) for pid in pids),
         memory=_bytes_of(pids),
-        accelerator=sum(o.seconds.sum for o in snapshot.operators if o.id in models),
+        accelerator=sum(o.seconds.sum for o in snapshot.operators if o.id in inference_ids),
         looked_at=analysed,
         missed=missed,
         machine=_machine_seconds(),
@@ -163,6 +167,7 @@ def _sample_second(node: Any) -> Second:
 
 
 def _machine_seconds() -> float:
+    """Returns the CPU seconds that the whole machine has been busy, or 0 if they are unknown."""
     try:
         fields = Path("/proc/stat").read_text().split("\n", 1)[0].split()[1:]
     except OSError:
@@ -176,15 +181,18 @@ def _bytes_of(pids: Sequence[int]) -> int:
 
     Mapped files count once in full, because a proportional share would depend on other processes.
     """
-    anonymous = mapped = 0
+    anonymous_kb = 0
+    mapped_kb = 0
     for pid in pids:
         try:
             text = Path(f"/proc/{pid}/smaps_rollup").read_text()
         except OSError:
             continue
         kb = {name: int(amount) for name, amount in re.findall(r"^(\w+):\s+(\d+) kB", text, re.M)}
-        clean = kb.get("Shared_Clean", 0) + kb.get("Private_Clean", 0)
-        mapped = max(mapped, clean)
-        shares = kb.get("Pss_Anon"), kb.get("Pss_Shmem")
-        anonymous += sum(share or 0 for share in shares) if shares[0] else kb.get("Pss", 0)
-    return (anonymous + mapped) * 1024
+        clean_kb = kb.get("Shared_Clean", 0) + kb.get("Private_Clean", 0)
+        mapped_kb = max(mapped_kb, clean_kb)
+        if kb.get("Pss_Anon"):
+            anonymous_kb += kb["Pss_Anon"] + kb.get("Pss_Shmem", 0)
+        else:
+            anonymous_kb += kb.get("Pss", 0)
+    return (anonymous_kb + mapped_kb) * 1024

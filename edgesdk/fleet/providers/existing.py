@@ -11,7 +11,7 @@ from edgesdk.cluster.transport.endpoint import request
 from edgesdk.errors import EdgeError, ProviderError
 from edgesdk.fleet.providers.interface import Host
 
-_STATUS_S = 5.0
+_MIN_STATUS_TIMEOUT_S = 5.0
 
 
 class ExistingNodes:
@@ -38,7 +38,9 @@ class ExistingNodes:
         self._hosts: dict[str, Host] = {}
 
         def send(address: tuple[str, int], verb: str, body: Any, timeout_s: float) -> Any:
-            return request(operator, address, verb, body, timeout=max(timeout_s, _STATUS_S))
+            return request(
+                operator, address, verb, body, timeout=max(timeout_s, _MIN_STATUS_TIMEOUT_S)
+            )
 
         # The fleet polls, and judges a silent node by itself.
         self._collector = StatusCollector(send, operator.fingerprint, start, retry=False)
@@ -55,6 +57,7 @@ class ExistingNodes:
             else:
                 address = self._collector.address_of(member)
                 self._hosts[member.node] = Host(member.node, kind, "ready", address)
+
         latest = {**self.members, **{member.node: member for member in status.members}}
         self.members = {node: latest[node] for node in self._hosts}
         return dict(self._hosts)

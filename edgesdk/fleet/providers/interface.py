@@ -89,17 +89,17 @@ class LaunchBackoff:
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
-        self._waits: dict[str, Backoff] = {}
-        self._until: dict[str, float] = {}
+        self._backoffs: dict[str, Backoff] = {}
+        self._retry_at_s: dict[str, float] = {}
 
     def waits(self, kind: str) -> bool:
         """Returns whether it is too early to try another machine of *kind*."""
-        return self._clock() < self._until.get(kind, float("-inf"))
+        return self._clock() < self._retry_at_s.get(kind, float("-inf"))
 
     def failed(self, kind: str) -> None:
-        wait = self._waits.setdefault(kind, Backoff(first=1.0, cap=60.0))
-        self._until[kind] = self._clock() + wait.next()
+        backoff = self._backoffs.setdefault(kind, Backoff(first=1.0, cap=60.0))
+        self._retry_at_s[kind] = self._clock() + backoff.next()
 
     def succeeded(self, kind: str) -> None:
-        self._waits.pop(kind, None)
-        self._until.pop(kind, None)
+        self._backoffs.pop(kind, None)
+        self._retry_at_s.pop(kind, None)

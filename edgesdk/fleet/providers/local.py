@@ -15,7 +15,8 @@ from edgesdk.fleet.providers.interface import Host, LaunchBackoff
 from edgesdk.node.host.process import NodeProcess, stop_all
 from edgesdk.support.listen import free_port
 
-_END_S = 1.6
+_STOP_TIMEOUT_S = 1.6
+_MAX_SEEDS = 3
 
 
 class LocalProcesses:
@@ -43,23 +44,25 @@ class LocalProcesses:
         self._folder = folder
         self._results = results
         self._limits = dict(limits)
-        authority = folder / "cluster"
-        self._authority = (
-            Authority(authority) if authority.exists() else Authority.create(authority, "local")
-        )
+        authority_folder = folder / "cluster"
+        if authority_folder.exists():
+            self._authority = Authority(authority_folder)
+        else:
+            self._authority = Authority.create(authority_folder, "local")
         self.operator = Credentials.load(self._authority.operator_bundle)
         self._hosts: dict[str, Host] = {}
         self._processes: dict[str, NodeProcess] = {}
         self._backoff = backoff or LaunchBackoff()
-        self._next = 1 + max((int(f.name[2:]) for f in folder.glob("n-[0-9]*")), default=0)
+        used_numbers = [int(path.name.removeprefix("n-")) for path in folder.glob("n-[0-9]*")]
+        self._next_number = max(used_numbers, default=0) + 1
 
     def hosts(self) -> Mapping[str, Host]:
         for name, host in self._hosts.items():
             process = self._processes.get(name)
             if process is not None and process.exit_code is not None and host.state != "gone":
                 reason = f"its process exited with code {process.exit_code}"
-                if process.exit_code > 0 and (last := process.last_line()):
-                    reason += f": {last}"
+                if process.exit_code > 0 and (last_line := process.last_line()):
+                    reason += f": {last_line}"
                 if host.state == "booting":
                     self._backoff.failed(host.kind)
                 self._hosts[name] = Host(name, host.kind, "gone", None, reason)
@@ -77,20 +80,23 @@ class LocalProcesses:
             raise ProviderError(
                 f"local: agents of type {kind} exit before responding: retrying later"
             )
-        name = f"n-{self._next}"
-        self._next += 1
+
+        name = f"n-{self._next_number}"
+        self._next_number += 1
         folder = self._folder / name
         folder.mkdir(parents=True)
         port = free_port()
         self._authority.add(name, out=folder / "node.bundle")
+
         process = NodeProcess(folder, log="log")
         cluster = ClusterConfig(
             bundle="node.bundle", listen=f"127.0.0.1:{port}", seeds=self._seeds(), discovery=False
         )
         node = NodeConfig(name=name, state="state", programs=True)
         process.configure(Config(node=node, cluster=cluster))
-        out = ["--out", "results.jsonl"] if self._results else []
-        process.start(["agent", "--config", str(process.config), *out])
+
+        output_options = ["--out", "results.jsonl"] if self._results else []
+        process.start(["agent", "--config", str(process.config), *output_options])
         self._processes[name] = process
         self._hosts[name] = Host(name, kind, "booting", ("127.0.0.1", port))
         return name
@@ -98,9 +104,9 @@ class LocalProcesses:
     def stop(self, machine: str) -> None:
         self._hosts.pop(machine, None)
         if machine in self._processes:
-            stop_all([self._processes.pop(machine)], _END_S)
+            stop_all([self._processes.pop(machine)], _STOP_TIMEOUT_S)
 
-    def close(self, within_s: float = _END_S) -> None:
+    def close(self, within_s: float = _STOP_TIMEOUT_S) -> None:
         """Stops the agents, and kills those that do not exit within the timeout."""
         stop_all(self._processes.values(), within_s)
         self._processes.clear()
@@ -115,7 +121,7 @@ class LocalProcesses:
 
     def _seeds(self) -> tuple[str, ...]:
         addresses = [h.address for h in self._hosts.values() if h.state != "gone" and h.address]
-        return tuple(f"{host}:{port}" for host, port in addresses[:3])
+        return tuple(f"{host}:{port}" for host, port in addresses[:_MAX_SEEDS])
 
     def _answers(self, host: Host) -> bool:
         assert host.address is not None

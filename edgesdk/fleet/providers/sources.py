@@ -32,12 +32,14 @@ from edgesdk.support.toml.structs import read_struct
 if TYPE_CHECKING:
     from edgesdk.fleet.providers.kubernetes.provider import KubernetesJobs
 
-_BEYOND_S = 1800.0  # an unterminated instance shuts down this long after --duration
+_SHUTDOWN_MARGIN_S = 1800.0  # an unterminated instance shuts down this long after --duration
 
 
 def existing_nodes(
     operator: Credentials, problem: Problem, peers: list[str], nodes: list[str]
 ) -> ExistingNodes:
+    """Opens the provider for the *nodes* (``NAME=TYPE``) of the cluster that is reached at the
+    addresses *peers*. Raises UsageError."""
     kinds = [m.name for m in problem.machines]
     kind_of = {}
     for text in nodes:
@@ -62,6 +64,7 @@ def kubernetes_settings(
             settings = read_struct(text, KubernetesSettings, file=str(file), form="json")
         else:
             settings = read_struct(text, KubernetesSettings, file=str(file))
+
     values = msgspec.structs.asdict(settings)
     values |= {"image": image or settings.image, "namespace": namespace or settings.namespace}
     if settings.kubeconfig and file is not None:
@@ -97,8 +100,10 @@ def kubernetes_jobs(
             "--provider kubernetes: --image is missing; build an image from "
             "examples/container/Containerfile and give its name"
         )
+
     shapes = pod_shapes(problem, entries)
-    for kind, shape in list(shapes.items())[:1]:  # the same for all types
+    if shapes:
+        kind, shape = next(iter(shapes.items()))  # the configuration is the same for all types
         config = MachineTemplate(settings, "", kind, shape).config("agent")
         parse_config(config, file="the agents' configuration")
     for name, entry in entries.items():
@@ -121,6 +126,10 @@ def cloud_machines(
     duration: float | None,
     access: Ec2Access | None = None,
 ) -> Provider:
+    """Opens the provider for the priced machine types of *problem*. Raises EdgeError.
+
+    *cloud_options* holds the required options ``image``, ``cluster_dir`` and ``wheel``.
+    """
     for option, value in cloud_options.items():
         if value is None:
             raise UsageError(f"--provider cloud: --{option.replace('_', '-')} is missing")
@@ -139,7 +148,7 @@ def cloud_machines(
         wheel=Wheel.parse_all(cloud_options["wheel"]),
         folder=folder,
         seeds=tuple(seeds),
-        off_after_s=None if duration is None else duration + _BEYOND_S,
+        off_after_s=None if duration is None else duration + _SHUTDOWN_MARGIN_S,
         answers=answers,
         access=access,
     )

@@ -79,8 +79,8 @@ class Route:
     """Serves the handler *answer* at *path* to users with at least *role*.
 
     changes: returns the resource that a request other than GET would modify. Its ownership is
-    checked before *answer* is called. If it returns None, the route is restricted to admins,
-    regardless of *role*.
+        checked before *answer* is called. If it returns None, the route is restricted to admins,
+        regardless of *role*.
     """
 
     method: str

@@ -16,8 +16,8 @@ from edgesdk.fleet.portal.lists.table import MAX_BYTES
 from edgesdk.fleet.portal.ownership import Owned
 from edgesdk.fleet.portal.routes.call import Call, Route
 
-_REPORTED = 200
-_PREVIEWED = 20
+_MAX_REPORTED_ROWS = 200
+_PREVIEW_ROWS = 20
 
 
 def _named_list(call: Call) -> Owned:
@@ -43,55 +43,65 @@ def _import(call: Call) -> Any:
     ``base=`` resolves relative addresses. ``swap=1`` exchanges latitude and longitude.
     ``overwrite=1`` (admins only) replaces manual edits.
     """
-    query, admin = call.query, call.user.has_role("admin")
+    query = call.query
+    is_admin = call.user.has_role("admin")
     target = _named_list(call)
-    source, overwrite = str(target.key), query.get("overwrite") == "1"
-    if overwrite and not admin:
+    source = str(target.key)
+    overwrite = query.get("overwrite") == "1"
+    if overwrite and not is_admin:
         raise PortalError("only admins may replace manual edits", status=403)
+
     camera_list = _read_list(call)
-    if not admin:
+    if not is_admin:
         _avoid_playlists(camera_list)
     if call.user.tag:
         _confine(camera_list, call.user.tag, call.portal.accounts.tags())
+
     report = {"source": source, **_report(camera_list)}
     if query.get("store") != "1":
         plan = call.cameras.merged(source, camera_list, overwrite=overwrite)
-        rows = [_preview_row(camera) for camera in camera_list.cameras[:_PREVIEWED]]
+        rows = [_preview_row(camera) for camera in camera_list.cameras[:_PREVIEW_ROWS]]
         return {**report, "would": plan.counts(), "edits_kept": plan.kept, "preview": rows}
+
     if not camera_list.cameras:
         raise PortalError(f"the list has no valid row: {camera_list.mistakes[0]}")
     with call.portal.ownership.writing(call.user, target):
-        stored = call.cameras.store(source, camera_list, trusted=admin, overwrite=overwrite)
+        stored = call.cameras.store(source, camera_list, trusted=is_admin, overwrite=overwrite)
         return {**report, "stored": stored}
 
 
 def _read_list(call: Call) -> CameraList:
-    query, admin = call.query, call.user.has_role("admin")
-    data, problems = call.body, {}
+    query = call.query
+    is_admin = call.user.has_role("admin")
+    data = call.body
+    device_problems = {}
     if query.get("url"):
-        data = fetch(query["url"], trusted=admin, max_bytes=MAX_BYTES)
+        data = fetch(query["url"], trusted=is_admin, max_bytes=MAX_BYTES)
     elif query.get("onvif") == "1":
-        if not admin:
+        if not is_admin:
             raise PortalError(
                 "only admins may discover cameras on the portal's network", status=403
             )
         login = call.read(_Login)
         data = onvif_list(login.user, login.password)
-        problems = unusable_devices(data)
+        device_problems = unusable_devices(data)
+
+    # A field that maps to None is left empty.
     columns: dict[str, str | None] = dict.fromkeys(query.get("unset", "").split(","))
     columns |= {name: query[f"column.{name}"] for name in COLUMNS if query.get(f"column.{name}")}
     camera_list = read_camera_list(
         data,
         columns=columns,
-        local=admin,
+        local=is_admin,
         encoding=query.get("encoding", ""),
         sheet=query.get("sheet", ""),
         base=query.get("base") or query.get("url", ""),
         swap=query.get("swap") == "1",
     )
+
     for index, message in enumerate(camera_list.mistakes):
-        if (row := message.partition(":")[0]) in problems:
-            camera_list.mistakes[index] = f"{row}: {problems[row]}"
+        if (row := message.partition(":")[0]) in device_problems:
+            camera_list.mistakes[index] = f"{row}: {device_problems[row]}"
     return camera_list
 
 
@@ -99,7 +109,7 @@ def _report(camera_list: CameraList) -> dict[str, Any]:
     names = ("columns", "notes", "examples", "format", "encoding", "encoding_guessed", "sheets")
     report = {name: getattr(camera_list, name) for name in names}
     for name in ("mistakes", "warnings", "unplaced"):
-        report[name] = getattr(camera_list, name)[:_REPORTED]
+        report[name] = getattr(camera_list, name)[:_MAX_REPORTED_ROWS]
         report[f"{name}_in_all"] = len(getattr(camera_list, name))
     return {"cameras": len(camera_list.cameras), **report, "encodings": ENCODINGS}
 
@@ -124,19 +134,19 @@ def _avoid_playlists(camera_list: CameraList) -> None:
             camera.uri, camera.snapshot = camera.snapshot or camera.uri, ""
 
 
-def _confine(camera_list: CameraList, tag: str, confining: set[str]) -> None:
-    """Adds the author's *tag* to each camera, and removes tags that would expose the camera to
-    other tag-restricted accounts.
+def _confine(camera_list: CameraList, tag: str, restricting_tags: set[str]) -> None:
+    """Adds the author's *tag* to each camera, and removes the other *restricting_tags*, which would
+    expose the camera to other tag-restricted accounts.
     """
     for camera in camera_list.cameras:
         if f" {tag} " not in f" {camera.tags} ":
             camera.tags = f"{camera.tags} {tag}"
-        allowed = (
+        allowed_tags = (
             camera_tag
             for camera_tag in camera.tags.split()
-            if camera_tag not in confining or camera_tag in tag.split()
+            if camera_tag not in restricting_tags or camera_tag in tag.split()
         )
-        camera.tags = " ".join(allowed)
+        camera.tags = " ".join(allowed_tags)
 
 
 def _delete_list(call: Call) -> Any:

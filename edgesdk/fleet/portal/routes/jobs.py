@@ -106,7 +106,11 @@ def _delete_job(call: Call) -> Any:
     return {}
 
 
-def _download(make: Callable[..., Iterator[bytes]], kind: str, name: str) -> Callable[[Call], Any]:
+def _download(
+    render: Callable[..., Iterator[bytes]], media_type: str, name: str
+) -> Callable[[Call], Any]:
+    """Returns a handler that streams a job's results, converted by *render*, as the file *name*."""
+
     def answer(call: Call) -> Response:
         """Downloads a job's output: ``results.csv`` is a table, ``results.jsonl`` has one JSON
         record per line, and ``pictures.zip`` contains the images that the records name.
@@ -116,11 +120,12 @@ def _download(make: Callable[..., Iterator[bytes]], kind: str, name: str) -> Cal
         reasons = call.cameras.reasons(
             json.loads(row["cameras"]), admin=call.user.has_role("admin")
         )
-        results, names = call.portal.jobs.process(job).results, names_of(call.cameras, row)
-        pieces = make(results, names, reasons, stored_paths=bool(row["stored_paths"]))
-        file = f"{re.sub(r'[^A-Za-z0-9_-]+', '-', row['program'])}-{job}-{name}"
-        disposition = {"content-disposition": f'attachment; filename="{file}"'}
-        return StreamingResponse(pieces, media_type=kind, headers=disposition)
+        results = call.portal.jobs.process(job).results
+        names = names_of(call.cameras, row)
+        chunks = render(results, names, reasons, stored_paths=bool(row["stored_paths"]))
+        file_name = f"{re.sub(r'[^A-Za-z0-9_-]+', '-', row['program'])}-{job}-{name}"
+        disposition = {"content-disposition": f'attachment; filename="{file_name}"'}
+        return StreamingResponse(chunks, media_type=media_type, headers=disposition)
 
     return answer
 
@@ -137,10 +142,8 @@ def _newest_image(call: Call) -> Response:
     """Returns the image ``name`` from the job's latest result for a camera, as a JPEG."""
     results = call.portal.jobs.process(call.job()["id"]).results
     camera = f"c{call.path['camera']}"
-    record = next(
-        (candidate for candidate in reversed(recent(results)) if candidate["camera"] == camera),
-        None,
-    )
+    records = (record for record in reversed(recent(results)) if record["camera"] == camera)
+    record = next(records, None)
     image = images_of(record).get(call.path["name"]) if record else None
     data = image_bytes(results, image) if image else None
     if data is None:

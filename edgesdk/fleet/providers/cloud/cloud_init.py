@@ -51,7 +51,11 @@ class Wheel:
     @property
     def is_arm(self) -> bool | None:
         """Returns whether it is built for Arm or for x86-64; None if for neither."""
-        return True if "aarch64" in self.file else False if "x86_64" in self.file else None
+        if "aarch64" in self.file:
+            return True
+        if "x86_64" in self.file:
+            return False
+        return None
 
 
 def cloud_init(
@@ -80,6 +84,13 @@ def cloud_init(
         "--config /etc/edgesdk/node.toml\nExecReload=kill -HUP $MAINPID\nRestart=always\n"
         "StateDirectory=edgesdk\nCacheDirectory=edgesdk\n[Install]\nWantedBy=multi-user.target\n"
     )
+
+    commands = [
+        ["sh", "-c", install_script(wheel, "/opt/edgesdk", cuda=cuda)],
+        ["systemctl", "enable", "--now", "edgesdk-agent"],
+    ]
+    if off_after_s:
+        commands.insert(0, ["shutdown", "-P", f"+{math.ceil(off_after_s / 60)}"])
     document = {
         "package_update": True,
         "packages": ["bubblewrap"],  # without it scripts do not run
@@ -88,11 +99,7 @@ def cloud_init(
             {"path": "/etc/edgesdk/node.toml", "permissions": "0600", "content": config},
             {"path": "/etc/systemd/system/edgesdk-agent.service", "content": unit},
         ],
-        "runcmd": [
-            *([["shutdown", "-P", f"+{math.ceil(off_after_s / 60)}"]] if off_after_s else []),
-            ["sh", "-c", install_script(wheel, "/opt/edgesdk", cuda=cuda)],
-            ["systemctl", "enable", "--now", "edgesdk-agent"],
-        ],
+        "runcmd": commands,
     }
     return "#cloud-config\n" + json.dumps(document, indent=1) + "\n"
 

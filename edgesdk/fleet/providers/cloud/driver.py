@@ -13,19 +13,19 @@ from edgesdk.errors import ProviderError
 T = TypeVar("T")
 
 _USE_KUBERNETES = "use the cloud's managed Kubernetes with --provider kubernetes"
-_EXPIRED = ("ExpiredToken", "RequestExpired")
-_VARIABLES = (
-    ("EDGESDK_CLOUD_KEY", "EDGESDK_CLOUD_SECRET", "EDGESDK_CLOUD_TOKEN"),
-    ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN"),
-)
+_EXPIRED_CREDENTIAL_CODES = ("ExpiredToken", "RequestExpired")
+# The environment variables with the key, the secret and the session token.
+_OWN_VARIABLES = ("EDGESDK_CLOUD_KEY", "EDGESDK_CLOUD_SECRET", "EDGESDK_CLOUD_TOKEN")
+_AWS_VARIABLES = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN")
 
 
 def call(action: str, function: Callable[[], T]) -> T:
-    """Calls a driver, which raises whatever its API and the network give it, as ProviderError."""
+    """Returns the result of *function*, a call of a driver. Raises ProviderError for any error,
+    because drivers pass on whatever their API and the network raise."""
     try:
         return function()
     except Exception as error:
-        is_expired = any(code in str(error) for code in _EXPIRED)
+        is_expired = any(code in str(error) for code in _EXPIRED_CREDENTIAL_CODES)
         remedy = "; restart the manager with new credentials" if is_expired else ""
         raise ProviderError(f"cloud: {action}: {str(error) or 'refused'}{remedy}") from error
 
@@ -36,7 +36,8 @@ def driver_from_environment(name: str, region: str | None) -> Any:
     EC2 falls back to AWS's own variables, and honours ``AWS_ENDPOINT_URL``.
     """
     is_ec2 = name.lower() == "ec2"
-    variables = _VARIABLES[is_ec2 and not os.environ.get(_VARIABLES[0][0])]
+    uses_aws_variables = is_ec2 and not os.environ.get("EDGESDK_CLOUD_KEY")
+    variables = _AWS_VARIABLES if uses_aws_variables else _OWN_VARIABLES
     key, secret, token = (os.environ.get(variable, "") for variable in variables)
     endpoint = os.environ.get("AWS_ENDPOINT_URL_EC2") or os.environ.get("AWS_ENDPOINT_URL", "")
     return open_driver(name, key, secret, region, token=token, endpoint=endpoint if is_ec2 else "")
@@ -50,11 +51,11 @@ def open_driver(
     token: the session token of temporary EC2 credentials.
     endpoint: the API's URL, if it is not the region's public one.
     """
-    kind = usable_driver(name)
+    driver_class = usable_driver(name)
     if not key:
         raise ProviderError("cloud: set EDGESDK_CLOUD_KEY (and _SECRET) to the cloud credentials")
 
-    def opened() -> Any:
+    def create_driver() -> Any:
         options: dict[str, Any] = {} if region is None else {"region": region}
         if name.lower() == "ec2":
             # For its oldest regions, libcloud defaults to the deprecated version 2.
@@ -64,9 +65,9 @@ def open_driver(
             if url.scheme not in ("http", "https") or not url.hostname:
                 raise ValueError(f"the endpoint {endpoint!r} is not an http(s):// URL")
             options |= {"host": url.hostname, "port": url.port, "secure": url.scheme == "https"}
-        return kind(key, secret, **options) if secret else kind(key, **options)
+        return driver_class(key, secret, **options) if secret else driver_class(key, **options)
 
-    return call(f"driver {name}", opened)
+    return call(f"driver {name}", create_driver)
 
 
 def usable_driver(name: str) -> Any:
@@ -78,26 +79,23 @@ def usable_driver(name: str) -> Any:
             "cloud: apache-libcloud is missing: pip install apache-libcloud"
         ) from None
     try:
-        kind = get_driver(name.lower())
+        driver_class = get_driver(name.lower())
     except (AttributeError, ImportError) as error:
         raise ProviderError(
             f"cloud: driver {name}: {error}; use ec2, or {_USE_KUBERNETES}"
         ) from None
-    user_data_argument(kind)
-    needed = [
-        *_required_parameters(kind.__init__)[3:],  # after self, the key and the secret
-        *(
-            p
-            for p in _required_parameters(kind.create_node)[1:]
-            if p not in ("name", "size", "image")
-        ),
-    ]
-    if needed:
+
+    user_data_argument(driver_class)  # raises if there is none
+    unsupported = _required_parameters(driver_class.__init__)[3:]  # after self, key and secret
+    for parameter in _required_parameters(driver_class.create_node)[1:]:  # after self
+        if parameter not in ("name", "size", "image"):
+            unsupported.append(parameter)
+    if unsupported:
         raise ProviderError(
-            f"cloud: driver {name} needs {', '.join(needed)}, which edgesdk cannot supply; "
+            f"cloud: driver {name} needs {', '.join(unsupported)}, which edgesdk cannot supply; "
             f"{_USE_KUBERNETES}"
         )
-    return kind
+    return driver_class
 
 
 def user_data_argument(driver: Any) -> str | None:

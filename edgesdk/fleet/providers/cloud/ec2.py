@@ -48,7 +48,7 @@ def has_nvidia_gpu(size: Any) -> bool:
 
 
 def find_images(driver: Any, references: str) -> list[Any]:
-    """Returns the images whose ids or names *references* lists, with commas. Raises
+    """Returns the images for *references*, which are ids or names separated by commas. Raises
     ProviderError."""
     return [_find_image(driver, part.strip()) for part in references.split(",")]
 
@@ -80,6 +80,7 @@ def launch_options(driver: Any, access: Ec2Access) -> dict[str, Any]:
                 "cloud: --subnet, --security-group and --key-pair need --driver ec2"
             )
         return {}
+
     # Otherwise an instance that powers off is only stopped, and its disk is still billed.
     options: dict[str, Any] = {"ex_terminate_on_shutdown": True}
     if access.key_pair:
@@ -88,12 +89,15 @@ def launch_options(driver: Any, access: Ec2Access) -> dict[str, Any]:
             names = ", ".join(key_names[:12]) or "none"
             raise ProviderError(f"cloud: no key pair {access.key_pair!r}; this region has: {names}")
         options["ex_keyname"] = access.key_pair
-    scope = {}
+
+    vpc_filter = {}
     if access.subnet:
         action = f"--subnet {access.subnet}"
         subnet = call(action, lambda: driver.ex_list_subnets(subnet_ids=[access.subnet])[0])
-        options["ex_subnet"], scope = subnet, {"vpc-id": subnet.extra["vpc_id"]}
-    groups = [_find_group(driver, group, scope) for group in access.security_groups]
+        options["ex_subnet"] = subnet
+        vpc_filter = {"vpc-id": subnet.extra["vpc_id"]}
+
+    groups = [_find_group(driver, group, vpc_filter) for group in access.security_groups]
     if not groups:
         log.warning(
             "without --security-group, instances are in the default group, which usually does not "
@@ -106,13 +110,13 @@ def launch_options(driver: Any, access: Ec2Access) -> dict[str, Any]:
     return options
 
 
-def _find_group(driver: Any, group: str, scope: dict[str, str]) -> Any:
-    filters = {"group-id" if group.startswith("sg-") else "group-name": group, **scope}
+def _find_group(driver: Any, group: str, vpc_filter: dict[str, str]) -> Any:
+    filters = {"group-id" if group.startswith("sg-") else "group-name": group, **vpc_filter}
     matching = call(
         f"--security-group {group}", lambda: driver.ex_get_security_groups(filters=filters)
     )
     if not matching:
-        where = f"the subnet's VPC, {scope['vpc-id']}" if scope else "this region"
+        where = f"the subnet's VPC, {vpc_filter['vpc-id']}" if vpc_filter else "this region"
         raise ProviderError(f"cloud: no security group {group!r} in {where}; check its id or name")
     return matching[0]
 

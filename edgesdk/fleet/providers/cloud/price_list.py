@@ -83,10 +83,11 @@ def price_list_of(document: Mapping[str, Any], source: str) -> PriceList:
             continue
         types[name] = PricedType(
             cpu=float(size["extra"]["vcpu"]),
-            memory=round(size["ram"] * _MIB / 1e9 - 5e-4, 3),
+            memory=round(size["ram"] * _MIB / 1e9 - 5e-4, 3),  # GB, rounded down to three places
             accelerator=float(size["extra"].get("gpu", 0)),
             usd_per_hour=usd,
         )
+
     updated = document.get("updated")
     if not types or not isinstance(updated, (int, float)):
         raise ProviderError(f"{source}: contains no dated EC2 prices")

@@ -7,7 +7,7 @@ import re
 import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from edgesdk.cluster.pki.authority import Authority
 from edgesdk.errors import ProviderError
@@ -27,6 +27,13 @@ __all__ = ["CloudMachines", "Wheel", "cloud_init", "install_script", "open_drive
 log = logging.getLogger(__name__)
 
 _LISTED_WITHIN_S = 120.0  # a cloud may list a new instance with a delay
+
+
+class _LaunchSetup(NamedTuple):
+    """The libcloud *images* to choose from, and further *options* for ``create_node``."""
+
+    images: list[Any]
+    options: dict[str, Any]
 
 
 class CloudMachines:
@@ -72,22 +79,29 @@ class CloudMachines:
         self._seeds = seeds
         self._off_after_s = off_after_s
         self._answers = answers
-        sizes = call("list_sizes", driver.list_sizes)
-        self._sizes = {str(key): size for size in sizes for key in (size.name, size.id)}
+
+        self._sizes: dict[str, Any] = {}  # by name and by id
+        for size in call("list_sizes", driver.list_sizes):
+            self._sizes[str(size.name)] = size
+            self._sizes[str(size.id)] = size
         if unknown := sorted(set(kinds.values()) - self._sizes.keys()):
             names = ", ".join(sorted(self._sizes)[:12])
             raise ProviderError(f"cloud: no size {unknown[0]!r}; available: {names}")
-        self._image, self._access = image, access or Ec2Access()
-        self._prepared: tuple[list[Any], dict[str, Any]] | None = None
-        self._started: dict[str, tuple[str, float]] = {}  # kind, and when it was asked for
+
+        self._image = image
+        self._access = access or Ec2Access()
+        self._setup: _LaunchSetup | None = None
         # By the cloud's id, for clouds that name machines themselves.
         self._names: dict[str, str] = {}
+        # Instances, by name.
+        self._started: dict[str, tuple[str, float]] = {}  # the kind, and when it was requested
         self._listed_before: set[str] = set()
         self._ready: set[str] = set()
         self._failed: set[str] = set()  # before they were ready
-        self._next = 1
+        self._next_number = 1
         self._backoff = LaunchBackoff()
         self._last_failure = ""  # why the last launch failed
+
         try:
             self._prepare()
         except ProviderError as error:
@@ -107,6 +121,7 @@ class CloudMachines:
                 continue
             hosts[name] = self._host(node, name, kind)
         self._listed_before |= hosts.keys()
+
         for name, (kind, _) in self._started.items():
             if name in hosts:
                 continue
@@ -116,10 +131,12 @@ class CloudMachines:
                 hosts[name] = Host(
                     name, kind, "gone", None, "the cloud no longer lists the instance"
                 )
+
         for name, host in hosts.items():
-            if host.state == "gone" and name in self._started.keys() - self._ready - self._failed:
+            is_starting = name in self._started.keys() - self._ready - self._failed
+            if host.state == "gone" and is_starting:
                 self._failed.add(name)
-                self._backoff.failed(host.kind)  # it ended as it began, and so may the next
+                self._backoff.failed(host.kind)  # it ended during start-up, and so may the next
                 self._last_failure = f"cloud: {name}: {host.reason}"
         return hosts
 
@@ -135,11 +152,32 @@ class CloudMachines:
             raise ProviderError(f"cloud: no instance size is configured for machine type {kind}")
         if self._backoff.waits(kind):
             raise ProviderError(f"{self._last_failure}: retrying later")
+
+        name = self._unused_name(kind)
+        bundle = self._bundle_for(name)
+        try:
+            node = self._create_node(name, kind, bundle)
+        except ProviderError as error:
+            self._backoff.failed(kind)
+            self._last_failure = str(error)
+            raise
+
+        self._next_number += 1  # after a failure, the retry uses the same name and bundle
+        self._started[name] = kind, time.monotonic()
+        self._names[str(node.id)] = name
+        return name
+
+    def _unused_name(self, kind: str) -> str:
         used_names = {self._name(node) for node in call("list_nodes", self._driver.list_nodes)}
-        while (
-            name := f"{self._prefix}{kind}-{self._next}"
-        ) in used_names or self._belongs_to_other_manager(name):
-            self._next += 1
+        while True:
+            name = f"{self._prefix}{kind}-{self._next_number}"
+            if name not in used_names and not self._belongs_to_other_manager(name):
+                return name
+            self._next_number += 1
+
+    def _bundle_for(self, name: str) -> Path:
+        """Returns the file with the credentials of the instance *name*, and issues them if it does
+        not exist."""
         node_id = _node_id(name)
         bundle = self._folder / f"{node_id}.bundle"
         if not bundle.exists():
@@ -148,38 +186,32 @@ class CloudMachines:
             except OSError as error:
                 raise ProviderError(f"cloud: {self._folder}: {error.strerror}") from None
             self._authority.add(node_id, out=bundle)
-        try:
-            size = self._sizes[self._kinds[kind]]
-            image, wheel = self._software(size)
-            options = dict(self._prepare()[1])
-            if (argument := user_data_argument(self._driver)) is not None:
-                options[argument] = cloud_init(
-                    bundle.read_text(),
-                    wheel,
-                    self._seeds,
-                    self._off_after_s,
-                    cuda=has_nvidia_gpu(size),
-                )
-            node = call(
-                "create_node",
-                lambda: self._driver.create_node(name=name, size=size, image=image, **options),
+        return bundle
+
+    def _create_node(self, name: str, kind: str, bundle: Path) -> Any:
+        size = self._sizes[self._kinds[kind]]
+        image, wheel = self._software(size)
+        options = dict(self._prepare().options)
+        if (argument := user_data_argument(self._driver)) is not None:
+            options[argument] = cloud_init(
+                bundle.read_text(),
+                wheel,
+                self._seeds,
+                self._off_after_s,
+                cuda=has_nvidia_gpu(size),
             )
-        except ProviderError as error:
-            self._backoff.failed(kind)
-            self._last_failure = str(error)
-            raise
-        self._next += 1  # after a failure, the retry uses the same name and bundle
-        self._started[name] = kind, time.monotonic()
-        self._names[str(node.id)] = name
-        return name
+        return call(
+            "create_node",
+            lambda: self._driver.create_node(name=name, size=size, image=image, **options),
+        )
 
     def _belongs_to_other_manager(self, name: str) -> bool:
-        """Returns whether a member has this name whose bundle is not here, because another manager
-        made it."""
+        """Returns whether the cluster has a member of this name whose bundle is not here, because
+        another manager made it."""
         node_id = _node_id(name)
         entries = self._authority.registry.members.get(node_id, [])
-        present = any(entry.removed is None for entry in entries)
-        return present and not (self._folder / f"{node_id}.bundle").exists()
+        is_member = any(entry.removed is None for entry in entries)
+        return is_member and not (self._folder / f"{node_id}.bundle").exists()
 
     def stop(self, machine: str) -> None:
         matching = [
@@ -205,31 +237,33 @@ class CloudMachines:
                 log.warning("%s is %s, and cannot be terminated yet: %s", name, state, error)
         if state in ("terminated", "stopped", "error"):
             return Host(name, kind, "gone", None, f"the instance state is {state}")
+
         addresses = [*node.public_ips, *node.private_ips]
         address = (str(addresses[0]), PORT) if addresses else None
-        runs = name not in self._ready and address is not None and state == "running"
-        if runs and address is not None and self._answers(address):
+        is_awaited = name not in self._ready and state == "running"
+        if is_awaited and address is not None and self._answers(address):
             self._ready.add(name)
             self._backoff.succeeded(kind)
-        ready = name in self._ready
-        return Host(name, kind, "ready" if ready else "booting", address)
+        return Host(name, kind, "ready" if name in self._ready else "booting", address)
 
-    def _prepare(self) -> tuple[list[Any], dict[str, Any]]:
+    def _prepare(self) -> _LaunchSetup:
         """Returns the images and the driver's launch options, which it looks up once."""
-        if self._prepared is None:
+        if self._setup is None:
             images = find_images(self._driver, self._image)
-            self._prepared = images, launch_options(self._driver, self._access)
-        return self._prepared
+            self._setup = _LaunchSetup(images, launch_options(self._driver, self._access))
+        return self._setup
 
     def _software(self, size: Any) -> tuple[Any, Wheel]:
         """Returns the image and the wheel for the architecture of *size*."""
-        arm, images = is_arm(size), self._prepare()[0]
-        architecture = "arm64" if arm else "x86_64"
-        image = next(
-            (i for i in images if (i.extra.get("architecture") or architecture) == architecture),
-            None,
-        )
-        wheel = next((w for w in self._wheels if w.is_arm in (None, arm)), None)
+        needs_arm = is_arm(size)
+        architecture = "arm64" if needs_arm else "x86_64"
+        image = None
+        for candidate in self._prepare().images:
+            # An image that states no architecture is taken to fit.
+            if (candidate.extra.get("architecture") or architecture) == architecture:
+                image = candidate
+                break
+        wheel = next((wheel for wheel in self._wheels if wheel.is_arm in (None, needs_arm)), None)
         if image is None or wheel is None:
             option = "--image" if image is None else "--wheel"
             raise ProviderError(

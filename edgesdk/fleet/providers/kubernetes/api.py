@@ -12,7 +12,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from typing import Any, Generic, TypeVar
+from typing import Any, Generic, NamedTuple, TypeVar
 
 import httpx2
 import msgspec
@@ -46,11 +46,12 @@ _REASONS = {
 }
 _TRANSIENT = ("TooManyRequests", "InternalError", "ServiceUnavailable", "ServerTimeout", "Timeout")
 _EXPIRED = ("Expired", "Gone")
-_TRIES = 4
+_MAX_ATTEMPTS = 4
 _MAX_THROTTLE_WAIT_S = 10.0  # the longest that one call waits for a server that throttles it
-_RETRY_S = 1.0  # the same for a server that fails
-_CREDENTIALS_S = 60.0  # token files rotate
-_RESYNC_S = 300.0
+_MAX_FAILURE_WAIT_S = 1.0  # the same for a server that fails
+_MAX_RETRY_AFTER_S = 300.0
+_RECONNECT_INTERVAL_S = 60.0  # token files rotate
+_RESYNC_S = 300.0  # how long a watch is trusted before the objects are listed again
 _STABLE_S = 10.0  # a watch that ends sooner is restarted with a backoff
 _FAILURES = (httpx2.HTTPError, ConfigError, msgspec.MsgspecError, OSError, KeyError, ValueError)
 
@@ -68,25 +69,35 @@ class KubernetesError(ProviderError):
         return self.status > 0 and self.reason not in (*_TRANSIENT, "Conflict")
 
 
+class _Outage(NamedTuple):
+    """No request is sent before *until_s* on the monotonic clock, because of *error*."""
+
+    until_s: float
+    error: KubernetesError
+
+
 def unknown_fields(document: Document) -> list[str]:
     """Returns the paths of the fields that Kubernetes would ignore. Raises UsageError for a value
     of the wrong type."""
 
-    def lost(sent: Any, stored: Any, path: str) -> Iterator[str]:
-        if isinstance(sent, dict):
-            for key, value in sent.items():
-                if key in stored:
-                    yield from lost(value, stored[key], f"{path}.{key}")
-                elif value is not None:
-                    yield f"{path}.{key}"[1:]
-        elif isinstance(sent, list):
-            for index, pair in enumerate(zip(sent, stored, strict=True)):
-                yield from lost(*pair, f"{path}[{index}]")
-
     try:
-        return list(lost(document, _KINDS[document["kind"]].from_dict(document).to_dict(), ""))
+        known_part = _KINDS[document["kind"]].from_dict(document).to_dict()
+        return list(_dropped_paths(document, known_part, ""))
     except msgspec.ValidationError as error:
         raise UsageError(f"kubernetes: invalid {document['kind']}: {error}") from None
+
+
+def _dropped_paths(original: Any, known_part: Any, path: str) -> Iterator[str]:
+    """Yields the paths below *path* that *original* has and *known_part* lacks."""
+    if isinstance(original, dict):
+        for key, value in original.items():
+            if key in known_part:
+                yield from _dropped_paths(value, known_part[key], f"{path}.{key}")
+            elif value is not None:
+                yield f"{path}.{key}".removeprefix(".")
+    elif isinstance(original, list):
+        for index, (item, known_item) in enumerate(zip(original, known_part, strict=True)):
+            yield from _dropped_paths(item, known_item, f"{path}[{index}]")
 
 
 class KubernetesApi:
@@ -109,14 +120,16 @@ class KubernetesApi:
         timeout_s: float = 5.0,
         page: int = 500,
     ) -> None:
-        self._kubeconfig, self._namespace = kubeconfig, namespace
-        self._timeout_s, self._page = timeout_s, page
+        self._kubeconfig = kubeconfig
+        self._namespace = namespace
+        self._timeout_s = timeout_s
+        self._page = page
         self._lock = threading.Lock()
         self._clients = [self.connect()]  # the one before the last may still be in use
         self._connected_s = time.monotonic()
         self.namespace: str = self._clients[0].namespace
         self._backoff = Backoff(random.random, first=0.2, cap=5.0)
-        self._blocked: tuple[float, KubernetesError] = 0.0, KubernetesError("")
+        self._outage = _Outage(0.0, KubernetesError(""))
 
     def connect(self) -> Client:
         """Returns a new client with the current credentials, which the caller closes."""
@@ -176,7 +189,8 @@ class KubernetesApi:
 
         def list_all(client: Client, page: int | None) -> tuple[dict[str, T], str]:
             listing = client.list(_KINDS[kind], chunk_size=page, **selectors)
-            return {o.metadata.name: read(o.to_dict()) for o in listing}, listing.resourceVersion
+            objects = {item.metadata.name: read(item.to_dict()) for item in listing}
+            return objects, listing.resourceVersion
 
         action = f"list {kind}s"
         # The continue token may expire. A list in one piece cannot expire.
@@ -185,7 +199,9 @@ class KubernetesApi:
 
     def explained(self, action: str, error: Exception) -> KubernetesError:
         """Returns the error of the request *action*, with its remedy."""
-        status, reason, remedy = 0, "", ""
+        status = 0
+        reason = ""
+        remedy = ""
         if isinstance(error, ApiError):
             status = error.status.code or 0
             with suppress(AttributeError):  # an error in a watch has no response of its own
@@ -201,15 +217,17 @@ class KubernetesApi:
             detail = f"the API server does not respond ({printable(error) or type(error).__name__})"
         else:
             detail = f"{type(error).__name__}: {printable(error)}"
+
         explained_error = KubernetesError(
             f"kubernetes: cannot {action} in namespace {self.namespace}: {detail}{remedy}"
         )
-        explained_error.status, explained_error.reason = status, reason
+        explained_error.status = status
+        explained_error.reason = reason
         return explained_error
 
     def _client(self, *, reconnect: bool) -> Client:
         with self._lock:
-            if reconnect or time.monotonic() - self._connected_s > _CREDENTIALS_S:
+            if reconnect or time.monotonic() - self._connected_s > _RECONNECT_INTERVAL_S:
                 self._connected_s = time.monotonic()
                 with suppress(KubernetesError):  # the file is being replaced, or a plugin failed
                     self._clients.append(self.connect())
@@ -221,33 +239,42 @@ class KubernetesApi:
         self, action: str, request: Callable[[Client], Any], accept: Sequence[str] = ()
     ) -> Any:
         """Returns the result of *request*, or None if it fails for a reason in *accept*."""
-        start_s, reason = time.monotonic(), ""
-        for attempt in range(_TRIES):
-            until_s, error = self._blocked
-            is_throttled = error.reason == "TooManyRequests"
-            retry_limit_s = _MAX_THROTTLE_WAIT_S if is_throttled else _RETRY_S if attempt else 0.0
+        start_s = time.monotonic()
+        previous_reason = ""
+        for attempt in range(_MAX_ATTEMPTS):
+            until_s, error = self._outage
             if until_s > time.monotonic():
-                if until_s > start_s + retry_limit_s:
+                if until_s > start_s + _max_wait_s(error, attempt):
                     break
                 time.sleep(max(0.0, until_s - time.monotonic()))
+
+            was_unauthorized = previous_reason == "Unauthorized"
             try:
-                result = request(self._client(reconnect=reason == "Unauthorized"))
+                result = request(self._client(reconnect=was_unauthorized))
             except (*_FAILURES, RuntimeError) as cause:  # RuntimeError: the client was closed
                 error = self.explained(action, cause)
                 if error.reason in accept:
                     return None
-                may_be_stale = error.reason == "Unauthorized" and reason != "Unauthorized"
+                may_have_stale_credentials = error.reason == "Unauthorized" and not was_unauthorized
                 if error.reason in _TRANSIENT or isinstance(cause, httpx2.TransportError):
                     wait_s = _retry_after(cause) or self._backoff.next()
-                    self._blocked = time.monotonic() + wait_s, error
+                    self._outage = _Outage(time.monotonic() + wait_s, error)
                 # A Conflict is a concurrent change, such as to the namespace's ResourceQuota.
-                elif error.reason != "Conflict" and not may_be_stale:
+                elif error.reason != "Conflict" and not may_have_stale_credentials:
                     raise error from None
-                reason = error.reason
+                previous_reason = error.reason
             else:
                 self._backoff.reset()
                 return result
         raise error.with_traceback(None)
+
+
+def _max_wait_s(error: KubernetesError, attempt: int) -> float:
+    """Returns for how long after its start a call waits for the outage that *error* caused.
+    *attempt* counts from 0."""
+    if error.reason == "TooManyRequests":
+        return _MAX_THROTTLE_WAIT_S
+    return _MAX_FAILURE_WAIT_S if attempt else 0.0
 
 
 def remedy_for(message: str) -> str:
@@ -260,12 +287,12 @@ def remedy_for(message: str) -> str:
 
 
 def _retry_after(error: Exception) -> float:
-    """Returns the seconds for which the server asks to be left alone; 0 if it does not say."""
+    """Returns the seconds that the server requests before a retry; 0 if it states none."""
     if not isinstance(error, ApiError):
         return 0.0
     header = error.response.headers.get("Retry-After", "")
-    stated = getattr(error.status.details, "retryAfterSeconds", None) or 0
-    return min(300.0, float(header if header.isdecimal() else stated))
+    status_seconds = getattr(error.status.details, "retryAfterSeconds", None) or 0
+    return min(_MAX_RETRY_AFTER_S, float(header if header.isdecimal() else status_seconds))
 
 
 class Mirror(Generic[T]):
@@ -288,11 +315,16 @@ class Mirror(Generic[T]):
         changed: Callable[[], object],
         report: Callable[[str], object],
     ) -> None:
-        self._api, self._kind, self._labels = api, kind, dict(labels)
-        self._read, self._changed, self._report = read, changed, report
+        self._api = api
+        self._kind = kind
+        self._labels = dict(labels)
+        self._read = read
+        self._on_change = changed
+        self._report = report
         self._lock = threading.Lock()
         self._objects: dict[str, T] = {}
-        self._closed, self._stale = threading.Event(), threading.Event()
+        self._closed = threading.Event()
+        self._stale = threading.Event()
         self._failure: KubernetesError | None = None
         self.listed_s = 0.0
         """When the last complete list was requested, on the monotonic clock."""
@@ -312,32 +344,38 @@ class Mirror(Generic[T]):
         self._stale.set()
 
     def _list(self) -> str:
+        """Replaces the copy with a complete list, and returns its resource version."""
         request_s = time.monotonic()
         objects, version = self._api.list(self._kind, self._read, labels=self._labels)
         with self._lock:
-            is_new, self._objects, self.listed_s = objects != self._objects, objects, request_s
-        if is_new:
-            self._changed()
+            has_changed = objects != self._objects
+            self._objects = objects
+            self.listed_s = request_s
+        if has_changed:
+            self._on_change()
         return version
 
     def _run(self, version: str | None) -> None:
-        backoff, last_message = Backoff(random.random, first=0.5, cap=10.0), None
+        """Watches from *version*, and lists the objects again whenever a watch ends."""
+        backoff = Backoff(random.random, first=0.5, cap=10.0)
+        reported_reason = None
         while not self._closed.is_set():
             start_s = time.monotonic()
             try:
                 if version is None:
                     version = self._list()
-                    if last_message is not None and last_message != "Forbidden":
-                        last_message = None
+                    if reported_reason is not None and reported_reason != "Forbidden":
+                        reported_reason = None
                         self._report(f"kubernetes: {self._kind}s can be listed again")
                 self._follow(version)
             except KubernetesError as error:
                 # A watch may break, or outlive its resource version, at any time.
-                if (
-                    version is None or error.reason == "Forbidden"
-                ) and last_message != error.reason:
-                    last_message = error.reason
+                has_list_failed = version is None
+                is_notable = has_list_failed or error.reason == "Forbidden"
+                if is_notable and reported_reason != error.reason:
+                    reported_reason = error.reason
                     self._report(f"{error}; the fleet keeps running")
+
             version = None
             if time.monotonic() - start_s > _STABLE_S:
                 backoff.reset()
@@ -350,7 +388,8 @@ class Mirror(Generic[T]):
         The watch has a thread of its own, because it has no timeout and would not notice a
         connection that died silently.
         """
-        self._stale = stale = threading.Event()
+        stale = threading.Event()  # once it is set, this watch changes nothing
+        self._stale = stale
         failures: list[Exception] = []
 
         def watch(client: Client) -> None:
@@ -385,4 +424,4 @@ class Mirror(Generic[T]):
                 del self._objects[name]
             else:
                 self._objects[name] = facts
-        self._changed()
+        self._on_change()

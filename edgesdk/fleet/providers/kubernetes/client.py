@@ -29,7 +29,7 @@ from edgesdk.support.files import in_memory
 
 _PLUGIN_API = "client.authentication.k8s.io"
 _PLUGIN_VERSIONS = [f"{_PLUGIN_API}/{version}" for version in ("v1", "v1beta1", "v1alpha1")]
-_PLUGIN_S = 120.0  # it may wait for a sign-in in a browser
+_PLUGIN_TIMEOUT_S = 120.0  # it may wait for a sign-in in a browser
 
 
 class _PluginStatus(msgspec.Struct, rename="camel"):
@@ -62,10 +62,13 @@ def open_client(context: KubeContext, namespace: str | None, timeout_s: float) -
     """Returns a client, which the caller closes. It runs the user's credential plugin, if any, and
     keeps those credentials. Raises OSError, and ValueError such as KubeconfigError.
     """
-    cluster, user = context.cluster, context.user
-    has_own = user.token or user.token_file or user.username
-    if user.plugin and not (has_own or user.client_certificate or user.client_certificate_data):
+    cluster = context.cluster
+    user = context.user
+    has_login = user.token or user.token_file or user.username
+    has_certificate = user.client_certificate or user.client_certificate_data
+    if user.plugin and not (has_login or has_certificate):
         user = _run_plugin(user.plugin, cluster)
+
     transport = httpx2.HTTPTransport(verify=_tls_context(cluster, user), proxy=_proxy(cluster))
     credentials = User(
         token=user.token or None,
@@ -87,9 +90,11 @@ def _tls_context(cluster: ClusterEntry, user: UserEntry) -> ssl.SSLContext:
     if authority := _authority(cluster):
         context.load_verify_locations(cadata=authority.decode("ascii", "ignore"))
     elif cluster.insecure_skip_tls_verify:
-        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+        context.check_hostname = False
+        context.verify_mode = ssl.CERT_NONE
     else:
         context.load_default_certs()
+
     if certificate := _content(user.client_certificate_data, user.client_certificate):
         key = _content(user.client_key_data, user.client_key)
         with in_memory(certificate + b"\n" + key) as path:
@@ -107,12 +112,14 @@ def _content(data: bytes, file: str) -> bytes:
 
 def _proxy(cluster: ClusterEntry) -> str | None:
     """Returns ``proxy-url``, or else the environment's proxy for the server."""
-    url, server = cluster.proxy_url, urlsplit(cluster.server)
+    url = cluster.proxy_url
+    server = urlsplit(cluster.server)
     if not url and not urllib.request.proxy_bypass(server.netloc):
         proxies = urllib.request.getproxies()
         url = proxies.get(server.scheme) or proxies.get("all", "")
     if not url:
         return None
+
     url = url if "://" in url else f"http://{url}"
     scheme = url.partition("://")[0]
     if scheme not in ("http", "https", "socks5"):
@@ -129,29 +136,32 @@ def _run_plugin(plugin: CredentialPlugin, cluster: ClusterEntry) -> UserEntry:
         raise KubeconfigError(f"{name} has the unsupported apiVersion {plugin.api_version}")
     if plugin.interactive_mode == "Always":
         raise KubeconfigError(f"{name} has interactiveMode: Always, but gets no terminal here")
+
     spec: dict[str, Any] = {"interactive": False}
     if plugin.provide_cluster_info:
         spec["cluster"] = _cluster_info(cluster)
     request = {"apiVersion": plugin.api_version, "kind": "ExecCredential", "spec": spec}
     environment = os.environ | {item["name"]: item.get("value", "") for item in plugin.env or ()}
+
     try:
-        ended = subprocess.run(
+        process = subprocess.run(
             [plugin.command, *(plugin.args or ())],
             env=environment | {"KUBERNETES_EXEC_INFO": msgspec.json.encode(request).decode()},
             stdin=subprocess.DEVNULL,
             capture_output=True,
-            timeout=_PLUGIN_S,
+            timeout=_PLUGIN_TIMEOUT_S,
         )
     except OSError as error:
         hint = plugin.install_hint or "install it"
         raise KubeconfigError(f"{name} cannot be run: {error.strerror}; {hint}") from None
     except subprocess.TimeoutExpired:
-        raise KubeconfigError(f"{name} did not finish within {_PLUGIN_S:g} s") from None
-    if ended.returncode:
-        output = ended.stderr[-300:].decode(errors="replace")
-        raise KubeconfigError(f"{name} exited with code {ended.returncode}: {output}")
+        raise KubeconfigError(f"{name} did not finish within {_PLUGIN_TIMEOUT_S:g} s") from None
+    if process.returncode:
+        output = process.stderr[-300:].decode(errors="replace")
+        raise KubeconfigError(f"{name} exited with code {process.returncode}: {output}")
+
     try:
-        status = msgspec.json.decode(ended.stdout, type=_ExecCredential).status
+        status = msgspec.json.decode(process.stdout, type=_ExecCredential).status
     except ValueError:
         status = _PluginStatus()
     if not (status.token or status.client_certificate_data):

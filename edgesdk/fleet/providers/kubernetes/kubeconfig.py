@@ -17,8 +17,8 @@ import yaml
 
 _SERVICE_ACCOUNT = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 _MAX_BYTES = 16 << 20
-_UNSUPPORTED = ("auth-provider", "as", "as-uid", "as-groups", "as-user-extra")
-_PATHS = ("certificate-authority", "client-certificate", "client-key", "tokenFile")
+_UNSUPPORTED_KEYS = ("auth-provider", "as", "as-uid", "as-groups", "as-user-extra")
+_PATH_KEYS = ("certificate-authority", "client-certificate", "client-key", "tokenFile")
 _Entry = TypeVar("_Entry")
 
 
@@ -82,9 +82,9 @@ class KubeContext:
 
 def kubeconfig_files(file: str | None) -> list[str]:
     """Returns *file*, or else the files in ``$KUBECONFIG``; nothing if neither names one."""
-    return (
-        [file] if file else list(filter(None, os.environ.get("KUBECONFIG", "").split(os.pathsep)))
-    )
+    if file:
+        return [file]
+    return [path for path in os.environ.get("KUBECONFIG", "").split(os.pathsep) if path]
 
 
 def current_context(files: Sequence[str]) -> KubeContext:
@@ -96,22 +96,23 @@ def current_context(files: Sequence[str]) -> KubeContext:
     paths = [Path(file).expanduser().absolute() for file in files or ["~/.kube/config"]]
     if not any(map(Path.exists, paths)):
         raise KubeconfigError("file not found")
-    current = ""
+
+    current_name = ""
     entries: dict[tuple[str, str], dict[str, Any]] = {}
     for path in filter(Path.exists, paths):  # the first definition of a name applies, as a whole
-        document = _read(path, str(path) if paths[1:] else "it")
-        current = current or document.current_context or ""
+        document = _read(path, str(path) if len(paths) > 1 else "it")
+        current_name = current_name or document.current_context or ""
         for kind in ("cluster", "context", "user"):
             for item in getattr(document, f"{kind}s") or ():
                 fields = _with_absolute_paths(item.get(kind), path.parent)
                 entries.setdefault((kind, str(item.get("name"))), fields)
-    if not current:
+    if not current_name:
         raise KubeconfigError("it has no current-context")
 
     def entry(kind: str, name: str, schema: type[_Entry]) -> _Entry:
         if (kind, name) not in entries:
             raise KubeconfigError(f"it has no {kind} {name!r}")
-        for key in _UNSUPPORTED:
+        for key in _UNSUPPORTED_KEYS:
             if key in entries[kind, name]:
                 raise KubeconfigError(f"{key} in the {kind} {name!r} is not supported")
         try:
@@ -119,12 +120,13 @@ def current_context(files: Sequence[str]) -> KubeContext:
         except msgspec.ValidationError as error:
             raise KubeconfigError(f"the {kind} {name!r} is invalid: {error}") from None
 
-    context = entry("context", current, _ContextEntry)
+    context = entry("context", current_name, _ContextEntry)
     user = entry("user", context.user, UserEntry) if context.user else UserEntry()
     return KubeContext(entry("cluster", context.cluster, ClusterEntry), user, context.namespace)
 
 
 def _read(path: Path, subject: str) -> _File:
+    """Reads a kubeconfig file, which errors call *subject*."""
     with path.open("rb") as file:
         text = file.read(_MAX_BYTES)
     try:
@@ -137,11 +139,11 @@ def _read(path: Path, subject: str) -> _File:
 
 def _with_absolute_paths(entry: object, folder: Path) -> dict[str, Any]:
     """Returns the non-empty fields of *entry*, whose paths are relative to its file's *folder*."""
-    fields = (
-        {key: value for key, value in entry.items() if value} if isinstance(entry, dict) else {}
-    )
+    if not isinstance(entry, dict):
+        return {}
+    fields = {key: value for key, value in entry.items() if value}
     for key, value in fields.items():
-        if key in _PATHS:
+        if key in _PATH_KEYS:
             fields[key] = str(folder / str(value))
         elif str(key).endswith("-data"):  # base64, which may be wrapped
             fields[key] = "".join(str(value).split())

@@ -17,13 +17,16 @@ from msgspec import Meta
 from edgesdk.planner.plan_file import KubernetesEntry, MachineEntry
 from edgesdk.planner.problem import Problem
 
-AGENT_PORT, MONITORING_PORT = 7440, 9440
-FLEET_LABEL, MACHINE_LABEL = "edgesdk/fleet", "edgesdk/machine"
-TYPE_ANNOTATION, TEMPLATE_ANNOTATION = "edgesdk/type", "edgesdk/template"
+AGENT_PORT = 7440
+MONITORING_PORT = 9440
+FLEET_LABEL = "edgesdk/fleet"
+MACHINE_LABEL = "edgesdk/machine"
+TYPE_ANNOTATION = "edgesdk/type"
+TEMPLATE_ANNOTATION = "edgesdk/template"
 EXIT_S = 5
 """The end of a pod's grace period, which its agent keeps for shutting down."""
 
-_USER = 1000
+_USER_ID = 1000
 _FINISHED_JOB_TTL_S = 300  # a finished Job, for its logs
 # The system keeps part of a node. More than half still gives each pod a node of its own.
 _NODE_SHARE = 0.7
@@ -97,25 +100,27 @@ def pod_shapes(
         name = machine.name.partition("@")[0]
         entry = (entries or {}).get(machine.name) or (entries or {}).get(name)
         options = entry.kubernetes if entry else KubernetesEntry()
-        selector, share = options.node_selector, 1.0
-        if selector is None and machine.microusd:
-            instance = entry.price.partition("/")[2] if entry and entry.price else name
-            selector = {"node.kubernetes.io/instance-type": instance}
+
+        selector = options.node_selector
+        if selector is None and machine.microusd:  # a priced type is a cloud's instance type
+            instance_type = entry.price.partition("/")[2] if entry and entry.price else name
+            selector = {"node.kubernetes.io/instance-type": instance_type}
             if machine.region:
                 selector["topology.kubernetes.io/region"] = machine.region
-        if selector and "node.kubernetes.io/instance-type" in selector:
-            share = _NODE_SHARE
-        amounts = zip(problem.resources, machine.capacity, strict=True)
-        capacity = {resource.name: amount / resource.scale for resource, amount in amounts}
-        extended = {resource: str(count) for resource, count in options.resources.items()}
         placement = {
             "nodeSelector": selector,
             "tolerations": list(options.tolerations),
             "runtimeClassName": options.runtime_class,
         }
+
+        is_whole_node = selector and "node.kubernetes.io/instance-type" in selector
+        requested_share = _NODE_SHARE if is_whole_node else 1.0
+        amounts = zip(problem.resources, machine.capacity, strict=True)
+        capacity = {resource.name: amount / resource.scale for resource, amount in amounts}
+        extended_resources = {resource: str(count) for resource, count in options.resources.items()}
         shapes[machine.name] = PodShape(
-            requests=_quantities(capacity, share) | extended,
-            limits=_quantities(capacity, 1.0) | extended,
+            requests=_quantities(capacity, requested_share) | extended_resources,
+            limits=_quantities(capacity, 1.0) | extended_resources,
             # Frames count against the memory limit, so nothing is gained by a smaller size.
             shm_bytes=int(capacity.get("memory", 0) * 1e9) or _SHM_BYTES,
             placement={key: value for key, value in placement.items() if value},
@@ -161,10 +166,13 @@ class MachineTemplate:
         """Returns the Job. It ends by itself unless its deadline is lifted once its agent runs."""
         metadata = self._metadata(name)
         metadata["annotations"][TEMPLATE_ANNOTATION] = self.digest()
+        metadata["name"] = name
+        if owner:
+            metadata["ownerReferences"] = [owner]
         return {
             "apiVersion": "batch/v1",
             "kind": "Job",
-            "metadata": metadata | {"name": name} | ({"ownerReferences": [owner]} if owner else {}),
+            "metadata": metadata,
             "spec": {
                 "backoffLimit": 0,
                 "activeDeadlineSeconds": self.settings.start_seconds,
@@ -201,10 +209,14 @@ class MachineTemplate:
 
     def _config(self, name: str) -> Document:
         service = self.settings.service if self.settings.seed else None
-        own = {
+        defaults = {
             "schema": 1,
-            "node": {"name": name, "state": "/data/state", "cache": "/data/cache"}
-            | {"programs": True},
+            "node": {
+                "name": name,
+                "state": "/data/state",
+                "cache": "/data/cache",
+                "programs": True,
+            },
             "cluster": {
                 "bundle": "/etc/edgesdk/node.bundle",
                 "listen": f"0.0.0.0:{AGENT_PORT}",
@@ -213,12 +225,13 @@ class MachineTemplate:
             },
             "web": {"monitoring": f"0.0.0.0:{MONITORING_PORT}"},
         }
-        return merged(own, self.settings.agent)
+        return merged(defaults, self.settings.agent)
 
     def _container(self) -> Document:
-        settings, shape = self.settings, self.shape
+        settings = self.settings
+        shape = self.shape
         health = {"httpGet": {"path": "/healthz", "port": "monitoring"}, "timeoutSeconds": 5}
-        own = {
+        defaults = {
             "name": "agent",
             "image": settings.image,
             "command": ["edgesdk"],
@@ -253,7 +266,7 @@ class MachineTemplate:
                 {"name": "shm", "mountPath": "/dev/shm"},  # noqa: S108
             ],
         }
-        return merged(own, settings.container)
+        return merged(defaults, settings.container)
 
     def _pod(self, name: str) -> Document:
         metadata = self._metadata(name)
@@ -267,6 +280,7 @@ class MachineTemplate:
         seccomp = {"type": "RuntimeDefault"}
         if profile := self.settings.seccomp_profile:
             seccomp = {"type": "Localhost", "localhostProfile": profile}
+
         spec = {
             "restartPolicy": "Never",
             "terminationGracePeriodSeconds": self.settings.grace_seconds,
@@ -274,9 +288,9 @@ class MachineTemplate:
             "enableServiceLinks": False,
             "securityContext": {
                 "runAsNonRoot": True,
-                "runAsUser": _USER,
-                "runAsGroup": _USER,
-                "fsGroup": _USER,
+                "runAsUser": _USER_ID,
+                "runAsGroup": _USER_ID,
+                "fsGroup": _USER_ID,
                 "seccompProfile": seccomp,
             },
             "containers": [self._container()],

@@ -78,7 +78,9 @@ class PodAuthority(Authority):
                     number = self.registry.next_number
                     self.registry.next_number += _NUMBERS
                 self._numbers = iter(range(number + 1, number + _NUMBERS))
-            key, subject = make_key(), CertificateSubject(name, number, "node")
+
+            key = make_key()
+            subject = CertificateSubject(name, number, "node")
             certificate = self._sign(subject, key.public_key(), _now())
             write_whole(self._pods / f"{name}.launching", pem(certificate))
             self.unfinished.add(name)
@@ -96,34 +98,35 @@ class PodAuthority(Authority):
         """Returns the pod's renewed certificate and the CA's, in PEM; empty until one is due."""
         now = now or _now()
         with self._lock:
-            issued = self._issued.get(name, [])
+            certificates = self._issued.get(name, [])
             # Before the agent would ask its peers, which cannot renew it.
-            if issued and issued[-1].not_valid_after_utc - now < 1.1 * RENEW_BEFORE:
-                key = issued[-1].public_key()
+            if certificates and certificates[-1].not_valid_after_utc - now < 1.1 * RENEW_BEFORE:
+                *older, latest = certificates
+                key = latest.public_key()
                 assert isinstance(key, ec.EllipticCurvePublicKey)
-                valid = [
-                    certificate
-                    for certificate in issued[:-1]
-                    if certificate.not_valid_after_utc > now
-                ]
-                issued = [*valid, issued[-1], self._sign(subject_of(issued[-1]), key, now)]
-                write_whole(self._pods / f"{name}.pem", b"".join(map(pem, issued)), replace=True)
-                self._issued[name] = issued
-            return pem(issued[-1]) + pem(self._authority) if len(issued) > 1 else b""
+                still_valid = [old for old in older if old.not_valid_after_utc > now]
+                certificates = [*still_valid, latest, self._sign(subject_of(latest), key, now)]
+                write_whole(
+                    self._pods / f"{name}.pem", b"".join(map(pem, certificates)), replace=True
+                )
+                self._issued[name] = certificates
+
+            was_renewed = len(certificates) > 1
+            return pem(certificates[-1]) + pem(self._authority) if was_renewed else b""
 
     def revoke(self, names: Collection[str]) -> None:
         """Revokes the certificates of the pods *names*, in one new list."""
         with self._lock:
             now = _now()
             with self._registry_transaction():
-                revoked, members = self._revoked_serials(), dict(self._certificates())
-                revoked |= {
-                    certificate.serial_number: now
-                    for name in names
-                    for certificate in self._issued[name]
-                }
-                pods = sorted(revoked.keys() - members.keys(), key=revoked.__getitem__)
-                for serial in pods[:-_MAX_REVOKED]:
+                revoked = self._revoked_serials()
+                members = dict(self._certificates())
+                for name in names:
+                    for certificate in self._issued[name]:
+                        revoked[certificate.serial_number] = now
+                # Oldest first. Members of the cluster are never dropped from the list.
+                pod_serials = sorted(revoked.keys() - members.keys(), key=revoked.__getitem__)
+                for serial in pod_serials[:-_MAX_REVOKED]:
                     del revoked[serial]
                 self._sign_list(revoked, now)
             for name in names:

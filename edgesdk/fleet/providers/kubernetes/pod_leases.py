@@ -22,8 +22,8 @@ log = logging.getLogger(__name__)
 AskPod = Callable[[Host, Any], Any]
 """Sends a ``lease`` request to a host's agent, and to no other that has taken over its address."""
 
-_PEERS = 3  # agents learn of the others from these
-_RELEASES = 3
+_PEERS_PER_AGENT = 3  # agents learn of the others from these
+_MAX_RELEASE_ATTEMPTS = 3
 
 
 @dataclass(slots=True)
@@ -31,10 +31,10 @@ class _Contact:
     """What an agent was last sent, and when."""
 
     host: Host
-    at_s: float = -math.inf
-    sent: LeaseRequest = LeaseRequest()  # noqa: RUF009 (frozen)
-    leaves_s: float = math.inf
-    releases: int = 0
+    sent_s: float = -math.inf
+    last_request: LeaseRequest = LeaseRequest()  # noqa: RUF009 (frozen)
+    leaves_s: float = math.inf  # see PodLeases.leaves_s
+    release_attempts: int = 0
 
 
 class PodLeases:
@@ -47,8 +47,10 @@ class PodLeases:
     def __init__(
         self, authority: PodAuthority, ask: AskPod, every_s: float, changed: Callable[[], object]
     ) -> None:
-        self._authority, self._ask = authority, ask
-        self._every_s, self._changed = every_s, changed
+        self._authority = authority
+        self._ask = ask
+        self._every_s = every_s
+        self._on_change = changed
         self._contacts: dict[str, _Contact] = {}
 
     def leaves_s(self, machine: str) -> float:
@@ -69,40 +71,44 @@ class PodLeases:
 
         The agent of a pod that was deleted by force may otherwise run on for its grace period.
         """
-        live = [hosts[name] for name in sorted(hosts) if hosts[name].live_address]
-        revoked, now_s = self._authority.revoked_der, time.monotonic()
+        live_hosts = [hosts[name] for name in sorted(hosts) if hosts[name].live_address]
+        revoked = self._authority.revoked_der
+        now_s = time.monotonic()
         peers: dict[str, tuple[tuple[str, int], ...]] = {}
-        for index, host in enumerate(live):
+        for index, host in enumerate(live_hosts):
             self._contacts.setdefault(host.id, _Contact(host)).host = host
-            before = live[max(0, index - _PEERS) : index]
-            peers[host.id] = tuple(other.address for other in before if other.address)
+            predecessors = live_hosts[max(0, index - _PEERS_PER_AGENT) : index]
+            peers[host.id] = tuple(peer.address for peer in predecessors if peer.address)
 
         def contact(host: Host) -> None:
             lease = self._contacts[host.id]
             if host.id in peers:
                 self._renew(lease, peers[host.id], revoked)
                 return
-            lease.releases += 1
-            if self.release(host) or lease.releases >= _RELEASES:
+            lease.release_attempts += 1
+            if self.release(host) or lease.release_attempts >= _MAX_RELEASE_ATTEMPTS:
                 del self._contacts[host.id]
 
         due = [
             lease.host
             for name, lease in self._contacts.items()
-            if name not in peers or now_s - lease.at_s >= self._every_s
+            if name not in peers or now_s - lease.sent_s >= self._every_s
         ]
         fan_out(contact, due)
 
     def _renew(self, lease: _Contact, peers: tuple[tuple[str, int], ...], revoked: bytes) -> None:
-        lease.at_s = request_s = time.monotonic()
+        request_s = time.monotonic()
+        lease.sent_s = request_s
         try:
             certificates = self._authority.renewal(lease.host.id)
         except EdgeError as error:
             log.warning("the certificate of %s cannot be renewed: %s", lease.host.id, error)
             certificates = b""
+
         full_request = LeaseRequest(peers=peers, revoked=revoked, certificates=certificates)
-        before = msgspec.structs.asdict(lease.sent)
-        changes = {k: v for k, v in msgspec.structs.asdict(full_request).items() if v != before[k]}
+        old_fields = msgspec.structs.asdict(lease.last_request)
+        new_fields = msgspec.structs.asdict(full_request)
+        changes = {name: value for name, value in new_fields.items() if value != old_fields[name]}
         try:
             reply = msgspec.convert(self._ask(lease.host, changes), LeaseReply)
         except (EdgeError, msgspec.ValidationError) as error:
@@ -111,7 +117,8 @@ class PodLeases:
             level = logging.WARNING if is_refused else logging.DEBUG
             log.log(level, "the lease of %s was not renewed: %s", lease.host.id, error)
             return
-        lease.sent = full_request
+
+        lease.last_request = full_request
         if reply.leaves_in_s is not None:
             lease.leaves_s = request_s + reply.leaves_in_s
-            self._changed()
+            self._on_change()

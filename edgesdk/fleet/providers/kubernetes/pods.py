@@ -16,12 +16,15 @@ from edgesdk.fleet.providers.kubernetes.objects import (
 )
 from edgesdk.support.redaction import redact
 
-_FORCED_S = 2  # a shorter grace period leaves no time for a handover
-_QUIET = ("ContainerCreating", "PodInitializing")
+_FORCED_GRACE_S = 2  # a shorter grace period leaves no time for a handover
+_NORMAL_WAITING_REASONS = ("ContainerCreating", "PodInitializing")
 
 
 class JobFacts(NamedTuple):
-    """*ended* says why the Job is over; it is empty while the Job is active."""
+    """A Job's state. *ended* says why it is over, and is empty while it is active.
+
+    template: the digest of the template from which it was made.
+    """
 
     machine: str
     kind: str
@@ -81,27 +84,36 @@ def job_facts(job: Document) -> JobFacts:
 
 
 def pod_facts(pod: Document) -> PodFacts:
-    metadata, status = pod["metadata"], pod.get("status", {})
+    metadata = pod["metadata"]
+    status = pod.get("status", {})
     conditions = {condition["type"]: condition for condition in status.get("conditions", ())}
     containers = {container["name"]: container for container in status.get("containerStatuses", ())}
     agent = containers.get("agent", {})
-    state, scheduling = agent.get("state", {}), conditions.get("PodScheduled", {})
-    waiting = leaving = ended = ""
+    state = agent.get("state", {})
+
+    waiting = ""
+    scheduling = conditions.get("PodScheduled", {})
     if scheduling.get("status") == "False":
         waiting = _reason(scheduling)
-    elif state.get("waiting", {}).get("reason") not in (None, *_QUIET):
+    elif state.get("waiting", {}).get("reason") not in (None, *_NORMAL_WAITING_REASONS):
         waiting = _reason(state["waiting"])
+
+    leaving = ""
     grace_s = math.inf
     if metadata.get("deletionTimestamp"):
-        leaving, grace_s = "its pod was deleted", metadata.get("deletionGracePeriodSeconds", 0)
+        leaving = "its pod was deleted"
+        grace_s = metadata.get("deletionGracePeriodSeconds", 0)
         if (disruption := conditions.get("DisruptionTarget", {})).get("status") == "True":
             leaving = _reason(disruption)
+
+    ended = ""
     if "terminated" in state:
-        ended = _exit(state["terminated"], _reason(status))
+        ended = _exit_reason(state["terminated"], _reason(status))
     elif status.get("phase") in ("Failed", "Succeeded"):
         ended = f"its pod has ended ({_reason(status) or status['phase']})"
-    elif grace_s <= _FORCED_S:
+    elif grace_s <= _FORCED_GRACE_S:
         ended = "its pod was deleted by force"
+
     return PodFacts(
         *_identity(metadata),
         ip=_ipv4(status),
@@ -115,20 +127,21 @@ def pod_facts(pod: Document) -> PodFacts:
 
 
 def _ipv4(status: Document) -> str:
-    """Agents listen on IPv4, which need not be a dual-stack pod's first address."""
+    """Returns the pod's IPv4 address, on which agents listen. It need not be a dual-stack pod's
+    first address."""
     addresses = [status.get("podIP", ""), *(entry["ip"] for entry in status.get("podIPs", ()))]
     return next((address for address in addresses if "." in address), "")
 
 
-def _exit(terminated: Document, cause: str) -> str:
+def _exit_reason(terminated: Document, cause: str) -> str:
     message = f"its agent exited with code {terminated['exitCode']}"
     if terminated.get("reason") == "OOMKilled":
         return f"{message} at its memory limit: raise the memory in the machine type's capacity"
     lines = str(terminated.get("message", "")).strip().splitlines()
     if terminated["exitCode"] > 128:  # a signal: the log's last line is not the cause
         lines = []
-    last = cause or printable(lines[-1] if lines else "")
-    return f"{message}: {last}" if last else message
+    detail = cause or printable(lines[-1] if lines else "")
+    return f"{message}: {detail}" if detail else message
 
 
 def host_of(job: JobFacts | None, pod: PodFacts | None, warning: str = "") -> Host:
@@ -139,14 +152,18 @@ def host_of(job: JobFacts | None, pod: PodFacts | None, warning: str = "") -> Ho
     """
     facts = pod or job
     assert facts is not None
-    name, kind = facts.machine, facts.kind
+    name = facts.machine
+    kind = facts.kind
     address = (pod.ip, AGENT_PORT) if pod and pod.ip else None
     if pod and pod.ended:
         return Host(name, kind, "gone", None, pod.ended)
     if pod and pod.started and address:
         return Host(name, kind, "leaving" if pod.leaving else "ready", address, pod.leaving)
+
     waiting = (pod.waiting if pod else "") or warning
-    if ended := (job.ended if job else "") or (pod.leaving if pod else ""):
+    job_ended = job.ended if job else ""
+    pod_leaving = pod.leaving if pod else ""
+    if ended := job_ended or pod_leaving:
         return Host(name, kind, "gone", None, f"{ended}; {waiting}" if waiting else ended)
     if pod and pod.started:
         waiting = "the pod has no IPv4 address, which edgesdk needs"
