@@ -1,7 +1,8 @@
 """Runs one batch of requests: preprocessing, inference and decoding.
 
 Only the inference needs the device. A request can be preprocessed while it waits
-(:func:`prepare`), and a batch can be decoded after its lane has moved on (:class:`InferredBatch`).
+(:func:`prepare`), and a batch can be decoded while the device runs the next one
+(:class:`InferredBatch`).
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ import logging
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass
+from itertools import chain
 from typing import Any
 
 from edgesdk.errors import Cancelled, EdgeError
@@ -26,12 +28,14 @@ from edgesdk.runtime.execution.request import (
 )
 from edgesdk.support.log import ThrottledLogger
 
-_seldom = ThrottledLogger(logging.getLogger(__name__))
+_throttled_log = ThrottledLogger(logging.getLogger(__name__))
 
 
 def detach(request: Request, model: Runnable) -> None:
-    """Replaces the images of *request* by resized copies, which frees their ring slot and allows a
-    retry. A client's tensor needs no copy."""
+    """Replaces the images of *request* by resized copies.
+
+    That frees their ring slot and allows a retry. A client's tensor needs no copy.
+    """
     if not _is_tensor(request):
         request.images = model.shrink(request.images)
 
@@ -42,61 +46,87 @@ def _is_tensor(request: Request) -> bool:
 
 def prepare(request: Request) -> None:
     """Does as much of a waiting request's preprocessing as is independent of its future batch."""
-    model, start_ns = runnable_of(request), time.monotonic_ns()
+    model = runnable_of(request)
+    started_ns = time.monotonic_ns()
     detach(request, model)
-    if len(request.images) == model.max_batch:
+
+    fills_batch = len(request.images) == model.max_batch
+    if fills_batch:
         inputs, geometries = model.encode(request.images, exact=request.exact)
-        request.prepared = PreparedInputs(model, inputs, geometries, time.monotonic_ns() - start_ns)
+        elapsed_ns = time.monotonic_ns() - started_ns
+        request.prepared = PreparedInputs(model, inputs, geometries, elapsed_ns)
 
 
 @dataclass(slots=True)
 class InferredBatch:
     """Holds the outputs of a batch that is not decoded yet. Times are monotonic nanoseconds.
 
-    *counts* is the number of images of each request. *ahead_ns* is the preprocessing time spent
-    before *started_ns*.
+    Attributes:
+        image_counts: The number of images of each request.
+        model: The instance that ran the batch, which may be on another device than the requests'.
+        started_ns: When the batch started. It was preprocessed by *encoded_ns*, and inferred by
+            *inferred_ns*.
+        early_prepare_ns: The preprocessing time that was spent before *started_ns*.
     """
 
     requests: Sequence[Request]
-    counts: Sequence[int]
+    image_counts: Sequence[int]
     model: Runnable
     outputs: Any
     geometries: Sequence[Any]
     started_ns: int
     encoded_ns: int
     inferred_ns: int
-    ahead_ns: int
+    early_prepare_ns: int
 
     def outcomes(self) -> list[Outcome]:
         """Decodes the outputs and returns one outcome per request; see :func:`run_batch`."""
-        model, start_ns = self.model, time.monotonic_ns()
+        model = self.model
+        decode_start_ns = time.monotonic_ns()
         try:
-            decoded = {
+            values_by_options = {
                 options: model.decode(self.outputs, self.geometries, options)
                 for options in {request.options for request in self.requests}
             }
         except Exception as error:
             return _failure_outcomes(self.requests, model, error, self.started_ns)
-        decode_ns = time.monotonic_ns() - start_ns
-        elapsed_ns = self.inferred_ns - self.started_ns + decode_ns
+        decode_ns = time.monotonic_ns() - decode_start_ns
+
+        batch_ns = self._duration_ns(decode_ns)
         execution = None if model is self.requests[0].model else model.execution()
-        serial = isinstance(self.outputs, SerialBatch)
-        outcomes, first = [], 0
-        for request, count in zip(self.requests, self.counts, strict=True):
-            values = decoded[request.options][first : first + count]
-            first += count
-            share = count / sum(self.counts) if serial else 1
-            waited = self.started_ns - request.submitted_ns + start_ns - self.inferred_ns
-            times = Times(
-                queue=max(0, waited - self.ahead_ns) + int((1 - share) * elapsed_ns),
-                prepare=int(share * (self.encoded_ns - self.started_ns + self.ahead_ns)),
-                infer=int(share * (self.inferred_ns - self.encoded_ns)),
-                decode=int(share * decode_ns),
-            )
+        outcomes = []
+        first_image = 0
+        for request, image_count in zip(self.requests, self.image_counts, strict=True):
+            values = values_by_options[request.options][first_image : first_image + image_count]
+            first_image += image_count
+            times = self._times_of(request, image_count, decode_start_ns, decode_ns)
             outcomes.append(
-                Outcome(request, values, times=times, execution=execution, batch_ns=elapsed_ns)
+                Outcome(request, values, times=times, execution=execution, batch_ns=batch_ns)
             )
         return outcomes
+
+    def _duration_ns(self, decode_ns: int) -> int:
+        """Returns the time of the whole batch, without its wait to be decoded."""
+        return self.inferred_ns - self.started_ns + decode_ns
+
+    def _times_of(
+        self, request: Request, image_count: int, decode_start_ns: int, decode_ns: int
+    ) -> Times:
+        """Returns the stage times of one *request*.
+
+        In a serial batch, a request has only its share of them, and waits for the rest.
+        """
+        is_serial = isinstance(self.outputs, SerialBatch)
+        share = image_count / sum(self.image_counts) if is_serial else 1
+        wait_for_others_ns = int((1 - share) * self._duration_ns(decode_ns))
+        wait_for_device_ns = self.started_ns - request.submitted_ns - self.early_prepare_ns
+        wait_for_decoding_ns = decode_start_ns - self.inferred_ns
+        return Times(
+            queue=max(0, wait_for_device_ns + wait_for_decoding_ns) + wait_for_others_ns,
+            prepare=int(share * (self.encoded_ns - self.started_ns + self.early_prepare_ns)),
+            infer=int(share * (self.inferred_ns - self.encoded_ns)),
+            decode=int(share * decode_ns),
+        )
 
 
 def infer_batch(requests: Sequence[Request], model: Runnable) -> InferredBatch | list[Outcome]:
@@ -104,11 +134,11 @@ def infer_batch(requests: Sequence[Request], model: Runnable) -> InferredBatch |
 
     If that fails, it returns the final outcomes; see :func:`run_batch`.
     """
-    started = time.monotonic_ns()
+    started_ns = time.monotonic_ns()
     try:
-        return _infer(requests, model, started)
+        return _infer(requests, model, started_ns)
     except Exception as error:
-        return _failure_outcomes(requests, model, error, started)
+        return _failure_outcomes(requests, model, error, started_ns)
 
 
 def run_batch(requests: Sequence[Request], model: Runnable) -> list[Outcome]:
@@ -117,46 +147,68 @@ def run_batch(requests: Sequence[Request], model: Runnable) -> list[Outcome]:
     If the batch fails, each request is retried alone, so that one bad frame does not fail the
     others.
     """
-    inferred = infer_batch(requests, model)
-    return inferred.outcomes() if isinstance(inferred, InferredBatch) else inferred
+    result = infer_batch(requests, model)
+    return result.outcomes() if isinstance(result, InferredBatch) else result
 
 
-def _infer(requests: Sequence[Request], model: Runnable, started: int) -> InferredBatch:
-    counts = [len(request.images) for request in requests]
-    first, ahead_ns = requests[0], 0
-    prepared, first.prepared = first.prepared, None
-    if len(requests) > 1:
-        for request in requests:
-            detach(request, model)
-        inputs, geometries = model.encode(
-            [p for request in requests for p in request.images],
-            exact=any(request.exact for request in requests),
-        )
-    elif prepared is not None and prepared.model is model:
-        _, inputs, geometries, ahead_ns = prepared
-    else:
-        inputs, geometries = model.encode(first.images, exact=first.exact)
-        if not isinstance(first.images[0], ResizedImage | InputImage):
-            first.images = ()  # frees their slot in the ring
-    encoded = time.monotonic_ns()
+def _infer(requests: Sequence[Request], model: Runnable, started_ns: int) -> InferredBatch:
+    image_counts = [len(request.images) for request in requests]
+    inputs, geometries, early_prepare_ns = _encode(requests, model)
+    encoded_ns = time.monotonic_ns()
+
     outputs = model.infer(inputs, max(request.submitted_ns for request in requests))
-    inferred = time.monotonic_ns()
+    inferred_ns = time.monotonic_ns()
     return InferredBatch(
-        requests, counts, model, outputs, geometries, started, encoded, inferred, ahead_ns
+        requests=requests,
+        image_counts=image_counts,
+        model=model,
+        outputs=outputs,
+        geometries=geometries,
+        started_ns=started_ns,
+        encoded_ns=encoded_ns,
+        inferred_ns=inferred_ns,
+        early_prepare_ns=early_prepare_ns,
     )
 
 
+def _encode(requests: Sequence[Request], model: Runnable) -> tuple[Any, Sequence[Any], int]:
+    """Returns the inputs and geometries of a batch, and the time spent on them before the call."""
+    first_request = requests[0]
+    prepared, first_request.prepared = first_request.prepared, None
+
+    if len(requests) > 1:
+        images: list[Any] = []
+        for request in requests:
+            detach(request, model)
+            images.extend(request.images)
+        is_exact = any(request.exact for request in requests)
+        inputs, geometries = model.encode(images, exact=is_exact)
+        return inputs, geometries, 0
+
+    if prepared is not None and prepared.model is model:
+        return prepared.inputs, prepared.geometries, prepared.elapsed_ns
+
+    inputs, geometries = model.encode(first_request.images, exact=first_request.exact)
+    if not isinstance(first_request.images[0], ResizedImage | InputImage):
+        first_request.images = ()  # frees their slot in the ring
+    return inputs, geometries, 0
+
+
 def _failure_outcomes(
-    requests: Sequence[Request], model: Runnable, error: Exception, started: int
+    requests: Sequence[Request], model: Runnable, error: Exception, started_ns: int
 ) -> list[Outcome]:
+    """Returns the outcomes of a failed batch, after retrying its requests singly if that helps."""
     if is_gone(error):
         return [Outcome(request, error=error) for request in requests]
+
     if len(requests) > 1:
-        return [outcome for request in requests for outcome in run_batch([request], model)]
+        return list(chain.from_iterable(run_batch([request], model) for request in requests))
+
+    request = requests[0]
     if isinstance(error, Cancelled):
-        return [Outcome(requests[0], dropped="shutdown")]
+        return [Outcome(request, dropped="shutdown")]
     if not isinstance(error, EdgeError):
-        _seldom.warn("inference failed", error, started)
-    elapsed_ns = time.monotonic_ns() - started
-    times = Times(queue=started - requests[0].submitted_ns, infer=elapsed_ns)
-    return [Outcome(requests[0], error=error, times=times, batch_ns=elapsed_ns)]
+        _throttled_log.warn("inference failed", error, started_ns)
+    elapsed_ns = time.monotonic_ns() - started_ns
+    times = Times(queue=started_ns - request.submitted_ns, infer=elapsed_ns)
+    return [Outcome(request, error=error, times=times, batch_ns=elapsed_ns)]

@@ -1,8 +1,13 @@
 """Runs the scheduler's batches on a node's devices. All inference happens here.
 
+The scheduler sees *jobs*: requests, or parts of them, that fit in one batch. A job waits in its
+*stream* (the queue of one operator on one camera), or claims a *reservation* (device time that was
+promised in advance to a frame group).
+
 Each batch goes to the device that will finish it first, based on measured costs. A device has one
-lane, a thread, per concurrent inference. While requests are waiting, the host stage preprocesses
-the next ones and decodes the previous batch, so that the lane does little besides inference.
+*lane*, a thread, per concurrent inference. While requests are waiting, the *host stage*
+preprocesses the next ones and decodes the previous batch, so that the lane does little besides
+inference.
 """
 
 from __future__ import annotations
@@ -31,30 +36,37 @@ from edgesdk.runtime.execution.request import (
 from edgesdk.runtime.execution.reservations import GroupReservation, Reservations
 from edgesdk.runtime.execution.scheduled_models import ScheduledModels
 from edgesdk.runtime.execution.stream_table import StreamTable
+from edgesdk.support.time_units import MICROSECOND, MILLISECOND, SECOND
 
 log = logging.getLogger(__name__)
 
-# For shorter inferences, passing work between threads costs more time than it hides.
-_OVERLAP_NS = 500_000
-# The scheduler's limit on registered models.
-_MODELS = 64
 MAX_LANES = 8
-_POLL_S = 0.1
-_RETRY_S = 0.02
+_MAX_MODELS = 64
+_MIN_OVERLAP_COST_NS = 500 * MICROSECOND
+"""For shorter inferences, passing work to the host stage costs more time than it hides."""
+_REMOVAL_RETRY_S = 0.02
+
+_WATCHDOG_INTERVAL_NS = 100 * MILLISECOND
+_WATCHDOG_LANE = -1
+"""Stands for the watchdog's thread among the lanes that have a thread."""
 _NEVER_NS = 1 << 62
-_WATCH = -1
 
 
 class Executor:
     """Runs batches on a set of devices, in the order that their scheduler decides. Thread-safe.
 
-    *device* is the executor's name. *report* is called from the executor's threads without locks
-    held, and must not block. *lanes* is the number of threads, and so of batches in flight, per
-    device. Reservations hold only with one lane. *devices* is the maximum number of devices.
-    *overlap* enables the :class:`~edgesdk.runtime.execution.host_stage.HostStage`.
+    Args:
+        device: The executor's name.
+        report: Receives the outcomes of requests. It is called from the executor's threads without
+            locks held, and must not block.
+        lanes: The number of threads, and so of batches in flight, per device. Reservations hold
+            only with one lane.
+        devices: The maximum number of devices.
+        overlap: Enables the :class:`~edgesdk.runtime.execution.host_stage.HostStage`.
 
-    ``on_backlog`` receives the model and expected duration of each batch that leaves jobs of that
-    model waiting. It is called with the lock held.
+    Attributes:
+        on_backlog: Receives the model and expected duration of each batch that leaves jobs of that
+            model waiting. It is called with the lock held.
     """
 
     def __init__(
@@ -69,24 +81,29 @@ class Executor:
         self.device = device
         self.on_backlog: Callable[[Runnable, int], None] | None = None
         self._report = report
-        self._lanes = lanes
+        self._lanes_per_device = lanes
         self._max_lanes = min(MAX_LANES, lanes * devices)
-        self._scheduler = Scheduler(devices=self._max_lanes, max_models=_MODELS)
+        self._may_overlap = overlap
+
         self._lock = threading.RLock()
         self._wake = threading.Condition(self._lock)
+        self._is_started = False
+        self._is_stopping = False
+        self._threads: list[threading.Thread] = []
+        self._served_lanes: set[int] = set()
+        """The lanes with a thread that is not hung."""
+        self._active: dict[int, ActiveBatch] = {}
+        """The running batches, by lane."""
+        self._utilisation = BusyShare()
+
+        self._scheduler = Scheduler(devices=self._max_lanes, max_models=_MAX_MODELS)
         self._jobs = JobTable()
-        self._busy = BusyShare()
-        self._stopping = False
-        self._started = False
         self._failover = Failover(self._on_device_changed)
         self._models = ScheduledModels(self._scheduler, self._failover)
+        self._successors: dict[Runnable, Runnable] = {}
+        """The models that run in place of others; see :meth:`supersede`."""
         self._reservations = Reservations(self._scheduler, self._models.numbers)
         self._streams = StreamTable(self._scheduler)
-        self._successors: dict[Runnable, Runnable] = {}
-        self._active: dict[int, ActiveBatch] = {}
-        self._serving: set[int] = set()  # lanes with a thread that is not hung
-        self._threads: list[threading.Thread] = []
-        self._overlap = overlap
         self._host = HostStage(f"host-{device}", self._wake, self._upcoming_requests, self._deliver)
 
     @property
@@ -100,8 +117,9 @@ class Executor:
         return self._jobs.received
 
     def add_app(self, weight: float, *, archive: bool = False) -> int:
-        """Adds an application with its *weight* and returns its number. An *archive* application
-        gets only spare capacity.
+        """Adds an application with its *weight*, and returns its number.
+
+        An *archive* application gets only spare capacity.
         """
         with self._lock:
             return self._scheduler.add_app(weight, archive=archive)
@@ -110,7 +128,7 @@ class Executor:
         """Adds *model* and returns its number. A known model keeps its number."""
         with self._lock:
             if model not in self._models:
-                instances = [instance for instance in model.instances if self._has_device(instance)]
+                instances = self._usable_instances(model)
                 if model not in instances:
                     raise UsageError(
                         f"{model.name} cannot run on {model.runs_on}: no more devices can be used "
@@ -120,45 +138,53 @@ class Executor:
             return self._models.numbers[self._successors.get(model, model)]
 
     def supersede(self, model: Runnable, successor: Runnable) -> None:
-        """Runs the queued and future requests of *model* on *successor*, the same model with other
-        batch sizes. Callers go on naming *model*. Raises SchedulerFull, and then changes nothing.
+        """Runs the queued and future requests of *model* on *successor*.
+
+        *successor* is the same model with other batch sizes. Callers go on naming *model*. Raises
+        SchedulerFull, and then changes nothing.
         """
         with self._lock:
-            if model not in self._models or self._stopping:
+            if model not in self._models or self._is_stopping:
                 return
-            number = self.add_model(successor)
+            successor_number = self.add_model(successor)
             self._successors[model] = successor
+
             outcomes = self._take_drops()
-            for request in self._jobs.take(self._streams.move(self._models.numbers[model], number)):
+            moved_jobs = self._streams.move(self._models.numbers[model], successor_number)
+            for request in self._jobs.take(moved_jobs):
                 request.model = successor
-                outcomes += self._queue(request, time.monotonic_ns())
+                outcomes += self._enqueue(request, time.monotonic_ns())
             outcomes += self._take_drops()
             self._wake.notify_all()
         if outcomes:
             self._report(outcomes)
 
     def spread(self, model: Runnable) -> None:
-        """Lets *model* run on instances that it did not have when it was added."""
+        """Lets *model* run on the devices on which it was loaded after it had been added."""
         with self._lock:
             if model not in self._models:
                 return
-            instances = [instance for instance in model.instances if self._has_device(instance)]
+            instances = self._usable_instances(model)
+            other_instances = instances[1:]
             self._failover.register(model, instances)
             if (successor := self._successors.get(model)) is not None:
-                self._failover.register(successor, [successor, *instances[1:]])
-        for instance in instances[1:]:
+                self._failover.register(successor, [successor, *other_instances])
+        for instance in other_instances:
             self._on_device_changed(self._failover.devices[instance.runs_on])
 
     def models(self) -> list[Runnable]:
-        """Returns its models, in the order in which they were added."""
+        """Returns its models without their successors, in the order in which they were added."""
         with self._lock:
-            return [m for m in self._models.numbers if m not in self._successors.values()]
+            successors = self._successors.values()
+            return [model for model in self._models.numbers if model not in successors]
 
     def add_stream(
         self, app: int, model: int, *, period_ns: int, deadline_ns: int, depth: int
     ) -> int:
-        """Adds a stream of requests; returns its number. Raises AdmissionRefused where the deadline
-        is shorter than one inference."""
+        """Adds a stream that queues up to *depth* jobs, and returns its number.
+
+        Raises AdmissionRefused if the deadline is shorter than one inference.
+        """
         with self._lock:
             return self._streams.add(
                 app, model, period_ns=period_ns, deadline_ns=deadline_ns, depth=depth
@@ -174,28 +200,30 @@ class Executor:
             self._report(outcomes)
 
     def remove_model(self, model: Runnable, timeout: float = 0.0) -> bool:
-        """Removes *model* once it has no streams, reservations and batches; returns False where
-        that takes longer than *timeout* seconds."""
-        end = time.monotonic() + timeout
+        """Removes *model* once it has no streams, reservations or batches.
+
+        Returns False if that takes longer than *timeout* seconds.
+        """
+        give_up_s = time.monotonic() + timeout
         while True:
-            with self._lock, suppress(UsageError):
+            with self._lock, suppress(UsageError):  # the model is still in use
                 if model in self._successors:
                     self._models.remove(self._successors[model])
                     del self._successors[model]
                 if model in self._models:
                     self._models.remove(model)
                 return True
-            if self._stopping or time.monotonic() >= end:
+            if self._is_stopping or time.monotonic() >= give_up_s:
                 return False
-            time.sleep(_RETRY_S)
+            time.sleep(_REMOVAL_RETRY_S)
 
     def reconsider(self, model: Runnable, items: int, left_ns: int) -> None:
-        """Lowers a stale cost estimate after a group of *model* with *left_ns* to spare was
-        dropped.
+        """Lowers a stale cost estimate after a group of *model* was dropped.
 
-        If the device is idle and the estimate still exceeds *left_ns*, it is reduced by an eighth.
-        Otherwise a few slow inferences during a load spike would prevent all later ones from
-        running, and the estimate would never recover.
+        *left_ns* is the time that the group had until its deadline. If no job is waiting and the
+        estimate still exceeds that time, it is reduced by an eighth. Otherwise a few slow
+        inferences during a load spike would prevent all later ones from running, and the estimate
+        would never recover.
         """
         with self._lock:
             if model not in self._models or self._jobs:
@@ -215,7 +243,7 @@ class Executor:
     def start(self) -> None:
         """Starts the threads. Devices that are added later start immediately."""
         with self._lock:
-            self._started = True
+            self._is_started = True
             for device in self._failover.devices.values():
                 self._start_lanes(device)
 
@@ -226,14 +254,15 @@ class Executor:
         (``deadline``).
         """
         if request.stream < 0:
-            self._submit_alone(request)
+            self._submit_without_stream(request)
             return
-        now = time.monotonic_ns()
-        request.submitted_ns = now
+
+        now_ns = time.monotonic_ns()
+        request.submitted_ns = now_ns
         with self._lock:
             if self._successors:
                 request.model = self._successors.get(runnable_of(request), request.model)
-            outcomes = self._queue(request, now) + self._take_drops()
+            outcomes = self._enqueue(request, now_ns) + self._take_drops()
             self._prepare_upcoming()
             self._wake.notify_all()  # all lanes: one may defer to another that finishes sooner
         if outcomes:
@@ -242,13 +271,11 @@ class Executor:
     def quote(
         self, model: Runnable, items: int, *, release_ns: int, deadline_ns: int, now_ns: int
     ) -> int | None:
-        """Returns when a group would finish if it were reserved now, or None if it
-        would be late.
-        """
+        """Returns when a group would end if it were reserved now, or None if it would be late."""
         with self._lock:
-            if self._stopping:
+            if self._is_stopping:
                 return None
-            deadline_ns = max(0, deadline_ns - self._host.hidden_ns)
+            deadline_ns = self._device_deadline_ns(deadline_ns)
             return self._reservations.quote(
                 model, items, release_ns=release_ns, deadline_ns=deadline_ns, now_ns=now_ns
             )
@@ -263,9 +290,9 @@ class Executor:
         *release_ns*.
         """
         with self._lock:
-            if self._stopping:
+            if self._is_stopping:
                 return None
-            deadline_ns = max(0, deadline_ns - self._host.hidden_ns)
+            deadline_ns = self._device_deadline_ns(deadline_ns)
             return self._reservations.make(
                 model, items, release_ns=release_ns, deadline_ns=deadline_ns, now_ns=now_ns
             )
@@ -287,22 +314,18 @@ class Executor:
                 f"a reservation for {reserved.items} images was claimed with a different number "
                 "of images"
             )
-        now = time.monotonic_ns()
+
+        now_ns = time.monotonic_ns()
         for request in requests:
-            request.submitted_ns, request.model = now, reserved.model
-        jobs = split_requests(requests, reserved.model.max_batch)
+            request.submitted_ns = now_ns
+            request.model = reserved.model
+        requests_by_job = split_requests(requests, reserved.model.max_batch)
+
         with self._lock:
-            if not self._reservations.take(reserved) or self._stopping:
+            if not self._reservations.take(reserved) or self._is_stopping:
                 return False
-            for reservation, parts in zip(reserved.reservations, jobs, strict=True):
-                job = self._new_job(parts)
-                try:
-                    self._scheduler.claim(reservation, job, now_ns=now)
-                except KeyError:
-                    self._jobs.take((job,))
-                    if reservation is reserved.reservations[0]:
-                        return False  # same release time, so the others have expired too
-                    raise
+            if not self._claim_jobs(requests_by_job, reserved, now_ns):
+                return False
             outcomes = self._take_drops()
             self._prepare_upcoming()
             self._wake.notify_all()
@@ -311,9 +334,7 @@ class Executor:
         return True
 
     def cost_ns(self, model: Runnable, items: int) -> int:
-        """Returns the upper time estimate for *items* on an idle device, or 0 for an unknown
-        *model*.
-        """
+        """Returns the upper time estimate for *items* on an idle device; 0 for an unknown model."""
         with self._lock:
             if model not in self._models:
                 return 0
@@ -321,35 +342,28 @@ class Executor:
             return sum(self._models.cost_upper(model, size) for size in sizes)
 
     def rate(self, model: Runnable) -> float:
-        """Returns the maximum throughput of *model* in images per second, or 0 for an unknown
-        model.
-        """
+        """Returns the maximum throughput of *model* in images per second; 0 if it is unknown."""
         with self._lock:
             if model not in self._models:
                 return 0.0
             model = self._successors.get(model, model)
             sizes = range(1, model.max_batch + 1)
-            return max(1e9 * n / max(1, self._models.cost_mean(model, n)) for n in sizes)
+            return max(1e9 * size / max(1, self._models.cost_mean(model, size)) for size in sizes)
 
     def backlog_ns(self, now_ns: int) -> int:
         """Returns the time to finish all running, queued and reserved work, by mean costs."""
         with self._lock:
-            work = self._reservations.work(now_ns) + self._jobs.work()
-            total = sum(max(0, a.batch.ends_ns - now_ns) for a in self._active.values())
-            for (model, items), times in work.items():
+            job_counts = self._reservations.job_counts(now_ns) + self._jobs.job_counts()
+            work_ns = sum(max(0, active.batch.ends_ns - now_ns) for active in self._active.values())
+            for (model, items), job_count in job_counts.items():
                 if model in self._models and items:
-                    total += times * self._models.cost_mean(model, items)
-            return total // max(1, len(self._serving))
+                    work_ns += job_count * self._models.cost_mean(model, items)
+            return work_ns // max(1, len(self._served_lanes))
 
     def utilisation(self) -> float:
         """Returns the utilisation over about the last two seconds, from 0 to 1."""
         with self._lock:
-            return self._advance(time.monotonic_ns())
-
-    def _advance(self, now_ns: int) -> float:
-        """Accounts for the time since the last call, and returns the utilisation."""
-        devices = max(1, len(self._failover.devices))
-        return self._busy.advance(now_ns, min(1.0, len(self._active) / devices))
+            return self._update_utilisation(time.monotonic_ns())
 
     def devices(self) -> list[DeviceState]:
         return list(self._failover.devices.values())
@@ -363,220 +377,60 @@ class Executor:
         return len(self._jobs)
 
     def stop(self, timeout: float) -> bool:
-        """Completes running batches and drops queued ones (``shutdown``). Returns False
-        on timeout.
+        """Completes running batches and drops queued ones (``shutdown``).
+
+        Returns False if that takes longer than *timeout* seconds.
         """
         with self._lock:
-            self._stopping = True
+            self._is_stopping = True
             self._scheduler.shutdown()
             self._wake.notify_all()
         self._failover.stop()
-        end = time.monotonic() + timeout
+
+        give_up_s = time.monotonic() + timeout
         for thread in self._threads:
             if thread.is_alive():
-                thread.join(max(0.0, end - time.monotonic()))
-        delivered = self._host.close(max(0.0, end - time.monotonic()))
+                thread.join(max(0.0, give_up_s - time.monotonic()))
+        has_host_ended = self._host.close(max(0.0, give_up_s - time.monotonic()))
+
         with self._lock:
             self._report(self._take_drops())
-        return delivered and not any(thread.is_alive() for thread in self._threads)
+        return has_host_ended and not any(thread.is_alive() for thread in self._threads)
 
-    def _serve(self, lane: int, device: DeviceState) -> None:
-        while (active := self._next(lane, device)) is not None:
-            if not self._run(lane, active):
-                return  # the batch was abandoned, and another thread has this lane
-            del active  # releases the frames: this thread may wait a long time for its next batch
+    # From requests to jobs.
 
-    def _run(self, lane: int, active: ActiveBatch) -> bool:
-        """Runs a batch and reports its outcomes. Returns False if it was abandoned as hung."""
-        requests = active.requests
-        self._host.wait_for(requests)
-        live = [request for request in requests if not request.abandoned()]
-        cancelled = [Outcome(r, dropped="cancelled") for r in requests if r not in live]
-        settled = runnable_of(requests[0]).settled
-        batch_result, clean = self._failover.run(live, active.device) if live else ([], False)
-        # The duration of a reduced batch must not update the cost of the planned one.
-        clean = clean and settled and not cancelled
-        if isinstance(batch_result, InferredBatch):
-            if self._jobs and self._overlaps(active):
-                elapsed_ns = batch_result.inferred_ns - batch_result.started_ns
-                if not self._end(lane, active, elapsed_ns, clean=clean):
-                    return False
-                self._deliver(
-                    cancelled
-                    if self._host.decode(batch_result)
-                    else cancelled + batch_result.outcomes()
-                )
-                return True
-            batch_result = batch_result.outcomes()
-        clean = clean and all(outcome.error is None for outcome in batch_result)
-        if not self._end(
-            lane, active, batch_result[0].batch_ns if batch_result else 0, clean=clean
-        ):
-            return False
-        self._deliver(batch_result + cancelled)
-        return True
-
-    def _overlaps(self, active: ActiveBatch) -> bool:
-        return self._overlap and runnable_of(active.requests[0]).costs_ns[0] >= _OVERLAP_NS
-
-    def _prepare_upcoming(self) -> None:
-        """Preprocesses waiting requests if every device is busy. Call it with the lock held."""
-        busy = self._jobs and len(self._active) >= len(self._failover.devices)
-        if busy and any(map(self._overlaps, self._active.values())):
-            self._host.prepare_upcoming()
-
-    def _upcoming_requests(self) -> list[Request]:
-        """Returns the most urgent waiting requests: a batch per device, and one in case a newer
-        frame displaces another. Call it with the lock held."""
-        max_batch = max((model.max_batch for model in self._models.numbers), default=1)
-        return self._jobs.earliest_due(max_batch * len(self._failover.devices) + 1)
-
-    def _next(self, lane: int, device: DeviceState) -> ActiveBatch | None:
-        while True:
-            with self._lock:
-                if self._stopping:
-                    return None
-                now = time.monotonic_ns()
-                answer = self._scheduler.next(lane, now) if self._jobs else None
-                outcomes = self._take_drops() if self._jobs else []
-                if isinstance(answer, Batch):
-                    requests = self._jobs.take(answer.jobs)
-                    self._advance(now)
-                    active = ActiveBatch(answer, requests, device, now)
-                    self._active[lane] = active
-                    model = runnable_of(requests[0])
-                    if self.on_backlog is not None and self._jobs.has_model(model):
-                        self.on_backlog(model, answer.ends_ns - now)
-                    self._prepare_upcoming()
-                elif not outcomes:
-                    # An int is the time to poll again. None means that a submit will wake this
-                    # thread.
-                    wait = None if answer is None else max(0.0, (answer - now) / 1e9)
-                    self._wake.wait(wait)
-            if outcomes:
-                self._report(outcomes)
-            if isinstance(answer, Batch):
-                return active
-
-    def _end(
-        self,
-        lane: int,
-        active: ActiveBatch,
-        elapsed_ns: int,
-        *,
-        clean: bool = False,
-        hung: bool = False,
-    ) -> bool:
-        """Frees the lane of a batch. Returns False if the batch has ended already; otherwise the
-        caller must deliver its outcomes."""
-        with self._lock:
-            if self._active.get(lane) is not active:
-                return False
-            now = time.monotonic_ns()
-            self._advance(now)
-            del self._active[lane]
-            if not hung:
-                self._serving.add(lane)  # it may have been marked as hung just before returning
-            self._scheduler.done(active.batch.id, now, took_ns=elapsed_ns, ok=clean)
-            if clean and len(active.device.lanes) > 1:
-                self._models.align(runnable_of(active.requests[0]), lane, active.device)
-            if self._jobs or hung:  # another lane may have left a job to this one
-                self._wake.notify_all()
-        return True
-
-    def _deliver(self, outcomes: list[Outcome]) -> None:
-        if outcomes:
-            for outcome in outcomes:
-                assert outcome.request is not None
-                outcome.request.images = ()  # they may hold a ring slot
-            with self._lock:
-                outcomes = self._jobs.gather(outcomes)
-            self._report(outcomes)
-
-    def _watch(self) -> None:
-        """Abandons hung batches, so that another device can run them."""
-        now = time.monotonic_ns()
-        while not self._stopping:
-            with self._lock:
-                if not (self._active or self._jobs or self._stopping):
-                    self._wake.wait()
-                    now = time.monotonic_ns()
-                    continue
-                self._wake.wait(_POLL_S)
-                due, now = now + int(_POLL_S * 1e9), time.monotonic_ns()
-                for active in self._active.values():  # a stall of this thread stalled the lanes too
-                    active.limit_ns += max(0, now - due)
-                hung = [(lane, a) for lane, a in self._active.items() if a.limit_ns < now]
-                for lane, active in hung:
-                    active.limit_ns = _NEVER_NS
-                    self._serving.discard(lane)
-                    self._start(f"retry-{active.device.name}", self._give_up, lane, active)
-
-    def _give_up(self, lane: int, active: ActiveBatch) -> None:
-        outcomes = self._failover.hung(active)
-        if self._end(lane, active, 0, hung=True):
-            self._deliver(outcomes)
-        with self._lock:
-            if active.device.lost is None:
-                self._start_lanes(active.device)
-
-    def _on_device_changed(self, device: DeviceState) -> None:
-        """Updates the scheduler after *device* was lost or has recovered."""
-        with self._lock:
-            self._models.update(device)
-            if device.lost is None:
-                self._start_lanes(device)
-            self._wake.notify_all()
-
-    def _has_device(self, model: Runnable) -> bool:
-        """Adds the device of *model* if lanes are left. Returns whether the executor has the
-        device.
-        """
-        devices, name = self._failover.devices, model.runs_on
-        if name not in devices:
-            first = sum(len(device.lanes) for device in devices.values())
-            lane_count = min(self._lanes, getattr(model, "lanes", self._lanes))
-            lanes = tuple(range(first, min(first + lane_count, self._max_lanes)))
-            if not lanes:
-                log.warning(
-                    "device %s is not used: at most %d can be used together", name, len(devices)
-                )
-                return False
-            devices[name] = DeviceState(name, lanes)
-            if self._started:
-                self._start_lanes(devices[name])
-        return True
-
-    def _start_lanes(self, device: DeviceState) -> None:
-        """Starts the missing threads of *device*, and the watchdog if there are several devices."""
-        if self._stopping:
+    def _submit_without_stream(self, request: Request) -> None:
+        """Reserves time for *request* and claims it at once, or else drops the request."""
+        now_ns = time.monotonic_ns()
+        model = self._models.find(request.model)
+        if model is None:
+            self._report([Outcome(request, dropped="deadline")])
             return
-        for lane in device.lanes:
-            if lane not in self._serving and lane not in self._active:
-                self._serving.add(lane)
-                self._start(f"infer-{device.name}-{lane}", self._serve, lane, device)
-        if len(self._failover.devices) > 1 and _WATCH not in self._serving:
-            self._serving.add(_WATCH)
-            self._start(f"watch-{self.device}", self._watch)
 
-    def _start(self, name: str, target: Callable[..., None], *args: Any) -> None:
-        thread = threading.Thread(target=target, args=args, name=name, daemon=True)
-        self._threads.append(thread)
-        thread.start()
+        model = self._successors.get(model, model)
+        items = len(request.images)
+        reserved = self.reserve(
+            model, items, release_ns=now_ns, deadline_ns=request.deadline_ns, now_ns=now_ns
+        )
+        if reserved is None or not self.claim([request], reserved):
+            self.reconsider(model, items, request.deadline_ns - now_ns)
+            self._report([Outcome(request, dropped="deadline")])
 
-    def _queue(self, request: Request, now_ns: int) -> list[Outcome]:
-        """Adds the jobs of *request* to its stream, and returns the outcomes of those that did not
-        fit. Call it with the lock held."""
+    def _enqueue(self, request: Request, now_ns: int) -> list[Outcome]:
+        """Adds the jobs of *request* to its stream. Call it with the lock held.
+
+        Returns the outcomes of those that did not fit.
+        """
         outcomes: list[Outcome] = []
-        stream = self._streams.number(request.stream)
-        for parts in split_requests((request,), runnable_of(request).max_batch):
-            job = self._new_job(parts)
+        stream = self._streams.scheduler_number(request.stream)
+        for job_requests in split_requests((request,), runnable_of(request).max_batch):
+            job = self._new_job(job_requests)
             try:
                 self._scheduler.submit(
                     stream,
                     job,
-                    items=len(parts[0].images),
-                    deadline_ns=max(0, request.deadline_ns - self._host.hidden_ns),
+                    items=len(job_requests[0].images),
+                    deadline_ns=self._device_deadline_ns(request.deadline_ns),
                     now_ns=now_ns,
                 )
             except SchedulerFull:
@@ -586,26 +440,293 @@ class Executor:
                 raise
         return outcomes
 
+    def _claim_jobs(
+        self, requests_by_job: list[tuple[Request, ...]], reserved: GroupReservation, now_ns: int
+    ) -> bool:
+        """Turns each reservation of a group into a job. Call it with the lock held.
+
+        Returns False if they have expired in the scheduler.
+        """
+        for reservation, job_requests in zip(reserved.reservations, requests_by_job, strict=True):
+            job = self._new_job(job_requests)
+            try:
+                self._scheduler.claim(reservation, job, now_ns=now_ns)
+            except KeyError:
+                self._jobs.take((job,))
+                if reservation is reserved.reservations[0]:
+                    return False  # same release time, so the others have expired too
+                raise
+        return True
+
     def _new_job(self, requests: tuple[Request, ...]) -> int:
         if any(request.exact for request in requests):
             # Exact requests need the bytes that the first instance produces.
-            self._models.keep_to_first(runnable_of(requests[0]))
+            self._models.restrict_to_first_device(runnable_of(requests[0]))
         return self._jobs.add(requests)
 
-    def _submit_alone(self, request: Request) -> None:
-        now, model = time.monotonic_ns(), self._models.find(request.model)
-        if model is None:
-            self._report([Outcome(request, dropped="deadline")])
-            return
-        model, count = self._successors.get(model, model), len(request.images)
-        reserved = self.reserve(
-            model, count, release_ns=now, deadline_ns=request.deadline_ns, now_ns=now
-        )
-        if reserved is None or not self.claim([request], reserved):
-            self.reconsider(model, count, request.deadline_ns - now)
-            self._report([Outcome(request, dropped="deadline")])
+    def _device_deadline_ns(self, deadline_ns: int) -> int:
+        """Returns when a device must finish, so that the host stage can meet *deadline_ns*."""
+        return max(0, deadline_ns - self._host.hidden_ns)
 
     def _take_drops(self) -> list[Outcome]:
         """Takes the requests that the scheduler dropped. Call it with the lock held."""
         drops = self._scheduler.drops()
         return self._jobs.drop(drops) if drops else []
+
+    # The lanes' threads.
+
+    def _serve_lane(self, lane: int, device: DeviceState) -> None:
+        while (active := self._wait_for_batch(lane, device)) is not None:
+            if not self._run_batch(lane, active):
+                return  # the batch was abandoned, and another thread has this lane
+            del active  # releases the frames: this thread may wait a long time for its next batch
+
+    def _wait_for_batch(self, lane: int, device: DeviceState) -> ActiveBatch | None:
+        """Returns the next batch of *lane*, or None on shutdown. Reports drops while it waits."""
+        while True:
+            active = None
+            with self._lock:
+                if self._is_stopping:
+                    return None
+                now_ns = time.monotonic_ns()
+                # The scheduler returns a batch, the time at which to ask again, or None.
+                decision = self._scheduler.next(lane, now_ns) if self._jobs else None
+                drop_outcomes = self._take_drops() if self._jobs else []
+
+                if isinstance(decision, Batch):
+                    active = self._begin_batch(lane, device, decision, now_ns)
+                elif not drop_outcomes:
+                    # Without a time, the next submission wakes this thread.
+                    timeout_s = None if decision is None else max(0.0, (decision - now_ns) / SECOND)
+                    self._wake.wait(timeout_s)
+
+            if drop_outcomes:
+                self._report(drop_outcomes)
+            if active is not None:
+                return active
+
+    def _begin_batch(
+        self, lane: int, device: DeviceState, batch: Batch, now_ns: int
+    ) -> ActiveBatch:
+        """Records that *batch* occupies *lane*. Call it with the lock held."""
+        requests = self._jobs.take(batch.jobs)
+        self._update_utilisation(now_ns)
+        active = ActiveBatch(batch, requests, device, now_ns)
+        self._active[lane] = active
+
+        model = runnable_of(requests[0])
+        if self.on_backlog is not None and self._jobs.has_model(model):
+            self.on_backlog(model, batch.ends_ns - now_ns)
+        self._prepare_upcoming()
+        return active
+
+    def _run_batch(self, lane: int, active: ActiveBatch) -> bool:
+        """Runs a batch and reports its outcomes. Returns False if it was abandoned as hung."""
+        requests = active.requests
+        self._host.wait_for(requests)
+        needed_requests = [request for request in requests if not request.abandoned()]
+        cancellations = [
+            Outcome(request, dropped="cancelled")
+            for request in requests
+            if request not in needed_requests
+        ]
+
+        is_model_settled = runnable_of(requests[0]).settled
+        result: InferredBatch | list[Outcome] = []
+        has_device_worked = False
+        if needed_requests:
+            result, has_device_worked = self._failover.run(needed_requests, active.device)
+        # The duration of a reduced batch must not update the cost of the planned one.
+        updates_cost = has_device_worked and is_model_settled and not cancellations
+
+        if isinstance(result, InferredBatch):
+            if self._jobs and self._overlaps(active):
+                return self._end_before_decoding(lane, active, result, cancellations, updates_cost)
+            result = result.outcomes()
+
+        updates_cost = updates_cost and all(outcome.error is None for outcome in result)
+        elapsed_ns = result[0].batch_ns if result else 0
+        if not self._end_batch(lane, active, elapsed_ns, updates_cost=updates_cost):
+            return False
+        self._deliver(result + cancellations)
+        return True
+
+    def _end_before_decoding(
+        self,
+        lane: int,
+        active: ActiveBatch,
+        inferred: InferredBatch,
+        cancellations: list[Outcome],
+        updates_cost: bool,
+    ) -> bool:
+        """Frees *lane*, and leaves the decoding to the host stage unless that is too busy.
+
+        Returns False if the batch was abandoned as hung.
+        """
+        elapsed_ns = inferred.inferred_ns - inferred.started_ns
+        if not self._end_batch(lane, active, elapsed_ns, updates_cost=updates_cost):
+            return False
+        if self._host.decode(inferred):
+            self._deliver(cancellations)
+        else:
+            self._deliver(cancellations + inferred.outcomes())
+        return True
+
+    def _end_batch(
+        self,
+        lane: int,
+        active: ActiveBatch,
+        elapsed_ns: int,
+        *,
+        updates_cost: bool = False,
+        is_hung: bool = False,
+    ) -> bool:
+        """Frees the lane of a batch. With *updates_cost*, the scheduler learns from *elapsed_ns*.
+
+        Returns False if the batch has ended already. Otherwise the caller delivers its outcomes.
+        """
+        with self._lock:
+            if self._active.get(lane) is not active:
+                return False
+            now_ns = time.monotonic_ns()
+            self._update_utilisation(now_ns)
+            del self._active[lane]
+            if not is_hung:
+                self._served_lanes.add(lane)  # it may have been marked as hung just before its end
+
+            self._scheduler.done(active.batch.id, now_ns, took_ns=elapsed_ns, ok=updates_cost)
+            if updates_cost and len(active.device.lanes) > 1:
+                self._models.align(runnable_of(active.requests[0]), lane, active.device)
+            if self._jobs or is_hung:  # another lane may have left a job to this one
+                self._wake.notify_all()
+        return True
+
+    def _deliver(self, outcomes: list[Outcome]) -> None:
+        """Reports the requests that *outcomes* complete, and releases their images."""
+        if not outcomes:
+            return
+        for outcome in outcomes:
+            assert outcome.request is not None
+            outcome.request.images = ()  # they may hold a ring slot
+        with self._lock:
+            outcomes = self._jobs.gather(outcomes)
+        self._report(outcomes)
+
+    def _update_utilisation(self, now_ns: int) -> float:
+        """Accounts for the time since the last call, and returns the utilisation."""
+        device_count = max(1, len(self._failover.devices))
+        return self._utilisation.advance(now_ns, min(1.0, len(self._active) / device_count))
+
+    # The host stage.
+
+    def _overlaps(self, active: ActiveBatch) -> bool:
+        """Returns whether the host stage should work while batches like *active* run."""
+        if not self._may_overlap:
+            return False
+        return runnable_of(active.requests[0]).costs_ns[0] >= _MIN_OVERLAP_COST_NS
+
+    def _prepare_upcoming(self) -> None:
+        """Preprocesses waiting requests if every device is busy. Call it with the lock held."""
+        if not self._jobs or len(self._active) < len(self._failover.devices):
+            return
+        if any(map(self._overlaps, self._active.values())):
+            self._host.prepare_upcoming()
+
+    def _upcoming_requests(self) -> list[Request]:
+        """Returns the most urgent waiting requests. Call it with the lock held.
+
+        They make a batch per device, plus one job in case a newer frame displaces another.
+        """
+        max_batch = max((model.max_batch for model in self._models.numbers), default=1)
+        return self._jobs.earliest_due(max_batch * len(self._failover.devices) + 1)
+
+    # The watchdog.
+
+    def _run_watchdog(self) -> None:
+        """Abandons hung batches, so that another device can run them."""
+        now_ns = time.monotonic_ns()
+        while not self._is_stopping:
+            with self._lock:
+                if self.is_idle and not self._is_stopping:
+                    self._wake.wait()
+                    now_ns = time.monotonic_ns()
+                    continue
+
+                due_ns = now_ns + _WATCHDOG_INTERVAL_NS
+                self._wake.wait(_WATCHDOG_INTERVAL_NS / SECOND)
+                now_ns = time.monotonic_ns()
+                self._abandon_hung_batches(now_ns, stall_ns=max(0, now_ns - due_ns))
+
+    def _abandon_hung_batches(self, now_ns: int, stall_ns: int) -> None:
+        """Starts a retry of each batch that has run for too long. Call it with the lock held.
+
+        *stall_ns* is how late the watchdog woke up. The lanes did not run in that time either, so
+        it does not count.
+        """
+        for lane, active in self._active.items():
+            active.hung_after_ns += stall_ns
+            if active.hung_after_ns < now_ns:
+                active.hung_after_ns = _NEVER_NS
+                self._served_lanes.discard(lane)
+                self._start_thread(f"retry-{active.device.name}", self._retry_hung, lane, active)
+
+    def _retry_hung(self, lane: int, active: ActiveBatch) -> None:
+        outcomes = self._failover.retry_hung(active)
+        if self._end_batch(lane, active, 0, is_hung=True):
+            self._deliver(outcomes)
+        with self._lock:
+            if active.device.lost is None:
+                self._start_lanes(active.device)
+
+    # Devices.
+
+    def _on_device_changed(self, device: DeviceState) -> None:
+        """Updates the scheduler after *device* was lost or has recovered."""
+        with self._lock:
+            self._models.update(device)
+            if device.lost is None:
+                self._start_lanes(device)
+            self._wake.notify_all()
+
+    def _usable_instances(self, model: Runnable) -> list[Runnable]:
+        """Returns the instances of *model* whose devices this executor has, or can add now."""
+        return [instance for instance in model.instances if self._ensure_device(instance)]
+
+    def _ensure_device(self, instance: Runnable) -> bool:
+        """Adds the device of *instance* if it is new. Returns False if no lane is left for it."""
+        devices = self._failover.devices
+        name = instance.runs_on
+        if name in devices:
+            return True
+
+        first_lane = sum(len(device.lanes) for device in devices.values())
+        lane_count = min(self._lanes_per_device, getattr(instance, "lanes", self._lanes_per_device))
+        lanes = tuple(range(first_lane, min(first_lane + lane_count, self._max_lanes)))
+        if not lanes:
+            log.warning(
+                "device %s is not used: at most %d can be used together", name, len(devices)
+            )
+            return False
+
+        devices[name] = DeviceState(name, lanes)
+        if self._is_started:
+            self._start_lanes(devices[name])
+        return True
+
+    def _start_lanes(self, device: DeviceState) -> None:
+        """Starts the missing threads of *device*, and the watchdog if there are several devices."""
+        if self._is_stopping:
+            return
+        for lane in device.lanes:
+            if lane not in self._served_lanes and lane not in self._active:
+                self._served_lanes.add(lane)
+                self._start_thread(f"infer-{device.name}-{lane}", self._serve_lane, lane, device)
+
+        if len(self._failover.devices) > 1 and _WATCHDOG_LANE not in self._served_lanes:
+            self._served_lanes.add(_WATCHDOG_LANE)
+            self._start_thread(f"watch-{self.device}", self._run_watchdog)
+
+    def _start_thread(self, name: str, target: Callable[..., None], *args: Any) -> None:
+        thread = threading.Thread(target=target, args=args, name=name, daemon=True)
+        self._threads.append(thread)
+        thread.start()

@@ -25,26 +25,39 @@ from edgesdk.runtime.execution.request import (
     runnable_of,
 )
 from edgesdk.support.backoff import Backoff
+from edgesdk.support.time_units import MILLISECOND, SECOND
 
 if TYPE_CHECKING:
     from edgesdk.core.sched import Batch
 
 log = logging.getLogger(__name__)
 
-# A device is considered faulty after this many consecutive batches fail on it but succeed on
-# another.
-_FAILURES = 3
-_HANG_MARGIN_NS = 500_000_000
-_FIRST_RETRY_S, _MAX_RETRY_S = 0.2, 10.0
-_MEMORY_NS = 2_000_000_000
+_MAX_CONSECUTIVE_FAILURES = 3
+"""A device is faulty once this many batches in a row have failed on it, and the last of them has
+succeeded on another device."""
+
+# A batch is hung after this many times its expected duration, plus the margin.
+_HANG_FACTOR = 8
+_HANG_MARGIN_NS = 500 * MILLISECOND
+
+# The range of the intervals at which a lost device is tested.
+_FIRST_RETRY_S = 0.2
+_MAX_RETRY_S = 10.0
+
+_UTILISATION_TIME_CONSTANT_NS = 2 * SECOND
 
 
 @dataclass(eq=False)
 class DeviceState:
     """Holds the state of an executor's device.
 
-    *lost* is the error that took it out of service, or None while it works. *last_loss* remains
-    after recovery. *executed* counts requests.
+    Attributes:
+        lanes: The numbers of its lanes: the threads that run its batches, each of which is a device
+            to the scheduler.
+        lost: The error that took it out of service, or None while it works.
+        last_loss: The last such error, which remains after recovery.
+        failures: The number of batches in a row that have failed on it.
+        executed: The number of requests that it has run.
     """
 
     name: str
@@ -60,47 +73,48 @@ class BusyShare:
 
     def __init__(self) -> None:
         self._share = 0.0
-        self._at_ns = 0
+        self._updated_ns = 0
 
     def advance(self, now_ns: int, busy: float) -> float:
         """Returns the average up to *now_ns*; *busy* is the utilisation since the last call."""
-        decay = math.exp(min(0, self._at_ns - now_ns) / _MEMORY_NS)
+        elapsed_ns = max(0, now_ns - self._updated_ns)
+        decay = math.exp(-elapsed_ns / _UTILISATION_TIME_CONSTANT_NS)
         self._share = decay * self._share + (1.0 - decay) * busy
-        self._at_ns = now_ns
+        self._updated_ns = now_ns
         return self._share
 
 
 @dataclass(eq=False)
 class ActiveBatch:
-    """Describes a batch that started on *device* at *now_ns*.
-
-    It counts as hung after *limit_ns*: eight times its expected duration plus half a second.
-    """
+    """Describes a batch that started on *device* at *now_ns*."""
 
     batch: Batch
     requests: Sequence[Request]
     device: DeviceState
     now_ns: InitVar[int]
-    limit_ns: int = 0
+    hung_after_ns: int = 0
+    """The time after which it counts as hung."""
 
     def __post_init__(self, now_ns: int) -> None:
-        self.limit_ns = now_ns + 8 * max(0, self.batch.ends_ns - now_ns) + _HANG_MARGIN_NS
+        expected_ns = max(0, self.batch.ends_ns - now_ns)
+        self.hung_after_ns = now_ns + _HANG_FACTOR * expected_ns + _HANG_MARGIN_NS
 
 
-def _is_fault(error: BaseException | None) -> bool:
+def _is_device_fault(error: BaseException | None) -> bool:
     return isinstance(error, BackendError) and not isinstance(error, Cancelled | InputMismatch)
 
 
 class Failover:
     """Runs batches on the devices of one executor. Thread-safe.
 
-    *changed* is called, without locks held, with a device that was lost or has recovered.
+    A model has one *instance* on each device that has loaded it. *on_device_changed* is called,
+    without locks held, with a device that was lost or has recovered.
     """
 
-    def __init__(self, changed: Callable[[DeviceState], None]) -> None:
+    def __init__(self, on_device_changed: Callable[[DeviceState], None]) -> None:
         self.devices: dict[str, DeviceState] = {}
-        self._changed = changed
-        self._instances: dict[Runnable, dict[str, Runnable]] = {}
+        self._on_device_changed = on_device_changed
+        self._instances: dict[Runnable, dict[str, Runnable]] = {}  # by model and device name
         self._lock = threading.Lock()
         self._stopping = threading.Event()
 
@@ -112,18 +126,17 @@ class Failover:
         self._instances.pop(model, None)
 
     def costs_ns(self, model: Runnable) -> dict[int, list[int]]:
-        """Returns the initial costs of 1, 2, ... items of *model* by lane, fastest working device
-        first.
+        """Returns the initial costs of 1, 2, ... items of *model*, by lane.
+
+        The lanes of working devices come first, and of these the fastest.
         """
         lane_costs = []
         for name, instance in self._instances[model].items():
-            item_costs = [
-                sum(instance.costs_ns[size - 1] for size in batch_sizes(items, instance.max_batch))
-                for items in range(1, model.max_batch + 1)
-            ]
+            costs_ns = [_cost_ns(instance, items) for items in range(1, model.max_batch + 1)]
             device = self.devices[name]
-            lane_costs += [(device.lost is not None, item_costs, lane) for lane in device.lanes]
-        return {lane: item_costs for _, item_costs, lane in sorted(lane_costs)}
+            is_lost = device.lost is not None
+            lane_costs += [(is_lost, costs_ns, lane) for lane in device.lanes]
+        return {lane: costs_ns for _, costs_ns, lane in sorted(lane_costs)}
 
     def run(
         self, requests: Sequence[Request], device: DeviceState
@@ -137,81 +150,108 @@ class Failover:
         instances = self._instances[model]
         if len(instances) > 1:
             for request in requests:
-                detach(request, model)
-        outcomes: InferredBatch | list[Outcome]
+                detach(request, model)  # a retry needs the images
+
+        result: InferredBatch | list[Outcome]
         if device.lost is None:
-            outcomes = infer_batch(requests, instances.get(device.name, instances[model.runs_on]))
+            result = infer_batch(requests, instances.get(device.name, instances[model.runs_on]))
         else:  # this model has no other device
-            outcomes = [Outcome(request, error=device.lost) for request in requests]
-        if isinstance(outcomes, InferredBatch):
+            result = [Outcome(request, error=device.lost) for request in requests]
+
+        if isinstance(result, InferredBatch):
             device.executed += len(requests)
             device.failures = 0
-            return outcomes, True
-        device.executed += sum(outcome.values is not None for outcome in outcomes)
-        failed = [outcome for outcome in outcomes if _is_fault(outcome.error)]
-        if not failed:
+            return result, True
+        return self._retry_device_faults(result, device)
+
+    def retry_hung(self, active: ActiveBatch) -> list[Outcome]:
+        """Abandons a hung batch, and returns the outcomes of retrying it on another device."""
+        device = active.device
+        error = DeviceLost(f"{device.name} does not respond", device=device.name)
+        self._mark_lost(device, error)
+
+        # Retry with copies: the hung thread may still read the original requests.
+        copies = [replace(request) for request in active.requests]
+        outcomes = self._run_elsewhere(copies, device)
+        if not outcomes:
+            outcomes = [Outcome(request, error=error) for request in copies]
+
+        original_by_copy = dict(zip(map(id, copies), active.requests, strict=True))
+        return [
+            replace(outcome, request=original_by_copy[id(outcome.request)]) for outcome in outcomes
+        ]
+
+    def stop(self) -> None:
+        """Stops testing lost devices."""
+        self._stopping.set()
+
+    def _retry_device_faults(
+        self, outcomes: list[Outcome], device: DeviceState
+    ) -> tuple[list[Outcome], bool]:
+        """Retries the requests that failed because of *device*. Returns as :meth:`run` does."""
+        device.executed += sum(1 for outcome in outcomes if outcome.values is not None)
+        faults = [outcome for outcome in outcomes if _is_device_fault(outcome.error)]
+        if not faults:
             device.failures = 0
             return outcomes, True
-        error = failed[0].error
-        assert isinstance(error, BackendError)
-        retried = self.second_try([o.request for o in failed if o.request], device)
-        device.failures += 1
-        worked = any(outcome.values is not None for outcome in retried)
-        if is_gone(error) or (worked and device.failures >= _FAILURES):
-            self.lose(device, error)
-        return [o for o in outcomes if o not in failed] + (retried or failed), False
 
-    def second_try(self, requests: Sequence[Request], lost: DeviceState) -> list[Outcome]:
-        """Runs *requests* on the fastest device other than *lost*. Returns no outcomes if there is
-        none.
-        """
+        error = faults[0].error
+        assert isinstance(error, BackendError)
+        retries = self._run_elsewhere([fault.request for fault in faults if fault.request], device)
+
+        device.failures += 1
+        works_elsewhere = any(outcome.values is not None for outcome in retries)
+        if is_gone(error) or (works_elsewhere and device.failures >= _MAX_CONSECUTIVE_FAILURES):
+            self._mark_lost(device, error)
+
+        other_outcomes = [outcome for outcome in outcomes if outcome not in faults]
+        return other_outcomes + (retries or faults), False
+
+    def _run_elsewhere(
+        self, requests: Sequence[Request], failed_device: DeviceState
+    ) -> list[Outcome]:
+        """Runs *requests* on the fastest other device. Returns no outcomes if there is none."""
         instances = self._instances[runnable_of(requests[0])]
-        others = [
+        other_instances = [
             instance
             for name, instance in instances.items()
-            if name != lost.name and self.devices[name].lost is None
+            if name != failed_device.name and self.devices[name].lost is None
         ]
-        if not others:
+        if not other_instances:
             return []
-        now = time.monotonic_ns()
-        late = [request for request in requests if request.deadline_ns <= now]
-        in_time = [request for request in requests if request.deadline_ns > now]
-        outcomes = [Outcome(request, dropped="deadline") for request in late]
-        if in_time:
-            outcomes += run_batch(in_time, min(others, key=lambda instance: instance.costs_ns[0]))
+
+        now_ns = time.monotonic_ns()
+        late_requests = [request for request in requests if request.deadline_ns <= now_ns]
+        timely_requests = [request for request in requests if request.deadline_ns > now_ns]
+        outcomes = [Outcome(request, dropped="deadline") for request in late_requests]
+        if timely_requests:
+            fastest_instance = min(other_instances, key=lambda instance: instance.costs_ns[0])
+            outcomes += run_batch(timely_requests, fastest_instance)
         return outcomes
 
-    def lose(self, device: DeviceState, error: BackendError) -> None:
+    def _mark_lost(self, device: DeviceState, error: BackendError) -> None:
         """Takes *device* out of service until it responds again."""
         with self._lock:
             if device.lost is not None or self._stopping.is_set():
                 return
-            device.lost = device.last_loss = error
-        others = [d.name for d in self.devices.values() if d.lost is None]
-        work = f"failing over to {', '.join(others)}" if others else "no other device can take over"
-        log.warning("device %s is lost: %s; %s until it recovers", device.name, error, work)
-        self._changed(device)
-        name = f"return-{device.name}"
-        threading.Thread(target=self._await_return, args=(device,), name=name, daemon=True).start()
+            device.lost = error
+            device.last_loss = error
 
-    def hung(self, active: ActiveBatch) -> list[Outcome]:
-        """Abandons a hung batch, and returns the outcomes of retrying it on another device."""
-        device = active.device
-        error = DeviceLost(f"{device.name} does not respond", device=device.name)
-        self.lose(device, error)
-        # Retry with copies: the hung thread may still read the original requests.
-        requests = [replace(request) for request in active.requests]
-        retried = self.second_try(requests, device)
-        if not retried:
-            retried = [Outcome(request, error=error) for request in requests]
-        own = dict(zip(map(id, requests), active.requests, strict=True))
-        return [replace(outcome, request=own[id(outcome.request)]) for outcome in retried]
+        working_names = [name for name, state in self.devices.items() if state.lost is None]
+        if working_names:
+            remedy = f"failing over to {', '.join(working_names)}"
+        else:
+            remedy = "no other device can take over"
+        log.warning("device %s is lost: %s; %s until it recovers", device.name, error, remedy)
 
-    def stop(self) -> None:
-        self._stopping.set()
+        self._on_device_changed(device)
+        threading.Thread(
+            target=self._await_recovery, args=(device,), name=f"return-{device.name}", daemon=True
+        ).start()
 
-    def _await_return(self, device: DeviceState) -> None:
-        start_s = time.monotonic()
+    def _await_recovery(self, device: DeviceState) -> None:
+        """Tries to reload the models of a lost *device*, ever less often, until that succeeds."""
+        lost_s = time.monotonic()
         backoff = Backoff(first=_FIRST_RETRY_S, cap=_MAX_RETRY_S)
         while not self._stopping.wait(backoff.next()):
             try:
@@ -224,7 +264,14 @@ class Failover:
             except Exception:
                 log.exception("device %s cannot be probed", device.name)
                 continue
-            log.warning("device %s recovered after %.1f s", device.name, time.monotonic() - start_s)
-            device.lost, device.failures = None, 0
-            self._changed(device)
+
+            log.warning("device %s recovered after %.1f s", device.name, time.monotonic() - lost_s)
+            device.lost = None
+            device.failures = 0
+            self._on_device_changed(device)
             return
+
+
+def _cost_ns(instance: Runnable, items: int) -> int:
+    """Returns the initial cost of *items* on *instance*, in as many batches as it needs."""
+    return sum(instance.costs_ns[size - 1] for size in batch_sizes(items, instance.max_batch))

@@ -1,8 +1,9 @@
 """Preprocesses and decodes beside an executor's lanes, so that its devices stay busy.
 
-A second lane per device would hide that work too, but a lane's time would then include waiting
-for the other lane. The scheduler would learn costs that depend on the load, and promise peers twice
-the time that the device has. With this stage, a lane's time is the device's.
+A *lane* is a thread that runs batches on a device. A second lane per device would hide that work
+too, but a lane's time would then include waiting for the other lane. The scheduler would learn
+costs that depend on the load, and promise peers twice the time that the device has. With this
+stage, a lane's time is the device's.
 """
 
 from __future__ import annotations
@@ -20,8 +21,8 @@ from edgesdk.runtime.execution.request import Outcome, Request
 
 log = logging.getLogger(__name__)
 
-# With more batches waiting to be decoded, the host is the bottleneck and a lane decodes its own.
-_UNDECODED = 2
+# With more work than this waiting, the host is the bottleneck and a lane decodes its own batch.
+_MAX_QUEUED_WORK = 2
 
 
 class HostStage:
@@ -29,8 +30,8 @@ class HostStage:
 
     Args:
         name: The thread's name.
-        lock: The executor's lock. It guards :meth:`prepare_upcoming` and *upcoming*.
-        upcoming: Returns the waiting requests that are likely to run next, in order.
+        lock: The executor's lock. It guards :meth:`prepare_upcoming` and *upcoming_requests*.
+        upcoming_requests: Returns the waiting requests that are likely to run next, in order.
         deliver: Receives the outcomes of decoded batches, without the lock.
 
     Attributes:
@@ -42,45 +43,51 @@ class HostStage:
         self,
         name: str,
         lock: threading.Condition,
-        upcoming: Callable[[], Sequence[Request]],
+        upcoming_requests: Callable[[], Sequence[Request]],
         deliver: Callable[[list[Outcome]], None],
     ) -> None:
         self.hidden_ns = 0
-        self._lock, self._upcoming, self._deliver = lock, upcoming, deliver
+        self._lock = lock
+        self._upcoming_requests = upcoming_requests
+        self._deliver = deliver
         self._work: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
-        self._looking = self._closed = False
-        self._preparing: Request | None = None
-        self._prepared = threading.Lock()  # held while that request is prepared
+        self._is_closed = False
+        self._is_preparation_scheduled = False
+        self._request_in_preparation: Request | None = None
+        self._preparation_lock = threading.Lock()  # held while that request is prepared
 
     def prepare_upcoming(self) -> None:
         """Starts preprocessing the upcoming requests. The caller holds the lock."""
-        if not self._looking:
-            self._looking = True
-            self._put(self._prepare_next)
+        if not self._is_preparation_scheduled:
+            self._is_preparation_scheduled = True
+            self._schedule(self._prepare_next)
 
     def wait_for(self, requests: Sequence[Request]) -> None:
         """Returns once none of *requests*, which have left the queue, is being preprocessed."""
-        if self._preparing in requests:
-            with self._prepared:
+        if self._request_in_preparation in requests:
+            with self._preparation_lock:
                 pass
 
     def decode(self, batch: InferredBatch) -> bool:
-        """Takes *batch*, to decode and deliver it. Returns False if the stage is too busy."""
+        """Takes *batch*, to decode and deliver it. Returns False if the stage is busy or closed."""
         with self._lock:
-            return self._work.qsize() <= _UNDECODED and self._put(partial(self._decode, batch))
+            if self._work.qsize() > _MAX_QUEUED_WORK:
+                return False
+            return self._schedule(partial(self._decode, batch))
 
     def close(self, timeout: float) -> bool:
         """Delivers the remaining batches. Returns False if that takes over *timeout* seconds."""
         with self._lock:
-            self._closed = True
+            self._is_closed = True
         self._work.put(None)
         if self._thread.is_alive():
             self._thread.join(timeout)
         return not self._thread.is_alive()
 
-    def _put(self, work: Callable[[], None]) -> bool:
-        if self._closed:
+    def _schedule(self, work: Callable[[], None]) -> bool:
+        """Queues *work* for the thread, unless the stage is closed; returns whether it did."""
+        if self._is_closed:
             return False
         if self._thread.ident is None:
             self._thread.start()
@@ -96,30 +103,36 @@ class HostStage:
             del work  # it may hold a ring slot
 
     def _prepare_next(self) -> None:
+        """Preprocesses one upcoming request, and queues itself again until none is left."""
         with self._lock:
-            request = next(
-                (candidate for candidate in self._upcoming() if not candidate.preparation_tried),
-                None,
-            )
+            request = self._first_unprepared_request()
             if request is None:
-                self._looking = False
+                self._is_preparation_scheduled = False
                 return
             request.preparation_tried = True
-            self._preparing = request
-            self._prepared.acquire()
+            self._request_in_preparation = request
+            self._preparation_lock.acquire()
+
         try:
             with contextlib.suppress(Exception):  # the lane repeats the work and reports the error
                 prepare(request)
         finally:
-            self._preparing = None
-            self._prepared.release()
+            self._request_in_preparation = None
+            self._preparation_lock.release()
         self._work.put(self._prepare_next)  # behind the batches that wait to be decoded
 
+    def _first_unprepared_request(self) -> Request | None:
+        for request in self._upcoming_requests():
+            if not request.preparation_tried:
+                return request
+        return None
+
     def _decode(self, batch: InferredBatch) -> None:
-        start_ns = time.monotonic_ns()
+        started_ns = time.monotonic_ns()
         outcomes = batch.outcomes()
-        hidden = time.monotonic_ns() - start_ns + batch.ahead_ns
-        # Limited to the batch's own time, so that one stall does not tighten every deadline.
-        hidden = min(hidden, batch.inferred_ns - batch.started_ns)
-        self.hidden_ns += (hidden - self.hidden_ns) // 8
+        host_ns = time.monotonic_ns() - started_ns + batch.early_prepare_ns
+
+        # Limited to the batch's own time, so that one hiccup does not tighten every deadline.
+        host_ns = min(host_ns, batch.inferred_ns - batch.started_ns)
+        self.hidden_ns += (host_ns - self.hidden_ns) // 8
         self._deliver(outcomes)

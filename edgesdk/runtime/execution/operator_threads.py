@@ -1,12 +1,11 @@
-"""Runs custom operators on one thread per application and camera, so that they cannot delay each
-other.
+"""Runs custom operators on one thread per application and camera.
 
 An application's operators are called one at a time for each camera, so per-camera state needs no
 locks. Stateful operators run in capture order, and stateless ones as their inputs arrive. An
 exception fails that frame for that application only. An operator that never returns blocks only
 that application on that camera.
 
-The threads of an isolated application wait for its worker.
+The threads of an isolated application pass each call to its worker process, and wait for it.
 """
 
 from __future__ import annotations
@@ -23,13 +22,13 @@ from edgesdk.runtime.execution.request import Outcome, Times
 
 # Calls that may wait on one thread. Pipelines bound their frames sooner, but a thread that hangs
 # outlives them.
-_WAITING = 256
+_MAX_QUEUED_CALLS = 256
 _QueuedCall = tuple[Callable[[], Any], Callable[[Outcome], None]]
-"""A call, and its completion callback on the application's thread."""
+"""A function, and the callback that receives its outcome on the operator's thread."""
 
 
-class _Calls(queue.Queue[_QueuedCall | None]):
-    """Queues calls in the order of arrival, with urgent ones first."""
+class _CallQueue(queue.Queue[_QueuedCall | None]):
+    """Queues calls in the order of arrival, with urgent ones first. None stops the thread."""
 
     def put_first(self, item: _QueuedCall) -> None:
         with self.mutex:
@@ -39,11 +38,14 @@ class _Calls(queue.Queue[_QueuedCall | None]):
 
 
 class UserOperatorRunner:
-    """Calls custom operators on named threads, such as ``people/door``. Thread-safe."""
+    """Calls custom operators on named threads, such as ``people/door``. Thread-safe.
+
+    *post* runs callbacks on the dispatcher thread.
+    """
 
     def __init__(self, post: Callable[[list[Callable[[], None]]], None]) -> None:
         self._post = post
-        self._queues: dict[str, _Calls] = {}
+        self._queues: dict[str, _CallQueue] = {}  # by thread name
 
     def call(
         self,
@@ -53,11 +55,13 @@ class UserOperatorRunner:
         *,
         lossless: bool = False,
     ) -> None:
-        """Runs *function* on *thread*, and posts *done* with its value or error. If *lossless*, the
-        queue has no limit, because the caller bounds it.
+        """Runs *function* on *thread*, and then *done* with its outcome on the dispatcher.
+
+        The call is dropped (``backlog``) if the thread's queue is full. If *lossless*, the queue
+        has no limit, because the caller bounds it.
         """
-        calls = self._calls(thread)
-        if lossless or calls.qsize() < _WAITING:
+        calls = self._queue_of(thread)
+        if lossless or calls.qsize() < _MAX_QUEUED_CALLS:
             calls.put((function, self._via_dispatcher(done)))
         else:
             self._post([partial(done, Outcome(dropped="backlog"))])
@@ -65,36 +69,25 @@ class UserOperatorRunner:
     def interject(
         self, thread: str, function: Callable[[], Any], done: Callable[[Outcome], None]
     ) -> None:
-        """Calls *function* after the current call of *thread*, before all that wait."""
-        self._calls(thread).put_first((function, self._via_dispatcher(done)))
+        """Acts like :meth:`call`, but *function* runs before all calls that wait."""
+        self._queue_of(thread).put_first((function, self._via_dispatcher(done)))
 
     def run(self, thread: str, function: Callable[[], Any]) -> Any:
-        """Runs *function* on *thread* ahead of queued calls, and returns its result or raises its
-        exception. Raises Cancelled if the node stops first.
+        """Runs *function* on *thread* ahead of queued calls, and waits for it.
+
+        Returns its result or raises its exception. Raises Cancelled if the node stops first.
         """
-        ended: queue.SimpleQueue[Outcome] = queue.SimpleQueue()
-        self._calls(thread).put_first((function, ended.put))
-        outcome = ended.get()
+        outcomes: queue.SimpleQueue[Outcome] = queue.SimpleQueue()
+        self._queue_of(thread).put_first((function, outcomes.put))
+        outcome = outcomes.get()
         if outcome.error is not None:
             raise outcome.error
         if outcome.values is None:
             raise Cancelled("the node was stopped")
         return outcome.values[0]
 
-    def _via_dispatcher(self, done: Callable[[Outcome], None]) -> Callable[[Outcome], None]:
-        return lambda outcome: self._post([partial(done, outcome)])
-
-    def _calls(self, thread: str) -> _Calls:
-        calls = self._queues.get(thread)
-        if calls is None:
-            calls = self._queues[thread] = _Calls()
-            server = threading.Thread(target=self._serve, args=(calls,), name=f"app-{thread}")
-            # A call that never returns must not keep the process from ending.
-            server.daemon = True
-            server.start()
-        return calls
-
     def waiting(self) -> int:
+        """Returns the number of queued calls of all threads."""
         return sum(calls.qsize() for calls in self._queues.values())
 
     def drop_queued(self) -> None:
@@ -102,11 +95,12 @@ class UserOperatorRunner:
         for calls in list(self._queues.values()):
             while True:
                 try:
-                    item = calls.get_nowait()
+                    queued_call = calls.get_nowait()
                 except queue.Empty:
                     break
-                if item is not None:
-                    item[1](Outcome(dropped="shutdown"))
+                if queued_call is not None:
+                    _, done = queued_call
+                    done(Outcome(dropped="shutdown"))
 
     def stop(self) -> None:
         """Drops queued calls (``shutdown``), and stops each thread after its current call."""
@@ -115,22 +109,40 @@ class UserOperatorRunner:
             calls.put_nowait(None)
         self._queues.clear()
 
-    def _serve(self, calls: _Calls) -> None:
-        while (item := calls.get()) is not None:
-            function, done = item
+    def _via_dispatcher(self, done: Callable[[Outcome], None]) -> Callable[[Outcome], None]:
+        return lambda outcome: self._post([partial(done, outcome)])
+
+    def _queue_of(self, thread: str) -> _CallQueue:
+        """Returns the queue of *thread*, which is started on first use."""
+        calls = self._queues.get(thread)
+        if calls is None:
+            calls = _CallQueue()
+            self._queues[thread] = calls
+            # It is a daemon, because a call that never returns must not keep the process alive.
+            threading.Thread(
+                target=self._serve, args=(calls,), name=f"app-{thread}", daemon=True
+            ).start()
+        return calls
+
+    def _serve(self, calls: _CallQueue) -> None:
+        while (queued_call := calls.get()) is not None:
+            function, done = queued_call
             done(run_call(function))
 
 
 def run_call(function: Callable[[], Any]) -> Outcome:
     """Calls *function*, and returns its value or error and its duration."""
-    # Do not bind the outcome to a variable: an error's traceback references this frame, and the
-    # cycle would hold the camera frame's ring slot until the next garbage collection, if there is
-    # one.
-    started = time.monotonic_ns()
+    # Do not bind the outcome to a variable. An error's traceback references this stack frame, and
+    # that cycle would hold the camera frame's ring slot until a garbage collection.
+    started_ns = time.monotonic_ns()
     try:
-        return Outcome(values=[function()], times=Times(infer=time.monotonic_ns() - started))
+        return Outcome(values=[function()], times=_times_since(started_ns))
     except BaseException as error:  # such as asyncio's CancelledError, which would end the thread
-        return Outcome(error=_as_exception(error), times=Times(infer=time.monotonic_ns() - started))
+        return Outcome(error=_as_exception(error), times=_times_since(started_ns))
+
+
+def _times_since(started_ns: int) -> Times:
+    return Times(infer=time.monotonic_ns() - started_ns)
 
 
 def _as_exception(error: BaseException) -> Exception:

@@ -27,9 +27,15 @@ if TYPE_CHECKING:
     from edgesdk.runtime.privacy import CameraPrivacy
 
 _FIELDS_THAT_AFFECT_OUTPUT = (
-    *("model", "backend", "backend_version", "executed_on", "hardware", "precision"),
+    "model",
+    "backend",
+    "backend_version",
+    "executed_on",
+    "hardware",
+    "precision",
     "codec",
 )
+_PROVENANCE_NAMES = {"model": "variant", "codec": "wire codec"}
 _Text = Annotated[str, msgspec.Meta(max_length=256)]
 
 # The maximum number of images in one request (a frame group).
@@ -56,18 +62,14 @@ class Execution(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def key(self) -> str:
-        """Returns a hex SHA-256. Executions with equal keys produce identical bytes for equal
-        frames.
-        """
+        """Returns a hex SHA-256. Executions with equal keys give equal bytes for equal frames."""
         values = [getattr(self, name) for name in _FIELDS_THAT_AFFECT_OUTPUT]
         return hashlib.sha256(msgspec.msgpack.encode(values)).hexdigest()
 
     def differences(self, other: Execution) -> list[str]:
-        """Returns the differences from *other* that can change the output, as named in
-        provenance.
-        """
+        """Names the differences from *other* that can change the output, as provenance does."""
         return [
-            name.replace("codec", "wire codec").replace("model", "variant").replace("_", " ")
+            _PROVENANCE_NAMES.get(name, name.replace("_", " "))
             for name in _FIELDS_THAT_AFFECT_OUTPUT
             if getattr(self, name) != getattr(other, name)
         ]
@@ -89,8 +91,9 @@ class ModelRef(Protocol):
 
 
 class Runnable(ModelRef, Protocol):
-    """Describes a model or operator that this node can run. Thread-safe; :meth:`infer` is called
-    from one thread at a time.
+    """Describes a model or operator that this node can run.
+
+    It is thread-safe, except that :meth:`infer` is called from one thread at a time.
 
     Attributes:
         runs_on: The device whose executor runs it.
@@ -112,9 +115,7 @@ class Runnable(ModelRef, Protocol):
     def settled(self) -> bool: ...
 
     def revive(self) -> None:
-        """Reloads it after its device was lost. Raises EdgeError if the device is still
-        unusable.
-        """
+        """Reloads it after its device was lost. Raises EdgeError if that is still unusable."""
         ...
 
     def execution(self, node: str = "") -> Execution:
@@ -136,9 +137,7 @@ class Runnable(ModelRef, Protocol):
 
 
 class SerialBatch(NamedTuple):
-    """Holds the inputs or outputs of inferences that run sequentially but are scheduled as one
-    batch.
-    """
+    """Holds the inputs or outputs of sequential inferences that are scheduled as one batch."""
 
     parts: Sequence[Any]
 
@@ -175,8 +174,9 @@ _NO_TIMES = Times()
 class LocalQueue:
     """Describes the scheduler stream of one operator on one camera.
 
-    *weight* is that of *app* in the scheduler's range, and *depth* is in requests. The stream of a
-    cluster member is opened on demand, because its model may be loaded and unloaded at any time.
+    A *stream* is a queue of up to *depth* requests. *weight* is that of *app*, in the scheduler's
+    range. On a cluster member the stream is opened on demand, because its model may be loaded and
+    unloaded at any time.
     """
 
     app: str
@@ -188,7 +188,7 @@ class LocalQueue:
 
 @dataclass(frozen=True, slots=True)
 class Terms:
-    """Holds the routing terms of all requests of one operator on one live camera.
+    """Holds the conditions for routing the requests of one operator on one live camera.
 
     Attributes:
         app: The application that is charged for the work, with its *weight*.
@@ -199,8 +199,8 @@ class Terms:
             only to peers with an equal session.
         interactive: The client waits for each response before its next request, so low latency
             matters more than just meeting the deadline.
-        queue: Where its requests wait while no peer can run them; None if they always need a
-            reservation.
+        queue: Where its requests wait while no peer can run them. If it is None, they run only in
+            device time that was reserved for them.
         queued_frames: The camera's ``queue``, for which its ring has slots.
         privacy: Decides whether a frame may leave now. None for a client's images.
     """
@@ -231,7 +231,7 @@ class Request:
     """Requests the values for the images of one frame, or for one call of a custom operator.
 
     Attributes:
-        stream: The scheduler's stream number.
+        stream: The number of the executor's queue for it, or negative if it has none.
         images: ImageRegion or ResizedImage items, or one OperatorCall.
         done: The pipeline's callback. The executor never calls it.
         options: The operator's decoding options (``score``, ``iou``).
@@ -240,8 +240,9 @@ class Request:
         origin: The requesting node's name, if that is a peer.
         exact: Its values must not depend on other requests in the batch.
         holds_frame: Its frame stays in the ring until it has ended, for later stages or previews.
-        ended: Its first outcome has been settled.
-        split: The request of which this one is a part.
+        ended: It has had an outcome, so any further one is a duplicate.
+        split: Set if it is a part of a larger request: the object that gathers the parts' outcomes,
+            and the index of this part's first image.
         abandoned: Returns True once the result is no longer needed. The request is then dropped
             (``cancelled``) instead of run.
         preparation_tried: The host stage has tried to preprocess it.
@@ -260,15 +261,18 @@ class Request:
     origin: str = ""
     exact: bool = False
     ended: bool = False
-    split: Any = None
+    split: tuple[SplitRequest, int] | None = None
     abandoned: Callable[[], bool] = _never
     preparation_tried: bool = False
     prepared: PreparedInputs | None = None
     holds_frame: bool = False
 
     def complete(self, outcome: Outcome) -> None:
-        """Calls ``done``, unless it has been called. The request then forgets its callbacks, whose
-        owner may keep it: that cycle would hold the images until a garbage collection."""
+        """Calls ``done``, unless it has been called.
+
+        The request forgets its callbacks, because their owner may refer to it. That cycle would
+        hold the images until a garbage collection.
+        """
         done = self.done
         self.done = _ignore
         self.abandoned = _never
@@ -298,82 +302,89 @@ class Outcome:
 
 
 class SplitRequest:
-    """Gathers the outcomes of a request that was split over several batches. :meth:`add` is
-    thread-safe."""
+    """Gathers the outcomes of a request that was split over several batches.
+
+    :meth:`add` is thread-safe.
+    """
 
     def __init__(self, request: Request) -> None:
         self._lock = threading.Lock()
         self._request = request
         self._values: list[Any] = [None] * len(request.images)
         self._parts_pending = 0
-        self._ended: list[Outcome] = []
+        self._part_outcomes: list[Outcome] = []
 
-    def part(self, first: int, last: int) -> Request:
-        """Returns the request for the images from *first* up to *last*."""
+    def part(self, start: int, stop: int) -> Request:
+        """Returns the request for ``images[start:stop]``."""
         self._parts_pending += 1
-        return replace(self._request, images=self._request.images[first:last], split=(self, first))
+        return replace(self._request, images=self._request.images[start:stop], split=(self, start))
 
-    def add(self, outcome: Outcome, first: int) -> Outcome | None:
-        """Adds the outcome of the part that starts at *first*.
+    def add(self, outcome: Outcome, start: int) -> Outcome | None:
+        """Adds the outcome of the part that begins with image *start*.
 
         Returns the whole request's outcome after its last part. One failed part fails the request.
         """
         with self._lock:
             if outcome.values is not None:
-                self._values[first : first + len(outcome.values)] = outcome.values
-            self._ended.append(outcome)
+                self._values[start : start + len(outcome.values)] = outcome.values
+            self._part_outcomes.append(outcome)
             self._parts_pending -= 1
             if self._parts_pending:
                 return None
             # The parts refer to this object, so keeping their outcomes would form a cycle.
-            outcomes, self._ended = self._ended, []
+            part_outcomes, self._part_outcomes = self._part_outcomes, []
+
         times = Times(
-            queue=min(o.times.queue for o in outcomes),
-            prepare=sum(o.times.prepare for o in outcomes),
-            infer=sum(o.times.infer for o in outcomes),
-            decode=sum(o.times.decode for o in outcomes),
+            queue=min(part.times.queue for part in part_outcomes),
+            prepare=sum(part.times.prepare for part in part_outcomes),
+            infer=sum(part.times.infer for part in part_outcomes),
+            decode=sum(part.times.decode for part in part_outcomes),
         )
         self._request.images = ()
-        for ended in outcomes:
-            if ended.values is None:
-                return replace(ended, request=self._request, times=times)
+        for part in part_outcomes:
+            if part.values is None:
+                return replace(part, request=self._request, times=times)
         return Outcome(self._request, values=self._values, times=times)
 
 
 def batch_sizes(items: int, max_batch: int) -> list[int]:
-    """Returns the sizes of the batches for *items*: at most *max_batch* each, all but the last of
-    them full."""
-    full, rest = divmod(items, max_batch)
-    return [max_batch] * full + [rest] * (rest > 0)
+    """Returns the sizes of the batches for *items*. All but the last have *max_batch* items."""
+    full_batches, remainder = divmod(items, max_batch)
+    sizes = [max_batch] * full_batches
+    if remainder:
+        sizes.append(remainder)
+    return sizes
 
 
 def split_requests(requests: Sequence[Request], max_batch: int) -> list[tuple[Request, ...]]:
     """Returns the requests of each batch, in order; a request may span several batches."""
     if sum([len(request.images) for request in requests]) <= max_batch:
         return [tuple(requests)]
-    jobs: list[list[Request]] = [[]]
-    room = max_batch
+
+    batches: list[list[Request]] = [[]]
+    free_items = max_batch  # in the last batch
     for request in requests:
-        split, first = None, 0
-        count = len(request.images)
-        while first < count:
-            if not room:
-                jobs.append([])
-                room = max_batch
-            last = min(count, first + room)
-            room -= last - first
-            if (first, last) == (0, count):
-                jobs[-1].append(request)
+        image_count = len(request.images)
+        split = None
+        start = 0
+        while start < image_count:
+            if not free_items:
+                batches.append([])
+                free_items = max_batch
+            stop = min(image_count, start + free_items)
+            free_items -= stop - start
+
+            if start == 0 and stop == image_count:
+                batches[-1].append(request)
             else:
                 split = split or SplitRequest(request)
-                jobs[-1].append(split.part(first, last))
-            first = last
-    return [tuple(job) for job in jobs]
+                batches[-1].append(split.part(start, stop))
+            start = stop
+    return [tuple(batch) for batch in batches]
 
 
 class ImageRegion(NamedTuple):
-    """Holds a model's input region: *box* (x1, y1, x2, y2 in pixels) of *image*, or the whole
-    image.
+    """Holds a model's input: the *box* (x1, y1, x2, y2 in pixels) of *image*, or else all of it.
 
     *image* is uint8 ``[h, w, 3]`` in the channel order of *colour*, or ``[h, w]`` for GRAY. For a
     YuvImage, *colour* is ignored.
@@ -385,8 +396,7 @@ class ImageRegion(NamedTuple):
 
 
 class OperatorCall(NamedTuple):
-    """Holds the arguments of one call of a custom operator: its streams' values in order, and the
-    frame's info.
+    """Holds the arguments of a custom operator: its input *values*, and the frame's *info*.
 
     Frames among *values* are FrameViews that point into a ring until :meth:`RemoteOperator.shrink`.
     """
@@ -405,8 +415,6 @@ def version_of(distribution: str) -> str:
 
 
 def is_gone(error: BaseException | None) -> bool:
-    """Returns whether *error* means that the device is lost, rather than that one
-    inference failed.
-    """
-    retryable = isinstance(error, BackendError) and error.retryable
-    return retryable and not isinstance(error, OutOfMemory)
+    """Returns whether *error* means that the device is lost, and not that one inference failed."""
+    is_retryable = isinstance(error, BackendError) and error.retryable
+    return is_retryable and not isinstance(error, OutOfMemory)
