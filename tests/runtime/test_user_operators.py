@@ -297,10 +297,11 @@ def test_earlier_stages_leave_time_for_an_operator() -> None:
     times = StageLatencies()
     times.update(graph, clocks_of(graph, shape=100, where=20, seen=10), 1)
     # The two behind it, one of another frame that may be in their thread, and some for handing on.
-    assert 130 * MS <= times.after(at["shape"]) <= 150 * MS
-    assert times.after(at["where"]) == 0
-    assert times.until(at["shape"], 500 * MS, 0) == 500 * MS - times.after(at["shape"])
-    assert times.until(at["shape"], 500 * MS, 400 * MS) == 500 * MS
+    assert 130 * MS <= times.downstream_ns(at["shape"]) <= 150 * MS
+    assert times.downstream_ns(at["where"]) == 0
+    earlier_deadline_ns = 500 * MS - times.downstream_ns(at["shape"])
+    assert times.stage_deadline_ns(at["shape"], 500 * MS, 0) == earlier_deadline_ns
+    assert times.stage_deadline_ns(at["shape"], 500 * MS, 400 * MS) == 500 * MS
     assert not times.is_brief(at["shape"])
 
 

@@ -1,4 +1,15 @@
-"""Reads one camera's ring for the dispatcher."""
+"""Reads one camera's ring for the dispatcher, and accounts for every frame that is not in it.
+
+The ring's writer is either one of this node's capture workers, or another program such as firmware.
+A worker may publish only the frames that are needed. Its ring is then *private*, and a *tag* after
+each frame carries the camera's own sequence number. A frame that never reaches the pipeline was
+
+- *skipped* if the worker left it out because no sampler picks it,
+- *shed* if the worker needed it, but had no CPU time to decode it, or
+- *lost* if the ring had no room for it, or overwrote it before it was read.
+
+An *incarnation* is one run of the camera's stream. It is the ring's *epoch* plus an offset.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +21,7 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
@@ -26,29 +37,33 @@ from edgesdk.runtime.pipeline.capture_times import CaptureTimeEstimator
 from edgesdk.runtime.pipeline.detail_requests import DetailRequests
 from edgesdk.runtime.pipeline.frame_views import HeldFrames, view_of
 from edgesdk.runtime.pipeline.stages import StageGraph
+from edgesdk.support.time_units import MILLISECOND, SECOND
 
 if TYPE_CHECKING:
     from edgesdk.capture.readers.recordings import RecordedFrames
 
 log = logging.getLogger(__name__)
 
-_TAKE = 4
 # A camera is polled when its ring signals, its frames make progress or its state changes. These
 # intervals cover what has no signal: deadlines while frames are in flight, and else its counters.
-BUSY_POLL_NS = 20_000_000
-IDLE_POLL_NS = 500_000_000
+BUSY_POLL_NS = 20 * MILLISECOND
+IDLE_POLL_NS = 500 * MILLISECOND
 # While no frames arrive, only the dispatcher's heartbeat is left.
-HEARTBEAT_NS = 2_000_000_000
+HEARTBEAT_NS = 2 * SECOND
+
 # An unread ring retains only its newest frame or two, so a missing ring whose creation is not
-# announced is polled frequently at first. Polling slows down once it has been absent for this long.
-_HURRIED_POLL_NS = 4_000_000
-_MISSING_TOO_LONG_NS = 10_000_000_000
-_AT_LEISURE_NS = 50_000_000
-_AFTER_ERROR_NS = 1_000_000_000
-_STATUS_INTERVAL_NS = 50_000_000
+# announced is polled frequently at first. Polling slows down once it has been absent for long.
+_NEWLY_MISSING_POLL_NS = 4 * MILLISECOND
+_LONG_MISSING_POLL_NS = 50 * MILLISECOND
+_LONG_MISSING_NS = 10 * SECOND
+
+_RETRY_AFTER_ERROR_NS = SECOND
+_STATUS_INTERVAL_NS = 50 * MILLISECOND
+_MAX_FRAMES_PER_POLL = 4
 _MAX_SLOTS = 64
-# A frame waits for the main stream's pixels for this share of its deadline.
+_WRITER_SLOTS = 4
 _DETAIL_WAIT_SHARE = 0.5
+"""A sub-stream's frame waits for the main stream's pixels for this share of its deadline."""
 
 
 @dataclass
@@ -68,16 +83,49 @@ class CameraLease:
     incarnation: int = 0
 
 
+class _RingPosition(NamedTuple):
+    """Identifies a frame by the ring's own numbers."""
+
+    epoch: int
+    sequence: int
+
+
 class CameraFeed:
     """Reads one camera's frames from its ring into its pipeline, and reports lost frames.
 
-    *incarnations_before* is added to the ring's epochs, so that incarnations keep increasing across
-    restarts. *frames* limits the number of frames, and *max_held* the number whose pixels are held.
-    Until *waits_until_ns*, frames are skipped and not counted, because operator state is being
-    transferred from another node (see :meth:`claim`). So are those outside its ``lease``.
-    *frames_allowed* returns how many more frames of a lossless source the consumers of results have
-    room for. *on_replaced* receives the old and the new stages before the first frame of a new
-    pipeline. All methods except the properties and :meth:`watch` run on the dispatcher.
+    All methods except the properties and :meth:`watch` run on the dispatcher.
+
+    Args:
+        name: The camera's name.
+        source: Where its frames come from.
+        pipeline: Receives the frames.
+        supervisor: Runs the capture workers.
+        incarnations_before: Added to the ring's epochs, so that incarnations keep increasing across
+            restarts.
+        frames: The number of frames after which it stops.
+        on_incarnation: Receives the camera's name and the number of each new incarnation.
+        on_replaced: Receives the old and the new stages before the first frame of a new pipeline.
+        waits_until_ns: Until then, frames are passed over and not counted, because operator state
+            is being transferred from another node; see :meth:`claim`. So are the frames outside its
+            ``lease``.
+        max_held: The most frames whose pixels may be held at once.
+        frames_allowed: Returns how many more frames of a lossless source (one that waits for the
+            pipeline) the consumers of results have room for.
+        watched: See :meth:`watch`.
+        full_frames: See :meth:`watch`.
+
+    Attributes:
+        frames: The number of frames so far, including skipped, shed and lost ones.
+        incarnation: The current incarnation.
+        incarnations: The number of incarnations that it has seen.
+        done: Whether it has stopped reading.
+        error: The last error of a poll.
+        analysed_until_ns: The capture time of the newest frame that has entered the pipeline.
+        has_predecessor: Whether its operators continue from those of another node that shares the
+            camera.
+        reader: The reader of the camera's ring; None while the ring does not exist.
+        polled_ns: When the dispatcher last polled it.
+        interval_ns: How soon the dispatcher polls it again, unless it signals.
     """
 
     def __init__(
@@ -106,52 +154,61 @@ class CameraFeed:
         self.error = ""
         self.lease = CameraLease()
         self.analysed_until_ns = 0
-        """The capture time of the newest frame that has entered the pipeline."""
         self.has_predecessor = False
-        """Whether its operators continue from those of another node that shares the camera."""
         self.reader: RingReader | None = None
-        """The reader of the camera's ring; None while the ring does not exist."""
         self.status = CameraStatus()
-        self.polled_ns = self.interval_ns = 0
-        """When the dispatcher last polled it, and how soon it does again unless it signals."""
+        self.polled_ns = 0
+        self.interval_ns = 0
+
         self._source = source
         self._supervisor = supervisor
-        self._before = incarnations_before
-        self._limit = frames
+        self._incarnation_offset = incarnations_before
+        self._frame_limit = frames
         self._on_incarnation = on_incarnation
         self._on_replaced = on_replaced
+        self._frames_allowed = frames_allowed
+        self._held_frames = HeldFrames(max_held)
+        self._details = DetailRequests(supervisor, name, source.max_pixels)
+
+        # Handing the camera over to another pipeline or node.
+        self._successor: CameraPipeline | None = None
+        self._abandon_at_ns = 0  # when frames in flight are dropped; 0 for never
         self._waits_until_ns = waits_until_ns
         self._is_paused = False
-        unknown = source.kind == "ring" or waits_until_ns > 0
-        self._last: tuple[int, int] | None = None if unknown else (0, 0)
-        self._sequence = 0  # of the newest frame that is counted; _last has the ring's numbers
-        # The capture time and the tag's count of shed frames, of the newest frame from the ring.
-        self._capture_ns = 0
-        self._shed = 0
-        self._decode_limit: DecodeLimit | None = None
-        self._tagged = False
-        self._held_frames = HeldFrames(max_held)
-        self._frames_allowed = frames_allowed
-        self._watched = watched
-        self._full_frames = full_frames
+
+        # The newest frame from the ring. Without a position, the frames before it are not counted.
+        joins_running_stream = source.kind == "ring" or waits_until_ns > 0
+        self._ring_position = None if joins_running_stream else _RingPosition(0, 0)
+        self._last_capture_ns = 0
+        self._last_shed_count = 0
+        self._counted_sequence = 0
+        """The camera's sequence number of the newest frame that is counted."""
+        self._counted_ring_full_drops = 0
+
+        # What the capture worker is asked for.
+        self._is_watched = watched
+        self._needs_full_frames = full_frames
         self._is_idle = False
-        self._details = DetailRequests(supervisor, name, source.max_pixels)
-        self._requesting = threading.Lock()
-        self._listening = self._was_signalled = False
-        self._origin_ns: int | None = None
-        self._recheck_until_ns = 0
-        self._missing_since_ns = 0
+        self._decode_limit: DecodeLimit | None = None
+        self._demand_lock = threading.Lock()
+
+        # Polling.
+        self._is_tagged = False
+        self._is_listening = False
+        self._was_signalled = False
         self._has_more_frames = False
-        self._status_at_ns = 0
-        self._full = 0
-        self._successor: CameraPipeline | None = None
-        self._until_ns = 0
+        self._retry_at_ns = 0  # after an error
+        self._ring_missing_since_ns = 0
+        self._status_read_ns = 0
+
+        # Capture times.
+        self._origin_ns: int | None = None
         self._time_estimator = CaptureTimeEstimator() if source.kind is Kind.RING else None
-        self._recorded: RecordedFrames | None = None
+        self._recorded_frames: RecordedFrames | None = None
         if source.kind is Kind.RECORDING:
             from edgesdk.capture.readers.recordings import RecordedFrames
 
-            self._recorded = RecordedFrames(source)
+            self._recorded_frames = RecordedFrames(source)
 
     @property
     def touched(self) -> bool:
@@ -165,16 +222,12 @@ class CameraFeed:
             return BUSY_POLL_NS
         if self.done:
             return IDLE_POLL_NS
-        is_external = self._source.kind is Kind.RING
-        if self.reader is None or self._missing_since_ns:
-            if is_external and self._supervisor.announces_rings:
-                return _AFTER_ERROR_NS if self._recheck_until_ns else HEARTBEAT_NS
-            if not self._missing_too_long:
-                return _HURRIED_POLL_NS
-            # A worker reports its first frame, but other processes do not.
-            return _AT_LEISURE_NS if is_external else IDLE_POLL_NS
-        if self._source.lossless or self._limit is not None or self._held_frames.room() <= 0:
+        if self.reader is None or self._ring_missing_since_ns:
+            return self._missing_ring_interval_ns()
+        if self._source.lossless or self._frame_limit is not None or self._held_frames.room() <= 0:
             return BUSY_POLL_NS
+
+        is_external = self._source.kind is Kind.RING
         is_silent = is_external and self.status.state is not CameraState.STREAMING
         return HEARTBEAT_NS if is_silent else IDLE_POLL_NS
 
@@ -186,92 +239,69 @@ class CameraFeed:
     @property
     def decodes_live_video(self) -> bool:
         """Returns whether a worker is decoding a live source for it now."""
-        return self._tagged and self._source.live and self.status.state is CameraState.STREAMING
+        return self._is_tagged and self._source.live and self.status.state is CameraState.STREAMING
 
     @property
     def replaced(self) -> bool:
         """Returns whether the pipeline passed to :meth:`replace` is active."""
         return self._successor is None
 
-    def was_rung(self, rung: Sequence[object]) -> bool:
-        """Returns whether one of its readers is among those that a bell reports as *rung*."""
-        return self.reader in rung or self._details.reader in rung
+    def has_reader_in(self, readers: Sequence[object]) -> bool:
+        """Returns whether one of its ring readers is among *readers*."""
+        return self.reader in readers or self._details.reader in readers
+
+    def epoch_of(self, incarnation: int) -> int:
+        """Returns the ring epoch that corresponds to *incarnation* in results."""
+        return incarnation - self._incarnation_offset
 
     def poll(self, now_ns: int, bell: Bell, wake: Callable[[], object]) -> None:
-        """Reads available frames and handles expired deadlines. The ring signals *bell*, and a
-        change of the camera's state calls *wake*."""
-        pipeline = self.pipeline
+        """Reads available frames and handles expired deadlines.
+
+        The ring signals new frames with *bell*. A change of the camera's state calls *wake*.
+        """
         if self._was_signalled:
-            self._was_signalled, self._status_at_ns = False, 0
-        if not self._listening and not self.done:
+            self._was_signalled = False
+            self._status_read_ns = 0  # so that this poll reads the status
+        if not self._is_listening and not self.done:
             self._listen(wake)
-        self._has_more_frames = pipeline.touched = False
+
+        self._has_more_frames = False
+        self.pipeline.touched = False
         self._details.poll(now_ns, bell)
-        pipeline.tick(now_ns)
-        if self._until_ns and now_ns >= self._until_ns:
-            pipeline.abandon()
+        self.pipeline.tick(now_ns)
+        if self._abandon_at_ns and now_ns >= self._abandon_at_ns:
+            self.pipeline.abandon()
+
         if self._successor is not None:
-            if pipeline.open_tasks:
+            if self.pipeline.open_tasks:
                 return  # newer frames wait in the ring
-            self._successor.take_over(pipeline)
-            self._on_replaced(pipeline.graph, self._successor.graph)
-            self.pipeline, self._successor, self._until_ns = self._successor, None, 0
-        if (
-            self.done
-            or now_ns < self._recheck_until_ns
-            or not (self.reader or self._open(now_ns, bell))
-        ):
+            self._switch_to(self._successor)
+
+        if self.done or now_ns < self._retry_at_ns:
             return
-        assert self.reader is not None
-        waiting = self._is_waiting(now_ns)
-        if self.pipeline.graph.has_code and not self.pipeline.lossless:
-            self._held_frames.is_shared_with_code = True
-        room = min(_TAKE, self._held_frames.room())
-        if self.pipeline.lossless:
-            allowed = min(LOSSLESS_OPEN - self.pipeline.open_tasks, self._frames_allowed())
-            room = 0 if waiting else min(room, allowed)
-        if self._limit is not None:
-            room = min(room, self._limit - self.frames)
-        frames: list[Frame] = []
-        if room > 0:
-            try:
-                frames = self.reader.take(room)
-            except RingStale:
-                self._reopen(now_ns)
-                return
-        if frames and not self._source.live:
-            with contextlib.suppress(UsageError):  # the supervisor is closing
-                self._supervisor.acknowledge(self.name, frames[-1].sequence)
-        if frames and self.status.state is not CameraState.STREAMING:
-            with contextlib.suppress(UsageError):
-                self._supervisor.recheck(self.name)
-        for frame in frames:
-            if waiting or 0 < frame.properties.capture_mono_ns <= self.lease.after_ns:
-                self._advance_to(frame, self._tag(frame))
-            else:
-                self._take(frame)
-        full = self.pipeline.lossless and self.pipeline.open_tasks >= LOSSLESS_OPEN
-        self._has_more_frames = len(frames) == room > 0 and not full
-        self._check_status(now_ns, empty=room > 0 and len(frames) < room)
-        if self._source.idle or self._source.substream is not None:
-            self._report_stillness()
+        if self.reader is not None or self._open_ring(now_ns, bell):
+            self._read_frames(now_ns)
 
     def replace(self, pipeline: CameraPipeline, until_ns: int) -> None:
-        """Switches to *pipeline*, which inherits the operators' states, once no frames are in
-        flight.
+        """Switches to *pipeline* once no frames are in flight. It inherits the operators' states.
 
         Frames still in flight at *until_ns* are dropped (``shutdown``).
         """
-        self._successor, self._until_ns, self._has_more_frames = pipeline, until_ns, True
+        self._successor = pipeline
+        self._abandon_at_ns = until_ns
+        self._has_more_frames = True
         self._is_idle = False
-        self._request()
+        self._send_demand()
 
     def watch(self, watched: bool, *, full_frames: bool = False) -> None:
-        """Sets whether a preview is open, which needs every frame, and whether a sub-stream's
-        frames are too small for some observer. Any thread."""
-        self._watched = watched
-        self._full_frames = full_frames
-        self._request()
+        """Sets what previews and observers need. Any thread.
+
+        *watched* is true if they need every frame. *full_frames* is true if a sub-stream's frames
+        are too small for them.
+        """
+        self._is_watched = watched
+        self._needs_full_frames = full_frames
+        self._send_demand()
 
     def limit_decoding(self, limit: DecodeLimit | None) -> None:
         """Passes *limit* to the capture worker; None lifts it."""
@@ -280,44 +310,8 @@ class CameraFeed:
             with contextlib.suppress(UsageError):  # the supervisor is closing
                 self._supervisor.limit_decoding(self.name, limit)
 
-    def _is_waiting(self, now_ns: int) -> bool:
-        return not self._waits_until_ns <= now_ns < self.lease.until_ns
-
-    def _report_stillness(self) -> None:
-        """Lets the worker leave out frames in which it sees no change, while no gate would."""
-        graph = self.pipeline.graph
-        is_idle = graph.is_still and not any(gate.needs_every_frame for gate in graph.gates)
-        if is_idle != self._is_idle:
-            self._is_idle = is_idle
-            self._request()
-
-    def _request(self) -> None:
-        """Tells the capture worker which frames are needed from now on."""
-        with self._requesting, contextlib.suppress(UsageError):  # the supervisor is closing
-            graph = (self._successor or self.pipeline).graph
-            if not self.done:  # or the name may belong to another camera
-                demand = demand_of(
-                    self._source, graph, watched=self._watched, full_frames=self._full_frames
-                )
-                self._supervisor.request(
-                    self.name,
-                    demand.rates,
-                    full_frames=demand.full_frames,
-                    analysed_fps=demand.analysed_fps,
-                    idle=_watched_mask(graph) if self._is_idle and not self._watched else None,
-                )
-
-    def _listen(self, wake: Callable[[], object]) -> None:
-        def changed() -> None:
-            self._was_signalled = True
-            wake()
-
-        with contextlib.suppress(UsageError):  # the supervisor is closing
-            self._supervisor.listen(self.name, changed)
-        self._listening = True
-
     def claim(self, until_ns: int) -> bool:
-        """Extends the wait for operator states to *until_ns*, because they are being imported.
+        """Makes the wait for operator states last until *until_ns*, while they are being imported.
 
         Returns False if the camera has stopped waiting and its operators started without them.
         """
@@ -327,220 +321,386 @@ class CameraFeed:
         return True
 
     def pause(self, until_ns: int) -> None:
-        """Skips frames until *until_ns*, because another node takes over the camera."""
-        self._waits_until_ns, self._is_paused = until_ns, True
+        """Passes over frames until *until_ns*, because another node takes over the camera."""
+        self._waits_until_ns = until_ns
+        self._is_paused = True
 
-    def broken(self, error: Exception) -> None:
+    def on_poll_error(self, error: Exception) -> None:
         """Handles an exception from a poll: closes the ring and delays the next attempt."""
         if str(error) != self.error:  # retried every second, possibly for days
             log.warning(
                 "camera %s: %s", self.name, error, exc_info=not isinstance(error, RingError)
             )
         self.error = str(error)
-        self._close()
-        self._recheck_until_ns = time.monotonic_ns() + _AFTER_ERROR_NS
+        self._close_ring()
+        self._retry_at_ns = time.monotonic_ns() + _RETRY_AFTER_ERROR_NS
 
     def finish(self, until_ns: int = 0) -> None:
         """Stops reading frames. If *until_ns* is given, frames still in flight then are dropped."""
-        self._until_ns = until_ns or self._until_ns
+        self._abandon_at_ns = until_ns or self._abandon_at_ns
         if not self.done:
             self.done = True
-            self._count_skipped(self._read_status())
-        self._close()
+            self._count_trailing_unpublished(self._read_status())
+        self._close_ring()
         self._details.close()
 
-    def _open(self, now_ns: int, bell: Bell) -> bool:
-        ring, self._tagged = self._supervisor.reader_ring(self.name)
-        try:
-            self.reader = RingReader(ring, bell=bell)
-        except RingMissing:
-            self._ring_is_missing(now_ns)
-            return False
-        self._on_attached(self.reader)
-        return True
+    def _switch_to(self, successor: CameraPipeline) -> None:
+        successor.take_over(self.pipeline)
+        self._on_replaced(self.pipeline.graph, successor.graph)
+        self.pipeline = successor
+        self._successor = None
+        self._abandon_at_ns = 0
 
-    def _on_attached(self, reader: RingReader) -> None:
-        self._missing_since_ns = self._recheck_until_ns = 0
-        self._held_frames.fit(reader.max_holds, private=self._tagged)
+    # The capture worker.
 
-    @property
-    def _missing_too_long(self) -> bool:
-        since = self._missing_since_ns
-        return since > 0 and time.monotonic_ns() - since > _MISSING_TOO_LONG_NS
+    def _listen(self, wake: Callable[[], object]) -> None:
+        def on_state_changed() -> None:
+            self._was_signalled = True
+            wake()
 
-    def _ring_is_missing(self, now_ns: int) -> None:
-        self._missing_since_ns = self._missing_since_ns or now_ns
-        self._check_status(now_ns, empty=True)
+        with contextlib.suppress(UsageError):  # the supervisor is closing
+            self._supervisor.listen(self.name, on_state_changed)
+        self._is_listening = True
 
-    def _reopen(self, now_ns: int) -> None:
-        assert self.reader is not None
-        try:
-            self.reader.reopen(timeout=0)
-        except RingMissing:
-            # The ring is being replaced or is gone; the camera's status will show which.
-            self._ring_is_missing(now_ns)
-        else:
-            self._on_attached(self.reader)
-            self._has_more_frames = True
-
-    def _close(self) -> None:
-        if self.reader is not None:
-            self.reader.close()
-            self.reader = None
-
-    def epoch_of(self, incarnation: int) -> int:
-        """Returns the ring epoch that corresponds to *incarnation* in results."""
-        return incarnation - self._before
-
-    def _tag(self, frame: Frame) -> FrameTag:
-        if self._tagged:
-            return FrameTag.read(frame.data)
-        if not self._source.live:
-            reported_origin = self._read_status().origin_ns
-            if reported_origin or self._origin_ns is None:
-                self._origin_ns = reported_origin or frame.properties.capture_mono_ns
-        return FrameTag(frame.sequence, 0, self._origin_ns or 0, frame.epoch)
-
-    def _take(self, frame: Frame) -> None:
-        tag, properties = self._tag(frame), frame.properties
-        self._note_gap(frame, tag)
-        if self._tagged and self._limit is not None and self.frames >= self._limit:
-            return  # the limit was reached among the skipped frames
-        self.frames += 1
-        self.analysed_until_ns = properties.capture_mono_ns
-        if self._recorded is not None:
-            info = FrameInfo(**self._recorded.identify(properties.capture_mono_ns))
-        else:
-            info = FrameInfo(
-                tag.sequence,
-                self.incarnation,
-                *self._capture_times(frame),
-                tag.full_width or properties.width,
-                tag.full_height or properties.height,
-                properties.frame_rate,
-                tag.origin_ns,
-                tag.keyframe_interval_ns,
-            )
-        now = time.monotonic_ns()
-        lease = self._held_frames.keep(frame, copy=bool(tag.full_width))
-        try:
-            view = view_of(frame, self._source.max_pixels)
-            if tag.full_width:
-                view = self._reduced_view(view, tag)
-        except (RingError, CaptureError) as error:
-            self.pipeline.reject(info, f"{self._source.redacted}: {error}")
-        else:
-            self.pipeline.frame(info, view, now, lease, tag.delay_ns)
-        finally:
-            lease.release()
-
-    def _reduced_view(self, small: FrameView, tag: FrameTag) -> FrameView:
-        """Wraps the pixels of a sub-stream. Raises CaptureError if the frame is too large."""
-        self._source.refuse_bomb(tag.full_width, tag.full_height)
-        fetch = partial(self._fetch_detail, tag.sequence) if tag.has_detail else None
-        return FrameView.of_reduced(ReducedFrame(small, (tag.full_width, tag.full_height), fetch))
-
-    def _fetch_detail(self, sequence: int, frame: ReducedFrame) -> None:
+    def _report_stillness(self) -> None:
+        """Lets the worker leave out frames without change, while no gate would pass them."""
         graph = self.pipeline.graph
-        timeout_ns = round(_DETAIL_WAIT_SHARE * min(graph.deadlines_ns.values()))
-        self._details.send(DetailRequest(sequence, graph.still_ns), frame, timeout_ns)
-        self.pipeline.touched = True
+        is_idle = graph.is_still and not any(gate.needs_every_frame for gate in graph.gates)
+        if is_idle != self._is_idle:
+            self._is_idle = is_idle
+            self._send_demand()
 
-    def _capture_times(self, frame: Frame) -> tuple[int, int]:
-        properties = frame.properties
-        if self._time_estimator is None or self.reader is None:
-            return properties.capture_mono_ns, properties.capture_utc_ns
-        newer = 0 if properties.capture_mono_ns else self.reader.sequence - frame.sequence
-        return self._time_estimator.complete(properties, newer, time.monotonic_ns(), time.time_ns())
+    def _send_demand(self) -> None:
+        """Informs the capture worker which frames are needed from now on."""
+        with self._demand_lock, contextlib.suppress(UsageError):  # the supervisor is closing
+            graph = (self._successor or self.pipeline).graph
+            if self.done:
+                return  # the name may belong to another camera by now
 
-    def _note_gap(self, frame: Frame, tag: FrameTag) -> None:
-        """Counts the frames before *frame*: those that the ring carried were lost, and the others
-        were skipped by the worker."""
-        sequence = tag.sequence
-        if self._last is not None:
-            lost = frame.sequence - self._last[1] - 1
-            if lost < 0:
-                # The sequence restarted at one, so this is a new ring. A worker has allowed for
-                # that in its tags and its recording, but another program has not.
-                self._before += max(0, self._last[0] - tag.epoch + 1)
-                lost, self._sequence = frame.sequence - 1, 0
-            if lost:
-                self.frames += lost
-                self.pipeline.lost(lost)
-            unpublished = sequence - self._sequence - 1 - lost
-            shed = max(0, tag.shed - self._shed)  # a new worker counts from zero
-            self._skip(unpublished, shed, frame.properties.capture_mono_ns)
-        self._advance_to(frame, tag)
-        incarnation = self._before + tag.epoch
-        if incarnation != self.incarnation:
-            self.incarnation = incarnation
-            self.incarnations += 1
-            self._on_incarnation(self.name, incarnation)
-
-    def _advance_to(self, frame: Frame, tag: FrameTag) -> None:
-        self._last = tag.epoch, frame.sequence
-        self._sequence = tag.sequence
-        self._capture_ns = frame.properties.capture_mono_ns
-        self._shed = tag.shed
-
-    def _skip(self, frames: int, shed: int, before_ns: int) -> None:
-        """Counts *frames* that the worker has not published before the capture time *before_ns*.
-        Of these, *shed* were needed."""
-        if self._limit is not None:
-            frames = min(frames, self._limit - self.frames)
-        if frames > 0:
-            self.frames += frames
-            shed = min(shed, frames)
-            self.pipeline.skipped(frames - shed)
-            if shed:
-                self.pipeline.shed(shed, self._capture_ns, before_ns)
-
-    def _count_skipped(self, status: CameraStatus) -> None:
-        """Counts the frames that the worker has skipped since the newest one in the ring."""
-        caught_up = self._tagged and self._last == (status.incarnation, status.published)
-        # What shed frames have cost is known only once the next frame has come.
-        is_settled = not status.shed or self.done
-        if caught_up and is_settled and status.sequence > self._sequence:
-            now_ns = time.monotonic_ns()
-            if not self._is_waiting(now_ns):
-                self._skip(status.sequence - self._sequence, status.shed, now_ns)
-            self._sequence = status.sequence
-
-    def _check_status(self, now_ns: int, *, empty: bool) -> None:
-        has_ended = self.status.state is CameraState.ENDED
-        if now_ns - self._status_at_ns <= _STATUS_INTERVAL_NS and not has_ended:
-            return
-        self._status_at_ns = now_ns
-        status = self._read_status()
-        self._count_skipped(status)
-        if status.dropped_full > self._full:
-            full, self._full = status.dropped_full - self._full, status.dropped_full
-            self.frames += full
-            self.pipeline.lost(full)
-        is_behind = self._tagged and self._last is not None and status.incarnation > self._last[0]
-        if is_behind and self.reader is not None and self._seen_all():
-            # Someone removed the ring, so its reader is not told that the worker has a new one.
-            self._close()
-            self._has_more_frames = True
-            return
-        ended = empty and status.state is CameraState.ENDED and self._seen_all()
-        if ended or (self._limit is not None and self.frames >= self._limit):
-            self.finish()
+            demand = demand_of(
+                self._source, graph, watched=self._is_watched, full_frames=self._needs_full_frames
+            )
+            may_idle = self._is_idle and not self._is_watched
+            self._supervisor.request(
+                self.name,
+                demand.rates,
+                full_frames=demand.full_frames,
+                analysed_fps=demand.analysed_fps,
+                idle=_motion_mask(graph) if may_idle else None,
+            )
 
     def _read_status(self) -> CameraStatus:
         with contextlib.suppress(UsageError):  # the supervisor is closing
             self.status = self._supervisor.status(self.name)
         return self.status
 
-    def _seen_all(self) -> bool:
-        return self.reader is None or self.reader.sequence <= (self._last or (0, 0))[1]
+    def _check_status(self, now_ns: int, *, is_ring_empty: bool) -> None:
+        """Counts the frames that only the camera's status reports, and notices the stream's end."""
+        has_ended = self.status.state is CameraState.ENDED
+        if now_ns - self._status_read_ns <= _STATUS_INTERVAL_NS and not has_ended:
+            return
+        self._status_read_ns = now_ns
+        status = self._read_status()
+
+        self._count_trailing_unpublished(status)
+        new_ring_full_drops = status.dropped_full - self._counted_ring_full_drops
+        if new_ring_full_drops > 0:
+            self._counted_ring_full_drops = status.dropped_full
+            self._count_lost(new_ring_full_drops)
+
+        if self._is_ring_orphaned(status):
+            self._close_ring()
+            self._has_more_frames = True
+            return
+        is_drained = is_ring_empty and status.state is CameraState.ENDED and self._has_read_all()
+        if is_drained or self._has_reached_limit():
+            self.finish()
+
+    # The ring.
+
+    def _open_ring(self, now_ns: int, bell: Bell) -> bool:
+        """Opens :attr:`reader`. Returns False if the ring does not exist."""
+        ring, self._is_tagged = self._supervisor.reader_ring(self.name)
+        try:
+            self.reader = RingReader(ring, bell=bell)
+        except RingMissing:
+            self._on_ring_missing(now_ns)
+            return False
+        self._on_attached(self.reader)
+        return True
+
+    def _reopen_ring(self, now_ns: int) -> None:
+        assert self.reader is not None
+        try:
+            self.reader.reopen(timeout=0)
+        except RingMissing:
+            # The ring is being replaced or is gone; the camera's status will show which.
+            self._on_ring_missing(now_ns)
+        else:
+            self._on_attached(self.reader)
+            self._has_more_frames = True
+
+    def _close_ring(self) -> None:
+        if self.reader is not None:
+            self.reader.close()
+            self.reader = None
+
+    def _on_attached(self, reader: RingReader) -> None:
+        self._ring_missing_since_ns = 0
+        self._retry_at_ns = 0
+        self._held_frames.fit(reader.max_holds, private=self._is_tagged)
+
+    def _on_ring_missing(self, now_ns: int) -> None:
+        self._ring_missing_since_ns = self._ring_missing_since_ns or now_ns
+        self._check_status(now_ns, is_ring_empty=True)
+
+    def _missing_ring_interval_ns(self) -> int:
+        """Returns how soon to look again for a ring that is not open."""
+        is_external = self._source.kind is Kind.RING
+        if is_external and self._supervisor.announces_rings:
+            return _RETRY_AFTER_ERROR_NS if self._retry_at_ns else HEARTBEAT_NS
+
+        since_ns = self._ring_missing_since_ns
+        is_long_missing = since_ns > 0 and time.monotonic_ns() - since_ns > _LONG_MISSING_NS
+        if not is_long_missing:
+            return _NEWLY_MISSING_POLL_NS
+        # A worker reports its first frame, but other processes do not.
+        return _LONG_MISSING_POLL_NS if is_external else IDLE_POLL_NS
+
+    def _is_ring_orphaned(self, status: CameraStatus) -> bool:
+        """Returns whether the worker has moved to a new ring, and the open one is exhausted.
+
+        If someone has removed the ring, its reader is not told of the new one.
+        """
+        if not self._is_tagged or self._ring_position is None or self.reader is None:
+            return False
+        return status.incarnation > self._ring_position.epoch and self._has_read_all()
+
+    def _has_read_all(self) -> bool:
+        if self.reader is None:
+            return True
+        read_sequence = 0 if self._ring_position is None else self._ring_position.sequence
+        return self.reader.sequence <= read_sequence
+
+    # Frames.
+
+    def _read_frames(self, now_ns: int) -> None:
+        """Passes as many frames from the ring to the pipeline as that has room for."""
+        assert self.reader is not None
+        is_suspended = self._is_suspended(now_ns)
+        if self.pipeline.graph.has_custom_operators and not self.pipeline.lossless:
+            self._held_frames.is_shared_with_code = True
+
+        room = self._room_for_frames(is_suspended)
+        frames: list[Frame] = []
+        if room > 0:
+            try:
+                frames = self.reader.take(room)
+            except RingStale:
+                self._reopen_ring(now_ns)
+                return
+        if frames:
+            self._acknowledge(frames[-1].sequence)
+
+        for frame in frames:
+            was_reported_elsewhere = 0 < frame.properties.capture_mono_ns <= self.lease.after_ns
+            if is_suspended or was_reported_elsewhere:
+                self._advance_to(frame, self._tag_of(frame))
+            else:
+                self._process(frame)
+
+        is_pipeline_full = self.pipeline.lossless and self.pipeline.open_tasks >= LOSSLESS_OPEN
+        self._has_more_frames = room > 0 and len(frames) == room and not is_pipeline_full
+        self._check_status(now_ns, is_ring_empty=len(frames) < room)
+        if self._source.idle or self._source.substream is not None:
+            self._report_stillness()
+
+    def _is_suspended(self, now_ns: int) -> bool:
+        """Returns whether no frame may be analysed now: it is waiting, paused or has no lease."""
+        return now_ns < self._waits_until_ns or now_ns >= self.lease.until_ns
+
+    def _room_for_frames(self, is_suspended: bool) -> int:
+        """Returns how many frames to read now. It may be negative."""
+        room = min(_MAX_FRAMES_PER_POLL, self._held_frames.room())
+        if self.pipeline.lossless:
+            allowed_frames = min(LOSSLESS_OPEN - self.pipeline.open_tasks, self._frames_allowed())
+            room = 0 if is_suspended else min(room, allowed_frames)
+        if self._frame_limit is not None:
+            room = min(room, self._frame_limit - self.frames)
+        return room
+
+    def _has_reached_limit(self) -> bool:
+        return self._frame_limit is not None and self.frames >= self._frame_limit
+
+    def _acknowledge(self, sequence: int) -> None:
+        """Informs the supervisor that the frames up to *sequence* were read, if that is news."""
+        if not self._source.live:
+            with contextlib.suppress(UsageError):  # the supervisor is closing
+                self._supervisor.acknowledge(self.name, sequence)
+        if self.status.state is not CameraState.STREAMING:
+            with contextlib.suppress(UsageError):
+                self._supervisor.recheck(self.name)
+
+    def _tag_of(self, frame: Frame) -> FrameTag:
+        """Returns the tag of *frame*, or an equivalent one if its ring has no tags."""
+        if self._is_tagged:
+            return FrameTag.read(frame.data)
+        if not self._source.live:
+            reported_origin_ns = self._read_status().origin_ns
+            if reported_origin_ns or self._origin_ns is None:
+                self._origin_ns = reported_origin_ns or frame.properties.capture_mono_ns
+        return FrameTag(
+            frame.sequence,
+            keyframe_interval_ns=0,
+            origin_ns=self._origin_ns or 0,
+            epoch=frame.epoch,
+        )
+
+    def _process(self, frame: Frame) -> None:
+        """Counts *frame* and the gap before it, and passes it to the pipeline."""
+        tag = self._tag_of(frame)
+        self._count_gap(frame, tag)
+        self._advance_to(frame, tag)
+        self._update_incarnation(tag.epoch)
+        if self._is_tagged and self._has_reached_limit():
+            return  # the limit was reached among the skipped frames
+
+        self.frames += 1
+        self.analysed_until_ns = frame.properties.capture_mono_ns
+        info = self._frame_info(frame, tag)
+        now_ns = time.monotonic_ns()
+
+        is_from_substream = bool(tag.full_width)
+        lease = self._held_frames.keep(frame, copy=is_from_substream)
+        try:
+            view = view_of(frame, self._source.max_pixels)
+            if is_from_substream:
+                view = self._reduced_view(view, tag)
+        except (RingError, CaptureError) as error:
+            self.pipeline.reject(info, f"{self._source.redacted}: {error}")
+        else:
+            self.pipeline.frame(info, view, now_ns, lease, tag.delay_ns)
+        finally:
+            lease.release()
+
+    def _frame_info(self, frame: Frame, tag: FrameTag) -> FrameInfo:
+        properties = frame.properties
+        if self._recorded_frames is not None:
+            return FrameInfo(**self._recorded_frames.identify(properties.capture_mono_ns))
+
+        capture_mono_ns, capture_utc_ns = self._capture_times(frame)
+        return FrameInfo(
+            tag.sequence,
+            self.incarnation,
+            capture_mono_ns,
+            capture_utc_ns,
+            tag.full_width or properties.width,
+            tag.full_height or properties.height,
+            properties.frame_rate,
+            tag.origin_ns,
+            tag.keyframe_interval_ns,
+        )
+
+    def _capture_times(self, frame: Frame) -> tuple[int, int]:
+        """Returns the monotonic and UTC capture times, estimated if firmware has left them out."""
+        properties = frame.properties
+        if self._time_estimator is None or self.reader is None:
+            return properties.capture_mono_ns, properties.capture_utc_ns
+        newer_frames = 0 if properties.capture_mono_ns else self.reader.sequence - frame.sequence
+        return self._time_estimator.complete(
+            properties, newer_frames, time.monotonic_ns(), time.time_ns()
+        )
+
+    def _reduced_view(self, small_view: FrameView, tag: FrameTag) -> FrameView:
+        """Wraps the pixels of a sub-stream. Raises CaptureError if the frame is too large."""
+        self._source.refuse_bomb(tag.full_width, tag.full_height)
+        fetch_detail = partial(self._fetch_detail, tag.sequence) if tag.has_detail else None
+        full_size = (tag.full_width, tag.full_height)
+        return FrameView.of_reduced(ReducedFrame(small_view, full_size, fetch_detail))
+
+    def _fetch_detail(self, sequence: int, frame: ReducedFrame) -> None:
+        """Requests the main stream's pixels for a *frame* of the sub-stream."""
+        graph = self.pipeline.graph
+        timeout_ns = round(_DETAIL_WAIT_SHARE * min(graph.deadlines_ns.values()))
+        self._details.send(DetailRequest(sequence, graph.still_ns), frame, timeout_ns)
+        self.pipeline.touched = True
+
+    # Counting the frames that do not reach the pipeline.
+
+    def _count_gap(self, frame: Frame, tag: FrameTag) -> None:
+        """Counts the frames between the previous one from the ring and *frame*.
+
+        Those that the ring carried were lost. The worker did not publish the others.
+        """
+        position = self._ring_position
+        if position is None:
+            return
+
+        lost_frames = frame.sequence - position.sequence - 1
+        if lost_frames < 0:
+            # The sequence restarted at one, so this is a new ring. A worker has allowed for that in
+            # its tags and its recording, but another program has not.
+            self._incarnation_offset += max(0, position.epoch - tag.epoch + 1)
+            lost_frames = frame.sequence - 1
+            self._counted_sequence = 0
+        if lost_frames:
+            self._count_lost(lost_frames)
+
+        unpublished_frames = tag.sequence - self._counted_sequence - 1 - lost_frames
+        shed_frames = max(0, tag.shed - self._last_shed_count)  # a new worker counts from zero
+        self._count_unpublished(unpublished_frames, shed_frames, frame.properties.capture_mono_ns)
+
+    def _advance_to(self, frame: Frame, tag: FrameTag) -> None:
+        self._ring_position = _RingPosition(tag.epoch, frame.sequence)
+        self._counted_sequence = tag.sequence
+        self._last_capture_ns = frame.properties.capture_mono_ns
+        self._last_shed_count = tag.shed
+
+    def _update_incarnation(self, epoch: int) -> None:
+        incarnation = self._incarnation_offset + epoch
+        if incarnation != self.incarnation:
+            self.incarnation = incarnation
+            self.incarnations += 1
+            self._on_incarnation(self.name, incarnation)
+
+    def _count_lost(self, frames: int) -> None:
+        self.frames += frames
+        self.pipeline.count_lost(frames)
+
+    def _count_unpublished(self, frames: int, shed_frames: int, before_ns: int) -> None:
+        """Counts *frames* that the worker has not published before the capture time *before_ns*.
+
+        Of these, *shed_frames* were shed, and the others were skipped.
+        """
+        if self._frame_limit is not None:
+            frames = min(frames, self._frame_limit - self.frames)
+        if frames <= 0:
+            return
+        self.frames += frames
+        shed_frames = min(shed_frames, frames)
+        self.pipeline.count_skipped(frames - shed_frames)
+        if shed_frames:
+            self.pipeline.count_shed(shed_frames, self._last_capture_ns, before_ns)
+
+    def _count_trailing_unpublished(self, status: CameraStatus) -> None:
+        """Counts the frames that the worker has left out since the newest one in the ring."""
+        newest_published = (status.incarnation, status.published)
+        has_caught_up = self._is_tagged and self._ring_position == newest_published
+        # How many samples the shed frames have cost is known only once the next frame has come.
+        is_final = not status.shed or self.done
+        uncounted_frames = status.sequence - self._counted_sequence
+        if has_caught_up and is_final and uncounted_frames > 0:
+            now_ns = time.monotonic_ns()
+            if not self._is_suspended(now_ns):
+                self._count_unpublished(uncounted_frames, status.shed, now_ns)
+            self._counted_sequence = status.sequence
 
 
 def demand_of(
     source: Source, graph: StageGraph, *, watched: bool, full_frames: bool
 ) -> FrameDemand:
-    """Returns what the worker of *source* must publish for *graph*; see :meth:`CameraFeed.watch`.
-    The frames of a recording are already selected."""
+    """Returns the frames that a worker must publish for *graph*; see :meth:`CameraFeed.watch`."""
+    # The frames of a recording are already selected.
     needs_all_frames = watched or source.kind is Kind.RECORDING
     fps = max(graph.sampled_fps.values())
     return FrameDemand(
@@ -550,8 +710,8 @@ def demand_of(
     )
 
 
-def _watched_mask(graph: StageGraph) -> bytes:
-    """Returns the ``idle`` of a demand: where motion opens any gate of *graph*."""
+def _motion_mask(graph: StageGraph) -> bytes:
+    """Returns a bit mask of the areas in which motion opens any gate of *graph*."""
     mask = np.zeros(WATCHED_SHAPE, np.bool_)
     for gate in graph.gates:
         mask |= gate.counted_pixels(WATCHED_SHAPE)
@@ -561,10 +721,14 @@ def _watched_mask(graph: StageGraph) -> bytes:
 def slots_needed(
     pipeline: CameraPipeline, configured: int, queue: int, *, keeps_pixels: bool, spare: int = 0
 ) -> int:
-    """Returns the number of slots that a camera's ring needs, at most 64: one per frame that the
-    pipeline may hold, four for the writer, and *spare*. A private ring has fewer if the frames are
-    large; see :class:`~edgesdk.runtime.pipeline.frame_views.HeldFrames`.
+    """Returns the number of slots that a camera's ring needs, at most 64.
+
+    It needs one per frame that the pipeline may hold and some for the writer, but at least the
+    *configured* number, and in addition *spare*. A private ring has fewer if the frames are large;
+    see :class:`~edgesdk.runtime.pipeline.frame_views.HeldFrames`.
     """
-    waiting = LOSSLESS_HELD if pipeline.lossless else queue
-    stages = max(1, len(pipeline.graph.pixel_stages))
-    return min(_MAX_SLOTS, max(configured, 4 + waiting + stages + int(keeps_pixels)) + spare)
+    waiting_frames = LOSSLESS_HELD if pipeline.lossless else queue
+    running_frames = max(1, len(pipeline.graph.pixel_stages))
+    observed_frames = 1 if keeps_pixels else 0
+    slots = _WRITER_SLOTS + waiting_frames + running_frames + observed_frames
+    return min(_MAX_SLOTS, max(configured, slots) + spare)

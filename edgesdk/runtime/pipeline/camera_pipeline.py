@@ -1,5 +1,9 @@
 """Runs one camera's pipeline, from a frame in the ring to the results of every application.
 
+Each frame becomes a *task*. A *stage* (one operator) starts when all of its inputs are *settled*:
+they have a value, or are ``Missing`` because they were dropped or failed. A stage with a missing
+input is missing too. An application's result is closed once the stages of its outputs are settled.
+
 All methods of a :class:`CameraPipeline` run on the dispatcher thread and must not block. Slow work
 (inference, custom operators) runs on other threads and completes with a call on the dispatcher.
 """
@@ -35,8 +39,8 @@ from edgesdk.runtime.pipeline.services import FrameHistory as FrameHistory
 from edgesdk.runtime.pipeline.services import PipelineServices
 from edgesdk.runtime.pipeline.services import Port as Port
 from edgesdk.runtime.pipeline.stages import (
-    CropResults,
     FrameTask,
+    InferenceGroups,
     Mark,
     Missing,
     PendingResult,
@@ -49,31 +53,49 @@ from edgesdk.runtime.pipeline.stages import (
 from edgesdk.runtime.pipeline.stored_values import StoredValues
 from edgesdk.support.log import ThrottledLogger
 from edgesdk.support.records import Provenance
+from edgesdk.support.time_units import HOUR
 
-_seldom = ThrottledLogger(logging.getLogger(__name__))
+_throttled_log = ThrottledLogger(logging.getLogger(__name__))
 
-# The limit on concurrent inferences when all sources are lossless (pace=fast). More would gain
-# little, because each inference uses several threads.
+# A *lossless* source, such as a file at pace=fast, waits for the pipeline instead of losing frames.
+# This limits the concurrent inferences when all sources are lossless. More would gain little,
+# because each inference uses several threads.
 MAX_PARALLEL = 4
 # The ring slots that a lossless source may hold: one per running inference, plus the next frame,
 # one being prepared and one waiting.
 LOSSLESS_HELD = MAX_PARALLEL + 3
-# The frames in flight per lossless source: a full batch per lane. Most are already resized and hold
-# no slot.
+# The frames in flight per lossless source: a full batch per running inference, and one more. Most
+# are already resized and hold no slot.
 LOSSLESS_OPEN = (MAX_PARALLEL + 1) * MAX_GROUP
 # A lossless source waits for the pipeline, so its frames cannot be late.
-NO_DEADLINE_NS = 3600 * 1_000_000_000
+NO_DEADLINE_NS = HOUR
+
+_MAX_REASON_LENGTH = 500
+_REJECTED_STAGE = -1
+"""The stage index under which the task of an unreadable frame holds its failure."""
 # Global, so that keys keep increasing when a new pipeline takes over a result stream.
-_keys = itertools.count()
+_task_keys = itertools.count()
 
 
 class CameraPipeline:
     """Runs the stages of one camera's frames.
 
-    *ports* has an entry for each stage that an executor runs: every inference and, in a cluster,
-    every stateless custom operator. *result_streams* is keyed by application. *queue* is the
-    camera's queue length. With *totals*, its counters continue from those. A camera that
-    *may_pause* sends nothing while nothing moves.
+    Args:
+        graph: The camera's stages.
+        result_streams: The receivers of the results, by application.
+        ports: Where a stage's requests enter an executor, by stage index. Every inference has one
+            and, in a cluster, every stateless custom operator.
+        clocks: Measure the stages, by stage index.
+        services: Do the work that would block the dispatcher.
+        lossless: Whether the source waits for the pipeline, so that no frame is dropped.
+        queue: The camera's queue length.
+        totals: The stored totals from which its counters continue.
+        may_pause: Whether the camera sends nothing while nothing moves.
+
+    Attributes:
+        keep_pixels: Whether a preview or an observer needs each frame's pixels with its results.
+        touched: Whether there was progress since the camera's last poll that may allow more frames
+            to be read. The poll resets it.
     """
 
     def __init__(
@@ -101,29 +123,35 @@ class CameraPipeline:
         self._may_pause = may_pause
         self._clocks = clocks
         self._services = services
+
         self._latencies = StageLatencies()
-        self._order: dict[int, Sequencer[Any]] = {
+        self._sequencers: dict[int, Sequencer[Any]] = {
             stage.index: Sequencer() for stage in graph.stages.values() if stage.stateful
         }
-        self._tasks: dict[int, FrameTask] = {}
+        """Put the inputs of each stateful stage into capture order, by stage index."""
+        self._tasks: dict[int, FrameTask] = {}  # the frames in flight by key, oldest first
         self._stored = StoredValues(graph, services)
         self._counting = Counting(graph, services, totals)
-        self._warned = False  # about excessive downscaling
-        self._checked: dict[int, int] = {}  # the frame width at which each detector was checked
+        self._has_warned_of_downscaling = False
+        self._checked_widths: dict[int, int] = {}
+        """The frame width at which each detector was last checked for excessive downscaling."""
 
-    def take_over(self, before: CameraPipeline) -> None:
-        """Inherits the state of each operator that *before* also has."""
-        for stage, previous in self.graph.shared(before.graph):
-            stage.step = continued(stage.step, previous.step)
-            stage.score_check = previous.score_check
-            if stage.regions is not None and previous.regions is not None:
-                stage.regions.planner = previous.regions.planner
-        self._counting.take_over(before._counting)
-        self.keep_pixels, self._warned = before.keep_pixels, before._warned
+    def take_over(self, previous: CameraPipeline) -> None:
+        """Inherits the state of each operator that the *previous* pipeline also has."""
+        for stage, previous_stage in self.graph.common_stages(previous.graph):
+            stage.step = continued(stage.step, previous_stage.step)
+            stage.score_check = previous_stage.score_check
+            if stage.regions is not None and previous_stage.regions is not None:
+                stage.regions.planner = previous_stage.regions.planner
+        self._counting.take_over(previous._counting)
+        self.keep_pixels = previous.keep_pixels
+        self._has_warned_of_downscaling = previous._has_warned_of_downscaling
 
     def fresh_copy(self) -> CameraPipeline:
-        """Returns a lossless pipeline for a frame that is unrelated to all others. It shares the
-        result streams, the models and the custom operators."""
+        """Returns a lossless pipeline for a frame that is unrelated to all others.
+
+        It shares the result streams, the models and the custom operators.
+        """
         pipeline = CameraPipeline(
             self.graph.fresh_copy(),
             self.result_streams,
@@ -132,8 +160,8 @@ class CameraPipeline:
             self._services,
             lossless=True,
         )
-        pipeline._warned = self._warned
-        self._warned = True  # or each copy would warn
+        pipeline._has_warned_of_downscaling = self._has_warned_of_downscaling
+        self._has_warned_of_downscaling = True  # or each copy would warn
         return pipeline
 
     def frame(
@@ -149,28 +177,20 @@ class CameraPipeline:
         The *lease* of *view* is retained for as long as the frame is in flight. *delay_ns* is
         the time for which its source has buffered it on purpose; deadlines count from its end.
         """
-        choice, values = self.graph.select(info, view, self._services.history)
-        for counter, rates in self._count_rates(choice.held_counters):
+        active, values = self.graph.select(info, view, self._services.history)
+        for counter, rates in self._count_rates(active.gated_counters):
             rates.hold(counter, info)
-        choice = self.ladders.thinned(choice, info.capture_mono_ns)
+        active = self.ladders.thinned(active, info.capture_mono_ns)
+
         # Firmware may use another clock; the deadline then counts from now.
         available_ns = info.capture_mono_ns + delay_ns
         has_capture_time = not self.lossless and 0 < available_ns <= now_ns
-        base = available_ns if has_capture_time else now_ns
-        pending_results: list[PendingResult] = []
-        for requested in choice.requested:
-            stream = self.result_streams[requested.app]
-            if requested.verdict == "skipped_sample":
-                stream.channel.skip(info)
-            elif requested.verdict == "held":
-                stream.channel.hold(info)
-            else:
-                deadline = self.graph.deadlines_ns[requested.app]
-                allowance_ns = NO_DEADLINE_NS if self.lossless else deadline
-                pending_results.append(PendingResult(stream, requested, base + allowance_ns))
-        if choice.stages:
-            self._counting.observe(choice.stages, view, info)
-            self._start(info, view, base, pending_results, choice.stages, values, lease)
+        started_ns = available_ns if has_capture_time else now_ns
+        pending_results = self._apply_verdicts(active.requested, info, started_ns)
+
+        if active.stages:
+            self._counting.observe(active.stages, view, info)
+            self._start_task(info, view, started_ns, pending_results, active.stages, values, lease)
         elif self.keep_pixels:
             self._services.observed(self.graph.camera, info, view, ())
 
@@ -180,12 +200,13 @@ class CameraPipeline:
         for task in list(self._tasks.values()):
             task.awaits_detail = False
             for stage in task.stages:
-                if not task.settled(stage.index):
+                if not task.is_settled(stage.index):
                     task.values[stage.index] = missing
             self._advance(task)
 
     @property
     def open_tasks(self) -> int:
+        """Returns the number of frames in flight."""
         return len(self._tasks)
 
     @property
@@ -194,113 +215,147 @@ class CameraPipeline:
         task = next(iter(self._tasks.values()), None)
         return None if task is None else task.info
 
-    def skipped(self, frames: int) -> None:
+    def count_skipped(self, frames: int) -> None:
         """Counts *frames* that the capture worker left out because no sampler picks them."""
         for stream in self.result_streams.values():
             stream.channel.skip_unseen(frames)
 
-    def shed(self, frames: int, after_ns: int, before_ns: int) -> None:
-        """Counts *frames* that the capture worker could not decode between two capture times. An
-        application has lost one for each of its sampling periods in between."""
+    def count_shed(self, frames: int, after_ns: int, before_ns: int) -> None:
+        """Counts *frames* that the capture worker could not decode between two capture times.
+
+        An application has lost one for each of its sampling periods in between.
+        """
         for app, stream in self.result_streams.items():
             fps = self.graph.sampled_fps[app]
-            needed = frames
+            needed_frames = frames
             if math.isfinite(fps):
-                needed = min(frames, periods_between(after_ns, before_ns, fps))
-            if needed:
-                stream.channel.drop_unseen(needed, DECODING)
-            stream.channel.skip_unseen(frames - needed)
+                needed_frames = min(frames, periods_between(after_ns, before_ns, fps))
+            if needed_frames:
+                stream.channel.drop_unseen(needed_frames, DECODING)
+            stream.channel.skip_unseen(frames - needed_frames)
 
-    def lost(self, frames: int) -> None:
+    def count_lost(self, frames: int) -> None:
         """Counts *frames* that were overwritten in the ring before this node read them."""
         for stream in self.result_streams.values():
             stream.channel.lose(frames, "overrun")
 
     def reject(self, info: FrameInfo, reason: str) -> None:
         """Fails a frame whose pixels cannot be read, for every application."""
-        now = time.monotonic_ns()
-        missing = Missing(End("failed", f"{self._services.name}: {reason}"[:500]))
+        now_ns = time.monotonic_ns()
+        missing = Missing(End("failed", f"{self._services.name}: {reason}"[:_MAX_REASON_LENGTH]))
+
+        # The task has no stages, only one missing value on which every output and sink depends.
         pending_results = []
         for app, stream in self.result_streams.items():
-            sinks = [(sink, output, -1) for sink, output in self.graph.sinks_of(app)]
-            requested = RequestedOutputs(app, "passed", {"": -1}, sinks, (-1,))
-            pending_results.append(PendingResult(stream, requested, now))
-        self._start(info, None, now, pending_results, (), {-1: missing})
+            sinks = [(sink, output, _REJECTED_STAGE) for sink, output in self.graph.sinks_of(app)]
+            outputs = {"": _REJECTED_STAGE}
+            requested = RequestedOutputs(app, "passed", outputs, sinks, (_REJECTED_STAGE,))
+            pending_results.append(PendingResult(stream, requested, now_ns))
+        self._start_task(info, None, now_ns, pending_results, (), {_REJECTED_STAGE: missing})
 
     def tick(self, now_ns: int) -> None:
         """Stops waiting for results that have missed their deadline and block newer ones."""
         self._latencies.update(self.graph, self._clocks, now_ns)
-        for index in self._order if self._tasks else ():
-            self._run_in_order(self.graph.stages[index], now_ns)
+        if self._tasks:
+            for index in self._sequencers:
+                self._run_in_order(self.graph.stages[index], now_ns)
         for stream in self.result_streams.values():
             stream.release(now_ns)
 
-    def _start(
+    # Starting tasks and stages.
+
+    def _apply_verdicts(
+        self, all_requested: Sequence[RequestedOutputs], info: FrameInfo, started_ns: int
+    ) -> list[PendingResult]:
+        """Returns the results that applications await from a frame, and counts it for the rest."""
+        pending_results = []
+        for requested in all_requested:
+            stream = self.result_streams[requested.app]
+            if requested.verdict == "skipped_sample":
+                stream.channel.skip(info)
+            elif requested.verdict == "held":
+                stream.channel.hold(info)
+            else:
+                app_deadline_ns = self.graph.deadlines_ns[requested.app]
+                allowed_ns = NO_DEADLINE_NS if self.lossless else app_deadline_ns
+                pending_results.append(PendingResult(stream, requested, started_ns + allowed_ns))
+        return pending_results
+
+    def _start_task(
         self,
         info: FrameInfo,
         view: FrameView | None,
-        base_ns: int,
+        started_ns: int,
         pending_results: list[PendingResult],
         stages: Sequence[Stage],
         values: dict[int, Any],
         lease: FrameLease | None = None,
     ) -> None:
-        key = next(_keys)
-        deadline = (
-            max(w.deadline_ns for w in pending_results)
-            if pending_results
-            else base_ns + self._longest_deadline_ns
+        key = next(_task_keys)
+        deadline_ns = max(
+            (pending.deadline_ns for pending in pending_results),
+            default=started_ns + self._longest_deadline_ns,
         )
-        task = FrameTask(key, info, view, base_ns, stages, values, pending_results, deadline, lease)
+        task = FrameTask(
+            key, info, view, started_ns, stages, values, pending_results, deadline_ns, lease
+        )
         self._tasks[key] = task
         if lease is not None:
             lease.retain()
-        for w in pending_results:
-            w.stream.open(task, w.deadline_ns)
+
+        for pending in pending_results:
+            pending.stream.open(task, pending.deadline_ns)
         for stage in stages:
             if stage.stateful:
-                self._order[stage.index].expect(key, deadline)
+                self._sequencers[stage.index].expect(key, deadline_ns)
         for counter, rates in self._count_rates(stages):
             rates.offer(counter, info, may_pause=self._may_pause)
         self._advance(task)
 
     def _count_rates(self, stages: Sequence[Stage]) -> list[tuple[PlannedOperator, CountRates]]:
-        """Returns the counting operators among *stages*, once for each of their applications."""
-        return [
-            (stage.planned, self.result_streams[app].count_rates)
-            for stage in stages
-            if stage.is_counter
-            for app in stage.planned.applications
-        ]
+        """Returns the counters among *stages*, once with each of their applications' CountRates."""
+        counters = []
+        for stage in stages:
+            if stage.is_counter:
+                for app in stage.planned.applications:
+                    counters.append((stage.planned, self.result_streams[app].count_rates))
+        return counters
 
     def _advance(self, task: FrameTask) -> None:
         """Starts every stage whose inputs are ready, and closes the results that are complete."""
         for stage in task.stages:
-            if stage.index not in task.values and all(map(task.settled, stage.inputs)):
-                inputs = [task.values[i] for i in stage.inputs]
+            if stage.index not in task.values and all(map(task.is_settled, stage.inputs)):
+                inputs = [task.values[index] for index in stage.inputs]
                 if not (stage.takes_frames and self._awaits_detail(task, stage, inputs)):
-                    self._begin(task, stage, inputs)
-        for index, twin_index in task.follows.items():
-            if task.settled(twin_index.index) and not task.settled(index):
-                task.values[index] = task.values[twin_index.index]
-                return self._advance(task)
-        self.backlog.advanced(task)
+                    self._start_stage(task, stage, inputs)
+
+        for index, twin in task.value_sources.items():
+            if task.is_settled(twin.index) and not task.is_settled(index):
+                task.values[index] = task.values[twin.index]
+                self._advance(task)  # further stages may be ready now
+                return
+
+        self.backlog.remove_if_finished(task)
         if task.view is not None and not self.keep_pixels:
-            self._release_pixels(task)
-        self._close(task)
+            self._release_unneeded_pixels(task)
+        self._close_complete_results(task)
+        if not task.pending_results and task.key in self._tasks and not task.is_running():
+            self._close_task(task)
 
     def _awaits_detail(self, task: FrameTask, stage: Stage, inputs: list[Any]) -> bool:
-        """Returns whether *stage* must wait for the main stream's pixels, and requests them."""
+        """Returns whether *stage* must wait for the frame's *detail*, and requests that.
+
+        A frame from a camera's sub-stream is reduced. Its detail is the main stream's pixels.
+        """
         reduced = None if task.view is None else task.view.reduced
         if reduced is None or not reduced.lacks_detail():
             return False
         if any(isinstance(value, Missing) for value in inputs):
             return False
 
-        control = stage.regions
-        if control is None:
+        if stage.regions is None:
             scale = stage.finest_scale(inputs)
-        elif stage.index in task.region_frames or control.has_room:
+        elif stage.index in task.region_frames or stage.regions.has_room:
             scale = self._region_frame(task, stage, inputs[0]).plan.finest_scale
         else:
             return False  # the frame is dropped
@@ -325,40 +380,45 @@ class CameraPipeline:
             task.region_frames[stage.index] = stage.regions.begin(view, task.info, exact=is_exact)
         return task.region_frames[stage.index]
 
-    def _begin(self, task: FrameTask, stage: Stage, inputs: list[Any]) -> None:
-        missing = [value for value in inputs if isinstance(value, Missing)]
-        routed = stage.index in self.ports and (not stage.own or self._is_routed(stage))
-        if stage.own and not missing and not self.lossless:
-            now, keeps = time.monotonic_ns(), self.keep_pixels
-            if not self.backlog.admit(task, stage, now, routed=routed, keeps_pixels=keeps):
-                missing = [Missing(End("dropped", "backlog"))]
-        if stage.own and stage.takes_frames and not missing and task.lease is not None:
-            task.lease.lend()
+    def _start_stage(self, task: FrameTask, stage: Stage, inputs: list[Any]) -> None:
+        """Runs *stage*, or passes it to an executor, a thread or the queue of a stateful stage."""
+        missing = _first_missing(inputs)
+        uses_executor = stage.index in self.ports and (not stage.own or self._is_routed(stage))
+        if stage.own and missing is None and not self._admit_custom(task, stage, uses_executor):
+            missing = Missing(End("dropped", "backlog"))
+
         if stage.stateful:
             # A frame without input ends now: it must not hold its pixels while it waits its turn.
-            task.values[stage.index] = missing[0] if missing else Mark.RUNNING
-            self._order[stage.index].settle(task.key, missing[0] if missing else inputs)
+            task.values[stage.index] = Mark.RUNNING if missing is None else missing
+            self._sequencers[stage.index].settle(task.key, inputs if missing is None else missing)
             self._run_in_order(stage, time.monotonic_ns())
-        elif missing:
-            task.values[stage.index] = missing[0]
-        elif routed:
-            self._infer(task, stage, inputs)
+        elif missing is not None:
+            task.values[stage.index] = missing
+        elif uses_executor:
+            self._start_inference(task, stage, inputs)
         elif stage.own:
             task.computed.append(stage.index)
             task.values[stage.index] = Mark.RUNNING
-            self._call(task, stage, inputs)
+            self._call_custom(task, stage, inputs)
         else:
-            task.values[stage.index] = self._run(task, stage, inputs)
+            task.values[stage.index] = self._run_built_in(task, stage, inputs)
 
-    def _is_routed(self, stage: Stage) -> bool:
-        """Returns whether calls of the custom *stage*, which has a port, go to the balancer."""
-        # The port of an id leads to one application's worker, which others must not depend on.
-        owner = getattr(self.ports[stage.index].model, "owner", "")
-        return owner == stage.planned.owner and not self._latencies.is_brief(stage.index)
+    def _settle(self, task: FrameTask, stage: Stage, value: Any) -> None:
+        """Stores a value that arrives after the start of its stage, and advances the task."""
+        if task.key not in self._tasks:
+            return  # the frame was abandoned
+        task.values[stage.index] = value
+        self._advance(task)
 
-    def _run(self, task: FrameTask, stage: Stage, inputs: Sequence[Any]) -> Any:
+        # Only in these cases can frames be waiting in the ring for the room that this one has made.
+        if self.lossless or self._tasks:
+            self.touched = True
+
+    # Built-in, custom and stateful operators.
+
+    def _run_built_in(self, task: FrameTask, stage: Stage, inputs: Sequence[Any]) -> Any:
         """Runs a built-in operator on the dispatcher. Returns its value, or Missing if it fails."""
-        started = time.monotonic_ns()
+        started_ns = time.monotonic_ns()
         try:
             output = self._counting.run(task, stage, inputs)
             if stage.score_check is not None:
@@ -367,212 +427,279 @@ class CameraPipeline:
         except Exception as error:
             return self._failure(stage, error)
         finally:
-            self._clocks[stage.index].latency.add(time.monotonic_ns() - started)
+            self._clocks[stage.index].latency.add(time.monotonic_ns() - started_ns)
 
-    def _infer(self, task: FrameTask, stage: Stage, inputs: list[Any]) -> None:
-        runs = self.ladders.begin(task, stage)
-        task.computed.append(stage.index)
-        task.values[stage.index] = Mark.RUNNING
-        control = stage.regions
-        if stage.exact_twin is not None and self._equals_twin(task, stage, stage.exact_twin, runs):
-            task.follows[stage.index] = stage.exact_twin
-        elif control is not None and self.lossless and control.in_flight:
-            control.waiting.append(partial(self._resume, task, stage, inputs))
-        else:
-            task.values[stage.index] = self._submit(task, stage, inputs)
+    def _is_routed(self, stage: Stage) -> bool:
+        """Returns whether calls of the custom *stage*, which has a port, go to the balancer."""
+        # Isolated applications with the same operator share its port, but that leads to the worker
+        # process of one of them, the owner. The others must not depend on that process.
+        port_owner = getattr(self.ports[stage.index].model, "owner", "")
+        return port_owner == stage.planned.owner and not self._latencies.is_brief(stage.index)
 
-    def _equals_twin(self, task: FrameTask, stage: Stage, exact_twin: Stage, runs: Stage) -> bool:
-        """Returns whether the exact *exact_twin* computes the value of *stage* for this frame
-        anyway."""
-        same = exact_twin.planned.exact and runs is stage and exact_twin in task.stages
-        return same and not self._stored.is_adapted(stage)
-
-    def _resume(self, task: FrameTask, stage: Stage, inputs: list[Any]) -> None:
-        if task.key in self._tasks:
-            self._settle(task, stage, self._submit(task, stage, inputs))
-
-    def _value_of(self, stage: Stage, compute: Callable[[], Any]) -> Any:
-        """Returns the result of *compute*, or Missing if it raises. An exception that escaped would
-        leave the frame in flight for ever."""
-        try:
-            return compute()
-        except Exception as error:
-            return self._failure(stage, error)
-
-    def _submit(self, task: FrameTask, stage: Stage, inputs: list[Any]) -> Any:
-        """Submits the groups of an inference. Returns its value if it is available immediately,
-        otherwise ``Mark.RUNNING``.
-        """
-        return self._value_of(stage, partial(self._submit_groups, task, stage, inputs))
-
-    def _submit_groups(self, task: FrameTask, stage: Stage, inputs: list[Any]) -> Any:
-        runs = self.ladders.runs(task, stage)
-        port, control = self.ports[runs.index], stage.regions
-        images = stage.asks(inputs, task.info)
-        if not images:
-            return []
-        stored = self._stored.find(task.info, stage, runs, stage.stored_count(len(images)))
-        if stored is not None:
-            task.stored_provenance[stage.index] = stored.provenance
-            return self._value(task, stage, stored.values)
-        if control is not None and not control.has_room:
-            return Missing(End("dropped", "queue"))
-        frame = None
-        if runs.planned.kind == "detect" and not stage.on_backbone:
-            view: FrameView = inputs[0]
-            if control is not None:
-                frame = self._region_frame(task, stage, view)
-            elif not self._warned and self._checked.get(stage.index) != task.info.width:
-                self._checked[stage.index] = task.info.width
-                self._warned = warn_if_downscaled(stage.planned, view)
-            view = self._adapt(task, stage, runs, view)
-            boxes = [view.box] if frame is None else [region.box for region in frame.plan.regions]
-            images = [ImageRegion(view.source, view.colour, box) for box in boxes]
-        starts = range(0, len(images), port.group)
-        task.crops[stage.index] = CropResults([None] * len(images), len(starts), frame=frame)
-        if not images:
-            return self._complete(task, stage)
-        deadline = self._job_deadline(task, stage, time.monotonic_ns())
-        for first in starts:
-            self._ask(task, stage, first, images[first : first + port.group], deadline)
-        return task.values[stage.index]
-
-    def _adapt(self, task: FrameTask, stage: Stage, runs: Stage, view: FrameView) -> FrameView:
-        """Attaches the camera's score head to *task*, if there is one. Returns the detector's
-        input."""
-        heads = self._services.heads
-        if heads is None or self.ports[runs.index].exact:
-            return view
-        rescoring = heads.rescoring(self.graph.camera, runs.planned, task.info, view)
-        if rescoring is None:
-            return view
-        task.rescored[stage.index] = rescoring
-        return rescoring.adjust_light(view)
-
-    def _ask(
-        self, task: FrameTask, stage: Stage, first: int, images: Sequence[Any], deadline_ns: int
-    ) -> None:
-        port = self.ports[self.ladders.runs(task, stage).index]
-        holds_frame = False
-        if port.terms is not None:
-            deadline_ns = self._latencies.until(stage.index, deadline_ns, time.monotonic_ns())
-            holds_frame = self.keep_pixels or task.needs_pixels_later()
-        if stage.index in task.rescored:
-            port = replace(port, options=task.rescored[stage.index].options(port.options))
-        done = partial(self._on_inference_done, task, stage, first)
-        if stage.regions is not None:
-            stage.regions.in_flight += len(images)
-            done = partial(stage.regions.ended, len(images), done)
-        self._services.infer(port, images, deadline_ns, done, task.started_ns, holds_frame)
-
-    def _job_deadline(self, task: FrameTask, stage: Stage, after_ns: int) -> int:
-        """Returns the earliest deadline after *after_ns* among the applications that need this
-        stage, or the frame's last deadline if there is none.
-        """
-        apps = stage.planned.applications
-        if stage.exact_twin is not None and stage.planned.exact:
-            apps |= stage.exact_twin.planned.applications
-        deadlines = [w.deadline_ns for w in task.pending_results if w.requested.app in apps]
-        return min((d for d in deadlines if d > after_ns), default=task.deadline_ns)
-
-    def _on_inference_done(
-        self, task: FrameTask, stage: Stage, first: int, outcome: Outcome
-    ) -> None:
-        if task.key not in self._tasks:
-            return  # the frame was abandoned
-        if outcome.dropped == "deadline" and self._try_later(task, stage, first, outcome):
-            return
-        if stage.own and outcome.dropped is None:
-            self.backlog.returned(stage, outcome.error, time.monotonic_ns())
-        gathered = task.crops[stage.index]
-        gathered.groups_pending -= 1
-        task.times.append(outcome.times)
-        runs = self.ladders.runs(task, stage)
-        clock = self._clocks[runs.index]
-        clock.latency.add(outcome.times.prepare + outcome.times.infer + outcome.times.decode)
-        if outcome.execution is not None:
-            gathered.offloaded.append(outcome)
-        else:
-            gathered.local_groups += outcome.values is not None
-        if outcome.values is not None:
-            gathered.values[first : first + len(outcome.values)] = outcome.values
-        elif task.values[stage.index] is Mark.RUNNING:
-            if stage.regions and gathered.frame and outcome.dropped in ("deadline", "queue"):
-                stage.regions.missed(gathered.frame)
-            self._settle(task, stage, self._missing_value(stage, outcome))
-        if gathered.groups_pending == 0 and task.values[stage.index] is Mark.RUNNING:
-            self._settle(task, stage, self._value_of(stage, partial(self._complete, task, stage)))
-
-    def _complete(self, task: FrameTask, stage: Stage) -> Any:
-        """Returns the value of an inference whose groups have all completed, and stores it."""
-        gathered = task.crops[stage.index]
-        values = gathered.values
-        if stage.regions is not None and gathered.frame is not None:
-            in_time = time.monotonic_ns() <= task.deadline_ns
-            values = stage.regions.finish(gathered.frame, values, in_time=in_time)
-        if stage.index in task.rescored:
-            values = [task.rescored[stage.index].rescore(values[0]), *values[1:]]
-        runs = self.ladders.runs(task, stage)
-        self._stored.keep(task.info, stage, runs, values, partial(self._stage_made_by, task, stage))
-        return self._value(task, stage, values)
-
-    def _value(self, task: FrameTask, stage: Stage, values: list[Any]) -> Any:
-        """Converts an inference's *values* from their stored form to the stage's value."""
-        model = stage.planned.model
-        if model is not None and self.ladders.runs(task, stage) is not stage:
-            values = [in_classes_of(values[0], model.labels), *values[1:]]
-        if stage.regions is not None:
-            task.regions[stage.index] = values[1]
-        return stage.gathered(values)
-
-    def _try_later(self, task: FrameTask, stage: Stage, first: int, outcome: Outcome) -> bool:
-        """Resubmits a dropped request if another application has a later deadline."""
-        request = outcome.request
-        assert request is not None
-        placed = request.terms is not None
-        used_deadline = request.deadline_ns + (self._latencies.after(stage.index) if placed else 0)
-        later = self._job_deadline(task, stage, used_deadline)
-        if later <= used_deadline or task.values.get(stage.index) is not Mark.RUNNING:
-            return False
-        self._ask(task, stage, first, request.images, later)
-        return True
-
-    def _call(self, task: FrameTask, stage: Stage, inputs: Sequence[Any]) -> None:
-        run = partial(stage.run, inputs, task.info)
-        self._services.call(
-            stage.thread, run, partial(self._on_call_done, task, stage), lossless=self.lossless
+    def _admit_custom(self, task: FrameTask, stage: Stage, is_routed: bool) -> bool:
+        """Returns whether the custom *stage* has room for *task*. If so, it may keep the pixels."""
+        is_admitted = self.lossless or self.backlog.admit(
+            task, stage, time.monotonic_ns(), routed=is_routed, keeps_pixels=self.keep_pixels
         )
+        if is_admitted and stage.takes_frames and task.lease is not None:
+            task.lease.lend()
+        return is_admitted
+
+    def _call_custom(self, task: FrameTask, stage: Stage, inputs: Sequence[Any]) -> None:
+        """Runs a custom operator on its thread."""
+        run = partial(stage.run, inputs, task.info)
+        on_done = partial(self._on_call_done, task, stage)
+        self._services.call(stage.thread, run, on_done, lossless=self.lossless)
 
     def _on_call_done(self, task: FrameTask, stage: Stage, outcome: Outcome) -> None:
         if task.key not in self._tasks:
             return  # the frame was abandoned
         self._clocks[stage.index].latency.add(outcome.times.infer)
         if outcome.dropped is None:
-            self.backlog.returned(stage, outcome.error, time.monotonic_ns())
+            self.backlog.record_return(stage, outcome.error, time.monotonic_ns())
         value = outcome.values[0] if outcome.values else self._missing_value(stage, outcome)
         self._settle(task, stage, value)
 
-    def _settle(self, task: FrameTask, stage: Stage, value: Any) -> None:
-        if task.key not in self._tasks:
-            return  # the frame was abandoned
-        task.values[stage.index] = value
-        self._advance(task)
-        # Only then can frames be waiting in the ring for the room that this one has made.
-        self.touched = self.touched or self.lossless or bool(self._tasks)
-
     def _run_in_order(self, stage: Stage, now_ns: int) -> None:
-        for key, value in self._order[stage.index].ready(now_ns):
+        """Runs the stateful *stage* on the frames whose turn has come, in capture order."""
+        for key, inputs in self._sequencers[stage.index].ready(now_ns):
             task = self._tasks.get(key)
             if task is None:
                 continue  # the frame was abandoned
-            if value is None:
+            if inputs is None:  # they did not arrive in time, and a newer frame is waiting
                 self._settle(task, stage, Missing(End("dropped", "deadline")))
-            elif isinstance(value, Missing):
-                continue  # settled when it arrived
+            elif isinstance(inputs, Missing):
+                continue  # _start_stage has settled it
             elif stage.own:
-                self._call(task, stage, value)
+                self._call_custom(task, stage, inputs)
             else:
-                self._settle(task, stage, self._run(task, stage, value))
+                self._settle(task, stage, self._run_built_in(task, stage, inputs))
+
+    # Inferences, and routed custom operators. Under load, a cheaper *executing stage* may do the
+    # work of a stage; see RungChoice.
+
+    def _start_inference(self, task: FrameTask, stage: Stage, inputs: list[Any]) -> None:
+        executing_stage = self.ladders.begin(task, stage)
+        task.computed.append(stage.index)
+        task.values[stage.index] = Mark.RUNNING
+
+        twin = stage.exact_twin
+        if twin is not None and executing_stage is stage and self._equals_twin(task, stage, twin):
+            task.value_sources[stage.index] = twin
+        elif stage.regions is not None and self.lossless and stage.regions.in_flight:
+            stage.regions.waiting.append(partial(self._submit_deferred, task, stage, inputs))
+        else:
+            task.values[stage.index] = self._submit(task, stage, inputs)
+
+    def _equals_twin(self, task: FrameTask, stage: Stage, twin: Stage) -> bool:
+        """Returns whether an exact *twin* computes the value of *stage* for this frame anyway."""
+        return twin.planned.exact and twin in task.stages and not self._stored.is_adapted(stage)
+
+    def _submit_deferred(self, task: FrameTask, stage: Stage, inputs: list[Any]) -> None:
+        if task.key in self._tasks:
+            self._settle(task, stage, self._submit(task, stage, inputs))
+
+    def _value_or_failure(self, stage: Stage, compute: Callable[[], Any]) -> Any:
+        """Returns the result of *compute*, or Missing if it raises.
+
+        An exception that escaped would leave the frame in flight for ever.
+        """
+        try:
+            return compute()
+        except Exception as error:
+            return self._failure(stage, error)
+
+    def _submit(self, task: FrameTask, stage: Stage, inputs: list[Any]) -> Any:
+        """Submits an inference. Returns ``Mark.RUNNING``, or its value if that is known at once."""
+        return self._value_or_failure(stage, partial(self._reuse_or_submit, task, stage, inputs))
+
+    def _reuse_or_submit(self, task: FrameTask, stage: Stage, inputs: list[Any]) -> Any:
+        executing_stage = self.ladders.executing_stage(task, stage)
+        group_size = self.ports[executing_stage.index].group
+        images = stage.request_items(inputs, task.info)
+        if not images:
+            return []
+
+        value_count = stage.stored_count(len(images))
+        stored = self._stored.find(task.info, stage, executing_stage, value_count)
+        if stored is not None:
+            task.stored_provenance[stage.index] = stored.provenance
+            return self._stage_value(task, stage, stored.values)
+
+        if stage.regions is not None and not stage.regions.has_room:
+            return Missing(End("dropped", "queue"))
+        region_frame = None
+        if executing_stage.planned.kind == "detect" and not stage.on_backbone:
+            images, region_frame = self._detector_images(task, stage, executing_stage, inputs[0])
+
+        group_starts = range(0, len(images), group_size)
+        task.inference_groups[stage.index] = InferenceGroups(
+            [None] * len(images), len(group_starts), region_frame=region_frame
+        )
+        if not images:  # no region was chosen
+            return self._complete_inference(task, stage)
+        deadline_ns = self._next_deadline_ns(task, stage, time.monotonic_ns())
+        for start in group_starts:
+            self._submit_group(task, stage, start, images[start : start + group_size], deadline_ns)
+        return task.values[stage.index]
+
+    def _detector_images(
+        self, task: FrameTask, stage: Stage, executing_stage: Stage, view: FrameView
+    ) -> tuple[list[ImageRegion], RegionFrame | None]:
+        """Returns a detector's images, which are *view* or its regions, and those regions."""
+        region_frame = None
+        if stage.regions is not None:
+            region_frame = self._region_frame(task, stage, view)
+        else:
+            self._check_downscaling(stage, view, task.info.width)
+
+        view = self._attach_score_head(task, stage, executing_stage, view)
+        if region_frame is None:
+            return [ImageRegion(view.source, view.colour, view.box)], None
+        regions = region_frame.plan.regions
+        images = [ImageRegion(view.source, view.colour, region.box) for region in regions]
+        return images, region_frame
+
+    def _check_downscaling(self, stage: Stage, view: FrameView, frame_width: int) -> None:
+        if self._has_warned_of_downscaling or self._checked_widths.get(stage.index) == frame_width:
+            return
+        self._checked_widths[stage.index] = frame_width
+        self._has_warned_of_downscaling = warn_if_downscaled(stage.planned, view)
+
+    def _attach_score_head(
+        self, task: FrameTask, stage: Stage, executing_stage: Stage, view: FrameView
+    ) -> FrameView:
+        """Attaches the camera's score head to *task*, if any. Returns the detector's input."""
+        heads = self._services.heads
+        if heads is None or self.ports[executing_stage.index].exact:
+            return view
+        rescoring = heads.rescoring(self.graph.camera, executing_stage.planned, task.info, view)
+        if rescoring is None:
+            return view
+        task.rescored[stage.index] = rescoring
+        return rescoring.adjust_light(view)
+
+    def _submit_group(
+        self, task: FrameTask, stage: Stage, start: int, images: Sequence[Any], deadline_ns: int
+    ) -> None:
+        """Submits one request, for the *images* of *stage* from the index *start* on."""
+        port = self.ports[self.ladders.executing_stage(task, stage).index]
+        holds_frame = False
+        can_be_offloaded = port.terms is not None
+        if can_be_offloaded:
+            now_ns = time.monotonic_ns()
+            deadline_ns = self._latencies.stage_deadline_ns(stage.index, deadline_ns, now_ns)
+            holds_frame = self.keep_pixels or task.needs_pixels_later()
+        if stage.index in task.rescored:
+            port = replace(port, options=task.rescored[stage.index].options(port.options))
+
+        on_done = partial(self._on_group_done, task, stage, start)
+        if stage.regions is not None:
+            stage.regions.in_flight += len(images)
+            on_done = partial(stage.regions.on_group_done, len(images), on_done)
+        self._services.infer(port, images, deadline_ns, on_done, task.started_ns, holds_frame)
+
+    def _next_deadline_ns(self, task: FrameTask, stage: Stage, after_ns: int) -> int:
+        """Returns the earliest deadline after *after_ns* among the applications that need *stage*.
+
+        Returns the frame's last deadline if there is none.
+        """
+        apps = stage.planned.applications
+        if stage.exact_twin is not None and stage.planned.exact:
+            apps |= stage.exact_twin.planned.applications
+        deadlines_ns = [
+            pending.deadline_ns
+            for pending in task.pending_results
+            if pending.requested.app in apps and pending.deadline_ns > after_ns
+        ]
+        return min(deadlines_ns, default=task.deadline_ns)
+
+    def _on_group_done(self, task: FrameTask, stage: Stage, start: int, outcome: Outcome) -> None:
+        """Handles the outcome of :meth:`_submit_group`. The first without values ends the stage."""
+        if task.key not in self._tasks:
+            return  # the frame was abandoned
+        if outcome.dropped == "deadline" and self._try_later_deadline(task, stage, start, outcome):
+            return
+        self._record_group(task, stage, outcome)
+
+        groups = task.inference_groups[stage.index]
+        if outcome.values is not None:
+            groups.values[start : start + len(outcome.values)] = outcome.values
+        elif task.values[stage.index] is Mark.RUNNING:
+            if stage.regions and groups.region_frame and outcome.dropped in ("deadline", "queue"):
+                stage.regions.record_miss(groups.region_frame)
+            self._settle(task, stage, self._missing_value(stage, outcome))
+
+        if groups.groups_pending == 0 and task.values[stage.index] is Mark.RUNNING:
+            complete = partial(self._complete_inference, task, stage)
+            self._settle(task, stage, self._value_or_failure(stage, complete))
+
+    def _record_group(self, task: FrameTask, stage: Stage, outcome: Outcome) -> None:
+        """Records that a group has ended, how long it took, and where it ran."""
+        if stage.own and outcome.dropped is None:
+            self.backlog.record_return(stage, outcome.error, time.monotonic_ns())
+
+        times = outcome.times
+        task.times.append(times)
+        clock = self._clocks[self.ladders.executing_stage(task, stage).index]
+        clock.latency.add(times.prepare + times.infer + times.decode)
+
+        groups = task.inference_groups[stage.index]
+        groups.groups_pending -= 1
+        if outcome.execution is not None:
+            groups.offloaded.append(outcome)
+        elif outcome.values is not None:
+            groups.local_groups += 1
+
+    def _try_later_deadline(
+        self, task: FrameTask, stage: Stage, start: int, outcome: Outcome
+    ) -> bool:
+        """Resubmits a dropped group if another application has a later deadline.
+
+        Returns whether it did.
+        """
+        request = outcome.request
+        assert request is not None
+        missed_deadline_ns = request.deadline_ns
+        if request.terms is not None:
+            # Undo the earlier deadline that _submit_group gives a request that can be offloaded.
+            missed_deadline_ns += self._latencies.downstream_ns(stage.index)
+
+        deadline_ns = self._next_deadline_ns(task, stage, missed_deadline_ns)
+        if deadline_ns <= missed_deadline_ns or task.values.get(stage.index) is not Mark.RUNNING:
+            return False
+        self._submit_group(task, stage, start, request.images, deadline_ns)
+        return True
+
+    def _complete_inference(self, task: FrameTask, stage: Stage) -> Any:
+        """Returns the value of an inference whose groups have all completed, and stores it."""
+        groups = task.inference_groups[stage.index]
+        values = groups.values
+        if stage.regions is not None and groups.region_frame is not None:
+            is_in_time = time.monotonic_ns() <= task.deadline_ns
+            values = stage.regions.finish(groups.region_frame, values, in_time=is_in_time)
+        if stage.index in task.rescored:
+            values = [task.rescored[stage.index].rescore(values[0]), *values[1:]]
+
+        executing_stage = self.ladders.executing_stage(task, stage)
+        get_provenance = partial(self._stage_provenance, task, stage)
+        self._stored.keep(task.info, stage, executing_stage, values, get_provenance)
+        return self._stage_value(task, stage, values)
+
+    def _stage_value(self, task: FrameTask, stage: Stage, values: list[Any]) -> Any:
+        """Converts an inference's *values* from their stored form to the stage's value.
+
+        That form is one value per image or, with regions, the merged detections and the regions.
+        """
+        model = stage.planned.model
+        if model is not None and self.ladders.executing_stage(task, stage) is not stage:
+            # The cheaper model may number its classes differently.
+            values = [in_classes_of(values[0], model.labels), *values[1:]]
+        if stage.regions is not None:
+            task.regions[stage.index] = values[1]
+        return stage.gathered(values)
+
+    # Failures.
 
     def _missing_value(self, stage: Stage, outcome: Outcome) -> Missing:
         if outcome.dropped is not None:
@@ -581,71 +708,98 @@ class CameraPipeline:
         return self._failure(stage, outcome.error)
 
     def _failure(self, stage: Stage, error: Exception) -> Missing:
+        """Returns the value of a stage that raised *error*. Logs an unexpected error."""
         node = error.node if isinstance(error, PeerFailed) else self._services.name
         # A script's error already includes the location in the user's file.
-        where = node if isinstance(error, ProgramError) else f"{node}: {stage.where}"
+        location = node if isinstance(error, ProgramError) else f"{node}: {stage.where}"
         if isinstance(error, BackendError) and error.backend:
-            where += f": {error.backend}:{error.device}"
-        reason = str(error) if isinstance(error, EdgeError) else f"{type(error).__name__}: {error}"
-        if not isinstance(error, EdgeError):
+            location += f": {error.backend}:{error.device}"
+
+        if isinstance(error, EdgeError):
+            reason = str(error)
+        else:
+            reason = f"{type(error).__name__}: {error}"
             message = f"{stage.where} failed on {self.graph.camera}"
-            _seldom.warn(message, error, time.monotonic_ns())
+            _throttled_log.warn(message, error, time.monotonic_ns())
+
         # The traceback holds the frame's pixels, and often the error itself.
         error.__traceback__ = None
-        return Missing(End("failed", f"{where}: {' '.join(reason.split())}"[:500]))
+        one_line_reason = " ".join(reason.split())
+        return Missing(End("failed", f"{location}: {one_line_reason}"[:_MAX_REASON_LENGTH]))
 
-    def _release_pixels(self, task: FrameTask) -> None:
+    # Closing results and tasks.
+
+    def _release_unneeded_pixels(self, task: FrameTask) -> None:
+        """Drops the task's references to its pixels, unless a stage has yet to receive them."""
         for stage in task.stages:
-            waits = stage.stateful and task.values.get(stage.index) is Mark.RUNNING
-            if stage.takes_frames and (waits or stage.index not in task.values):
+            if not stage.takes_frames:
+                continue
+            may_await_turn = stage.stateful and task.values.get(stage.index) is Mark.RUNNING
+            if may_await_turn or stage.index not in task.values:
                 return
+
         for index, value in task.values.items():
             if isinstance(value, FrameView):
                 task.values[index] = Mark.RELEASED
         task.view = None
 
-    def _close(self, task: FrameTask) -> None:
+    def _close_complete_results(self, task: FrameTask) -> None:
         for pending in list(task.pending_results):
-            if all(map(task.settled, pending.requested.operators)):
+            if all(map(task.is_settled, pending.requested.operators)):
                 task.pending_results.remove(pending)
-                now = time.monotonic_ns()
-                provenance = self._provenance_for(task, pending.requested.app)
-                task.ended.append(pending.stream.close(task, pending, provenance, now))
-                pending.stream.release(now)
-        if task.pending_results or task.key not in self._tasks or task.running():
-            return
+                now_ns = time.monotonic_ns()
+                provenance = self._app_provenance(task, pending.requested.app)
+                task.results.append(pending.stream.close(task, pending, provenance, now_ns))
+                pending.stream.release(now_ns)
+
+    def _close_task(self, task: FrameTask) -> None:
+        """Forgets a finished task, shows its frame to the observers, and releases its lease."""
         del self._tasks[task.key]
         for counter, rates in self._count_rates(task.stages):
             rates.finish(counter, analysed=not isinstance(task.values.get(counter.index), Missing))
+
         try:
             if task.view is not None:
-                self._services.observed(self.graph.camera, task.info, task.view, task.ended)
+                self._services.observed(self.graph.camera, task.info, task.view, task.results)
         finally:
             task.view = None
             if task.lease is not None:
                 task.lease.release()
 
-    def _provenance_for(self, task: FrameTask, app: str) -> list[Provenance]:
-        return [
-            provenance
-            for stage in task.stages
-            if stage.index in task.computed and app in stage.planned.applications
-            for provenance in self._stage_made_by(task, stage)
-        ]
+    def _app_provenance(self, task: FrameTask, app: str) -> list[Provenance]:
+        provenance = []
+        for stage in task.stages:
+            if stage.index in task.computed and app in stage.planned.applications:
+                provenance += self._stage_provenance(task, stage)
+        return provenance
 
-    def _stage_made_by(self, task: FrameTask, stage: Stage) -> list[Provenance]:
-        stage = task.follows.get(stage.index, stage)
+    def _stage_provenance(self, task: FrameTask, stage: Stage) -> list[Provenance]:
+        """Returns one entry for each node and runtime that computed part of a stage's value."""
+        stage = task.value_sources.get(stage.index, stage)
         if stage.index in task.stored_provenance:
             return task.stored_provenance[stage.index]
-        runs = self.ladders.runs(task, stage)
-        provenance: list[Provenance] = []
-        gathered = task.crops.get(stage.index)
-        offloaded = gathered.offloaded if gathered else []
+
+        executing_stage = self.ladders.executing_stage(task, stage)
         camera = self.graph.camera
-        if not offloaded or (gathered and gathered.local_groups):
-            local = self._services.provenance(runs, camera)
-            provenance += () if local is None else (local,)
-        once = {outcome.execution: outcome for outcome in offloaded}
-        provenance += [self._services.provenance_of(runs, camera, o) for o in once.values()]
+        groups = task.inference_groups.get(stage.index)
+        provenance: list[Provenance] = []
+        if groups is None or groups.local_groups or not groups.offloaded:
+            local_entry = self._services.provenance(executing_stage, camera)
+            if local_entry is not None:
+                provenance.append(local_entry)
+        if groups is not None:
+            outcome_by_execution = {outcome.execution: outcome for outcome in groups.offloaded}
+            for outcome in outcome_by_execution.values():
+                provenance.append(self._services.provenance_of(executing_stage, camera, outcome))
+
         rescoring = task.rescored.get(stage.index)
-        return provenance if rescoring is None else [*map(rescoring.mark_provenance, provenance)]
+        if rescoring is None:
+            return provenance
+        return [rescoring.mark_provenance(entry) for entry in provenance]
+
+
+def _first_missing(values: Sequence[Any]) -> Missing | None:
+    for value in values:
+        if isinstance(value, Missing):
+            return value
+    return None

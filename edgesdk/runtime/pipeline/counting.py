@@ -1,4 +1,8 @@
-"""Runs a camera's trackers and counters, with what they need besides their inputs."""
+"""Runs a camera's trackers and counters, with what they need besides their inputs.
+
+A counter needs its tracker's *context*, which includes whether the camera's whole view is moving,
+and its *totals*: the counts so far, which are stored by output name so that they survive restarts.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +25,7 @@ if TYPE_CHECKING:
 
 # For runs over recordings that decode no frames, each frame whose view moves is stored like a
 # gate's decision. The value is whether that is a pan.
-_VIEW_MOVES = "view moves"
+_VIEW_MOVES_KEY = "view moves"
 
 _Counter = TrackCount | ZoneCount | LineCount
 
@@ -38,36 +42,40 @@ class Counting:
         self._graph = graph
         self._services = services
         self._totals = totals
-        self._names = {} if totals is None else total_names(graph)
-        if totals is not None and self._names:
+        self._total_names = {} if totals is None else total_names(graph)  # by counter
+        if totals is not None and self._total_names:
             totals.open()
-        self._views: dict[int, ViewMotion] = {}  # by tracker
+
+        self._view_motions: dict[int, ViewMotion] = {}
+        """Detects a moving view, by the index of each counter's tracker of a fixed camera."""
         for stage in graph.stages.values():
             tracker = graph.stages[stage.tracker].step if stage.tracker in graph.stages else None
             if isinstance(tracker, ByteTrack) and not tracker.moving_camera:
-                self._views[stage.tracker] = ViewMotion()
+                self._view_motions[stage.tracker] = ViewMotion()
 
-    def take_over(self, before: Counting) -> None:
-        """Inherits from the pipeline that this one replaces, after the stages have."""
-        for stage, previous in self._graph.shared(before._graph):
-            if stage.index in self._views and previous.index in before._views:
-                self._views[stage.index] = before._views[previous.index]
-            stage.has_imported_state = previous.has_imported_state
+    def take_over(self, previous: Counting) -> None:
+        """Inherits from the pipeline that this one replaces. Call it after the stages have."""
+        for stage, previous_stage in self._graph.common_stages(previous._graph):
+            if stage.index in self._view_motions and previous_stage.index in previous._view_motions:
+                self._view_motions[stage.index] = previous._view_motions[previous_stage.index]
+            stage.has_imported_state = previous_stage.has_imported_state
 
         # Events would join two objects that have the same id before and after a reload.
         for stage, tracker in _trackers(self._graph):
-            for previous, previous_tracker in _trackers(before._graph):
-                if stage.planned.applications & previous.planned.applications:
+            for previous_stage, previous_tracker in _trackers(previous._graph):
+                if stage.planned.applications & previous_stage.planned.applications:
                     tracker.continue_ids(previous_tracker)
 
     def observe(self, stages: Sequence[Stage], view: FrameView, info: FrameInfo) -> None:
-        """Takes the pixels of a frame that is on its way to *stages*."""
-        for stage in stages if self._views else ():
-            if stage.index in self._views:
-                self._views[stage.index].observe(view, info)
+        """Examines the pixels of a frame for view motion, before it enters *stages*."""
+        if not self._view_motions:
+            return
+        for stage in stages:
+            if stage.index in self._view_motions:
+                self._view_motions[stage.index].observe(view, info)
 
     def run(self, task: FrameTask, stage: Stage, inputs: Sequence[Any]) -> Any:
-        """Returns the value of any built-in *stage*."""
+        """Runs any built-in *stage*, and returns its value."""
         if not stage.is_counter:
             value = stage.run(inputs, task.info)
             if isinstance(stage.step, ByteTrack):
@@ -75,31 +83,33 @@ class Counting:
             return value
 
         context = task.contexts.get(stage.tracker, NO_CONTEXT)
-        if stage.index in self._names and isinstance(stage.step, _Counter):
-            return self._count(task, stage, stage.step, inputs[0], context)
+        if stage.index in self._total_names and isinstance(stage.step, _Counter):
+            return self._count_with_totals(task, stage, stage.step, inputs[0], context)
         return stage.run(inputs, task.info, context)
 
     def _context(
         self, tracker: ByteTrack, stage: Stage, tracks: Detections, info: FrameInfo
     ) -> TrackContext:
-        if stage.index not in self._views:
+        """Returns the context of *tracker* for a frame, with the motion of the view added."""
+        if stage.index not in self._view_motions:
             return tracker.context
 
         history = self._services.history
         camera = self._graph.camera
-        view = self._views[stage.index]
-        if view.moves(tracks.boxes, info):
-            is_pan: bool | None = view.is_pan
+        view_motion = self._view_motions[stage.index]
+        is_pan: bool | None = None  # None while the view is still
+        if view_motion.moves(tracks.boxes, info):
+            is_pan = view_motion.is_pan
             if history is not None:
-                history.keep_gate(camera, _VIEW_MOVES, info, view.is_pan)
-        else:
-            is_pan = None if history is None else history.gate(camera, _VIEW_MOVES, info)
+                history.keep_gate(camera, _VIEW_MOVES_KEY, info, view_motion.is_pan)
+        elif history is not None:
+            is_pan = history.gate(camera, _VIEW_MOVES_KEY, info)
 
         if is_pan is None:
             return tracker.context
         return tracker.context._replace(view_moves=True, is_pan=is_pan)
 
-    def _count(
+    def _count_with_totals(
         self,
         task: FrameTask,
         stage: Stage,
@@ -107,62 +117,68 @@ class Counting:
         tracks: Detections,
         context: TrackContext,
     ) -> Measurement:
-        """Steps a *counter* from its stored totals, and adds its new counts to them.
+        """Runs a *counter* from its stored totals, and adds its new counts to them.
 
-        Outputs that share the counter may have different totals, so the others get their own value.
+        Outputs that share the counter may have different totals. The returned value has those of
+        the first, and the others get their own in ``task.output_totals``.
         """
         assert self._totals is not None
-        first_name, *other_names = self._names[stage.index]
+        first_name, *other_names = self._total_names[stage.index]
         if stage.has_imported_state:
             stage.has_imported_state = False
-            self._adopt(self._names[stage.index], counter.totals)
+            self._store_imported_totals(self._total_names[stage.index], counter.totals)
         else:
-            self._resume(counter, first_name)
+            self._load_totals(counter, first_name)
 
-        before = dict(counter.totals)
+        old_totals = dict(counter.totals)
         measurement = counter.step(tracks, task.info, context)
-        increments = {field: total - before[field] for field, total in counter.totals.items()}
-        now = measurement.fields.get("now", 0)
+        increments = {field: total - old_totals[field] for field, total in counter.totals.items()}
+
+        objects_present = measurement.fields.get("now", 0)
         capture_s = task.info.capture_utc_ns / SECOND
-        self._totals.add(first_name, increments, now, capture_s)
+        self._totals.add(first_name, increments, objects_present, capture_s)
         for name in other_names:
-            counts = self._totals.add(name, increments, now, capture_s)
+            counts = self._totals.add(name, increments, objects_present, capture_s)
             if counts != counter.totals:
-                fields = {**measurement.fields, **counts}
-                task.own_totals[name.app, name.output, stage.index] = Measurement(name.kind, fields)
+                value = Measurement(name.kind, {**measurement.fields, **counts})
+                task.output_totals[name.app, name.output, stage.index] = value
         return measurement
 
-    def _resume(self, counter: _Counter, name: TotalName) -> None:
+    def _load_totals(self, counter: _Counter, name: TotalName) -> None:
         """Gives *counter* the stored totals. Done for each frame, because they may be reset."""
         total = None if self._totals is None else self._totals.get(name)
         counts = {} if total is None else total.counts
         counter.totals = {field: counts.get(field, 0) for field in counter.totals}
         if total is not None and not isinstance(counter, LineCount):
+            # The objects that were present when the totals were stored are already counted.
             counter.counted_before.expect(total.now)
 
-    def _adopt(self, names: Sequence[TotalName], totals: Mapping[str, int]) -> None:
-        """Stores *totals* that came from another node, where the stream has run since."""
+    def _store_imported_totals(self, names: Sequence[TotalName], totals: Mapping[str, int]) -> None:
+        """Replaces the stored totals by *totals* from another node, which has counted meanwhile."""
         assert self._totals is not None
         for name in names:
             total = self._totals.get(name)
             counts = {} if total is None else total.counts
-            self._totals.add(name, {f: n - counts.get(f, 0) for f, n in totals.items()}, 0)
+            increments = {field: count - counts.get(field, 0) for field, count in totals.items()}
+            self._totals.add(name, increments, 0)
 
 
 def total_names(graph: StageGraph) -> dict[int, list[TotalName]]:
     """Returns the names of the totals of each counter that is an output or has a sink, by index."""
     names: dict[int, list[TotalName]] = {}
-    owners: dict[TotalName, int] = {}
+    counter_by_name: dict[TotalName, int] = {}
     for app, output, index in graph.named_stages():
         stage = graph.stages[index]
         if not isinstance(stage.step, _Counter):
             continue
+
+        # Unnamed sinks of different counters have the same output name, so make it unique.
         name = TotalName(graph.camera, app, output, stage.planned.kind)
-        # Unnamed sinks of different counters have the same output name.
-        while owners.setdefault(name, index) != index:
+        while name in counter_by_name and counter_by_name[name] != index:
             name = name._replace(output=f"{name.output}_")
-        if name not in names.setdefault(index, []):
-            names[index].append(name)
+        if name not in counter_by_name:
+            counter_by_name[name] = index
+            names.setdefault(index, []).append(name)
     return names
 
 

@@ -1,7 +1,8 @@
 """Shares a saturated CPU between the cameras' decoders and the analysis.
 
 Each capture worker is a process of its own, so the kernel would give eight decoders eight times the
-CPU time of the analysis, and a still camera as much as a busy one.
+CPU time of the analysis, and a still camera as much as a busy one. A camera is *still* while its
+gates see no motion, and *busy* otherwise. A limit is a number of cores for one camera's decoder.
 """
 
 from __future__ import annotations
@@ -22,15 +23,17 @@ _PERIOD_NS = 2 * SECOND
 # A limit takes effect at the camera's next keyframe.
 _SETTLING_PERIODS = 1
 
+# Limits are tightened while less than the first share of the CPU is idle and more than the second
+# share of the frames is lost. They are loosened while more than the third share of the CPU is idle.
 _SATURATED_IDLE_SHARE = 0.1
-_SPARE_IDLE_SHARE = 0.15
 _OVERLOADED_LOSS_SHARE = 0.1
+_SPARE_IDLE_SHARE = 0.15
 
 # The idle cores that a still camera is assumed to need for decoding in full.
 _STILL_CAMERA_CORES = 0.25
-# The busy cameras' decoders together keep this share of the CPU, however much the analysis wants.
+# The busy cameras' decoders together keep this share of the CPU, however much the analysis needs.
 _MIN_DECODING_SHARE = 0.3
-_DECREASE = 0.7
+_TIGHTENING_FACTOR = 0.7
 
 
 class CameraLoad(NamedTuple):
@@ -49,37 +52,44 @@ class CameraLoad(NamedTuple):
 
 
 class DecodePolicy:
-    """Limits decoders while the CPU is saturated and frames are lost: first those of still cameras,
-    and then the others, to equal shares. Limits are lifted in the opposite order. Pure."""
+    """Limits decoders while the CPU is saturated and frames are lost. Pure.
+
+    It first limits those of still cameras, to no cores, and then the others, to equal shares.
+    Limits are lifted in the opposite order.
+    """
 
     def __init__(self) -> None:
-        self._busy_share: float | None = None
-        # The cameras that are decoded in full while still; None for all.
-        self._exempt: set[str] | None = None
+        self._busy_camera_cores: float | None = None
+        """The limit of each busy camera, or None if they have none."""
+        self._exempt_cameras: set[str] | None = None
+        """The cameras that keep decoding while they are still, or None for all."""
         self._settling_periods = 0
 
     @property
     def has_limits(self) -> bool:
-        return self._exempt is not None
+        return self._exempt_cameras is not None
 
     def limits(self, stillness: Mapping[str, bool]) -> dict[str, DecodeLimit]:
         """Returns the limit of each camera that has one, given whether each is still."""
         limits = {}
-        sharing = []
+        sharing_cameras = []
         for camera, is_still in stillness.items():
             cores = self._cores_for(camera, is_still=is_still)
             if cores == 0:
                 limits[camera] = DecodeLimit(0.0)
             elif cores is not None:
-                sharing.append((camera, cores))
+                sharing_cameras.append((camera, cores))
 
         # They take turns, since the analysis cannot absorb the frames of all at once.
-        for position, (camera, cores) in enumerate(sharing):
-            limits[camera] = DecodeLimit(cores, phase=position / len(sharing))
+        for position, (camera, cores) in enumerate(sharing_cameras):
+            limits[camera] = DecodeLimit(cores, phase=position / len(sharing_cameras))
         return limits
 
     def update(self, loads: Mapping[str, CameraLoad], cores: float, idle_cores: float) -> None:
-        """Takes the last period's *loads*, by camera, and the mean of its idle cores."""
+        """Adjusts the limits to the last period's *loads*, by camera.
+
+        *idle_cores* is the mean number of the machine's *cores* that were idle in that period.
+        """
         if self._settling_periods:
             self._settling_periods -= 1
         elif idle_cores < _SATURATED_IDLE_SHARE * cores and self._is_losing_frames(loads):
@@ -90,9 +100,10 @@ class DecodePolicy:
             self._settling_periods = _SETTLING_PERIODS
 
     def _cores_for(self, camera: str, *, is_still: bool) -> float | None:
-        if is_still and self._exempt is not None and camera not in self._exempt:
+        """Returns the limit of *camera*, or None if it has none."""
+        if is_still and self._exempt_cameras is not None and camera not in self._exempt_cameras:
             return 0.0
-        return self._busy_share
+        return self._busy_camera_cores
 
     def _is_losing_frames(self, loads: Mapping[str, CameraLoad]) -> bool:
         on_time = 0
@@ -105,71 +116,83 @@ class DecodePolicy:
         return lost > _OVERLOADED_LOSS_SHARE * (on_time + lost)
 
     def _tighten(self, loads: Mapping[str, CameraLoad], cores: float) -> None:
-        still = {camera for camera, load in loads.items() if load.is_still}
-        unlimited_still = still if self._exempt is None else still & self._exempt
-        self._exempt = set()
-        busy_count = len(loads) - len(still)
-        if unlimited_still or not busy_count:
+        """Limits all still cameras or, if they already are limited, lowers the busy ones' limit."""
+        still_cameras = {camera for camera, load in loads.items() if load.is_still}
+        unlimited_still_cameras = still_cameras
+        if self._exempt_cameras is not None:
+            unlimited_still_cameras = still_cameras & self._exempt_cameras
+        self._exempt_cameras = set()
+
+        busy_count = len(loads) - len(still_cameras)
+        if unlimited_still_cameras or not busy_count:
             return
 
-        equal_share = cores / busy_count
-        share = _DECREASE * min(equal_share, self._busy_share or equal_share)
-        self._busy_share = max(share, _MIN_DECODING_SHARE * equal_share)
+        equal_share_cores = cores / busy_count
+        current_cores = min(equal_share_cores, self._busy_camera_cores or equal_share_cores)
+        min_cores = _MIN_DECODING_SHARE * equal_share_cores
+        self._busy_camera_cores = max(_TIGHTENING_FACTOR * current_cores, min_cores)
 
     def _loosen(self, loads: Mapping[str, CameraLoad], idle_cores: float) -> None:
-        assert self._exempt is not None
-        if self._busy_share is not None:
-            limited_count = sum(load.undecoded > 0 for load in loads.values() if not load.is_still)
+        """Gives idle cores to the busy cameras or, once those have no limit, to still ones."""
+        assert self._exempt_cameras is not None
+        if self._busy_camera_cores is not None:
+            limited_count = sum(
+                1 for load in loads.values() if not load.is_still and load.undecoded > 0
+            )
             if limited_count:
-                self._busy_share += idle_cores / 2 / limited_count
+                self._busy_camera_cores += idle_cores / 2 / limited_count
             else:
-                self._busy_share = None
+                self._busy_camera_cores = None
             return
 
-        limited = []
+        limited_cameras = []
         for camera, load in loads.items():
-            if load.is_still and load.undecoded and camera not in self._exempt:
-                limited.append(camera)
-        if limited:
-            self._exempt.update(limited[: int(idle_cores / _STILL_CAMERA_CORES)])
+            if load.is_still and load.undecoded and camera not in self._exempt_cameras:
+                limited_cameras.append(camera)
+        if limited_cameras:
+            affordable_count = int(idle_cores / _STILL_CAMERA_CORES)
+            self._exempt_cameras.update(limited_cameras[:affordable_count])
         else:
-            self._exempt = None
+            self._exempt_cameras = None
 
 
 class DecodeControl:
-    """Applies a :class:`DecodePolicy` to the cameras that *feeds* returns. Owned by the
-    dispatcher."""
+    """Applies a :class:`DecodePolicy` to the cameras that *feeds* returns.
+
+    Owned by the dispatcher.
+    """
 
     def __init__(self, feeds: Callable[[], Iterable[CameraFeed]]) -> None:
         self._feeds = feeds
         self._policy = DecodePolicy()
         self._idle_meter = IdleMeter()
-        self._outcomes: dict[str, Counter[str]] = {}
-        self._next_ns = 0
+        self._outcome_totals: dict[str, Counter[str]] = {}
+        """How each camera's frames had ended by the last update."""
+        self._next_update_ns = 0
 
     def poll(self, now_ns: int) -> None:
         """Updates the policy when that is due. A camera that sees motion gets its share at once."""
-        is_due = now_ns >= self._next_ns
+        is_due = now_ns >= self._next_update_ns
         if not is_due and not self._policy.has_limits:
             return
 
         feeds = [feed for feed in self._feeds() if feed.decodes_live_video]
         if is_due:
-            self._next_ns = now_ns + _PERIOD_NS
+            self._next_update_ns = now_ns + _PERIOD_NS
             self._update(feeds)
         limits = self._policy.limits({feed.name: feed.pipeline.graph.is_still for feed in feeds})
         for feed in feeds:
             feed.limit_decoding(limits.get(feed.name))
 
     def _update(self, feeds: list[CameraFeed]) -> None:
-        previous, self._outcomes = self._outcomes, {}
+        previous_totals, self._outcome_totals = self._outcome_totals, {}
         loads = {}
         for feed in feeds:
             totals: Counter[str] = Counter()
             for stream in feed.pipeline.result_streams.values():
                 totals += stream.channel.outcomes()
-            self._outcomes[feed.name] = totals
-            loads[feed.name] = _load_of(feed, totals - previous.get(feed.name, totals))
+            self._outcome_totals[feed.name] = totals
+            loads[feed.name] = _load_of(feed, totals - previous_totals.get(feed.name, totals))
 
         if loads:
             idle_cores = self._idle_meter.measure([feed.status.pid for feed in feeds])
@@ -177,8 +200,9 @@ class DecodeControl:
 
 
 def _load_of(feed: CameraFeed, outcomes: Counter[str]) -> CameraLoad:
-    unrelated = outcomes["held"] + outcomes["failed"] + outcomes["shutdown"]
-    missed = outcomes.total() - unrelated - outcomes["ok"] - outcomes[DECODING]
+    """Summarizes the *outcomes* of a camera's frames in one period."""
+    unrelated_to_load = outcomes["held"] + outcomes["failed"] + outcomes["shutdown"]
+    missed = outcomes.total() - unrelated_to_load - outcomes["ok"] - outcomes[DECODING]
     # The ledger learns of undecoded frames only with the next frame, which may be a period away.
     undecoded = outcomes[DECODING] or feed.status.shed
     return CameraLoad(feed.pipeline.graph.is_still, outcomes["ok"], missed, undecoded)

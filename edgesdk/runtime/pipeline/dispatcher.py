@@ -1,8 +1,9 @@
 """Runs the dispatcher: the one thread that starts and completes the frames of all cameras.
 
-It waits on one bell for all rings, and receives the executors' outcomes. Selectors, the ledger,
-reordering and built-in stateful operators run on this thread, so they need no locks. An exception
-in one camera's pipeline does not affect other cameras.
+It waits on one *bell*, a wake-up signal in shared memory that all frame rings and other threads can
+ring, and it receives the executors' outcomes. Selectors, the ledger, reordering and built-in
+stateful operators run on this thread, so they need no locks. An exception in one camera's pipeline
+does not affect other cameras.
 """
 
 from __future__ import annotations
@@ -16,19 +17,25 @@ from collections.abc import Callable, Sequence
 from edgesdk.core.ring import Bell
 from edgesdk.runtime.pipeline.camera import BUSY_POLL_NS, HEARTBEAT_NS, IDLE_POLL_NS, CameraFeed
 from edgesdk.runtime.shm_cleanup import shm_name
+from edgesdk.support.time_units import MILLISECOND, SECOND
 
 log = logging.getLogger(__name__)
 
-_POLL_S = 0.05
-_SWEEP_NS = 100_000_000
+_LIVENESS_CHECK_S = 0.05
+"""How often a waiting caller checks that the dispatcher still runs."""
+_MAX_SWEEP_DELAY_NS = 100 * MILLISECOND
 
 
 class FrameDispatcher:
     """Polls the cameras that *feeds* returns, on a dedicated thread, until :meth:`stop`.
 
-    *sweep* is called with the current time within 0.1 s of any event, and otherwise with the
-    cameras' polls, at least every 2 s. ``swept_ns`` is the last sweep's time. ``listeners`` are
-    called after each sweep and after a failure of the thread; they must not block or raise.
+    *sweep* does the node's periodic work on that thread. It is called with the current time within
+    0.1 s of any event, and otherwise along with the cameras' polls, at least every 2 s.
+
+    Attributes:
+        failure: The exception that has ended the thread, if any.
+        swept_ns: The time of the last sweep.
+        listeners: Called after each sweep and after a failure. They must not block or raise.
     """
 
     def __init__(
@@ -44,8 +51,8 @@ class FrameDispatcher:
         self._feeds = feeds
         self._sweep = sweep
         self._inbox: deque[Callable[[], object]] = deque()
-        self._sweep_at_ns = 0
-        self._stopping = False
+        self._next_sweep_ns = 0
+        self._is_stopping = False
         # The bell is shared memory: this lock keeps it mapped while another thread rings it.
         self._lock = threading.Lock()
         self._thread = threading.Thread(target=self._run, name="dispatcher", daemon=True)
@@ -67,20 +74,22 @@ class FrameDispatcher:
                 self._bell.ring()
 
     def call(self, function: Callable[[], object], timeout: float) -> bool:
-        """Runs *function* on the dispatcher and returns whether it finished within *timeout*
-        seconds. Must be called from another thread.
+        """Runs *function* on the dispatcher. Must be called from another thread.
+
+        Returns whether it finished within *timeout* seconds.
         """
         done = threading.Event()
         self.post([function, done.set])
-        end = time.monotonic() + timeout
-        while not done.wait(_POLL_S) and self.running and time.monotonic() < end:
-            pass
+        give_up_s = time.monotonic() + timeout
+        while not done.wait(_LIVENESS_CHECK_S):
+            if not self.running or time.monotonic() >= give_up_s:
+                break
         return done.is_set()
 
     def stop(self, timeout: float) -> None:
         """Stops the thread after its queued calls, waiting up to *timeout* seconds."""
-        self._stopping = True
-        self.post(())
+        self._is_stopping = True
+        self._wake()
         if self.running:
             self._thread.join(timeout)
 
@@ -88,66 +97,82 @@ class FrameDispatcher:
         bell = self._bell
         assert bell is not None
         try:
-            rung: Sequence[object] = ()
-            while not self._stopping:
-                self._drain()
-                wake_at_ns = self._poll_due(rung, bell)
-                rung = ()
-                if not self._inbox:
-                    remaining_ns = wake_at_ns - time.monotonic_ns()
-                    if remaining_ns > 0 and bell.wait(remaining_ns / 1e9):
-                        rung = bell.rung()
-                # No effect if the wait ran until the sweep was due.
-                self._sweep_at_ns = min(self._sweep_at_ns, time.monotonic_ns() + _SWEEP_NS)
-            self._drain()
+            self._loop(bell)
         except BaseException as error:
-            if not self._stopping:  # during shutdown, its resources may already be closed
+            if not self._is_stopping:  # during shutdown, its resources may already be closed
                 self.failure = error
                 log.critical("the dispatcher thread failed", exc_info=True)
-                self._notify()
+                self._notify_listeners()
         finally:
             with self._lock:  # closed by this thread, the only one that waits on it
                 self._bell = None
                 bell.close()
 
-    def _poll_due(self, rung: Sequence[object], bell: Bell) -> int:
-        """Polls the cameras that have news or are due. Returns when to do so again."""
-        now = time.monotonic_ns()
-        wake_at_ns = now + HEARTBEAT_NS
+    def _loop(self, bell: Bell) -> None:
+        signalled_readers: Sequence[object] = ()
+        while not self._is_stopping:
+            self._run_posted_calls()
+            now_ns = time.monotonic_ns()
+            next_poll_ns = self._poll_feeds(signalled_readers, bell, now_ns)
+            self._sweep_if_due(now_ns)
+
+            signalled_readers = ()
+            if not self._inbox:
+                remaining_ns = min(next_poll_ns, self._next_sweep_ns) - time.monotonic_ns()
+                if remaining_ns > 0 and bell.wait(remaining_ns / SECOND):
+                    signalled_readers = bell.rung()
+
+            # Sweep soon after an event. No effect if the wait ran until the sweep was due.
+            latest_sweep_ns = time.monotonic_ns() + _MAX_SWEEP_DELAY_NS
+            self._next_sweep_ns = min(self._next_sweep_ns, latest_sweep_ns)
+        self._run_posted_calls()
+
+    def _poll_feeds(self, signalled_readers: Sequence[object], bell: Bell, now_ns: int) -> int:
+        """Polls the cameras that have had an event or are due. Returns when to do so again."""
+        next_poll_ns = now_ns + HEARTBEAT_NS
         for feed in self._feeds():
             # From half the interval on, so that cameras share their wake-ups.
-            due = 2 * (now - feed.polled_ns) >= feed.interval_ns
-            if due or feed.was_rung(rung) or feed.touched:
-                try:
-                    feed.poll(now, bell, self._wake)
-                except Exception as error:
-                    feed.broken(error)
-                feed.polled_ns, feed.interval_ns = now, feed.poll_interval_ns
+            is_due = 2 * (now_ns - feed.polled_ns) >= feed.interval_ns
+            if is_due or feed.has_reader_in(signalled_readers) or feed.touched:
+                self._poll_feed(feed, bell, now_ns)
                 if feed.touched:
-                    wake_at_ns = now
+                    next_poll_ns = now_ns
             elif feed.interval_ns == BUSY_POLL_NS:  # its frames may have completed since
                 feed.interval_ns = feed.poll_interval_ns
-            wake_at_ns = min(wake_at_ns, feed.polled_ns + feed.interval_ns)
-        # Early if the thread is awake anyway, so that a poll needs no second wake-up for its sweep.
-        if now >= self._sweep_at_ns or 2 * (now - self.swept_ns) >= IDLE_POLL_NS:
-            self._sweep_at_ns = now + HEARTBEAT_NS
-            self.swept_ns = now
-            try:
-                self._sweep(now)
-            except Exception:
-                if not self._stopping:
-                    log.exception("completing frames failed")
-            self._notify()
-        return min(wake_at_ns, self._sweep_at_ns)
+            next_poll_ns = min(next_poll_ns, feed.polled_ns + feed.interval_ns)
+        return next_poll_ns
 
-    def _notify(self) -> None:
+    def _poll_feed(self, feed: CameraFeed, bell: Bell, now_ns: int) -> None:
+        try:
+            feed.poll(now_ns, bell, self._wake)
+        except Exception as error:
+            feed.on_poll_error(error)
+        feed.interval_ns = feed.poll_interval_ns
+        feed.polled_ns = now_ns
+
+    def _sweep_if_due(self, now_ns: int) -> None:
+        # Early if the thread is awake anyway, so that a poll needs no second wake-up for its sweep.
+        may_sweep_early = 2 * (now_ns - self.swept_ns) >= IDLE_POLL_NS
+        if now_ns < self._next_sweep_ns and not may_sweep_early:
+            return
+
+        self._next_sweep_ns = now_ns + HEARTBEAT_NS
+        self.swept_ns = now_ns
+        try:
+            self._sweep(now_ns)
+        except Exception:
+            if not self._is_stopping:
+                log.exception("completing frames failed")
+        self._notify_listeners()
+
+    def _notify_listeners(self) -> None:
         for listener in self.listeners:
             listener()
 
     def _wake(self) -> None:
         self.post(())
 
-    def _drain(self) -> None:
+    def _run_posted_calls(self) -> None:
         while self._inbox:
             call = self._inbox.popleft()
             try:

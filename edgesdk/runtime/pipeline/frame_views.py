@@ -50,8 +50,11 @@ class FrameLease:
         self._holders += 1
 
     def lend(self) -> None:
-        """Notes that a custom operator gets the pixels. It may keep them, so they stay intact for
-        as long as it does, and :class:`HeldFrames` copies later frames if the ring runs short."""
+        """Records that a custom operator gets the pixels.
+
+        It may keep them, so the slot stays occupied for as long as it does. :class:`HeldFrames`
+        copies later frames if the ring runs short of slots.
+        """
         self._is_lent = True
 
     def release(self) -> None:
@@ -82,8 +85,11 @@ class HeldFrames:
         self._leases: list[FrameLease] = []
 
     def fit(self, max_holds: int, *, private: bool = True) -> None:
-        """Adapts to a ring that allows *max_holds*. Unless the ring is *private*, frames are copied
-        only because of custom operators."""
+        """Adapts to a ring in which a reader may hold *max_holds* frames.
+
+        Only a *private* ring, that of this node's capture worker, is small on purpose. Frames of
+        other rings are copied only because of custom operators.
+        """
         self._max_holds = max_holds
         self._is_ring_small = private and max_holds < self._limit
 
@@ -94,8 +100,7 @@ class HeldFrames:
         return self._limit - sum(lease.is_open for lease in self._leases)
 
     def keep(self, frame: Frame, *, copy: bool = False) -> FrameLease:
-        """Returns the lease of *frame*, after moving it out of the ring if that has no room, or
-        with *copy*."""
+        """Returns the lease of *frame*. It leaves the ring if that is full, or with *copy*."""
         if not (copy or self.is_shared_with_code or self._is_ring_small):
             return FrameLease(frame, in_ring=True)
 
@@ -122,8 +127,10 @@ def view_of(frame: Frame, max_pixels: int) -> FrameView:
         return FrameView(frame.pixels(), _COLOURS[properties.format])
     if properties.format is PixelFormat.JPEG:
         return FrameView(_decode_image(frame.data, max_pixels))
+
     try:
-        if not (0 < properties.width <= properties.stride and properties.height):
+        has_pixels = properties.width > 0 and properties.height != 0
+        if not has_pixels or properties.width > properties.stride:
             raise ValueError("no pixels, or overlapping rows")
         planes = YuvImage.from_buffer(
             frame.data,

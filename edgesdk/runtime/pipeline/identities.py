@@ -28,8 +28,10 @@ _FORMAT = 1
 
 
 class NodeIdentities:
-    """Keeps one identity directory per application, shared by its cameras. Used on the
-    dispatcher.
+    """Keeps one identity directory per application, shared by its cameras.
+
+    A directory holds the people who were recently seen, and the travel times between the cameras.
+    Used on the dispatcher.
     """
 
     def __init__(self, privacy: CameraPrivacy | None = None) -> None:
@@ -37,8 +39,9 @@ class NodeIdentities:
         self.in_use = threading.Event()
         """Set with the first directory."""
         self._files: dict[str, Path] = {}
+        """Where the travel times of each directory of live cameras are saved, by its key."""
         self._privacy = privacy or CameraPrivacy()
-        self._next_ns = 0
+        self._next_poll_ns = 0
 
     def connect(self, graph: StageGraph, state: Path | None) -> None:
         """Connects the re-identification operators of *graph* to their shared directory.
@@ -50,30 +53,32 @@ class NodeIdentities:
             if not isinstance(stage.step, Identify):
                 continue
             _, sample, embeddings = (graph.stages[index] for index in stage.inputs)
-            key = _key(stage.planned, embeddings.planned)
-            params = stage.planned.params
-            directory = self.directories.get(key)
-            if directory is None:
-                if state is not None:
-                    self._files[key] = state / "travel" / f"{key[:16]}.json"
-                directory = self.directories[key] = IdentityDirectory(
-                    _read_travel(self._files.get(key)),
-                    params["memory_ns"],
-                    similarity=params["similarity"],
-                    everywhere=params["everywhere"],
-                )
-                self.in_use.set()
+            key = _directory_key(stage.planned, embeddings.planned)
+            if key not in self.directories:
+                self._add_directory(key, stage.planned, state)
+
             assert isinstance(sample.step, TrackSample)
-            sample.step.identities = stage.step.identities = CameraIdentities(
-                graph.camera, directory
-            )
+            identities = CameraIdentities(graph.camera, self.directories[key])
+            sample.step.identities = identities
+            stage.step.identities = identities
+
+    def _add_directory(self, key: str, identify: PlannedOperator, state: Path | None) -> None:
+        if state is not None:
+            self._files[key] = state / "travel" / f"{key[:16]}.json"
+        self.directories[key] = IdentityDirectory(
+            _read_travel(self._files.get(key)),
+            identify.params["memory_ns"],
+            similarity=identify.params["similarity"],
+            everywhere=identify.params["everywhere"],
+        )
+        self.in_use.set()
 
     def poll(self, now_ns: int) -> None:
         """Deletes expired people once per second, even if no camera delivers frames."""
-        if now_ns < self._next_ns:
+        if now_ns < self._next_poll_ns:
             return
-        self._next_ns = now_ns + SECOND
-        for key in self._files:  # recordings have their own timeline
+        self._next_poll_ns = now_ns + SECOND
+        for key in self._files:  # only live cameras: recordings have their own timeline
             self.directories[key].forget(time.time_ns())
 
     def departed(self, key: str, now_ns: int) -> list[Person]:
@@ -96,6 +101,7 @@ class NodeIdentities:
 
 
 def _read_travel(file: Path | None) -> TravelTimes:
+    """Returns the travel times in *file*, or empty ones if it is absent or unusable."""
     if file is None:
         return TravelTimes()
     try:
@@ -116,14 +122,18 @@ def _read_travel(file: Path | None) -> TravelTimes:
         return TravelTimes()
 
 
-def _key(identify: PlannedOperator, embedder: PlannedOperator) -> str:
-    """Returns the key of a shared directory: one application's cameras, on any node, with the same
-    embedder.
+def _directory_key(identify: PlannedOperator, embedder: PlannedOperator) -> str:
+    """Returns the key of a directory.
+
+    It is the same on every camera and node for one application with the same embedder and settings.
     """
-    own = embedder.custom
-    embedder_id = embedder.card_digest if own is None else f"{own.name} {own.version} {own.source}"
+    custom = embedder.custom
+    if custom is None:
+        embedder_id = embedder.card_digest
+    else:
+        embedder_id = f"{custom.name} {custom.version} {custom.source}"
     params: Mapping[str, object] = identify.params
-    text = msgspec.json.encode(
+    data = msgspec.json.encode(
         [min(identify.applications), embedder_id, dict(params)], order="sorted"
     )
-    return hashlib.sha256(text).hexdigest()
+    return hashlib.sha256(data).hexdigest()

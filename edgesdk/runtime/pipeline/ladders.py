@@ -1,7 +1,8 @@
 """Degrades inferences gracefully while frames miss their deadlines, and restores them afterwards.
 
-The alternatives and their accuracy are measured on each camera's recordings by ``edgesdk ladder``,
-and stored in the node's state directory.
+An inference's *ladder* lists its configurations (*rungs*) from the most accurate to the cheapest. A
+cheaper rung uses another model, or only a fraction of the frames. ``edgesdk ladder`` measures them
+on each camera's recordings, and stores them in the node's state directory.
 """
 
 from __future__ import annotations
@@ -27,52 +28,57 @@ from edgesdk.support.stores import check_folder, mark_folder
 
 if TYPE_CHECKING:
     from edgesdk.runtime.pipeline.camera import CameraFeed
+    from edgesdk.runtime.pipeline.camera_pipeline import CameraPipeline
 
 log = logging.getLogger(__name__)
 
 _FORMAT = 1
-_LOST = ("deadline", "queue", "overrun", "thinned")
+_OVERLOAD_DROP_REASONS = ("deadline", "queue", "overrun", "thinned")
 
 
 def check_ladders(state: Path) -> None:
-    """Raises UsageError if the ladders in the node's folder *state*, or the score heads that they
-    were measured with, have a newer format."""
+    """Raises UsageError if the ladders or score heads in the folder *state* have a newer format."""
     check_folder(state / "ladders", _FORMAT)
     check_heads(state)
 
 
 def read_ladders(state: Path) -> dict[tuple[str, str], Ladder]:
-    """Returns the measured ladders by camera and operator id; *state* is the node's state
-    directory.
+    """Returns the measured ladders by camera and operator id.
 
-    Ladders measured before the camera's model was adapted are stale and omitted.
+    *state* is the node's state directory. Ladders that were measured before the camera's model was
+    adapted are stale and omitted.
     """
     try:
         check_ladders(state)
     except UsageError as error:
         log.error("ladders are not applied: %s", error)
         return {}
-    by_operator = {}
+
+    current_ladders = {}
     for file in sorted((state / "ladders").glob("*.json")):
+        camera = file.stem
         try:
             ladders = msgspec.json.decode(file.read_bytes(), type=dict[str, Ladder])
         except (OSError, msgspec.DecodeError) as error:
             log.warning("%s cannot be read, measure it again: %s", file, error)
             continue
         for operator, ladder in ladders.items():
-            if ladder.rungs and ladder.head == _head(state, file.stem, ladder):
-                by_operator[file.stem, operator] = ladder
-    return by_operator
+            if ladder.rungs and ladder.head == _head_digest(state, camera, ladder):
+                current_ladders[camera, operator] = ladder
+    return current_ladders
 
 
-def _head(state: Path, camera: str, ladder: Ladder) -> str:
+def _head_digest(state: Path, camera: str, ladder: Ladder) -> str:
     """Returns the digest of the score head that the best rung has now; empty without one."""
-    models = read_heads(state, camera).values()
-    return "".join(m.head.digest for m in models if m.head and m.name == ladder.rungs[0].model)
+    return "".join(
+        model.head.digest
+        for model in read_heads(state, camera).values()
+        if model.head and model.name == ladder.rungs[0].model
+    )
 
 
 def measured_ns(state: Path) -> int:
-    """Returns when a ladder or a score head was written last; 0 if none was."""
+    """Returns when a ladder or a score head was last written; 0 if none was."""
     files = [*state.glob("ladders/*.json"), *state.glob("heads/*.json")]
     return max((file.stat().st_mtime_ns for file in files), default=0)
 
@@ -80,121 +86,160 @@ def measured_ns(state: Path) -> int:
 def write_ladders(state: Path, camera: str, ladders: Mapping[str, Ladder]) -> Path:
     """Adds *ladders*, by operator id, to a camera's stored ones. Returns the file.
 
-    Raises OSError, and as :func:`check_ladders`.
+    Raises OSError, and UsageError as :func:`check_ladders` does.
     """
     check_ladders(state)
     mark_folder(state / "ladders", _FORMAT)
-    merged = {
+
+    camera_ladders = {
         operator: ladder
-        for (name, operator), ladder in read_ladders(state).items()
-        if name == camera
+        for (ladder_camera, operator), ladder in read_ladders(state).items()
+        if ladder_camera == camera
     }
     for operator, ladder in ladders.items():
-        merged[operator] = msgspec.structs.replace(ladder, head=_head(state, camera, ladder))
+        head_digest = _head_digest(state, camera, ladder)
+        camera_ladders[operator] = msgspec.structs.replace(ladder, head=head_digest)
+
     file = state / "ladders" / f"{camera}.json"
-    write_atomically(file, msgspec.json.encode(merged))
+    write_atomically(file, msgspec.json.encode(camera_ladders))
     return file
 
 
 def with_ladders(
     plan: ExecutionPlan, spec: NodeSpec, resolve: Callable[[str], Card]
 ) -> ExecutionPlan:
-    """Returns *plan* with the ladders that were measured for its live cameras. Logs the missing
-    ones.
+    """Returns *plan* with the ladders that were measured for its live cameras.
+
+    *resolve* returns the card of a model. Missing ladders are logged.
     """
-    degradable = {
-        (name, camera)
-        for name, camera in plan.outputs
-        if plan.applications[name].accuracy < 1 and not spec.sources[camera].lossless
+    degradable_streams = {
+        (app, camera)
+        for app, camera in plan.outputs
+        if plan.applications[app].accuracy < 1 and not spec.sources[camera].lossless
     }
-    if not degradable:
+    if not degradable_streams:
         return plan
-    cameras = {camera for _, camera in degradable}
-    ladders = read_ladders(state_directory(spec.config.node))
-    extended = add_ladders(
-        plan, {k: ladder for k, ladder in ladders.items() if k[0] in cameras}, resolve
-    )
+
+    cameras = {camera for _, camera in degradable_streams}
+    all_ladders = read_ladders(state_directory(spec.config.node))
+    ladders = {
+        (camera, operator): ladder
+        for (camera, operator), ladder in all_ladders.items()
+        if camera in cameras
+    }
+    extended_plan = add_ladders(plan, ladders, resolve)
+
     emulated = spec.config.emulated
-    if emulated is not None and len(extended.models) > emulated.residents:
+    if emulated is not None and len(extended_plan.models) > emulated.residents:
         log.warning(
             "%s has no capacity to load cheaper models: results keep full accuracy and may be late",
             emulated.name,
         )
         return plan
-    plan = extended
-    measured = {(p.camera, p.id) for p in plan.operators if (p.camera, p.id) in ladders}
-    for name, camera in sorted(degradable):
-        own = (p for p in plan.operators if p.camera == camera and name in p.applications)
-        if not any((p.camera, p.id) in measured for p in own):
-            log.warning(
-                "%s allows degradation on %s, but no ladder has been measured; run: edgesdk "
-                "ladder APP --camera %s",
-                name,
-                camera,
-                camera,
-            )
-    return plan
+
+    for app, camera in sorted(degradable_streams):
+        _warn_if_unmeasured(extended_plan, app, camera, ladders)
+    return extended_plan
+
+
+def _warn_if_unmeasured(
+    plan: ExecutionPlan, app: str, camera: str, ladders: Mapping[tuple[str, str], Ladder]
+) -> None:
+    for planned in plan.operators:
+        is_of_stream = planned.camera == camera and app in planned.applications
+        if is_of_stream and (camera, planned.id) in ladders:
+            return
+    log.warning(
+        "%s allows degradation on %s, but no ladder has been measured; run: edgesdk "
+        "ladder APP --camera %s",
+        app,
+        camera,
+        camera,
+    )
 
 
 class RungChoice:
     """Applies the chosen rungs to one camera's inferences. Owned by the dispatcher.
 
-    ``chosen`` is keyed by stage index; other stages run at full accuracy. ``rested`` counts the
-    frames that each stage has skipped.
+    Attributes:
+        chosen: The rung of each inference, by stage index. Others run at full accuracy.
+        skipped_frames: The number of frames that its rungs have made each stage skip.
     """
 
     def __init__(self, graph: StageGraph) -> None:
         self.chosen: dict[int, PlannedRung] = {}
-        self.rested: dict[int, int] = {}
+        self.skipped_frames: dict[int, int] = {}
         self._graph = graph
-        self._turns: dict[int, float] = {}
+        self._credits: dict[int, float] = {}
         self._last_inferred_ns: dict[int, int] = {}
 
-    def thinned(self, choice: ActiveStages, captured_ns: int) -> ActiveStages:
-        """Returns *choice* without the applications whose inferences skip this frame."""
-        resting: set[str] = set()
-        for stage in choice.stages if self.chosen else ():
-            rung = self.chosen.get(stage.index)
-            if rung is not None and rung.frames < 1:
-                credit = self._turns.get(stage.index, 0.0) + rung.frames
-                age_ns = captured_ns - self._last_inferred_ns.get(stage.index, 0)
-                if credit >= 1 or age_ns > rung.age_ns:
-                    self._last_inferred_ns[stage.index] = captured_ns
-                    credit = max(credit, 1.0)
-                else:
-                    resting |= stage.planned.applications
-                    self.rested[stage.index] = self.rested.get(stage.index, 0) + 1
-                self._turns[stage.index] = credit % 1
-        if not resting:
-            return choice
-        return ActiveStages(
-            tuple(
-                replace(requested, verdict="skipped_sample")
-                if requested.app in resting and requested.verdict == "passed"
-                else requested
-                for requested in choice.requested
-            ),
-            tuple(stage for stage in choice.stages if not stage.planned.applications <= resting),
+    def thinned(self, active: ActiveStages, captured_ns: int) -> ActiveStages:
+        """Returns *active* without the applications whose inferences skip this frame."""
+        if not self.chosen:
+            return active
+        skipping_apps: set[str] = set()
+        for stage in active.stages:
+            if self._skips_frame(stage.index, captured_ns):
+                skipping_apps |= stage.planned.applications
+        if not skipping_apps:
+            return active
+
+        all_requested = []
+        for requested in active.requested:
+            if requested.app in skipping_apps and requested.verdict == "passed":
+                requested = replace(requested, verdict="skipped_sample")
+            all_requested.append(requested)
+        needed_stages = tuple(
+            stage for stage in active.stages if not stage.planned.applications <= skipping_apps
         )
+        return ActiveStages(tuple(all_requested), needed_stages)
 
     def begin(self, task: FrameTask, stage: Stage) -> Stage:
-        """Returns the stage that does the work of inference *stage* for *task*, from now on."""
+        """Fixes the rung of the inference *stage* for *task*, and returns its executing stage."""
         rung = self.chosen.get(stage.index)
         if rung is not None:
             task.rungs[stage.index] = rung
-        return self.runs(task, stage)
+        return self.executing_stage(task, stage)
 
-    def runs(self, task: FrameTask, stage: Stage) -> Stage:
-        """Returns the stage that does, or has done, the work of *stage* for *task*."""
+    def executing_stage(self, task: FrameTask, stage: Stage) -> Stage:
+        """Returns the stage that does the work of *stage* for *task*: itself, or a cheaper one."""
         rung = task.rungs.get(stage.index)
         return stage if rung is None else self._graph.stages[rung.operator]
+
+    def _skips_frame(self, index: int, captured_ns: int) -> bool:
+        """Decides whether the rung of stage *index* skips a frame. Call it once per frame.
+
+        Each frame earns the rung's fraction of frames as credit, and an inference costs 1. No frame
+        is skipped once the last result is too old.
+        """
+        rung = self.chosen.get(index)
+        if rung is None or rung.frames >= 1:
+            return False
+
+        credit = self._credits.get(index, 0.0) + rung.frames
+        age_ns = captured_ns - self._last_inferred_ns.get(index, 0)
+        is_inferred = credit >= 1 or age_ns > rung.age_ns
+        if is_inferred:
+            self._last_inferred_ns[index] = captured_ns
+            credit = max(credit, 1.0)
+        else:
+            self.skipped_frames[index] = self.skipped_frames.get(index, 0) + 1
+        self._credits[index] = credit % 1
+        return not is_inferred
+
+
+_InferenceKey = tuple[str, str]
+"""A camera and an operator id."""
 
 
 class LadderControl:
     """Chooses the rungs of all cameras once per second. Owned by the dispatcher.
 
-    *feeds* returns the cameras. *exchange* publishes this node's pressure and returns that of its
-    peers. *busy* returns the recent utilisation of this node's accelerators.
+    Args:
+        feeds: Returns the cameras.
+        exchange: Publishes this node's *pressure* (its load and degree of degradation), and returns
+            that of its peers.
+        busy: Returns the recent utilisation of this node's accelerators.
     """
 
     def __init__(
@@ -204,56 +249,85 @@ class LadderControl:
         busy: Callable[[], float],
     ) -> None:
         self._feeds = feeds
-        self._busy = busy
-        self._exchange = exchange
+        self._utilisation = busy
+        self._exchange_pressure = exchange
         self._policy = LadderPolicy(random.Random())  # noqa: S311 - nothing secret
-        self._ladders: dict[tuple[str, str], PlannedLadder] = {}
-        self._counted: tuple[int, int] | None = None
-        self._next_ns = 0
+        self._ladders: dict[_InferenceKey, PlannedLadder] = {}  # those that the policy has
+        self._previous_totals: tuple[int, int] | None = None
+        self._next_poll_ns = 0
 
     def poll(self, now_ns: int) -> None:
-        """Counts lost frames, and updates the rungs when due."""
-        if now_ns < self._next_ns:
+        """Counts lost frames and updates the rungs, if that is due."""
+        if now_ns < self._next_poll_ns:
             return
-        self._next_ns = now_ns + PERIOD_NS
-        inferences = {
-            (feed.name, feed.pipeline.graph.stages[index].planned.id): (feed.pipeline, index)
-            for feed in self._feeds()
-            for index in feed.pipeline.graph.ladders
-        }
+        self._next_poll_ns = now_ns + PERIOD_NS
+
+        inferences = self._degradable_inferences()
+        self._update_ladders(inferences)
+        if not inferences:
+            return
+
+        self._record_new_frames()
+        peer_pressures = self._exchange_pressure(self._policy.pressure)
+        self._policy.update(peer_pressures, self._utilisation(), now_ns)
+        for key, (pipeline, index) in inferences.items():
+            self._apply_rung(key, pipeline, index)
+
+    def _degradable_inferences(self) -> dict[_InferenceKey, tuple[CameraPipeline, int]]:
+        """Returns the pipeline and stage index of each running inference that has a ladder."""
+        inferences = {}
+        for feed in self._feeds():
+            graph = feed.pipeline.graph
+            for index in graph.ladders:
+                inferences[feed.name, graph.stages[index].planned.id] = (feed.pipeline, index)
+        return inferences
+
+    def _update_ladders(
+        self, inferences: Mapping[_InferenceKey, tuple[CameraPipeline, int]]
+    ) -> None:
+        """Makes the policy's streams match *inferences*, which change with a reload."""
         for key in self._ladders.keys() - inferences.keys():
             self._policy.remove(key)
             del self._ladders[key]
-        if not inferences:
-            return
+
         for key, (pipeline, index) in inferences.items():
             ladder = pipeline.graph.ladders[index]
             if self._ladders.get(key) != ladder:
                 self._ladders[key] = ladder
                 rungs = [Rung(rung.accuracy, rung.work_ns) for rung in ladder.rungs]
                 self._policy.add(key, rungs, floor=0.0, weight=ladder.weight)
-        before, self._counted = self._counted, self._count()
-        if before is not None:
-            # A new pipeline counts its skipped frames from 0.
-            self._policy.record(
-                *(max(0, b - a) for a, b in zip(before, self._counted, strict=True))
-            )
-        self._policy.update(self._exchange(self._policy.pressure), self._busy(), now_ns)
-        for key, (pipeline, index) in inferences.items():
-            rung = self._ladders[key].rungs[self._policy.rung(key)]
-            if pipeline.ladders.chosen.get(index, self._ladders[key].rungs[0]) != rung:
-                log.info("%s: rung %d, accuracy %.2f", key[0], rung.number, rung.accuracy)
-            pipeline.ladders.chosen[index] = rung
 
-    def _count(self) -> tuple[int, int]:
-        """Returns the number of completed frames of all live cameras, including skipped ones, and
-        how many were lost.
+    def _record_new_frames(self) -> None:
+        """Passes the frames that have ended since the last call to the policy."""
+        ended, lost = self._frame_totals()
+        if self._previous_totals is not None:
+            previous_ended, previous_lost = self._previous_totals
+            # The totals can fall, because a new pipeline counts its skipped frames from 0.
+            self._policy.record(max(0, ended - previous_ended), max(0, lost - previous_lost))
+        self._previous_totals = (ended, lost)
+
+    def _frame_totals(self) -> tuple[int, int]:
+        """Returns how many frames of live cameras have ended, and how many of these were lost.
+
+        The frames that rungs have skipped count as ended.
         """
-        ended = lost = 0
-        for pipeline in (feed.pipeline for feed in self._feeds() if not feed.pipeline.lossless):
-            ended += sum(pipeline.ladders.rested.values())
-            for stream in pipeline.result_streams.values():
-                counts, reasons = stream.channel.counts, stream.channel.dropped_by_reason
+        ended = 0
+        lost = 0
+        for feed in self._feeds():
+            if feed.pipeline.lossless:
+                continue
+            ended += sum(feed.pipeline.ladders.skipped_frames.values())
+            for stream in feed.pipeline.result_streams.values():
+                counts = stream.channel.counts
+                drops = stream.channel.dropped_by_reason
                 ended += counts.ok + counts.late + counts.dropped + counts.failed
-                lost += counts.late + sum(reasons[reason] for reason in _LOST)
+                lost += counts.late + sum(drops[reason] for reason in _OVERLOAD_DROP_REASONS)
         return ended, lost
+
+    def _apply_rung(self, key: _InferenceKey, pipeline: CameraPipeline, index: int) -> None:
+        rungs = self._ladders[key].rungs
+        rung = rungs[self._policy.rung(key)]
+        if pipeline.ladders.chosen.get(index, rungs[0]) != rung:
+            camera, _ = key
+            log.info("%s: rung %d, accuracy %.2f", camera, rung.number, rung.accuracy)
+        pipeline.ladders.chosen[index] = rung

@@ -24,7 +24,10 @@ _POLL_S = 0.005
 
 @dataclass(eq=False)
 class _Closing:
-    """A requested ``close()``. The thread that acquires *claim* makes the call."""
+    """A requested ``close()`` of *step*, the operator instance of *stage*.
+
+    Several threads may attempt the call. The one that acquires *claim* makes it.
+    """
 
     stage: Stage
     step: CustomStep | WorkerStep
@@ -44,81 +47,95 @@ class OperatorLifetimes:
         self.errors: list[str] = []
         self._runner = runner
         self._lock = threading.RLock()
-        self._open: set[Stage] = set()
-        self._closing: list[_Closing] = []
+        self._open_stages: set[Stage] = set()
+        self._closings: list[_Closing] = []
 
     def start(self, graph: StageGraph, before: StageGraph | None = None) -> None:
-        """Constructs the operators of *graph*, except those that it will inherit from *before*:
-        a second constructor call could truncate their files. Raises GraphError."""
-        inherited = dict(graph.shared(before)) if before else {}
+        """Constructs the operators of *graph*, except those that it will inherit from *before*.
+
+        A second constructor call could truncate the files of those. Raises GraphError.
+        """
+        predecessors = dict(graph.common_stages(before)) if before else {}
         for stage in graph.stages.values():
-            if stage.own and stage.stateful:
-                if stage in inherited:
-                    stage.step = successor_of(inherited[stage].step, stage.planned)
-                else:
-                    stage.start()
-                with self._lock:
-                    self._open.add(stage)
+            if not (stage.own and stage.stateful):
+                continue
+            if stage in predecessors:
+                stage.step = successor_of(predecessors[stage].step, stage.planned)
+            else:
+                stage.start()
+            with self._lock:
+                self._open_stages.add(stage)
 
     def close(self, graph: StageGraph, successor: StageGraph | None = None) -> None:
-        """Starts closing the operators of *graph* that *successor* has not inherited. Does not
-        block."""
-        self._request(graph.stages.values(), [successor] if successor else [])
+        """Starts closing the operators of *graph* that *successor* has not inherited.
+
+        Does not block.
+        """
+        self._start_closing(graph.stages.values(), [successor] if successor else [])
 
     def keep(self, graphs: Iterable[StageGraph]) -> None:
         """Closes all operators except those of *graphs*, and waits up to :data:`CLOSE_S`."""
         with self._lock:
-            for closing in self._closing:  # a shutdown has dropped the queued calls
-                self._queue(closing)
-            self._request(list(self._open), graphs)
+            for closing in self._closings:  # a shutdown has dropped the queued calls
+                self._queue_call(closing)
+            self._start_closing(list(self._open_stages), graphs)
         while not self.poll():
             time.sleep(_POLL_S)
 
     def poll(self) -> bool:
         """Enforces the time limit, and returns whether no call is pending. Does not block."""
         with self._lock:
-            for closing in list(self._closing):
+            for closing in list(self._closings):
                 waited_s = time.monotonic() - closing.requested_s
                 if waited_s > CLOSE_S:
-                    self._end(closing, f"its step() or close() did not return within {CLOSE_S:g} s")
+                    reason = f"its step() or close() did not return within {CLOSE_S:g} s"
+                    self._finish(closing, reason)
                 elif waited_s > CLOSE_S / 2 and not closing.claim.locked():
                     # Another operator is blocking their common thread.
-                    threading.Thread(target=self._call, args=(closing,), daemon=True).start()
-            return not self._closing
+                    threading.Thread(target=self._close_once, args=(closing,), daemon=True).start()
+            return not self._closings
 
-    def _request(self, stages: Iterable[Stage], graphs: Iterable[StageGraph]) -> None:
-        running = {stage for graph in graphs for stage in graph.stages.values()}
-        running_step_ids = {id(stage.step) for stage in running}
+    def _start_closing(self, stages: Iterable[Stage], running_graphs: Iterable[StageGraph]) -> None:
+        """Starts closing those of *stages* whose instances *running_graphs* do not use."""
+        running_stages: set[Stage] = set()
+        for graph in running_graphs:
+            running_stages.update(graph.stages.values())
+        running_step_ids = {id(stage.step) for stage in running_stages}
+
         with self._lock:
             for stage in stages:
-                if stage not in self._open or stage in running:
+                if stage not in self._open_stages or stage in running_stages:
                     continue
-                self._open.remove(stage)
+                self._open_stages.remove(stage)
+
                 step = stage.step
-                if id(step) in running_step_ids or not isinstance(step, CustomStep | WorkerStep):
+                is_inherited = id(step) in running_step_ids
+                if is_inherited or not isinstance(step, CustomStep | WorkerStep):
                     continue
                 if step.retire():
-                    self._closing.append(_Closing(stage, step))
-                    self._queue(self._closing[-1])
+                    closing = _Closing(stage, step)
+                    self._closings.append(closing)
+                    self._queue_call(closing)
 
-    def _queue(self, closing: _Closing) -> None:
-        call = partial(self._call, closing)
+    def _queue_call(self, closing: _Closing) -> None:
+        call = partial(self._close_once, closing)
         self._runner.call(closing.stage.thread, call, lambda outcome: None, lossless=True)
 
-    def _call(self, closing: _Closing) -> None:
+    def _close_once(self, closing: _Closing) -> None:
         if closing.claim.acquire(blocking=False):
             try:
                 closing.step.close()
             except EdgeError as error:
-                self._end(closing, str(error))
+                self._finish(closing, str(error))
             else:
-                self._end(closing)
+                self._finish(closing)
 
-    def _end(self, closing: _Closing, reason: str = "") -> None:
+    def _finish(self, closing: _Closing, failure_reason: str = "") -> None:
         with self._lock:
-            if closing not in self._closing:
+            if closing not in self._closings:
                 return  # it returned after its time limit
-            if reason:
-                self.errors.append(closing.stage.not_closed(reason))
-                log.error("%s", self.errors[-1])
-            self._closing.remove(closing)
+            if failure_reason:
+                message = closing.stage.close_failure_message(failure_reason)
+                self.errors.append(message)
+                log.error("%s", message)
+            self._closings.remove(closing)

@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
+from itertools import chain
 from typing import Any
 
 import numpy as np
@@ -17,16 +18,17 @@ from edgesdk.graph.frames import FrameInfo, FrameView
 from edgesdk.graph.plan import ExecutionPlan
 from edgesdk.runtime.pipeline.results import FrameResult
 from edgesdk.support.snapshot import PreviewFrame, PreviewShape
+from edgesdk.support.time_units import MILLISECOND, SECOND
 from edgesdk.values import Detections
 
 # Results that arrive at least this often are shown on their own frames. Otherwise the video
 # continues between results, with the last boxes drawn on it.
-_RESULTS_EVERY_NS = 250_000_000
-_IMAGE_INTERVAL_NS = 60_000_000
+_FREQUENT_RESULTS_NS = 250 * MILLISECOND
+_IMAGE_INTERVAL_NS = 60 * MILLISECOND
 # Converting a frame costs the dispatcher milliseconds, so an image that nobody has fetched stays.
-_UNFETCHED_IMAGE_INTERVAL_NS = 500_000_000
+_UNFETCHED_IMAGE_INTERVAL_NS = 500 * MILLISECOND
 # How long boxes remain after the following frames were dropped or failed.
-_BOXES_STAY_NS = 2_000_000_000
+_MAX_BOX_AGE_NS = 2 * SECOND
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,37 +43,40 @@ class _LatestResults:
 
 
 class LivePreview:
-    """Builds the preview of one camera; *close* is called with it when it ends. One that
-    *is_small* shows a sub-stream's frames at about their own size. *recorded_frame* returns
-    the frame to show instead while the camera is not decoded.
+    """Builds the preview of one camera.
 
     An application's boxes remain until its next result, since skipped, held and dropped frames add
-    no information. Time steps back only once, when results become frequent enough to be shown on
-    their own frames.
+    no information. The video jumps back only once, when results become frequent enough to be shown
+    on their own frames.
+
+    Args:
+        on_close: Called with the preview when it is closed.
+        is_small: Shows a sub-stream's frames at about their own size.
+        recorded_frame: Returns the frame to show instead while the camera is not decoded.
     """
 
     def __init__(
         self,
-        close: Callable[[LivePreview], None] = lambda preview: None,
+        on_close: Callable[[LivePreview], None] = lambda preview: None,
         *,
         is_small: bool = False,
         recorded_frame: Callable[[], PreviewFrame | None] = lambda: None,
     ) -> None:
         self.is_small = is_small
         self.frame: PreviewFrame | None = None
-        self._close = close
+        self._on_close = on_close
         self._recorded_frame = recorded_frame
-        self._latest: dict[str, _LatestResults] = {}
-        self._result_ns = -_RESULTS_EVERY_NS
-        self._in_step = False
-        self._is_fetched = False
+        self._results_by_app: dict[str, _LatestResults] = {}
+        self._last_result_ns = -_FREQUENT_RESULTS_NS
+        self._are_results_frequent = False
+        self._is_image_fetched = False
 
     def latest(self) -> PreviewFrame | None:
-        self._is_fetched = True
+        self._is_image_fetched = True
         return self._recorded_frame() or self.frame
 
     def close(self) -> None:
-        self._close(self)
+        self._on_close(self)
 
     def update(
         self,
@@ -89,62 +94,87 @@ class LivePreview:
         previous = self.frame
         if previous is not None and previous.incarnation != info.incarnation:
             previous = None
-            self._latest.clear()
-        has_results = self._take(info, results)
-        if has_results:
-            self._in_step = now_ns - self._result_ns < _RESULTS_EVERY_NS
-            self._result_ns = now_ns
-        elif self._in_step and now_ns - self._result_ns < _RESULTS_EVERY_NS:
-            return
-        since = None if previous is None else info.capture_utc_ns - previous.capture_utc_ns
-        interval_ns = _IMAGE_INTERVAL_NS if self._is_fetched else _UNFETCHED_IMAGE_INTERVAL_NS
-        if since is None or since > interval_ns or (has_results and self._in_step):
-            self._is_fetched = False
-            pixels = _own_pixels(view, self.is_small)
-            sequence, captured = info.sequence, info.capture_utc_ns
-        elif previous is not None and has_results:
-            pixels, sequence, captured = previous.pixels, previous.sequence, previous.capture_utc_ns
-        else:
-            return
-        visible = [latest for app, latest in self._latest.items() if app in shapes]
-        self.frame = PreviewFrame(
-            info.incarnation,
-            sequence,
-            captured,
+            self._results_by_app.clear()
+
+        has_new_results = self._store_results(info, results)
+        is_last_result_recent = now_ns - self._last_result_ns < _FREQUENT_RESULTS_NS
+        if has_new_results:
+            self._are_results_frequent = is_last_result_recent
+            self._last_result_ns = now_ns
+        elif self._are_results_frequent and is_last_result_recent:
+            return  # only frames with results are shown
+
+        shows_own_frame = has_new_results and self._are_results_frequent
+        if previous is None or shows_own_frame or self._is_image_outdated(previous, info):
+            self._is_image_fetched = False
+            pixels = _copy_pixels(view, self.is_small)
+            self.frame = self._compose(info, pixels, view, shapes)
+        elif has_new_results:
+            self.frame = self._compose(previous, previous.pixels, view, shapes)
+
+    def _is_image_outdated(self, shown_frame: PreviewFrame, info: FrameInfo) -> bool:
+        max_age_ns = _IMAGE_INTERVAL_NS if self._is_image_fetched else _UNFETCHED_IMAGE_INTERVAL_NS
+        return info.capture_utc_ns - shown_frame.capture_utc_ns > max_age_ns
+
+    def _compose(
+        self,
+        image_source: FrameInfo | PreviewFrame,
+        pixels: NDArray[np.uint8],
+        view: FrameView,
+        shapes: Mapping[str, Sequence[PreviewShape]],
+    ) -> PreviewFrame:
+        """Combines the *pixels* of *image_source* with the running applications' latest results."""
+        detections: dict[str, Detections] = {}
+        measurements: dict[str, Any] = {}
+        regions: list[Detections] = []
+        for app, latest in self._results_by_app.items():
+            if app in shapes:
+                detections.update(latest.detections)
+                measurements.update(latest.measurements)
+                regions.extend(latest.regions)
+
+        frame_width, _ = view.size
+        scale = pixels.shape[1] / frame_width
+        return PreviewFrame(
+            image_source.incarnation,
+            image_source.sequence,
+            image_source.capture_utc_ns,
             pixels,
-            {name: value for latest in visible for name, value in latest.detections.items()},
-            {name: value for latest in visible for name, value in latest.measurements.items()},
-            tuple(shape for app_shapes in shapes.values() for shape in app_shapes),
-            tuple(regions for latest in visible for regions in latest.regions),
-            pixels.shape[1] / view.size[0],
+            detections,
+            measurements,
+            tuple(chain.from_iterable(shapes.values())),
+            tuple(regions),
+            scale,
         )
 
-    def _take(self, info: FrameInfo, results: Sequence[FrameResult]) -> bool:
+    def _store_results(self, info: FrameInfo, results: Sequence[FrameResult]) -> bool:
         """Stores the outputs of *results*. Returns whether any were new."""
-        new = False
+        has_new_results = False
         for result in results:
             app = result.record.app
-            before = self._latest.get(app)
+            stored = self._results_by_app.get(app)
             if result.values is not None:
-                if before is None or before.sequence < info.sequence:
-                    self._latest[app] = _latest_results(info, result, result.values)
-                    new = True
-            elif before and info.capture_utc_ns - before.capture_utc_ns > _BOXES_STAY_NS:
-                del self._latest[app]
-        return new
+                if stored is None or stored.sequence < info.sequence:
+                    self._results_by_app[app] = _latest_results(info, result, result.values)
+                    has_new_results = True
+            elif stored and info.capture_utc_ns - stored.capture_utc_ns > _MAX_BOX_AGE_NS:
+                del self._results_by_app[app]
+        return has_new_results
 
 
 class Previews:
-    """Holds the newest frame of each camera with an open preview.
+    """Holds the open previews of all cameras. Thread-safe.
 
-    *keep* is notified whether a camera's pixels are needed, and whether at full size. *plan*
-    returns the running plan.
+    *keep_pixels* is called with a camera, whether its pixels are needed, and whether at full size.
+    *plan* returns the running plan.
     """
 
     def __init__(
-        self, keep: Callable[[str, bool, bool], None], plan: Callable[[], ExecutionPlan | None]
+        self,
+        keep_pixels: Callable[[str, bool, bool], None],
+        plan: Callable[[], ExecutionPlan | None],
     ) -> None:
-        self._keep = keep
+        self._keep_pixels = keep_pixels
         self._plan = plan
         self._lock = threading.Lock()
         self._previews: dict[str, set[LivePreview]] = {}
@@ -157,22 +187,23 @@ class Previews:
         recorded_frame: Callable[[], PreviewFrame | None] = lambda: None,
     ) -> LivePreview:
         """Opens a preview of *camera*; see :class:`LivePreview`."""
-        close = partial(self._forget, camera)
-        preview = LivePreview(close, is_small=small, recorded_frame=recorded_frame)
+        on_close = partial(self._forget, camera)
+        preview = LivePreview(on_close, is_small=small, recorded_frame=recorded_frame)
         with self._lock:
             self._previews.setdefault(camera, set()).add(preview)
             self._announce(camera)
         return preview
 
     def resume(self, cameras: Iterable[str]) -> None:
-        """Tells *keep* again which of *cameras* have a preview, after a reload."""
+        """Reports to *keep_pixels* again which of *cameras* have a preview, after a reload."""
         with self._lock:
             for camera in cameras:
                 self._announce(camera)
 
     def _announce(self, camera: str) -> None:
         previews = self._previews.get(camera, ())
-        self._keep(camera, bool(previews), not all(preview.is_small for preview in previews))
+        needs_full_size = not all(preview.is_small for preview in previews)
+        self._keep_pixels(camera, bool(previews), needs_full_size)
 
     def _forget(self, camera: str, preview: LivePreview) -> None:
         with self._lock:
@@ -187,11 +218,13 @@ class Previews:
     ) -> None:
         """Passes a completed frame and its results to the previews of *camera*."""
         with self._lock:
-            previews, plan = self._previews.get(camera), self._plan()
+            previews = self._previews.get(camera)
+            plan = self._plan()
             if previews and plan is not None:
-                shapes, now = shapes_on(plan, camera), time.monotonic_ns()
+                shapes = shapes_on(plan, camera)
+                now_ns = time.monotonic_ns()
                 for preview in previews:
-                    preview.update(info, view, results, shapes, now)
+                    preview.update(info, view, results, shapes, now_ns)
 
     def close(self) -> None:
         """Stops updating all previews."""
@@ -199,7 +232,7 @@ class Previews:
             self._previews.clear()
 
 
-def _own_pixels(view: FrameView, is_small: bool) -> NDArray[np.uint8]:
+def _copy_pixels(view: FrameView, is_small: bool) -> NDArray[np.uint8]:
     """Returns the frame as BGR or grey, outside the ring."""
     if is_small and view.reduced is not None:
         return view.reduced.undistorted_image()
@@ -210,35 +243,42 @@ def _own_pixels(view: FrameView, is_small: bool) -> NDArray[np.uint8]:
 
 def shapes_on(plan: ExecutionPlan, camera: str) -> dict[str, list[PreviewShape]]:
     """Returns the lines and zones of *camera*, by the applications that run on it."""
-    shapes: dict[str, list[PreviewShape]] = {}
-    for app in plan.applications_on(camera):
-        outputs: dict[int, list[str]] = {}
-        for name, index in plan.outputs[app, camera].items():
-            outputs.setdefault(index, []).append(f"{app}.{name}")
-        measured: dict[tuple[bool, Any], list[str]] = {}
-        for operator in plan.operators:
-            if operator.camera != camera or app not in operator.applications or operator.custom:
-                continue
-            for parameter in ("line", "polygon", "zone"):
-                points = operator.params.get(parameter)
-                if points is not None:
-                    names = measured.setdefault((parameter == "line", points), [])
-                    names += outputs.get(operator.index, ())
-        shapes[app] = [
-            PreviewShape(line, points, tuple(names)) for (line, points), names in measured.items()
-        ]
-    return shapes
+    return {app: _shapes_of(plan, app, camera) for app in plan.applications_on(camera)}
+
+
+def _shapes_of(plan: ExecutionPlan, app: str, camera: str) -> list[PreviewShape]:
+    """Returns the distinct lines and zones of *app*, each with the outputs that measure it."""
+    outputs_by_stage: dict[int, list[str]] = {}
+    for name, index in plan.outputs[app, camera].items():
+        outputs_by_stage.setdefault(index, []).append(f"{app}.{name}")
+
+    outputs_by_shape: dict[tuple[bool, Any], list[str]] = {}
+    for operator in plan.operators:
+        if operator.camera != camera or app not in operator.applications or operator.custom:
+            continue
+        for parameter in ("line", "polygon", "zone"):
+            points = operator.params.get(parameter)
+            if points is not None:
+                is_line = parameter == "line"
+                names = outputs_by_shape.setdefault((is_line, points), [])
+                names.extend(outputs_by_stage.get(operator.index, ()))
+
+    return [
+        PreviewShape(is_line, points, tuple(names))
+        for (is_line, points), names in outputs_by_shape.items()
+    ]
 
 
 def _latest_results(
     info: FrameInfo, result: FrameResult, values: Mapping[str, Any]
 ) -> _LatestResults:
-    app, outputs = result.record.app, result.record.outputs or {}
+    app = result.record.app
+    json_outputs = result.record.outputs or {}
     detections = {name: value for name, value in values.items() if isinstance(value, Detections)}
     return _LatestResults(
         info.sequence,
         info.capture_utc_ns,
         {f"{app}.{name}": value for name, value in detections.items()},
-        {f"{app}.{name}": outputs[name] for name in values if name not in detections},
+        {f"{app}.{name}": json_outputs[name] for name in values if name not in detections},
         result.regions,
     )

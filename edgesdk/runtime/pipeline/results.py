@@ -1,4 +1,9 @@
-"""Builds result records, and delivers them to sinks and firmware in capture order."""
+"""Builds result records, and delivers them to sinks and firmware in capture order.
+
+The *ledger* counts how each frame ends, with one *channel* per application and camera. Its
+*journal* keeps the frames whose records are not yet on disk, so that a run after a crash can give
+them one. Each sink has an *outbox*: its queue of undelivered records.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +37,14 @@ from edgesdk.runtime.accounting.recovery import CrashRecovery
 from edgesdk.runtime.execution.request import Execution, Times, version_of
 from edgesdk.runtime.node_spec import state_directory
 from edgesdk.runtime.pipeline.frame_views import FrameLease
-from edgesdk.runtime.pipeline.stages import FrameTask, Missing, PendingResult, Stage, worst
+from edgesdk.runtime.pipeline.stages import (
+    FrameTask,
+    Missing,
+    PendingResult,
+    RequestedOutputs,
+    Stage,
+    combined_end,
+)
 from edgesdk.sinks import Sink, SinkSet
 from edgesdk.sinks.jobs import JobResults
 from edgesdk.sinks.jsonl import JsonLinesSink
@@ -49,35 +61,43 @@ from edgesdk.support.records import (
     UnreliableRecord,
     encode,
 )
+from edgesdk.support.time_units import SECOND
 from edgesdk.values import Detections, Measurement, plain
 
 log = logging.getLogger(__name__)
 
-_TRY_AGAIN_NS = 1_000_000_000
-_RESTART = "restart: the process ended before this frame had its result"
-# The limit on records awaiting delivery. Beyond it, the oldest is treated as delivered.
-_AWAITED = 8192
-# How long the records of an earlier run may take to reach the disk before its journal is cleared.
-_RECOVER_S = 2.0
+_RING_RETRY_NS = SECOND
+_RESTART_REASON = "restart: the process ended before this frame had its result"
+_MAX_UNWRITTEN_FRAMES = 8192
+"""The limit on frames whose records await their sinks. Beyond it, the oldest counts as written."""
+_RECOVERY_TIMEOUT_S = 2.0
+"""How long the records of an earlier run may take to reach the disk before its journal is reset."""
+_RECOVERY_POLL_S = 0.01
+
+_OutputValues = dict[tuple[str, int], Any]
+"""The values of an application's outputs and sinks, by (output name, stage index)."""
 
 
 def decoder_of(source: Source) -> str:
-    """Names the libraries that decode a source, live or recorded. The text is hashed into execution
-    ids.
+    """Names the libraries that decode a source, live or recorded.
+
+    The text is hashed into execution ids.
     """
     if source.kind in (Kind.RING, Kind.SYNTHETIC):
         return str(source.kind.value)
     libraries = ("av", "opencv-contrib-python-headless")
+    parts = [f"{name} {version_of(name)}" for name in libraries]
     # Resizing the planes gives slightly different pixels than resizing a converted frame.
-    parts = [*(f"{name} {version_of(name)}" for name in libraries), "YUV planes"]
-    return ", ".join([*parts, "any chip"] if source.decode == "auto" else parts)
+    parts.append("YUV planes")
+    if source.decode == "auto":
+        parts.append("any chip")
+    return ", ".join(parts)
 
 
 def provenance(
     operator: PlannedOperator, execution: Execution, *, decoder: str, offload: Offload | None = None
 ) -> Provenance:
-    """Returns one operator's provenance. Without *offload* it is the same for all frames of a
-    camera.
+    """Returns one operator's provenance. Without *offload*, it is the same for a camera's frames.
 
     The execution id covers the operator and everything that affects its output, so equal ids mean
     identical bytes on any node. *decoder* names the camera's video decoder.
@@ -116,8 +136,21 @@ def record(
     times: StageTimes = StageTimes(),  # noqa: B008 - immutable
     rungs: Sequence[PlannedRung] = (),
 ) -> ResultRecord:
-    """Returns the record of one frame. *outputs* are values of :mod:`edgesdk.values` by name, or
-    None."""
+    """Returns the record of one frame.
+
+    *outputs* are values of :mod:`edgesdk.values` by name, or None. *rungs* are the degradation
+    levels at which its inferences ran.
+    """
+    json_outputs = None
+    if outputs is not None:
+        json_outputs = {name: _to_json(value) for name, value in outputs.items()}
+
+    rung_number = 0
+    accuracy = 1.0
+    if rungs:
+        rung_number = max(rung.number for rung in rungs)
+        accuracy = round(math.prod((rung.accuracy for rung in rungs), start=1.0), 4)
+
     return ResultRecord(
         app=app,
         camera=camera,
@@ -128,15 +161,15 @@ def record(
         captured=CaptureTime(utc_ns=info.capture_utc_ns, mono_ns=info.capture_mono_ns),
         width=info.width,
         height=info.height,
-        outputs=None if outputs is None else {k: _json(v) for k, v in outputs.items()},
+        outputs=json_outputs,
         provenance=list(provenance),
         timings_ns=times,
-        rung=max(rung.number for rung in rungs) if rungs else 0,
-        accuracy=round(math.prod((r.accuracy for r in rungs), start=1.0), 4) if rungs else 1.0,
+        rung=rung_number,
+        accuracy=accuracy,
     )
 
 
-def _json(value: Any) -> Any:
+def _to_json(value: Any) -> Any:
     to_json = getattr(value, "to_json", None)
     return value if to_json is None else to_json()
 
@@ -145,48 +178,46 @@ T = TypeVar("T")
 
 
 class Sequencer(Generic[T]):
-    """Reorders one camera's results for one consumer. Pure (``now_ns`` is an argument) and not
-    thread-safe.
+    """Reorders one camera's results for one consumer.
 
-    Keys are announced in order, settled in any order, and released in order. A missing key is
-    skipped only once its deadline has passed and a newer result is waiting behind it.
+    Keys are announced in order, *settled* with their results in any order, and released in order. A
+    missing key is skipped only once its deadline has passed and a newer result is waiting behind
+    it. Pure (``now_ns`` is an argument) and not thread-safe.
     """
 
     def __init__(self) -> None:
-        self._deadlines: dict[int, int] = {}
-        self._settled: dict[int, T] = {}
-        self._last = -1
+        self._deadlines_ns: dict[int, int] = {}  # of all unreleased keys, in order
+        self._results: dict[int, T] = {}
+        self._last_key = -1
 
     def __len__(self) -> int:
         """Returns the number of keys that were announced and not yet released."""
-        return len(self._deadlines)
+        return len(self._deadlines_ns)
 
     def expect(self, key: int, deadline_ns: int) -> None:
         """Announces *key*, which must be greater than all earlier keys, with its deadline."""
-        if key <= self._last:
-            raise ValueError(f"key {key} after {self._last}")
-        self._last = key
-        self._deadlines[key] = deadline_ns
+        if key <= self._last_key:
+            raise ValueError(f"key {key} after {self._last_key}")
+        self._last_key = key
+        self._deadlines_ns[key] = deadline_ns
 
     def settle(self, key: int, value: T) -> bool:
         """Stores the result for *key*. Returns False if it was already skipped or settled."""
-        if key not in self._deadlines or key in self._settled:
+        if key not in self._deadlines_ns or key in self._results:
             return False
-        self._settled[key] = value
+        self._results[key] = value
         return True
 
     def ready(self, now_ns: int) -> list[tuple[int, T | None]]:
-        """Returns the keys that can be released, in order, with their results; None for a missed
-        deadline.
-        """
-        out: list[tuple[int, T | None]] = []
-        while self._settled:
-            key, deadline_ns = next(iter(self._deadlines.items()))
-            if key not in self._settled and deadline_ns > now_ns:
+        """Releases the keys whose turn has come, each with its result or, if skipped, None."""
+        released: list[tuple[int, T | None]] = []
+        while self._results:
+            key, deadline_ns = next(iter(self._deadlines_ns.items()))
+            if key not in self._results and deadline_ns > now_ns:
                 break
-            del self._deadlines[key]
-            out.append((key, self._settled.pop(key, None)))
-        return out
+            del self._deadlines_ns[key]
+            released.append((key, self._results.pop(key, None)))
+        return released
 
 
 class ResultOrigin(NamedTuple):
@@ -237,98 +268,98 @@ class ResultStream:
         self.latency = LatencyHistogram()
         self.count_rates = CountRates()
         self.last_outputs: dict[str, Any] = {}
-        self.last_rung = 0, 1.0
-        """The rung number and accuracy of the last record."""
-        self.last_failure = 0, ""
+        self.last_rung = (0, 1.0)
+        """The degradation level and accuracy of the last record."""
+        self.last_failure = (0, "")
         """The time and reason of the last failed frame."""
         self.is_failing = False
         """Whether no frame has produced a result since then."""
         self._deliver = deliver
-        self._crossings = UnreportedCrossings()
-        self._order: Sequencer[tuple[FrameInfo, FrameResult, FrameLease | None]] = Sequencer()
+        self._unreported_crossings = UnreportedCrossings()
+        self._sequencer: Sequencer[tuple[FrameInfo, FrameResult, FrameLease | None]] = Sequencer()
 
     @property
     def undelivered(self) -> int:
         """Returns the number of frames that are in flight, or wait for an older one."""
-        return len(self._order)
+        return len(self._sequencer)
 
     def open(self, task: FrameTask, deadline_ns: int) -> None:
         """Opens a frame's ledger entry."""
         self.channel.open(task.info)
-        self._order.expect(task.key, deadline_ns)
+        self._sequencer.expect(task.key, deadline_ns)
 
     def close(
         self, task: FrameTask, pending: PendingResult, provenance: Sequence[Provenance], now_ns: int
     ) -> FrameResult:
-        """Completes *task* for this application and returns its result. All of its stages must be
-        settled.
+        """Completes *task* for this application and returns its result.
+
+        All stages that the application needs must have finished.
         """
-        requested, app = pending.requested, self.channel.app
-        values = {}  # by the name of an output or sink, and its stage
-        for name, index in (*requested.outputs.items(), *(sink[1:] for sink in requested.sinks)):
-            values[name, index] = task.own_totals.get((app, name, index), task.values[index])
-        values = self._crossings.added_to(values)
-        missing = [value for value in values.values() if isinstance(value, Missing)]
-        output_values = {name: values[name, index] for name, index in requested.outputs.items()}
+        app = self.channel.app
+        camera = self.channel.camera
+        requested = pending.requested
+        values = self._unreported_crossings.added_to(self._values_of(task, requested))
         view_moves = task.view_moves(app)
-        self.count_rates.note_view(self.channel.camera, task.info, moves=view_moves)
+        self.count_rates.note_view(camera, task.info, moves=view_moves)
+
+        end, outputs = _end_and_outputs(values, requested, is_late=now_ns > pending.deadline_ns)
         elapsed_ns = now_ns - task.started_ns
-        problem = None if missing else _encoding_problem(output_values)
-        outputs = None
-        if missing:
-            end = worst(missing)
-        elif problem is not None:
-            end = End("failed", problem)
-        else:
-            end, outputs = End("late" if now_ns > pending.deadline_ns else "ok"), output_values
+        if outputs is not None:
             self.latency.add(elapsed_ns)
-        times, rungs = (
-            _total_times(task.times, elapsed_ns),
-            task.rungs_of(app) if task.rungs else (),
-        )
-        result_record = record(
-            app, self.channel.camera, task.info, end, outputs, provenance, times, rungs
-        )
+
+        times = _total_times(task.times, elapsed_ns)
+        rungs = task.rungs_of(app) if task.rungs else ()
+        result_record = record(app, camera, task.info, end, outputs, provenance, times, rungs)
         if self.count_rates.problem:
             result_record = UnreliableRecord(**msgspec.structs.asdict(result_record))
-        if outputs is None:
-            declared = [
-                (sink, result_record) for sink in dict.fromkeys(s for s, *_ in requested.sinks)
-            ]
-        else:
-            declared = [
-                (s, _with_output(result_record, name, values[name, i]))
-                for s, name, i in requested.sinks
-            ]
-        result = FrameResult(result_record, outputs, declared, task.regions_of(app))
+        sink_records = _sink_records(result_record, requested, values)
+        result = FrameResult(result_record, outputs, sink_records, task.regions_of(app))
+
         if end.state == "failed":
-            self.last_failure, self.is_failing = (now_ns, end.reason or ""), True
+            self.last_failure = (now_ns, end.reason or "")
+            self.is_failing = True
         elif outputs is not None:
             self.is_failing = False
-        is_delivered = self.channel.close(task.info, end)
-        if outputs is None or not is_delivered:
-            self._crossings.keep(values)
-        if is_delivered:
-            self.last_rung = result_record.rung, result_record.accuracy
-            delivered = result
-            if result_record.outputs is not None:
-                self.last_outputs = result_record.outputs
-                origin = ResultOrigin(
-                    requested.outputs, task.stages, task.values, task.view, view_moves
-                )
-                delivered = replace(result, origin=origin)
-            # The result may wait for an older one, and so outlive its task.
-            if task.lease is not None:
-                task.lease.retain()
-            if not self._order.settle(task.key, (task.info, delivered, task.lease)):
-                self._hand_over(task.info, delivered, task.lease)
+
+        is_deliverable = self.channel.close(task.info, end)
+        if outputs is None or not is_deliverable:
+            self._unreported_crossings.keep(values)  # for the next result
+        if is_deliverable:
+            self._queue_for_delivery(task, requested, result, view_moves)
         return result
 
     def release(self, now_ns: int) -> None:
         """Delivers the records that are next in order."""
-        for _, result in self._order.ready(now_ns):
-            if result is not None:
-                self._hand_over(*result)
+        for _, delivery in self._sequencer.ready(now_ns):
+            if delivery is not None:
+                self._hand_over(*delivery)
+
+    def _values_of(self, task: FrameTask, requested: RequestedOutputs) -> _OutputValues:
+        app = self.channel.app
+        names_and_stages = list(requested.outputs.items())
+        names_and_stages += [(name, index) for _, name, index in requested.sinks]
+        return {
+            (name, index): task.output_totals.get((app, name, index), task.values[index])
+            for name, index in names_and_stages
+        }
+
+    def _queue_for_delivery(
+        self, task: FrameTask, requested: RequestedOutputs, result: FrameResult, view_moves: bool
+    ) -> None:
+        """Queues *result* in capture order, or delivers it now if its turn has been skipped."""
+        self.last_rung = (result.record.rung, result.record.accuracy)
+        if result.record.outputs is not None:
+            self.last_outputs = result.record.outputs
+            origin = ResultOrigin(
+                requested.outputs, task.stages, task.values, task.view, view_moves
+            )
+            result = replace(result, origin=origin)
+
+        # The result may wait for an older one, and so outlive its task.
+        if task.lease is not None:
+            task.lease.retain()
+        if not self._sequencer.settle(task.key, (task.info, result, task.lease)):
+            self._hand_over(task.info, result, task.lease)
 
     def _hand_over(self, info: FrameInfo, result: FrameResult, lease: FrameLease | None) -> None:
         try:
@@ -338,8 +369,44 @@ class ResultStream:
                 lease.release()
 
 
+def _end_and_outputs(
+    values: _OutputValues, requested: RequestedOutputs, *, is_late: bool
+) -> tuple[End, dict[str, Any] | None]:
+    """Returns how a frame ends, and its outputs by name unless it was dropped or has failed."""
+    missing_values = [value for value in values.values() if isinstance(value, Missing)]
+    if missing_values:
+        return combined_end(missing_values), None
+
+    outputs = {name: values[name, index] for name, index in requested.outputs.items()}
+    problem = _encoding_problem(outputs)
+    if problem is not None:
+        return End("failed", problem), None
+    return End("late" if is_late else "ok"), outputs
+
+
+def _sink_records(
+    result_record: ResultRecord, requested: RequestedOutputs, values: _OutputValues
+) -> list[tuple[Sink, ResultRecord]]:
+    """Returns the records for the sinks that an application's streams declare.
+
+    Each declaration gets a record with its one output. A record without outputs goes to each sink
+    only once.
+    """
+    if result_record.outputs is None:
+        distinct_sinks = dict.fromkeys(sink for sink, _, _ in requested.sinks)
+        return [(sink, result_record) for sink in distinct_sinks]
+    return [
+        (sink, _with_output(result_record, name, values[name, index]))
+        for sink, name, index in requested.sinks
+    ]
+
+
 def _total_times(stage_times: Iterable[Times], elapsed_ns: int) -> StageTimes:
-    queue = prepare = infer = decode = wire = 0
+    queue = 0
+    prepare = 0
+    infer = 0
+    decode = 0
+    wire = 0
     for times in stage_times:
         queue += times.queue
         prepare += times.prepare
@@ -357,19 +424,20 @@ def _total_times(stage_times: Iterable[Times], elapsed_ns: int) -> StageTimes:
 
 
 def _with_output(result_record: ResultRecord, output: str, value: Any) -> ResultRecord:
-    """Returns a copy of the record *result_record* with one output and a distinct id, because a
-    sink may receive several for one frame.
+    """Returns a copy of *result_record* with only one output.
+
+    It has a distinct id, because a sink may receive several for one frame.
     """
     return msgspec.structs.replace(
-        result_record, id=f"{result_record.id}/{output}", outputs={output: _json(value)}
+        result_record, id=f"{result_record.id}/{output}", outputs={output: _to_json(value)}
     )
 
 
 def _encoding_problem(outputs: Mapping[str, Any]) -> str | None:
     """Returns why *outputs* cannot be encoded, or None. Custom operators may return any type."""
     for name, value in outputs.items():
-        built_in = isinstance(value, Detections) and not value.attributes
-        if not built_in and not _has_json_form(value):
+        is_built_in = isinstance(value, Detections) and not value.attributes
+        if not is_built_in and not _has_json_form(value):
             kind = type(value).__name__
             qualifier = "and its content" if hasattr(value, "to_json") else "which"
             return f"output {name!r} is a {kind}, {qualifier} has no JSON form"
@@ -378,13 +446,13 @@ def _encoding_problem(outputs: Mapping[str, Any]) -> str | None:
 
 def _has_json_form(value: Any) -> bool:
     try:
-        encode(_of_users(value))
+        encode(_custom_part(value))
     except (TypeError, ValueError, OverflowError, RecursionError):
         return False
     return True
 
 
-def _of_users(value: Any) -> Any:
+def _custom_part(value: Any) -> Any:
     """Returns the part of *value* that may come from a custom operator."""
     if isinstance(value, Measurement):
         return plain(value.fields)
@@ -408,24 +476,26 @@ class ResultsRing:
         self._camera = camera
         self._epoch_of = epoch_of
         self._writer: ResultWriter | None = None
-        self._try_at_ns = 0
-        self._failure_logged = False
+        self._retry_at_ns = 0
+        self._has_logged_failure = False
 
     def publish(self, result: FrameResult) -> None:
         """Publishes a frame's result. Never blocks or raises."""
-        if self._writer is None and time.monotonic_ns() >= self._try_at_ns:
+        if self._writer is None and time.monotonic_ns() >= self._retry_at_ns:
             self._open()
         if self._writer is None:
             return
-        record, values = result.record, result.values or {}
+
+        record = result.record
+        values = result.values or {}
         try:
             self._writer.publish(
                 record.sequence,
                 record.captured.mono_ns,
                 record.state,
-                _detections(values),
+                _main_detections(values),
                 epoch=max(0, self._epoch_of(record.incarnation)),
-                measure=_measure(values),
+                measure=_first_two_integers(values),
                 application=record.app,
                 camera=self._camera,
                 measurements=measurements_of(result),
@@ -433,9 +503,9 @@ class ResultsRing:
         except RingFull as error:
             log.debug("camera %s: a result was not sent to its firmware: %s", self._camera, error)
         except RingError as error:
-            if not self._failure_logged:
+            if not self._has_logged_failure:
                 log.warning("camera %s: %s; its firmware misses them", self._camera, error)
-            self._failure_logged = True
+            self._has_logged_failure = True
 
     def close(self) -> None:
         """Closes the results ring."""
@@ -445,36 +515,52 @@ class ResultsRing:
 
     def _open(self) -> None:
         try:
-            self._writer, self._failure_logged = ResultWriter(self._ring), False
+            self._writer = ResultWriter(self._ring)
+            self._has_logged_failure = False
         except (RingError, OSError) as error:
-            self._try_at_ns = time.monotonic_ns() + _TRY_AGAIN_NS
-            if not self._failure_logged:
+            self._retry_at_ns = time.monotonic_ns() + _RING_RETRY_NS
+            if not self._has_logged_failure:
                 log.warning("camera %s: %s; its firmware receives no results", self._camera, error)
-            self._failure_logged = True
+            self._has_logged_failure = True
 
 
 def measurements_of(result: FrameResult) -> dict[str, Any]:
     """Returns the outputs that firmware receives by name, as JSON values."""
     return {
-        name: _json(value)
+        name: _to_json(value)
         for name, value in (result.values or {}).items()
         if isinstance(value, (Measurement, int, float, str))
     }
 
 
-def _detections(values: Mapping[str, Any]) -> Detections | None:
+def _main_detections(values: Mapping[str, Any]) -> Detections | None:
+    """Returns the first output with tracks, or else the first with detections."""
     outputs = [value for value in values.values() if isinstance(value, Detections)]
-    return next(
-        (value for value in outputs if value.track_ids is not None), next(iter(outputs), None)
-    )
+    for detections in outputs:
+        if detections.track_ids is not None:
+            return detections
+    return outputs[0] if outputs else None
 
 
-def _measure(values: Mapping[str, Any]) -> tuple[int, int]:
+def _first_two_integers(values: Mapping[str, Any]) -> tuple[int, int]:
+    """Returns the first two integer fields of the first measurement; 0 for each that it lacks."""
     for value in values.values():
         if isinstance(value, Measurement):
-            first, second, *_ = *(n for n in value.fields.values() if type(n) is int), 0, 0
-            return first, second
+            integers = [field for field in value.fields.values() if type(field) is int]
+            integers += (0, 0)
+            return integers[0], integers[1]
     return 0, 0
+
+
+class _UnwrittenFrame(NamedTuple):
+    """A frame whose records are in the outboxes of durable sinks, but perhaps not on disk."""
+
+    outbox_positions: dict[Outbox, int]
+    """The number of records that each outbox had received, up to and including this frame's."""
+    clear_journal_entry: Callable[[], None]
+
+    def is_written(self) -> bool:
+        return all(outbox.settled() >= count for outbox, count in self.outbox_positions.items())
 
 
 class ResultStore:
@@ -491,7 +577,8 @@ class ResultStore:
         service_sinks: Those among its sinks that a service fills. A reload leaves them open.
         journal: None if no result outlives the process.
         incarnations: Each camera's last incarnation, including earlier runs.
-        jobs: On a standing node, stores results for the cluster's administrators.
+        jobs: Stores results for the cluster's administrators. Only a *standing* node has it: one
+            whose applications and sinks can change while it runs.
         is_backed_up: Returns whether a reader of frames, rather than of records, is behind.
     """
 
@@ -507,9 +594,9 @@ class ResultStore:
         self.is_backed_up: Callable[[], bool] = lambda: False
         self.journal: Journal | None = None
         self.incarnations: dict[str, int] = {}
-        self._rings: dict[str, ResultsRing] = {}
+        self._rings: dict[str, ResultsRing] = {}  # by camera
         self._recovery = CrashRecovery()
-        self._awaited: deque[tuple[dict[Outbox, int], Callable[[], None]]] = deque()
+        self._unwritten: deque[_UnwrittenFrame] = deque()
 
     def start(
         self,
@@ -521,8 +608,7 @@ class ResultStore:
         history: Sink | None = None,
         standing: bool = False,
     ) -> None:
-        """Opens the journal and the sinks of a run: those of *plan*, *out*, *on_result* and the
-        *history*.
+        """Opens the journal, and the sinks of *plan*, *out*, *on_result* and the *history*.
 
         Frames that an earlier run left open get their records. A *standing* node's sinks can
         change, so it has one journal for all of them. Raises SinkError.
@@ -536,10 +622,16 @@ class ResultStore:
             self.shared_sinks.append(history)
         if standing:
             self.jobs = JobResults(self._state / "jobs", self._limits)
+
         sinks = {*self.shared_sinks, *self.open_declared(plan)}
-        if not standing and not any(sink.is_durable for sink in sinks):
-            return
-        files = sorted({sink.target for sink in sinks if sink.writes_file})
+        if standing or any(sink.is_durable for sink in sinks):
+            files = sorted({sink.target for sink in sinks if sink.writes_file})
+            self._open_journal(plan, node, files, standing=standing)
+
+    def _open_journal(
+        self, plan: ExecutionPlan, node: str, files: list[str], *, standing: bool
+    ) -> None:
+        """Opens the journal, and reads the cameras' incarnations from it and the result *files*."""
         name = "node" if standing else _journal_name(files, plan)
         self.journal = Journal(self._state / "ledger", name, partial(self._recover, plan, node))
         self.incarnations = dict(read_tail(files).incarnations)
@@ -547,20 +639,23 @@ class ResultStore:
             self.incarnations[camera] = max(number, self.incarnations.get(camera, 0))
 
     def _recover(self, plan: ExecutionPlan, node: str, entries: Sequence[UnfinishedEntry]) -> None:
+        """Records the frames that an earlier run left open as failed, in every sink."""
         if not entries:
             return
-        end = End("failed", f"{node}: {_RESTART}")
+        end = End("failed", f"{node}: {_RESTART_REASON}")
         self._recovery = CrashRecovery(record(*entry, end) for entry in entries)
         self._recovery.complete(self.shared_sinks)
         if self.jobs is not None:
             self.jobs.put_missing(self._recovery.records)
         self.open_declared(plan)
+
+        # This polls, because outboxes signal new records, but not that they have left memory.
         outboxes = [sink.outbox for sink in self.sinks.opened() if sink.is_durable]
-        until = time.monotonic() + _RECOVER_S
-        while (
-            any(outbox.settled() < outbox.added for outbox in outboxes) and time.monotonic() < until
-        ):
-            time.sleep(0.01)  # outboxes signal new records, not that they have left memory
+        give_up_s = time.monotonic() + _RECOVERY_TIMEOUT_S
+        while any(outbox.settled() < outbox.added for outbox in outboxes):
+            if time.monotonic() >= give_up_s:
+                break
+            time.sleep(_RECOVERY_POLL_S)
 
     def open_declared(self, plan: ExecutionPlan) -> list[Sink]:
         """Returns the sinks that *plan* declares, in its order. Raises SinkError, UsageError."""
@@ -570,14 +665,14 @@ class ResultStore:
 
     def rotate(self, results: ResultsConfig) -> None:
         """Applies the rotation of *results* to its file, and to no other."""
-        size = None if results.max_size is None else parse_size(results.max_size)
+        max_size = None if results.max_size is None else parse_size(results.max_size)
         for sink in self.sinks.opened():
-            if isinstance(sink, JsonLinesSink):
-                is_named = (
-                    results.out and Path(results.out).resolve() == Path(sink.target).resolve()
-                )
-                rotation = Rotation(size, results.max_age, results.backups)
-                sink.set_rotation(rotation if is_named else Rotation())
+            if not isinstance(sink, JsonLinesSink):
+                continue
+            if results.out and Path(results.out).resolve() == Path(sink.target).resolve():
+                sink.set_rotation(Rotation(max_size, results.max_age, results.backups))
+            else:
+                sink.set_rotation(Rotation())
 
     def note_incarnation(self, camera: str, number: int) -> None:
         """Records that *camera* reached incarnation *number*."""
@@ -596,47 +691,52 @@ class ResultStore:
             self._rings.pop(camera).close()
 
     def deliver(self, result: FrameResult, forget: Callable[[], None]) -> None:
-        """Passes *result* to its sinks, and calls *forget* once its journal entry can
-        be cleared.
-        """
+        """Passes *result* to its sinks, and calls *forget* once the journal may drop its frame."""
         ring = self._rings.get(result.record.camera)
         if ring is not None:
             ring.publish(result)
         for listener in self.listeners:
             listener(result)
-        outboxes: set[Outbox] = set()
-        if self.jobs is not None and (job := self.jobs.outbox(result.record.app)) is not None:
-            self.jobs.put(result.record)
-            outboxes.add(job)
-        for sink, sink_record in (
-            *((sink, result.record) for sink in self.shared_sinks),
-            *result.declared,
-        ):
-            sink.put(sink_record)
-            if sink.is_durable:
-                outboxes.add(sink.outbox)
-        if not outboxes:
+
+        durable_outboxes = self._put_records(result)
+        if not durable_outboxes:
             forget()
             return
-        self._awaited.append(({outbox: outbox.added for outbox in outboxes}, forget))
-        if len(self._awaited) > _AWAITED:
-            self._awaited.popleft()[1]()
+
+        positions = {outbox: outbox.added for outbox in durable_outboxes}
+        self._unwritten.append(_UnwrittenFrame(positions, forget))
+        if len(self._unwritten) > _MAX_UNWRITTEN_FRAMES:
+            self._unwritten.popleft().clear_journal_entry()
+
+    def _put_records(self, result: FrameResult) -> set[Outbox]:
+        """Queues the records of *result* for their sinks. Returns the durable outboxes used."""
+        durable_outboxes: set[Outbox] = set()
+        if self.jobs is not None:
+            job_outbox = self.jobs.outbox(result.record.app)
+            if job_outbox is not None:
+                self.jobs.put(result.record)
+                durable_outboxes.add(job_outbox)
+
+        sink_records = [(sink, result.record) for sink in self.shared_sinks]
+        sink_records += result.declared
+        for sink, sink_record in sink_records:
+            sink.put(sink_record)
+            if sink.is_durable:
+                durable_outboxes.add(sink.outbox)
+        return durable_outboxes
 
     def frames_allowed(self, camera: str, streams: Mapping[tuple[str, str], ResultStream]) -> int:
-        """Returns how many more frames the lossless *camera* may start without a consumer losing a
-        result. *streams* are the node's, by application and camera."""
+        """Returns how many more frames *camera* may start without a consumer losing a result.
+
+        The camera is *lossless*: it waits for its consumers. *streams* are the node's, by
+        application and camera.
+        """
         if self.is_backed_up():
             return 0
-        allowed = sys.maxsize
-        for sink in self._pacing_sinks():
-            own = [stream.undelivered for (_, name), stream in streams.items() if name == camera]
-            undelivered = sum(stream.undelivered for stream in streams.values())
-            room = sink.outbox.room()
-            # Within the room that is left, and within its share, so that no camera starves.
-            fitting = min((room - undelivered) // len(own), max(1, room // len(streams)) - max(own))
-            is_idle = not undelivered and not sink.outbox.counts().pending
-            allowed = min(allowed, 1 if is_idle and fitting < 1 else fitting)
-        return allowed
+        return min(
+            (_frames_fitting(sink.outbox, camera, streams) for sink in self._pacing_sinks()),
+            default=sys.maxsize,
+        )
 
     @property
     def has_waiting_callbacks(self) -> bool:
@@ -644,25 +744,29 @@ class ResultStore:
         return any(sink.paces_files and sink.stats().pending for sink in self.sinks.opened())
 
     def _pacing_sinks(self) -> list[Sink]:
+        """Returns the sinks for which lossless sources wait."""
         return [sink for sink in (*self.shared_sinks, *self.sinks.opened()) if sink.paces_files]
 
     def acknowledge(self) -> None:
         """Clears the journal entries whose records have reached all durable sinks."""
         if self.journal is not None:
             self.journal.retry()
-        while self._awaited and all(o.settled() >= n for o, n in self._awaited[0][0].items()):
-            self._awaited.popleft()[1]()
+        while self._unwritten and self._unwritten[0].is_written():
+            self._unwritten.popleft().clear_journal_entry()
 
     def forget(self, sinks: Iterable[Sink]) -> None:
         """Stops waiting for *sinks*, which are closed."""
         for sink in sinks:
-            for awaited, _ in self._awaited:
-                awaited.pop(sink.outbox, None)
+            for frame in self._unwritten:
+                frame.outbox_positions.pop(sink.outbox, None)
         self.acknowledge()
 
     def stats(self) -> dict[str, SinkStats]:
         """Returns each sink's delivery counters, by name."""
-        return {**self.sinks.stats(), **({} if self.jobs is None else self.jobs.stats())}
+        stats = dict(self.sinks.stats())
+        if self.jobs is not None:
+            stats.update(self.jobs.stats())
+        return stats
 
     def close(self, timeout: float) -> None:
         """Flushes for up to *timeout* seconds, and closes all sinks.
@@ -677,14 +781,36 @@ class ResultStore:
             self.jobs.close(timeout)
         self.acknowledge()
         if self.journal is not None:
-            self.journal.close(clean=self.jobs is None or not self._awaited)
+            self.journal.close(clean=self.jobs is None or not self._unwritten)
+
+
+def _frames_fitting(
+    outbox: Outbox, camera: str, streams: Mapping[tuple[str, str], ResultStream]
+) -> int:
+    """Returns for how many more frames of *camera* the *outbox* has room. It may be negative."""
+    # Each frame yields one record for each of the camera's streams.
+    camera_backlogs = [
+        stream.undelivered for (_, name), stream in streams.items() if name == camera
+    ]
+    total_backlog = sum(stream.undelivered for stream in streams.values())
+    room = outbox.room()
+
+    # Within the room that is left, and within a stream's share of it, so that no camera starves.
+    frames_in_room = (room - total_backlog) // len(camera_backlogs)
+    frames_in_share = max(1, room // len(streams)) - max(camera_backlogs)
+    frames = min(frames_in_room, frames_in_share)
+
+    is_idle = not total_backlog and not outbox.counts().pending
+    return max(1, frames) if is_idle else frames
 
 
 def _journal_name(files: Sequence[str], plan: ExecutionPlan) -> str:
-    """Returns a name that is stable across runs with the same files or, without files, the same
-    applications and cameras.
+    """Returns a name that is stable across runs with the same result *files*.
+
+    Without files, it is stable across runs with the same applications and cameras.
     """
-    identity = [str(Path(file).resolve()) for file in files] or [
-        f"{a}@{c}" for a, c in plan.outputs
-    ]
+    if files:
+        identity = [str(Path(file).resolve()) for file in files]
+    else:
+        identity = [f"{app}@{camera}" for app, camera in plan.outputs]
     return hashlib.sha256("\n".join(sorted(identity)).encode()).hexdigest()[:16]

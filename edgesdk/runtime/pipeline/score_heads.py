@@ -1,5 +1,6 @@
 """Applies each camera's score heads from the node's state directory.
 
+A *score head* is a small model that recalibrates a detector's scores for one camera.
 ``edgesdk models adapt`` writes the heads. They take effect without a restart.
 """
 
@@ -23,20 +24,26 @@ from edgesdk.models.score_head import FLOOR, ScoreHead, brightened, gain_of, gla
 from edgesdk.support.files import write_atomically
 from edgesdk.support.records import Provenance
 from edgesdk.support.stores import check_folder, mark_folder
+from edgesdk.support.time_units import SECOND
 from edgesdk.values import Detections
 
 log = logging.getLogger(__name__)
 
 _FORMAT = 1
-_POLL_INTERVAL_NS = 2_000_000_000
-_MAX_HEADS = 5
-# One frame in ten, whatever the rate at which an application samples them.
-_SPREAD, _TENTH = 0x9E3779B1, (1 << 32) // 10
+_POLL_INTERVAL_NS = 2 * SECOND
+_MAX_ACCEPTED_HEADS = 5
+
+# A head on trial serves one frame in ten. The frames are picked by a multiplicative hash of their
+# sequence numbers, so that this holds at any rate at which an application samples them.
+_HASH_MULTIPLIER = 0x9E3779B1
+_HASH_RANGE = 1 << 32
+_TRIAL_HASH_LIMIT = _HASH_RANGE // 10
 
 
 class AdaptedModel(msgspec.Struct, frozen=True, kw_only=True):
-    """Holds the score heads of the model *name* on a camera: the *accepted* ones, of which the last
-    is active, and one on *trial*, which serves a tenth of the frames.
+    """Holds the score heads of the model *name* on a camera.
+
+    The last of the *accepted* heads is active. A head on *trial* serves a tenth of the frames.
     """
 
     name: str
@@ -50,7 +57,7 @@ class AdaptedModel(msgspec.Struct, frozen=True, kw_only=True):
 
     def accept(self, head: ScoreHead) -> AdaptedModel:
         """Returns a copy with *head* active."""
-        return AdaptedModel(name=self.name, accepted=(*self.accepted, head)[-_MAX_HEADS:])
+        return AdaptedModel(name=self.name, accepted=(*self.accepted, head)[-_MAX_ACCEPTED_HEADS:])
 
     def undo(self) -> AdaptedModel:
         """Returns a copy without the most recent head."""
@@ -59,8 +66,10 @@ class AdaptedModel(msgspec.Struct, frozen=True, kw_only=True):
 
     def chosen(self, sequence: int) -> ScoreHead | None:
         """Returns the head that serves frame *sequence*."""
-        tried = self.trial is not None and sequence * _SPREAD % (1 << 32) < _TENTH
-        return self.trial if tried else self.head
+        if self.trial is None:
+            return self.head
+        frame_hash = sequence * _HASH_MULTIPLIER % _HASH_RANGE
+        return self.trial if frame_hash < _TRIAL_HASH_LIMIT else self.head
 
 
 def check_heads(state: Path) -> None:
@@ -87,7 +96,7 @@ def read_heads(state: Path, camera: str) -> dict[str, AdaptedModel]:
 def write_heads(state: Path, camera: str, digest: str, model: AdaptedModel) -> Path:
     """Saves the heads of the model whose card has *digest*. Returns the file.
 
-    Raises OSError, and UsageError where the stored heads have a newer format.
+    Raises OSError, and UsageError if the stored heads have a newer format.
     """
     mark_folder(state / "heads", _FORMAT)
     file = state / "heads" / f"{camera}.json"
@@ -96,7 +105,13 @@ def write_heads(state: Path, camera: str, digest: str, model: AdaptedModel) -> P
 
 
 class Rescoring(NamedTuple):
-    """Holds a small copy of a frame until its detections are available for rescoring."""
+    """Holds a small copy of a frame until its detections are available for rescoring.
+
+    Attributes:
+        width: The width of the full frame.
+        min_score: The detector's score threshold, which applies after rescoring.
+        gain: The factor by which the frame is brightened.
+    """
 
     head: ScoreHead
     thumbnail: NDArray[np.uint8]
@@ -105,10 +120,10 @@ class Rescoring(NamedTuple):
     gain: float
 
     def options(self, options: tuple[tuple[str, Any], ...]) -> tuple[tuple[str, Any], ...]:
-        """Returns the decoder's *options*, lowered to keep detections whose score the head may
-        raise.
-        """
-        return tuple((k, min(v, FLOOR) if k == "score" else v) for k, v in options)
+        """Returns the decoder's *options* with a lower threshold, as the head may raise scores."""
+        return tuple(
+            (name, min(value, FLOOR) if name == "score" else value) for name, value in options
+        )
 
     def adjust_light(self, view: FrameView) -> FrameView:
         """Returns *view* with the brightness that the detector should receive."""
@@ -120,14 +135,15 @@ class Rescoring(NamedTuple):
 
     def mark_provenance(self, provenance: Provenance) -> Provenance:
         """Returns *provenance* with the head's name and a different execution id."""
+        execution_id = operator_id(
+            name="score head",
+            version=self.head.digest,
+            parameters={},
+            inputs=[provenance.execution_id],
+        )
         return msgspec.structs.replace(
-            provenance,
-            card=f"{provenance.card}+{self.head.digest}",
-            execution_id=operator_id(
-                name="score head", version=self.head.digest, parameters={},
-                inputs=[provenance.execution_id],
-            ),
-        )  # fmt: skip
+            provenance, card=f"{provenance.card}+{self.head.digest}", execution_id=execution_id
+        )
 
 
 def is_rescored(provenance: Sequence[Provenance]) -> bool:
@@ -135,28 +151,49 @@ def is_rescored(provenance: Sequence[Provenance]) -> bool:
     return any("+" in (entry.card or "") for entry in provenance)
 
 
+class _CachedHeads(NamedTuple):
+    """Holds the content of one camera's file: its adapted *models*, by card digest."""
+
+    next_check_ns: int
+    modified_ns: int
+    models: dict[str, AdaptedModel]
+
+
 class ScoreHeads:
-    """Holds the score heads of all cameras. Owned by the dispatcher. A changed file takes effect
-    within two seconds.
+    """Holds the score heads of all cameras. Owned by the dispatcher.
+
+    A changed file takes effect within two seconds.
     """
 
     def __init__(self, state: Path) -> None:
         self._state = state
-        self._cache: dict[str, tuple[int, int, dict[str, AdaptedModel]]] = {}
+        self._cache: dict[str, _CachedHeads] = {}  # by camera
 
     def adapted(self, camera: str, planned: PlannedOperator) -> AdaptedModel | None:
         """Returns the heads of *planned*'s model on *camera*; None if it was never adapted."""
-        next_poll_ns, written_ns, models = self._cache.get(camera, (0, 0, {}))
-        now_ns = time.monotonic_ns()
-        if now_ns >= next_poll_ns:
-            try:
-                changed_ns = (self._state / "heads" / f"{camera}.json").stat().st_mtime_ns
-            except OSError:
-                changed_ns = 0
-            if changed_ns != written_ns:
-                models = read_heads(self._state, camera) if changed_ns else {}
-            self._cache[camera] = now_ns + _POLL_INTERVAL_NS, changed_ns, models
+        models = self._models_of(camera)
         return models.get(str(planned.card_digest)) if models else None
+
+    def _models_of(self, camera: str) -> dict[str, AdaptedModel]:
+        cached = self._cache.get(camera)
+        now_ns = time.monotonic_ns()
+        if cached is not None and now_ns < cached.next_check_ns:
+            return cached.models
+
+        modified_ns = self._modified_ns(camera)
+        if cached is not None and modified_ns == cached.modified_ns:
+            models = cached.models
+        else:
+            models = read_heads(self._state, camera) if modified_ns else {}
+        self._cache[camera] = _CachedHeads(now_ns + _POLL_INTERVAL_NS, modified_ns, models)
+        return models
+
+    def _modified_ns(self, camera: str) -> int:
+        """Returns when the file of *camera* was written, or 0 if there is none."""
+        try:
+            return (self._state / "heads" / f"{camera}.json").stat().st_mtime_ns
+        except OSError:
+            return 0
 
     def rescoring(
         self, camera: str, planned: PlannedOperator, info: FrameInfo, view: FrameView
@@ -166,7 +203,9 @@ class ScoreHeads:
         head = None if model is None else model.chosen(info.sequence)
         if head is None:
             return None
-        thumbnail, width = glance(view.image, view.colour), view.image.shape[1]
+
+        thumbnail = glance(view.image, view.colour)
+        width = view.image.shape[1]
         gain = gain_of(thumbnail) if head.bright else 1.0
         min_score = float(planned.params["score"])
         return Rescoring(head, brightened(thumbnail, gain), width, min_score, gain)

@@ -18,8 +18,11 @@ if TYPE_CHECKING:
 
 
 class PipelineServices(Protocol):
-    """Does what a pipeline cannot do on the dispatcher's thread; see
-    :class:`~edgesdk.runtime.inference_service.InferenceService`."""
+    """Does the work that a pipeline cannot do on the dispatcher's thread.
+
+    :class:`~edgesdk.runtime.inference_service.InferenceService` implements it. *name* is the
+    node's. Each *done* callback is called once, on the dispatcher.
+    """
 
     name: str
     history: FrameHistory | None
@@ -32,7 +35,9 @@ class PipelineServices(Protocol):
         done: Callable[[Outcome], None],
         *,
         lossless: bool,
-    ) -> None: ...
+    ) -> None:
+        """Runs *function* on the named *thread*. Unless *lossless*, a full queue drops the call."""
+
     def infer(
         self,
         port: Port,
@@ -41,13 +46,19 @@ class PipelineServices(Protocol):
         done: Callable[[Outcome], None],
         captured_ns: int = 0,
         holds_frame: bool = False,
-    ) -> None: ...
+    ) -> None:
+        """Submits one :class:`~edgesdk.runtime.execution.request.Request` through *port*."""
 
-    def provenance(self, stage: Stage, camera: str) -> Provenance | None: ...
-    def provenance_of(self, stage: Stage, camera: str, outcome: Outcome) -> Provenance: ...
+    def provenance(self, stage: Stage, camera: str) -> Provenance | None:
+        """Returns the provenance of the values that this node computes for *stage*, if any."""
+
+    def provenance_of(self, stage: Stage, camera: str, outcome: Outcome) -> Provenance:
+        """Returns the provenance of an *outcome* from a peer or another device."""
+
     def observed(
         self, camera: str, info: FrameInfo, view: FrameView, results: Sequence[FrameResult]
-    ) -> None: ...
+    ) -> None:
+        """Passes a finished frame and its results to the previews and other observers."""
 
 
 class FrameHistory(Protocol):
@@ -58,9 +69,10 @@ class FrameHistory(Protocol):
     - ``sink`` receives all results; it is None if they are not stored.
     - ``record`` returns the folder of a camera's recording, or is empty if it has none.
     - ``incarnation`` returns the last incarnation with stored data, or 0.
-    - ``value`` returns the stored ``values`` and ``made_by`` of an operator's *count* images, or
-      None if they must be computed.
-    - ``gate`` returns whether a gate passed a frame, or None if that is not stored.
+    - ``value`` returns the stored ``values`` and ``provenance`` of an operator's *count* images, or
+      None if they must be computed. ``keep`` stores them.
+    - ``gate`` returns whether a gate passed a frame, or None if that is not stored. ``keep_gate``
+      stores it.
     """
 
     @property
@@ -85,12 +97,12 @@ class FrameHistory(Protocol):
 class Port:
     """Describes where the requests of one stage of one camera enter a scheduler.
 
-    *group* is the maximum number of images per request. *terms* is set if they can be offloaded.
-    For *exact*, see :class:`~edgesdk.runtime.execution.request.Request`.
+    *group* is the maximum number of images per request. The other fields are those of each
+    :class:`~edgesdk.runtime.execution.request.Request`; *terms* is set if it can be offloaded.
     """
 
     stream: int
-    group: int  # images per request
+    group: int
     model: Any  # a ModelRef
     options: tuple[tuple[str, Any], ...] = ()
     terms: Terms | None = None

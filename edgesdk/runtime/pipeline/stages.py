@@ -1,4 +1,9 @@
-"""Describes the stages of one camera's pipeline, and the state of one frame in them."""
+"""Describes the stages of one camera's pipeline, and the state of one frame in them.
+
+A *stage* is one operator of the execution plan on one camera, and is named by its index in the
+plan. *Selectors* are the stages that decide whether a frame is processed: samplers and gates. Each
+other stage runs only on the frames that have passed all of its selectors.
+"""
 
 from __future__ import annotations
 
@@ -21,6 +26,7 @@ from edgesdk.runtime.accounting.track_scores import TrackScoreCheck
 from edgesdk.runtime.execution.request import ImageRegion, OperatorCall, Outcome, Times
 from edgesdk.runtime.pipeline.regions import RegionControl, RegionFrame, downscale
 from edgesdk.support.records import Provenance
+from edgesdk.support.time_units import MILLISECOND, SECOND
 
 if TYPE_CHECKING:
     from edgesdk.runtime.pipeline.frame_views import FrameLease
@@ -32,17 +38,21 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-_POLL_INTERVAL_NS = 500_000_000
-# A call shorter than this runs locally: offloading would take longer, and it easily fits between
-# other calls.
-_BRIEF_NS = 2_000_000
-_HANDING_ON_NS = 10_000_000
-_STILL_NS = 3_000_000_000
+_LATENCY_UPDATE_INTERVAL_NS = 500 * MILLISECOND
+_BRIEF_CALL_NS = 2 * MILLISECOND
+"""A shorter call runs locally: offloading would take longer, and it easily fits between others."""
+_HANDOVER_NS = 10 * MILLISECOND
+"""The time allowed for passing a frame's values from one thread to the next."""
+_MIN_STILL_NS = 3 * SECOND
+"""How long the gates must have seen no motion for a camera to count as still."""
 
 
 def thread_of(planned: PlannedOperator) -> str:
-    """Names the thread of a custom operator. One that applications share has a thread of its own,
-    so that it does not wait for the other operators of any of them."""
+    """Names the thread of a custom operator.
+
+    An operator that applications share has a thread of its own, so that it does not wait for the
+    other operators of any of them.
+    """
     return "+".join(sorted(planned.applications))
 
 
@@ -52,55 +62,64 @@ class Stage:
     Attributes:
         index: Its index in the plan.
         inputs: The indices of its input stages.
-        step: Its state. A stateful custom operator, whose constructor may open files, has none
-            until :meth:`start` or its first frame.
-        thread: For a custom operator, the name of the thread that calls it.
-        is_running: Whether that thread is calling it now.
-        boxes: For an inference on *crops*, the stage that provides their boxes.
-        regions: Set for a detector that runs on regions.
-        score_check: Set for a tracker.
-        tracker: For a counter, the index of the built-in tracker before it; otherwise -1.
-        has_imported_state: Whether its state came from another node, and has not been used yet.
+        takes_frames: Whether one of its inputs is a frame's pixels.
+        own: Whether it is a custom operator, written by the user.
+        on_backbone: Whether it is an inference on the outputs of another one, its *backbone*.
+        crops: Whether it is an inference on one crop per detection, directly or by its backbone.
+        boxes: For an inference on crops, the index of the stage that provides their boxes.
+        options: For an inference, the thresholds with which its outputs are decoded.
+        regions: Set for a detector that runs on regions of the frame.
         exact_twin: The stage of the same detector for applications with the opposite ``exact``, if
             any.
+        score_check: Set for a tracker.
+        tracker: For a counter, the index of the built-in tracker before it; otherwise -1.
+        thread: For a custom operator, the name of the thread that calls it.
+        is_running: Whether that thread is calling it now.
+        step: The operator's instance, which holds its state and has a ``step`` method. Sources and
+            inferences have none. A stateful custom operator, whose constructor may open files, has
+            none until :meth:`start` or its first frame.
+        has_imported_state: Whether its state came from another node, and has not been used yet.
     """
 
     def __init__(self, plan: ExecutionPlan, planned: PlannedOperator) -> None:
         self.planned = planned
         self.index = planned.index
         self.inputs = tuple(planned.inputs)
-        self.takes_frames = any(plan.operators[i].gives == "frames" for i in planned.inputs)
+        self.takes_frames = any(plan.operators[index].gives == "frames" for index in self.inputs)
         self.stateful = planned.role == "stateful"
         self.own = planned.custom is not None
         self.is_counter = planned.counts is not None
-        first = planned
-        while first.role == "inference" and plan.operators[first.inputs[0]].role == "inference":
-            first = plan.operators[first.inputs[0]]
-        self.on_backbone = first is not planned
-        self.boxes = first.inputs[-1] if first.inputs else -1
-        self.crops = first.role == "inference" and len(first.inputs) > 1
         self.thread = f"{thread_of(planned)}/{planned.camera}"
         self.is_running = False
-        runs_here = planned.role not in ("source", "inference")
-        starts_now = runs_here and not (self.own and self.stateful)
-        self.step: Step | None = planned.start() if starts_now else None
+
+        backbone = _backbone_of(plan, planned)
+        self.on_backbone = backbone is not planned
+        self.crops = backbone.role == "inference" and len(backbone.inputs) > 1
+        self.boxes = backbone.inputs[-1] if backbone.inputs else -1
+
+        has_step = planned.role not in ("source", "inference")
+        starts_later = self.own and self.stateful
+        self.step: Step | None = planned.start() if has_step and not starts_later else None
+        self.has_imported_state = False
+
         thresholds = ((name, planned.params.get(name)) for name in ("score", "iou"))
         self.options = tuple((name, value) for name, value in thresholds if value is not None)
         has_regions = planned.role == "inference" and "regions" in planned.params
         self.regions = RegionControl(plan, planned) if has_regions else None
+        self.exact_twin: Stage | None = None
+
         is_tracker = planned.kind == "track" and not self.own
         self.score_check = TrackScoreCheck(planned) if is_tracker else None
         self.tracker = _tracker_before(plan, planned) if self.is_counter else -1
-        self.has_imported_state = False
-        self.exact_twin: Stage | None = None
 
     def start(self) -> Step:
-        """Returns its state, which is created if necessary. Raises GraphError."""
+        """Returns :attr:`step`, which is created if necessary. Raises GraphError."""
         if self.step is None:
             self.step = self.planned.start()
         return self.step
 
     def run(self, inputs: Sequence[Any], info: FrameInfo, *context: TrackContext) -> Any:
+        """Calls the operator on one frame and returns its value. Only counters take a *context*."""
         self.is_running = True
         try:
             return (self.step or self.start()).step(*inputs, info, *context)
@@ -108,41 +127,52 @@ class Stage:
             self.is_running = False
 
     def discard(self) -> None:
-        """Closes and forgets a state that no other thread uses. A failure is logged."""
+        """Closes and forgets :attr:`step`, which no other thread may use. A failure is logged."""
         step, self.step = self.step, None
         try:
-            getattr(step, "close", lambda: None)()
+            if step is not None and hasattr(step, "close"):
+                step.close()
         except EdgeError as error:
-            log.error("%s", self.not_closed(str(error)))
+            log.error("%s", self.close_failure_message(str(error)))
 
-    def not_closed(self, reason: str) -> str:
+    def close_failure_message(self, reason: str) -> str:
         """Returns the message for a ``close()`` that has failed."""
         return (
             f"closing {self.where} on camera {self.planned.camera} failed, so its output may be "
             f"incomplete: {reason}"
         )
 
-    def asks(self, inputs: Sequence[Any], info: FrameInfo) -> Sequence[ImageRegion | OperatorCall]:
-        """Returns the items of this stage's request: the frame, one crop per detection, the
-        backbone's outputs for these, or a custom operator's call.
+    def request_items(
+        self, inputs: Sequence[Any], info: FrameInfo
+    ) -> Sequence[ImageRegion | OperatorCall]:
+        """Returns the items that an executor processes for this stage.
+
+        They are the frame, one crop per detection, the backbone's outputs for these, or a custom
+        operator's call.
         """
         if self.own:
             return [OperatorCall(tuple(inputs), info)]
         if self.on_backbone:
             return list(inputs[0]) if self.crops else [inputs[0]]
+
         view: FrameView = inputs[0]
         if not self.crops:
             return [ImageRegion(view.source, view.colour, view.box)]
+
+        detections = inputs[1]
         width, height = view.size
         pad = float(self.planned.params.get("pad", 0.0))
         return [
-            ImageRegion(view.source, view.colour, _crop(box, pad, width, height))
-            for box in inputs[1].boxes.tolist()
+            ImageRegion(view.source, view.colour, _padded_box(box, pad, width, height))
+            for box in detections.boxes.tolist()
         ]
 
     def finest_scale(self, inputs: Sequence[Any]) -> float:
-        """Returns the least factor by which it scales down the pixels of its frame, unless it has
-        regions: 0 if it may use every pixel, and infinite if it reads none."""
+        """Returns the least factor by which this stage scales down the pixels of its frame.
+
+        It is 0 if the stage may use every pixel, and infinite if it reads none. It does not apply
+        to a detector with regions.
+        """
         if self.planned.kind == "crop" and not self.own:
             return math.inf
         if self.own or self.planned.role != "inference":
@@ -152,8 +182,10 @@ class Stage:
         return min(scales, default=math.inf)
 
     def stored_count(self, images: int) -> int:
-        """Returns how many values the history holds for a frame with this many *images*; a
-        detector with regions stores its merged detections and its regions."""
+        """Returns how many values the history holds for a frame with this many *images*.
+
+        A detector with regions stores two: its merged detections, and its regions.
+        """
         return images if self.regions is None else 2
 
     def gathered(self, values: list[Any]) -> Any:
@@ -166,7 +198,15 @@ class Stage:
         return f"{self.planned.name} ({self.planned.location})"
 
 
+def _backbone_of(plan: ExecutionPlan, planned: PlannedOperator) -> PlannedOperator:
+    """Returns the first in a chain of inferences that ends with *planned*; otherwise *planned*."""
+    while planned.role == "inference" and plan.operators[planned.inputs[0]].role == "inference":
+        planned = plan.operators[planned.inputs[0]]
+    return planned
+
+
 def _tracker_before(plan: ExecutionPlan, planned: PlannedOperator) -> int:
+    """Returns the index of the tracker from which the first input of *planned* stems, or -1."""
     while planned.kind != "track":
         if not planned.inputs:
             return -1
@@ -174,14 +214,17 @@ def _tracker_before(plan: ExecutionPlan, planned: PlannedOperator) -> int:
     return planned.index
 
 
-def _crop(
+def _padded_box(
     box: Sequence[float], pad: float, width: int, height: int
 ) -> tuple[float, float, float, float]:
     """Returns *box* with a margin, clipped to the frame, and at least one pixel large."""
     x1, y1, x2, y2 = box
-    dx, dy = pad * (x2 - x1), pad * (y2 - y1)
-    left, top = min(max(x1 - dx, 0.0), width - 1.0), min(max(y1 - dy, 0.0), height - 1.0)
-    right, bottom = max(min(x2 + dx, width), left + 1.0), max(min(y2 + dy, height), top + 1.0)
+    margin_x = pad * (x2 - x1)
+    margin_y = pad * (y2 - y1)
+    left = min(max(x1 - margin_x, 0.0), width - 1.0)
+    top = min(max(y1 - margin_y, 0.0), height - 1.0)
+    right = max(min(x2 + margin_x, width), left + 1.0)
+    bottom = max(min(y2 + margin_y, height), top + 1.0)
     return left, top, right, bottom
 
 
@@ -189,8 +232,12 @@ def _crop(
 class RequestedOutputs:
     """Lists the outputs that one application needs from a frame.
 
-    *outputs* maps output names to operator indices. *sinks* lists the sinks that its streams
-    declare, each with an output name and operator index. *operators* holds all of these indices.
+    Attributes:
+        verdict: Whether the frame has ``passed`` the application's selectors, was left out by a
+            sampler (``skipped_sample``), or was ``held`` back by a gate.
+        outputs: The index of the stage behind each output, by name.
+        sinks: The sinks that its streams declare, each with an output name and a stage index.
+        operators: All of these stage indices.
     """
 
     app: str
@@ -204,18 +251,28 @@ class RequestedOutputs:
 class ActiveStages:
     """Lists the outputs and stages for frames that passed one set of selectors.
 
-    *held_counters* are the counting stages from which a gate, rather than a sample, keeps them.
+    *gated_counters* are the counters that miss these frames because of a gate, and not a sampler.
     """
 
     requested: tuple[RequestedOutputs, ...]
     stages: tuple[Stage, ...]
-    held_counters: tuple[Stage, ...] = ()
+    gated_counters: tuple[Stage, ...] = ()
 
 
 class StageGraph:
     """Holds the part of *plan* for *camera*. Owned by the dispatcher, because selectors have state.
 
     *sinks* are the plan's declared sinks, in order.
+
+    Attributes:
+        deadlines_ns: The time from capture to result that each application on the camera allows.
+        stages: By index, in topological order.
+        source: The index of the stage that yields the camera's frames.
+        pixel_stages: The stages that hold a frame's pixels while they wait or run on another
+            thread.
+        heads: For each backbone whose outputs feed only other inferences, those inferences.
+        ladders: The cheaper configurations of each inference that may degrade, by stage index.
+        sampled_fps: The highest rate at which each application samples; infinite for all frames.
     """
 
     def __init__(
@@ -231,41 +288,58 @@ class StageGraph:
             for planned, sink in zip(plan.sinks, sinks or (), strict=sinks is not None)
             if planned.camera == camera
         ]
-        self.stages = {p.index: Stage(plan, p) for p in plan.operators if p.camera == camera}
-        self.inferences = [s for s in self.stages.values() if s.planned.role == "inference"]
-        detectors = {(s.planned.key, s.planned.exact): s for s in self.inferences}
-        for stage in self.inferences:
-            if stage.planned.kind == "detect":
-                stage.exact_twin = detectors.get((stage.planned.key, not stage.planned.exact))
-        self.has_code = any(stage.own for stage in self.stages.values())
-        own = [s for s in self.stages.values() if s.own and s.takes_frames]
-        self.pixel_stages = [*(s for s in self.inferences if s.takes_frames), *own]
-        """The stages that hold a frame's pixels while they wait or run on another thread."""
-        self.source = next(
-            (s.index for s in self.stages.values() if s.planned.role == "source"), -1
-        )
-        self._selectors = [self.stages[i] for i in plan.selectors_of[camera]]
-        self._choices: dict[frozenset[int], ActiveStages] = {}
-        self.heads: dict[int, list[Stage]] = {}
-        """For each backbone whose outputs feed only other inferences, those inferences."""
-        output_maps = (
-            outputs
-            for (_, output_camera), outputs in plan.outputs.items()
-            if output_camera == camera
-        )
-        output_indices = {index for outputs in output_maps for index in outputs.values()}
-        for stage in self.inferences:
-            after = [s for s in self.stages.values() if stage.index in s.inputs]
-            if after and all(s.on_backbone for s in after) and stage.index not in output_indices:
-                self.heads[stage.index] = after
-        self.ladders = {i: plan.ladders[i] for i in self.stages if i in plan.ladders}
+
+        self.stages = {
+            planned.index: Stage(plan, planned)
+            for planned in plan.operators
+            if planned.camera == camera
+        }
+        stages = self.stages.values()
+        self.source = next((stage.index for stage in stages if stage.planned.role == "source"), -1)
+        self.inferences = [stage for stage in stages if stage.planned.role == "inference"]
+        custom_stages = [stage for stage in stages if stage.own]
+        self.has_custom_operators = bool(custom_stages)
+        self.pixel_stages = [
+            stage for stage in (*self.inferences, *custom_stages) if stage.takes_frames
+        ]
+
+        self._link_exact_twins()
+        self.heads = self._heads_by_backbone()
+        self.ladders = {
+            index: plan.ladders[index] for index in self.stages if index in plan.ladders
+        }
+
+        self._selectors = [self.stages[index] for index in plan.selectors_of[camera]]
+        self._active_stages_cache: dict[frozenset[int], ActiveStages] = {}  # by passed selectors
         self.sampled_fps = {app: self._sampled_fps(app) for app in self.deadlines_ns}
-        """The highest rate at which each application samples; infinite for all frames."""
         self._is_gated = self._has_only_gated_work()
 
+    def _link_exact_twins(self) -> None:
+        inferences = {(stage.planned.key, stage.planned.exact): stage for stage in self.inferences}
+        for stage in self.inferences:
+            if stage.planned.kind == "detect":
+                stage.exact_twin = inferences.get((stage.planned.key, not stage.planned.exact))
+
+    def _heads_by_backbone(self) -> dict[int, list[Stage]]:
+        output_indices: set[int] = set()
+        for (_, camera), outputs in self._plan.outputs.items():
+            if camera == self.camera:
+                output_indices.update(outputs.values())
+
+        heads = {}
+        for inference in self.inferences:
+            if inference.index in output_indices:
+                continue
+            consumers = [stage for stage in self.stages.values() if inference.index in stage.inputs]
+            if consumers and all(stage.on_backbone for stage in consumers):
+                heads[inference.index] = consumers
+        return heads
+
     def fresh_copy(self) -> StageGraph:
-        """Returns a graph whose built-in operators have seen no frame. Custom ones are shared,
-        because their constructors may be slow or open files."""
+        """Returns a graph whose built-in operators have seen no frame.
+
+        Custom operators are shared, because their constructors may be slow or open files.
+        """
         graph = StageGraph(self._plan, self.camera)
         graph._sinks = self._sinks
         for index, stage in self.stages.items():
@@ -276,7 +350,7 @@ class StageGraph:
     @property
     def is_still(self) -> bool:
         """Returns whether all work is behind gates, none of which has seen motion lately."""
-        return self._is_gated and all(gate.still_ns >= _STILL_NS for gate in self.gates)
+        return self._is_gated and all(gate.still_ns >= _MIN_STILL_NS for gate in self.gates)
 
     @property
     def gates(self) -> list[Gate]:
@@ -285,31 +359,35 @@ class StageGraph:
     @property
     def still_ns(self) -> int:
         """Returns for how long the whole scene is known not to have changed."""
-        sees_all = all(
+        gates_see_whole_frame = all(
             stage.inputs == (self.source,) and stage.planned.params["zone"] is None
             for stage in self._selectors
             if isinstance(stage.step, Gate)
         )
-        if not sees_all or not self.is_still:
+        if not gates_see_whole_frame or not self.is_still:
             return 0
         return min((gate.still_ns for gate in self.gates), default=0)
 
     @property
     def copies_before_gate(self) -> bool:
-        """Returns whether a ``zone`` copies frames for a gate, which cannot wait for detail."""
-        for stage in self._selectors:
-            upstream = (self.stages[index] for index in _upstream_stages(self, stage.index))
-            if any(before.planned.kind == "zone" for before in upstream):
+        """Returns whether a ``zone`` copies frames for a gate.
+
+        A gate cannot wait for the pixels of the camera's main stream, so it needs full frames.
+        """
+        for selector in self._selectors:
+            upstream = (self.stages[index] for index in _upstream_stages(self, selector.index))
+            if any(stage.planned.kind == "zone" for stage in upstream):
                 return True
         return False
 
     def _has_only_gated_work(self) -> bool:
+        """Returns whether no application needs a frame that passes every selector but the gates."""
         passed: set[int] = set()
         for stage in self._selectors:
             if stage.planned.kind != "gate" and stage.planned.selectors <= passed:
                 passed.add(stage.index)
-        ungated = self._choose(frozenset(passed))
-        return all(requested.verdict != "passed" for requested in ungated.requested)
+        ungated_work = self._active_stages(frozenset(passed))
+        return all(requested.verdict != "passed" for requested in ungated_work.requested)
 
     def _sampled_fps(self, app: str) -> float:
         selector_sets = list(self._plan.selectors[app, self.camera].values())
@@ -319,6 +397,7 @@ class StageGraph:
         return max(map(self._fps_through, selector_sets), default=math.inf)
 
     def _fps_through(self, selectors: Iterable[int]) -> float:
+        """Returns the highest rate at which frames can pass all *selectors*."""
         fps = math.inf
         for index in selectors:
             planned = self.stages[index].planned
@@ -327,40 +406,57 @@ class StageGraph:
                 fps = min(fps, planned.params["fps"])
         return fps
 
-    def shared(self, other: StageGraph) -> list[tuple[Stage, Stage]]:
-        """Returns the pairs of stages, here and in *other*, with the same operator and
-        start time.
+    def common_stages(self, other: StageGraph) -> list[tuple[Stage, Stage]]:
+        """Returns the pairs of stages, here and in *other*, that are the same operator instance.
+
+        After a reload, the new stage of such a pair continues with the state of the old one.
         """
 
         def identity(stage: Stage) -> object:
             return stage.planned.key, stage.planned.exact, stage.planned.owner
 
         other_stages = {identity(stage): stage for stage in other.stages.values()}
-        own_stages = ((stage, identity(stage)) for stage in self.stages.values())
-        return [(stage, other_stages[key]) for stage, key in own_stages if key in other_stages]
+        pairs = []
+        for stage in self.stages.values():
+            other_stage = other_stages.get(identity(stage))
+            if other_stage is not None:
+                pairs.append((stage, other_stage))
+        return pairs
 
     def feeding_inferences(self) -> set[int]:
-        """Returns the stages on whose values an inference depends."""
-        return {i for stage in self.inferences for i in _upstream_stages(self, stage.index)}
+        """Returns the indices of the stages on whose values an inference depends."""
+        indices: set[int] = set()
+        for stage in self.inferences:
+            indices.update(_upstream_stages(self, stage.index))
+        return indices
 
     def rates(self) -> tuple[Rate, ...] | None:
-        """Returns the rates that select every frame which any stage or output needs, or None if
-        something reads the camera without sampling it first."""
-        first = [stage.planned for stage in self._selectors if not stage.planned.selectors]
-        unselected = self._choose(frozenset())
-        if unselected.stages or any(r.verdict != "skipped_sample" for r in unselected.requested):
+        """Returns the sampling rates that select every frame which any stage or output needs.
+
+        Returns None if something reads the camera without sampling it first.
+        """
+        unselected_work = self._active_stages(frozenset())
+        if unselected_work.stages:
             return None
-        if any(planned.kind != "sample" for planned in first):
+        if any(requested.verdict != "skipped_sample" for requested in unselected_work.requested):
             return None
-        return tuple(dict.fromkeys(Rate(**planned.params) for planned in first))
+
+        first_selectors = [
+            stage.planned for stage in self._selectors if not stage.planned.selectors
+        ]
+        if any(planned.kind != "sample" for planned in first_selectors):
+            return None
+        return tuple(dict.fromkeys(Rate(**planned.params) for planned in first_selectors))
 
     def named_stages(self) -> list[tuple[str, str, int]]:
-        """Returns the application, name and stage of each output, and then of each sink."""
-        named = []
+        """Returns the application, name and stage index of each output, and then of each sink."""
+        entries = []
         for app in self.deadlines_ns:
-            outputs = self._plan.outputs[app, self.camera]
-            named += [(app, name, index) for name, index in outputs.items()]
-        return named + [(sink.application, sink.output, sink.operator) for sink, _ in self._sinks]
+            for name, index in self._plan.outputs[app, self.camera].items():
+                entries.append((app, name, index))
+        for planned, _ in self._sinks:
+            entries.append((planned.application, planned.output, planned.operator))
+        return entries
 
     def sinks_of(self, app: str) -> list[tuple[Sink, str]]:
         """Returns the sinks that *app* declares on this camera, with their output names."""
@@ -377,54 +473,66 @@ class StageGraph:
         """
         values: dict[int, Any] = {self.source: view}
         passed: set[int] = set()
-        for stage in self._selectors:
-            if stage.planned.selectors <= passed:
-                gate_history = history if stage.planned.kind == "gate" else None
-                passes = gate_history and gate_history.gate(self.camera, stage.planned.id, info)
-                if passes is None:
-                    inputs = [self._view(i, info, values) for i in stage.inputs]
-                    passes = stage.run(inputs, info)
-                    if gate_history is not None:
-                        gate_history.keep_gate(self.camera, stage.planned.id, info, passes)
-                if passes:
-                    passed.add(stage.planned.index)
-        key = frozenset(passed)
-        choice = self._choices.get(key)
-        if choice is None:
-            choice = self._choices[key] = self._choose(key)
-        return choice, values
+        for selector in self._selectors:
+            is_reached = selector.planned.selectors <= passed
+            if is_reached and self._passes(selector, info, values, history):
+                passed.add(selector.index)
 
-    def _view(self, index: int, info: FrameInfo, values: dict[int, Any]) -> Any:
-        if index not in values:
-            stage = self.stages[index]
-            inputs = [self._view(i, info, values) for i in stage.inputs]
-            values[index] = stage.run(inputs, info)
-        return values[index]
+        cache_key = frozenset(passed)
+        active_stages = self._active_stages_cache.get(cache_key)
+        if active_stages is None:
+            active_stages = self._active_stages(cache_key)
+            self._active_stages_cache[cache_key] = active_stages
+        return active_stages, values
 
-    def _choose(self, passed: frozenset[int]) -> ActiveStages:
-        plan = self._plan
-        requested = []
-        for app in self.deadlines_ns:
-            outputs = plan.outputs_of(app, self.camera, passed)
-            sinks = [
-                (sink, planned.output, planned.operator)
-                for planned, sink in self._sinks
-                if planned.application == app and planned.selectors <= passed
-            ]
-            verdict = "passed" if sinks else plan.verdict(app, self.camera, passed)
-            operators = tuple(dict.fromkeys((*outputs.values(), *(index for *_, index in sinks))))
-            requested.append(RequestedOutputs(app, verdict, outputs, sinks, operators))
-        stages = tuple(self.stages[i] for i in plan.wanted(self.camera, passed))
+    def _passes(
+        self, selector: Stage, info: FrameInfo, values: dict[int, Any], history: FrameHistory | None
+    ) -> bool:
+        """Returns whether a frame passes *selector*. A gate's decision is kept in *history*."""
+        if history is None or selector.planned.kind != "gate":
+            return bool(self._compute(selector, info, values))
+
+        passes = history.gate(self.camera, selector.planned.id, info)
+        if passes is None:
+            passes = self._compute(selector, info, values)
+            history.keep_gate(self.camera, selector.planned.id, info, passes)
+        return bool(passes)
+
+    def _compute(self, stage: Stage, info: FrameInfo, values: dict[int, Any]) -> Any:
+        """Returns the value of *stage*, after adding the views that it reads to *values*."""
+        for index in stage.inputs:
+            if index not in values:
+                values[index] = self._compute(self.stages[index], info, values)
+        return stage.run([values[index] for index in stage.inputs], info)
+
+    def _active_stages(self, passed: frozenset[int]) -> ActiveStages:
+        """Returns the work for a frame that has passed the selectors with these indices."""
+        requested = tuple(self._requested_outputs(app, passed) for app in self.deadlines_ns)
+        stages = tuple(self.stages[index] for index in self._plan.wanted(self.camera, passed))
         counters = (stage for stage in self.stages.values() if stage.is_counter)
-        gated = tuple(stage for stage in counters if self._is_held(stage.planned, passed))
-        return ActiveStages(tuple(requested), stages, gated)
+        gated = tuple(stage for stage in counters if self._is_gated_out(stage.planned, passed))
+        return ActiveStages(requested, stages, gated)
 
-    def _is_held(self, planned: PlannedOperator, passed: frozenset[int]) -> bool:
-        """Returns whether a selector of *planned*, other than a sample, has rejected the frame."""
+    def _requested_outputs(self, app: str, passed: frozenset[int]) -> RequestedOutputs:
+        outputs = self._plan.outputs_of(app, self.camera, passed)
+        sinks = [
+            (sink, planned.output, planned.operator)
+            for planned, sink in self._sinks
+            if planned.application == app and planned.selectors <= passed
+        ]
+        verdict = "passed" if sinks else self._plan.verdict(app, self.camera, passed)
+        sink_indices = [index for _, _, index in sinks]
+        operators = tuple(dict.fromkeys([*outputs.values(), *sink_indices]))
+        return RequestedOutputs(app, verdict, outputs, sinks, operators)
+
+    def _is_gated_out(self, planned: PlannedOperator, passed: frozenset[int]) -> bool:
+        """Returns whether a selector of *planned*, other than a sampler, has rejected the frame."""
         for index in planned.selectors - passed:
             selector = self.stages[index].planned
             has_run = selector.selectors <= passed
-            if selector.kind != "sample" if has_run else self._is_held(selector, passed):
+            if has_run and selector.kind != "sample":
+                return True
+            if not has_run and self._is_gated_out(selector, passed):
                 return True
         return False
 
@@ -438,61 +546,67 @@ class StageLatencies:
     """
 
     def __init__(self) -> None:
-        self._next_poll_ns = 0
+        self._next_update_ns = 0
+        # All are keyed by stage index.
         self._previous_totals: dict[int, tuple[int, int]] = {}  # call count and total time
         self._durations_ns: dict[int, int] = {}
-        self._tails: dict[int, int] = {}
+        self._downstream_ns: dict[int, int] = {}
 
     def is_brief(self, index: int) -> bool:
-        """Returns whether operator *index* is too fast to be worth offloading."""
-        return self._durations_ns.get(index, _BRIEF_NS) < _BRIEF_NS
+        """Returns whether operator *index* is known to be too fast to be worth offloading."""
+        return self._durations_ns.get(index, _BRIEF_CALL_NS) < _BRIEF_CALL_NS
 
-    def after(self, index: int) -> int:
-        """Returns the nanoseconds that the operators after stage *index* take."""
-        return self._tails.get(index, 0)
+    def downstream_ns(self, index: int) -> int:
+        """Returns the time that the custom operators after stage *index* need."""
+        return self._downstream_ns.get(index, 0)
 
-    def until(self, index: int, deadline_ns: int, now_ns: int) -> int:
-        """Returns when stage *index* must finish for its frame to meet *deadline_ns*, or
-        *deadline_ns* itself if that time has already passed.
+    def stage_deadline_ns(self, index: int, deadline_ns: int, now_ns: int) -> int:
+        """Returns when stage *index* must finish for its frame to meet *deadline_ns*.
+
+        Returns *deadline_ns* itself if that time has already passed.
         """
-        sooner = deadline_ns - self.after(index)
-        return sooner if sooner > now_ns else deadline_ns
+        earlier_deadline_ns = deadline_ns - self.downstream_ns(index)
+        return earlier_deadline_ns if earlier_deadline_ns > now_ns else deadline_ns
 
     def update(self, graph: StageGraph, clocks: Mapping[int, StageClock], now_ns: int) -> None:
         """Updates the estimates from recent run times, at most twice per second."""
-        if now_ns < self._next_poll_ns:
+        if now_ns < self._next_update_ns:
             return
-        self._next_poll_ns = now_ns + _POLL_INTERVAL_NS
-        own = [stage.index for stage in graph.stages.values() if stage.own]
-        for index in own:
-            latency = clocks[index].latency
-            calls, total_ns = self._previous_totals.get(index, (0, 0))
-            self._previous_totals[index] = latency.count, latency.total_ns
-            if latency.count > calls:
-                mean = (latency.total_ns - total_ns) // (latency.count - calls)
-                self._durations_ns[index] = (self._durations_ns.get(index, mean) + mean) // 2
-        after: dict[int, set[int]] = {}
-        for index in own:
-            for before in _upstream_stages(graph, index):
-                after.setdefault(before, set()).add(index)
+        self._next_update_ns = now_ns + _LATENCY_UPDATE_INTERVAL_NS
+
+        custom_indices = [stage.index for stage in graph.stages.values() if stage.own]
+        for index in custom_indices:
+            self._update_duration(index, clocks[index].latency)
+
         # The operators share one thread, so a call may have to wait for the longest of them.
-        longest = max((self._durations_ns.get(index, 0) for index in own), default=0)
-        wait = longest + longest // 16 + _HANDING_ON_NS
-        self._tails = {
-            index: wait + sum(self._durations_ns.get(later, 0) for later in later)
-            for index, later in after.items()
-        }
+        longest_ns = max((self._durations_ns.get(index, 0) for index in custom_indices), default=0)
+        wait_ns = longest_ns + longest_ns // 16 + _HANDOVER_NS
+        downstream_ns: dict[int, int] = {}
+        for index in custom_indices:
+            for upstream_index in _upstream_stages(graph, index):
+                downstream_ns.setdefault(upstream_index, wait_ns)
+                downstream_ns[upstream_index] += self._durations_ns.get(index, 0)
+        self._downstream_ns = downstream_ns
+
+    def _update_duration(self, index: int, latency: LatencyHistogram) -> None:
+        """Moves the estimate of a stage halfway to the mean of its calls since the last update."""
+        previous_calls, previous_total_ns = self._previous_totals.get(index, (0, 0))
+        self._previous_totals[index] = (latency.count, latency.total_ns)
+        new_calls = latency.count - previous_calls
+        if new_calls > 0:
+            mean_ns = (latency.total_ns - previous_total_ns) // new_calls
+            self._durations_ns[index] = (self._durations_ns.get(index, mean_ns) + mean_ns) // 2
 
 
 def _upstream_stages(graph: StageGraph, index: int) -> set[int]:
-    """Returns the stages on whose values stage *index* depends."""
+    """Returns the indices of the stages on whose values stage *index* depends."""
     ancestors: set[int] = set()
-    waiting = list(graph.stages[index].inputs)
-    while waiting:
-        ancestor = waiting.pop()
+    unvisited = list(graph.stages[index].inputs)
+    while unvisited:
+        ancestor = unvisited.pop()
         if ancestor not in ancestors:
             ancestors.add(ancestor)
-            waiting += graph.stages[ancestor].inputs
+            unvisited += graph.stages[ancestor].inputs
     return ancestors
 
 
@@ -523,23 +637,32 @@ class PendingResult:
 class FrameTask:
     """Holds a frame in flight, with its stage values and pending results. Owned by the dispatcher.
 
+    Dictionaries are keyed by stage index unless noted.
+
     Attributes:
         key: Increases from frame to frame.
+        view: Its pixels, until no stage needs them.
+        started_ns: The time from which its deadlines count.
         stages: The stages to run, in topological order.
-        values: By stage index; stages that have not started are absent.
+        values: Each stage's value, Mark or Missing. Stages that have not started are absent.
+        deadline_ns: The last of its applications' deadlines.
         lease: Covers the pixels of *view*, if they come from a ring. The task holds it until it
             closes.
-        computed: The stages to list in the provenance.
+        results: The results that are no longer pending.
+        times: The times of each of its requests to an executor.
+        computed: The indices of the stages to list in the provenance.
+        inference_groups: The progress of each stage that was submitted to an executor.
         stored_provenance: The provenance of values that were read from the history.
-        rungs: The rung used for each stage that has a ladder.
+        rungs: The degradation level used for each stage that has a ladder.
         rescored: The score head applied to each stage.
         regions: The regions that each detector processed.
-        follows: The stages that take their twin's value.
-        region_frames: The regions that were chosen before the frame's detail was requested.
-        awaits_detail: Whether stages wait for the main stream's pixels.
+        value_sources: For a stage that is not run, the exact twin whose value it takes.
+        region_frames: The regions that were chosen for each detector.
+        awaits_detail: Whether stages wait for the main stream's pixels, because *view* is from the
+            camera's sub-stream.
         contexts: What each tracker passes on to its counters.
-        own_totals: The value of an output whose totals differ from its counter's, by application,
-            output and stage.
+        output_totals: The value of an output whose totals differ from its counter's, by
+            application, output name and stage index.
     """
 
     key: int
@@ -551,23 +674,25 @@ class FrameTask:
     pending_results: list[PendingResult]
     deadline_ns: int
     lease: FrameLease | None = None
-    ended: list[FrameResult] = field(default_factory=list)
+    results: list[FrameResult] = field(default_factory=list)
     times: list[Times] = field(default_factory=list)
     computed: list[int] = field(default_factory=list)
-    crops: dict[int, CropResults] = field(default_factory=dict)
+    inference_groups: dict[int, InferenceGroups] = field(default_factory=dict)
     stored_provenance: dict[int, list[Provenance]] = field(default_factory=dict)
     rungs: dict[int, PlannedRung] = field(default_factory=dict)
     rescored: dict[int, Rescoring] = field(default_factory=dict)
     regions: dict[int, Detections] = field(default_factory=dict)
-    follows: dict[int, Stage] = field(default_factory=dict)
+    value_sources: dict[int, Stage] = field(default_factory=dict)
     region_frames: dict[int, RegionFrame] = field(default_factory=dict)
     awaits_detail: bool = False
     contexts: dict[int, TrackContext] = field(default_factory=dict)
-    own_totals: dict[tuple[str, str, int], Measurement] = field(default_factory=dict)
+    output_totals: dict[tuple[str, str, int], Measurement] = field(default_factory=dict)
 
     def view_moves(self, app: str) -> bool:
-        """Returns whether the counting of *app* is suspended in this frame."""
-        for stage in self.stages if self.contexts else ():
+        """Returns whether the counting of *app* is suspended, because the whole view moves."""
+        if not self.contexts:
+            return False
+        for stage in self.stages:
             context = self.contexts.get(stage.index)
             if context is not None and context.view_moves and app in stage.planned.applications:
                 return True
@@ -583,45 +708,57 @@ class FrameTask:
 
     def regions_of(self, app: str) -> list[Detections]:
         """Returns the regions of each detector of *app* that has regions."""
-        return [
-            self.regions[index]
-            for stage in (self.stages if self.regions else ())
-            if app in stage.planned.applications
-            and (index := self.follows.get(stage.index, stage).index) in self.regions
-        ]
+        if not self.regions:
+            return []
+        regions = []
+        for stage in self.stages:
+            source = self.value_sources.get(stage.index, stage)
+            if app in stage.planned.applications and source.index in self.regions:
+                regions.append(self.regions[source.index])
+        return regions
 
-    def settled(self, index: int) -> bool:
+    def is_settled(self, index: int) -> bool:
         """Returns whether stage *index* has finished, with or without a value."""
         return index in self.values and self.values[index] is not Mark.RUNNING
 
     def needs_pixels_later(self) -> bool:
         """Returns whether a stage that reads the frame still waits for another of its inputs."""
-        return any(s.takes_frames and not all(map(self.settled, s.inputs)) for s in self.stages)
+        return any(
+            stage.takes_frames and not all(map(self.is_settled, stage.inputs))
+            for stage in self.stages
+        )
 
-    def running(self) -> bool:
+    def is_running(self) -> bool:
         """Returns whether any stage of this frame is still running or queued."""
         return self.awaits_detail or any(value is Mark.RUNNING for value in self.values.values())
 
 
 @dataclass(eq=False, slots=True)
-class CropResults:
-    """Collects the groups of crops of one stage until all have completed.
+class InferenceGroups:
+    """Collects the outcomes of one stage's requests for one frame, until all have completed.
 
-    *local_groups* counts the groups that ran locally, and *offloaded* holds the other outcomes.
-    *frame* is set if the crops are a detector's regions.
+    Each request is a *group* of the stage's images: the frame, its crops or its regions.
+
+    Attributes:
+        values: One per image; None until it has arrived.
+        local_groups: The number of groups that have run on the model's own device.
+        offloaded: The outcomes of those that ran elsewhere.
+        region_frame: Set if the images are a detector's regions.
     """
 
     values: list[Any]
     groups_pending: int
     local_groups: int = 0
     offloaded: list[Outcome] = field(default_factory=list)
-    frame: RegionFrame | None = None
+    region_frame: RegionFrame | None = None
 
 
-def worst(missing: Sequence[Missing]) -> End:
-    """Combines several outcomes into one; a failure takes precedence over a drop."""
-    failed = [m.end for m in missing if m.end.state == "failed"]
-    return (failed or [m.end for m in missing])[0]
+def combined_end(missing_values: Sequence[Missing]) -> End:
+    """Returns the outcome of a result that lacks these values: the first failure, or else drop."""
+    for missing in missing_values:
+        if missing.end.state == "failed":
+            return missing.end
+    return missing_values[0].end
 
 
 @dataclass(eq=False, slots=True)

@@ -1,4 +1,9 @@
-"""Determines the history key of an inference's value, and when a stored value is reused."""
+"""Determines the history key of an inference's value, and when a stored value is reused.
+
+A value is normally stored under its operator's id. If the camera has a *score head*, which
+recalibrates a detector's scores, that key holds the rescored detections. Applications that need
+*exact* results must not get those, so their values have a key of their own.
+"""
 
 from __future__ import annotations
 
@@ -15,10 +20,10 @@ if TYPE_CHECKING:
     from edgesdk.runtime.pipeline.stages import Stage, StageGraph
 
 EXACT = " exact"
-"""Suffix of the key of an exact application's detections where the operator's id holds adapted
-ones."""
-# Of a backbone whose outputs only heads use, the history holds the provenance, not the tensors.
-_FOR_HEADS = " for heads"
+"""The suffix of the key of exact detections, on a camera with a score head."""
+_BACKBONE_SUFFIX = " for heads"
+"""The suffix of the key of a backbone whose outputs feed only other inferences, its *heads*. The
+history holds its provenance, but not its tensors."""
 
 
 def keys_of(planned: PlannedOperator) -> tuple[str, ...]:
@@ -29,55 +34,69 @@ def keys_of(planned: PlannedOperator) -> tuple[str, ...]:
 class StoredValues:
     """Reads and writes the values of one camera's inferences. Owned by the dispatcher.
 
-    In each method *runs* is the stage that does the work of *stage*: itself, or a rung of its
-    ladder.
+    In each method, *executing_stage* does the work of *stage*. It is that stage, or a cheaper one
+    under load.
     """
 
     def __init__(self, graph: StageGraph, services: PipelineServices) -> None:
-        self._graph, self._services = graph, services
+        self._graph = graph
+        self._services = services
 
     def is_adapted(self, stage: Stage) -> bool:
         """Returns whether the camera has a score head for the model of *stage*."""
-        heads = self._services.heads
-        model = None if heads is None else heads.adapted(self._graph.camera, stage.planned)
-        return model is not None and (model.head or model.trial) is not None
+        score_heads = self._services.heads
+        if score_heads is None:
+            return False
+        model = score_heads.adapted(self._graph.camera, stage.planned)
+        return model is not None and (model.head is not None or model.trial is not None)
 
-    def find(self, info: FrameInfo, stage: Stage, runs: Stage, count: int) -> Any | None:
-        """Returns the *count* stored ``values`` of a frame with their ``provenance``; None if they
-        must be computed. Raises EdgeError if they are damaged and the frame was not decoded."""
-        history, camera = self._history(stage), self._graph.camera
+    def find(self, info: FrameInfo, stage: Stage, executing_stage: Stage, count: int) -> Any | None:
+        """Returns the *count* stored ``values`` of a frame with their ``provenance``.
+
+        Returns None if they must be computed. Raises EdgeError if they are damaged and the frame
+        was not decoded.
+        """
+        history = self._history_for(stage)
         if history is None:
             return None
-        key = self._key(stage, runs)
+        camera = self._graph.camera
+        key = self._key(stage, executing_stage)
+
         stored = history.value(camera, key, info, count)
         if stage.planned.exact and (stored is None or is_rescored(stored.provenance)):
             return history.value(camera, key + EXACT, info, count)
-        for head in self._graph.heads.get(stage.index, ()) if stored else ():
-            if history.value(camera, head.planned.id, info, count) is None:
-                return None
+
+        # A backbone's tensors are not stored, so it must run unless all of its heads are stored.
+        if stored:
+            for head in self._graph.heads.get(stage.index, ()):
+                if history.value(camera, head.planned.id, info, count) is None:
+                    return None
         return stored
 
     def keep(
         self,
         info: FrameInfo,
         stage: Stage,
-        runs: Stage,
+        executing_stage: Stage,
         values: Sequence[Any],
-        provenance: Callable[[], Sequence[Provenance]],
+        get_provenance: Callable[[], Sequence[Provenance]],
     ) -> None:
         """Stores the *values* of a frame, if the node has a history."""
-        history = self._history(stage)
+        history = self._history_for(stage)
         if history is None:
             return
-        key = self._key(stage, runs)
+
+        key = self._key(stage, executing_stage)
         if stage.index in self._graph.heads:
             values = [None] * len(values)
         elif stage.planned.exact and self.is_adapted(stage):
             key += EXACT
-        history.keep(self._graph.camera, key, info, values, provenance())
+        history.keep(self._graph.camera, key, info, values, get_provenance())
 
-    def _history(self, stage: Stage) -> FrameHistory | None:
+    def _history_for(self, stage: Stage) -> FrameHistory | None:
+        """Returns the node's history, or None for a custom operator or private values."""
         return None if stage.own or stage.planned.is_private else self._services.history
 
-    def _key(self, stage: Stage, runs: Stage) -> str:
-        return runs.planned.id + (_FOR_HEADS if stage.index in self._graph.heads else "")
+    def _key(self, stage: Stage, executing_stage: Stage) -> str:
+        suffix = _BACKBONE_SUFFIX if stage.index in self._graph.heads else ""
+        return executing_stage.planned.id + suffix

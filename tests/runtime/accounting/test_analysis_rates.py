@@ -62,7 +62,7 @@ def sampling(name, fps):
 
 def test_undecoded_frames_count_as_dropped_only_where_they_were_needed():
     node = MockNode([sampling("every", 0), sampling("five", 5), sampling("rare", 0.1)])
-    node.pipeline.shed(49, 100 * SECOND, 102 * SECOND)
+    node.pipeline.count_shed(49, 100 * SECOND, 102 * SECOND)
 
     dropped = {}
     for app, stream in node.pipeline.result_streams.items():

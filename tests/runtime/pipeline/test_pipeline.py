@@ -248,7 +248,7 @@ def test_whatever_happens_every_frame_ends_once_and_the_counters_add_up(
         if what == "frame":
             bench.frame(overdue=flag)
         elif what == "lost":
-            bench.pipeline.lost(number)
+            bench.pipeline.count_lost(number)
         elif what == "calls":
             bench.hands.run_calls()
         elif what == "tick":
