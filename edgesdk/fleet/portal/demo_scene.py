@@ -121,9 +121,8 @@ class DrawnScene:
         low_colour = _mix(_SKY_LOW, light)
         blend = np.linspace(0, 1, _HORIZON)[:, None, None]
         image = np.zeros((HEIGHT, WIDTH, 3), np.uint8)
-        image[:_HORIZON] = (
-            np.array(top_colour) * (1 - blend) + np.array(low_colour) * blend
-        ).astype(np.uint8)
+        sky = np.array(top_colour) * (1 - blend) + np.array(low_colour) * blend
+        image[:_HORIZON] = sky.astype(np.uint8)
 
         random = np.random.default_rng(self._seed)
         if self._harbour:
@@ -137,9 +136,9 @@ class DrawnScene:
         while x < WIDTH:
             width = int(random.integers(58, 112))
             height = int(random.integers(58, 150))
-            wall_colour = random.uniform(105, 175) * random.uniform(
-                (0.78, 0.92, 1.0), (1.0, 1.06, 1.2)
-            )
+            brightness = random.uniform(105, 175)
+            tint = random.uniform((0.78, 0.92, 1.0), (1.0, 1.06, 1.2))
+            wall_colour = brightness * tint
             roof = _HORIZON - height
             _box(image, x, roof, width, height, wall_colour * (0.35 + 0.65 * light))
             for row in range(roof + 12, _HORIZON - 16, 22):

@@ -10,10 +10,11 @@ from edgesdk.support.redaction import redact_url, split_url
 __all__ = ["address_error", "public_name", "public_origin", "public_text"]
 
 _ADMIN_SCHEMES = ("file", "gst", "v4l2", "ring", "synthetic")
-_NETWORK = ("rtsp", "rtsps", "http", "https")
-_PLACE = re.compile(r"(?:\[[^\]]+\]|[\w.-]+)(?::\d+)?")
+_NETWORK_SCHEMES = ("rtsp", "rtsps", "http", "https")
+_HOST_AND_PORT = re.compile(r"(?:\[[^\]]+\]|[\w.-]+)(?::\d+)?")
 _URL_TO_END = re.compile(r"\b(?:[a-z][a-z0-9]{1,9}://|gst:).*", re.IGNORECASE | re.DOTALL)
-_WITHOUT_SCHEME = re.compile(r"[^\s:]{1,100}:\S{1,200}@|\?[\w.-]{1,50}=\S*")
+# Credentials (``user:password@``) or a query, in text that has no scheme.
+_SECRET_WITHOUT_SCHEME = re.compile(r"[^\s:]{1,100}:\S{1,200}@|\?[\w.-]{1,50}=\S*")
 _MEDIA_SUFFIX = re.compile(r"/[^@?]*(\.(?:jpe?g|png|m3u8|mjpe?g|mp4|html?))(?:$|\?)", re.IGNORECASE)
 # Fast path for ordinary URLs, because a list may have 100,000 rows.
 _PLAIN_ADDRESS = re.compile(r"(?:https?|rtsps?)://[a-z0-9][a-z0-9.-]*(?::\d{1,4})?/[\w./%+~-]*")
@@ -26,7 +27,10 @@ _PRIVATE_ADDRESS = re.compile(
 
 
 def address_error(uri: str, *, local: bool) -> str:
-    """Returns why *uri* is not the address of a camera, without its password; empty if it is."""
+    """Returns why *uri* is not the address of a camera, without its password; empty if it is.
+
+    local: allow private networks, files, devices and pipelines, as for an admin.
+    """
     from edgesdk.capture import parse_source
 
     if not local and _PRIVATE_ADDRESS.match(uri):
@@ -37,12 +41,13 @@ def address_error(uri: str, *, local: bool) -> str:
         return "it has no address: expected one such as http://host/image.jpg"
     if not uri.isprintable():
         return "its address has control characters"
+
     scheme = uri.partition(":")[0].lower()
-    if scheme not in _NETWORK and not (local and scheme in _ADMIN_SCHEMES):
-        others = "; files, devices and pipelines are for admins" if scheme in _ADMIN_SCHEMES else ""
+    if scheme not in _NETWORK_SCHEMES and not (local and scheme in _ADMIN_SCHEMES):
+        hint = "; files, devices and pipelines are for admins" if scheme in _ADMIN_SCHEMES else ""
         return (
             f"its address is {public_text(uri)[:80]!r}: expected one that begins with rtsp://, "
-            f"rtsps://, http:// or https://{others}"
+            f"rtsps://, http:// or https://{hint}"
         )
     try:
         parse_source(uri)
@@ -55,19 +60,19 @@ def public_origin(uri: str) -> str:
     """Returns what every viewer may see of *uri*: scheme, host and port of a network camera, and
     only the scheme of a file, device or pipeline."""
     scheme = uri.partition(":")[0].lower()
-    if scheme not in _NETWORK:
+    if scheme not in _NETWORK_SCHEMES:
         return scheme if scheme in _ADMIN_SCHEMES else ""
     try:
-        place = _PLACE.match(split_url(uri).netloc.rpartition("@")[2])
+        host_and_port = _HOST_AND_PORT.match(split_url(uri).netloc.rpartition("@")[2])
     except ValueError:
-        place = None
-    return f"{scheme}://{place[0]}" if place else scheme
+        host_and_port = None
+    return f"{scheme}://{host_and_port[0]}" if host_and_port else scheme
 
 
 def public_name(name: str, uri: str) -> str:
     """Returns *name*, or the host of *uri* if the name is empty or shows more of the address, as in
     lists that use the address as their id."""
-    if name and not re.search(r"[:/?;=]", name):  # most are so, and a list may have 100,000
+    if name and not re.search(r"[:/?;=]", name):  # the usual case, in lists of up to 100,000
         return name
     host = public_origin(uri).partition("://")[2]
     quotes_query = re.search(r"[?;=]", name) and name in redact_url(uri)
@@ -88,4 +93,4 @@ def public_text(text: str) -> str:
         origin = public_origin(match[0]) or f"{match[0].partition(':')[0]}:/"
         return f"{origin}/…{suffix[1] if suffix else ''}"
 
-    return _WITHOUT_SCHEME.sub("…", _URL_TO_END.sub(shorten, text))
+    return _SECRET_WITHOUT_SCHEME.sub("…", _URL_TO_END.sub(shorten, text))

@@ -35,6 +35,7 @@ _STATUSES = {
     "453": "the camera has reached its limit of viewers (453)",
     "503": "the camera is busy (503)",
 }
+# What non-admins see, by the first regular expression that is found in the error.
 _PHRASES = {
     "private network": "only an admin's cameras may be in a private network",
     "connection was refused": "the connection was refused: nothing listens there",
@@ -66,14 +67,17 @@ def camera_error(text: str, *, admin: bool) -> str:
     if match := _STATUS.search(text):
         status = match[1] or match[2]
         return _STATUSES.get(status, f"the camera answers with status {status}")
-    return next((phrase for sign, phrase in _PHRASES.items() if re.search(sign, text)), _UNKNOWN)
+    for pattern, phrase in _PHRASES.items():
+        if re.search(pattern, text):
+            return phrase
+    return _UNKNOWN
 
 
 class Reasons:
     """Filters the reasons of a job and its frames, which come from a camera or from the program.
 
     addresses: of the job's cameras; read only if a reason needs them. A reason that mentions no
-    address passes unchanged, since authors debug their scripts by it.
+        address passes unchanged, since authors debug their scripts by it.
     strict: treat every reason as one that mentions an address.
     """
 

@@ -15,7 +15,7 @@ from edgesdk.errors import CaptureError, PortalError
 __all__ = ["fetch", "fetch_jpeg", "with_option"]
 
 _MAX_JPEG_BYTES = 8 << 20
-_TIMEOUT = 8.0
+_TIMEOUT_S = 8.0
 
 
 def fetch(url: str, *, trusted: bool, max_bytes: int) -> bytes:
@@ -37,7 +37,7 @@ def fetch_jpeg(url: str, *, trusted: bool) -> bytes:
     """Returns the JPEG at *url*, or the first frame of an MJPEG stream. Raises like
     :func:`fetch`.
     """
-    end = time.monotonic() + _TIMEOUT
+    deadline_s = time.monotonic() + _TIMEOUT_S
     size = 0
     with _response(url, trusted=trusted) as response:
         splitter = JpegSplitter(_MAX_JPEG_BYTES)
@@ -45,18 +45,21 @@ def fetch_jpeg(url: str, *, trusted: bool) -> bytes:
             for jpeg in splitter.feed(chunk):
                 return bytes(jpeg)
             size += len(chunk)
-            if size > _MAX_JPEG_BYTES or time.monotonic() > end:
+            if size > _MAX_JPEG_BYTES or time.monotonic() > deadline_s:
                 break
         for jpeg in splitter.finish():
             return bytes(jpeg)
-    kind = response.headers.get("content-type", "")[:60]
-    raise CaptureError(f"the server responded, but not with a JPEG ({kind or 'no content type'})")
+    content_type = response.headers.get("content-type", "")[:60]
+    raise CaptureError(
+        f"the server responded, but not with a JPEG ({content_type or 'no content type'})"
+    )
 
 
 def with_option(uri: str, option: str) -> str:
     """Returns a camera's *uri* with one of edgesdk's own options, such as ``private=0``."""
-    bare = uri.partition("#")[0]
-    return f"{bare}{'&' if '?' in bare else '?'}edge.{option}"
+    without_fragment = uri.partition("#")[0]
+    separator = "&" if "?" in without_fragment else "?"
+    return f"{without_fragment}{separator}edge.{option}"
 
 
 @contextmanager
@@ -64,7 +67,7 @@ def _response(url: str, *, trusted: bool) -> Iterator[httpx.Response]:
     if not url.startswith(("http://", "https://")):
         raise PortalError("only http:// and https:// can be fetched")
     try:
-        client = CameraClient(url, timeout=_TIMEOUT, private=trusted)
+        client = CameraClient(url, timeout=_TIMEOUT_S, private=trusted)
     except ValueError as error:
         raise PortalError(f"this URL cannot be fetched: {error}") from None
     with closing(client), closing(client.get()) as response:

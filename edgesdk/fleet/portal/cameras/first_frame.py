@@ -17,7 +17,7 @@ from edgesdk.errors import CaptureError
 
 __all__ = ["first_frame"]
 
-_WIDTH = 1280
+_MAX_WIDTH = 1280
 
 
 def first_frame(address: str) -> bytes:
@@ -27,13 +27,17 @@ def first_frame(address: str) -> bytes:
         frame = next(iter(reader), None)
         if frame is None:
             raise CaptureError("its video has no frame")
-        height, width, stride = frame.height, frame.width, row_bytes(frame.width)
+
+        height = frame.height
+        width = frame.width
+        stride = row_bytes(frame.width)
         slot = np.zeros(height * stride + SPARE_BYTES, np.uint8)
         frame.write(slot, stride)
         rows = slot[: height * stride].reshape(height, stride)
         image = rows[:, : 3 * width].reshape(height, width, 3)
-        if width > _WIDTH:
-            size = _WIDTH, max(1, height * _WIDTH // width)
+
+        if width > _MAX_WIDTH:
+            size = _MAX_WIDTH, max(1, height * _MAX_WIDTH // width)
             return _jpeg(cv2.resize(image, size, interpolation=cv2.INTER_AREA))
         return _jpeg(image)
     finally:

@@ -51,7 +51,8 @@ def merge(
         edited = [] if overwrite or not row["edited"] else _edits(row, camera)
         edited_values = {column: row[column] for name in edited for column in EDITABLE[name]}
         merged = replace(camera, **edited_values) if edited_values else camera
-        result.kept += bool(edited_values) and merged != camera
+        if edited_values and merged != camera:
+            result.kept += 1
         result.matched.append((row, merged, " ".join(edited)))
     return result
 
@@ -61,8 +62,9 @@ def _matches(
 ) -> tuple[list[StoredCamera | None], list[StoredCamera]]:
     """Returns the stored camera for each listed one, and the stored ones that are left.
 
-    Some ids are row numbers, which shift when a row is inserted. Edits, and with the tags access,
-    must not move to another camera then. So an equal address with an equal name outranks the key.
+    Some lists use row numbers as keys, which shift when a row is inserted. Edits must not move to
+    another camera then, because tags grant access. So an equal address with an equal name outranks
+    the key. The rules are applied from the strongest to the weakest.
     """
     matches: list[StoredCamera | None] = [None] * len(imported)
     unmatched = {row["source_key"]: row for row in stored}
@@ -75,26 +77,35 @@ def _matches(
     def by_key(camera: ListedCamera) -> StoredCamera | None:
         return unmatched.get(camera.key)
 
-    match(lambda c: row if (row := by_key(c)) is not None and row["uri"] == c.uri else None)
-    by_address = {
-        row[name]: row for name in ("snapshot", "uri") for row in unmatched.values() if row[name]
-    }
-    match(
-        lambda c: (
-            by_address[c.uri]
-            if c.uri in by_address and _is_described_alike(by_address[c.uri], c)
-            else None
-        )
-    )
+    def by_key_and_address(camera: ListedCamera) -> StoredCamera | None:
+        row = by_key(camera)
+        return row if row is not None and row["uri"] == camera.uri else None
+
+    match(by_key_and_address)
+
+    row_by_address = {}
+    for column in ("snapshot", "uri"):
+        row_by_address.update({row[column]: row for row in unmatched.values() if row[column]})
+
+    def by_address_and_description(camera: ListedCamera) -> StoredCamera | None:
+        row = row_by_address.get(camera.uri)
+        return row if row is not None and _is_described_alike(row, camera) else None
+
+    match(by_address_and_description)
     match(by_key)
-    match(lambda c: by_address.get(c.uri) or by_address.get(c.snapshot))
+    match(lambda camera: row_by_address.get(camera.uri) or row_by_address.get(camera.snapshot))
+
     if unmatched:  # the query of an address may be a timestamp, which is new in each download
-        counts = Counter(_without_query(camera.uri) for camera in imported)
-        counts.update(_without_query(row["uri"]) for row in stored)
-        by_address = {_without_query(row["uri"]): row for row in unmatched.values()}
-        match(
-            lambda c: by_address.get(path) if counts[path := _without_query(c.uri)] == 2 else None
-        )
+        path_counts = Counter(_without_query(camera.uri) for camera in imported)
+        path_counts.update(_without_query(row["uri"]) for row in stored)
+        row_by_path = {_without_query(row["uri"]): row for row in unmatched.values()}
+
+        def by_unique_path(camera: ListedCamera) -> StoredCamera | None:
+            path = _without_query(camera.uri)
+            is_unique = path_counts[path] == 2  # once in the list, and once stored
+            return row_by_path.get(path) if is_unique else None
+
+        match(by_unique_path)
     return matches, list(unmatched.values())
 
 
@@ -115,6 +126,7 @@ def _without_query(address: str) -> str:
 
 
 def _edits(row: StoredCamera, camera: ListedCamera) -> list[str]:
+    """Returns the names in :data:`EDITABLE` of the fields of *row* that were edited manually."""
     recorded = row["edited"].split()
     if _UNKNOWN in recorded:
         recorded += [name for name in EDITABLE if _may_be_edited(name, row, camera)]

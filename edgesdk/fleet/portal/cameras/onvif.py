@@ -41,9 +41,8 @@ def onvif_list(user: str, password: str, seconds: float = 3.0) -> bytes:
 
     def describe(urls: list[str]) -> list[dict[str, object]]:
         camera = ask_onvif_service(urls, user, password, timeout=5.0)
-        return _rows(
-            urls[0], camera or OnvifCamera("", "", (), "its service does not answer"), login
-        )
+        camera = camera or OnvifCamera("", "", (), "its service does not answer")
+        return _rows(urls[0], camera, login)
 
     with ThreadPoolExecutor(16) as pool:
         camera_rows = [row for rows in pool.map(describe, devices) for row in rows]
@@ -67,23 +66,30 @@ def _rows(service: str, camera: OnvifCamera, login: str) -> list[dict[str, objec
     """Returns each channel's largest stream. A device without streams becomes an invalid row."""
     device = urlsplit(service)
     name = f"{camera.make} {camera.model} {device.hostname}".strip()
-    row = {"key": device.netloc, "name": name, "url": "", "width": 0, "height": 0, "tags": "onvif"}
+    device_row = {
+        "key": device.netloc,
+        "name": name,
+        "url": "",
+        "width": 0,
+        "height": 0,
+        "tags": "onvif",
+    }
+
     channels = camera.channels()
     rows = []
-    for main, *_ in channels:
-        channel = main.channel
-        uri = split_url(main.uri)
-        place = uri.netloc
+    for main_stream, *_ in channels:
+        channel = main_stream.channel
+        uri = split_url(main_stream.uri)
+        netloc = uri.netloc
         if uri.hostname == "0.0.0.0":  # noqa: S104 (the address that its server is bound to)
-            place = place.replace(uri.hostname, str(device.hostname))
-        rows.append(
-            row
-            | {
-                "key": f"{device.netloc}/{channel}" if channel else device.netloc,
-                "name": f"{name} channel {main.number}" if channel or len(channels) > 1 else name,
-                "url": uri._replace(netloc=f"{login}{place}").geturl(),
-                "width": main.width,
-                "height": main.height,
-            }
-        )
-    return rows or [row | {"problem": camera.problem}]
+            netloc = netloc.replace(uri.hostname, str(device.hostname))
+        is_named_by_channel = channel or len(channels) > 1
+        channel_fields = {
+            "key": f"{device.netloc}/{channel}" if channel else device.netloc,
+            "name": f"{name} channel {main_stream.number}" if is_named_by_channel else name,
+            "url": uri._replace(netloc=f"{login}{netloc}").geturl(),
+            "width": main_stream.width,
+            "height": main_stream.height,
+        }
+        rows.append(device_row | channel_fields)
+    return rows or [device_row | {"problem": camera.problem}]

@@ -18,9 +18,9 @@ __all__ = ["Snapshots"]
 _FRESH_S = 60.0
 _CACHE_BYTES = 64 << 20
 _WORKERS = 6
-_VIDEO_S = 15.0
+_VIDEO_S = 15.0  # the timeout for the first frame of a video
 _PERIOD_S = 1.0
-_A_SECOND = 3  # maximum scheduled health checks per second
+_CHECKS_PER_PERIOD = 3  # the most scheduled health checks
 
 
 class Snapshots:
@@ -32,9 +32,9 @@ class Snapshots:
         self._cameras = cameras
         self._cache: OrderedDict[int, tuple[float, bytes]] = OrderedDict()
         self._lock = threading.Lock()
-        self._hosts: dict[str, threading.Lock] = {}
+        self._host_locks: dict[str, threading.Lock] = {}
         self._ended = threading.Event()
-        self._videos = threading.Semaphore(2)
+        self._decoder_slots = threading.Semaphore(2)
         self._thread = threading.Thread(target=self._check_all, name="health", daemon=True)
 
     def start(self) -> None:
@@ -58,12 +58,12 @@ class Snapshots:
             raise PortalError(f"there is no camera {camera}", status=404)
         uri, snapshot, trusted = camera_addresses
         address = snapshot or uri
+
         # A camera's web server handles one request at a time.
         with self._lock:
-            host = self._hosts.setdefault(
-                urlsplit(address).netloc.rpartition("@")[2], threading.Lock()
-            )
-        with host:
+            host = urlsplit(address).netloc.rpartition("@")[2]
+            host_lock = self._host_locks.setdefault(host, threading.Lock())
+        with host_lock:
             cached = self._fresh_snapshot(camera)
             if cached:
                 return cached
@@ -72,6 +72,7 @@ class Snapshots:
             except EdgeError as error:
                 self._cameras.record_check(camera, str(error))
                 raise
+
         self._cameras.record_check(camera)
         with self._lock:
             self._cache[camera] = time.monotonic(), data
@@ -91,14 +92,14 @@ class Snapshots:
             except CaptureError as error:
                 if "not with a JPEG" not in str(error):
                     raise
-        with self._videos:
+        with self._decoder_slots:
             return _first_frame(address if trusted else with_option(address, "private=0"))
 
     def _check_all(self) -> None:
         with ThreadPoolExecutor(_WORKERS, thread_name_prefix="health") as pool:
             while not self._ended.is_set():
                 start_s = time.monotonic()
-                list(pool.map(self._check_camera, self._cameras.due(_A_SECOND)))
+                list(pool.map(self._check_camera, self._cameras.due(_CHECKS_PER_PERIOD)))
                 self._ended.wait(max(0.0, start_s + _PERIOD_S - time.monotonic()))
 
     def _check_camera(self, camera: int) -> None:

@@ -26,15 +26,19 @@ STATES = ("new", "ok", "failed", "gone")
 """*new*: not checked yet; *gone*: no longer in its source list."""
 
 _NEW, _OK, _FAILED, _GONE = range(4)
-_COLUMNS = (
-    "name lat lon heading place country width height fps tags licence source source_key trusted"
+# The columns that an import writes: those of a ListedCamera, and those that describe its list.
+_LISTED_COLUMNS = (
+    *("name", "lat", "lon", "heading", "place", "country"),
+    *("width", "height", "fps", "tags", "licence"),
 )
+_IMPORTED_COLUMNS = (*_LISTED_COLUMNS, "source", "source_key", "trusted")
 _DAY = 86400.0
-_STATES_S = 10.0
+_POINTS_CACHE_S = 10.0
 _RECHECK_S = (3600.0, 4 * 3600.0, _DAY)  # back-off between checks of a failed camera
+_IDS_PER_QUERY = 500
 
 
-_IDS = "(SELECT value FROM json_each(?))"
+_IDS = "(SELECT value FROM json_each(?))"  # takes the ids as one JSON array
 _TEXT_SEARCH_SQL = "id IN (SELECT rowid FROM camera_text WHERE camera_text MATCH ?)"
 
 
@@ -46,8 +50,8 @@ class Cameras:
     def __init__(self, database: Database, tag: str = "") -> None:
         self._database = database
         self._tag = tag
-        # When the points of each tag were made, and these. Shared with the tagged views, so that a
-        # camera that loses a tag leaves that tag's map at once.
+        # The cached result of `points` for each tag, with its time. Shared with the tagged views,
+        # so that a camera that loses a tag leaves that tag's map at once.
         self._points: dict[str, tuple[float, bytes]] = {}
 
     def tagged(self, tag: str) -> Cameras:
@@ -79,57 +83,41 @@ class Cameras:
         self, source: str, camera_list: CameraList, *, trusted: bool, overwrite: bool = False
     ) -> dict[str, int]:
         """Replaces the cameras of *source* with *camera_list*. Cameras that are missing become
-        *gone*.
+        ``gone``.
 
         trusted: an admin imported them, so they may be in a private network.
         overwrite: replace manual edits too.
 
         Returns the number of new, changed, unchanged and gone cameras.
         """
-        names = _COLUMNS.split()
-        with self._database.write() as rows:
+        with self._database.write() as connection:
             plan = self.merged(source, camera_list, overwrite=overwrite)
-            new = list(enumerate(plan.new, _last_id(rows) + 1))
-            updates, moved, changed = [], [], 0
-            for row, camera, edited in plan.matched:
-                values = _values(camera, source, trusted)
-                differs = values != tuple(row[name] for name in names)
-                if differs or edited != row["edited"]:
-                    updates.append((*values, edited, row["id"]))
-                if has_moved := (row["uri"], row["snapshot"]) != (camera.uri, camera.snapshot):
-                    moved.append((row["id"], camera))
-                changed += differs or has_moved
-            # Keys are unique, and a renumbered list gives one camera's key to another.
-            keys = {camera.key for camera in camera_list.cameras}
-            freed = [row for row, camera, _ in plan.matched if row["source_key"] != camera.key]
-            rows.executemany(
-                "UPDATE camera SET source_key = source_key || ' #' || id WHERE id = ?",
-                ((row["id"],) for row in [*freed, *plan.missing] if row["source_key"] in keys),
-            )
-            assignments = ", ".join(f"{name} = ?" for name in [*names, "edited"])
-            rows.executemany(f"UPDATE camera SET {assignments} WHERE id = ?", updates)
-            rows.executemany(
-                f"INSERT INTO camera (id, {', '.join(names)}) VALUES (?{', ?' * len(names)})",
-                ((id_, *_values(camera, source, trusted)) for id_, camera in new),
-            )
-            rows.executemany(
+            new_cameras = list(enumerate(plan.new, _last_id(connection) + 1))
+            _release_reused_keys(connection, plan, {camera.key for camera in camera_list.cameras})
+            changed_count, readdressed_cameras = _update_matched(connection, plan, source, trusted)
+            _insert_new(connection, new_cameras, source, trusted)
+            connection.executemany(
                 "INSERT OR REPLACE INTO address (camera, uri, snapshot) VALUES (?, ?, ?)",
-                ((id_, camera.uri, camera.snapshot) for id_, camera in [*new, *moved]),
+                (
+                    (id_, camera.uri, camera.snapshot)
+                    for id_, camera in [*new_cameras, *readdressed_cameras]
+                ),
             )
-            rows.executemany(
+            connection.executemany(
                 f"UPDATE camera SET state = {_GONE} WHERE id = ?",
                 ((row["id"],) for row in plan.missing),
             )
-            rows.executemany(
+            connection.executemany(
                 f"UPDATE camera SET state = {_NEW}, check_at = 0 WHERE id = ?",
                 ((row["id"],) for row, _, _ in plan.matched if row["state"] == _GONE),
             )
-            rows.execute("INSERT INTO camera_text (camera_text) VALUES ('rebuild')")
+            connection.execute("INSERT INTO camera_text (camera_text) VALUES ('rebuild')")
+
         self.refresh_points()
         return {
-            "new": len(new),
-            "changed": changed,
-            "unchanged": len(plan.matched) - changed,
+            "new": len(plan.new),
+            "changed": changed_count,
+            "unchanged": len(plan.matched) - changed_count,
             "gone": len(plan.missing),
         }
 
@@ -146,36 +134,43 @@ class Cameras:
         """Deletes those of *cameras* that exist, with their addresses, and returns their number.
         Finished jobs keep their results. Raises PortalError if a running job uses one of them.
         """
-        ids = [json.dumps([*cameras])]
-        used = "FROM job, json_each(job.cameras) AS used WHERE"
-        with self._database.write() as rows:
-            running = rows.execute(
-                f"SELECT job.id, used.value {used} state IN {ACTIVE} AND used.value IN {_IDS}", ids
+        ids_parameter = [json.dumps([*cameras])]
+        from_job_cameras = "FROM job, json_each(job.cameras) AS used WHERE"
+        with self._database.write() as connection:
+            running = connection.execute(
+                f"SELECT job.id, used.value {from_job_cameras} state IN {ACTIVE} "
+                f"AND used.value IN {_IDS}",
+                ids_parameter,
             ).fetchone()
             if running:
+                job, camera = running
                 raise PortalError(
-                    f"job {running[0]} is using camera {running[1]}: stop the job first", status=409
+                    f"job {job} is using camera {camera}: stop the job first", status=409
                 )
-            rows.execute(
-                "INSERT OR REPLACE INTO setting VALUES ('last_camera', ?)", [_last_id(rows)]
+
+            connection.execute(
+                "INSERT OR REPLACE INTO setting VALUES ('last_camera', ?)", [_last_id(connection)]
             )
-            labels = rows.execute(
+            # Keep what the finished jobs still need.
+            labels = connection.execute(
                 "SELECT id, name, lat, lon, tags, uri FROM camera JOIN address ON camera = id "
-                f"WHERE id IN {_IDS} AND id IN (SELECT used.value {used} NOT hidden)",
-                ids,
+                f"WHERE id IN {_IDS} AND id IN (SELECT used.value {from_job_cameras} NOT hidden)",
+                ids_parameter,
             ).fetchall()
-            rows.executemany(
+            connection.executemany(
                 "INSERT INTO deleted_camera VALUES (?, ?, ?, ?, ?, ?)",
                 (
                     (id_, public_name(name, uri), lat, lon, tags, uri.lower().startswith(LOCAL))
                     for id_, name, lat, lon, tags, uri in labels
                 ),
             )
-            count = rows.execute(f"DELETE FROM camera WHERE id IN {_IDS}", ids).rowcount
-            rows.execute(
+
+            query = f"DELETE FROM camera WHERE id IN {_IDS}"
+            count = connection.execute(query, ids_parameter).rowcount
+            connection.execute(
                 "DELETE FROM owner WHERE kind = 'list' AND name NOT IN (SELECT source FROM camera)"
             )
-            rows.execute("INSERT INTO camera_text (camera_text) VALUES ('rebuild')")
+            connection.execute("INSERT INTO camera_text (camera_text) VALUES ('rebuild')")
         self.refresh_points()
         return count
 
@@ -203,13 +198,17 @@ class Cameras:
         (float32, NaN where unknown), ids (uint32) and states (uint8, see :data:`STATES`), each as
         one array, little endian."""
         cached_at, points = self._points.get(self._tag, (0.0, b""))
-        if not points or time.monotonic() > cached_at + _STATES_S:
+        if not points or time.monotonic() > cached_at + _POINTS_CACHE_S:
             where, values = _where_clause({}, self._tag)
             query = f"SELECT lon, lat, id, state FROM camera {where} ORDER BY id"
-            table = self._database.numbers(query, values)
-            parts = [np.array([len(table)], "<u4")]
-            parts += [table[:, 0].astype("<f4"), table[:, 1].astype("<f4")]
-            parts += [table[:, 2].astype("<u4"), table[:, 3].astype("u1")]
+            longitudes, latitudes, ids, states = self._database.numbers(query, values).T
+            parts = [
+                np.array([len(ids)], "<u4"),
+                longitudes.astype("<f4"),
+                latitudes.astype("<f4"),
+                ids.astype("<u4"),
+                states.astype("u1"),
+            ]
             points = b"".join(part.tobytes() for part in parts)
             self._points[self._tag] = time.monotonic(), points
         return points
@@ -222,10 +221,10 @@ class Cameras:
         """Returns the ids of the cameras that *query* finds, ascending, uint32 little endian."""
         where, values = _where_clause(query, self._tag)
         # Fetch the ids as one string: 100,000 rows would take three times as long in Python.
-        joined = f"SELECT group_concat(id) FROM camera {where}"
+        ids_sql = f"SELECT group_concat(id) FROM camera {where}"
         if where == f"WHERE {_TEXT_SEARCH_SQL}":  # the common case needs only the full-text index
-            joined = "SELECT group_concat(rowid) FROM camera_text WHERE camera_text MATCH ?"
-        (text,) = self._database.read.execute(joined, values).fetchone()
+            ids_sql = "SELECT group_concat(rowid) FROM camera_text WHERE camera_text MATCH ?"
+        (text,) = self._database.read.execute(ids_sql, values).fetchone()
         return np.sort(np.fromstring(text or "", "<u4", sep=",")).tobytes()
 
     def find(self, query: Mapping[str, str], *, admin: bool = False) -> list[dict[str, Any]]:
@@ -245,40 +244,48 @@ class Cameras:
 
     def summary(self) -> dict[str, Any]:
         """Returns the filter choices: the sources and the most frequent tags."""
-        read = self._database.read
+        connection = self._database.read
         where, values = _where_clause({}, self._tag)
-        sources = read.execute(
+        sources = connection.execute(
             f"SELECT source, count(*) FROM camera {where} GROUP BY source ORDER BY source", values
         )
-        tags = read.execute(
+        tags = connection.execute(
             f"SELECT tags, count(*) FROM camera {where} GROUP BY tags "
             "ORDER BY count(*) DESC LIMIT 200",
             values,
         )
-        counted: dict[str, int] = {}
+
+        tag_counts: dict[str, int] = {}
         for text, count in tags:
             for tag in text.split():
-                counted[tag] = counted.get(tag, 0) + count
-        frequent_tags = sorted(counted, key=lambda tag: -counted[tag])[:30]
+                tag_counts[tag] = tag_counts.get(tag, 0) + count
+        frequent_tags = sorted(tag_counts, key=lambda tag: -tag_counts[tag])[:30]
         return {"sources": {row[0]: row[1] for row in sources}, "tags": sorted(frequent_tags)}
 
     def edit(self, camera: int, fields: Mapping[str, Any]) -> None:
         """Changes name, place, position or tags of a camera, and protects the changed fields from
         later imports. Raises PortalError if the camera does not exist."""
-        with self._database.write() as rows:
-            row = rows.execute("SELECT * FROM camera WHERE id = ?", [camera]).fetchone()
+        with self._database.write() as connection:
+            row = connection.execute("SELECT * FROM camera WHERE id = ?", [camera]).fetchone()
             if row is None:
                 raise PortalError(f"there is no camera {camera}", status=404)
-            now = {c: fields.get(c, row[c]) for columns in EDITABLE.values() for c in columns}
-            if (now["lat"] is None) != (now["lon"] is None):
+
+            new_values = {}
+            edited = set(row["edited"].split())
+            for name, columns in EDITABLE.items():
+                for column in columns:
+                    new_values[column] = fields.get(column, row[column])
+                    if new_values[column] != row[column]:
+                        edited.add(name)
+            if (new_values["lat"] is None) != (new_values["lon"] is None):
                 raise PortalError("a position needs both a latitude and a longitude")
-            changed = {
-                name for name, columns in EDITABLE.items() if any(now[c] != row[c] for c in columns)
-            }
-            now["edited"] = " ".join(sorted(changed.union(row["edited"].split())))
-            text = ", ".join(f"{column} = ?" for column in now)
-            rows.execute(f"UPDATE camera SET {text} WHERE id = ?", [*now.values(), camera])
-            rows.execute("INSERT INTO camera_text (camera_text) VALUES ('rebuild')")
+            new_values["edited"] = " ".join(sorted(edited))
+
+            assignments = ", ".join(f"{column} = ?" for column in new_values)
+            connection.execute(
+                f"UPDATE camera SET {assignments} WHERE id = ?", [*new_values.values(), camera]
+            )
+            connection.execute("INSERT INTO camera_text (camera_text) VALUES ('rebuild')")
         self.refresh_points()
 
     def addresses(self, cameras: Sequence[int]) -> dict[int, tuple[str, str, bool]]:
@@ -300,14 +307,15 @@ class Cameras:
 
     def _addresses(self, cameras: Sequence[int]) -> dict[int, tuple[str, str, bool]]:
         addresses: dict[int, tuple[str, str, bool]] = {}
-        for first in range(0, len(cameras), 500):
-            batch = cameras[first : first + 500]
+        for first in range(0, len(cameras), _IDS_PER_QUERY):
+            batch = cameras[first : first + _IDS_PER_QUERY]
             rows = self._database.read.execute(
                 "SELECT camera, uri, snapshot, trusted FROM address JOIN camera ON id = camera "
                 f"WHERE camera IN ({', '.join('?' * len(batch))})",
                 batch,
             )
-            addresses.update({row[0]: (row[1], row[2], bool(row[3])) for row in rows})
+            for camera, uri, snapshot, trusted in rows:
+                addresses[camera] = uri, snapshot, bool(trusted)
         return addresses
 
     def due(self, limit: int) -> list[int]:
@@ -322,44 +330,105 @@ class Cameras:
     def record_check(self, camera: int, cause: str = "") -> None:
         """Records a health check. *cause* is the error, or empty if a frame arrived."""
         now = time.time()
-        with self._database.write() as rows:
-            row = rows.execute(
+        with self._database.write() as connection:
+            row = connection.execute(
                 "SELECT state, failures FROM camera WHERE id = ?", [camera]
             ).fetchone()
             if row is None:
                 return
-            failures = row["failures"] + 1 if cause else 0
-            wait = _RECHECK_S[min(failures, len(_RECHECK_S)) - 1] if cause else _DAY
-            state = _GONE if row["state"] == _GONE else _FAILED if cause else _OK
-            rows.execute(
+
+            if cause:
+                state = _FAILED
+                failures = row["failures"] + 1
+                wait_s = _RECHECK_S[min(failures, len(_RECHECK_S)) - 1]
+            else:
+                state = _OK
+                failures = 0
+                wait_s = _DAY
+            if row["state"] == _GONE:
+                state = _GONE
+
+            connection.execute(
                 "UPDATE camera SET state = ?, cause = ?, failures = ?, check_at = ?, "
                 "seen_at = coalesce(?, seen_at) WHERE id = ?",
                 [
                     state,
                     without_addresses(cause)[:300],
                     failures,
-                    now + wait,
+                    now + wait_s,
                     None if cause else now,
                     camera,
                 ],
             )
 
 
-def _last_id(rows: sqlite3.Connection) -> int:
+def _last_id(connection: sqlite3.Connection) -> int:
     """Returns the highest id that a camera has ever had, so that none is used twice."""
-    (last_id,) = rows.execute(
+    (last_id,) = connection.execute(
         "SELECT max(coalesce((SELECT max(id) FROM camera), 0), "
         "coalesce((SELECT value FROM setting WHERE name = 'last_camera'), 0))"
     ).fetchone()
     return int(last_id)
 
 
+def _release_reused_keys(connection: sqlite3.Connection, plan: ListMerge, keys: set[str]) -> None:
+    """Renames the stored keys that the imported *keys* give to another camera, as a renumbered list
+    does. Keys are unique."""
+    rekeyed_rows = [row for row, camera, _ in plan.matched if row["source_key"] != camera.key]
+    connection.executemany(
+        "UPDATE camera SET source_key = source_key || ' #' || id WHERE id = ?",
+        ((row["id"],) for row in [*rekeyed_rows, *plan.missing] if row["source_key"] in keys),
+    )
+
+
+def _update_matched(
+    connection: sqlite3.Connection, plan: ListMerge, source: str, trusted: bool
+) -> tuple[int, list[tuple[int, ListedCamera]]]:
+    """Updates the stored cameras that are still listed, except for their addresses.
+
+    Returns how many of them have changed, and those that have a new address, with their ids.
+    """
+    updates = []
+    readdressed_cameras = []
+    changed_count = 0
+    for row, camera, edited in plan.matched:
+        values = _values(camera, source, trusted)
+        has_new_values = values != tuple(row[column] for column in _IMPORTED_COLUMNS)
+        has_new_address = (row["uri"], row["snapshot"]) != (camera.uri, camera.snapshot)
+        if has_new_values or edited != row["edited"]:
+            updates.append((*values, edited, row["id"]))
+        if has_new_address:
+            readdressed_cameras.append((row["id"], camera))
+        if has_new_values or has_new_address:
+            changed_count += 1
+
+    assignments = ", ".join(f"{column} = ?" for column in [*_IMPORTED_COLUMNS, "edited"])
+    connection.executemany(f"UPDATE camera SET {assignments} WHERE id = ?", updates)
+    return changed_count, readdressed_cameras
+
+
+def _insert_new(
+    connection: sqlite3.Connection,
+    cameras_with_ids: Iterable[tuple[int, ListedCamera]],
+    source: str,
+    trusted: bool,
+) -> None:
+    columns = ", ".join(_IMPORTED_COLUMNS)
+    placeholders = ", ?" * len(_IMPORTED_COLUMNS)
+    connection.executemany(
+        f"INSERT INTO camera (id, {columns}) VALUES (?{placeholders})",
+        ((id_, *_values(camera, source, trusted)) for id_, camera in cameras_with_ids),
+    )
+
+
 def _values(camera: ListedCamera, source: str, trusted: bool) -> tuple[Any, ...]:
-    own = _COLUMNS.split()[:-3]
-    return *(getattr(camera, name) for name in own), source, camera.key, int(trusted)
+    """Returns the values of ``_IMPORTED_COLUMNS``."""
+    return *(getattr(camera, name) for name in _LISTED_COLUMNS), source, camera.key, int(trusted)
 
 
-def _where_clause(query: Mapping[str, str], only: str) -> tuple[str, list[Any]]:
+def _where_clause(query: Mapping[str, str], required_tag: str) -> tuple[str, list[Any]]:
+    """Returns the SQL ``WHERE`` clause for the filters in *query* and a user's *required_tag*, with
+    its parameters. Raises PortalError."""
     terms: list[str] = []
     values: list[Any] = []
 
@@ -374,19 +443,21 @@ def _where_clause(query: Mapping[str, str], only: str) -> tuple[str, list[Any]]:
     if query.get("bbox"):
         west, south, east, north = _box(query["bbox"])
         add("lat BETWEEN ? AND ?", south, north)
-        joint = "AND" if west <= east else "OR"  # over the date line
-        add(f"(lon >= ? {joint} lon <= ?)", west, east)
+        operator = "AND" if west <= east else "OR"  # the second crosses the date line
+        add(f"(lon >= ? {operator} lon <= ?)", west, east)
+
     if query.get("state"):
         if query["state"] not in STATES:
             raise PortalError(f"state {query['state']!r}: expected one of {', '.join(STATES)}")
         add("state = ?", STATES.index(query["state"]))
     if query.get("source"):
         add("+source = ?", query["source"])  # "+" disables the index, which is not selective
-    for tag in filter(None, (query.get("tag"), only)):
-        # avoids searching every camera's tags
-        texts = "(SELECT DISTINCT tags FROM camera LIMIT -1)"
-        tags_sql = f"SELECT tags FROM {texts} WHERE instr(' ' || tags || ' ', ?)"
+    for tag in filter(None, (query.get("tag"), required_tag)):
+        # Cameras share few distinct values, which are searched instead of every camera's tags.
+        distinct_tags = "(SELECT DISTINCT tags FROM camera LIMIT -1)"
+        tags_sql = f"SELECT tags FROM {distinct_tags} WHERE instr(' ' || tags || ' ', ?)"
         add(f"tags IN ({tags_sql})", f" {tag} ")
+
     if query.get("height"):
         add("height >= ?", _integer(query["height"], "height"))
     if query.get("after"):

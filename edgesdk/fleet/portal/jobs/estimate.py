@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Mapping
-from typing import Literal
+from typing import Literal, NamedTuple
 
 import msgspec
 import tomlkit
@@ -28,7 +28,9 @@ __all__ = [
 
 _REGION = "us-east-1"
 _SOLVE_S = 0.3
-_BEFORE_S = 900.0  # allowance for an instance to boot
+_BOOT_ALLOWANCE_S = 900.0  # for an instance
+_JOB_SHARE = 0.9  # of this machine; the rest is the portal's
+_MAX_FPS = 30.0
 
 
 class Need(msgspec.Struct, frozen=True):
@@ -59,7 +61,8 @@ _MEASURED_COSTS = {
 
 def assumed(program: str) -> Need:
     """Returns the usage that is assumed until *program* has been measured on this machine."""
-    return Need(0.005, _MEASURED_COSTS.get(program, 0.05), 0.03, 0.3)
+    frame_cpu = _MEASURED_COSTS.get(program, 0.05)
+    return Need(camera_cpu=0.005, frame_cpu=frame_cpu, camera_memory=0.03, base_memory=0.3)
 
 
 class JobEstimate(msgspec.Struct, frozen=True, kw_only=True):
@@ -85,6 +88,11 @@ class JobEstimate(msgspec.Struct, frozen=True, kw_only=True):
     prices: str
 
 
+class _CloudPlan(NamedTuple):
+    instance_counts: dict[str, int]
+    usd_per_hour: float
+
+
 def estimate(
     need: Need,
     *,
@@ -106,34 +114,42 @@ def estimate(
     nodes: the free cores of each cluster node.
     machines: the available instance types, as tables of a plan file.
     may_launch: whether the portal may launch instances.
+    prices: the source and date of the prices, for display.
     """
-    share = 0.9  # the rest is the portal's
-    free = max(0.0, cores() * share - busy)
-    required_cpu, required_memory = need.cpu(fps) * cameras, need.camera_memory * cameras
-    room = memory * share - need.base_memory
-    max_fps = (free / cameras - need.camera_cpu) / need.frame_cpu if need.frame_cpu else 30.0
+    free_cores = max(0.0, cores() * _JOB_SHARE - busy)
+    free_memory = memory * _JOB_SHARE - need.base_memory
+    node_cores = [max(0.0, free) for free in nodes.values()]
+    required_cores = need.cpu(fps) * cameras
+    required_memory = need.camera_memory * cameras
+    fits_in_memory = required_memory <= free_memory
+    max_fps = _MAX_FPS
+    if need.frame_cpu:
+        max_fps = (free_cores / cameras - need.camera_cpu) / need.frame_cpu
+
     plan = _cloud_plan(f"{machines}\n{plan_text(need, cameras, fps)}")
     place: Literal["here", "nodes", "rented", "nowhere"] = "nowhere"
-    if required_cpu <= free and required_memory <= room:
+    billed_hours = seconds / 3600
+    if required_cores <= free_cores and fits_in_memory:
         place = "here"
-    elif sum(int(max(0.0, cores) / need.cpu(fps)) for cores in nodes.values()) >= cameras:
+    elif sum(int(free / need.cpu(fps)) for free in node_cores) >= cameras:
         place = "nodes"
     elif may_launch and plan is not None:
         place = "rented"
-    hours = seconds / 3600
-    if place == "rented" and plan is not None:  # billed per started hour, plus one replacement
-        hours = math.ceil((seconds + _BEFORE_S) / 3600) + 1 / sum(plan[0].values())
+        # Instances are billed per started hour. One replacement is allowed for.
+        replacement_share = 1 / sum(plan.instance_counts.values())
+        billed_hours = math.ceil((seconds + _BOOT_ALLOWANCE_S) / 3600) + replacement_share
+
     return JobEstimate(
         measured=measured,
         place=place,
-        cores=round(required_cpu, 3),
-        free_cores=round(free, 3),
-        node_cores=round(sum(max(0.0, cores) for cores in nodes.values()), 3),
+        cores=round(required_cores, 3),
+        free_cores=round(free_cores, 3),
+        node_cores=round(sum(node_cores), 3),
         memory=round(required_memory + need.base_memory, 3),
-        machines=None if plan is None else plan[0],
-        usd_per_hour=None if plan is None else plan[1],
-        usd=None if plan is None else round(plan[1] * hours, 4),
-        most_fps=round(max(0.0, min(30.0, max_fps)), 3) if required_memory <= room else 0.0,
+        machines=None if plan is None else plan.instance_counts,
+        usd_per_hour=None if plan is None else plan.usd_per_hour,
+        usd=None if plan is None else round(plan.usd_per_hour * billed_hours, 4),
+        most_fps=round(max(0.0, min(_MAX_FPS, max_fps)), 3) if fits_in_memory else 0.0,
         prices=prices,
     )
 
@@ -181,11 +197,11 @@ def plan_text(
     return tomlkit.dumps({"loads": {program: load}, "streams": {program: stream}})
 
 
-def _cloud_plan(text: str) -> tuple[dict[str, int], float] | None:
-    """Returns the instance counts and USD per hour for the plan file *text*; None if infeasible."""
+def _cloud_plan(text: str) -> _CloudPlan | None:
+    """Solves the plan file *text*; returns None if it is infeasible."""
     plan_input = read_plan_input(text, file="the portal's machine types", form="toml")
     try:
         plan = solve(problem_of(plan_input), clock=time.monotonic, seconds=_SOLVE_S)
     except PlanError:
         return None
-    return dict(plan.instances()), plan.usd_per_hour
+    return _CloudPlan(dict(plan.instances()), plan.usd_per_hour)

@@ -28,26 +28,33 @@ def read_launch_settings(
     if provider not in ("kubernetes", "cloud", "local"):
         raise UsageError(f"--provider {provider!r}: expected kubernetes, cloud or local")
     text = read_text(machines, most_mib=1, expected="a TOML file with [machines.NAME]")
-    job = plan_text(assumed(""), 1, 1.0)
-    plan_input = read_plan_input(f"{text}\n{job}", file=str(machines), form="toml")
+    # Validate the file as a job will use it, with streams appended.
+    sample_streams = plan_text(assumed(""), 1, 1.0)
+    plan_input = read_plan_input(f"{text}\n{sample_streams}", file=str(machines), form="toml")
     if len(plan_input.streams) > 1:
         raise UsageError(
             f"{machines}: remove [streams]; this file takes only [machines.NAME], and jobs add "
             "the streams"
         )
+
     if budget is None:
-        if provider != "kubernetes" or any(
-            kind.microusd for kind in problem_of(plan_input).machines
-        ):
+        is_free = provider == "kubernetes" and not any(
+            machine.microusd for machine in problem_of(plan_input).machines
+        )
+        if not is_free:
             raise UsageError("--machines: machines cost money: set a limit with --budget USD")
         budget = 0.0
     Budget(budget)  # validates the amount
+
     if provider == "cloud":
         _check_cloud(cloud)
     elif provider == "kubernetes":
         _check_kubernetes(cloud)
-    arguments = [argument for pair in cloud.items() if pair[1] is not None for argument in pair]
-    return LaunchSettings(text, ["--provider", provider, *map(str, arguments)], budget)
+    options = ["--provider", provider]
+    for flag, value in cloud.items():
+        if value is not None:
+            options += [flag, str(value)]
+    return LaunchSettings(text, options, budget)
 
 
 def _check_cloud(options: Mapping[str, str | None]) -> None:
@@ -65,7 +72,8 @@ def _check_cloud(options: Mapping[str, str | None]) -> None:
 def _check_kubernetes(options: Mapping[str, str | None]) -> None:
     from edgesdk.fleet.providers.sources import kubernetes_settings
 
-    file = Path(name) if (name := options.get("--kubernetes")) else None
+    file_name = options.get("--kubernetes")
+    file = Path(file_name) if file_name else None
     settings = kubernetes_settings(file, options.get("--image"), options.get("--namespace"))
     if not settings.image:
         raise UsageError(

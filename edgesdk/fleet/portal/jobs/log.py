@@ -17,8 +17,9 @@ from edgesdk.runtime.scripts.sandbox import LAST_OUTPUT
 
 __all__ = ["JobLog", "LogEntry", "last_output"]
 
-_ENTRIES = 200
-_ENTRY_CHARACTERS = 4000
+_MAX_ENTRIES = 200
+_MAX_TIMESTAMP_DIGITS = 17
+_MAX_ENTRY_CHARACTERS = 4000
 # A record's reason is a single line, even if it has a traceback.
 _LINE_START = re.compile(r' (?=Traceback \(most|File "|Output before the error:)')
 
@@ -35,46 +36,41 @@ class LogEntry(NamedTuple):
 def last_output(process_log: str, records: Sequence[Mapping[str, Any]]) -> list[LogEntry]:
     """Returns what scripts printed after their streams ended, which only the log of the job's
     process has. A script does not know its camera, so its last frame is looked up in *records*."""
-    lines = [
-        (int(timestamp), text)
-        for timestamp, text in LAST_OUTPUT.findall(process_log)
-        if len(timestamp) < 18
-    ]
-    # The time has passed through a float, so it may be off by a microsecond.
-    cameras = {
-        record["captured"]["utc_ns"] // 1000 + error: record["camera"]
-        for error in (-1, 1, 0)
-        for record in records
-    }
-    return [
-        LogEntry(
-            datetime.fromtimestamp(timestamp / 1e6, timezone.utc),
-            cameras.get(timestamp, ""),
-            text,
-            False,
-        )
-        for timestamp, text in lines
-    ]
+    # The time has passed through a float, so it may be off by a microsecond. An exact match wins.
+    camera_by_time_us = {}
+    for offset_us in (-1, 1, 0):
+        for record in records:
+            camera_by_time_us[record["captured"]["utc_ns"] // 1000 + offset_us] = record["camera"]
+
+    entries = []
+    for timestamp, text in LAST_OUTPUT.findall(process_log):
+        if len(timestamp) <= _MAX_TIMESTAMP_DIGITS:
+            time_us = int(timestamp)
+            captured = datetime.fromtimestamp(time_us / 1e6, timezone.utc)
+            camera = camera_by_time_us.get(time_us, "")
+            entries.append(LogEntry(captured, camera, text, failed=False))
+    return entries
 
 
 class JobLog:
     """Follows the growing results *file*, and retains its last 200 entries. Thread-safe."""
 
     def __init__(self, file: Path) -> None:
-        self._file, self._read = file, 0
-        self._entries: deque[LogEntry] = deque(maxlen=_ENTRIES)
-        self._failures: dict[str, str] = {}
+        self._file = file
+        self._offset = 0
+        self._entries: deque[LogEntry] = deque(maxlen=_MAX_ENTRIES)
+        self._failures: dict[str, str] = {}  # the last reason, by camera
         self._lock = threading.Lock()
 
     def entries(self) -> list[LogEntry]:
         """Returns the entries, the oldest first."""
         with self._lock:
             with suppress(FileNotFoundError), self._file.open("rb") as lines:
-                lines.seek(self._read)
+                lines.seek(self._offset)
                 for line in lines:
                     if not line.endswith(b"\n"):
                         break
-                    self._read += len(line)
+                    self._offset += len(line)
                     if b'"log"' in line or b'"failed"' in line:
                         with suppress(msgspec.DecodeError):
                             self._entries.extend(self._entries_of(msgspec.json.decode(line)))
@@ -82,14 +78,16 @@ class JobLog:
 
     def _entries_of(self, record: Mapping[str, Any]) -> Iterator[LogEntry]:
         captured = datetime.fromtimestamp(record["captured"]["utc_ns"] / 1e9, timezone.utc)
-        camera, reason = record["camera"], record.get("reason") or ""
+        camera = record["camera"]
+        reason = record.get("reason") or ""
         # A script that keeps failing must not push its earlier output out of the log.
         if record["state"] == "failed" and self._failures.get(camera) != reason:
             self._failures[camera] = reason
-            text = _LINE_START.sub("\n", reason[-_ENTRY_CHARACTERS:])
+            text = _LINE_START.sub("\n", reason[-_MAX_ENTRY_CHARACTERS:])
             yield LogEntry(captured, camera, text, failed=True)
+
         for output in (record["outputs"] or {}).values():
             printed = output.get("stdout") if isinstance(output, dict) else None
             if isinstance(printed, dict) and printed.get("type") == "log":
-                text = str(printed.get("text"))[-_ENTRY_CHARACTERS:]
+                text = str(printed.get("text"))[-_MAX_ENTRY_CHARACTERS:]
                 yield LogEntry(captured, camera, text, failed=False)

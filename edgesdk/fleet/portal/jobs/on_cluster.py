@@ -36,11 +36,11 @@ __all__ = ["ClusterJob", "JobCluster"]
 _log = logging.getLogger("edgesdk.fleet.portal")
 
 _PREFIX = "job-"  # of a job's application name on the nodes
-_UNITS = 1_000_000
-_SHARE = 0.8  # of a node's CPU; the rest absorbs bursts from its own cameras
+_UNITS_PER_CORE = 1_000_000
+_USABLE_SHARE = 0.8  # of a node's CPU; the rest absorbs bursts from its own cameras
 _POLL_S = 2.0
-_LAST_S = 10.0
-_CLOSE_S = 3.0
+_LAST_FETCH_TIMEOUT_S = 10.0
+_CLOSE_TIMEOUT_S = 3.0
 
 
 class JobCluster:
@@ -56,12 +56,13 @@ class JobCluster:
             operator, start, lambda member: member.node if member.programs else None
         )
         self._jobs: dict[str, ClusterJob] = {}  # those that were added, until they have ended
-        self._fetched: list[str] = []
-        self._results = ResultProvider(self._nodes, self._ask, self._fetched, self._keep)
+        self._job_names: list[str] = []  # shared with the provider, which fetches their results
+        self._results = ResultProvider(self._nodes, self._ask, self._job_names, self._keep)
         self._programs = ProgramSender(self._ask, _log.warning)
         self._fleet: FleetController | None = None
-        self._placed: tuple[object, ...] = ()
-        self._closed, self._wake = threading.Event(), threading.Event()
+        self._placed_for: tuple[object, ...] = ()  # the nodes and jobs of the current placement
+        self._closed = threading.Event()
+        self._wake = threading.Event()
         self._thread = threading.Thread(target=self._run, name="cluster jobs", daemon=True)
 
     def start(self) -> None:
@@ -72,14 +73,14 @@ class JobCluster:
         self._closed.set()
         self._wake.set()
         if self._thread.is_alive():
-            self._thread.join(_CLOSE_S)  # a node may be loading models
+            self._thread.join(_CLOSE_TIMEOUT_S)  # a node may be loading models
         self._results.close()
         for job in self._jobs.values():
             job.close()
 
     def room(self) -> dict[str, float]:
         """Returns how many cores each node has for further jobs."""
-        free_cores = {name: _free(member) for name, member in self._nodes.members.items()}
+        free_cores = {name: _free_cores(member) for name, member in self._nodes.members.items()}
         for job in list(self._jobs.values()):
             for node in job.nodes.values():
                 free_cores[node] = free_cores.get(node, 0.0) - job.need
@@ -91,7 +92,7 @@ class JobCluster:
 
     def add(self, job: ClusterJob) -> None:
         self._jobs[job.name] = job
-        self._fetched.append(job.name)
+        self._job_names.append(job.name)
         self._wake.set()
 
     def wake(self) -> None:
@@ -100,12 +101,12 @@ class JobCluster:
 
     def states(self, job: str) -> dict[str, str]:
         """Returns the state of the cameras of *job*, by their names there."""
-        return {
-            stream.camera.rpartition(".")[2]: stream.camera_state
-            for member in self._nodes.members.values()
-            for stream in member.streams
-            if stream.app == job
-        }
+        states = {}
+        for member in self._nodes.members.values():
+            for stream in member.streams:
+                if stream.app == job:
+                    states[stream.camera.rpartition(".")[2]] = stream.camera_state
+        return states
 
     def _run(self) -> None:
         while not self._closed.is_set():
@@ -122,28 +123,33 @@ class JobCluster:
         hosts = self._results.hosts()
         for job in list(self._jobs.values()):
             job.poll(now)
+
         active_jobs = [job for job in self._jobs.values() if not job.expired_at]
-        running_apps = [s.app for member in self._nodes.members.values() for s in member.streams]
-        if not self._jobs and not any(app.startswith(_PREFIX) for app in running_apps):
-            self._fleet, self._placed = None, ()  # others may manage the nodes
+        is_any_job_on_nodes = any(map(_runs_a_job, self._nodes.members.values()))
+        if not self._jobs and not is_any_job_on_nodes:
+            self._fleet = None  # others may manage the nodes
+            self._placed_for = ()
             return
-        if self._fleet is None or self._placed != (*hosts, *active_jobs):
+
+        if self._fleet is None or self._placed_for != (*hosts, *active_jobs):
             self._place(active_jobs, now)
-            self._placed = (*hosts, *active_jobs)
+            self._placed_for = (*hosts, *active_jobs)
         assert self._fleet is not None
         self._fleet.step(now)
-        where = self._fleet.where()
+        node_by_stream = self._fleet.where()
         for job in active_jobs:
             job.nodes = {
-                c: where[stream_name] for c, stream_name in job.streams() if stream_name in where
+                camera: node_by_stream[stream_name]
+                for camera, stream_name in job.streams()
+                if stream_name in node_by_stream
             }
+
         for job in [job for job in self._jobs.values() if job.expired_at]:
             for host in hosts.values():
-                self._results.fetch(host, now + _LAST_S)
-            if (
-                now > job.expired_at + _POLL_S
-            ):  # frames that were in flight at the end have arrived too
-                self._fetched.remove(job.name)
+                self._results.fetch(host, now + _LAST_FETCH_TIMEOUT_S)
+            # By then, the frames that were in flight at the end have arrived too.
+            if now > job.expired_at + _POLL_S:
+                self._job_names.remove(job.name)
                 self._programs.forget(job.name)
                 job.end()
                 del self._jobs[job.name]
@@ -153,25 +159,17 @@ class JobCluster:
         possible.
         """
         members = self._nodes.members
-        room = {name: _free(member) for name, member in members.items()}
-        placed: dict[str, Counter[str]] = {name: Counter() for name in room}
-        for job in jobs:
-            for _ in job.cameras if room else ():
-                node = max(room, key=room.__getitem__)
-                room[node] -= job.need
-                placed[node][job.name] += 1
+        free_cores = {name: _free_cores(member) for name, member in members.items()}
+        stream_counts: dict[str, Counter[str]] = {name: Counter() for name in free_cores}
+        if free_cores:
+            for job in jobs:
+                for _ in job.cameras:
+                    node = max(free_cores, key=free_cores.__getitem__)
+                    free_cores[node] -= job.need
+                    stream_counts[node][job.name] += 1
+
         self._fleet = FleetController(
-            Problem(
-                (Resource("cpu", "cores", _UNITS),),
-                tuple(
-                    StreamClass(job.name, len(job.cameras), (int(job.need * _UNITS),))
-                    for job in jobs
-                ),
-                tuple(
-                    MachineType(name, (_cores(member) * _UNITS,), 0, limit=1)
-                    for name, member in members.items()
-                ),
-            ),
+            _problem_of(jobs, members),
             [stream for job in jobs for stream in job.managed_streams],
             self._results,
             self._ask,
@@ -179,7 +177,7 @@ class JobCluster:
             programs=self._programs,
             results=True,
         )
-        machines = tuple(Machine(name, name, streams) for name, streams in placed.items())
+        machines = tuple(Machine(name, name, counts) for name, counts in stream_counts.items())
         self._fleet.carry_out(Plan(machines, 0, 0, "feasible"), now)
 
     def _keep(self, records: Sequence[ResultRecord]) -> None:
@@ -210,7 +208,8 @@ class ClusterJob(JobProcess):
         self.expired_at = 0.0
         """The monotonic time at which the job ended; 0 while it runs."""
         self._cluster = cluster
-        self._seconds = self._until = 0.0
+        self._seconds = 0.0
+        self._deadline_s = 0.0
         self._states: dict[str, str] = {}
         self._file: ResultFile | None = None
 
@@ -222,8 +221,8 @@ class ClusterJob(JobProcess):
         params: dict[str, Any] | None = None,
     ) -> None:
         self._copy_script(program)
-        script = program.script is not None
-        address = f"{self.folder}/{program.address}" if script else program.address
+        is_script = program.script is not None
+        address = f"{self.folder}/{program.address}" if is_script else program.address
         keyframes = self._samples_keyframes()
         self.program = program.name
         self.cameras = {f"c{camera}": uri for camera, uri in cameras.items()}
@@ -248,9 +247,9 @@ class ClusterJob(JobProcess):
 
     def poll(self, now: float) -> None:
         """Starts the job's timer at the first result, and ends the job when it expires."""
-        if not self._until and self.result_bytes():
-            self._until = now + self._seconds
-        if self._until and now >= self._until and not self.expired_at:
+        if not self._deadline_s and self.result_bytes():
+            self._deadline_s = now + self._seconds
+        if self._deadline_s and now >= self._deadline_s and not self.expired_at:
             self.expired_at = now
         self._states = self._cluster.states(self.name) or self._states
 
@@ -262,13 +261,13 @@ class ClusterJob(JobProcess):
         """Stores records in the same form as a local job's. Raises SinkError."""
         if self._file is None:
             raise SinkError(f"{self.name} no longer accepts results")
-        own = [
+        records = [
             msgspec.structs.replace(
                 record, app=self.program, camera=record.camera.rpartition(".")[2]
             )
             for record in batch
         ]
-        self._file.keep(own)
+        self._file.keep(records)
 
     def running(self) -> bool:
         return self._file is not None
@@ -297,7 +296,7 @@ class ClusterJob(JobProcess):
         self._file = None
 
     def end(self) -> None:
-        """Notes that all its results are here."""
+        """Writes the summary and closes the job, once all of its results have been fetched."""
         self._summary.write_bytes(msgspec.json.encode(self._live_camera_states()))
         self.close()
 
@@ -314,12 +313,31 @@ class ClusterJob(JobProcess):
         }
 
 
+def _problem_of(jobs: Sequence[ClusterJob], members: Mapping[str, MemberStatus]) -> Problem:
+    """Returns the planning problem in which each job is a stream class, and each node a free
+    machine type of its own."""
+    resources = (Resource("cpu", "cores", _UNITS_PER_CORE),)
+    classes = tuple(
+        StreamClass(job.name, len(job.cameras), (int(job.need * _UNITS_PER_CORE),)) for job in jobs
+    )
+    machine_types = tuple(
+        MachineType(name, (_cores(member) * _UNITS_PER_CORE,), 0, limit=1)
+        for name, member in members.items()
+    )
+    return Problem(resources, classes, machine_types)
+
+
+def _runs_a_job(member: MemberStatus) -> bool:
+    return any(stream.app.startswith(_PREFIX) for stream in member.streams)
+
+
 def _cores(member: MemberStatus) -> int:
     return member.machine.cores if member.machine else 1
 
 
-def _free(member: MemberStatus) -> float:
+def _free_cores(member: MemberStatus) -> float:
     """Returns the cores that a node has free for jobs, after its own cameras."""
-    own = sum(not stream.app.startswith(_PREFIX) for stream in member.streams)
-    used = member.machine.cpu_seconds / max(1.0, member.seconds) if member.machine else 0.0
-    return _SHARE * _cores(member) - used * own / max(1, len(member.streams))
+    own_streams = sum(not stream.app.startswith(_PREFIX) for stream in member.streams)
+    used_cores = member.machine.cpu_seconds / max(1.0, member.seconds) if member.machine else 0.0
+    own_cores = used_cores * own_streams / max(1, len(member.streams))
+    return _USABLE_SHARE * _cores(member) - own_cores

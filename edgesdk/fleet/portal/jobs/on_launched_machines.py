@@ -23,7 +23,7 @@ from edgesdk.support.files import write_atomically
 
 __all__ = ["LaunchSettings", "LaunchedJob"]
 
-_AGAIN_S = 20.0
+_RESTART_DELAY_S = 20.0  # from the start of a manager that fails until the next
 
 
 @dataclass(frozen=True)
@@ -52,9 +52,13 @@ class LaunchedJob(JobProcess):
         self, folder: Path, launch_settings: LaunchSettings | None, need: Need, usd: float
     ) -> None:
         super().__init__(folder)
-        self._launch_settings, self._need, self._usd = launch_settings, need, usd
-        self._plan, self._options = folder / "plan.toml", folder / "manage.json"
-        self._started_s, self._ends = float("-inf"), False
+        self._launch_settings = launch_settings
+        self._need = need
+        self._usd = usd
+        self._plan_file = folder / "plan.toml"
+        self._options_file = folder / "manage.json"
+        self._started_s = float("-inf")
+        self._is_cleanup_run = False  # the manager only terminates the instances, and then exits
 
     def write(
         self,
@@ -64,42 +68,48 @@ class LaunchedJob(JobProcess):
         params: dict[str, Any] | None = None,
     ) -> None:
         """Writes the plan and the machines' certificate authority, once."""
-        if self._plan.exists() or self._launch_settings is None:
+        if self._plan_file.exists() or self._launch_settings is None:
             return
         self._copy_script(program)
         authority = Authority.create(self.folder / "cluster", f"job-{self.folder.name}")
         options = [*self._launch_settings.options, "--cluster-dir", str(authority.folder)]
         options += ["--bundle", str(authority.operator_bundle)]
-        self._options.write_text(json.dumps(options))
+        self._options_file.write_text(json.dumps(options))
+
         uris = {f"c{camera}": uri for camera, uri in cameras.items()}
         streams = plan_text(self._need, len(uris), fps, program.name, program.address, uris, params)
         text = f"{self._launch_settings.machines}\n{streams}"
-        write_atomically(self._plan, text.encode(), mode=0o600)  # it has passwords
+        write_atomically(self._plan_file, text.encode(), mode=0o600)  # it has passwords
 
     def command(self, seconds: float) -> list[str]:
-        self._started_s, self._ends = time.monotonic(), seconds <= 0
+        self._started_s = time.monotonic()
+        self._is_cleanup_run = seconds <= 0
         return [
-            *("manage", self._plan.name, "--apply", "--json", "--folder", str(self.folder)),
+            *("manage", self._plan_file.name, "--apply", "--json", "--folder", str(self.folder)),
             *("--budget", f"{self._usd:.4f}", "--duration", f"{max(0.0, seconds):.1f}"),
-            *json.loads(self._options.read_bytes()),
+            *json.loads(self._options_file.read_bytes()),
         ]
 
     def stop(self, *, force: bool = False) -> None:
         """Asks the manager to terminate the instances and exit. Never kills it, even with
         *force*.
         """
-        if not self._ends:
+        if not self._is_cleanup_run:
             super().stop()
 
     def owes(self) -> bool:
-        return self._plan.exists() and (self.outcome() is None or bool(self._account().machines))
+        return self._plan_file.exists() and (
+            self.outcome() is None or bool(self._account().machines)
+        )
 
     def running(self) -> bool:
         """Returns whether the manager is running, or has just failed and is waiting for a
         restart.
         """
-        early = time.monotonic() < self._started_s + _AGAIN_S
-        return super().running() or (early and bool(self.outcome()) and self.owes())
+        is_too_early_to_restart = time.monotonic() < self._started_s + _RESTART_DELAY_S
+        if super().running():
+            return True
+        return is_too_early_to_restart and bool(self.outcome()) and self.owes()
 
     def spent(self) -> float | None:
         return self._account().committed(time.monotonic())
@@ -109,9 +119,10 @@ class LaunchedJob(JobProcess):
 
     def outcome(self) -> str | None:
         result = self._read_outcome(ManageDocument)
-        return (
-            result if result is None or isinstance(result, str) else "" if result.released else None
-        )
+        if not isinstance(result, ManageDocument):
+            return result
+        # A manager that left its instances running counts as killed.
+        return "" if result.released else None
 
     def camera_states(self, *, running: bool) -> Mapping[str, Mapping[str, Any]]:
         state = "streaming" if running else "ended"

@@ -34,7 +34,8 @@ from edgesdk.support.web.tokens import TOKEN_FILE, read_token
 
 __all__ = ["JobProcess", "Usage"]
 
-_LOG_END = 4000
+_LOG_TAIL_BYTES = 4000
+_FrameCounts = Mapping[str, Mapping[str, int]]  # by camera and final state
 T = TypeVar("T")
 
 
@@ -129,14 +130,22 @@ class JobProcess:
 
     def usage(self) -> Usage | None:
         """Returns what the processes have used so far; None where none runs."""
-        running = self.pids()
-        if not running:
+        pids = self.pids()
+        if not pids:
             return None
-        cpu = [cpu_seconds(pid) for pid in running]
-        memory = [proportional_bytes(pid) / 1e9 for pid in running]
-        counts = self.frame_counter.frames().values()
-        frames = sum(sum(ends.values()) - ends.get("dropped", 0) for ends in counts)
-        return Usage(cpu[0], memory[0], sum(cpu[1:]), sum(memory[1:]), len(cpu) - 1, frames)
+        main_cpu, *readers_cpu = [cpu_seconds(pid) for pid in pids]
+        main_memory, *readers_memory = [proportional_bytes(pid) / 1e9 for pid in pids]
+        frames = 0
+        for counts in self.frame_counter.frames().values():
+            frames += sum(counts.values()) - counts.get("dropped", 0)
+        return Usage(
+            cpu=main_cpu,
+            memory=main_memory,
+            readers_cpu=sum(readers_cpu),
+            readers_memory=sum(readers_memory),
+            readers=len(readers_cpu),
+            frames=frames,
+        )
 
     def owes(self) -> bool:
         """Returns whether the job's instances may still be billed although no process manages them.
@@ -158,34 +167,45 @@ class JobProcess:
     def camera_states(self, *, running: bool) -> Mapping[str, Mapping[str, Any]]:
         """Returns the job's cameras: state, reason, and how their frames ended."""
         # Frames from before a restart are only in the file; overrun frames are not in it.
-        counted = self.frame_counter.frames()
-        unseen = {name: {"frames": frames} for name, frames in counted.items()}
-        if running and (page := self.page()):
-            token = read_token(self.folder / "state" / TOKEN_FILE)
-            headers = {"Authorization": f"Bearer {token}"} if token else {}
-            try:
-                answer = httpx.get(f"{page}/cameras", headers=headers, timeout=2, trust_env=False)
-                answer.raise_for_status()
-                document = msgspec.json.decode(answer.content)
-            except (httpx.HTTPError, msgspec.DecodeError):
-                return unseen
-            return {
-                name: _camera_state(
-                    now["camera"], next(iter(now["applications"].values()), None), counted.get(name)
-                )
-                for name, now in document["cameras"].items()
-            }
-        summary = None if running else self._read_outcome(RunSummary)
+        file_counts = self.frame_counter.frames()
+        if running:
+            states = self._live_states(file_counts)
+        else:
+            states = self._final_states(file_counts)
+        if states is None:
+            return {name: {"frames": frames} for name, frames in file_counts.items()}
+        return states
+
+    def _live_states(self, file_counts: _FrameCounts) -> dict[str, dict[str, Any]] | None:
+        """Returns the camera states from the running node; None if it does not respond."""
+        url = self.page()
+        if not url:
+            return None
+        token = read_token(self.folder / "state" / TOKEN_FILE)
+        headers = {"Authorization": f"Bearer {token}"} if token else {}
+        try:
+            response = httpx.get(f"{url}/cameras", headers=headers, timeout=2, trust_env=False)
+            response.raise_for_status()
+            document = msgspec.json.decode(response.content)
+        except (httpx.HTTPError, msgspec.DecodeError):
+            return None
+
+        states = {}
+        for name, entry in document["cameras"].items():
+            results = next(iter(entry["applications"].values()), None)  # a job has one application
+            states[name] = _camera_state(entry["camera"], results, file_counts.get(name))
+        return states
+
+    def _final_states(self, file_counts: _FrameCounts) -> dict[str, dict[str, Any]] | None:
+        """Returns the camera states from the run's summary; None if there is none."""
+        summary = self._read_outcome(RunSummary)
         if not isinstance(summary, RunSummary):
-            return unseen
-        summary_fields = msgspec.to_builtins(summary)
-        # A job runs one application.
-        results: dict[str, Any] = next(
-            iter(summary_fields["applications"].values()), {"cameras": {}}
-        )["cameras"]
+            return None
+        document = msgspec.to_builtins(summary)
+        application: dict[str, Any] = next(iter(document["applications"].values()), {"cameras": {}})
         return {
-            name: _camera_state(now, results.get(name), counted.get(name))
-            for name, now in summary_fields["cameras"].items()
+            name: _camera_state(camera, application["cameras"].get(name), file_counts.get(name))
+            for name, camera in document["cameras"].items()
         }
 
     def _read_outcome(self, kind: type[T]) -> T | str | None:
@@ -208,7 +228,7 @@ class JobProcess:
         """Returns the URL of the running node's web UI; empty if there is none."""
         return self._process.url or ""
 
-    def log_tail(self, max_bytes: int = _LOG_END) -> str:
+    def log_tail(self, max_bytes: int = _LOG_TAIL_BYTES) -> str:
         """Returns the end of the log, which may contain camera addresses."""
         return self._process.log_end(max_bytes)
 
@@ -216,7 +236,8 @@ class JobProcess:
 def _camera_state(
     camera: Mapping[str, Any],
     results: Mapping[str, Any] | None,
-    counted: Mapping[str, int] | None,
+    file_counts: Mapping[str, int] | None,
 ) -> dict[str, Any]:
-    frames = Counter(results["frames"] if results else {}) | Counter(counted)
+    # Of each count, the union takes the larger.
+    frames = Counter(results["frames"] if results else {}) | Counter(file_counts)
     return {"state": camera["state"], "reason": camera["reason"], "frames": frames}

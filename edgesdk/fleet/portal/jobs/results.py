@@ -38,9 +38,11 @@ __all__ = [
 Names = Mapping[str, Mapping[str, Any]]
 """Each camera's ``id``, ``name``, ``lat`` and ``lon``, by its name in the records."""
 
-_TAIL = 1 << 20
+_TAIL_BYTES = 1 << 20
 _MAX_COLUMNS = 1000
-_PIECE = 256 << 10
+_MAX_INTERVALS = 60  # of a time series
+_RECORDS_PER_CHUNK = 200
+_ZIP_CHUNK_BYTES = 256 << 10
 
 
 def records(file: Path, begin: int = 0) -> Iterator[dict[str, Any]]:
@@ -65,38 +67,38 @@ class FrameCounter:
     """Counts frames by final state in the growing *file*. Thread-safe."""
 
     def __init__(self, file: Path) -> None:
-        self._file, self._read = file, 0
+        self._file = file
+        self._offset = 0
         self._counts: dict[str, Counter[str]] = {}
         self._lock = threading.Lock()
 
     def frames(self) -> dict[str, dict[str, int]]:
         """Returns the frame counts by camera and state."""
         with self._lock, suppress(FileNotFoundError), self._file.open("rb") as lines:
-            lines.seek(self._read)
+            lines.seek(self._offset)
             for line in lines:
                 if not line.endswith(b"\n"):
                     break
-                self._read += len(line)
+                self._offset += len(line)
                 with suppress(msgspec.DecodeError):
-                    ending_record = _END.decode(line)
-                    self._counts.setdefault(ending_record.camera, Counter())[
-                        ending_record.state
-                    ] += 1
+                    record = _FINAL_STATE_DECODER.decode(line)
+                    counts = self._counts.setdefault(record.camera, Counter())
+                    counts[record.state] += 1
         return {camera: dict(counts) for camera, counts in self._counts.items()}
 
 
-class _End(msgspec.Struct):
+class _FinalState(msgspec.Struct):
     camera: str
     state: str
 
 
-_END = msgspec.json.Decoder(_End)
+_FINAL_STATE_DECODER = msgspec.json.Decoder(_FinalState)
 
 
 def newest(file: Path) -> list[dict[str, Any]]:
     """Returns the last records, up to a megabyte of them."""
     size = file.stat().st_size if file.exists() else 0
-    return list(records(file, max(0, size - _TAIL)))
+    return list(records(file, max(0, size - _TAIL_BYTES)))
 
 
 def recent(file: Path) -> list[dict[str, Any]]:
@@ -115,26 +117,33 @@ def course(job_records: Sequence[Mapping[str, Any]]) -> dict[str, Any] | None:
     """Returns the time series of the first numeric output: ``name``, ``seconds`` and ``values``,
     which are the means of up to 60 equal intervals.
     """
-    name = next((key for record in job_records for key, value in _figures(record).items()), None)
-    points = [
-        (r["captured"]["utc_ns"] / 1e9, _figures(r)[name])
-        for r in job_records
-        if name in _figures(r)
-    ]
-    if name is None or len(points) < 2:
+    name = None
+    points = []  # the capture time in seconds, and the value
+    for record in job_records:
+        outputs = _numeric_outputs(record)
+        if name is None:
+            name = next(iter(outputs), None)
+        if name is not None and name in outputs:
+            points.append((record["captured"]["utc_ns"] / 1e9, outputs[name]))
+    if len(points) < 2:
         return None
-    begin, end = min(time_s for time_s, _ in points), max(time_s for time_s, _ in points)
-    parts = max(1, min(60, len(points) // 2))
-    sums = [[0.0, 0] for _ in range(parts)]
+
+    start_s = min(time_s for time_s, _ in points)
+    duration_s = max(time_s for time_s, _ in points) - start_s
+    intervals = max(1, min(_MAX_INTERVALS, len(points) // 2))
+    totals = [0.0] * intervals
+    counts = [0] * intervals
     for time_s, value in points:
-        bucket = sums[min(parts - 1, int((time_s - begin) / (end - begin or 1) * parts))]
-        bucket[0], bucket[1] = bucket[0] + value, bucket[1] + 1
-    values = [round(total / count, 4) for total, count in sums if count]
-    return {"name": name, "seconds": end - begin, "values": values}
+        index = min(intervals - 1, int((time_s - start_s) / (duration_s or 1) * intervals))
+        totals[index] += value
+        counts[index] += 1
+    means = [round(total / count, 4) for total, count in zip(totals, counts, strict=True) if count]
+    return {"name": name, "seconds": duration_s, "values": means}
 
 
-def _figures(record: Mapping[str, Any]) -> dict[str, float]:
-    return {k: v for k, v in _numbers(record["outputs"]).items() if isinstance(v, (int, float))}
+def _numeric_outputs(record: Mapping[str, Any]) -> dict[str, float]:
+    values = _numbers(record["outputs"])
+    return {name: value for name, value in values.items() if isinstance(value, (int, float))}
 
 
 def _filter_records(file: Path, reasons: Callable[[str], str]) -> Iterator[dict[str, Any]]:
@@ -152,13 +161,14 @@ def results_jsonl(
     batch = []
     for record in _filter_records(file, reasons):
         camera_facts = names.get(record["camera"], {})
-        for name, image in () if stored_paths else _find_images(record["outputs"]):
-            if image.get("file"):
-                image["file"] = _archive_path(record, name, names)
+        if not stored_paths:
+            for name, image in _find_images(record["outputs"]):
+                if image.get("file"):
+                    image["file"] = _archive_path(record, name, names)
         batch.append(
             {**record, "camera": camera_facts.get("name"), "camera_id": camera_facts.get("id")}
         )
-        if len(batch) == 200:
+        if len(batch) == _RECORDS_PER_CHUNK:
             yield encode(batch)
             batch.clear()
     yield encode(batch)
@@ -182,7 +192,8 @@ def results_csv(file: Path, names: Names, reasons: Callable[[str], str] = str) -
             yield [
                 *(camera_facts.get(key) for key in ("id", "name", "lat", "lon")),
                 _time(record).isoformat(timespec="milliseconds"),
-                *(record["state"], record["reason"]),
+                record["state"],
+                record["reason"],
                 *(values.get(column) for column in columns),
             ]
 
@@ -193,8 +204,8 @@ def results_csv(file: Path, names: Names, reasons: Callable[[str], str] = str) -
 def images_zip(file: Path, names: Names, *, stored_paths: bool = False) -> Iterator[bytes]:
     """Streams a ZIP archive of all images, named ``CAMERA/TIME-OUTPUT.jpg``. With *stored_paths*,
     each is also under the path that its stored record has as ``file``."""
-    out = _Pieces()
-    with zipfile.ZipFile(out, "w", zipfile.ZIP_STORED) as archive:
+    buffer = _ChunkBuffer()
+    with zipfile.ZipFile(buffer, "w", zipfile.ZIP_STORED) as archive:
         for record in records(file):
             captured = _time(record)
             for name, image in _find_images(record["outputs"]):
@@ -202,27 +213,28 @@ def images_zip(file: Path, names: Names, *, stored_paths: bool = False) -> Itera
                 if data is None:
                     continue
                 paths = [_archive_path(record, name, names)]
-                if stored_paths and _stays_inside(stored := str(image.get("file") or "")):
-                    paths.append(stored)
+                if stored_paths and _stays_inside(stored_path := str(image.get("file") or "")):
+                    paths.append(stored_path)
                 for path in paths:
                     if path not in archive.NameToInfo:
                         archive.writestr(zipfile.ZipInfo(path, captured.timetuple()[:6]), data)
-                if out.size > _PIECE:
-                    yield out.take()
-    yield out.take()
+                if buffer.size > _ZIP_CHUNK_BYTES:
+                    yield buffer.take()
+    yield buffer.take()
 
 
 def _stays_inside(path: str) -> bool:
-    """A script can put any path into a record, and it must not escape when unpacked."""
+    """Returns whether *path* stays inside the folder into which an archive is unpacked. A script
+    can put any path into a record."""
     return path[:1] not in ("", "/") and "\\" not in path and ".." not in path.split("/")
 
 
 def _archive_path(record: Mapping[str, Any], name: str, names: Names) -> str:
     """Returns ``CAMERA/TIME-NAME.jpg`` for the image *name* of *record*."""
     camera_facts = names.get(record["camera"], {})
-    clock = _time(record).strftime("%Y%m%dT%H%M%S.%f")[:-3]
+    timestamp = _time(record).strftime("%Y%m%dT%H%M%S.%f")[:-3]
     folder = f"{_file_name(str(camera_facts.get('name')))}_{camera_facts.get('id')}"
-    return f"{folder}/{clock}-{_file_name(name)}.jpg"
+    return f"{folder}/{timestamp}-{_file_name(name)}.jpg"
 
 
 def image_bytes(results: Path, image: Mapping[str, Any]) -> bytes | None:
@@ -284,7 +296,7 @@ def _time(record: Mapping[str, Any]) -> datetime:
     return datetime.fromtimestamp(record["captured"]["utc_ns"] / 1e9, timezone.utc)
 
 
-class _Pieces(io.RawIOBase):
+class _ChunkBuffer(io.RawIOBase):
     """A write buffer that is drained in pieces. It is not seekable, so zipfile streams."""
 
     def __init__(self) -> None:

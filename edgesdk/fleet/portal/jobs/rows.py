@@ -50,5 +50,5 @@ def described(row: sqlite3.Row) -> dict[str, Any]:
         "trial": bool(row["trial"]),
         "on_nodes": bool(row["on_nodes"]),
         "cameras": len(json.loads(row["cameras"])),
-        "kept_until": row["ended"] and row["ended"] + RETENTION_S,
+        "kept_until": row["ended"] + RETENTION_S if row["ended"] else row["ended"],
     }

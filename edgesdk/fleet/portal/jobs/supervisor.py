@@ -14,7 +14,7 @@ import threading
 import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -41,11 +41,12 @@ _log = logging.getLogger("edgesdk.fleet.portal")
 
 TRIAL_S = 20.0
 _POLL_S = 0.5
-_STARTS = 5
-_MEASURE_S = 6.0
-_FORCE_S = 15.0
-_VAIN_S = 1800.0  # instances are terminated after this long without a result
-_FREE = 0.05  # of the disk
+_MAX_STARTS = 5
+_MEASURE_S = 6.0  # the interval at which a running job's usage is measured
+_KILL_AFTER_S = 15.0  # for a job that was asked to stop
+_FIRST_RESULT_TIMEOUT_S = 1800.0  # instances are terminated after this long without a result
+_CLEANUP_INTERVAL_S = 3600
+_MIN_FREE_DISK_SHARE = 0.05
 _SNAPSHOT_FPS = 1.0  # up to this rate, poll the snapshot URL if the camera has one
 
 
@@ -62,6 +63,14 @@ class NewJob(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     seconds: float
     trial: bool = False
     params: dict[str, Any] = {}
+
+
+class _Measurement(NamedTuple):
+    """A job's usage is compared with the *baseline* taken at *start_s*, next at *due_s*."""
+
+    due_s: float
+    start_s: float
+    baseline: Usage | None
 
 
 class Jobs:
@@ -87,12 +96,15 @@ class Jobs:
         self._cluster = cluster
         self._launch_settings = launch_settings
         prices = builtin_prices()
-        self._machines = (
-            listed_machines(prices) if launch_settings is None else launch_settings.machines
-        )
-        self._prices = f"{prices.source}, {prices.date}" if launch_settings is None else ""
+        if launch_settings is None:
+            self._machines = listed_machines(prices)
+            self._prices = f"{prices.source}, {prices.date}"
+        else:
+            self._machines = launch_settings.machines
+            self._prices = ""
+
         self._processes: dict[int, JobProcess] = {}
-        self._measured: dict[int, tuple[float, float, Usage | None]] = {}
+        self._measurements: dict[int, _Measurement] = {}
         self._lock = threading.Lock()
         self._adding = threading.Lock()
         self._ended = threading.Event()
@@ -109,13 +121,13 @@ class Jobs:
         if self._thread.is_alive():
             self._thread.join()
         if end_jobs:
-            running = [self.process(row["id"]) for row in self._active()]
-            for process in running:
+            processes = [self.process(row["id"]) for row in self._active()]
+            for process in processes:
                 process.stop()
-            end = time.monotonic() + 5
-            while any(p.running() for p in running) and time.monotonic() < end:
+            deadline_s = time.monotonic() + 5
+            while any(process.running() for process in processes) and time.monotonic() < deadline_s:
                 time.sleep(0.05)
-            for process in running:
+            for process in processes:
                 process.stop(force=True)
         if self._cluster is not None:
             self._cluster.close()
@@ -123,7 +135,7 @@ class Jobs:
     def estimate(self, new_job: NewJob) -> JobEstimate:
         """Estimates a job's usage and cost. Raises PortalError for an invalid job."""
         self._check(new_job)
-        busy = sum(self._busy(row) for row in self._active())
+        busy = sum(self._local_cores(row) for row in self._active())
         need = self._need(new_job.program, json.dumps(new_job.params))
         return estimate(
             need or assumed(new_job.program),
@@ -148,33 +160,67 @@ class Jobs:
 
     def _add(self, new_job: NewJob, user: User, estimate: JobEstimate) -> int:
         cameras = sorted(set(new_job.cameras[:1] if new_job.trial else new_job.cameras))
-        active = sum(
+        price = estimate.usd or 0.0
+        self._check_account_limits(user, len(cameras), price)
+        self._check_capacity(new_job, estimate, price)
+
+        with self._database.write() as connection:  # so that no camera is deleted meanwhile
+            missing = set(cameras) - self._cameras.addresses(cameras).keys()
+            if missing:
+                raise PortalError(f"there is no camera {min(missing)}", status=404)
+            cursor = connection.execute(
+                "INSERT INTO job (user, program, fps, seconds, cameras, trial, state, created, "
+                "on_nodes, usd_per_hour, rented_usd, params) "
+                "VALUES (?, ?, ?, ?, ?, ?, 'starting', ?, ?, ?, ?, ?)",
+                [
+                    user.id,
+                    new_job.program,
+                    new_job.fps,
+                    TRIAL_S if new_job.trial else new_job.seconds,
+                    json.dumps(cameras),
+                    new_job.trial,
+                    time.time(),
+                    estimate.place == "nodes",
+                    estimate.usd_per_hour or 0.0,
+                    price if estimate.place == "rented" else None,
+                    json.dumps(new_job.params),
+                ],
+            )
+        self._wake.set()
+        return cursor.lastrowid or 0
+
+    def _check_account_limits(self, user: User, camera_count: int, price: float) -> None:
+        """Raises PortalError (403) unless *user* may start a job of this size and *price*."""
+        running_count = sum(
             len(json.loads(row["cameras"])) for row in self._active() if row["user"] == user.id
         )
-        if len(cameras) + active > user.most_cameras and not user.has_role("admin"):
+        if camera_count + running_count > user.most_cameras and not user.has_role("admin"):
             raise PortalError(
-                f"{len(cameras)} cameras requested and {active} running: this account may use "
-                f"{user.most_cameras} at once",
+                f"{camera_count} cameras requested and {running_count} running: this account may "
+                f"use {user.most_cameras} at once",
                 status=403,
             )
-        price = estimate.usd or 0.0
-        if user.most_usd is not None and price > (
-            remaining_usd := user.most_usd - self._cost("user = ?", user.id)
-        ):
-            raise PortalError(
-                f"this job counts as ${price:.2f}, its cost on cloud instances: "
-                f"${max(0.0, remaining_usd):.2f} are left for this account",
-                status=403,
-            )
+
+        if user.most_usd is not None:
+            remaining_usd = user.most_usd - self._cost("user = ?", user.id)
+            if price > remaining_usd:
+                raise PortalError(
+                    f"this job counts as ${price:.2f}, its cost on cloud instances: "
+                    f"${max(0.0, remaining_usd):.2f} are left for this account",
+                    status=403,
+                )
+
+    def _check_capacity(self, new_job: NewJob, estimate: JobEstimate, price: float) -> None:
+        """Raises PortalError (409) if the job exceeds the portal's budget, or fits nowhere."""
         if estimate.place == "rented" and self._launch_settings is not None:
             remaining_usd = self._launch_settings.usd - self._cost("rented_usd IS NOT NULL")
             if price > remaining_usd:
                 raise PortalError(
                     f"this job needs cloud instances for ${price:.2f}: "
-                    f"${max(0.0, remaining_usd):.2f} are "
-                    "left of the portal's 30-day budget",
+                    f"${max(0.0, remaining_usd):.2f} are left of the portal's 30-day budget",
                     status=409,
                 )
+
         if estimate.place == "nowhere" and not new_job.trial:
             nodes = (
                 "" if self._cluster is None else f", {estimate.node_cores:g} on the cluster's nodes"
@@ -185,30 +231,11 @@ class Jobs:
                 "a lower frame rate",
                 status=409,
             )
-        with self._database.write() as rows:  # so that no camera is deleted meanwhile
-            missing = set(cameras) - self._cameras.addresses(cameras).keys()
-            if missing:
-                raise PortalError(f"there is no camera {min(missing)}", status=404)
-            done = rows.execute(
-                "INSERT INTO job (user, program, fps, seconds, cameras, trial, state, created, "
-                "on_nodes, usd_per_hour, rented_usd, params) "
-                "VALUES (?, ?, ?, ?, ?, ?, 'starting', ?, ?, ?, ?, ?)",
-                [
-                    *(user.id, new_job.program, new_job.fps),
-                    *(TRIAL_S if new_job.trial else new_job.seconds, json.dumps(cameras)),
-                    *(new_job.trial, time.time()),
-                    *(estimate.place == "nodes", estimate.usd_per_hour or 0.0),
-                    price if estimate.place == "rented" else None,
-                    json.dumps(new_job.params),
-                ],
-            )
-        self._wake.set()
-        return done.lastrowid or 0
 
     def stop(self, job: int) -> None:
         """Requests that a job stops. Its results are retained."""
-        with self._database.write() as rows:
-            rows.execute(
+        with self._database.write() as connection:
+            connection.execute(
                 "UPDATE job SET state = 'stopping', ended = ? WHERE id = ? "
                 "AND state IN ('starting', 'running')",
                 [time.time(), job],
@@ -219,10 +246,10 @@ class Jobs:
         """Hides a job and deletes its files. A running one is stopped first, in the background.
         Its cost still counts towards the spending limits.
         """
-        with self._database.write() as rows:
-            rows.execute("UPDATE job SET hidden = 1 WHERE id = ?", [job])
+        with self._database.write() as connection:
+            connection.execute("UPDATE job SET hidden = 1 WHERE id = ?", [job])
             self.stop(job)
-        self._forget()
+        self._delete_expired_files()
 
     def row(self, job: int) -> sqlite3.Row:
         """Returns the row of *job*. Raises PortalError where there is none."""
@@ -243,17 +270,20 @@ class Jobs:
             "SELECT job.*, name AS owner FROM job LEFT JOIN user ON user.id = user "
             "WHERE NOT hidden ORDER BY job.id DESC LIMIT 200"
         )
-        return [
-            {**described(row), "reason": cameras.reasons(ids, admin=admin)(row["reason"])}
-            for row in rows.fetchall()
-            if cameras.are_visible(ids := json.loads(row["cameras"]))
-        ]
+        jobs = []
+        for row in rows.fetchall():
+            camera_ids = json.loads(row["cameras"])
+            if cameras.are_visible(camera_ids):
+                filter_reason = cameras.reasons(camera_ids, admin=admin)
+                jobs.append({**described(row), "reason": filter_reason(row["reason"])})
+        return jobs
 
     def process(self, job: int) -> JobProcess:
         """Returns the local process or remote proxy of *job*, whether or not it is running."""
         with self._lock:
             if job not in self._processes:
-                folder, row = self._folder / str(job), self.row(job)
+                folder = self._folder / str(job)
+                row = self.row(job)
                 need = self._need(row["program"], row["params"]) or assumed(row["program"])
                 self._processes[job] = JobProcess(folder)
                 if row["rented_usd"] is not None:
@@ -289,34 +319,38 @@ class Jobs:
         query = f"SELECT * FROM job WHERE state IN {ACTIVE}"
         return self._database.read.execute(query).fetchall()
 
-    def _busy(self, row: sqlite3.Row) -> float:
+    def _local_cores(self, row: sqlite3.Row) -> float:
+        """Returns the cores that the job *row* uses on this machine."""
         if row["on_nodes"] or row["rented_usd"] is not None:
             return 0.0
         need = self._need(row["program"], row["params"]) or assumed(row["program"])
         return need.cpu(row["fps"]) * len(json.loads(row["cameras"]))
 
     def _need(self, program: str, params: str = "{}") -> Need | None:
+        """Returns the measured usage of *program* with *params* (JSON); None if there is none."""
         row = self._database.read.execute(
             "SELECT * FROM need WHERE program = ?", [_need_key(program, params)]
         ).fetchone()
-        return None if row is None else Need(*tuple(row)[2:])
+        if row is None:
+            return None
+        return Need(row["camera_cpu"], row["frame_cpu"], row["camera_memory"], row["base_memory"])
 
     def _supervise(self) -> None:
-        forgotten = 0.0
+        next_cleanup_s = 0.0
         if self._cluster is not None:
             for row in self._active():
-                self._see_to(row)  # or the cluster would stop them as leftovers
+                self._advance_or_fail(row)  # or the cluster would stop them as leftovers
             self._cluster.start()
         while not self._ended.is_set():
             for row in self._active():
-                self._see_to(row)
-            if time.monotonic() > forgotten:
-                forgotten = time.monotonic() + 3600
-                self._forget()
+                self._advance_or_fail(row)
+            if time.monotonic() > next_cleanup_s:
+                next_cleanup_s = time.monotonic() + _CLEANUP_INTERVAL_S
+                self._delete_expired_files()
             self._wake.wait(_POLL_S)
             self._wake.clear()
 
-    def _see_to(self, row: sqlite3.Row) -> None:
+    def _advance_or_fail(self, row: sqlite3.Row) -> None:
         """Advances a job. An exception fails only that job."""
         try:
             self._advance(row)
@@ -326,36 +360,44 @@ class Jobs:
                 self._end(row["id"], "failed", redact(str(error)))
 
     def _advance(self, row: sqlite3.Row) -> None:
-        job, now = row["id"], time.time()
+        job = row["id"]
+        now = time.time()
         process = self.process(job)
         if process.running():
-            if row["state"] == "stopping":
-                process.stop(force=now > row["ended"] + _FORCE_S)
-            elif row["state"] == "starting":
-                if process.result_bytes():  # the duration counts from the first result
-                    self._set(job, state="running", started=now)
-                elif row["rented_usd"] is not None and now > row["created"] + _VAIN_S:
-                    message = (
-                        "no camera delivered a frame: check that the job's machines can reach "
-                        "the cameras"
-                    )
-                    self._set(job, state="stopping", ended=now, reason=message)
-            elif _is_full(self._folder):
-                message = "the disk is nearly full: download the results and free some space"
-                self._set(job, state="stopping", ended=now, reason=message)
-            else:
-                self._measure(row, process)
-            return
-        if process.owes():
+            self._advance_running(row, process, now)
+        elif process.owes():
             if failure := process.outcome():
                 _log.warning(
                     "the instances of job %s are still running and billed: %s", job, redact(failure)
                 )
-            self._begin(row, process, now)
-            return
-        if row["state"] == "stopping":
+            self._start_process(row, process, now)
+        elif row["state"] == "stopping":
             self._end(job, "stopped", row["reason"])
-            return
+        else:
+            self._end_or_restart(row, process, now)
+
+    def _advance_running(self, row: sqlite3.Row, process: JobProcess, now: float) -> None:
+        job = row["id"]
+        if row["state"] == "stopping":
+            process.stop(force=now > row["ended"] + _KILL_AFTER_S)
+        elif row["state"] == "starting":
+            if process.result_bytes():  # the duration counts from the first result
+                self._set(job, state="running", started=now)
+            elif row["rented_usd"] is not None and now > row["created"] + _FIRST_RESULT_TIMEOUT_S:
+                message = (
+                    "no camera delivered a frame: check that the job's machines can reach "
+                    "the cameras"
+                )
+                self._set(job, state="stopping", ended=now, reason=message)
+        elif _is_full(self._folder):
+            message = "the disk is nearly full: download the results and free some space"
+            self._set(job, state="stopping", ended=now, reason=message)
+        else:
+            self._measure(row, process)
+
+    def _end_or_restart(self, row: sqlite3.Row, process: JobProcess, now: float) -> None:
+        """Advances a job that has no process: it has ended, has crashed or has not started yet."""
+        job = row["id"]
         outcome = process.outcome() if row["starts"] else None
         if outcome:
             self._end(job, "failed", outcome)
@@ -363,18 +405,18 @@ class Jobs:
             # Judge by all results: after a restart, this run may have covered only a second.
             self._end(job, *_final_state(newest(process.results)))
         elif row["on_nodes"]:
-            self._begin(row, process, now)  # the nodes kept running it while the portal was down
+            # The nodes kept running it while the portal was down.
+            self._start_process(row, process, now)
         elif row["started"] and now >= row["started"] + row["seconds"]:
             self._end(job, "done", "it was interrupted before its end")
-        elif row["starts"] >= _STARTS:
-            self._end(job, "failed", f"its process crashed {_STARTS} times")
+        elif row["starts"] >= _MAX_STARTS:
+            self._end(job, "failed", f"its process crashed {_MAX_STARTS} times")
         else:
-            self._begin(row, process, now)
+            self._start_process(row, process, now)
 
-    def _begin(self, row: sqlite3.Row, process: JobProcess, now: float) -> None:
-        remaining_s = row["seconds"] - (now - row["started"] if row["started"] else 0)
-        if row["state"] == "stopping":
-            remaining_s = 0.0
+    def _start_process(self, row: sqlite3.Row, process: JobProcess, now: float) -> None:
+        elapsed_s = now - row["started"] if row["started"] else 0
+        remaining_s = 0.0 if row["state"] == "stopping" else row["seconds"] - elapsed_s
         addresses = self._cameras.addresses(json.loads(row["cameras"]))
         if not addresses and not process.owes():
             self._end(row["id"], "failed", "its cameras are gone")
@@ -385,9 +427,10 @@ class Jobs:
             )
             self._end(row["id"], "failed", message)
             return
+
         cameras = {
-            camera: _at_rate(*address_info, row["fps"])
-            for camera, address_info in addresses.items()
+            camera: _source_uri(uri, snapshot, trusted, row["fps"])
+            for camera, (uri, snapshot, trusted) in addresses.items()
         }
         program = self._programs.find(row["program"])
         process.write(program, row["fps"], cameras, json.loads(row["params"]) or None)
@@ -397,44 +440,47 @@ class Jobs:
     def _measure(self, row: sqlite3.Row, process: JobProcess) -> None:
         """Measures a program's resource usage from a job that has been running for a while."""
         now = time.monotonic()
-        due, start_s, before = self._measured.get(row["id"], (0.0, now, None))
-        if now < due:
+        due_s, start_s, baseline = self._measurements.get(row["id"], _Measurement(0.0, now, None))
+        if now < due_s:
             return
-        used = process.usage()
-        if used is None or not used.frames:
+        usage = process.usage()
+        if usage is None or not usage.frames:
             return  # still loading models and opening cameras
-        if before is None or before.readers != used.readers:
+        if baseline is None or baseline.readers != usage.readers:
             # Restart the measurement: an exited capture worker would distort the totals.
-            self._measured[row["id"]] = now + _MEASURE_S, now, used
+            self._measurements[row["id"]] = _Measurement(now + _MEASURE_S, now, usage)
             return
-        self._measured[row["id"]] = now + _MEASURE_S, start_s, before
-        elapsed_s, cameras = max(now - start_s, 1e-3), len(json.loads(row["cameras"]))
-        frame = (used.cpu - before.cpu) / max(1, used.frames - before.frames)
-        camera = (used.readers_cpu - before.readers_cpu) / elapsed_s / cameras
-        memory = used.readers_memory / cameras
+        self._measurements[row["id"]] = _Measurement(now + _MEASURE_S, start_s, baseline)
+
+        elapsed_s = max(now - start_s, 1e-3)
+        cameras = len(json.loads(row["cameras"]))
+        frame_cpu = (usage.cpu - baseline.cpu) / max(1, usage.frames - baseline.frames)
+        camera_cpu = (usage.readers_cpu - baseline.readers_cpu) / elapsed_s / cameras
+        camera_memory = usage.readers_memory / cameras
         key = _need_key(row["program"], row["params"])
         self._database.read.execute(
             "INSERT INTO need VALUES (?, ?, ?, ?, ?, ?) ON CONFLICT (program) DO UPDATE SET "
             "cameras = excluded.cameras, camera_cpu = excluded.camera_cpu, "
             "frame_cpu = excluded.frame_cpu, camera_memory = excluded.camera_memory, "
             "base_memory = excluded.base_memory WHERE excluded.cameras >= need.cameras",
-            [key, cameras, max(0.0, camera), max(1e-4, frame), memory, used.memory],
+            [key, cameras, max(0.0, camera_cpu), max(1e-4, frame_cpu), camera_memory, usage.memory],
         )
 
     def _end(self, job: int, state: str, reason: str = "") -> None:
-        self._measured.pop(job, None)
-        message, spent = without_addresses(reason)[:1000], self.process(job).spent()
+        self._measurements.pop(job, None)
+        message = without_addresses(reason)[:1000]
+        spent = self.process(job).spent()
         self._set(job, state=state, reason=message, ended=time.time(), rented_usd=spent)
-        self._forget()  # it may have been deleted while it ran
+        self._delete_expired_files()  # it may have been deleted while it ran
 
     def _set(self, job: int, **fields: object) -> None:
-        names = ", ".join(f"{name} = ?" for name in fields)
+        assignments = ", ".join(f"{name} = ?" for name in fields)
         # A concurrent stop request must not be overwritten.
         condition = "" if "ended" in fields else " AND state != 'stopping'"
-        query = f"UPDATE job SET {names} WHERE id = ?{condition}"
+        query = f"UPDATE job SET {assignments} WHERE id = ?{condition}"
         self._database.read.execute(query, [*fields.values(), job])
 
-    def _forget(self) -> None:
+    def _delete_expired_files(self) -> None:
         """Deletes the files of ended jobs that were deleted or are past their retention period."""
         rows = self._database.read.execute(
             f"SELECT id, hidden, ended FROM job WHERE (hidden OR ended < ?) "
@@ -453,16 +499,17 @@ def _need_key(program: str, params: str) -> str:
     return program if params == "{}" else f"{program} {params}"
 
 
-def _final_state(last: Sequence[Mapping[str, Any]]) -> tuple[str, str]:
-    """Returns the final state and reason of a completed job, from its *last* records."""
-    if any(record["outputs"] for record in last):
+def _final_state(last_records: Sequence[Mapping[str, Any]]) -> tuple[str, str]:
+    """Returns the final state and reason of a completed job, from its *last_records*."""
+    if any(record["outputs"] for record in last_records):
         return "done", ""
-    late = "no frame was processed in time: choose fewer cameras or a lower frame rate"
-    reason = next(iter(failures(last).values()), late)
-    return "failed", reason if last else "no camera delivered a frame"
+    if not last_records:
+        return "failed", "no camera delivered a frame"
+    too_late = "no frame was processed in time: choose fewer cameras or a lower frame rate"
+    return "failed", next(iter(failures(last_records).values()), too_late)
 
 
-def _at_rate(uri: str, snapshot: str, trusted: bool, fps: float) -> str:
+def _source_uri(uri: str, snapshot: str, trusted: bool, fps: float) -> str:
     """Returns the source URI for a camera at *fps*, preferring the snapshot URL at low rates. A
     camera that is not trusted may not resolve to a private network.
     """
@@ -475,4 +522,4 @@ def _at_rate(uri: str, snapshot: str, trusted: bool, fps: float) -> str:
 def _is_full(folder: Path) -> bool:
     """Returns whether the disk is too full for more results."""
     disk = shutil.disk_usage(folder)
-    return disk.free < _FREE * disk.total
+    return disk.free < _MIN_FREE_DISK_SHARE * disk.total

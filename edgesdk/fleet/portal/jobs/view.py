@@ -20,19 +20,21 @@ __all__ = ["job_document", "job_log", "names_of"]
 
 _MAX_CAMERAS_LISTED = 300
 _LOG_LINES = 500
-_LAST_OUTPUT_BYTES, _OWN_CHARACTERS = 64 << 10, 4000
+_LAST_OUTPUT_BYTES = 64 << 10
+_PROCESS_LOG_CHARACTERS = 4000
+_IDS_PER_QUERY = 1000
 # The process announces its own port, which only the portal can use.
 _URL_LINE = re.compile(r"^metrics, health and previews: .*\n", re.MULTILINE)
-_ENDS = ("ok", "late", "dropped", "failed")
+_FINAL_STATES = ("ok", "late", "dropped", "failed")
 
 
 def names_of(cameras: Cameras, row: sqlite3.Row) -> dict[str, dict[str, Any]]:
     """Returns id, name and position of a job's cameras, by the names that they have in records."""
     ids = json.loads(row["cameras"])
     facts_by_name: dict[str, dict[str, Any]] = {f"c{camera}": {"id": camera} for camera in ids}
-    for first in range(0, len(ids), 1000):
-        id_list = ",".join(map(str, ids[first : first + 1000]))
-        for camera in cameras.find({"ids": id_list, "limit": "1000"}):
+    for first in range(0, len(ids), _IDS_PER_QUERY):
+        id_list = ",".join(map(str, ids[first : first + _IDS_PER_QUERY]))
+        for camera in cameras.find({"ids": id_list, "limit": str(_IDS_PER_QUERY)}):
             facts = {key: camera[key] for key in ("id", "name", "lat", "lon")}
             facts_by_name[f"c{camera['id']}"] = facts
     for deleted in cameras.deleted(ids):
@@ -45,11 +47,12 @@ def names_of(cameras: Cameras, row: sqlite3.Row) -> dict[str, dict[str, Any]]:
 def job_log(cameras: Cameras, row: sqlite3.Row, process: JobProcess, *, admin: bool) -> str:
     """Returns the end of what the job's script printed, and its errors, with UTC times and camera
     names. Admins also get the end of the log of the job's process."""
-    lines = []
-    own = process.log_tail(_LAST_OUTPUT_BYTES)
+    process_log = process.log_tail(_LAST_OUTPUT_BYTES)
     entries = process.log.entries()
-    if row["state"] not in ACTIVE and LAST_OUTPUT.search(own):
-        entries += last_output(own, newest(process.results))
+    if row["state"] not in ACTIVE and LAST_OUTPUT.search(process_log):
+        entries += last_output(process_log, newest(process.results))
+
+    lines = []
     if entries:
         names = names_of(cameras, row)
         reasons = cameras.reasons(json.loads(row["cameras"]), admin=admin)
@@ -58,9 +61,10 @@ def job_log(cameras: Cameras, row: sqlite3.Row, process: JobProcess, *, admin: b
             name = names.get(entry.camera, {}).get("name", "unknown camera")
             prefix = f"{entry.time:%H:%M:%S}Z [{name}]"
             lines += [f"{prefix} {line}\n" for line in text.splitlines()[-_LOG_LINES:]]
-    own = LAST_OUTPUT.sub("", _URL_LINE.sub("", own))[-_OWN_CHARACTERS:]
-    own = without_addresses(own) if admin else ""
-    return own + "".join(lines[-_LOG_LINES:])
+
+    process_log = LAST_OUTPUT.sub("", _URL_LINE.sub("", process_log))[-_PROCESS_LOG_CHARACTERS:]
+    process_log = without_addresses(process_log) if admin else ""
+    return process_log + "".join(lines[-_LOG_LINES:])
 
 
 def job_document(
@@ -68,38 +72,40 @@ def job_document(
 ) -> dict[str, Any]:
     """Describes the job, its frame counts and up to 300 of its cameras, failing ones first.
 
-    *eta* is the fraction of the requested frame rate that was recently achieved. With *admin*,
+    ``eta`` is the fraction of the requested frame rate that was recently achieved. With *admin*,
     camera errors include their details.
     """
     names = names_of(cameras, row)
     reasons = cameras.reasons(json.loads(row["cameras"]), admin=admin)
-    active = row["state"] in ACTIVE
-    camera_states = process.camera_states(running=active)
+    is_active = row["state"] in ACTIVE
+    camera_states = process.camera_states(running=is_active)
     latest_records = newest(process.results)
-    wrong = failures(latest_records)
+    failure_reasons = failures(latest_records)
     with_outputs = [record for record in latest_records if record["outputs"]]
-    last = {record["camera"]: record for record in with_outputs}
-    counts = dict.fromkeys(_ENDS, 0)
+    last_records = {record["camera"]: record for record in with_outputs}
+
+    counts = dict.fromkeys(_FINAL_STATES, 0)
     camera_rows = []
     for name, facts in names.items():
-        now = camera_states.get(name, {})
-        frames = now.get("frames", {})
-        for end in _ENDS:
-            counts[end] += frames.get(end, 0)
-        record = last.get(name)
+        camera_state = camera_states.get(name, {})
+        frames = camera_state.get("frames", {})
+        for frame_state in _FINAL_STATES:
+            counts[frame_state] += frames.get(frame_state, 0)
+        record = last_records.get(name)
+        camera_reason = camera_error(camera_state.get("reason") or "", admin=admin)
         camera_rows.append(
             {
                 **facts,
-                "state": now.get("state", "starting" if active else "ended"),
-                "reason": camera_error(now.get("reason") or "", admin=admin)
-                or reasons(wrong.get(name, "")),
+                "state": camera_state.get("state", "starting" if is_active else "ended"),
+                "reason": camera_reason or reasons(failure_reasons.get(name, "")),
                 "ok": frames.get("ok", 0),
-                "at": record and record["captured"]["utc_ns"] / 1e9,
-                "numbers": record and numbers_of(record),
+                "at": record["captured"]["utc_ns"] / 1e9 if record else None,
+                "numbers": numbers_of(record) if record else None,
                 "pictures": list(images_of(record)) if record else [],
             }
         )
     camera_rows.sort(key=lambda camera: (not camera["reason"], camera["id"]))
+
     return {
         **described(row),
         "reason": reasons(row["reason"]),
@@ -123,10 +129,10 @@ def _eta(job_records: Sequence[Mapping[str, Any]], fps: float, cameras: int) -> 
     count = sum(map(len, times.values()))
     if count < 2 * cameras:
         return None
-    begins, end = (
-        [min(camera_times) for camera_times in times.values()],
-        max(map(max, times.values())),
-    )
-    begins += [min(begins)] * (cameras - len(times))
-    due = sum(int((end - begin) * fps) + 1 for begin in begins)
-    return round(min(1.0, count / due), 4)
+
+    first_times = [min(camera_times) for camera_times in times.values()]
+    end_s = max(max(camera_times) for camera_times in times.values())
+    # A camera without records counts from the first record of any camera.
+    first_times += [min(first_times)] * (cameras - len(times))
+    expected_count = sum(int((end_s - first_s) * fps) + 1 for first_s in first_times)
+    return round(min(1.0, count / expected_count), 4)

@@ -6,6 +6,7 @@ import math
 import re
 from collections.abc import Mapping
 from contextlib import suppress
+from typing import NamedTuple
 from urllib.parse import urljoin
 
 from edgesdk.fleet.portal.cameras.addresses import address_error, public_name, public_text
@@ -16,7 +17,8 @@ from edgesdk.fleet.portal.lists.names import normalised_name
 from edgesdk.fleet.portal.lists.table import ListRow
 from edgesdk.support.redaction import redact
 
-_MAX_TEXT, _MAX_ADDRESS = 300, 8000
+_MAX_TEXT = 300
+_MAX_ADDRESS = 8000
 _RESOLUTION = re.compile(r"([\d,. ]+?) ?[x\u00d7*] ?([\d,. ]+)", re.IGNORECASE)
 _RANGES = {
     "heading": (-360, 360),
@@ -28,6 +30,13 @@ _RANGES = {
 
 class _Invalid(Exception):
     """A row cannot be imported. The message is the reason."""
+
+
+class _KeyUse(NamedTuple):
+    """The camera that has a key: its address, and the label of its row."""
+
+    uri: str
+    row_label: str
 
 
 class RowConverter:
@@ -42,9 +51,12 @@ class RowConverter:
         self, into: CameraList, choice: ColumnChoice, *, local: bool, base: str, swap: bool
     ) -> None:
         self._swap = swap
-        self._into, self._choice, self._local, self._base = into, choice, local, base
+        self._camera_list = into
+        self._choice = choice
+        self._local = local
+        self._base = base
         self._columns = choice.columns
-        self._first_use: dict[str, tuple[str, str]] = {}  # the address and row of each key
+        self._first_use: dict[str, _KeyUse] = {}
         self._warnings: list[str] = []
 
     def add(self, row: ListRow) -> None:
@@ -57,28 +69,32 @@ class RowConverter:
         try:
             camera = self._camera(row, cells)
         except _Invalid as error:
-            self._into.mistakes.append(f"{row.label}: {error}")
+            self._camera_list.mistakes.append(f"{row.label}: {error}")
             return
+
         position = self._position(cells)
-        self._into.cameras.append(camera)
-        self._into.warnings += [f"{row.label}: {text}" for text in self._warnings]
+        self._camera_list.cameras.append(camera)
+        self._camera_list.warnings += [f"{row.label}: {text}" for text in self._warnings]
         if isinstance(position, str):
-            self._into.unplaced.append(f"{row.label}: {camera.name} {position}")
+            self._camera_list.unplaced.append(f"{row.label}: {camera.name} {position}")
         else:
             camera.lat, camera.lon = position
 
     def _camera(self, row: ListRow, cells: dict[str, str]) -> ListedCamera:
         if row.error:
             raise _Invalid(row.error)
-        if "name" in cells and (cross := row.cells.get(self._choice.cross_street)):
-            cells["name"] += f" / {cross}"
+        if "name" in cells and (cross_street := row.cells.get(self._choice.cross_street)):
+            cells["name"] += f" / {cross_street}"
         if values.is_blank(cells.get("place", "")):
             cells.pop("place", None)
+
         uri, snapshot = self._addresses(cells, row.cells)
-        name = public_name(public_name(self._text(cells, "name"), uri), snapshot or uri)
-        name = public_text(name)
+        # The name may not reveal either address.
+        name = public_name(self._text(cells, "name"), uri)
+        name = public_text(public_name(name, snapshot or uri))
         if row.view and row.view != name:
             name = f"{name} ({public_text(row.view)[:80]})"
+
         return ListedCamera(
             row=row.number,
             uri=uri,
@@ -96,40 +112,47 @@ class RowConverter:
         )
 
     def _key(self, key: str, uri: str, row: ListRow) -> str:
-        if key in self._first_use and self._first_use[key][0] != uri:
+        """Returns a unique key for a camera. Raises _Invalid if the camera is listed twice."""
+        first_use = self._first_use.get(key)
+        if first_use is not None and first_use.uri != uri:
             # Ids may restart in each region, and the views of a site share its id.
             if not row.view:
                 self._warnings.append(
-                    f"its id {public_text(key)[:80]!r} is in {self._first_use[key][1]} already, "
-                    "so it "
+                    f"its id {public_text(key)[:80]!r} is in {first_use.row_label} already, so it "
                     "is identified by its address"
                 )
             key = f"{key} {uri}"
-        if key in self._first_use:
-            raise _Invalid(f"{public_text(key)[:80]!r} is in {self._first_use[key][1]} already")
-        self._first_use[key] = uri, row.label
+            first_use = self._first_use.get(key)
+        if first_use is not None:
+            raise _Invalid(f"{public_text(key)[:80]!r} is in {first_use.row_label} already")
+        self._first_use[key] = _KeyUse(uri, row.label)
         return key
 
     def _addresses(self, cells: Mapping[str, str], row: Mapping[str, str]) -> tuple[str, str]:
-        """Returns the address and the snapshot address, if that is another. Either suffices."""
+        """Returns the address, and the snapshot address if it differs. One valid address suffices.
+
+        *cells* are by field, and *row* by the list's own column names. Raises _Invalid.
+        """
         address_cells = [cells.get(name, "") for name in ("uri", "snapshot")]
-        address_cells = [text for text in address_cells if not values.is_blank(text)] or [
-            _cam2_address(row)
-        ]
-        errors = {}
-        for text in address_cells:
+        address_cells = [text for text in address_cells if not values.is_blank(text)]
+        errors = {}  # by address; empty for a valid one
+        for text in address_cells or [_cam2_address(row)]:
             address = self._resolve_address(values.address_of(text) or text)
             errors[address] = self._address_error(address)
+
         usable = [address for address, error in errors.items() if not error]
         for error in filter(None, errors.values()):
-            if not usable or "admins" in error:
+            is_forbidden = "admins" in error
+            if not usable or is_forbidden:
                 raise _Invalid(error)
             self._warnings.append(f"{error}; its other address is used")
+
         if pages := [address for address in usable if values.is_page(address)]:
-            other = "; its other address is used" if pages != usable else ""
-            self._warnings.append(f"{public_text(pages[0])!r} seems to be a web page{other}")
+            remedy = "; its other address is used" if pages != usable else ""
+            self._warnings.append(f"{public_text(pages[0])!r} seems to be a web page{remedy}")
             usable = [address for address in usable if address not in pages] or usable
-        return usable[0], usable[1] if len(usable) > 1 else ""
+        snapshot = usable[1] if len(usable) > 1 else ""
+        return usable[0], snapshot
 
     def _resolve_address(self, address: str) -> str:
         if self._base and _is_relative(address):
@@ -148,27 +171,30 @@ class RowConverter:
         """Returns latitude and longitude, or why the camera has none."""
         if self._choice.projected:
             return "has projected coordinates"
-        names = ["lon", "lat"] if self._swap else ["lat", "lon"]
-        filled = [name for name in names if not values.is_blank(cells.get(name, ""))]
-        if len(filled) == 2:
-            lat, lon = (
-                values.degrees(cells[filled[0]], "NS"),
-                values.degrees(cells[filled[1]], "EW"),
-            )
+
+        lat_field, lon_field = ("lon", "lat") if self._swap else ("lat", "lon")
+        has_lat = not values.is_blank(cells.get(lat_field, ""))
+        has_lon = not values.is_blank(cells.get(lon_field, ""))
+        if has_lat and has_lon:
+            lat = values.degrees(cells[lat_field], "NS")
+            lon = values.degrees(cells[lon_field], "EW")
         elif point := self._point(cells.get("position", "")):
             lat, lon = reversed(point) if self._swap else point
-            filled = ["position", "position"]
-        elif filled:
+            lat_field = "position"
+            lon_field = "position"
+        elif has_lat or has_lon:
             return "has no position: it has only a latitude or a longitude"
         else:
             return "has no position"
-        for name, value, limit in ((filled[0], lat, 90), (filled[1], lon, 180)):
-            if not abs(value) <= limit:
+
+        for name, value, limit in ((lat_field, lat, 90), (lon_field, lon, 180)):
+            if not abs(value) <= limit:  # also if it is NaN
+                error = self._range_error_text(cells, name, -limit, limit)
                 hint = "; is it the longitude?" if abs(value) <= 180 else ""
-                return (
-                    f"has no position: {self._range_error_text(cells, name, -limit, limit)}{hint}"
-                )
-        return "has no position" if lat == lon == 0 else (lat, lon)  # lists use 0,0 for "unknown"
+                return f"has no position: {error}{hint}"
+        if lat == lon == 0:  # lists use 0,0 for "unknown"
+            return "has no position"
+        return lat, lon
 
     def _point(self, text: str) -> tuple[float, float] | None:
         if values.is_blank(text):
@@ -184,12 +210,13 @@ class RowConverter:
         if not text or values.is_blank(text):
             return None
         if name in ("width", "height"):
-            resolution = _RESOLUTION.fullmatch(text[:40])
-            value = values.whole_number(
-                resolution[1 if name == "width" else 2] if resolution else text
-            )
+            if resolution := _RESOLUTION.fullmatch(text[:40]):
+                width_text, height_text = resolution.groups()
+                text = width_text if name == "width" else height_text
+            value = values.whole_number(text)
         else:
             value = values.number(text)
+
         low, high = _RANGES[name]
         if low <= value <= high:
             return value
@@ -217,7 +244,8 @@ def _is_relative(address: str) -> bool:
 def _cam2_address(row: Mapping[str, str]) -> str:
     """Builds a URL from the three address columns of the CAM2 database."""
     fields = {normalised_name(name): value for name, value in row.items()}
-    host, path = fields.get("ip"), fields.get("imagepath") or fields.get("videopath")
+    host = fields.get("ip")
+    path = fields.get("imagepath") or fields.get("videopath")
     if not host or not path:
         return ""
     return f"http://{host}:{fields.get('port') or 80}/{path.lstrip('/')}"

@@ -1,4 +1,10 @@
-"""Assigns a list's columns to the fields of a camera, by their values and their names."""
+"""Assigns a list's columns to the fields of a camera, by their values and their names.
+
+Published lists follow no convention, so the rules are heuristics. Addresses and positions are found
+mainly by their values, and the other fields by the names in
+:mod:`~edgesdk.fleet.portal.lists.names`. A doubtful choice adds a note for the user, who can
+override any choice.
+"""
 
 from __future__ import annotations
 
@@ -7,6 +13,7 @@ import re
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from edgesdk.errors import PortalError
 from edgesdk.fleet.portal.lists import values
@@ -25,6 +32,26 @@ _SECONDARY_NAME = re.compile(
 )
 _CROSS_STREET = ("crossroad", "crossstreet")
 _LON_FIRST_NAME = re.compile(r"(?:lon|lng|long|longitude)lat|^xy$")
+_VIDEO_FILE = re.compile(r"http[^?]*\.(?:mp4|webm)(?:$|\?)")
+_TWO_FRACTIONS = re.compile(r"\d[.,°] ?\d.*[ ,;/|].*\d[.,°] ?\d")
+_TWO_LETTERS = re.compile(r"[^\W\d_]{2}")
+_FIELDS_WITH_OWN_RULES = {"uri", "snapshot", "lat", "lon", "position", "name", "key"}
+_INSPECTED_CELLS = 50  # of a column, for the slower tests
+
+
+class _AddressMerit(NamedTuple):
+    """Rates a column of addresses. A greater tuple is better."""
+
+    is_primary: bool  # its name suggests no thumbnail, archive or the like
+    is_varied: bool  # otherwise it is a logo or the publisher's site
+    count_magnitude: int  # the rounded binary logarithm of its number of addresses
+    has_media_name: bool
+    name_score: float
+    known_kind_share: float  # of the addresses that show whether they are images, videos or pages
+
+
+_AddressCandidates = list[tuple[_AddressMerit, str]]
+"""Columns, each after its merit."""
 
 
 @dataclass
@@ -44,40 +71,55 @@ class ColumnChoice:
 
 
 def choose_columns(samples: Samples, overrides: Mapping[str, str | None]) -> ColumnChoice:
-    """Chooses a column for each field that is not *overrides*; None there leaves the field empty.
+    """Chooses a column for each field that is not in *overrides*; None there leaves a field empty.
 
     Raises PortalError if a given column does not exist.
     """
     fixed = {name: _require_column(column, samples) for name, column in overrides.items() if column}
-    unused = {name for name, column in overrides.items() if column is None}
     choice = ColumnChoice()
-    column_of = _addresses(samples, [] if "uri" in fixed else choice.notes)
-    if "uri" in fixed and column_of.get("snapshot") in (None, fixed["uri"]):
-        column_of.pop("snapshot", None)
-    if "position" not in fixed:
-        column_of |= _coordinates(samples, [] if "lat" in fixed else choice.notes)
-    if position := _position(samples):
-        column_of["position"] = position
-    if "lat" in column_of and position and _share(samples[column_of["lat"]], _is_projected) > 0.5:
-        del column_of["lat"], column_of["lon"]
-    used_columns = {*column_of.values(), *fixed.values()}
-    free = {column: cells for column, cells in samples.items() if column not in used_columns}
-    for name in COLUMNS.keys() - {"uri", "snapshot", "lat", "lon", "position", "name", "key"}:
-        ranked = _rank_columns(name, free)
-        if name == "place":  # a region's number is not its name
-            ranked = [column for column in ranked if _share(free[column], str.isdecimal) < 1]
-        if ranked:
-            column_of[name] = ranked[0]
-    column_of |= {"name": _name(free, column_of), "key": _key(samples)}
-    chosen = column_of | fixed
+    chosen = _recognise_columns(samples, fixed, choice.notes) | fixed
     choice.columns = {name: chosen[name] for name in COLUMNS if chosen.get(name)}
-    for name in unused:
-        choice.columns.pop(name, None)
+    for name, column in overrides.items():
+        if column is None:
+            choice.columns.pop(name, None)
+
     if normalised_name(choice.columns.get("name", "")) in ("mainroad", "mainstreet"):
-        choice.cross_street = next((c for c in samples if normalised_name(c) in _CROSS_STREET), "")
+        cross_streets = (column for column in samples if normalised_name(column) in _CROSS_STREET)
+        choice.cross_street = next(cross_streets, "")
     _inspect_positions(choice, samples)
     _inspect_addresses(choice, samples)
     return choice
+
+
+def _recognise_columns(
+    samples: Samples, fixed: Mapping[str, str], notes: list[str]
+) -> dict[str, str]:
+    """Returns the likeliest column of each field, given the columns that the user has *fixed*.
+
+    Adds its doubts to *notes*, except about fixed fields.
+    """
+    column_of = _addresses(samples, [] if "uri" in fixed else notes)
+    if "uri" in fixed and column_of.get("snapshot") in (None, fixed["uri"]):
+        column_of.pop("snapshot", None)
+
+    if "position" not in fixed:
+        column_of |= _coordinates(samples, [] if "lat" in fixed else notes)
+    if position := _position(samples):
+        column_of["position"] = position
+        if "lat" in column_of and _is_mostly_projected(samples[column_of["lat"]]):
+            del column_of["lat"], column_of["lon"]
+
+    used_columns = {*column_of.values(), *fixed.values()}
+    unused = {column: cells for column, cells in samples.items() if column not in used_columns}
+    for name in COLUMNS.keys() - _FIELDS_WITH_OWN_RULES:
+        ranked = _rank_columns(name, unused)
+        if name == "place":  # a region's number is not its name
+            ranked = [column for column in ranked if _share(unused[column], str.isdecimal) < 1]
+        if ranked:
+            column_of[name] = ranked[0]
+    column_of["name"] = _name(unused, column_of)
+    column_of["key"] = _key(samples)
+    return column_of
 
 
 def _require_column(column: str, samples: Samples) -> str:
@@ -90,56 +132,42 @@ def _require_column(column: str, samples: Samples) -> str:
 
 
 def _share(cells: Sequence[str], test: Callable[[str], object]) -> float:
+    """Returns the fraction of *cells* that pass *test*; 0 if there are none."""
     return sum(bool(test(cell)) for cell in cells) / len(cells) if cells else 0.0
 
 
 def _rank_columns(name: str, samples: Samples) -> list[str]:
     """Returns the columns whose names suit the field *name*: the best first, empty ones last."""
-    ranks = {
-        column: column_rank for column in samples if (column_rank := rank(name, column)) is not None
-    }
+    ranks = {}
+    for column in samples:
+        column_rank = rank(name, column)
+        if column_rank is not None:
+            ranks[column] = column_rank
     return sorted(ranks, key=lambda column: (not samples[column], ranks[column]))
 
 
 def _addresses(samples: Samples, notes: list[str]) -> dict[str, str]:
     """Chooses ``uri`` and ``snapshot``: a video and an image, or the best address of either."""
-    by_kind: dict[str, list[tuple[tuple[float, ...], str]]] = {}
-    for column, cells in samples.items():
-        addresses = [address for cell in cells if (address := values.address_of(cell))]
-        name, order = normalised_name(column), rank("uri", column)
-        if not addresses or (len(addresses) < len(cells) / 2 and order is None):
-            continue
-        merit = (
-            not _SECONDARY_NAME.search(" ".join(tokenise(column))),
-            len(set(addresses)) > len(addresses) / 2,  # else a logo or the publisher's site
-            round(math.log2(len(addresses))),
-            bool(_IMAGE_NAME.search(name) or _VIDEO_NAME.search(name)),
-            -(len(COLUMNS["uri"]) if order is None else order),
-            _share(addresses[:50], values.address_kind),
-        )
-        by_kind.setdefault(_kind(column, addresses), []).append((merit, column))
-    best = {
-        kind: max(candidates, key=lambda candidate: candidate[0])[1]
-        for kind, candidates in by_kind.items()
-    }
-    video, image = best.get("video"), best.get("image")
-    others = [column for kind in ("", "image") for _, column in by_kind.get(kind, [])]
-    general = next((column for column in others if normalised_name(column) in ("uri", "url")), None)
-    snapshot = next((column for column in others if "snapshot" in normalised_name(column)), None)
-    if general and snapshot and not video:
-        video, image = general, snapshot  # whatever the addresses in "url" look like
+    by_kind = _address_candidates(samples)
+    best = {}
+    for kind, candidates in by_kind.items():
+        _, best[kind] = max(candidates, key=lambda candidate: candidate[0])
+    video = best.get("video")
+    image = best.get("image")
+
+    # Columns that are simply named "url" and "snapshot" outrank what their addresses look like.
+    non_video_columns = [column for _, column in [*by_kind.get("", []), *by_kind.get("image", [])]]
+    names = {column: normalised_name(column) for column in non_video_columns}
+    url_column = next((column for column, name in names.items() if name in ("uri", "url")), None)
+    snapshot_column = next((column for column, name in names.items() if "snapshot" in name), None)
+    if url_column and snapshot_column and not video:
+        video = url_column
+        image = snapshot_column
     if image and not video:  # a list's first rows may all lack their video
-        empty = (column for column, cells in samples.items() if not cells)
-        video = next(
-            (
-                c
-                for c in _rank_columns("uri", dict.fromkeys(empty, ()))
-                if _VIDEO_NAME.search(normalised_name(c))
-            ),
-            None,
-        )
-    if video and not image and general:
-        image = general
+        video = _empty_video_column(samples)
+    if video and not image and url_column:
+        image = url_column
+
     if image and (rivals := _describe_alternatives(image, by_kind.get("image", []))):
         notes.append(
             f"Images are taken from the column {image!r}, but {rivals} could have them too. If "
@@ -147,33 +175,68 @@ def _addresses(samples: Samples, notes: list[str]) -> dict[str, str]:
         )
     if video and image:
         return {"uri": video, "snapshot": image}
-    if only := video or image or best.get(""):
-        return {"uri": only}
+    only_column = video or image or best.get("")
+    if only_column:
+        return {"uri": only_column}
     if "page" in best:
         return {"uri": best["page"]}
     # No valid address at all: the rows then explain what is wrong with each.
     return {"uri": next(iter(_rank_columns("uri", samples)), "")}
 
 
-def _describe_alternatives(chosen: str, candidates: Sequence[tuple[tuple[float, ...], str]]) -> str:
+def _address_candidates(samples: Samples) -> dict[str, _AddressCandidates]:
+    """Returns the columns that hold addresses, grouped by :func:`_kind`."""
+    by_kind: dict[str, _AddressCandidates] = {}
+    for column, cells in samples.items():
+        addresses = _addresses_in(cells)
+        name = normalised_name(column)
+        name_rank = rank("uri", column)
+        if not addresses or (len(addresses) < len(cells) / 2 and name_rank is None):
+            continue
+        merit = _AddressMerit(
+            is_primary=not _SECONDARY_NAME.search(" ".join(tokenise(column))),
+            is_varied=len(set(addresses)) > len(addresses) / 2,
+            count_magnitude=round(math.log2(len(addresses))),
+            has_media_name=bool(_IMAGE_NAME.search(name) or _VIDEO_NAME.search(name)),
+            name_score=-(len(COLUMNS["uri"]) if name_rank is None else name_rank),
+            known_kind_share=_share(addresses[:_INSPECTED_CELLS], values.address_kind),
+        )
+        by_kind.setdefault(_kind(column, addresses), []).append((merit, column))
+    return by_kind
+
+
+def _addresses_in(cells: Sequence[str]) -> list[str]:
+    return [address for cell in cells if (address := values.address_of(cell))]
+
+
+def _empty_video_column(samples: Samples) -> str | None:
+    """Returns a column without samples whose name suggests the address of a video."""
+    empty_columns = {column: cells for column, cells in samples.items() if not cells}
+    for column in _rank_columns("uri", empty_columns):
+        if _VIDEO_NAME.search(normalised_name(column)):
+            return column
+    return None
+
+
+def _describe_alternatives(chosen: str, candidates: _AddressCandidates) -> str:
     """Names the other columns whose merit differs from that of *chosen* only by their name."""
-    merits = {column: merit[:3] for merit, column in candidates}
-    equal = [c for c, merit in merits.items() if c != chosen and merit == merits.get(chosen)]
-    return " or ".join(map(repr, equal[:3]))
+    merits = {
+        column: (merit.is_primary, merit.is_varied, merit.count_magnitude)
+        for merit, column in candidates
+    }
+    rivals = [
+        column for column in merits if column != chosen and merits[column] == merits.get(chosen)
+    ]
+    return " or ".join(map(repr, rivals[:3]))
 
 
 def _inspect_addresses(choice: ColumnChoice, samples: Samples) -> None:
     """Notes addresses that probably do not lead to live images."""
     column = choice.columns.get("uri", "")
-    addresses = [
-        address for cell in samples.get(column, ()) if (address := values.address_of(cell))
-    ]
+    addresses = _addresses_in(samples.get(column, ()))
     if addresses and _kind(column, addresses) == "page":
         choice.notes.append(f"The column {column!r} seems to link to web pages, not to cameras.")
-    elif (
-        _share(addresses, lambda address: re.match(r"http[^?]*\.(?:mp4|webm)(?:$|\?)", address))
-        > 0.5
-    ):
+    elif _share(addresses, _VIDEO_FILE.match) > 0.5:
         choice.notes.append(
             f"The column {column!r} seems to link to video files, not to live streams. If the "
             "list has images, assign their column as the address."
@@ -182,19 +245,27 @@ def _inspect_addresses(choice: ColumnChoice, samples: Samples) -> None:
 
 def _kind(column: str, addresses: Sequence[str]) -> str:
     """Returns what most of a column's addresses lead to, as :func:`values.address_kind` does."""
-    kinds = Counter(map(values.address_kind, addresses))
-    kind, name = kinds.most_common(1)[0][0], normalised_name(column)
-    if values.DECORATION.search(" ".join(tokenise(leaf(column)))):
+    counts = Counter(map(values.address_kind, addresses))
+    commonest_kind, _ = counts.most_common(1)[0]
+    name = normalised_name(column)
+    leaf_words = " ".join(tokenise(leaf(column)))
+    if values.DECORATION.search(leaf_words):
         return "page"
-    if kind == "image" and kinds["video"] and not _IMAGE_NAME.search(name):
+    if commonest_kind == "image" and counts["video"] and not _IMAGE_NAME.search(name):
         return "video"  # it has the video of those cameras that offer one
-    if kind or kinds["video"] or kinds["image"]:
-        return kind or ("video" if kinds["video"] else "image")
-    if _PAGE_NAME.search(normalised_name(leaf(column))) or "view url" in " ".join(
-        tokenise(leaf(column))
-    ):
+    if commonest_kind:
+        return commonest_kind
+    if counts["video"]:
+        return "video"
+    if counts["image"]:
+        return "image"
+
+    # The addresses show nothing, so the column's name decides.
+    if _PAGE_NAME.search(normalised_name(leaf(column))) or "view url" in leaf_words:
         return "page"
-    return "video" if _VIDEO_NAME.search(name) else "image" if _IMAGE_NAME.search(name) else ""
+    if _VIDEO_NAME.search(name):
+        return "video"
+    return "image" if _IMAGE_NAME.search(name) else ""
 
 
 def _is_degrees(cell: str) -> bool:
@@ -205,44 +276,61 @@ def _is_projected(cell: str) -> bool:
     return abs(values.number(cell)) > 360 or values.whole_number(cell.lstrip("-")) > 1e6
 
 
+def _is_mostly_projected(cells: Sequence[str]) -> bool:
+    return _share(cells, _is_projected) > 0.5
+
+
+def _can_only_be_longitude(degrees: float) -> bool:
+    return 90 < abs(degrees) <= 180
+
+
 def _coordinates(samples: Samples, notes: list[str]) -> dict[str, str]:
-    """Chooses ``lat`` and ``lon``, preferring degrees to projected coordinates."""
-    chosen = {}
-    for name in ("lat", "lon"):
-        ranked = _rank_columns(name, samples)
-        # A name such as "Lat/Long" suits both, and is the column of a position.
-        ranked = [c for c in ranked if None in (rank("lat", c), rank("lon", c))]
-        usable = [column for column in ranked if _share(samples[column], _is_degrees) >= 0.5]
-        usable.sort(key=lambda column: -round(math.log2(len(samples[column]))))
-        exact = [c for c in ranked if normalised_name(leaf(c)) in COLUMNS[name].split()]
-        projected = [column for column in ranked if _share(samples[column], _is_projected) > 0.5]
-        if candidates := usable or projected or exact:
-            chosen[name] = candidates[0]
-    if len(chosen) < 2:
+    """Chooses ``lat`` and ``lon``: both or neither."""
+    lat_column = _coordinate_column("lat", samples)
+    lon_column = _coordinate_column("lon", samples)
+    if lat_column is None or lon_column is None:
         return {}
-    lats, lons = samples[chosen["lat"]], samples[chosen["lon"]]
-    out_of_range = _share(lats, lambda cell: 90 < abs(values.degrees(cell)) <= 180)
-    if (
-        len(lats) > 1
-        and out_of_range > 0.5
-        and all(abs(values.degrees(cell)) <= 90 for cell in lons)
-    ):
-        notes.append(f"The column {chosen['lat']!r} holds longitudes, so the two were swapped.")
-        return {"lat": chosen["lon"], "lon": chosen["lat"]}
-    return chosen
+
+    lats = samples[lat_column]
+    longitude_share = _share(lats, lambda cell: _can_only_be_longitude(values.degrees(cell)))
+    holds_longitudes = len(lats) > 1 and longitude_share > 0.5
+    if holds_longitudes and all(abs(values.degrees(cell)) <= 90 for cell in samples[lon_column]):
+        notes.append(f"The column {lat_column!r} holds longitudes, so the two were swapped.")
+        return {"lat": lon_column, "lon": lat_column}
+    return {"lat": lat_column, "lon": lon_column}
+
+
+def _coordinate_column(name: str, samples: Samples) -> str | None:
+    """Chooses the column of the field ``lat`` or ``lon``, preferring degrees to projected
+    coordinates, and those to a column that only has the right name."""
+    # A name such as "Lat/Long" suits both, and is the column of a position.
+    ranked = [
+        column
+        for column in _rank_columns(name, samples)
+        if rank("lat", column) is None or rank("lon", column) is None
+    ]
+    in_degrees = [column for column in ranked if _share(samples[column], _is_degrees) >= 0.5]
+    # Of columns with about as many values, the best-named one stays first.
+    in_degrees.sort(key=lambda column: -round(math.log2(len(samples[column]))))
+    projected = [column for column in ranked if _is_mostly_projected(samples[column])]
+    known_names = COLUMNS[name].split()
+    exactly_named = [column for column in ranked if normalised_name(leaf(column)) in known_names]
+    candidates = in_degrees or projected or exactly_named
+    return candidates[0] if candidates else None
 
 
 def _position(samples: Samples) -> str:
     """Chooses a column whose cells hold both coordinates, preferring degrees."""
 
     def point(cell: str) -> tuple[float, float] | None:
-        has_fractions = re.search(r"\d[.,°] ?\d.*[ ,;/|].*\d[.,°] ?\d", cell[-100:])
+        has_fractions = _TWO_FRACTIONS.search(cell[-100:])
         return values.geometry(cell) or (values.pair(cell) if has_fractions else None)
 
     merits = {}
     for column, cells in samples.items():
-        points = [coordinates for cell in cells[:50] if (coordinates := point(cell))]
-        if points and len(points) >= len(cells[:50]) / 2:
+        first_cells = cells[:_INSPECTED_CELLS]
+        points = [coordinates for cell in first_cells if (coordinates := point(cell))]
+        if points and len(points) >= len(first_cells) / 2:
             in_degrees = all(abs(coordinate) <= 180 for coordinate in points[0])
             is_named = rank("position", column) is not None
             if in_degrees or is_named or values.geometry(cells[0]):
@@ -254,23 +342,14 @@ def _inspect_positions(choice: ColumnChoice, samples: Samples) -> None:
     """Determines the order of pairs, and whether the coordinates are projected."""
     columns = choice.columns
     if "position" in columns:
-        column = columns["position"]
-        cells = [cell for cell in samples[column] if not values.geometry(cell)]
-        pairs = [coordinates for cell in cells if (coordinates := values.pair(cell))]
-        firsts, seconds = (any(90 < abs(pair[i]) <= 180 for pair in pairs) for i in (0, 1))
-        is_named_lon_first = bool(_LON_FIRST_NAME.search(normalised_name(column)))
-        choice.lon_first = firsts if firsts != seconds else is_named_lon_first
-        if pairs and "lat" not in columns and firsts == seconds:
-            order = "longitude, latitude" if choice.lon_first else "latitude, longitude"
-            choice.notes.append(
-                f"The column {column!r} seems to hold {order}. If the positions are wrong, swap "
-                "the two."
-            )
-        points = [values.geometry(cell) or values.pair(cell) for cell in samples[column]]
-        out_of_range = sum(max(map(abs, point)) > 360 for point in points if point)
-        choice.projected = "lat" not in columns and out_of_range > len(points) / 2
+        position_cells = samples[columns["position"]]
+        _choose_pair_order(choice, position_cells)
+        points = [values.geometry(cell) or values.pair(cell) for cell in position_cells]
+        projected_points = [point for point in points if point and max(map(abs, point)) > 360]
+        choice.projected = "lat" not in columns and len(projected_points) > len(points) / 2
     if "lat" in columns and "lon" in columns:
-        choice.projected = _share(samples[columns["lat"]], _is_projected) > 0.5
+        choice.projected = _is_mostly_projected(samples[columns["lat"]])
+
     if choice.projected:
         choice.notes.append(
             "The coordinates are projected, not degrees, so the cameras get no position. Export "
@@ -280,36 +359,74 @@ def _inspect_positions(choice: ColumnChoice, samples: Samples) -> None:
         choice.notes.append("No column with positions was recognised.")
 
 
+def _choose_pair_order(choice: ColumnChoice, position_cells: Sequence[str]) -> None:
+    """Sets ``lon_first`` from the values if they show the order, and else from the column name."""
+    column = choice.columns["position"]
+    plain_cells = [cell for cell in position_cells if not values.geometry(cell)]
+    pairs = [coordinates for cell in plain_cells if (coordinates := values.pair(cell))]
+    is_first_longitude = any(_can_only_be_longitude(first) for first, _ in pairs)
+    is_second_longitude = any(_can_only_be_longitude(second) for _, second in pairs)
+    if is_first_longitude != is_second_longitude:
+        choice.lon_first = is_first_longitude
+        return
+
+    choice.lon_first = bool(_LON_FIRST_NAME.search(normalised_name(column)))
+    if pairs and "lat" not in choice.columns:
+        order = "longitude, latitude" if choice.lon_first else "latitude, longitude"
+        choice.notes.append(
+            f"The column {column!r} seems to hold {order}. If the positions are wrong, swap "
+            "the two."
+        )
+
+
 def _name(samples: Samples, chosen: Mapping[str, str]) -> str:
     """Chooses the best-named column whose values tell cameras apart, else one of free text."""
 
     def is_varied(column: str) -> bool:
         return len(set(samples[column])) > len(samples[column]) / 4
 
+    def names_a_place(column: str) -> bool:  # as "region.name" does
+        return any(rank("place", parent) is not None for parent in column.split(".")[:-1])
+
     ranked = [column for column in _rank_columns("name", samples) if samples[column]]
     if ranked and normalised_name(ranked[0]) == "name":
         return ranked[0]
-    ids = [column for column in ranked if tokenise(column)[-1:] == ("id",)]
-    ranked = [c for c in ranked if c not in ids and _share(samples[c], values.address_of) < 0.5]
-    ranked.sort(key=lambda column: "[]" in column)  # a view's name is added to its site's
-    # "region.name" names the region.
-    ranked.sort(key=lambda c: any(rank("place", part) is not None for part in c.split(".")[:-1]))
-    texts = [
+
+    id_columns = [column for column in ranked if tokenise(column)[-1:] == ("id",)]
+    name_columns = [
         column
-        for column, cells in samples.items()
-        if column not in (*chosen.values(), *ids) and not is_secret(column)
-        if _share(cells, lambda cell: re.search(r"[^\W\d_]{2}", cell) and "://" not in cell) > 0.8
-        if len(set(cells)) > 0.8 * len(cells) and (len(cells) > 1 or len(samples) < 3)
+        for column in ranked
+        if column not in id_columns and _share(samples[column], values.address_of) < 0.5
     ]
-    return next(iter([*filter(is_varied, ranked), *ranked, *ids, *texts]), "")
+    name_columns.sort(key=lambda column: "[]" in column)  # a view's name is added to its site's
+    name_columns.sort(key=names_a_place)
+
+    text_columns = []
+    for column, cells in samples.items():
+        is_available = column not in (*chosen.values(), *id_columns) and not is_secret(column)
+        has_evidence = len(cells) > 1 or len(samples) < 3
+        if is_available and has_evidence and _is_distinct_text(cells):
+            text_columns.append(column)
+
+    candidates = [*filter(is_varied, name_columns), *name_columns, *id_columns, *text_columns]
+    return candidates[0] if candidates else ""
+
+
+def _is_distinct_text(cells: Sequence[str]) -> bool:
+    """Returns whether most *cells* are words, and differ from each other."""
+    text_share = _share(cells, lambda cell: _TWO_LETTERS.search(cell) and "://" not in cell)
+    return text_share > 0.8 and len(set(cells)) > 0.8 * len(cells)
 
 
 def _key(samples: Samples) -> str:
     """Chooses the id column with the most distinct values: a view's, not its site's."""
-    ranked = [
-        c for c in _rank_columns("key", samples) if len(set(samples[c])) >= len(samples[c]) / 2
-    ]
-    return max(ranked, key=lambda column: (len(set(samples[column])), "[]" in column), default="")
+    merits = {}
+    for column in _rank_columns("key", samples):
+        distinct_count = len(set(samples[column]))
+        if distinct_count >= len(samples[column]) / 2:
+            is_of_view = "[]" in column
+            merits[column] = distinct_count, is_of_view
+    return max(merits, key=merits.__getitem__, default="")
 
 
 def is_secret(column: str) -> bool:

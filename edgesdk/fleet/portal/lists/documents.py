@@ -19,7 +19,7 @@ from edgesdk.fleet.portal.lists.table import ListRow, ListTable
 from edgesdk.fleet.portal.lists.values import DECORATION, address_kind, addresses_in, is_address
 from edgesdk.support import toml
 
-_TOTALS = ("numberMatched", "totalFeatures", "total_count", "nhits", "total", "count")
+_TOTAL_KEYS = ("numberMatched", "totalFeatures", "total_count", "nhits", "total", "count")
 
 
 def read_node_configuration(text: str) -> ListTable:
@@ -41,7 +41,8 @@ def read_json(text: str) -> ListTable:
     document = _parse_json(text)
     if grid := _grid_in(document):
         lines = ((number, list(map(_text, row))) for number, row in enumerate(grid, 1))
-        return ListTable("JSON", read_grid(lines)[1])
+        _, rows = read_grid(lines)
+        return ListTable("JSON", rows)
     table = ListTable("JSON", rows_of(document))
     if isinstance(document, dict) and _is_partial(document):
         table.notes.append(
@@ -52,7 +53,7 @@ def read_json(text: str) -> ListTable:
 
 def _is_partial(document: dict[str, Any]) -> bool:
     """Returns whether a response of ArcGIS, WFS, Opendatasoft or a paginated API is incomplete."""
-    totals = [document.get(key) for key in _TOTALS]
+    totals = [document.get(key) for key in _TOTAL_KEYS]
     count = sum(len(value) for value in document.values() if isinstance(value, list))
     is_short = any(isinstance(total, int) and 0 < count < total for total in totals)
     return is_short or bool(document.get("exceededTransferLimit") or document.get("next"))
@@ -105,14 +106,7 @@ def read_xml_list(text: str) -> ListTable:
                 return ListTable("KML", (ListRow(*row) for row in enumerate(rows, 1)))
             if any(_tag(child) == "NetworkLink" for child in root.iter()):
                 raise PortalError("the KML only links to another file: import that file")
-        repeated = {
-            (parent.tag, tag)
-            for parent in root.iter()
-            if len(parent) > 1
-            for tag, count in Counter(child.tag for child in parent).items()
-            if count > 1
-        }
-        return ListTable("XML", rows_of(_as_json(root, repeated)))
+        return ListTable("XML", rows_of(_as_json(root, _repeated_tags(root))))
     except DefusedXmlException:
         raise PortalError("the XML declares entities, which are not allowed: remove them") from None
     except (ParseError, RecursionError) as error:
@@ -121,6 +115,17 @@ def read_xml_list(text: str) -> ListTable:
 
 def _tag(element: Element) -> str:
     return element.tag.rpartition("}")[2]
+
+
+def _repeated_tags(root: Element) -> set[tuple[str, str]]:
+    """Returns each pair of a parent's tag and a tag that occurs several times in one such
+    parent."""
+    repeated: set[tuple[str, str]] = set()
+    for parent in root.iter():
+        if len(parent) > 1:
+            counts = Counter(child.tag for child in parent)
+            repeated.update((parent.tag, tag) for tag, count in counts.items() if count > 1)
+    return repeated
 
 
 def _as_json(element: Element, repeated: set[tuple[str, str]]) -> Any:
@@ -136,6 +141,7 @@ def _as_json(element: Element, repeated: set[tuple[str, str]]) -> Any:
         return text
     if text:
         document["value"] = text
+
     lists: dict[str, list[Any]] = {}
     for child in element:
         if (element.tag, child.tag) in repeated:
@@ -155,35 +161,46 @@ def _placemarks(container: Element, folder: str) -> Iterator[dict[str, str]]:
             yield from _placemarks(child, folder)
 
 
-def _placemark(mark: Element) -> dict[str, str]:
-    cells = {"name": (mark.findtext("{*}name") or "").strip()}
-    for data in mark.iterfind(".//{*}Data"):
+def _placemark(placemark: Element) -> dict[str, str]:
+    cells = {"name": (placemark.findtext("{*}name") or "").strip()}
+    for data in placemark.iterfind(".//{*}Data"):
         value = data.findtext("{*}value") or data.findtext("{*}Value") or ""
         cells[data.get("name", "data")] = value.strip()
-    for data in mark.iterfind(".//{*}SimpleData"):
+    for data in placemark.iterfind(".//{*}SimpleData"):
         cells[data.get("name", "data")] = (data.text or "").strip()
-    if photo := mark.findtext("{*}Icon/{*}href"):
+    if photo := placemark.findtext("{*}Icon/{*}href"):
         cells["photo"] = photo.strip()
+
     coordinates = (
-        mark.findtext(".//{*}Point/{*}coordinates") or mark.findtext(".//{*}coordinates") or ""
+        placemark.findtext(".//{*}Point/{*}coordinates")
+        or placemark.findtext(".//{*}coordinates")
+        or ""
     )
     if match := re.match(r"\s*([^\s,]+)\s*,\s*([^\s,]+)", coordinates):
         cells["geometry.lon"], cells["geometry.lat"] = match.groups()
-    # A description is HTML, either as text or as child elements.
-    parts = [
-        f"<{_tag(child)} src='{child.get('src', '')}' {child.get('href', '')}> {child.text or ''}"
-        if child.attrib
-        else child.text or ""
-        for path in ("{*}description", ".//{*}BalloonStyle")
-        for element in mark.iterfind(path)
-        for child in element.iter()
-    ]
-    description = " ".join(parts)
+
+    description = _description(placemark)
     images = set(re.findall(r"""<img\b[^<>]{0,500}?src=["']?([^\s"'<>&]+)""", description, re.I))
     for address in addresses_in(description):
         if not DECORATION.search(address) and "://" in address and "w3.org/" not in address:
-            kind = address_kind(address) or ("image" if address.split("&")[0] in images else "link")
+            default_kind = "image" if address.split("&")[0] in images else "link"
+            kind = address_kind(address) or default_kind
             cells.setdefault(f"{kind} in description", address)
     if "<" not in description and "://" not in description:
         cells.setdefault("description", description.strip())
     return cells
+
+
+def _description(placemark: Element) -> str:
+    """Returns a placemark's description and balloon. KML has their HTML either as text or as child
+    elements, whose links are written back as text."""
+    parts = []
+    for path in ("{*}description", ".//{*}BalloonStyle"):
+        for element in placemark.iterfind(path):
+            for child in element.iter():
+                text = child.text or ""
+                if child.attrib:
+                    links = f"src='{child.get('src', '')}' {child.get('href', '')}"
+                    text = f"<{_tag(child)} {links}> {text}"
+                parts.append(text)
+    return " ".join(parts)

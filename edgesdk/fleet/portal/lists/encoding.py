@@ -30,26 +30,28 @@ ENCODINGS = {
 }
 """The encodings that the import form offers, by Python's name."""
 
-_MARKS = (
+_BYTE_ORDER_MARKS = (
     (codecs.BOM_UTF32_LE, "utf-32"),
     (codecs.BOM_UTF32_BE, "utf-32"),
     (codecs.BOM_UTF16_LE, "utf-16"),
     (codecs.BOM_UTF16_BE, "utf-16"),
 )
-_DECLARED = re.compile(rb"""\s*<\?xml[^>]{0,100}encoding=["']([\w-]{1,30})""")
+_XML_ENCODING = re.compile(rb"""\s*<\?xml[^>]{0,100}encoding=["']([\w-]{1,30})""")
 _NOT_ASCII = re.compile(rb'[\x80-\xff][^,;\t\r\n"<]{0,80}')
 _CELL_START = re.compile(rb'[^,;\t\r\n">\x80-\xff]*\Z')
+_HEAD_BYTES = 400  # in which the zeros of UTF-16 are counted
 
 
 def decode(data: bytes, encoding: str = "") -> tuple[str, str, bool]:
     """Returns the text, its encoding, and whether that is a guess. Raises PortalError."""
-    guessed = False
+    is_guessed = False
     encoding = encoding or _declared_encoding(data)
     if not encoding:
         try:
             return _validate_text(data.decode()), "utf-8", False
         except UnicodeDecodeError:
-            encoding, guessed = _guess(data), True
+            encoding = _guess(data)
+            is_guessed = True
     try:
         text = data.decode(encoding, errors="replace")
     except (LookupError, ValueError):
@@ -57,7 +59,7 @@ def decode(data: bytes, encoding: str = "") -> tuple[str, str, bool]:
         raise PortalError(
             f"unknown encoding {encoding[:30]!r}: expected one of {valid_names}"
         ) from None
-    return _validate_text(text), codecs.lookup(encoding).name, guessed
+    return _validate_text(text), codecs.lookup(encoding).name, is_guessed
 
 
 def _validate_text(text: str) -> str:
@@ -69,13 +71,17 @@ def _validate_text(text: str) -> str:
 
 def _declared_encoding(data: bytes) -> str:
     """Returns the encoding that a byte order mark, the zeros of UTF-16 or XML itself states."""
-    for mark, encoding in _MARKS:
+    for mark, encoding in _BYTE_ORDER_MARKS:
         if data.startswith(mark):
             return encoding
-    even, odd = data[:400:2].count(0), data[1:400:2].count(0)
-    if max(even, odd) > min(len(data), 400) / 4:
-        return "utf-16-le" if odd > even else "utf-16-be"
-    declared = _DECLARED.match(data)
+
+    head = data[:_HEAD_BYTES]
+    even_zeros = head[::2].count(0)
+    odd_zeros = head[1::2].count(0)
+    if max(even_zeros, odd_zeros) > len(head) / 4:
+        return "utf-16-le" if odd_zeros > even_zeros else "utf-16-be"
+
+    declared = _XML_ENCODING.match(data)
     if declared and not declared[1].lower().startswith(b"utf"):
         return declared[1].decode()
     return ""
@@ -89,6 +95,8 @@ def _guess(data: bytes) -> str:
     for match in itertools.islice(_NOT_ASCII.finditer(data), 300):
         start = _CELL_START.search(data[max(0, match.start() - 30) : match.start()])
         cells.append((start[0] if start else b"") + match[0])
-    legacy = [name for name in ENCODINGS if not name.startswith("utf")]
-    guess = chardet.detect(b"\n".join(cells), include_encodings=legacy, no_match_encoding="cp1252")
+    legacy_encodings = [name for name in ENCODINGS if not name.startswith("utf")]
+    guess = chardet.detect(
+        b"\n".join(cells), include_encodings=legacy_encodings, no_match_encoding="cp1252"
+    )
     return guess["encoding"] or "cp1252"

@@ -17,8 +17,9 @@ from edgesdk.fleet.portal.lists.values import is_address
 Line = tuple[int, Sequence[str]]
 """A row's number and its cells."""
 
-_TOP = 50  # rows in which the header is searched
-_SEPARATOR = re.compile(r'\s*"?sep=(.)"?[,;\t]*(?:\r\n?|\n)', re.IGNORECASE)
+_TOP_ROWS = 50  # in which the header is searched
+_HEAD_CHARACTERS = 64 << 10  # in which the separator is searched
+_SEPARATOR_LINE = re.compile(r'\s*"?sep=(.)"?[,;\t]*(?:\r\n?|\n)', re.IGNORECASE)
 _LINE = re.compile(r"[^\r\n]*(?:\r\n?|\n)|[^\r\n]+")
 _NUMERIC = re.compile(r"-?\d+[.,]\d+")
 _NO_LIST = (
@@ -29,18 +30,18 @@ _NO_LIST = (
 
 def read_csv(text: str) -> ListTable:
     """Reads text that is separated by commas, semicolons, tabs or bars. Raises PortalError."""
-    stated = _SEPARATOR.match(text)
-    start = stated.end() if stated else 0
-    head = text[start : start + (64 << 10)]
-    separator = (
-        stated[1]
-        if stated
-        else max(",;\t|", key=lambda candidate: _separator_score(head, candidate))
-    )
+    separator_line = _SEPARATOR_LINE.match(text)
+    start = separator_line.end() if separator_line else 0
+    head = text[start : start + _HEAD_CHARACTERS]
+    if separator_line:
+        separator = separator_line[1]
+    else:
+        separator = max(",;\t|", key=lambda candidate: _separator_score(head, candidate))
     if separator not in head and "://" not in head:
         raise PortalError(_NO_LIST)
-    lines = _lines(text, start, separator)
-    return ListTable("CSV", read_grid(lines)[1])
+
+    _, rows = read_grid(_lines(text, start, separator))
+    return ListTable("CSV", rows)
 
 
 def _separator_score(head: str, separator: str) -> tuple[int, int, int]:
@@ -48,12 +49,12 @@ def _separator_score(head: str, separator: str) -> tuple[int, int, int]:
     rows: list[list[str]] = []
     with suppress(csv.Error):
         reader = csv.reader(_LINE.findall(head), delimiter=separator, skipinitialspace=True)
-        rows.extend(itertools.islice(reader, _TOP))
+        rows.extend(itertools.islice(reader, _TOP_ROWS))
     rows = [row[:MAX_COLUMNS] for row in rows if len(row) > 1]
     if not rows:
         return 0, 0, 0
-    ((width, count),) = Counter(map(len, rows)).most_common(1)
-    return max(map(_known_names, rows)), count, width
+    ((commonest_width, row_count),) = Counter(map(len, rows)).most_common(1)
+    return max(map(_count_known_names, rows)), row_count, commonest_width
 
 
 def _lines(text: str, start: int, separator: str) -> Iterator[Line]:
@@ -70,8 +71,8 @@ def _lines(text: str, start: int, separator: str) -> Iterator[Line]:
 
 def read_grid(lines: Iterable[Line], sheet: str = "") -> tuple[list[str], Iterator[ListRow]]:
     """Returns the column names and the rows below them. Raises PortalError."""
-    filled = (line for line in lines if any(map(str.strip, line[1])))
-    top = list(itertools.islice(filled, _TOP))
+    filled_lines = ((number, cells) for number, cells in lines if any(map(str.strip, cells)))
+    top = list(itertools.islice(filled_lines, _TOP_ROWS))
     width = max((_width(cells) for _, cells in top), default=0)
     if width >= MAX_COLUMNS:
         count = max(len(cells) for _, cells in top)
@@ -79,50 +80,73 @@ def read_grid(lines: Iterable[Line], sheet: str = "") -> tuple[list[str], Iterat
             f"the list has {count} columns, but the limit is {MAX_COLUMNS}: expected one row per "
             "camera"
         )
-    header_index = _header_index([cells for _, cells in top])
-    header = [""] * width if header_index < 0 else top[header_index][1][:MAX_COLUMNS]
-    for upper in (header_index, header_index - 1):
+
+    header, header_index = _find_header(top, width)
+    names = _column_names(header)
+    data_lines = itertools.chain(top[header_index + 1 :], filled_lines)
+    return list(names), _rows(names, header, data_lines, sheet)
+
+
+def _find_header(top: Sequence[Line], width: int) -> tuple[Sequence[str], int]:
+    """Returns the header's cells, and the index of its last line in *top*. A table without a header
+    gets *width* empty cells, and the index -1."""
+    index = _header_index([cells for _, cells in top])
+    # That line may be the upper or the lower one of a header with two.
+    for upper in (index, index - 1):
         if 0 <= upper < len(top) - 1 and (joined := _two_row_header(top[upper], top[upper + 1])):
-            header, header_index = joined, upper + 1
-            break
+            return joined, upper + 1
+    if index < 0:
+        return [""] * width, index
+    _, cells = top[index]
+    return cells[:MAX_COLUMNS], index
+
+
+def _column_names(header: Sequence[str]) -> list[str]:
+    """Returns a distinct name for each cell of *header*."""
     names: dict[str, None] = {}
-    for index, cell in enumerate(header, 1):
-        name = " ".join(cell.split())[:100] or f"column {index}"
-        names[f"{name} ({index})" if name in names else name] = None
-    below = itertools.chain(top[header_index + 1 :], filled)
-    return list(names), _rows(list(names), header, below, sheet)
+    for number, cell in enumerate(header, 1):
+        name = " ".join(cell.split())[:100] or f"column {number}"
+        if name in names:
+            name = f"{name} ({number})"
+        names[name] = None
+    return list(names)
 
 
 def _width(cells: Sequence[str]) -> int:
     return max(index for index, cell in enumerate(cells, 1) if cell.strip())
 
 
-def _known_names(cells: Sequence[str]) -> int:
+def _count_known_names(cells: Sequence[str]) -> int:
     return sum(is_known(cell) for cell in cells if len(cell) < 40)
 
 
 def _header_index(top: Sequence[Sequence[str]]) -> int:
     """Returns the index of the header among the first rows; -1 if the table has none."""
-    addressed = [any("://" in cell or is_address(cell.strip()) for cell in row) for row in top]
-    candidates = {}
+    has_address = [any("://" in cell or is_address(cell.strip()) for cell in row) for row in top]
+    merits = {}
     for index, row in enumerate(top):
-        recognised = _known_names(row)
-        if addressed[index] or (recognised < 2 and sum(addressed[:index]) > 1):
-            continue  # one address above the header may be the list's source
-        if recognised or not any(_NUMERIC.fullmatch(cell) for cell in row):
-            filled = sum(bool(cell.strip()) for cell in row)
-            candidates[index] = (recognised if recognised > 1 else 0, filled, recognised)
-    return max(candidates, key=candidates.__getitem__, default=-1)
+        known_count = _count_known_names(row)
+        # One address above the header may be the list's source.
+        is_among_data = known_count < 2 and sum(has_address[:index]) > 1
+        if has_address[index] or is_among_data:
+            continue
+        if known_count or not any(_NUMERIC.fullmatch(cell) for cell in row):
+            filled_count = sum(bool(cell.strip()) for cell in row)
+            # A single known name counts for less than the number of filled cells.
+            merits[index] = (known_count if known_count > 1 else 0, filled_count, known_count)
+    return max(merits, key=merits.__getitem__, default=-1)
 
 
 def _two_row_header(upper: Line, lower: Line) -> list[str]:
     """Joins a header in which a heading such as "Position" spans "Latitude" and "Longitude" in the
     next row. Returns nothing for other rows."""
-    pairs = list(itertools.zip_longest(upper[1], lower[1], fillvalue=""))[:MAX_COLUMNS]
+    upper_number, upper_cells = upper
+    lower_number, lower_cells = lower
+    pairs = list(itertools.zip_longest(upper_cells, lower_cells, fillvalue=""))[:MAX_COLUMNS]
     is_header = (
-        lower[0] == upper[0] + 1
-        and _known_names(upper[1]) > 0
-        and _known_names(lower[1]) > 1
+        lower_number == upper_number + 1
+        and _count_known_names(upper_cells) > 0
+        and _count_known_names(lower_cells) > 1
         and any(above and not below for above, below in pairs)
         and any(below and not above for above, below in pairs)
         and not any("://" in above + below for above, below in pairs)

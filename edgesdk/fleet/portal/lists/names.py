@@ -42,16 +42,16 @@ _KEYWORDS = {
 }
 # Elements that only wrap a value, as in DATEX II.
 _WRAPPERS = frozenset(["value", "values", "text", "en"])
-_RANKS = {field: names.split() for field, names in COLUMNS.items()}
+_NAMES_BY_FIELD = {field: names.split() for field, names in COLUMNS.items()}
 
 
 @lru_cache(4096)
 def tokenise(name: str) -> tuple[str, ...]:
     """Splits a name at punctuation, capitals and numbers, into lower-case words without accents."""
-    bare = "".join(c for c in unicodedata.normalize("NFKD", name) if not unicodedata.combining(c))
-    spaced = re.sub(
-        r"(?<=[a-z])(?=[A-Z])|(?<=\d)(?=[A-Za-z])", " ", unicodedata.normalize("NFC", bare)
-    )
+    decomposed = unicodedata.normalize("NFKD", name)
+    unaccented = "".join(char for char in decomposed if not unicodedata.combining(char))
+    recomposed = unicodedata.normalize("NFC", unaccented)
+    spaced = re.sub(r"(?<=[a-z])(?=[A-Z])|(?<=\d)(?=[A-Za-z])", " ", recomposed)
     return tuple(re.findall(r"[^\W_]+", spaced.lower()))
 
 
@@ -69,16 +69,17 @@ def leaf(column: str) -> str:
 @lru_cache(4096)
 def rank(field: str, column: str) -> float | None:
     """Returns how well the name *column* suits *field*, the lower the better; None: not at all."""
-    names = _RANKS[field]
-    own = re.sub(r" ?[(\[].*", "", leaf(column[:200]))  # without a unit
+    names = _NAMES_BY_FIELD[field]
+    leaf_name = re.sub(r" ?[(\[].*", "", leaf(column[:200]))  # without a unit
     if normalised_name(column) in names:
         return names.index(normalised_name(column))
+
     # Of a nested object's fields, prefer the outer ones: "name" to "region.name".
     depth = column.count(".")
-    if normalised_name(own) in names:
-        return names.index(normalised_name(own)) + depth / 10
+    if normalised_name(leaf_name) in names:
+        return names.index(normalised_name(leaf_name)) + depth / 10
     for index, keyword in enumerate(_KEYWORDS.get(field, "").split()):
-        if keyword in tokenise(own):
+        if keyword in tokenise(leaf_name):
             return len(names) + index + depth / 10
     return None
 
@@ -86,4 +87,4 @@ def rank(field: str, column: str) -> float | None:
 @lru_cache(4096)
 def is_known(column: str) -> bool:
     """Returns whether *column* is exactly one of the names in :data:`COLUMNS`."""
-    return any(normalised_name(column) in names for names in _RANKS.values())
+    return any(normalised_name(column) in names for names in _NAMES_BY_FIELD.values())

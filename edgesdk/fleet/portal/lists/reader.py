@@ -40,10 +40,11 @@ __all__ = [
 ]
 
 _SAMPLE_ROWS = 1000
-_NODE = re.compile(r"^[ \t]*\[cameras\.", re.MULTILINE)
-_JSON = re.compile(r'\s*(?:\{|\[\s*(?:[\[{"\d\]]|$))')
+_NODE_CAMERA_TABLE = re.compile(r"^[ \t]*\[cameras\.", re.MULTILINE)
+_JSON_START = re.compile(r'\s*(?:\{|\[\s*(?:[\[{"\d\]]|$))')
 _LIST_SUFFIXES = (".kml", ".csv", ".geojson", ".json", ".xml")
 _OLE_MAGIC = b"\xd0\xcf\x11\xe0"
+_ZIP_MAGIC = b"PK\x03\x04"
 
 
 def read_camera_list(
@@ -69,20 +70,25 @@ def read_camera_list(
     """
     camera_list = CameraList()
     table = _read_table(data, camera_list, encoding, sheet)
-    first = list(itertools.islice(table.rows, _SAMPLE_ROWS))
-    if not first:
+    first_rows = list(itertools.islice(table.rows, _SAMPLE_ROWS))
+    if not first_rows:
         raise PortalError("the list is empty: expected a row for each camera")
-    samples = _samples(first)
-    camera_list.format, camera_list.sheets = table.format, table.sheets
+
+    samples = _samples(first_rows)
+    camera_list.format = table.format
+    camera_list.sheets = table.sheets
     camera_list.notes += table.notes
     camera_list.examples = {column: _examples(column, cells) for column, cells in samples.items()}
+
     try:
         choice = choose_columns(samples, columns or {})
     except PortalError as error:  # the user can assign another column
-        camera_list.columns, camera_list.mistakes = {"uri": ""}, [str(error)]
+        camera_list.columns = {"uri": ""}
+        camera_list.mistakes = [str(error)]
         return camera_list
     camera_list.columns = choice.columns
-    if {"ip", "imagepath"} <= {normalised_name(leaf(column)) for column in samples}:
+    is_cam2_list = {"ip", "imagepath"} <= {normalised_name(leaf(column)) for column in samples}
+    if is_cam2_list:
         for name in ("uri", "snapshot"):  # CAM2's paths are relative to each row's own host
             if normalised_name(camera_list.columns.get(name, "")).endswith("path"):
                 del camera_list.columns[name]
@@ -93,9 +99,10 @@ def read_camera_list(
             "Name it url, or select it manually"
         )
         return camera_list
+
     camera_list.notes += choice.notes
     converter = RowConverter(camera_list, choice, local=local, base=base, swap=swap)
-    for count, row in enumerate(itertools.chain(first, table.rows), 1):
+    for count, row in enumerate(itertools.chain(first_rows, table.rows), 1):
         check_count(count)
         converter.add(row)
     return camera_list
@@ -108,27 +115,27 @@ def _read_table(data: bytes, camera_list: CameraList, encoding: str, sheet: str)
             "this is an xls file or an encrypted workbook: save the spreadsheet as CSV, or as xlsx "
             "without a password"
         )
-    if data.startswith(b"PK\x03\x04"):
+    if data.startswith(_ZIP_MAGIC):
         with open_archive(data) as archive:
             if "xl/workbook.xml" in archive.namelist():
-                from edgesdk.fleet.portal.lists.workbook import (
-                    read_workbook,  # openpyxl loads slowly
-                )
+                # Imported here, because openpyxl loads slowly.
+                from edgesdk.fleet.portal.lists.workbook import read_workbook
 
                 return read_workbook(data, archive, sheet)
             data = read_member(archive, _list_among(archive.namelist()))
+
     check_size(data)
     text, camera_list.encoding, camera_list.encoding_guessed = decode(data, encoding)
     if camera_list.encoding_guessed:
+        encoding_name = ENCODINGS.get(camera_list.encoding, camera_list.encoding)
         camera_list.notes.append(
-            f"The file is not UTF-8. Its encoding was guessed as "
-            f"{ENCODINGS.get(camera_list.encoding, camera_list.encoding)}: if the names look "
-            "wrong, choose "
-            "another."
+            f"The file is not UTF-8. Its encoding was guessed as {encoding_name}: if the names "
+            "look wrong, choose another."
         )
-    if "[cameras." in text and _NODE.search(text):
+
+    if "[cameras." in text and _NODE_CAMERA_TABLE.search(text):
         return read_node_configuration(text)
-    if _JSON.match(text):
+    if _JSON_START.match(text):
         return read_json(text)
     return read_xml_list(text) if re.match(r"\s*<", text) else read_csv(text)
 
@@ -152,7 +159,8 @@ def _list_among(files: Sequence[str]) -> str:
 def _samples(rows: Sequence[ListRow]) -> dict[str, list[str]]:
     """Returns the cells of each column that are not blank. A JSON row may omit columns."""
     samples: dict[str, list[str]] = {}
-    for row in [row for row in rows if not row.error] or rows:
+    readable_rows = [row for row in rows if not row.error]
+    for row in readable_rows or rows:
         for column, text in row.cells.items():
             if column in samples or len(samples) < MAX_COLUMNS:
                 cells = samples.setdefault(column, [])

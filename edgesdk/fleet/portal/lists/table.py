@@ -17,6 +17,7 @@ MAX_BYTES = 128 << 20
 MAX_ROWS = 1_000_000
 MAX_COLUMNS = 1000
 _MAX_MEMBERS = 10_000
+_ZIP_MEMBER_SIGNATURE = b"PK\x01\x02"  # begins each entry of the central directory
 
 
 class ListRow(NamedTuple):
@@ -59,23 +60,29 @@ def check_count(count: int, noun: str = "rows", limit: int = MAX_ROWS) -> None:
 def check_size(data: bytes) -> None:
     """Refuses an oversize text by counting bytes, before anything is decoded or parsed."""
     check_count(len(data), "bytes", MAX_BYTES)
+
+    # The start of the text, without a byte order mark, blanks and the zeros of UTF-16.
     head = data[:200].replace(b"\0", b"").lstrip(b"\xef\xbb\xbf\xfe\xff \t\r\n")
+    is_xml_or_json = re.match(rb'<|\{|\[\s*(?:[\[{"\d\]]|$)', head)
+    if not is_xml_or_json:
+        line_count = data.count(b"\n") or data.count(b"\r")
+        check_count(line_count - 1)  # without the header
+        return
+
     gap = b"\0" if b"\0" in data[:200] else b""  # between the ASCII characters of UTF-16
-    if re.match(rb'<|\{|\[\s*(?:[\[{"\d\]]|$)', head):
-        addresses = data.count(b":" + gap + b"/") + data.count(b":" + gap + b"\\")
-        objects = data.count(b"<") // 2 if head.startswith(b"<") else data.count(b"{")
-        check_count(addresses or objects, "rows or addresses")
-        # These bound the memory of the parsed document, whatever it contains.
-        check_count(objects + data.count(b"["), "nested elements", 4 * MAX_ROWS)
-        check_count(data.count(b","), "values", 16 * MAX_ROWS)
-    else:
-        check_count((data.count(b"\n") or data.count(b"\r")) - 1)
+    # JSON may escape the slashes of a URL.
+    address_count = data.count(b":" + gap + b"/") + data.count(b":" + gap + b"\\")
+    object_count = data.count(b"<") // 2 if head.startswith(b"<") else data.count(b"{")
+    check_count(address_count or object_count, "rows or addresses")
+    # These bound the memory of the parsed document, whatever it contains.
+    check_count(object_count + data.count(b"["), "nested elements", 4 * MAX_ROWS)
+    check_count(data.count(b","), "values", 16 * MAX_ROWS)
 
 
 @contextmanager
 def open_archive(data: bytes) -> Iterator[zipfile.ZipFile]:
     """Opens a ZIP archive of bounded size. Raises PortalError, also for damage found later."""
-    check_count(data.count(b"PK\x01\x02"), "files in its archive", _MAX_MEMBERS)
+    check_count(data.count(_ZIP_MEMBER_SIGNATURE), "files in its archive", _MAX_MEMBERS)
     try:
         with zipfile.ZipFile(io.BytesIO(data)) as archive:
             members = archive.infolist()

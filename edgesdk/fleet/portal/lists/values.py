@@ -11,6 +11,7 @@ _NO_VALUE = frozenset(
     ["", "-", "--", "\u2013", "\u2014", "?", "n/a", "#n/a", "na", "nan", "null", "none", "unknown"]
 ) | {"not reported", "<null>", "point empty"}
 
+# Addresses.
 _ABSOLUTE = re.compile(r"[a-z][a-z0-9]{1,9}://|(?:file|gst|v4l2|ring|synthetic):(?!\s)", re.I)
 _RELATIVE = re.compile(r"(?:\.{0,2}/[\w/]\S*|[\w./-]+\.(?:jpe?g|png|m3u8)(?:\?\S*)?)\Z", re.I)
 _EMBEDDED = re.compile(r"""(?:https?|rtsps?)://[^\s"'<>]+""", re.I)
@@ -27,20 +28,24 @@ _PAGE = re.compile(
 DECORATION = re.compile(r"(?<![a-z])(?:icon|logo|banner|spacer|pushpin)s?(?![a-z])", re.I)
 """Matches the names of images that are not a camera's."""
 
-_GROUPED = re.compile(r"[1-9]\d{0,2}(?:[,. '\u2019]\d{3})+(?:[.,]0{1,2})?")
+# Numbers and positions.
+_GROUPED = re.compile(r"[1-9]\d{0,2}(?:[,. '\u2019]\d{3})+(?:[.,]0{1,2})?")  # such as 1,280
 _UNIT = re.compile(r" ?(?:px|pixels?|fps|hz|°|deg)\Z", re.I)
 _ACCOUNTING = re.compile(r"\(([\d.]+)\)|([\d.]+)-")  # how spreadsheets may format negative numbers
 _PART = r"(\d{1,3}(?:[.,]\d+)?)"
-_MINUTES, _SECONDS = "'\u2032\u2019", '"\u2033\u201d'
+_MINUTES = "'\u2032\u2019"
+_SECONDS = '"\u2033\u201d'
+# Such as 41°30'15"N. Its groups: a sign or hemisphere, degrees, minutes, seconds, a hemisphere.
 _ANGLE = re.compile(
     rf"([NSEW+-]?) ?{_PART}(?:[°º˚d: ]+(?:{_PART}(?:[{_MINUTES}m: ]+"
     rf"(?:{_PART}[{_SECONDS}{_MINUTES}]*)?)?)?)? ?([NSEW]?)"
 )
 _REAL = r"[-+]?\d+(?:\.\d+)?(?:[eE][-+]?\d+)?"
+# Well-known text, such as SRID=4326;POINT(-93.5 41.5). Its groups: the SRID, x and y.
 _WKT = re.compile(rf"(?:SRID=(\d+);)?[A-Z]{{5,18}}(?: ?[ZM]+)?[ (]+({_REAL}) ({_REAL})", re.I)
 _GEOJSON = re.compile(rf"""coordinates["']?: ?[\[( ]+({_REAL}), ?({_REAL})""")
 _BRACKETED = re.compile(r"[(\[]([^()\[\]]+)[)\]]\Z")
-_SEPARATORS = (r" ?[;/|] ?", ", ", ",", r"(?<=[NS]),? ?", r",? (?=[EW])", " ")
+_PAIR_SEPARATORS = (r" ?[;/|] ?", ", ", ",", r"(?<=[NS]),? ?", r",? (?=[EW])", " ")
 WEB_MERCATOR = ("3857", "102100", "102113", "900913")
 """The codes of the only projection that is converted to degrees."""
 _EARTH_RADIUS_M = 6378137.0
@@ -58,11 +63,14 @@ def is_address(text: str) -> bool:
 
 def addresses_in(text: str) -> list[str]:
     """Returns the addresses in prose, HTML or a formula, those of ``<img>`` elements first."""
-    addresses = _IMG.findall(text) + _EMBEDDED.findall(text)
-    unescaped = (html.unescape(address) if "&amp;" in address else address for address in addresses)
-    return list(
-        dict.fromkeys(address if "(" in address else address.rstrip(").,") for address in unescaped)
-    )
+    addresses = []
+    for address in _IMG.findall(text) + _EMBEDDED.findall(text):
+        if "&amp;" in address:
+            address = html.unescape(address)
+        if "(" not in address:
+            address = address.rstrip(").,")  # the punctuation of the text around it
+        addresses.append(address)
+    return list(dict.fromkeys(addresses))
 
 
 def address_of(text: str) -> str:
@@ -110,25 +118,29 @@ def whole_number(text: str) -> float:
 
 
 def degrees(text: str, hemispheres: str = "NSEW") -> float:
-    """Parses decimal degrees, or degrees, minutes and seconds; NaN if *text* is neither."""
+    """Parses decimal degrees, or degrees, minutes and seconds; NaN if *text* is neither, or names a
+    hemisphere that is not in *hemispheres*."""
     value = number(text)
     if not math.isnan(value):
         return value
     match = _ANGLE.fullmatch(text.replace("\u2212", "-"))
     if not match:
         return math.nan
-    before, *parts, after = match.groups()
+
+    prefix, *parts, suffix = match.groups()
     whole_degrees, minutes, seconds = (number(part or "0") for part in parts)
-    if minutes >= 60 or seconds >= 60 or (after or before).strip("+-") not in hemispheres:
+    hemisphere = (suffix or prefix).strip("+-")
+    if minutes >= 60 or seconds >= 60 or hemisphere not in hemispheres:
         return math.nan
-    sign = -1 if {before, after} & {"-", "S", "W"} else 1
+    sign = -1 if {prefix, suffix} & {"-", "S", "W"} else 1
     return sign * round(whole_degrees + minutes / 60 + seconds / 3600, 7)
 
 
 def geometry(text: str) -> tuple[float, float] | None:
     """Returns latitude and longitude of the first point of a WKT or GeoJSON geometry."""
-    if match := _WKT.match(text) if "(" in text else None:
-        x, y = float(match[2]), float(match[3])
+    if "(" in text and (match := _WKT.match(text)):
+        x = float(match[2])
+        y = float(match[3])
         return from_web_mercator(x, y) if match[1] in WEB_MERCATOR else (y, x)
     if match := _GEOJSON.search(text):
         return float(match[2]), float(match[1])
@@ -141,10 +153,11 @@ def pair(text: str) -> tuple[float, float] | None:
         text = match[1].strip()
     if len(text) > 100 or re.fullmatch(r"-?\d+,\d+", text):  # one number with a decimal comma
         return None
-    for separator in _SEPARATORS:
+    for separator in _PAIR_SEPARATORS:
         parts = re.split(separator, text)
         if len(parts) == 2:
-            first, second = degrees(parts[0].strip()), degrees(parts[1].strip())
+            first = degrees(parts[0].strip())
+            second = degrees(parts[1].strip())
             if not math.isnan(first + second):
                 return first, second
     return None

@@ -131,7 +131,8 @@ def _avoid_playlists(camera_list: CameraList) -> None:
             camera_list.warnings.append(
                 f"row {camera.row}: playlists (HLS) work only in an admin's list, so {result}"
             )
-            camera.uri, camera.snapshot = camera.snapshot or camera.uri, ""
+            camera.uri = camera.snapshot or camera.uri
+            camera.snapshot = ""
 
 
 def _confine(camera_list: CameraList, tag: str, restricting_tags: set[str]) -> None:
