@@ -127,11 +127,10 @@ def apply_plan(
             finally:
                 release_machines(source, account, report)
                 journal.clear()
-                should_wait = is_watched and not stop.is_set()
-                if should_wait and not cast(WatchedProvider, machines).wait_until_stopped(
-                    _SHUTDOWN_TIMEOUT_S
-                ):
-                    report("some machines are still shutting down")
+                if is_watched and not stop.is_set():
+                    watched_provider = cast(WatchedProvider, machines)
+                    if not watched_provider.wait_until_stopped(_SHUTDOWN_TIMEOUT_S):
+                        report("some machines are still shutting down")
         else:
             interruptibly(manage)  # an unresponsive machine must not block the exit
             if is_watched and controller.machines:

@@ -312,7 +312,7 @@ class FleetAssigner:
         }
 
     def _handover_target(self, stream: int) -> str:
-        """Returns the machine to which the journal says that *stream* is moving, or ""."""
+        """Returns the target machine of the open handover of *stream*; empty if there is none."""
         handover = self._journal.open.get(self._streams[stream].name)
         return handover.target if handover else ""
 

@@ -42,9 +42,9 @@ _MAX_LOSSES = 3
 _START_TIMEOUT_S = 1500.0
 _START_TIMEOUT_WITHOUT_MACHINES_S = 60.0
 
-# The time for closing the provider: counted from the stop signal, without one, and at least.
-_CLOSE_AFTER_STOP_S = 1.7
-_CLOSE_TIMEOUT_S = 1.6
+# The time for closing the provider.
+_CLOSE_AFTER_STOP_S = 1.7  # counted from the stop signal
+_CLOSE_TIMEOUT_S = 1.6  # if there was no such signal
 _MIN_CLOSE_TIMEOUT_S = 0.3
 
 

@@ -150,6 +150,7 @@ class ResultProvider:
             if error.cause == "refused":  # the job never ran on that machine
                 return False
             raise
+
         try:
             batch = msgspec.convert(answer, ResultBatch)
             records = [
@@ -157,6 +158,7 @@ class ResultProvider:
             ]
         except msgspec.MsgspecError as error:
             raise SinkError(f"{host.id}: malformed results: {error}") from None
+
         if records:
             with self._write_lock:
                 self._keep(records)

@@ -242,8 +242,8 @@ def interpolate(low: tuple[int, Needs], high: tuple[int, Needs], pixels: int) ->
     Decoding and resizing scale with the pixel count and inference does not, so requirements are
     affine in it. Extrapolated values are never negative.
     """
-    (low_pixels, low_needs) = low
-    (high_pixels, high_needs) = high
+    low_pixels, low_needs = low
+    high_pixels, high_needs = high
     share = (pixels - low_pixels) / (high_pixels - low_pixels)
 
     def on_line(at_low: float, at_high: float) -> float:

@@ -163,7 +163,8 @@ def host_of(job: JobFacts | None, pod: PodFacts | None, warning: str = "") -> Ho
     waiting = (pod.waiting if pod else "") or warning
     job_ended = job.ended if job else ""
     pod_leaving = pod.leaving if pod else ""
-    if ended := job_ended or pod_leaving:
+    ended = job_ended or pod_leaving
+    if ended:
         return Host(name, kind, "gone", None, f"{ended}; {waiting}" if waiting else ended)
     if pod and pod.started:
         waiting = "the pod has no IPv4 address, which edgesdk needs"
