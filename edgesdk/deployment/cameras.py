@@ -29,12 +29,15 @@ class NodeCameras:
     """Answers for the configured cameras of the node *name*, which *agent* runs. Thread-safe."""
 
     def __init__(self, name: str, agent: Agent, probe: VideoProbe, peers: PeerExchange) -> None:
-        self._name, self._agent, self._probe, self._peers = name, agent, probe, peers
+        self._name = name
+        self._agent = agent
+        self._probe = probe
+        self._peers = peers
 
     def verbs(self) -> dict[str, Verb]:
         return {
             "cameras.list": Verb(self._list, for_nodes=True),
-            "cameras.select": Verb(self._answer, max_bytes=_QUESTION_BYTES),
+            "cameras.select": Verb(self._answer_select, max_bytes=_QUESTION_BYTES),
         }
 
     def selected_by(self, release: Release) -> tuple[str, ...]:
@@ -54,10 +57,12 @@ class NodeCameras:
     def _rows(self, video: bool) -> list[CameraRow]:
         return camera_rows(self._agent.own_config, self._name, self._probe if video else None)
 
-    def _select(self, where: str, others: Callable[[], Sequence[CameraRow]]) -> list[str]:
-        own = self._rows(needs_video(where))
-        selected = select_cameras(self._agent.own_config, where, own, others)
-        return [row.name for row in own if row.name in selected]
+    def _select(self, where: str, other_cameras: Callable[[], Sequence[CameraRow]]) -> list[str]:
+        """Returns the names of this node's cameras that *where* selects. *other_cameras* returns
+        those of the other nodes, which the query may refer to."""
+        own_cameras = self._rows(needs_video(where))
+        selected = select_cameras(self._agent.own_config, where, own_cameras, other_cameras)
+        return [row.name for row in own_cameras if row.name in selected]
 
     def _list(self, body: Any) -> list[CameraRow]:
         question = converted(body, CameraQuestion)
@@ -65,8 +70,8 @@ class NodeCameras:
             return []
         return self._rows(question.video)
 
-    def _answer(self, body: Any) -> list[str]:
+    def _answer_select(self, body: Any) -> list[str]:
         question = converted(body, CameraQuestion)
         return self._select(
-            question.where, lambda: [r for r in question.cameras if r.node != self._name]
+            question.where, lambda: [row for row in question.cameras if row.node != self._name]
         )

@@ -95,10 +95,12 @@ class NodeOutcome(msgspec.Struct, frozen=True, kw_only=True):
     detail: str = ""
 
     def __str__(self) -> str:
-        runs = self.version and f"runs {self.version[:12]}"
-        if runs and (self.cameras or self.state in ("updated", "unchanged")):
-            runs += f" on {', '.join(self.cameras) or 'no camera'}"
-        return f"{self.node}: {'; '.join(filter(None, (self.state, runs, self.detail)))}"
+        version_text = ""
+        if self.version:
+            version_text = f"runs {self.version[:12]}"
+            if self.cameras or self.state in ("updated", "unchanged"):
+                version_text += f" on {', '.join(self.cameras) or 'no camera'}"
+        return f"{self.node}: {'; '.join(filter(None, (self.state, version_text, self.detail)))}"
 
 
 class DeploymentReport(msgspec.Struct, frozen=True, kw_only=True):
@@ -135,10 +137,14 @@ class DeploymentReport(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class NodeInventory(msgspec.Struct, frozen=True, kw_only=True):
-    """The response to ``deploy.status``. *programs* tells whether the node has opted in.
-    *exposed* has a warning for each stored program that contains secrets. *pins_models* is false
-    on releases that ignore a release's models, and *takes_params* on those that ignore its
-    parameters."""
+    """The response to ``deploy.status``.
+
+    Attributes:
+        programs: The node accepts programs.
+        exposed: A warning for each stored program that contains secrets.
+        pins_models: False if its edgesdk is too old to use a release's models.
+        takes_params: False if its edgesdk is too old to use a release's parameters.
+    """
 
     programs: bool
     applications: list[ApplicationStatus]

@@ -17,8 +17,8 @@ if TYPE_CHECKING:
 WATCH_S = 10.0
 """The default for the longest time that a new version is watched on each node."""
 
-# A version passes early once it has run for this share of that time, with one result per second
-# of it on each camera.
+# A version passes early once it has run for this share of that time, and each camera has as many
+# results as that time has seconds.
 _MIN_WATCH_SHARE = 0.2
 # A first frame may take this much longer than its deadline before its operator counts as hung.
 _GRACE_S = 5.0
@@ -26,7 +26,8 @@ _POLL_S = 0.05
 
 
 class FrameTotals(NamedTuple):
-    """Counts an application's frames on one camera. *ok* includes late results."""
+    """Counts an application's frames on one camera. *ok* includes late results, and *passed* counts
+    the frames that were sampled and not held by a gate."""
 
     ok: int
     failed: int
@@ -56,7 +57,8 @@ def health_of(node: Node, app: str) -> ApplicationHealth:
 
 def state_of(node: Node, app: str) -> tuple[str, str]:
     """Returns the state of *app* and its latest error, if any."""
-    cameras, health = cameras_of(node, app), health_of(node, app)
+    cameras = cameras_of(node, app)
+    health = health_of(node, app)
     if not cameras and not health.is_faulty:
         return "idle", ""
     if health.state == "running":
@@ -64,7 +66,10 @@ def state_of(node: Node, app: str) -> tuple[str, str]:
             return "waiting" if NO_PEER in failure else "failing", failure
         statuses = {camera: node.pipeline_manager.status(camera) for camera in cameras}
         if all(status.state is not CameraState.STREAMING for status in statuses.values()):
-            reasons = (f"{name}: {s.reason or s.state.value}" for name, s in statuses.items())
+            reasons = (
+                f"{name}: {status.reason or status.state.value}"
+                for name, status in statuses.items()
+            )
             return "waiting", "; ".join(reasons)
     return health.state, _error(health)
 
@@ -75,11 +80,27 @@ def _error(health: ApplicationHealth) -> str:
 
 def _last_failure(node: Node, app: str, *, current: bool = False) -> str:
     """Returns why a frame of *app* last failed; with *current*, only if none succeeded since."""
-    streams = (node.result_streams.get((app, camera)) for camera in cameras_of(node, app))
-    failures = [
-        stream.last_failure for stream in streams if stream and (stream.is_failing or not current)
-    ]
-    return max(failures, default=(0, ""))[1]
+    failures = []
+    for camera in cameras_of(node, app):
+        stream = node.result_streams.get((app, camera))
+        if stream and (stream.is_failing or not current):
+            failures.append(stream.last_failure)
+    _, reason = max(failures, default=(0, ""))  # they sort by time
+    return reason
+
+
+def _totals_since(node: Node, app: str, baseline: dict[str, FrameTotals]) -> list[FrameTotals]:
+    """Returns by how much the counts of each camera in *baseline* have grown."""
+    differences = []
+    for camera, totals in totals_of(node, app).items():
+        if camera in baseline:
+            old = baseline[camera]
+            differences.append(
+                FrameTotals(
+                    totals.ok - old.ok, totals.failed - old.failed, totals.passed - old.passed
+                )
+            )
+    return differences
 
 
 def watch_first_frames(node: Node, app: str, seconds: float, cancel: threading.Event) -> bool:
@@ -88,42 +109,43 @@ def watch_first_frames(node: Node, app: str, seconds: float, cancel: threading.E
 
     Raises ProgramError if a frame fails or none of its frames completes, and Cancelled.
     """
-    before, start_s = totals_of(node, app), time.monotonic()
-    if not before or not seconds or node.plan is None:
+    baseline = totals_of(node, app)
+    start_s = time.monotonic()
+    if not baseline or not seconds or node.plan is None:
         return False
     restarts = health_of(node, app).restarts
     timeout_s = seconds + node.plan.applications[app].deadline_ns / 1e9 + _GRACE_S
+
     while not cancel.wait(_POLL_S):
-        elapsed = time.monotonic() - start_s
-        since = [
-            FrameTotals(
-                *(now - earlier for now, earlier in zip(totals, before[camera], strict=True))
-            )
-            for camera, totals in totals_of(node, app).items()
-            if camera in before
-        ]
+        elapsed_s = time.monotonic() - start_s
+        new_totals = _totals_since(node, app, baseline)
         health = health_of(node, app)
-        has_failed = any(counts.failed for counts in since)
+
+        has_failed = any(counts.failed for counts in new_totals)
         # A peer loads a model only once this node needs it, or later in the same rollout.
         lacked_peer = has_failed and NO_PEER in _last_failure(node, app)
         if has_failed and not lacked_peer:
             raise ProgramError(f"it failed on its first frames: {_last_failure(node, app)}")
         if health.restarts > restarts or health.state in ("restarting", "quarantined"):
             raise ProgramError(f"its worker failed on the first frames: {_error(health)}")
-        if elapsed >= seconds * _MIN_WATCH_SHARE and all(counts.ok >= seconds for counts in since):
+
+        has_enough_results = all(counts.ok >= seconds for counts in new_totals)
+        if elapsed_s >= seconds * _MIN_WATCH_SHARE and has_enough_results:
             return True
-        if elapsed < seconds:
+        if elapsed_s < seconds:
             continue
-        if any(counts.ok for counts in since) and not health.is_faulty:
+
+        # The time is up. The watch goes on only if frames have arrived but prove nothing yet.
+        ok_count = sum(counts.ok for counts in new_totals)
+        passed_count = sum(counts.passed for counts in new_totals)
+        if any(counts.ok for counts in new_totals) and not health.is_faulty:
             return True
-        passed = sum(counts.passed for counts in since)
-        if not passed or lacked_peer:
+        if not passed_count or lacked_peer:
             return False
-        if elapsed >= timeout_s:
+        if elapsed_s >= timeout_s:
+            cause = _error(health) or "an operator hangs, or the node is overloaded"
             raise ProgramError(
-                f"{sum(counts.ok for counts in since)} of its first {passed} frames produced a "
-                "result "
-                f"within {elapsed:.0f} s: "
-                + (_error(health) or "an operator hangs, or the node is overloaded")
+                f"{ok_count} of its first {passed_count} frames produced a result within "
+                f"{elapsed_s:.0f} s: {cause}"
             )
     raise Cancelled("the node was stopped")

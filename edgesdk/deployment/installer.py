@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 _RETRY_S = 30.0
-_SOUND = ("running", "slow", "idle", "waiting")
+_HEALTHY_STATES = ("running", "slow", "idle", "waiting")
 _MODEL_ADVICE = "to upload a model, deploy again from a machine that has it"
 
 
@@ -37,6 +37,13 @@ class _Failure(NamedTuple):
     revision: int
     message: str
     retry_at: float
+
+
+class _ActiveRelease(NamedTuple):
+    """A running *release*, and the cameras that its query has *selected*."""
+
+    release: Release
+    selected: tuple[str, ...]
 
 
 class ReleaseInstaller:
@@ -56,10 +63,15 @@ class ReleaseInstaller:
         fetch: Callable[[Release], object],
         stopping: threading.Event,
     ) -> None:
-        self._name, self._agent, self._store, self._programs = name, agent, store, programs
-        self._cameras, self._fetch, self._stopping = cameras, fetch, stopping
+        self._name = name
+        self._agent = agent
+        self._store = store
+        self._programs = programs
+        self._cameras = cameras
+        self._fetch = fetch
+        self._stopping = stopping
         self._lock = threading.Lock()
-        self._active: dict[str, tuple[Release, tuple[str, ...]]] = {}
+        self._active: dict[str, _ActiveRelease] = {}
         self._failures: dict[str, _Failure] = {}
         self._query_errors: dict[str, str] = {}
 
@@ -78,16 +90,20 @@ class ReleaseInstaller:
         passes. Raises EdgeError if the record is refused."""
         self._agent.check_accepts_programs()
         with self._lock:
-            is_news, record = self._store.is_news(signed, direct=True), signed.record()
-            app, release = record.name, record.release_for(self._name)
+            is_news = self._store.is_news(signed, direct=True)
+            record = signed.record()
+            app = record.name
+            release = record.release_for(self._name)
             if not is_news or release is None:
                 raise ProgramError(
                     f"a later command has changed {app} on this node; check it with: edgesdk apps"
                 )
-            if self._release(app) == release and state_of(self._agent.node, app)[0] in _SOUND:
-                self._store.note_running(signed, *self._active[app])
+
+            if self._active_release(app) == release and self._is_healthy(app):
+                self._store.note_running(signed, release, self._active[app].selected)
                 self._failures.pop(app, None)
                 return self._outcome(app, "unchanged")
+
             try:
                 verified = self._change(signed, release, watch_s)
             except EdgeError:
@@ -104,77 +120,90 @@ class ReleaseInstaller:
         with self._lock:
             entry = self._store.entries[app]
             record = entry.signed.record()
-            desired, failure = (
-                record.release_for(self._name, entry.running),
-                self._failures.get(app),
-            )
+            desired = record.release_for(self._name, entry.running)
+            failure = self._failures.get(app)
             if failure is not None and record.revision > failure.revision:
                 del self._failures[app]
                 failure = None
+
             if desired is None:
                 self._run(app, None)
                 self._store.note_running(entry.signed, None)
             elif not self._agent.own_config.node.programs:
                 return
-            elif desired != self._release(app) and (
-                failure is None
-                or failure.release != desired
-                or time.monotonic() >= failure.retry_at
-            ):
+            elif desired != self._active_release(app) and _may_try(desired, failure):
                 self._catch_up(entry.signed, desired, passed_before=desired == entry.running)
             elif reselect and app in self._active:
                 self._reselect(app, entry.signed)
 
     def statuses(self) -> list[ApplicationStatus]:
         """Describes every application of the node, and those that it should run but does not."""
-        node, entries = self._agent.node, self._store.entries
-        accepts = self._agent.own_config.node.programs
-        rows: dict[tuple[str, str], ApplicationStatus] = {}
+        entries = self._store.entries
+        accepts_programs = self._agent.own_config.node.programs
         origins = self._agent.origins()
-        for app, origin in origins.items():
-            state, error = state_of(node, app)
-            error = self._programs.shortened(error)
-            totals, config = totals_of(node, app).values(), node.config.apps.get(app)
-            release = self._release(app) if origin == "deploy" else None
-            rows[app, origin] = ApplicationStatus(
-                app=app,
-                node=self._name,
-                origin=origin,
-                version=release.version
-                if release
-                else version_of_address(config.app if config else ""),
-                state=state,
-                cameras=cameras_of(node, app),
-                ok=sum(counts.ok for counts in totals),
-                failed=sum(counts.failed for counts in totals),
-                error="; ".join(filter(None, (self._problem(app) * (origin == "deploy"), error))),
-                models={
-                    operator.model.name: operator.model.digest
-                    for operator in (node.plan.operators if node.plan else ())
-                    if operator.model is not None and app in operator.applications
-                },
-            )
+        statuses = [self._running_status(app, origin) for app, origin in origins.items()]
+
         for app in entries.keys() | self._failures.copy().keys():
-            desired = app in entries and entries[app].signed.record().release_for(self._name)
-            if (app, "deploy") not in rows and (desired or app in self._failures):
-                error = self._problem(app) if accepts else "programs = true is not set under [node]"
-                state = "refused" if not accepts else "failed" if error else "pending"
-                rows[app, "deploy"] = ApplicationStatus(
-                    app=app, node=self._name, origin="deploy", state=state, error=error
-                )
-        return list(rows.values())
+            is_desired = app in entries and entries[app].signed.record().release_for(self._name)
+            if origins.get(app) != "deploy" and (is_desired or app in self._failures):
+                statuses.append(self._missing_status(app, accepts_programs))
+        return statuses
+
+    def _running_status(self, app: str, origin: str) -> ApplicationStatus:
+        node = self._agent.node
+        state, runtime_error = state_of(node, app)
+        runtime_error = self._programs.shortened(runtime_error)
+        totals = totals_of(node, app).values()
+
+        config = node.config.apps.get(app)
+        release = self._active_release(app) if origin == "deploy" else None
+        version = release.version if release else version_of_address(config.app if config else "")
+        deployment_error = self._problem(app) if origin == "deploy" else ""
+        operators = node.plan.operators if node.plan else ()
+        return ApplicationStatus(
+            app=app,
+            node=self._name,
+            origin=origin,
+            version=version,
+            state=state,
+            cameras=cameras_of(node, app),
+            ok=sum(counts.ok for counts in totals),
+            failed=sum(counts.failed for counts in totals),
+            error="; ".join(filter(None, (deployment_error, runtime_error))),
+            models={
+                operator.model.name: operator.model.digest
+                for operator in operators
+                if operator.model is not None and app in operator.applications
+            },
+        )
+
+    def _missing_status(self, app: str, accepts_programs: bool) -> ApplicationStatus:
+        """Describes a deployed application that does not run here."""
+        if accepts_programs:
+            error = self._problem(app)
+            state = "failed" if error else "pending"
+        else:
+            error = "programs = true is not set under [node]"
+            state = "refused"
+        return ApplicationStatus(
+            app=app, node=self._name, origin="deploy", state=state, error=error
+        )
+
+    def _is_healthy(self, app: str) -> bool:
+        state, _ = state_of(self._agent.node, app)
+        return state in _HEALTHY_STATES
 
     def _problem(self, app: str) -> str:
         if (failure := self._failures.get(app)) is not None:
             return f"version {failure.release.version[:12]} was not applied: {failure.message}"
         return self._query_errors.get(app, "")
 
-    def _release(self, app: str) -> Release | None:
+    def _active_release(self, app: str) -> Release | None:
         active = self._active.get(app)
-        return None if active is None else active[0]
+        return None if active is None else active.release
 
     def _outcome(self, app: str, state: OutcomeState, **fields: Any) -> NodeOutcome:
-        release = self._release(app)
+        release = self._active_release(app)
         return NodeOutcome(
             node=self._name,
             state=state,
@@ -184,6 +213,8 @@ class ReleaseInstaller:
         )
 
     def _catch_up(self, signed: SignedRecord, release: Release, *, passed_before: bool) -> None:
+        """Switches to *release* outside a rollout. One that has *passed_before* on this node is
+        neither verified nor watched again."""
         if not passed_before and (reason := self._store.distrust(signed)):
             self._note_failure(signed, release, ProgramError(reason), retry=False)
             return
@@ -195,19 +226,20 @@ class ReleaseInstaller:
         """Switches to *release*, and returns whether it produced a result. If it fails, the
         previous release runs again, the failure is noted, and EdgeError is raised."""
         app = signed.record().name
-        before, started = self._active.get(app, (None, ())), False
+        previous_release, previous_selection = self._active.get(app, (None, ()))
+        has_started = False
         try:
             self._fetch(release)
             selected = self._cameras.selected_by(release)
             self._run(app, release, selected)
-            started = True
+            has_started = True
             verified = watch_first_frames(self._agent.node, app, watch_s, self._stopping)
             self._store.note_running(signed, release, selected)
         except EdgeError as error:
-            if started and not self._stopping.is_set():
-                error = self._revert(app, error, *before)
+            if has_started and not self._stopping.is_set():
+                error = self._revert(app, error, previous_release, previous_selection)
             # A version that failed on frames is not retried: that would interrupt the working one.
-            self._note_failure(signed, release, error, retry=not started)
+            self._note_failure(signed, release, error, retry=not has_started)
             raise
         self._failures.pop(app, None)
         self._query_errors.pop(app, None)
@@ -226,9 +258,9 @@ class ReleaseInstaller:
         return cause
 
     def _reselect(self, app: str, signed: SignedRecord) -> None:
-        release, before = self._active[app]
+        release, previous_selection = self._active[app]
         try:
-            if (selected := self._cameras.selected_by(release)) != before:
+            if (selected := self._cameras.selected_by(release)) != previous_selection:
                 self._run(app, release, selected)
                 self._store.note_running(signed, release, selected)
             self._query_errors.pop(app, None)
@@ -244,19 +276,22 @@ class ReleaseInstaller:
                 self._agent.deploy(app, None)
                 del self._active[app]
             return
+
         patterns = selected if release.where else release.patterns
         address = self._programs.address(release.program_address())
         timeout = None if release.timeout_ns is None else Duration(release.timeout_ns)
-        pins, params = tuple(release.model_pins().items()), decode_params(release.params)
+        pins = tuple(release.model_pins().items())
+        params = decode_params(release.params)
         self._agent.deploy(
             app, DeployedApplication(address, patterns, release.memory, timeout, pins, params)
         )
-        self._active[app] = release, selected
+        self._active[app] = _ActiveRelease(release, selected)
 
     def _note_failure(
         self, signed: SignedRecord, release: Release, error: EdgeError, *, retry: bool
     ) -> None:
-        record, message = signed.record(), self._programs.shortened(str(error))
+        record = signed.record()
+        message = self._programs.shortened(str(error))
         if isinstance(error, UnknownModel):
             message += f"; {_MODEL_ADVICE}"
         previous = self._failures.get(record.name)
@@ -264,3 +299,8 @@ class ReleaseInstaller:
             log.error("%s, version %s, cannot run: %s", record.name, release.version[:12], message)
         retry_at = time.monotonic() + _RETRY_S if retry else math.inf
         self._failures[record.name] = _Failure(release, record.revision, message, retry_at)
+
+
+def _may_try(release: Release, failure: _Failure | None) -> bool:
+    """Returns whether *release* may be started, given its application's last *failure*."""
+    return failure is None or failure.release != release or time.monotonic() >= failure.retry_at

@@ -34,9 +34,13 @@ def manifest_of(
     is_self_contained: bool = True,
     choices: Mapping[str, str] | None = None,
 ) -> ApplicationManifest:
-    """Returns the manifest of the application at *address*, on the *cameras* of these names.
+    """Returns the manifest of an application.
 
     Args:
+        address: The application, as ``FILE.py:NAME`` or ``package.module:NAME``.
+        cameras: The names of the cameras for which its graph is built.
+        params: The values of its parameters.
+        progress: Called while a model is downloaded.
         pull: Download the model files that this machine lacks.
         is_self_contained: A relative model path in its code must be in its own folder. Otherwise it
             is looked up as ``edgesdk run`` does, like one in a parameter.

@@ -30,9 +30,15 @@ _PROBE_CAMERAS = "camera", "another-camera"
 
 
 class PackedApplication(msgspec.Struct, frozen=True):
-    """An application's *name*, the camera *patterns* in its code, and its *program*, which has no
-    data if it is an installed module. It is defined in *file*, and uses *models* with its encoded
-    *params*."""
+    """An application as it is deployed.
+
+    Attributes:
+        patterns: The camera patterns in its code.
+        program: Its packed files. It has no data if the application is an installed module.
+        file: The file that defines it.
+        models: The models that it uses with *params*.
+        params: Its encoded parameters.
+    """
 
     name: str
     patterns: tuple[str, ...]
@@ -43,9 +49,13 @@ class PackedApplication(msgspec.Struct, frozen=True):
 
 
 class ParamsChoice(msgspec.Struct, frozen=True):
-    """Holds the parameters that were *given*, and those that deployments have *kept*, by name. All
-    are encoded. Without a *name*, only the application's code tells which deployment it updates.
-    *file* is where they were written, unless that was a command line.
+    """The sources of an application's parameters. All parameters are encoded.
+
+    Attributes:
+        given: The parameters of this command.
+        kept: The parameters of the existing deployments, by application name.
+        name: The deployment to update. Default: the name in the application's code.
+        file: Where *given* was written; empty for a command line.
     """
 
     given: str = ""
@@ -83,8 +93,9 @@ def _pack(
     address: str, cameras: Sequence[str], choice: ParamsChoice, is_self_contained: bool
 ) -> PackedApplication:
     app = load_application(address)
-    given, kept = decode_params(choice.given), choice.kept.get(choice.name or app.name, "")
+    given = decode_params(choice.given)
     app.with_params(**given)  # so that the error below can only be about a kept one
+    kept = choice.kept.get(choice.name or app.name, "")
     params = decode_params(kept) | given
     try:
         configured = app.with_params(**params)
@@ -92,18 +103,22 @@ def _pack(
         raise ProgramError(
             f"{error}; the deployed version has this value: set another, or add --reset-params"
         ) from None
+
     models = []
     for use in _models_of(configured, cameras):
         base = "" if is_self_contained else app.place.file
         if has_reference(params, use.reference):
             base = choice.file or app.place.file
         models.append(msgspec.structs.replace(use, base=base))
+
     if ":" not in address:
         address = f"{address}:{_attribute(app)}"
     installed = PackedProgram(hashlib.sha256(address.encode()).hexdigest(), b"", address)
     program = pack_program(address, weight_files(models, app.place.file)) or installed
-    patterns, encoded = app.cameras or ("*",), encode_params(params)
-    return PackedApplication(app.name, patterns, program, app.place.file, models, encoded)
+    patterns = app.cameras or ("*",)
+    return PackedApplication(
+        app.name, patterns, program, app.place.file, models, encode_params(params)
+    )
 
 
 def _models_of(app: Application[Any], cameras: Sequence[str]) -> list[ModelUse]:
@@ -112,20 +127,23 @@ def _models_of(app: Application[Any], cameras: Sequence[str]) -> list[ModelUse]:
     for camera in (_PROBE_CAMERAS[1], *cameras):
         with suppress(EdgeError):  # it may not be meant for this camera; a node reports it if so
             graphs.append(app.build(camera))
+
     places: dict[str, str] = {}
-    users: dict[str, set[str]] = {}
+    cameras_by_model: dict[str, set[str]] = {}
     for graph in graphs:
         for node in graph.nodes():
             if node.model is not None:
                 model = split_size(node.model)[0]
                 places.setdefault(model, str(node.place))
-                users.setdefault(model, set()).add(graph.camera)
-    built = {graph.camera for graph in graphs}
-    return [
-        ModelUse(model, places[model], users[model] == built)
-        for model in sorted(places)
-        if not cameras or users[model] == built or not users[model].isdisjoint(cameras)
-    ]
+                cameras_by_model.setdefault(model, set()).add(graph.camera)
+
+    built_cameras = {graph.camera for graph in graphs}
+    uses = []
+    for model in sorted(places):
+        on_all_cameras = cameras_by_model[model] == built_cameras
+        if not cameras or on_all_cameras or not cameras_by_model[model].isdisjoint(cameras):
+            uses.append(ModelUse(model, places[model], on_all_cameras))
+    return uses
 
 
 def _attribute(app: Application[Any]) -> str:

@@ -39,11 +39,15 @@ _MAX_NODES = 4096
 
 
 class _RecordsRequest(msgspec.Struct, frozen=True):
+    """The *orders* of a node's records by application, and the number of its *revocations* list."""
+
     orders: dict[str, RecordOrder]
     revocations: int
 
 
 class _RecordsReply(msgspec.Struct, frozen=True):
+    """The later *records*, and the revocation list in DER if that is later too."""
+
     records: list[SignedRecord]
     revocations: bytes = b""
 
@@ -82,9 +86,11 @@ class PeerExchange:
         has_runtime: Callable[[ModelCard], bool],
         stopping: threading.Event,
     ) -> None:
-        self._credentials, self.peers = credentials, peers
-        self._store, self._programs = store, programs
-        self._ignored = ""
+        self._credentials = credentials
+        self.peers = peers
+        self._store = store
+        self._programs = programs
+        self._last_rejection = ""  # it is not logged twice in a row
         download = partial(ModelSync(registry, self._send).download, cancel=stopping)
         self.models = PinnedModels(registry, download, has_runtime)
 
@@ -102,10 +108,10 @@ class PeerExchange:
         # Revocations first: a node that was offline may not know that a signer was removed.
         for node, reply in answers.items():
             if reply.revocations:
-                self._take(node, revocations.offer, reply.revocations)
+                self._offer_or_warn(node, revocations.offer, reply.revocations)
         for node, reply in answers.items():
             for signed in reply.records:
-                self._take(node, self._store.offer, signed)
+                self._offer_or_warn(node, self._store.offer, signed)
 
     def fetch(self, release: Release) -> None:
         """Fetches from peers what this node lacks of the program and the models of *release*.
@@ -133,29 +139,32 @@ class PeerExchange:
 
     def cameras(self, *, video: bool) -> list[CameraRow]:
         """Returns the cameras of the other reachable nodes that accept programs."""
-        members: dict[str, Addressee] = {peer.node_id: peer for peer in self.peers()}
-        new: Sequence[Addressee] = list(members.values())
-        while new and len(members) < _MAX_NODES:  # a node is connected to only some of the others
-            lists = self._ask_all(new, CONNECTED_PEERS, None)
-            reported = {
-                n: _Member(n, (host, port))
-                for member_list in lists.values()
-                for n, host, port in member_list
-            }
-            new = [member for name, member in reported.items() if name not in members][:_MAX_NODES]
-            members |= {member.node_id: member for member in new}
-        members.pop(self._credentials.node_id, None)
         question = CameraQuestion(video=video, deployable=True)
-        answers = self._ask_all(list(members.values()), _CAMERAS, question)
+        answers = self._ask_all(self._other_members(), _CAMERAS, question)
         return [row._replace(node=node) for node, rows in answers.items() for row in rows]
 
-    def _take(self, node: str, offer: Callable[[Any], object], item: object) -> None:
+    def _other_members(self) -> list[Addressee]:
+        """Finds the other nodes through their peers, because a node is connected to only some."""
+        members: dict[str, Addressee] = {peer.node_id: peer for peer in self.peers()}
+        unasked: Sequence[Addressee] = list(members.values())
+        while unasked and len(members) < _MAX_NODES:
+            discovered = {}
+            for peer_list in self._ask_all(unasked, CONNECTED_PEERS, None).values():
+                for node_id, host, port in peer_list:
+                    if node_id not in members:
+                        discovered[node_id] = _Member(node_id, (host, port))
+            unasked = list(discovered.values())[:_MAX_NODES]
+            members |= {member.node_id: member for member in unasked}
+        members.pop(self._credentials.node_id, None)
+        return list(members.values())
+
+    def _offer_or_warn(self, node: str, offer: Callable[[Any], object], item: object) -> None:
         try:
             offer(item)
         except EdgeError as error:
-            if str(error) != self._ignored:
+            if str(error) != self._last_rejection:
                 log.warning("ignored a deployment from %s: %s", node, error)
-            self._ignored = str(error)
+            self._last_rejection = str(error)
 
     def _download(self, peer: Addressee, release: Release) -> bytes:
         data = bytearray()
@@ -169,7 +178,8 @@ class PeerExchange:
         return bytes(data)
 
     def _newer_records(self, body: Any) -> _RecordsReply:
-        request, revocations = converted(body, _RecordsRequest), self._credentials.revocations
+        request = converted(body, _RecordsRequest)
+        revocations = self._credentials.revocations
         records = [
             entry.signed
             for name, entry in self._store.entries.items()

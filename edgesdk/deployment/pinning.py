@@ -25,10 +25,16 @@ from edgesdk.support.redaction import redact
 
 
 class ModelUse(msgspec.Struct, frozen=True):
-    """A model *reference*, without its size, as written at *place*. *on_all_cameras* is false if it
-    depends on the camera's name. With a *base*, a relative path is in the working directory or
-    beside that file; without, it is in the application's folder. *chosen* names the model for a
-    requirement, if a manager has chosen it."""
+    """A model that an application uses.
+
+    Attributes:
+        reference: The model's reference, without its size.
+        place: Where the reference is written.
+        on_all_cameras: False if its use depends on the camera's name.
+        base: A file. With it, a relative path is in the working directory or beside that file.
+            Without it, the path is in the application's folder.
+        chosen: The model for a requirement, if a manager has chosen it.
+    """
 
     reference: str
     place: str
@@ -62,33 +68,41 @@ def pin_models(
 ) -> DeployedModels:
     """Resolves the models of the application defined in *file*. With *pull*, it also downloads the
     files that their cards name. Raises EdgeError."""
-    registry, models = ModelRegistry(announces=False), DeployedModels()
+    registry = ModelRegistry(announces=False)
+    models = DeployedModels()
 
-    def fetching(title: str, done: int, total: int | None) -> None:
+    def report_fetch(title: str, done: int, total: int | None) -> None:
         progress(f"fetching {title}", done, total)
 
     for use in uses:
-        shown = redact(use.reference.partition("?")[0])
+        label = redact(use.reference.partition("?")[0])
         try:
-            cards = list(_with_backbones(_resolve(registry, use, file, fetching)))
+            cards = list(_with_backbones(_resolve(registry, use, file, report_fetch)))
             for card in cards:
-                if problem := _add_stream(models, registry, card, fetching, pull=pull):
-                    models.warnings[shown] = f"pinned, but not uploaded: {problem}"
+                if problem := _add_stream(models, registry, card, report_fetch, pull=pull):
+                    models.warnings[label] = f"pinned, but not uploaded: {problem}"
         except _LeftToNodes as reason:
-            models.warnings[shown] = f"not pinned, so each node uses its own: {reason}"
+            models.warnings[label] = f"not pinned, so each node uses its own: {reason}"
         except EdgeError as error:
             if use.on_all_cameras:
                 error.args = (f"{use.place}: {error}", *error.args[1:])
                 raise
-            models.warnings[shown] = f"not pinned, and only some cameras use it: {error}"
+            models.warnings[label] = f"not pinned, and only some cameras use it: {error}"
         else:
-            keys, pins = pin_keys(use.reference, file), map(pin_of, cards)
-            is_custom = not all(map(in_catalogue, cards))
-            models.pins.append(ModelPin(cards[0].name, tuple(keys), tuple(pins), is_custom))
-            for card in cards:
-                is_taken = models.digests.get(card.name, card.digest) != card.digest
-                models.digests[f"{card.name} ({shown})" if is_taken else card.name] = card.digest
+            _add_pin(models, cards, pin_keys(use.reference, file), label)
     return models
+
+
+def _add_pin(
+    models: DeployedModels, cards: Sequence[ModelCard], keys: Iterable[str], label: str
+) -> None:
+    """Pins a model's card and its backbones. *label* tells apart different cards of one name."""
+    is_custom = not all(map(in_catalogue, cards))
+    models.pins.append(ModelPin(cards[0].name, tuple(keys), tuple(map(pin_of, cards)), is_custom))
+    for card in cards:
+        is_name_taken = models.digests.get(card.name, card.digest) != card.digest
+        name = f"{card.name} ({label})" if is_name_taken else card.name
+        models.digests[name] = card.digest
 
 
 def weight_files(uses: Iterable[ModelUse], file: str) -> set[Path]:
@@ -139,19 +153,22 @@ def _add_stream(
     *,
     pull: bool,
 ) -> str:
-    """Returns why *card* cannot be uploaded, if so. Raises ModelError if a file is damaged."""
-    missing = [variant for variant in card.variants if not card.is_present(variant)]
-    if pull and any(variant.source for variant in missing):
+    """Adds *card* to the models to upload. Returns why it cannot be uploaded, or an empty string.
+    Raises ModelError if a file is damaged."""
+    missing_variants = [variant for variant in card.variants if not card.is_present(variant)]
+    if pull and any(variant.source for variant in missing_variants):
         try:
             registry.pull([card], progress)
         except (ModelError, NetworkUnavailable) as error:
-            if len(missing) == len(card.variants):
+            if len(missing_variants) == len(card.variants):
                 return str(error)
-    present = [variant for variant in card.variants if card.is_present(variant)]
-    if not present and any(variant.source for variant in missing):
+
+    present_variants = [variant for variant in card.variants if card.is_present(variant)]
+    if not present_variants and any(variant.source for variant in missing_variants):
         return ""  # a dry run downloads nothing
-    for variant in present or missing:
+    for variant in present_variants or missing_variants:
         card.check_file(variant)
+
     try:
         models.streams[pin_of(card)] = ModelStream.from_card(card)
     except (ModelError, WireError) as error:

@@ -110,7 +110,10 @@ class Release(msgspec.Struct, frozen=True, kw_only=True):
 
 def pins_by_key(pins: Iterable[ModelPin]) -> dict[str, str]:
     """Returns the registry's reference of each of *pins*, by each of its keys."""
-    return {key: PINNED + "+".join(pin.cards) for pin in pins for key in pin.keys}
+    references = {}
+    for pin in pins:
+        references.update(dict.fromkeys(pin.keys, PINNED + "+".join(pin.cards)))
+    return references
 
 
 def encode_params(params: Mapping[str, object]) -> str:
@@ -159,7 +162,7 @@ class DeploymentRecord(msgspec.Struct, frozen=True, kw_only=True):
     pins: tuple[ReleasePin, ...] = ()
 
     def release_for(self, node: str, running: Release | None = None) -> Release | None:
-        """Returns what *node* must run, given that it has *running*."""
+        """Returns the release that *node* must run, given that it has *running*."""
         pinned = next((pin.release for pin in self.pins if node in pin.nodes), None)
         return pinned or self.current or (None if self.removed else running)
 
@@ -180,20 +183,31 @@ class DeploymentRecord(msgspec.Struct, frozen=True, kw_only=True):
 
     def pinned(self, node: str, release: Release) -> DeploymentRecord:
         """Returns the next step of a rollout, in which *node* runs *release*."""
-        nodes = {pin.release: [n for n in pin.nodes if n != node] for pin in self.pins}
-        if release != self.current:
-            nodes[release] = [*nodes.pop(release, ()), node]
-        pins = tuple(ReleasePin(other, tuple(names)) for other, names in nodes.items() if names)
+        nodes_by_release = {
+            pin.release: [name for name in pin.nodes if name != node] for pin in self.pins
+        }
+        if release != self.current:  # the current release needs no pin
+            # Moved to the end, where `latest` finds it.
+            nodes_by_release[release] = [*nodes_by_release.pop(release, ()), node]
+        pins = tuple(
+            ReleasePin(pinned_release, tuple(nodes))
+            for pinned_release, nodes in nodes_by_release.items()
+            if nodes
+        )
         return replace(self, step=self.step + 1, pins=pins)
 
     def finished(self, release: Release | None) -> DeploymentRecord:
         """Returns the last step of a rollout, in which every node runs *release*, or nothing."""
-        earlier = (other for other in (self.current, self.previous) if other and other != release)
+        earlier_releases = (
+            candidate
+            for candidate in (self.current, self.previous)
+            if candidate and candidate != release
+        )
         return replace(
             self,
             step=self.step + 1,
             current=release,
-            previous=next(earlier, None),
+            previous=next(earlier_releases, None),
             removed=release is None,
             pins=(),
         )

@@ -22,7 +22,7 @@ from edgesdk.deployment.documents import (
     TrialRequest,
 )
 from edgesdk.deployment.health import WATCH_S
-from edgesdk.deployment.manifest import manifest_of
+from edgesdk.deployment.manifest import ApplicationManifest, manifest_of
 from edgesdk.deployment.packing import PackedApplication, ParamsChoice
 from edgesdk.deployment.pinning import DeployedModels
 from edgesdk.deployment.records import (
@@ -51,7 +51,7 @@ _PUBLISH = NodeRequest[SignedRecord, Any]("deploy.publish", Any, LONG_REQUEST_S)
 _PUBLISH_STEP = NodeRequest[SignedRecord, Any](_PUBLISH.verb, Any, timeout_s=_REQUEST_S)
 _MODEL_CHUNK_S = 300.0  # the node verifies the whole model at the first and the last chunk
 _MAX_TIMEOUT_S = 86400.0
-_TRIAL_S = 1800.0  # beyond the watch: a small board may download and compile models
+_TRIAL_MARGIN_S = 1800.0  # beyond the watch: a small board may download and compile models
 _NOT_OPTED_IN = "it does not accept programs; set programs = true under [node]"
 _NO_PINS = "its edgesdk cannot receive the models; it catches up once it is upgraded"
 _NO_PARAMS = "its edgesdk cannot receive parameters; it catches up once it is upgraded"
@@ -104,44 +104,35 @@ def deploy(
         EdgeError: The arguments or the application are invalid, or no node can take it. No node
             was changed.
     """
-    patterns, limits = patterns_of(cameras), _limits(memory, timeout)
-    rows, _ = find_cameras(cluster, patterns or ("*",), "")
-    kept = {} if reset_params else _deployed_params(cluster)
-    choice = ParamsChoice(encode_params(params or {}), kept, name)
-    manifest = manifest_of(app, sorted({row.name for row in rows}), choice, progress, pull=True)
+    patterns = patterns_of(cameras)
+    limits = _limits(memory, timeout)
+    camera_rows, _ = find_cameras(cluster, patterns or ("*",), "")
+    camera_names = sorted({row.name for row in camera_rows})
+    kept_params = {} if reset_params else _deployed_params(cluster)
+    choice = ParamsChoice(encode_params(params or {}), kept_params, name)
+    manifest = manifest_of(app, camera_names, choice, progress, pull=True)
     packed, models = manifest
-    listing = _listing(packed, models, name, patterns, where)
-    on_packed(listing)
-    name = listing.app
-    rollout = _Rollout(cluster, "deploy", name, on_node)
+    preview_report = _preview_report(packed, models, name, patterns, where)
+    on_packed(preview_report)
+
+    rollout = _Rollout(cluster, "deploy", preview_report.app, on_node)
     rollout.check_name_is_free()
-    record, where = rollout.record, where.strip()
-    earlier = record.latest()
-    if earlier is not None and not patterns and not where:
-        patterns, where = earlier.cameras, earlier.where
-    if earlier is not None:
+    where = where.strip()
+    earlier = rollout.record.latest()
+    if earlier is not None:  # an update keeps the settings that are not given
+        if not patterns and not where:
+            patterns = earlier.cameras
+            where = earlier.where
         limits = {"memory": earlier.memory, "timeout_ns": earlier.timeout_ns} | limits
-    program = packed.program
-    address = NEEDS_PARAMS * bool(packed.params) + program.address
-    fields = {
-        "version": program.sha256,
-        "size": len(program.data),
-        "address": NEEDS_PINS * manifest.has_custom_models + address,
-        "params": packed.params,
-        "models": msgspec.to_builtins(models.pins),
-    }
-    try:
-        release = msgspec.convert(
-            {**fields, **limits, "cameras": patterns, "where": where, "declared": packed.patterns},
-            Release,
-        )
-    except msgspec.ValidationError as error:
-        raise UsageError(f"an option is too long: {error}") from None
+    release = _release_of(manifest, patterns, where, limits)
+
     # An empty selection is probably a typo, unless it is in force or offline nodes may match it.
     if earlier is None:
         allow_empty |= any(reason != TOO_OLD for reason in rollout.survey.missing.values())
     else:
         allow_empty |= (earlier.patterns, earlier.where) == (release.patterns, release.where)
+
+    program = packed.program
     uploads = _Uploads(program, models.streams, progress)
     report = rollout.run(release, watch, uploads, allow_empty=allow_empty)
     return replace(
@@ -151,6 +142,34 @@ def deploy(
         models=models.digests,
         model_warnings=models.warnings,
     )
+
+
+def _release_of(
+    manifest: ApplicationManifest, patterns: Sequence[str], where: str, limits: Mapping[str, object]
+) -> Release:
+    """Returns the release of *manifest* for these cameras. Raises UsageError."""
+    packed = manifest.packed
+    address = packed.program.address
+    if packed.params:
+        address = NEEDS_PARAMS + address
+    if manifest.has_custom_models:
+        address = NEEDS_PINS + address
+
+    fields = {
+        "version": packed.program.sha256,
+        "size": len(packed.program.data),
+        "address": address,
+        "params": packed.params,
+        "models": msgspec.to_builtins(manifest.models.pins),
+        **limits,
+        "cameras": patterns,
+        "where": where,
+        "declared": packed.patterns,
+    }
+    try:
+        return msgspec.convert(fields, Release)  # unlike the constructor, this checks the lengths
+    except msgspec.ValidationError as error:
+        raise UsageError(f"an option is too long: {error}") from None
 
 
 def preview(
@@ -168,26 +187,28 @@ def preview(
     arguments, and what it would leave out. Contacts no node, and downloads only a model that is
     named by its address. Raises EdgeError as :func:`deploy` does."""
     patterns = patterns_of(cameras)
-    _limits(memory, timeout)
+    _limits(memory, timeout)  # validates them
     choice = ParamsChoice(encode_params(params or {}))
     packed, models = manifest_of(app, (), choice, progress, pull=False)
-    return _listing(packed, models, name, patterns, where)
+    return _preview_report(packed, models, name, patterns, where)
 
 
 def _deployed_params(cluster: ClusterNodes) -> dict[str, str]:
+    """Returns the encoded parameters of each deployed application, by name."""
     survey = ClusterSurvey(cluster)
     releases = {name: survey.record(name).latest() for name in survey.deployed()}
     return {name: release.params for name, release in releases.items() if release is not None}
 
 
-def _listing(
+def _preview_report(
     packed: PackedApplication,
     models: DeployedModels,
     name: str | None,
     patterns: Sequence[str],
     where: str,
 ) -> DeploymentReport:
-    name, program = _checked_name(packed.name if name is None else name), packed.program
+    name = _checked_name(packed.name if name is None else name)
+    program = packed.program
     content = (
         f"{_format_count(len(program.files), 'file')}, {format_size(len(program.data))} packed"
     )
@@ -263,7 +284,7 @@ def _limits(memory: str | None, timeout: float | None) -> dict[str, object]:
 
 
 def _format_count(count: int, noun: str) -> str:
-    return f"{count} {noun}{'s' * (count != 1)}"
+    return f"{count} {noun}" if count == 1 else f"{count} {noun}s"
 
 
 def _checked_name(name: str) -> str:
@@ -289,25 +310,27 @@ class _Rollout:
     """Carries out one command for the application *name*."""
 
     def __init__(self, cluster: ClusterNodes, command: Command, name: str, on_node: OnNode) -> None:
-        self._cluster, self._name, self._on_node = cluster, name, on_node
+        self._cluster = cluster
+        self._name = name
+        self._on_node = on_node
         self._command: Command = command
         self.survey = ClusterSurvey(cluster)
         self.record = self.survey.record(name)
         self._outcomes: dict[str, NodeOutcome] = {}
 
     def check_name_is_free(self) -> None:
-        if clashes := self._describe_name_conflicts(opted_in_only=True):
+        if conflicts := self._describe_name_conflicts(opted_in_only=True):
             raise UsageError(
-                f"an application named {self._name} already runs on {clashes}; remove it there, or "
-                "deploy under another name with --name"
+                f"an application named {self._name} already runs on {conflicts}; remove it there, "
+                "or deploy under another name with --name"
             )
 
     def check_is_deployed(self) -> None:
         deployed = self.survey.deployed()
         if self._name not in deployed:
             sentences = [f"{self._name} is not deployed"]
-            if others := self._describe_name_conflicts(opted_in_only=False):
-                sentences.append(f"it runs on {others}, so change it there")
+            if conflicts := self._describe_name_conflicts(opted_in_only=False):
+                sentences.append(f"it runs on {conflicts}, so change it there")
             active = sorted(app for app in deployed if not self.survey.record(app).removed)
             sentences.append(f"deployed applications: {', '.join(active) or 'none'}")
             if self.survey.missing:
@@ -325,61 +348,75 @@ class _Rollout:
         """Brings each node to *release*, until one fails."""
         if not 0 <= watch <= MAX_WATCH_S:
             raise UsageError(f"--watch is {watch}; expected 0 to {MAX_WATCH_S:g} seconds")
-        waiting = self._targets(release, allow_empty)
+
+        pending_nodes = self._targets(release, allow_empty)
         record = self.record.first_step(time.time_ns() // 1_000_000)
-        while waiting:
-            node = waiting.pop(0)
+        while pending_nodes:
+            node = pending_nodes.pop(0)
             step = record.pinned(node, release)
-            if self._note(self._try(node, step, release, watch, uploads)).state == "failed":
-                return self._stop(record, release, node, waiting)
+            outcome = self._try(node, step, release, watch, uploads)
+            self._record_outcome(outcome)
+            if outcome.state == "failed":
+                return self._stop_at_failure(record, release, node, pending_nodes)
             record = step
         self._publish(record.finished(release))
         return self._report(release, f"{self._name} is at version {release.version[:12]}")
 
     def remove(self) -> DeploymentReport:
-        failures = self._publish(self.record.first_step(time.time_ns() // 1_000_000).finished(None))
+        record = self.record.first_step(time.time_ns() // 1_000_000)
+        failures = self._publish(record.finished(None))
         for node in sorted(self.survey.inventories):
             version = self.survey.version(node, self._name)
             if node in failures:
-                self._note(
+                self._record_outcome(
                     NodeOutcome(node=node, state="failed", version=version, detail=failures[node])
                 )
             else:
-                self._note(NodeOutcome(node=node, state="removed" if version else "unchanged"))
-        if failed := ", ".join(self._nodes("failed")):
+                self._record_outcome(
+                    NodeOutcome(node=node, state="removed" if version else "unchanged")
+                )
+        if failed := ", ".join(self._nodes_in("failed")):
             return self._report(None, f"{self._name} may still run on {failed}; repeat the command")
         return self._report(None, f"{self._name} is removed")
 
     def _targets(self, release: Release, allow_empty: bool) -> list[str]:
         """Returns the nodes to change. Those with cameras come first: they can reveal a fault."""
-        inventories, missing = self.survey.inventories, self.survey.missing
-        targets = sorted(node for node, inventory in inventories.items() if inventory.programs)
-        refusing = dict.fromkeys(sorted(inventories.keys() - set(targets)), _NOT_OPTED_IN)
-        if release.needs_pins:
-            refusing |= {node: _NO_PINS for node in targets if not inventories[node].pins_models}
-        if release.params:
-            refusing |= {node: _NO_PARAMS for node in targets if not inventories[node].takes_params}
-        targets = [node for node in targets if node not in refusing]
+        inventories = self.survey.inventories
+        refusals = self._refusals(release)
+        targets = sorted(inventories.keys() - refusals.keys())
+        reasons = [f"{node}: {reason}" for node, reason in (refusals | self.survey.missing).items()]
         if not targets:
-            reasons = (f"{node}: {reason}" for node, reason in (refusing | missing).items())
             raise ClusterError(f"no node can take {self._name}: {'; '.join(reasons)}")
-        rows, _ = find_cameras(self._cluster, release.patterns, release.where)
-        if not rows and not allow_empty:
-            selection = ", ".join(release.patterns) + (
-                f" where {release.where}" * bool(release.where)
-            )
-            left_out = "".join(
-                f"; {node}: {reason}" for node, reason in (refusing | missing).items()
-            )
+
+        camera_rows, _ = find_cameras(self._cluster, release.patterns, release.where)
+        if not camera_rows and not allow_empty:
+            selection = ", ".join(release.patterns)
+            if release.where:
+                selection += f" where {release.where}"
+            left_out = "".join(f"; {reason}" for reason in reasons)
             raise UsageError(
                 f"no camera on {', '.join(targets)} matches {selection}; list them with edgesdk "
                 f"cameras, or add --allow-empty to deploy for cameras that come later{left_out}"
             )
-        for node, reason in refusing.items():
+
+        for node, reason in refusals.items():
             state: OutcomeState = "refused" if reason == _NOT_OPTED_IN else "too old"
-            self._note(NodeOutcome(node=node, state=state, detail=reason))
-        owners = {row.node for row in rows}
-        return sorted(targets, key=lambda node: node not in owners)
+            self._record_outcome(NodeOutcome(node=node, state=state, detail=reason))
+        nodes_with_cameras = {row.node for row in camera_rows}
+        return sorted(targets, key=lambda node: node not in nodes_with_cameras)
+
+    def _refusals(self, release: Release) -> dict[str, str]:
+        """Returns the responding nodes that cannot take *release*, each with the reason."""
+        inventories = self.survey.inventories
+        opted_in = sorted(node for node, inventory in inventories.items() if inventory.programs)
+        refusals = dict.fromkeys(sorted(inventories.keys() - set(opted_in)), _NOT_OPTED_IN)
+        if release.needs_pins:
+            refusals |= {node: _NO_PINS for node in opted_in if not inventories[node].pins_models}
+        if release.params:
+            refusals |= {
+                node: _NO_PARAMS for node in opted_in if not inventories[node].takes_params
+            }
+        return refusals
 
     def _try(
         self,
@@ -389,13 +426,14 @@ class _Rollout:
         watch: float,
         uploads: _Uploads | None,
     ) -> NodeOutcome:
+        """Has *node* run and watch *release*, as the step *record*. Errors become its outcome."""
         trial = TrialRequest(sign(record, self._cluster.credentials), watch)
         try:
             if uploads is not None:
                 self._upload(node, uploads)
-            end = time.monotonic() + watch + _TRIAL_S
+            deadline_s = time.monotonic() + watch + _TRIAL_MARGIN_S
             while (answer := self._cluster.request(node, "deploy.try", trial, _REQUEST_S)) is None:
-                if time.monotonic() > end:
+                if time.monotonic() > deadline_s:
                     raise ClusterError("it has not finished starting the new version")
             outcome = replace(converted(answer, NodeOutcome), node=node)
         except EdgeError as error:
@@ -404,6 +442,7 @@ class _Rollout:
                 return NodeOutcome(node=node, state="failed", version=version, detail=str(error))
             detail = f"{error}; its state is unknown: check it with edgesdk apps"
             return NodeOutcome(node=node, state="failed", detail=detail)
+
         details = [outcome.detail]
         if outcome.state == "updated" and outcome.cameras and not outcome.verified:
             details = [f"not verified: it processed no frame within {watch:g} s"]
@@ -422,17 +461,18 @@ class _Rollout:
                 report = partial(uploads.progress, f"uploading {stream.name} to {node}")
                 upload_model(pin, stream, partial(put, "deploy.model", _MODEL_CHUNK_S), report)
 
-    def _stop(
-        self, record: DeploymentRecord, release: Release, failed: str, waiting: list[str]
+    def _stop_at_failure(
+        self, record: DeploymentRecord, release: Release, failed_node: str, pending_nodes: list[str]
     ) -> DeploymentReport:
+        """Ends a rollout at *failed_node*. *record* is its last step that succeeded."""
         if record.step:
             # A rollback must find out about the changed nodes even while they are offline.
             self._cluster.ask_all(_PUBLISH_STEP, sign(record, self._cluster.credentials))
-        for node in waiting:
+        for node in pending_nodes:
             version = self.survey.version(node, self._name)
-            self._note(NodeOutcome(node=node, state="not attempted", version=version))
-        message = f"the rollout of {self._name} {release.version[:12]} stopped at {failed}"
-        if changed := ", ".join(self._nodes("updated")):
+            self._record_outcome(NodeOutcome(node=node, state="not attempted", version=version))
+        message = f"the rollout of {self._name} {release.version[:12]} stopped at {failed_node}"
+        if changed := ", ".join(self._nodes_in("updated")):
             message += (
                 f". The new version runs only on {changed}. Deploy a corrected one, or go back "
                 f"with: edgesdk deploy --rollback {self._name}"
@@ -452,23 +492,26 @@ class _Rollout:
         return failures
 
     def _report(self, release: Release | None, summary: str) -> DeploymentReport:
-        complete = not self._nodes("failed")
+        is_complete = not self._nodes_in("failed")
         for node, reason in self.survey.missing.items():
-            self._note(
-                NodeOutcome(
-                    node=node, state="too old" if reason == TOO_OLD else "offline", detail=reason
-                )
-            )
-        if complete and release is not None:
-            done = [self._outcomes[node] for node in self._nodes("updated", "unchanged")]
-            cameras = sum(len(outcome.cameras) for outcome in done)
+            state: OutcomeState = "too old" if reason == TOO_OLD else "offline"
+            self._record_outcome(NodeOutcome(node=node, state=state, detail=reason))
+
+        if is_complete and release is not None:
+            outcomes = [self._outcomes[node] for node in self._nodes_in("updated", "unchanged")]
+            cameras = sum(len(outcome.cameras) for outcome in outcomes)
             summary += (
-                f" on {_format_count(len(done), 'node')} and {_format_count(cameras, 'camera')}"
+                f" on {_format_count(len(outcomes), 'node')} and {_format_count(cameras, 'camera')}"
             )
-        if complete and (offline := self._nodes("offline")):
+        if is_complete and (offline := self._nodes_in("offline")):
             summary += f"; offline, and will catch up on returning: {', '.join(offline)}"
-        if complete and release is not None and (skipped := self._nodes("refused", "too old")):
+        if (
+            is_complete
+            and release is not None
+            and (skipped := self._nodes_in("refused", "too old"))
+        ):
             summary += f"; skipped: {', '.join(skipped)}"
+
         return DeploymentReport(
             command=self._command,
             app=self._name,
@@ -476,25 +519,26 @@ class _Rollout:
             cameras=list(release.patterns) if release else [],
             where=release.where if release else "",
             params=decode_params(release.params) if release else {},
-            complete=complete,
+            complete=is_complete,
             nodes=[self._outcomes[node] for node in sorted(self._outcomes)],
             summary=summary,
         )
 
-    def _note(self, outcome: NodeOutcome) -> NodeOutcome:
+    def _record_outcome(self, outcome: NodeOutcome) -> None:
         self._outcomes[outcome.node] = outcome
         self._on_node(outcome)
-        return outcome
 
-    def _nodes(self, *states: OutcomeState) -> list[str]:
+    def _nodes_in(self, *states: OutcomeState) -> list[str]:
         return [node for node, outcome in self._outcomes.items() if outcome.state in states]
 
     def _describe_name_conflicts(self, *, opted_in_only: bool) -> str:
         """Names the nodes where an application of this name has another origin."""
-        return ", ".join(
-            f"{node} (from {_ORIGINS.get(row.origin, row.origin)})"
-            for node, inventory in sorted(self.survey.inventories.items())
-            for row in inventory.applications
-            if row.app == self._name and row.origin != "deploy"
-            if inventory.programs or not opted_in_only
-        )
+        conflicts = []
+        for node, inventory in sorted(self.survey.inventories.items()):
+            if opted_in_only and not inventory.programs:
+                continue
+            for status in inventory.applications:
+                if status.app == self._name and status.origin != "deploy":
+                    origin = _ORIGINS.get(status.origin, status.origin)
+                    conflicts.append(f"{node} (from {origin})")
+        return ", ".join(conflicts)

@@ -35,15 +35,16 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-_PULL_S = 15.0
-_RESELECT_S = 30.0
-_PRUNE_S = 3600.0
+_PULL_INTERVAL_S = 15.0  # of asking peers for their records
+_RESELECT_INTERVAL_S = 30.0  # of evaluating the releases' camera queries
+_PRUNE_INTERVAL_S = 3600.0  # of deleting unused models
 # Peers to ask in each round, and at most how many of those that have just connected.
-_FANOUT, _NEW_PEERS = 2, 8
+_FANOUT = 2
+_MAX_NEW_PEERS = 8
 # Peers connect in bursts; a pause lets one round cover them.
 _GATHER_S = 0.5
-_ANSWER_S = 3.0
-_START_S = 60.0
+_TRIAL_WAIT_S = 3.0  # per request
+_START_TIMEOUT_S = 60.0
 
 
 class DeploymentService(NodeService):
@@ -60,25 +61,36 @@ class DeploymentService(NodeService):
         probe: VideoProbe,
     ) -> None:
         self._agent = agent
+        self._started = threading.Event()
+        self._stopping = threading.Event()
+        self._wake = threading.Event()
+
         state = state_directory(agent.own_config.node)
-        self._started, self._stopping, self._wake = (threading.Event() for _ in range(3))
-        self._store = store = DeploymentStore(state, credentials)
-        self._programs = programs = ProgramStore(state / DEPLOYED_FOLDER, store.versions)
+        self._store = DeploymentStore(state, credentials)
+        self._programs = ProgramStore(state / DEPLOYED_FOLDER, self._store.versions)
         self._uploaded = ProgramStore(state / UPLOADED_FOLDER)
         registry = ModelRegistry(cache_directory(agent.own_config.node))
+
         has_runtime = agent.node.model_manager.has_runtime
-        self._exchange = exchange = PeerExchange(
-            credentials, peers, store, programs, registry, has_runtime, self._stopping
+        self._exchange = PeerExchange(
+            credentials, peers, self._store, self._programs, registry, has_runtime, self._stopping
         )
-        name = credentials.node_id
-        self._cameras = NodeCameras(name, agent, probe, exchange)
+        self._cameras = NodeCameras(credentials.node_id, agent, probe, self._exchange)
         self._installer = ReleaseInstaller(
-            name, agent, store, programs, self._cameras, exchange.fetch, self._stopping
+            credentials.node_id,
+            agent,
+            self._store,
+            self._programs,
+            self._cameras,
+            self._exchange.fetch,
+            self._stopping,
         )
+
         self._lock = threading.Lock()
-        self._joined: dict[str, Addressee] = {}
+        self._new_peers: dict[str, Addressee] = {}
         self._trials: dict[SignedRecord, Future[NodeOutcome]] = {}
-        self._reselect_at = self._prune_at = -math.inf
+        self._reselect_at = -math.inf
+        self._prune_at = -math.inf
 
     def verbs(self) -> dict[str, Verb]:
         return {
@@ -96,7 +108,8 @@ class DeploymentService(NodeService):
         if self._store.problem:
             log.error("deployed applications cannot run: %s", self._store.problem)
         self._installer.restore()
-        self._reselect_at = time.monotonic() + _PULL_S  # when the peers' cameras are known
+        # By then, the peers' cameras are known.
+        self._reselect_at = time.monotonic() + _PULL_INTERVAL_S
         self._started.set()
         self._wake.set()
         threading.Thread(target=self._follow, name="deployment", daemon=True).start()
@@ -104,8 +117,8 @@ class DeploymentService(NodeService):
     def peer_joined(self, peer: Addressee) -> None:
         """Schedules asking *peer* for its records. Never blocks."""
         with self._lock:
-            if len(self._joined) < _NEW_PEERS:
-                self._joined[peer.node_id] = peer
+            if len(self._new_peers) < _MAX_NEW_PEERS:
+                self._new_peers[peer.node_id] = peer
         self._wake.set()
 
     def reload(self) -> None:
@@ -122,7 +135,7 @@ class DeploymentService(NodeService):
         for warning in self._secret_warnings():
             log.warning("%s", warning)
         while True:
-            self._wake.wait(_PULL_S)
+            self._wake.wait(_PULL_INTERVAL_S)
             if self._stopping.wait(_GATHER_S):
                 return
             self._wake.clear()
@@ -133,25 +146,39 @@ class DeploymentService(NodeService):
                     log.exception("catching up with the cluster's deployments failed")
 
     def _round(self) -> None:
+        self._pull_records()
+        self._reconcile_applications()
+        if not self._store.problem and time.monotonic() >= self._prune_at:
+            self._prune_at = time.monotonic() + _PRUNE_INTERVAL_S
+            self._prune_models()
+
+    def _pull_records(self) -> None:
+        """Asks a few random peers, and those that have just connected, for later records."""
         with self._lock:
-            joined, self._joined = self._joined, {}
+            new_peers, self._new_peers = self._new_peers, {}
         peers = self._exchange.peers()
         sample = random.sample(peers, min(_FANOUT, len(peers)))
         if not self._store.problem:
-            self._exchange.pull([*({peer.node_id: peer for peer in sample} | joined).values()])
-        if reselect := time.monotonic() >= self._reselect_at:
-            self._reselect_at = time.monotonic() + _RESELECT_S
+            peers_by_id = {peer.node_id: peer for peer in sample} | new_peers
+            self._exchange.pull(list(peers_by_id.values()))
+
+    def _reconcile_applications(self) -> None:
+        should_reselect = time.monotonic() >= self._reselect_at
+        if should_reselect:
+            self._reselect_at = time.monotonic() + _RESELECT_INTERVAL_S
         for app in self._store.entries:
             try:
-                self._installer.reconcile(app, reselect=reselect)
+                self._installer.reconcile(app, reselect=should_reselect)
             except EdgeError as error:  # noqa: PERF203
                 if not self._stopping.is_set():
                     log.error("the deployed application %s was not removed: %s", app, error)
-        if not self._store.problem and time.monotonic() >= self._prune_at:
-            self._prune_at = time.monotonic() + _PRUNE_S
-            models = (model for release in self._store.releases() for model in release.models)
-            deployed = {pin for model in models for pin in model.cards}
-            self._exchange.models.prune(deployed | self._agent.assigned_models())
+
+    def _prune_models(self) -> None:
+        deployed_pins: set[str] = set()
+        for release in self._store.releases():
+            for model in release.models:
+                deployed_pins.update(model.cards)
+        self._exchange.models.prune(deployed_pins | self._agent.assigned_models())
 
     def _status(self, body: Any) -> NodeInventory:
         self._wait_for_start()
@@ -189,16 +216,18 @@ class DeploymentService(NodeService):
         self._wait_for_start()
         if self._store.problem:
             raise SinkError(self._store.problem)
+
         with self._lock:
             trial = self._trials.get(request.record)
             if trial is None:
                 self._trials = {
-                    key: trial for key, trial in self._trials.items() if not trial.done()
+                    record: future for record, future in self._trials.items() if not future.done()
                 }
-                trial = self._trials[request.record] = in_daemon_thread(
+                trial = in_daemon_thread(
                     lambda: self._installer.try_record(request.record, request.watch_s), "trial"
                 )
-        return trial.result() if wait([trial], _ANSWER_S).done else None
+                self._trials[request.record] = trial
+        return trial.result() if wait([trial], _TRIAL_WAIT_S).done else None
 
     def _publish(self, body: Any) -> None:
         signed = converted(body, SignedRecord)
@@ -212,5 +241,5 @@ class DeploymentService(NodeService):
         self._wake.set()
 
     def _wait_for_start(self) -> None:
-        if not self._started.wait(_START_S):
+        if not self._started.wait(_START_TIMEOUT_S):
             raise ProgramError("this node is still starting")

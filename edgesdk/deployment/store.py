@@ -117,11 +117,12 @@ class DeploymentStore:
 
     def releases(self) -> list[Release]:
         """Returns the releases that run, should run, or that a rollback would need."""
-        entries = self.entries.values()
-        releases = [
-            r for entry in entries for r in (entry.running, *entry.signed.record().releases())
-        ]
-        return [release for release in releases if release is not None]
+        releases = []
+        for entry in self.entries.values():
+            if entry.running is not None:
+                releases.append(entry.running)
+            releases += entry.signed.record().releases()
+        return releases
 
     def _save(self, name: str, entry: StoredDeployment) -> None:
         if self.problem:

@@ -24,6 +24,7 @@ from edgesdk.history.sql.query import CameraRow, lacks_results
 from edgesdk.support.node_requests import LONG_REQUEST_S, Body, NodeRequest, Reply
 
 TOO_OLD = "its edgesdk is too old for deployments; upgrade it"
+_ADDRESS_PREFIX = re.compile(r"^[0-9.]+:[0-9]+: ")  # of a node's error message
 _REVOCATIONS = NodeRequest[None, bytes]("revocations", bytes, timeout_s=5.0, total_s=12.0)
 _INVENTORY = NodeRequest[None, NodeInventory]("deploy.status", NodeInventory, LONG_REQUEST_S)
 _LIST = NodeRequest[CameraQuestion, list[CameraRow]](
@@ -55,19 +56,19 @@ class ClusterSurvey:
         for der in cluster.ask_all(_REVOCATIONS, None).answers.values():
             with suppress(MalformedMessage):
                 self._credentials.revocations.offer(der)
+
         self.inventories, self.missing = _ask(cluster, _INVENTORY, None)
         self._trusted: dict[str, SignedRecord] = {}
         self.untrusted: dict[str, str] = {}
         """By application, why a record of it was ignored."""
-        for signed in {
-            signed_record
-            for inventory in self.inventories.values()
-            for signed_record in inventory.records
-        }:
+        signed_records: set[SignedRecord] = set()
+        for inventory in self.inventories.values():
+            signed_records.update(inventory.records)
+        for signed in signed_records:
             with suppress(MalformedMessage):
-                self._note(signed.record().name, signed)
+                self._add_record(signed.record().name, signed)
 
-    def _note(self, app: str, signed: SignedRecord) -> None:
+    def _add_record(self, app: str, signed: SignedRecord) -> None:
         try:
             signed.verify(self._credentials, datetime.now(timezone.utc))
         except MalformedMessage as error:
@@ -84,13 +85,15 @@ class ClusterSurvey:
 
     def deployed(self) -> set[str]:
         """Returns the names of the applications that are or were deployed."""
-        rows = (row for inventory in self.inventories.values() for row in inventory.applications)
-        return {*self._trusted, *self.untrusted, *(r.app for r in rows if r.origin == "deploy")}
+        names = {*self._trusted, *self.untrusted}
+        for inventory in self.inventories.values():
+            names.update(row.app for row in inventory.applications if row.origin == "deploy")
+        return names
 
     def version(self, node: str, app: str) -> str:
         """Returns the deployed version of *app* that *node* runs, or an empty text."""
         rows = self.inventories[node].applications
-        return next((r.version for r in rows if (r.app, r.origin) == (app, "deploy")), "")
+        return next((row.version for row in rows if (row.app, row.origin) == (app, "deploy")), "")
 
 
 def list_applications(cluster: ClusterNodes) -> ApplicationsReport:
@@ -106,6 +109,7 @@ def list_applications(cluster: ClusterNodes) -> ApplicationsReport:
             )
         elif app in survey.untrusted:
             notes[app] = f"{survey.untrusted[app]}; nodes cannot catch up until you deploy again"
+
     rows.sort(key=lambda row: (row.app, row.node))
     exposed = {
         node: inventory.exposed
@@ -146,16 +150,14 @@ def find_cameras(
     lists, missing = _ask(cluster, _LIST, question)
     rows = [row._replace(node=node) for node in sorted(lists) for row in lists[node]]
     if where and rows:
-        question = CameraQuestion(where=where, cameras=rows)
-        selected, failures = _ask(cluster, _SELECT, question)
-        owners = {row.node for row in rows}
-        errors = [reason for node, reason in failures.items() if node in owners]
-        if len(errors) == len(owners):
-            reason = re.sub(r"^[0-9.]+:[0-9]+: ", "", min(errors, key=lacks_results))  # its address
-            raise UsageError(f"--where: {reason}")
-        missing |= {
-            n: reason for n, reason in failures.items() if n in owners and not lacks_results(reason)
-        }
+        selected, failures = _ask(cluster, _SELECT, CameraQuestion(where=where, cameras=rows))
+        nodes_with_cameras = {row.node for row in rows}
+        errors = {node: reason for node, reason in failures.items() if node in nodes_with_cameras}
+        if len(errors) == len(nodes_with_cameras):
+            # Any other error says more than that a node has no results yet.
+            reason = min(errors.values(), key=lacks_results)
+            raise UsageError(f"--where: {_ADDRESS_PREFIX.sub('', reason)}")
+        missing |= {node: reason for node, reason in errors.items() if not lacks_results(reason)}
         rows = [row for row in rows if row.name in selected.get(row.node, ())]
     return [row for row in rows if matches(row.name, patterns)], missing
 
