@@ -13,6 +13,9 @@ from edgesdk.errors import CaptureError
 from edgesdk.history.store.archive import Archive
 from edgesdk.history.store.frame_annotations import Verdict
 from edgesdk.history.video.frames import jpeg_of
+from edgesdk.support.time_units import MILLISECOND, SECOND
+
+_JPEG_QUALITY = 95
 
 
 def export_coco(root: Path, verdicts: Iterable[Verdict], out: IO[bytes]) -> int:
@@ -22,55 +25,80 @@ def export_coco(root: Path, verdicts: Iterable[Verdict], out: IO[bytes]) -> int:
     A frame whose detections were all wrong is included without boxes. Frames that are no longer
     recorded are omitted.
     """
-
-    by_frame: dict[tuple[str, int], list[Verdict]] = {}
+    annotations_by_frame: dict[tuple[str, int], list[Verdict]] = {}
+    labels = set()
     for annotation in verdicts:
-        by_frame.setdefault((annotation.camera, annotation.utc_ns), []).append(annotation)
-    labels = {
-        annotation.label
-        for frame_annotations in by_frame.values()
-        for annotation in frame_annotations
-    }
-    spelling = {label.casefold(): label for label in sorted(labels)}  # one category for Car and car
-    categories = {label: number for number, label in enumerate(sorted(spelling.values()), 1)}
-    images: list[dict[str, Any]] = []
-    annotations: list[dict[str, Any]] = []
+        frame_key = annotation.camera, annotation.utc_ns
+        annotations_by_frame.setdefault(frame_key, []).append(annotation)
+        labels.add(annotation.label)
+
+    dataset = _CocoDataset(labels)
     archive = Archive(root)
     with zipfile.ZipFile(out, "w") as zip_file:
-        for (camera, utc_ns), frame_annotations in sorted(by_frame.items()):
+        for (camera, utc_ns), frame_annotations in sorted(annotations_by_frame.items()):
             rows = archive.frame_rows(camera, utc_ns, utc_ns + 1)
             if not len(rows):
                 continue
+            row = rows[0]
             try:
-                jpeg = jpeg_of(root / camera, rows[0], quality=95)
+                jpeg = jpeg_of(root / camera, row, quality=_JPEG_QUALITY)
             except CaptureError:
                 continue
-            captured = datetime.fromtimestamp(utc_ns / 1e9, timezone.utc)
-            name = f"{camera}_{captured:%Y-%m-%dT%H-%M-%S}.{utc_ns // 1_000_000 % 1000:03}Z.jpg"
+
+            name = _image_name(camera, utc_ns)
             zip_file.writestr(f"images/default/{name}", jpeg)
-            width, height = int(rows[0]["width"]), int(rows[0]["height"])
-            image = {"id": len(images) + 1, "file_name": name, "width": width, "height": height}
-            images.append(image)
-            for annotation in frame_annotations:
-                if annotation.verdict == "wrong":
-                    continue
-                x1, x2 = (annotation.box[i] * width for i in (0, 2))
-                y1, y2 = (annotation.box[i] * height for i in (1, 3))
-                annotations.append(
-                    {
-                        "id": len(annotations) + 1,
-                        "image_id": image["id"],
-                        "category_id": categories[spelling[annotation.label.casefold()]],
-                        "bbox": [round(v, 2) for v in (x1, y1, x2 - x1, y2 - y1)],
-                        "area": round((x2 - x1) * (y2 - y1), 2),
-                        "iscrowd": 0,
-                    }
-                )
-        coco = {
+            dataset.add_image(name, int(row["width"]), int(row["height"]), frame_annotations)
+
+        zip_file.writestr("annotations/instances_default.json", dataset.to_json())
+    return len(dataset.images)
+
+
+def _image_name(camera: str, utc_ns: int) -> str:
+    capture_time = datetime.fromtimestamp(utc_ns / SECOND, timezone.utc)
+    milliseconds = utc_ns % SECOND // MILLISECOND
+    return f"{camera}_{capture_time:%Y-%m-%dT%H-%M-%S}.{milliseconds:03}Z.jpg"
+
+
+class _CocoDataset:
+    """Collects images and their boxes. *labels* that differ only in case form one category."""
+
+    def __init__(self, labels: Iterable[str]) -> None:
+        self._category_names = {label.casefold(): label for label in sorted(labels)}
+        names = sorted(self._category_names.values())
+        self._category_ids = {name: number for number, name in enumerate(names, start=1)}
+        self.images: list[dict[str, Any]] = []
+        self._objects: list[dict[str, Any]] = []
+
+    def add_image(self, name: str, width: int, height: int, verdicts: Iterable[Verdict]) -> None:
+        image_id = len(self.images) + 1
+        self.images.append({"id": image_id, "file_name": name, "width": width, "height": height})
+
+        for annotation in verdicts:
+            if annotation.verdict == "wrong":
+                continue
+            x1, y1, x2, y2 = annotation.box
+            left = x1 * width
+            top = y1 * height
+            box_width = x2 * width - left
+            box_height = y2 * height - top
+            category_name = self._category_names[annotation.label.casefold()]
+            self._objects.append(
+                {
+                    "id": len(self._objects) + 1,
+                    "image_id": image_id,
+                    "category_id": self._category_ids[category_name],
+                    "bbox": [round(pixels, 2) for pixels in (left, top, box_width, box_height)],
+                    "area": round(box_width * box_height, 2),
+                    "iscrowd": 0,
+                }
+            )
+
+    def to_json(self) -> str:
+        categories = [{"id": number, "name": name} for name, number in self._category_ids.items()]
+        document = {
             "info": {"description": "judged with edgesdk"},
-            "images": images,
-            "annotations": annotations,
-            "categories": [{"id": n, "name": label} for label, n in categories.items()],
+            "images": self.images,
+            "annotations": self._objects,
+            "categories": categories,
         }
-        zip_file.writestr("annotations/instances_default.json", json.dumps(coco))
-    return len(images)
+        return json.dumps(document)

@@ -28,13 +28,15 @@ class CameraAccess:
     """
 
     def __init__(self, root: Path, node: Node | None, config: Config | None = None) -> None:
-        self._root, self._node = root, node
+        self._root = root
+        self._node = node
         self._config = config if node is None else node.config
-        self._member: Any = node and node.inference.member
-        credentials = getattr(self._member, "credentials", None)
-        own = "" if self._config is None else node_name(self._config.node)
-        self.node: str = credentials.node_id if credentials else own
+        self._member: Any = None if node is None else node.inference.member
         self._owner = "" if node is None else read_owner_id(state_directory(node.config.node))
+
+        self.node: str = "" if self._config is None else node_name(self._config.node)
+        if credentials := getattr(self._member, "credentials", None):
+            self.node = credentials.node_id
 
     def owns(self, folder: str) -> bool:
         """Returns whether the node has marked a camera's *folder* as its own."""
@@ -46,10 +48,16 @@ class CameraAccess:
 
         Nodes may share a history folder, and each event must be listed by one of them only.
         """
-        peers, titles = self._sites(), {}
+        peer_names = self._sites().keys()
+        titles = {}
         for folder in folders:
             mark = self._mark(folder)
-            if mark and mark.owner != self._owner and (caller is not None or mark.node in peers):
+            # The UI also shows the folders of a node that is not connected, and cannot list them.
+            if (
+                mark
+                and mark.owner != self._owner
+                and (caller is not None or mark.node in peer_names)
+            ):
                 continue
             camera = self._camera(folder)
             titles[folder] = camera.title if camera else ""
@@ -59,12 +67,15 @@ class CameraAccess:
         """Returns why *caller* may not have images or video from *folder*; empty if it may."""
         if caller is None:
             return ""
-        camera, node = self._camera(folder), self._node
+
+        camera = self._camera(folder)
+        node = self._node
         remedy = f"Open the web UI of {self.node} to see them"
         if camera is None or node is None or not node.config.cluster:
             return (
                 f"{folder} is not a camera of {self.node} now, so its frames stay there. {remedy}"
             )
+
         # The site is the one in the caller's handshake, as for offloading.
         if node.privacy.allows(self._camera_name(folder), self._sites().get(caller)):
             return ""
@@ -92,12 +103,18 @@ class CameraAccess:
         with suppress(OSError):
             if self.owns(folder.name) and folder.samefile(self._root / folder.name):
                 peers = self._member.peers()
-                allowed = (peer for peer in peers if not self.refusal(folder.name, peer.node_id))
-                return [(peer.node_id, *peer.address) for peer in allowed]
+                return [
+                    (peer.node_id, *peer.address)
+                    for peer in peers
+                    if not self.refusal(folder.name, peer.node_id)
+                ]
         return []
 
     def _sites(self) -> dict[str, str]:
-        return {peer.node_id: peer.site for peer in getattr(self._member, "peers", list)()}
+        """Returns the site of each connected peer, by name."""
+        if not hasattr(self._member, "peers"):  # not in a cluster
+            return {}
+        return {peer.node_id: peer.site for peer in self._member.peers()}
 
     def _camera(self, folder: str) -> CameraConfig | None:
         if self._node is not None:

@@ -10,41 +10,48 @@ from edgesdk.history.operations import NodeEvents
 
 # The longest pause in a track whose camera is handed over, with the difference between two clocks.
 _HANDOVER_US = 3_000_000
+_MAX_NOTES_PER_NODE = 5
+_MAX_NOTE_LENGTH = 500
 
 
 def merge_events(
-    pages: Mapping[str, NodeEvents], absent: Mapping[str, str], limit: int, own: str
+    pages: Mapping[str, NodeEvents], absent: Mapping[str, str], limit: int, own_name: str
 ) -> dict[str, Any]:
     """Returns the newest *limit* events of *pages*, which are by node, as the web UI shows them.
 
-    *absent* has the reason for each node that did not answer, and *own* is this node's name.
+    *absent* has the reason for each node that did not answer, and *own_name* is this node's name.
     """
     # Below the position at which one node stopped, the others' events may have gaps between them.
-    after = max((page.next for page in pages.values() if page.next), default=None)
+    next_position = max((page.next for page in pages.values() if page.next), default=None)
     events = []
     for node, page in pages.items():
         for event in page.events:
             event.node = node  # a peer cannot speak for another
             if not _is_duplicate(event, pages):
                 events.append(event)
+
     events = _with_tracks_joined(events, pages)
-    events = [event for event in events if after is None or event.position >= after]
+    events = [event for event in events if next_position is None or event.position >= next_position]
     events.sort(key=lambda event: event.position, reverse=True)
     if len(events) > limit:
         del events[limit:]
-        after = events[-1].position
+        next_position = events[-1].position
+
+    notes = []
+    for node, page in pages.items():
+        for note in page.notes[:_MAX_NOTES_PER_NODE]:
+            notes.append(f"{node}: {note[:_MAX_NOTE_LENGTH]}")
+
     return {
-        "node": own,
+        "node": own_name,
         "events": events,
-        "next": after and f"{after[0]}:{after[1]}",
+        "next": None if next_position is None else "{}:{}".format(*next_position),
         "labels": sorted({label for page in pages.values() for label in page.labels}),
         "zones": sorted({zone for page in pages.values() for zone in page.zones or ()}),
         "cameras": _cameras(pages),
         "nodes": sorted(node for node, page in pages.items() if page.cameras is not None),
         "absent": absent,
-        "notes": [
-            f"{node}: {note[:500]}" for node, page in pages.items() for note in page.notes[:5]
-        ],
+        "notes": notes,
     }
 
 

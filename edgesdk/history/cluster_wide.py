@@ -48,23 +48,30 @@ def query_cluster(nodes: AskedNodes, sql: str, combining_sql: str | None = None)
     Raises UsageError if no node answers.
     """
     replies = nodes.ask_all(_QUERY, QueryRequest(sql, warnings=True))
-    results, failures = replies.answers, replies.reasons()
-    absent = [f"{node}: {reason}" for node, reason in nodes.absent.items()]
+    results = replies.answers
+    failures = replies.reasons()
     if not results:
         refusals = [reason for node, reason in failures.items() if node not in nodes.absent]
-        raise UsageError("; ".join([*sorted(refusals, key=lacks_results)[:1], *absent]))
-    cut = (
-        f"only the first {MAX_ROWS} rows were returned; aggregate in the query to get a complete "
-        "result"
-    )
+        # One refusal suffices, and a faulty query says more than a node without results.
+        reasons = sorted(refusals, key=lacks_results)[:1]
+        reasons += [f"{node}: {reason}" for node, reason in nodes.absent.items()]
+        raise UsageError("; ".join(reasons))
+
     notes = dict(failures)
     for node, node_result in results.items():
-        if remarks := node_result.warnings + [cut] * (len(node_result.rows) == MAX_ROWS):
+        remarks = list(node_result.warnings)
+        if len(node_result.rows) == MAX_ROWS:
+            remarks.append(
+                f"only the first {MAX_ROWS} rows were returned; aggregate in the query to get a "
+                "complete result"
+            )
+        if remarks:
             notes[node] = "; ".join(remarks)
+
     return ClusterRows(
-        combined(results, combining_sql) if combining_sql else combined(results),
-        [node for node, reason in failures.items() if not lacks_results(reason)],
-        notes,
+        result=combined(results, combining_sql) if combining_sql else combined(results),
+        missing=[node for node, reason in failures.items() if not lacks_results(reason)],
+        notes=notes,
     )
 
 

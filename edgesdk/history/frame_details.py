@@ -27,13 +27,19 @@ from edgesdk.history.video.overlay import (
     results_between,
     stored_overlay,
 )
-from edgesdk.support.time_units import SECOND
+from edgesdk.support.time_units import MICROSECOND, MILLISECOND, SECOND
 from edgesdk.values import Detections
 
 # Trackers need the frames before the requested one.
-_BEFORE_NS, _AFTER_NS = 10 * SECOND, 2 * SECOND
-_THUMBNAIL = 320, 240
-_DECODERS = 2
+_BEFORE_NS = 10 * SECOND
+_AFTER_NS = 2 * SECOND
+_CONCURRENT_DECODERS = 2
+
+_THUMBNAIL_SIZE = 320, 240
+_THUMBNAIL_MARGIN = 1.5  # the size of a crop, relative to its box
+_MIN_THUMBNAIL_SCALE = 0.5  # frame pixels per thumbnail pixel: it enlarges at most twofold
+_OUTLINE_BGR = (74, 210, 255)
+_FRAME_FACTS = ("incarnation", "sequence", "width", "height")  # in both the index and FrameInfo
 
 
 class FrameDetails:
@@ -43,8 +49,9 @@ class FrameDetails:
     """
 
     def __init__(self, archive: Archive, plan: Callable[[], ExecutionPlan | None]) -> None:
-        self._archive, self._plan = archive, plan
-        self._decoders = threading.Semaphore(_DECODERS)
+        self._archive = archive
+        self._plan = plan
+        self._decoders = threading.Semaphore(_CONCURRENT_DECODERS)
 
     def image(self, camera: str, utc_ns: int) -> bytes | None:
         """Returns the frame as a JPEG; None without recordings. Raises CaptureError."""
@@ -62,7 +69,8 @@ class FrameDetails:
             return None
         with self._decoders:
             pixels = pixels_of(self._archive.root / camera, _nearest(rows, utc_ns))
-        return cv2.imencode(".jpg", _crop_around(pixels, box))[1].tobytes()
+        _, jpeg = cv2.imencode(".jpg", _crop_around(pixels, box))
+        return jpeg.tobytes()
 
     def frame_outputs(self, camera: str, utc_ns: int) -> Mapping[str, Any] | None:
         """Returns the operators' outputs for the nearest processed frame, and its annotations.
@@ -72,81 +80,91 @@ class FrameDetails:
         rows = self._nearby_frames(camera, utc_ns)
         if not len(rows):
             return None
+
         row = _nearest(rows, utc_ns)
-        fields = ("utc_ns", "incarnation", "sequence", "width", "height")
-        frame_ns, incarnation, sequence, width, height = (int(row[name]) for name in fields)
+        frame_ns = int(row["utc_ns"])
+        facts = {name: int(row[name]) for name in _FRAME_FACTS}
         operators: list[dict[str, Any]] = []
-        plan, note = self._plan(), ""
-        if plan is not None and camera in plan.cameras:
+        note = ""
+
+        plan = self._plan()
+        has_applications = plan is not None and camera in plan.cameras
+        if plan is not None and has_applications:
             try:
                 frame = self._evaluate(plan, camera, rows, utc_ns)
             except HistoryError as error:
                 note = f"Model outputs cannot be shown: {error}"
             else:
-                info, operators = frame.info, _operators(plan, frame)
-                frame_ns, incarnation, sequence = (
-                    info.capture_utc_ns,
-                    info.incarnation,
-                    info.sequence,
-                )
-                width, height = info.width, info.height
-        operators = operators or self._stored_outputs(camera, frame_ns)
-        file = hour_folder(self._archive.root / camera, frame_ns) / VERDICTS_FILE
-        verdicts = [
-            v for v in read_verdicts([file] if file.exists() else []) if v.utc_ns == frame_ns
-        ]
+                operators = _operators(plan, frame)
+                frame_ns = frame.info.capture_utc_ns
+                facts = {name: getattr(frame.info, name) for name in _FRAME_FACTS}
+
         return {
             "utc_ns": str(frame_ns),  # a browser's numbers are exact up to 2^53
-            "incarnation": incarnation,
-            "sequence": sequence,
-            "width": width,
-            "height": height,
-            "operators": operators,
-            "verdicts": msgspec.to_builtins(verdicts),
+            **facts,
+            "operators": operators or self._stored_outputs(camera, frame_ns),
+            "verdicts": self._annotations(camera, frame_ns),
             "note": note,
-            "explainable": plan is not None and camera in plan.cameras and not note,
+            "explainable": has_applications and not note,
         }
+
+    def _annotations(self, camera: str, utc_ns: int) -> Any:
+        file = hour_folder(self._archive.root / camera, utc_ns) / VERDICTS_FILE
+        verdicts = read_verdicts([file] if file.exists() else [])
+        return msgspec.to_builtins([verdict for verdict in verdicts if verdict.utc_ns == utc_ns])
 
     def trace(self, camera: str, utc_ns: int, place: tuple[float, float]) -> list[dict[str, Any]]:
         """Traces the object at *place* as ``edgesdk why`` does, from stored outputs alone.
 
         Raises UsageError and HistoryError.
         """
-        plan, rows = self._plan(), self._nearby_frames(camera, utc_ns)
+        plan = self._plan()
+        rows = self._nearby_frames(camera, utc_ns)
         if plan is None or camera not in plan.cameras or not len(rows):
             raise UsageError(f"no application runs on {camera}; use edgesdk why with --app")
+
         frame = self._evaluate(plan, camera, rows, utc_ns)
         findings = explain(plan, frame, place)
         if all(finding.passed is not False for finding in findings):
-            result_ns = frame.info.capture_utc_ns // 1000 * 1000
-            for app, app_results in results_between(
-                self._archive.root / camera, result_ns, result_ns + 1000
-            ).items():
-                for result in (candidate for candidate in app_results if candidate.state != "ok"):
+            findings += self._live_failures(camera, frame.info.capture_utc_ns)
+        return [finding.to_json() for finding in findings]
+
+    def _live_failures(self, camera: str, utc_ns: int) -> list[Finding]:
+        """Reports the applications whose live result for this frame was not ``ok``."""
+        start_ns = utc_ns // MICROSECOND * MICROSECOND  # packed results have microseconds
+        results = results_between(self._archive.root / camera, start_ns, start_ns + MICROSECOND)
+
+        findings = []
+        for app, app_results in results.items():
+            for result in app_results:
+                if result.state != "ok":
                     reason = result.reason or "after its deadline"
                     message = f"in the live run, this frame was {result.state} ({reason})"
                     findings.append(Finding("the node", app, False, message))
-        return [finding.to_json() for finding in findings]
+        return findings
 
     def overlay(self, camera: str, start_ns: int, end_ns: int) -> Overlay:
         """Returns the boxes of a short period. Raises HistoryError.
 
         If the applications output only counts, the boxes are recomputed from stored model outputs.
         """
-        folder, plan = self._archive.root / camera, self._plan()
+        folder = self._archive.root / camera
+        plan = self._plan()
         stored = stored_overlay(folder, start_ns, end_ns)
         if stored or plan is None or camera not in plan.cameras:
             return stored
+
         frames = []
         rows = self._archive.frame_rows(camera, start_ns - _BEFORE_NS, end_ns)
         for frame in evaluate_all(plan, camera, folder, rows):
             if frame.detections:
-                items = _items(frame.detections[max(frame.detections)], frame)
+                last_detections = frame.detections[max(frame.detections)]
+                items = _items(last_detections, frame)
                 boxes = [
                     OverlayBox._make((*item["box"], item["label"], item["score"], item["track_id"]))
                     for item in items
                 ]
-                frames.append((frame.info.capture_utc_ns / 1e6, boxes))
+                frames.append((frame.info.capture_utc_ns / MILLISECOND, boxes))
         return {"": frames} if frames else {}
 
     def _stored_outputs(self, camera: str, utc_ns: int) -> list[dict[str, Any]]:
@@ -155,19 +173,23 @@ class FrameDetails:
             overlay = stored_overlay(self._archive.root / camera, utc_ns, utc_ns + 2 * SECOND)
         except HistoryError:
             return []
-        return [
-            {
-                "name": app,
-                "where": "stored results",
-                "applications": [app],
-                "items": [
-                    {"box": box[:4], "label": box.label, "score": box.score, "track_id": box.track}
-                    for box in boxes_at({app: frames}, utc_ns / 1e6)
-                ],
-                "regions": [],
-            }
-            for app, frames in overlay.items()
-        ]
+
+        operators = []
+        for app, frames in overlay.items():
+            items = [
+                {"box": box[:4], "label": box.label, "score": box.score, "track_id": box.track}
+                for box in boxes_at({app: frames}, utc_ns / MILLISECOND)
+            ]
+            operators.append(
+                {
+                    "name": app,
+                    "where": "stored results",
+                    "applications": [app],
+                    "items": items,
+                    "regions": [],
+                }
+            )
+        return operators
 
     def _evaluate(self, plan: ExecutionPlan, camera: str, rows: Any, utc_ns: int) -> EvaluatedFrame:
         frame = evaluate(plan, camera, self._archive.root / camera, rows, utc_ns)
@@ -178,13 +200,11 @@ class FrameDetails:
         return frame
 
     def _nearby_frames(self, camera: str, utc_ns: int) -> Any:
-        """Returns the frames around the nearest one."""
+        """Returns the index rows of the frames around the nearest one."""
         nearest_ns = self._archive.nearest(camera, utc_ns)
-        return (
-            ()
-            if nearest_ns is None
-            else self._archive.frame_rows(camera, nearest_ns - _BEFORE_NS, nearest_ns + _AFTER_NS)
-        )
+        if nearest_ns is None:
+            return ()
+        return self._archive.frame_rows(camera, nearest_ns - _BEFORE_NS, nearest_ns + _AFTER_NS)
 
 
 def _nearest(rows: Any, utc_ns: int) -> Any:
@@ -193,19 +213,23 @@ def _nearest(rows: Any, utc_ns: int) -> Any:
 
 def _crop_around(pixels: NDArray[np.uint8], box: Box | None) -> Any:
     """Returns a crop in the thumbnail's shape in which *box* has a margin, and is outlined."""
-    size = np.array(pixels.shape[1::-1])
-    corners = np.nan_to_num(np.array(box or (0, 0, 1, 1))).clip(0, 1).reshape(2, 2) * size
-    scale = max(0.5, *(1.5 * (corners[1] - corners[0]) / _THUMBNAIL))
-    crop_size = np.clip(np.array(_THUMBNAIL) * scale, 1, size).astype(int)
-    x, y = origin = np.clip(corners.mean(axis=0) - crop_size / 2, 0, size - crop_size).astype(int)
-    factor = min(_THUMBNAIL / crop_size)
-    target = np.maximum(1, (crop_size * factor).round()).astype(int).tolist()
-    crop = cv2.resize(
-        pixels[y : y + crop_size[1], x : x + crop_size[0]], target, interpolation=cv2.INTER_AREA
-    )
+    # All sizes and points are arrays of x and y, in pixels of the frame.
+    frame_size = np.array(pixels.shape[1::-1])
+    corners = np.nan_to_num(np.array(box or (0, 0, 1, 1))).clip(0, 1).reshape(2, 2) * frame_size
+    box_size = corners[1] - corners[0]
+
+    scale = max(_MIN_THUMBNAIL_SCALE, *(_THUMBNAIL_MARGIN * box_size / _THUMBNAIL_SIZE))
+    crop_size = np.clip(np.array(_THUMBNAIL_SIZE) * scale, 1, frame_size).astype(int)
+    origin = np.clip(corners.mean(axis=0) - crop_size / 2, 0, frame_size - crop_size).astype(int)
+    left, top = origin
+    right, bottom = origin + crop_size
+
+    zoom = min(_THUMBNAIL_SIZE / crop_size)
+    thumbnail_size = np.maximum(1, (crop_size * zoom).round()).astype(int).tolist()
+    crop = cv2.resize(pixels[top:bottom, left:right], thumbnail_size, interpolation=cv2.INTER_AREA)
     if box is not None:
-        first, second = ((corners - origin) * factor).round().astype(int).tolist()
-        cv2.rectangle(crop, first, second, (74, 210, 255), 2)
+        top_left, bottom_right = ((corners - origin) * zoom).round().astype(int).tolist()
+        cv2.rectangle(crop, top_left, bottom_right, _OUTLINE_BGR, 2)
     return crop
 
 
@@ -224,7 +248,8 @@ def _operators(plan: ExecutionPlan, frame: EvaluatedFrame) -> list[dict[str, Any
 
 def _items(detections: Detections, frame: EvaluatedFrame) -> list[dict[str, Any]]:
     """Returns *detections* as JSON items, with boxes as fractions of the frame."""
-    width, height = frame.info.width, frame.info.height
+    width = frame.info.width
+    height = frame.info.height
     items: list[dict[str, Any]] = detections.to_json()["items"]
     for item in items:
         x1, y1, x2, y2 = item["box"]

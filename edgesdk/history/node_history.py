@@ -53,10 +53,13 @@ log = logging.getLogger(__name__)
 
 # Results can arrive this long after their hour has ended.
 _LATE_NS = 600_000_000_000
-_TEND_SECONDS, _SWEEP_SECONDS = 10.0, 300.0
-_DISK_SECONDS, _CLOSE_SECONDS = 8.0, 1.0
-# The delay before the first idle work, and its interval.
-_FIRST_SECONDS, _WORK_SECONDS = 600.0, 3600.0
+_TEND_SECONDS = 10.0  # between checks of the free space
+_SWEEP_SECONDS = 300.0  # between checks of the recordings' ages
+_DISK_SECONDS = 8.0  # a disk that takes longer to answer counts as hanging
+_CLOSE_SECONDS = 1.0
+# Idle work measures ladders and tests score heads. Its first delay, and its interval.
+_FIRST_SECONDS = 600.0
+_WORK_SECONDS = 3600.0
 
 
 class LiveHistory(BlankHistory):
@@ -81,27 +84,34 @@ class LiveHistory(BlankHistory):
         plan: Callable[[], ExecutionPlan | None] = lambda: None,
     ) -> None:
         self.root = root
-        self._config, self._clock = config or Config(), clock
+        self._config = config or Config()
+        self._clock = clock
+
         state = state_directory(self._config.node)
         space = free if isinstance(free, DiskSpace) else DiskSpace(share=free)
         settings = RetentionSettings(dict(keep_ns), results_ns, space)
         owner = read_owner_id(state) or new_owner_id()
         self._folders = CameraFolders(root, owner, node_name(self._config.node), settings)
         self._store_owner()
-        self._has_note, self._is_absent = True, False
+        self._has_note = True  # the note tells commands where the history is
+        self._is_absent = False  # the history's disk is not mounted
+
         self._tending = threading.Lock()  # the housekeeper serves one thread at a time
         self._housekeeper = Housekeeper(self._folders, state)
         self.sink = HistorySink(root, self._folders.folder, plan)
         self._writer = ValueWriter(self._folders.folder)
+
         self._incarnations: dict[str, int] = {}
-        self._recorded: Mapping[str, str] = {}
+        self._recorded: Mapping[str, str] = {}  # the folder of each camera that is recorded
         self._keyframes: dict[str, KeyframePreview] = {}
         self._disk_query: threading.Thread | None = None
         self._packer = BackgroundPacker(clock)
         self._working: Child | None = None
         self._refresher = CacheRefresher()
         self._work_at = clock() + _FIRST_SECONDS
-        self._changed, self._closed = threading.Event(), False
+
+        self._changed = threading.Event()
+        self._closed = False
         self._thread = threading.Thread(target=self._run_retention, name="retention", daemon=True)
 
     def open(self) -> None:
@@ -128,6 +138,7 @@ class LiveHistory(BlankHistory):
         folders.is_owner_stored = False
         with _unless_full():
             folders.owner = owner_id(state_directory(self._config.node), folders.owner)
+
             folders.is_owner_stored = True
 
     def _store_state(self) -> None:
@@ -156,32 +167,38 @@ class LiveHistory(BlankHistory):
         """
         keep_ns = self._settings_of(config).keep_ns
         for camera in cameras:
-            recorded = bool(keep_ns.get(camera))
-            if camera in self._incarnations and (
-                self._folders.claimed_folder(camera) or not recorded
-            ):
-                continue
-            state = "cannot be written" if self._is_absent else "does not respond"
-            reason: object = f"{self.root} {state}"
+            self._prepare_camera(camera, is_recorded=bool(keep_ns.get(camera)))
+
+        folders = {}
+        for camera in self._incarnations.copy():  # a hanging disk query may still add to it
+            if keep_ns.get(camera) and (folder := self._folders.claimed_folder(camera)):
+                folders[camera] = str(folder)
+        return folders
+
+    def _prepare_camera(self, camera: str, is_recorded: bool) -> None:
+        is_registered = camera in self._incarnations
+        if is_registered and (self._folders.claimed_folder(camera) or not is_recorded):
+            return
+
+        if self._is_absent:
+            problem = f"{self.root} cannot be written"
+        else:
             try:
-                if not self._is_absent and self._ask_disk(
-                    partial(self._register_camera, camera, recorded)
-                ):
-                    continue
+                if self._ask_disk(partial(self._register_camera, camera, is_recorded)):
+                    return
+                problem = f"{self.root} does not respond"
             except (OSError, HistoryError) as error:
-                reason = error
-            if recorded:
-                log.error("camera %s is not recorded: %s", camera, reason)
-        ready = (name for name in self._incarnations.copy() if keep_ns.get(name))
-        return {
-            name: str(folder) for name in ready if (folder := self._folders.claimed_folder(name))
-        }
+                problem = str(error)
+        if is_recorded:
+            log.error("camera %s is not recorded: %s", camera, problem)
 
     def apply(self, config: Config, folders: Mapping[str, str]) -> None:
         """Applies the periods of *config*, and records to the *folders* from :meth:`prepare`."""
-        self._folders.settings, self._recorded = self._settings_of(config), folders
+        self._folders.settings = self._settings_of(config)
+        self._recorded = folders
         if self._follows(config):
-            self._config, self._has_note = config, False  # the applications may have changed
+            self._config = config
+            self._has_note = False  # the applications may have changed
         self._changed.set()
         if self._thread.ident is None:
             self._thread.start()
@@ -189,10 +206,10 @@ class LiveHistory(BlankHistory):
     @property
     def wants_retry(self) -> bool:
         """Returns whether the folder of a camera that is not recorded has become available."""
-        recorded = {name for name, keep_ns in self._folders.settings.keep_ns.items() if keep_ns}
-        missing = recorded & self._config.cameras.keys() - self._recorded.keys()
+        kept_cameras = {name for name, keep_ns in self._folders.settings.keep_ns.items() if keep_ns}
+        unrecorded = (kept_cameras & self._config.cameras.keys()) - self._recorded.keys()
         is_available = not (self._is_stuck or self._is_absent)
-        return is_available and any(self._folders.claimed_folder(name) for name in missing)
+        return is_available and any(self._folders.claimed_folder(name) for name in unrecorded)
 
     def record(self, camera: str) -> str:
         """Returns the folder in which *camera* is recorded; empty if it is not."""
@@ -230,11 +247,13 @@ class LiveHistory(BlankHistory):
 
     def close(self) -> None:
         """Flushes pending data for up to a second. Idempotent."""
-        self._closed, until = True, time.monotonic() + _CLOSE_SECONDS
+        self._closed = True
+        deadline_s = time.monotonic() + _CLOSE_SECONDS
         self._changed.set()
         self._writer.close(_CLOSE_SECONDS)
         if self._thread.is_alive():
-            self._thread.join(max(0.0, until - time.monotonic()))
+            self._thread.join(max(0.0, deadline_s - time.monotonic()))
+
         self._refresher.close()
         self._packer.close()
         if self._working is not None:
@@ -256,30 +275,31 @@ class LiveHistory(BlankHistory):
         starts without it."""
         if self._is_stuck:
             return False
-        raised: list[Exception] = []
+        errors: list[Exception] = []
 
         def run() -> None:
             try:
                 call()
             except Exception as error:
-                raised.append(error)
+                errors.append(error)
 
         self._disk_query = threading.Thread(target=run, name="history folder", daemon=True)
         self._disk_query.start()
         self._disk_query.join(_DISK_SECONDS)
-        if raised:
-            raise raised[0]
+        if errors:
+            raise errors[0]
         return not self._is_stuck
 
     def _mark_root(self) -> None:
+
         with _unless_full():
             self.root.mkdir(parents=True, exist_ok=True, mode=0o700)
             mark_folder(self.root, HISTORY_VERSION, HistoryError)
 
-    def _register_camera(self, camera: str, recorded: bool) -> None:
+    def _register_camera(self, camera: str, is_recorded: bool) -> None:
         archive = Archive(self.root)
         archive.check_version()
-        if recorded or (self.root / camera).exists():
+        if is_recorded or (self.root / camera).exists():
             self._incarnations[camera] = archive.incarnation(self._folders.claim(camera).name)
         self._incarnations.setdefault(camera, 0)
 
@@ -311,14 +331,20 @@ class LiveHistory(BlankHistory):
     def _start_idle_work(self, hours: Sequence[Hour]) -> None:
         if self._closed:
             return
-        newest = sorted(hours, key=lambda hour: -hour.begins_ns)
-        ended_ns = time.time_ns() - HOUR - _LATE_NS
-        self._packer.start([hour.folder for hour in newest if hour.begins_ns < ended_ns])
-        settled_ns = (ended_ns - HOUR) // DAY * DAY  # all hours of earlier days are packed
-        days = dict.fromkeys(str(h.folder.parent) for h in newest if h.begins_ns < settled_ns)
-        self._refresher.start([str(hour.folder) for hour in newest], list(days))
-        ended = self._working is None or not self._working.is_running
-        if ended and self._recorded and self._clock() > self._work_at:
+        newest_first = sorted(hours, key=lambda hour: -hour.begins_ns)
+        complete_ns = time.time_ns() - HOUR - _LATE_NS  # earlier hours get no more results
+        self._packer.start([hour.folder for hour in newest_first if hour.begins_ns < complete_ns])
+
+        settled_ns = (complete_ns - HOUR) // DAY * DAY  # all hours of earlier days are packed
+        settled_days = [
+            str(hour.folder.parent) for hour in newest_first if hour.begins_ns < settled_ns
+        ]
+        self._refresher.start(
+            [str(hour.folder) for hour in newest_first], list(dict.fromkeys(settled_days))
+        )
+
+        is_idle = self._working is None or not self._working.is_running
+        if is_idle and self._recorded and self._clock() > self._work_at:
             self._work_at = self._clock() + _WORK_SECONDS
             self._working = self._work()
 
@@ -349,9 +375,13 @@ def _unless_full() -> Iterator[None]:
 def retention_settings(config: Config) -> RetentionSettings:
     """Returns the periods and the ``free`` rule of *config*, which has a ``[history]`` table."""
     assert config.history is not None
-    keep_ns = {name: camera.keep and int(camera.keep) for name, camera in config.cameras.items()}
-    results = config.history.results
-    return RetentionSettings(keep_ns, results and int(results), parse_space(config.history.free))
+    keep_ns = {name: _as_int(camera.keep) for name, camera in config.cameras.items()}
+    results_ns = _as_int(config.history.results)
+    return RetentionSettings(keep_ns, results_ns, parse_space(config.history.free))
+
+
+def _as_int(duration: int | None) -> int | None:
+    return None if duration is None else int(duration)
 
 
 def _note_of(config: Config, owner: str) -> HistoryNote:

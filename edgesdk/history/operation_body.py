@@ -31,11 +31,16 @@ class OperationBody(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def at_ns(self) -> int:
-        return round(self.at * 1000) * 1000
+        return _to_ns(self.at)
 
     @property
     def until_ns(self) -> int:
-        return round(self.until * 1000) * 1000
+        return _to_ns(self.until)
+
+
+def _to_ns(milliseconds: float) -> int:
+    """Rounds to microseconds, which a browser's numbers hold exactly."""
+    return round(milliseconds * 1000) * 1000
 
 
 def checked_body(body: Any) -> Any:

@@ -25,15 +25,16 @@ from edgesdk.history.frame_details import FrameDetails
 from edgesdk.history.operation_body import BoundedName, OperationBody, converted
 from edgesdk.history.store.archive import Archive
 from edgesdk.support.snapshot import OwnerPeriod
-from edgesdk.support.time_units import HOUR, SECOND
+from edgesdk.support.time_units import HOUR, MICROSECOND, SECOND
 
 if TYPE_CHECKING:
     from edgesdk.graph.plan import ExecutionPlan
     from edgesdk.history.camera_access import CameraAccess
     from edgesdk.history.video.playback import ClipStore
 
-_STEPS = 240
+_TIMELINE_STEPS = 240
 _COUNTING_S = 2.0  # a request that takes longer returns what it has
+_MAX_NOTES = 5
 _OVERLAY_NS = 120 * SECOND
 
 
@@ -62,7 +63,8 @@ class HistoryOperations:
     def __init__(
         self, archive: Archive, plan: Callable[[], ExecutionPlan | None], access: CameraAccess
     ) -> None:
-        self._archive, self._access = archive, access
+        self._archive = archive
+        self._access = access
         self._index = EventIndex(archive, access.owns)
         self._counts = CountReader(archive, self._index, access, plan)
         self._frames = FrameDetails(archive, plan)
@@ -75,38 +77,48 @@ class HistoryOperations:
         *caller* is the name of the requesting peer, empty for an administrator's certificate, and
         None for this node's own UI.
         """
-        frames = self._frames
-        of_camera: dict[str, Callable[[OperationBody], Any]] = {
-            "image": lambda b: frames.image(b.camera, b.at_ns),
-            "thumbnail": lambda b: frames.thumbnail(b.camera, b.at_ns, b.box),
-            "moment": lambda b: frames.frame_outputs(b.camera, b.at_ns),
-            "why": lambda b: frames.trace(b.camera, b.at_ns, b.place),
-            "locate": self._locate,
-            "overlay": self._overlay,
-            "playback": lambda b: self._clips.playback(b.camera, b.at_ns, b.codecs, seek=b.seek),
-            "export": self._export,
-            "read": lambda b: self._clips.read(b.camera, b.clip, b.offset, b.length),
-        }
         try:
             self._archive.check_version()
             if operation == "events":
                 return self._events(converted(body, EventQuery), caller)
             if operation == "counts":
                 return self._counts.read(converted(body, CountRequest), caller, _COUNTING_S)
+
             request = converted(body, OperationBody)
             if operation == "timeline":
                 return self._timeline(request.at_ns, request.until_ns, caller)
-            if operation not in of_camera:
+
+            camera_operation = self._camera_operation(operation, request)
+            if camera_operation is None:
                 raise UsageError(f"the operation {operation[:80]!r} is unknown to this version")
             if request.camera not in self._archive.cameras():
                 return None
             if refusal := self._access.refusal(request.camera, caller):
                 raise UsageError(refusal)
-            return of_camera[operation](request)
+            return camera_operation()
         except CaptureError:  # the file is damaged, or has just expired
             return None
         except OSError as error:
             raise HistoryError(f"{error.filename}: {error.strerror}") from None
+
+    def _camera_operation(self, name: str, body: OperationBody) -> Callable[[], Any] | None:
+        """Returns the operation *name* on one camera, whose frames need permission."""
+        frames = self._frames
+        camera = body.camera
+        operations: dict[str, Callable[[], Any]] = {
+            "image": lambda: frames.image(camera, body.at_ns),
+            "thumbnail": lambda: frames.thumbnail(camera, body.at_ns, body.box),
+            "moment": lambda: frames.frame_outputs(camera, body.at_ns),
+            "why": lambda: frames.trace(camera, body.at_ns, body.place),
+            "locate": lambda: self._locate(body),
+            "overlay": lambda: self._overlay(body),
+            "playback": lambda: self._clips.playback(
+                camera, body.at_ns, body.codecs, seek=body.seek
+            ),
+            "export": lambda: self._export(body),
+            "read": lambda: self._clips.read(camera, body.clip, body.offset, body.length),
+        }
+        return operations.get(name)
 
     @property
     def _clips(self) -> ClipStore:
@@ -120,46 +132,65 @@ class HistoryOperations:
         titles = self._access.titles(self._archive.cameras(), caller)
         cameras = [name for name in titles if query.camera in ("", name)]
         page = self._index.search(query, cameras, self._access.node)
-        groups: dict[tuple[str, int], list[EventRow]] = {}
+
+        events_by_hour: dict[tuple[str, int], list[EventRow]] = {}
         for event in page.events:
             event.title = titles[event.camera]
-            groups.setdefault((event.camera, event.best_us * 1000 // HOUR), []).append(event)
-        for (camera, _), events in groups.items():
-            times = np.array([event.best_us * 1000 for event in events])
-            span = int(times.min()) - SECOND, int(times.max()) + SECOND
-            is_private = bool(self._access.refusal(camera, caller))
-            for _, rows in self._archive.indexes(camera, *span):
-                first, end = np.searchsorted(
-                    np.sort(rows["utc_ns"]), [times - SECOND, times + SECOND]
-                )
-                for index in np.flatnonzero(first < end):
-                    events[index].video = "private" if is_private else "recorded"
-        labels, zones = bounded_names(page.labels), bounded_names(page.zones)
-        notes = list(dict.fromkeys(page.notes))[:5]
-        shared, duplicates = self._access.shared_cameras(), self._access.duplicate_periods()
-        return NodeEvents(page.events, page.next, labels, notes, titles, zones, shared, duplicates)
+            hour = event.best_us * MICROSECOND // HOUR
+            events_by_hour.setdefault((event.camera, hour), []).append(event)
+        for (camera, _), events in events_by_hour.items():
+            self._mark_recorded(camera, events, caller)
+
+        return NodeEvents(
+            events=page.events,
+            next=page.next,
+            labels=bounded_names(page.labels),
+            notes=list(dict.fromkeys(page.notes))[:_MAX_NOTES],
+            cameras=titles,
+            zones=bounded_names(page.zones),
+            shared=self._access.shared_cameras(),
+            duplicates=self._access.duplicate_periods(),
+        )
+
+    def _mark_recorded(self, camera: str, events: list[EventRow], caller: str | None) -> None:
+        """Sets ``video`` of those *events* that have a recorded frame within a second."""
+        times_ns = np.array([event.best_us * MICROSECOND for event in events])
+        span = int(times_ns.min()) - SECOND, int(times_ns.max()) + SECOND
+        is_private = bool(self._access.refusal(camera, caller))
+
+        for _, rows in self._archive.indexes(camera, *span):
+            frame_times_ns = np.sort(rows["utc_ns"])
+            first, end = np.searchsorted(frame_times_ns, [times_ns - SECOND, times_ns + SECOND])
+            for index in np.flatnonzero(first < end):
+                events[index].video = "private" if is_private else "recorded"
 
     def _timeline(self, start_ns: int, end_ns: int, caller: str | None) -> Mapping[str, Any]:
         """Returns each camera's recorded periods, and its object counts per time step."""
         titles = self._access.titles(self._archive.cameras(), caller)
-        start_us, end_us = start_ns // 1000, end_ns // 1000
-        step_us = max(PEAK_US, (end_us - start_us) // _STEPS)
+        start_us = start_ns // 1000
+        end_us = end_ns // 1000
+        step_us = max(PEAK_US, (end_us - start_us) // _TIMELINE_STEPS)
+
         peaks: Mapping[str, list[tuple[int, int]]] = {}
-        note, is_complete = "", True
+        note = ""
+        is_complete = True
         try:
             peaks, is_complete = self._index.peaks(list(titles), start_us, end_us, step_us)
         except HistoryError as error:
             note = str(error)
+
         cameras = {}
         for camera, title in titles.items():
-            since = ((time_us - start_us, count) for time_us, count in peaks.get(camera, ()))
+            relative_peaks = (
+                (time_us - start_us, count) for time_us, count in peaks.get(camera, ())
+            )
             periods = self._archive.recorded(camera, start_ns, end_ns)
             cameras[camera] = {
                 "title": title,
                 "video": [[begin // 1_000_000, end // 1_000_000] for begin, end in periods],
                 "found": [
                     [time_us // step_us, count, (start_us + time_us) // 1000]
-                    for time_us, count in highest(since, step_us)
+                    for time_us, count in highest(relative_peaks, step_us)
                 ],
                 "refusal": self._access.refusal(camera, caller),
             }

@@ -40,9 +40,11 @@ def answer_query(root: str | None, body: Any) -> Any:
     request = _read(body, QueryRequest)
     if root is None:
         raise UsageError("this node keeps no results")
+
     archive = Archive(Path(root))
     archive.check_version()
     result = ask(archive.root, request.sql)
+
     answer = {"columns": result.columns, "rows": _for_msgpack(result.rows)}
     return answer | {"warnings": result.warnings} if request.warnings else answer
 
@@ -63,7 +65,8 @@ def answer_forget(root: str | None, body: Any, *, dry_run: bool = False) -> Any:
     request = _read(body, ForgetRequest)
     erasure = Erasure()
     if root is not None:
-        archive, span = Archive(Path(root)), (request.start_ns, request.end_ns)
+        archive = Archive(Path(root))
+        span = (request.start_ns, request.end_ns)
         try:
             folders = list(folders_of(archive, request.camera))
             erasure = forget_span(archive, folders, *span, dry_run=dry_run)

@@ -34,7 +34,8 @@ class HistorySink(Sink):
         folder_of: Callable[[str], Path],
         plan: Callable[[], ExecutionPlan | None] = lambda: None,
     ) -> None:
-        self._files, self._folder_of = _HourFiles(root, folder_of, plan), folder_of
+        self._files = _HourFiles(root, folder_of, plan)
+        self._folder_of = folder_of
         super().__init__("history", self._files, Outbox(OutboxLimits()))
         self.is_durable = True
 
@@ -56,7 +57,8 @@ class _HourFiles(RecordWriter):
         self, root: Path, folder_of: Callable[[str], Path], plan: Callable[[], ExecutionPlan | None]
     ) -> None:
         self.target = str(root)
-        self._folder_of, self._current_plan = folder_of, plan
+        self._folder_of = folder_of
+        self._current_plan = plan
         self._plan: ExecutionPlan | None = None
         self._trackers: dict[tuple[str, str], bytes] = {}  # of _plan, by application and camera
 
@@ -76,18 +78,21 @@ class _HourFiles(RecordWriter):
         return encode(record)
 
     def _trackers_of(self, record: ResultRecord) -> bytes:
-        plan, stream = self._current_plan(), (record.app, record.camera)
+        plan = self._current_plan()
+        key = (record.app, record.camera)
         if plan is not self._plan:
-            self._plan, self._trackers = plan, {}
-        if plan is not None and stream not in self._trackers:
-            trackers = trackers_of(plan, *stream)
-            self._trackers[stream] = encode(trackers) if trackers else b""
-        return self._trackers.get(stream, b"")
+            self._plan = plan
+            self._trackers = {}
+        if plan is not None and key not in self._trackers:
+            trackers = trackers_of(plan, *key)
+            self._trackers[key] = encode(trackers) if trackers else b""
+        return self._trackers.get(key, b"")
 
     def deliver(self, entries: Sequence[OutboxEntry]) -> DeliveryReport:
         by_file: dict[str, list[OutboxEntry]] = {}
         for entry in entries:
             by_file.setdefault(entry.route, []).append(entry)
+
         report = DeliveryReport()
         for route, lines in by_file.items():
             try:
@@ -122,6 +127,7 @@ def live_end(hour: Path, app: str, frame: tuple[int, int]) -> tuple[str, str | N
                     record = msgspec.json.decode(line)
                     if (record["incarnation"], record["sequence"]) == frame:
                         return record["state"], record.get("reason")
+
     packed = list(hour.glob(f"{app}.*.parquet"))
     if packed and find_spec("duckdb") is not None:
         from edgesdk.history.sql.query import ResultTables

@@ -93,13 +93,13 @@ class SharedRecordings:
         timeline = dict(replies.answers[node])
         timeline["cameras"] = dict(timeline["cameras"])
         timelines = {name: converted(reply, _Timeline) for name, reply in replies.answers.items()}
+
         for camera in shared:
             holders = self._holders(camera)
-            rows = [
-                t.cameras[camera]
-                for n, t in timelines.items()
-                if n in holders and camera in t.cameras
-            ]
+            rows = []
+            for name, node_timeline in timelines.items():
+                if name in holders and camera in node_timeline.cameras:
+                    rows.append(node_timeline.cameras[camera])
             missing = self._missing(camera, replies, request)
             if rows or missing:
                 title = self._node.spec.cameras[camera].title
@@ -109,6 +109,7 @@ class SharedRecordings:
                     "missing": missing,
                 }
                 timeline["note"] = ""
+
         timeline["step_ms"] = max(part.step_ms for part in timelines.values())
         timeline["complete"] = all(part.complete for part in timelines.values())
         return timeline
@@ -132,9 +133,11 @@ class SharedRecordings:
 
     def _holders(self, camera: str) -> list[str]:
         """Returns the nodes that may have recordings of *camera*, including former ones."""
-        former = (p.node for p in self._node.host.owner_periods() if p.camera == camera)
-        listed = self._node.pipeline_manager.shared.get(camera, ())
-        return list(dict.fromkeys((self._name, *listed, *former)))
+        former_nodes = (
+            period.node for period in self._node.host.owner_periods() if period.camera == camera
+        )
+        listed_nodes = self._node.pipeline_manager.shared.get(camera, ())
+        return list(dict.fromkeys((self._name, *listed_nodes, *former_nodes)))
 
     def _missing(
         self, camera: str, replies: Replies[str, Any], request: OperationBody
@@ -168,6 +171,7 @@ class SharedRecordings:
         check_export(request.at_ns, request.until_ns)
         camera = request.camera
         span = {"at": request.at, "until": request.until}
+
         replies = fan_out(
             lambda node: converted(self._ask(node, "timeline", span), _Timeline),
             self._holders(camera),
@@ -186,7 +190,9 @@ class SharedRecordings:
         else:
             node = parts[0].node if parts else preferred
             clip = _with_node_in_id(self._ask(node, "export", body), node)
-        return clip and {**clip, "missing": missing}
+        if clip is None:
+            return None
+        return {**clip, "missing": missing}
 
     def _join(self, parts: Sequence[RecordedPart], body: Mapping[str, Any]) -> dict[str, Any]:
         """Has each node export its part, and makes one clip of these."""

@@ -29,7 +29,7 @@ def history_verbs(config: Config, node: Callable[[], Node]) -> dict[str, Verb]:
     """Returns the verbs of *node*. *config* is the one that it started with, because a new history
     path requires a restart."""
     root = None if config.history is None else config.history.path
-    filling = threading.Lock()
+    creation_lock = threading.Lock()  # functools.cache may call a function twice
 
     def query(body: Any) -> Any:
         from edgesdk.history.questions import answer_query
@@ -48,7 +48,7 @@ def history_verbs(config: Config, node: Callable[[], Node]) -> dict[str, Verb]:
         return FillServer(node)
 
     def fill(body: Any) -> Any:
-        with filling:
+        with creation_lock:
             server = fill_server()
         return server.answer(body)
 
@@ -59,7 +59,7 @@ def history_verbs(config: Config, node: Callable[[], Node]) -> dict[str, Verb]:
         return HistoryPage(None if root is None else Path(root), lambda: node().plan, node())
 
     def view(request: tuple[str, Any]) -> Any:
-        with filling:
+        with creation_lock:
             local = page()
         return local.answer_peer(*request)
 
@@ -70,7 +70,7 @@ def history_verbs(config: Config, node: Callable[[], Node]) -> dict[str, Verb]:
         caller, body = request
         if caller != CameraAccess(Path(), node()).node:
             raise UsageError("only this node's own machine may ask for the counts of its site")
-        with filling:
+        with creation_lock:
             local = page()
         return local.call("counts", body)
 
@@ -78,7 +78,8 @@ def history_verbs(config: Config, node: Callable[[], Node]) -> dict[str, Verb]:
         """Answers a command on this node's machine, which has the node's own certificate."""
         from edgesdk.history.camera_access import CameraAccess
 
-        (caller, folder), access = request, CameraAccess(Path(root or ""), node())
+        caller, folder = request
+        access = CameraAccess(Path(root or ""), node())
         is_valid = root is not None and caller == access.node and isinstance(folder, str)
         return access.recipients(Path(folder)) if is_valid and "\0" not in folder else []
 

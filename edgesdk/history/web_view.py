@@ -64,8 +64,12 @@ class HistoryPage:
         config: Config | None = None,
     ) -> None:
         self._config = config
-        self._root, self._plan, self._node = root, plan, node
-        self._peers: Any = node and getattr(node.inference.member, "peer_requests", None)
+        self._root = root
+        self._plan = plan
+        self._node = node
+        self._peers: Any = None
+        if node is not None:
+            self._peers = getattr(node.inference.member, "peer_requests", None)
         self._lock = threading.Lock()
         self._loaded: tuple[CameraAccess, HistoryOperations | None] | None = None
         self._shared_recordings: SharedRecordings | None = None
@@ -88,7 +92,7 @@ class HistoryPage:
         if operation == "csv":
             return self._csv(body["sql"])
 
-        access = self._load()[0]
+        access = self._access()
         node = node or access.node
         shared = access.shared_cameras()
         if operation == "timeline" and shared:
@@ -101,14 +105,14 @@ class HistoryPage:
         from edgesdk.history.shared_recordings import SharedRecordings
 
         assert self._node is not None
-        name = self._load()[0].node
+        name = self._access().node
         with self._lock:
             if self._shared_recordings is None:
                 self._shared_recordings = SharedRecordings(self._node, name, self._ask)
             return self._shared_recordings
 
     def _ask(self, node: str, operation: str, body: Mapping[str, Any]) -> Any:
-        if node == self._load()[0].node:
+        if node == self._access().node:
             return self._run(operation, body, None)
         if self._peers is None:
             raise UsageError(f"there is no node {node[:80]!r}: this node is not in a cluster")
@@ -153,7 +157,8 @@ class HistoryPage:
             verdict = msgspec.json.decode(body, type=Verdict, strict=False)
         except msgspec.MsgspecError as error:
             raise UsageError(f"invalid annotation: {error}") from None
-        archive, utc_ns = self._archive(), verdict.utc_ns
+        archive = self._archive()
+        utc_ns = verdict.utc_ns
         is_recorded = verdict.camera in archive.cameras()
         if not is_recorded or not len(archive.frame_rows(verdict.camera, utc_ns, utc_ns + 1)):
             raise UsageError("no such frame is recorded")
@@ -185,12 +190,13 @@ class HistoryPage:
         from edgesdk.history.sql.query_csv import table_csv
 
         result = self.query(sql)
-        cut = (
-            f"Incomplete: only {len(result['rows'])} rows; use edgesdk query --csv for all of them"
-        )
-        notes = [cut] * result["truncated"] + [
-            f"Incomplete: {warning}" for warning in result["warnings"]
-        ]
+        notes = []
+        if result["truncated"]:
+            row_count = len(result["rows"])
+            notes.append(
+                f"Incomplete: only {row_count} rows; use edgesdk query --csv for all of them"
+            )
+        notes += [f"Incomplete: {warning}" for warning in result["warnings"]]
         return table_csv(result["columns"], [*result["rows"], *([note] for note in notes)])
 
     def _archive(self) -> Archive:
@@ -200,6 +206,10 @@ class HistoryPage:
             raise UsageError(_NO_HISTORY)
         return Archive(self._root)
 
+    def _access(self) -> CameraAccess:
+        access, _ = self._load()
+        return access
+
     def _load(self) -> tuple[CameraAccess, HistoryOperations | None]:
         from edgesdk.history.camera_access import CameraAccess
         from edgesdk.history.operations import HistoryOperations
@@ -207,15 +217,14 @@ class HistoryPage:
         with self._lock:
             if self._loaded is None:
                 access = CameraAccess(self._root or Path(), self._node, self._config)
-                has_history = self.has_history
-                operations = (
-                    HistoryOperations(self._archive(), self._plan, access) if has_history else None
-                )
+                operations = None
+                if self.has_history:
+                    operations = HistoryOperations(self._archive(), self._plan, access)
                 self._loaded = access, operations
             return self._loaded
 
     def _run(self, operation: str, body: Any, caller: str | None) -> Any:
-        operations = self._load()[1]
+        _, operations = self._load()
         if operations is not None:
             return operations.run(operation, body, caller)
         timeline = {"step_ms": 1, "cameras": {}, "note": _NO_HISTORY, "complete": True}
@@ -229,7 +238,7 @@ class HistoryPage:
         from edgesdk.history.operation_body import converted
 
         body = msgspec.to_builtins(request)
-        own = self._load()[0].node
+        own_name = self._access().node
         answers: dict[str, Any] = {}
         absent: dict[str, str] = {}
         with ThreadPoolExecutor(1, operation) as thread:
@@ -239,9 +248,9 @@ class HistoryPage:
                 answers, absent = self._peers.ask_all(_view_request(operation), peer_request)
 
         replies = {}
-        for node in (own, *answers):
+        for node in (own_name, *answers):
             try:
-                answer = local.result() if node == own else answers[node]
+                answer = local.result() if node == own_name else answers[node]
                 replies[node] = converted(answer, reply_type)
             except EdgeError as error:  # noqa: PERF203
                 absent[node] = str(error)
@@ -266,8 +275,8 @@ class HistoryPage:
 
         span = query.start_us / 1000, query.end_us / 1000
         missing = missing_periods(self._owner_periods(), absent, query.camera, span)
-        own = self._load()[0].node
-        return {**merge_events(pages, absent, query.limit, own), "missing": missing}
+        own_name = self._access().node
+        return {**merge_events(pages, absent, query.limit, own_name), "missing": missing}
 
     def _counts(self, body: Mapping[str, Any]) -> CountReport:
         from edgesdk.history.counts.node_counts import CountRequest, NodeCounts

@@ -65,17 +65,19 @@ def count_day(folder: str, read_hour: HourReader) -> DayCounts:
             counters, error = read_hour(files)
             if error:
                 day.errors.append(error)
-            of_app = day.counters.setdefault(files.app, {})
+            app_counters = day.counters.setdefault(files.app, {})
             for output, counts in counters.items():
-                of_app[output] = _with_hour(of_app.get(output), counts, offset_ns // HOUR)
+                app_counters[output] = _with_hour(
+                    app_counters.get(output), counts, offset_ns // HOUR
+                )
     return day
 
 
-def _with_hour(day: SlotCounts | None, hour: SlotCounts, number: int) -> SlotCounts:
+def _with_hour(day: SlotCounts | None, hour: SlotCounts, hour_of_day: int) -> SlotCounts:
     day = day or SlotCounts(hour.kind, {}, [], [])
     for label, slots in hour.counts.items():
         day_slots = day.counts.setdefault(label, [0] * (len(slots) * (DAY // HOUR)))
-        day_slots[number * len(slots) : (number + 1) * len(slots)] = slots
+        day_slots[hour_of_day * len(slots) : (hour_of_day + 1) * len(slots)] = slots
     analysed = joined_spans(day.analysed, hour.analysed)
     return SlotCounts(hour.kind, day.counts, analysed, day.unreliable + hour.unreliable)
 

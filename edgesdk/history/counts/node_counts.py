@@ -188,7 +188,9 @@ class CountReader:
                 duplicates.append((period.start_ms * 1000, period.end_ms * 1000))
 
         for day_us, folder in folders.items():
-            excluded = [s for s in duplicates if s[0] < day_us + _DAY_US and s[1] >= day_us]
+            excluded = [
+                span for span in duplicates if span[0] < day_us + _DAY_US and span[1] >= day_us
+            ]
             day = None if excluded else cached[folder]
             with suppress(_OutOfTime):
                 day = day or self._day(camera, day_us * MICROSECOND, folder, excluded, deadline_s)
@@ -210,7 +212,9 @@ class CountReader:
             if not excluded:
                 return header.counts, header.error
             logs = self._index.counter_logs(files)
-            return {n: in_slots(without(log, excluded)) for n, log in logs.items()}, header.error
+            return {
+                output: in_slots(without(log, excluded)) for output, log in logs.items()
+            }, header.error
 
         day = count_day(folder, read_hour)
         may_save = not excluded and day_ns + DAY < time.time_ns() and self._access.owns(camera)
@@ -251,14 +255,16 @@ def _series_of(
         if day is None:
             continue
         for app, outputs in day.counters.items():
-            for name, counted in outputs.items():
-                totals = series.setdefault((app, name), _Series(counted.kind))
-                totals.analysed[-1:] = joined_spans(totals.analysed[-1:], counted.analysed)
-                totals.unreliable += counted.unreliable
-                for label, slots in counted.counts.items():
-                    if label not in totals.counts:
-                        totals.counts[label] = np.zeros(shape, np.int64)
-                    totals.counts[label][row] = slots
+            for name, slot_counts in outputs.items():
+                counter_series = series.setdefault((app, name), _Series(slot_counts.kind))
+                counter_series.analysed[-1:] = joined_spans(
+                    counter_series.analysed[-1:], slot_counts.analysed
+                )
+                counter_series.unreliable += slot_counts.unreliable
+                for label, slots in slot_counts.counts.items():
+                    if label not in counter_series.counts:
+                        counter_series.counts[label] = np.zeros(shape, np.int64)
+                    counter_series.counts[label][row] = slots
     return series
 
 

@@ -100,22 +100,22 @@ def merge_counts(
                 parts.setdefault(key, []).append(part)
 
     counters = []
-    for (camera, node, app, name), of_nodes in sorted(parts.items()):
-        elsewhere = []
+    for (camera, node, app, name), node_parts in sorted(parts.items()):
+        absent_spans = []
         for period in owners:
             if period.camera == camera and period.node in absent and not node:
-                elsewhere.append((period.start_ms * 1000, period.end_ms * 1000))
+                absent_spans.append((period.start_ms * 1000, period.end_ms * 1000))
         lengths_us = (elapsed_us[:, 1] - elapsed_us[:, 0]).tolist()
-        is_elsewhere = (overlaps(elsewhere, elapsed_us) > 0).tolist()
-        today, total, previous_total, *steps = _figures(of_nodes, lengths_us, is_elsewhere)
+        is_elsewhere = (overlaps(absent_spans, elapsed_us) > 0).tolist()
+        today, total, previous_total, *steps = _figures(node_parts, lengths_us, is_elsewhere)
         counters.append(
             CounterReport(
                 node=node,
                 camera=camera,
-                title=of_nodes[0].title or camera,
+                title=node_parts[0].title or camera,
                 app=app,
                 name=name,
-                kind=of_nodes[0].kind,
+                kind=node_parts[0].kind,
                 today=today,
                 total=total,
                 previous_total=previous_total,
@@ -180,8 +180,8 @@ def _figures(
         if is_pending[index]:
             marks.append("pending")
         elif not is_known or missing_s > _TOLERATED_GAP_S:
-            lack: CountMark = "partly analysed" if is_known else "not analysed"
-            marks.append("node off" if is_elsewhere[index] else lack)
+            gap_mark: CountMark = "partly analysed" if is_known else "not analysed"
+            marks.append("node off" if is_elsewhere[index] else gap_mark)
         if unreliable_us[index]:
             marks.append("unreliable")
 

@@ -30,7 +30,8 @@ OUTLINE_PEAK_US = 300_000_000
 
 _TAG = EVENTS_TAG + b"3\n"
 _CHUNK_BYTES = 2 << 20  # a chunk holds the GIL for milliseconds only
-_PART_BYTES = 64 << 20
+_PART_BYTES = 64 << 20  # the limit for each of a cache's header, summary and logs
+_MAX_ERROR_LENGTH = 500
 _UNREADABLE = OSError, ValueError, msgspec.DecodeError
 
 
@@ -80,7 +81,8 @@ class CachedEvents(NamedTuple):
     logs: Mapping[str, CounterLog] = {}
 
 
-_HEADER, _SUMMARY = msgspec.json.Decoder(CacheHeader), msgspec.json.Decoder(EventSummary)
+_HEADER = msgspec.json.Decoder(CacheHeader)
+_SUMMARY = msgspec.json.Decoder(EventSummary)
 _LOGS = msgspec.json.Decoder(dict[str, CounterLog])
 
 
@@ -117,7 +119,9 @@ def read_cache(files: ResultFiles) -> CachedEvents | None:
 
 
 def _header_in(stream: BinaryIO) -> CacheHeader | None:
-    return _HEADER.decode(stream.readline(_PART_BYTES)) if stream.read(len(_TAG)) == _TAG else None
+    if stream.read(len(_TAG)) != _TAG:
+        return None
+    return _HEADER.decode(stream.readline(_PART_BYTES))
 
 
 def applies_to(header: CacheHeader, files: ResultFiles) -> bool:
@@ -140,22 +144,36 @@ def updated(files: ResultFiles, cached: CachedEvents | None) -> CachedEvents:
 
     Without *cached*, packed results load DuckDB. Raises UsageError if it is missing, and OSError.
     """
-    header, summary, logs = cached or _of_packed(files)
-    if header.read < files.lines:
-        with open(files.path(".jsonl"), "rb") as stream:
-            while header.read < files.lines:
-                # The previous result is read again: a crossing's direction is its difference.
-                stream.seek(header.last_line)
-                lines = [stream.read(header.read - header.last_line)]
-                lines += [line for line in stream.readlines(_CHUNK_BYTES) if line[-1:] == b"\n"]
-                if len(lines) == 1:
-                    break
-                chunk = _summarised(header, columns_of(decode_lines(lines)))
-                summary = joined(summary, chunk.summary)
-                logs = joined_logs(logs, chunk.logs)
-                read = header.last_line + sum(map(len, lines))
-                check = zlib.crc32(lines[-1])
-                header = replace(header, read=read, last_line=read - len(lines[-1]), check=check)
+    cached = cached or _of_packed(files)
+    if cached.header.read < files.lines:
+        cached = _with_new_lines(cached, files)
+    return _with_updated_header(cached)
+
+
+def _with_new_lines(cached: CachedEvents, files: ResultFiles) -> CachedEvents:
+    header, summary, logs = cached
+    with open(files.path(".jsonl"), "rb") as stream:
+        while header.read < files.lines:
+            # The previous result is read again: a crossing's direction is its difference.
+            stream.seek(header.last_line)
+            previous_line = stream.read(header.read - header.last_line)
+            new_lines = [line for line in stream.readlines(_CHUNK_BYTES) if line.endswith(b"\n")]
+            if not new_lines:
+                break
+
+            lines = [previous_line, *new_lines]
+            chunk = _summarised(header, columns_of(decode_lines(lines)))
+            summary = joined(summary, chunk.summary)
+            logs = joined_logs(logs, chunk.logs)
+
+            end = header.last_line + sum(map(len, lines))
+            check = zlib.crc32(lines[-1])
+            header = replace(header, read=end, last_line=end - len(lines[-1]), check=check)
+    return CachedEvents(header, summary, logs)
+
+
+def _with_updated_header(cached: CachedEvents) -> CachedEvents:
+    header, summary, logs = cached
     crossings = sum(event.crossing for event in summary.events)
     peaks = highest(summary.peaks, OUTLINE_PEAK_US)
     header = replace(
@@ -179,10 +197,11 @@ def save_cache(files: ResultFiles, cached: CachedEvents) -> None:
     """Writes the cache of *files*, unless results were deleted meanwhile. Raises OSError."""
     file = Path(files.path(EVENTS_SUFFIX))
     with locked_folder(file.parent):
-        now = next(
-            (current for current in result_files(files.folder) if current.app == files.app), None
-        )
-        if now is None or not applies_to(cached.header, now) or file.is_symlink():
+        files_by_app = {current.app: current for current in result_files(files.folder)}
+        current_files = files_by_app.get(files.app)
+        if current_files is None or not applies_to(cached.header, current_files):
+            return
+        if file.is_symlink():
             return
         with suppress(FileNotFoundError), file.open("rb") as stream:
             if not EVENTS_TAG.startswith(stream.read(len(EVENTS_TAG))):
@@ -194,6 +213,7 @@ def _of_packed(files: ResultFiles) -> CachedEvents:
     header = CacheHeader(files.packed)
     if not files.packed:
         return CachedEvents(header)
+
     try:
         packed = [PackedResults(Path(files.folder, name)) for name, *_ in files.packed]
         if len(packed) == 1:
@@ -201,4 +221,5 @@ def _of_packed(files: ResultFiles) -> CachedEvents:
         results = (result for packed_file in packed for result in packed_file.results())
         return _summarised(header, columns_of(results))
     except HistoryError as error:
-        return CachedEvents(replace(header, error=str(error).partition("\n")[0][:500]))
+        first_line, _, _ = str(error).partition("\n")
+        return CachedEvents(replace(header, error=first_line[:_MAX_ERROR_LENGTH]))

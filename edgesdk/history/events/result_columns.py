@@ -38,7 +38,8 @@ T = TypeVar("T")
 
 _Number = Annotated[int, msgspec.Meta(ge=-(1 << 62), le=1 << 62)]
 _TIMEOUT_S = 60.0
-_HEAD = ("incarnation", "sequence", "width", "height")
+_FRAME_FIELD_COUNT = 7  # the first fields of ResultColumns, which have one number per frame
+_FRAME_COLUMNS = ("incarnation", "sequence", "width", "height")
 _ZONE_KINDS = kinds_counting("zone")
 _COUNTED_ZONE = "zone_count"
 _ADDED_FIELDS = frozenset({"crossings"})  # absent from files of releases up to 0.4
@@ -123,8 +124,10 @@ class ResultLine(msgspec.Struct, gc=False):
                 continue
 
 
-_LINE, _OUTPUT = msgspec.json.Decoder(ResultLine), msgspec.json.Decoder(StoredOutput)
-_ZONE, _TRACKERS = msgspec.json.Decoder(_ZoneOutput), msgspec.json.Decoder(list[TrackerOutputs])
+_LINE = msgspec.json.Decoder(ResultLine)
+_OUTPUT = msgspec.json.Decoder(StoredOutput)
+_ZONE = msgspec.json.Decoder(_ZoneOutput)
+_TRACKERS = msgspec.json.Decoder(list[TrackerOutputs])
 
 
 def decode_lines(lines: Iterable[bytes]) -> Iterator[ResultLine]:
@@ -138,41 +141,60 @@ def decode_lines(lines: Iterable[bytes]) -> Iterator[ResultLine]:
 
 def columns_of(results: Iterable[ResultLine]) -> ResultColumns:
     """Returns the columns of the *results* that have outputs."""
-    ordered = sorted(
-        (result for result in results if result.outputs), key=lambda result: result.captured.utc_ns
-    )
-    frames, mentions = [], []
-    reports: list[ZoneReport] = []
-    tracks: dict[str, list[tuple[int, StoredItem]]] = {}
-    lines: dict[str, Column] = {}
-    totals: dict[str, Column] = defaultdict(lambda: np.full(len(ordered), -1, np.int64))
-    for frame, result in enumerate(ordered):
-        objects = counted = 0
+    ordered = [result for result in results if result.outputs]
+    ordered.sort(key=lambda result: result.captured.utc_ns)
+
+    builder = _ColumnBuilder(len(ordered))
+    for result in ordered:
+        builder.add(result)
+    return builder.columns()
+
+
+class _ColumnBuilder:
+    """Collects the columns of *frame_count* results, which are added in order."""
+
+    def __init__(self, frame_count: int) -> None:
+        self._frames: list[tuple[int, ...]] = []
+        self._tracks: dict[str, list[tuple[int, StoredItem]]] = {}
+        self._lines: dict[str, Column] = defaultdict(lambda: np.zeros((frame_count, 2), np.int64))
+        self._totals: dict[str, Column] = defaultdict(lambda: np.full(frame_count, -1, np.int64))
+        self._mentions: list[Mention] = []
+        self._reports: list[ZoneReport] = []
+        self._unreliable_frames: list[int] = []
+
+    def add(self, result: ResultLine) -> None:
+        frame = len(self._frames)
+        object_count = 0
+        sum_of_totals = 0
         for name, output in result.decoded_outputs():
-            if output.items and output.items[0].box:
-                objects = max(objects, len(output.items))
-                tracked = [(frame, i) for i in output.items if i.track_id is not None and i.box]
-                tracks.setdefault(name, []).extend(tracked)
-            elif output.new is not None:
-                counted += output.total
-                mentions += [Mention(frame, name, track, False) for track in output.new]
-            elif output.crossed is not None:
-                counted += output.came_in + output.went_out
-                if name not in lines:
-                    lines[name] = np.zeros((len(ordered), 2), np.int64)
-                lines[name][frame] = output.came_in, output.went_out
-                totals[name][frame] = output.came_in + output.went_out
-                mentions += _crossing_mentions(frame, name, output)
-            elif output.items is None and result.outputs:
+            if output.items and output.items[0].box:  # detections
+                object_count = max(object_count, len(output.items))
+                tracked = [item for item in output.items if item.track_id is not None and item.box]
+                self._tracks.setdefault(name, []).extend((frame, item) for item in tracked)
+            elif output.new is not None:  # count
+                sum_of_totals += output.total
+                self._mentions += [Mention(frame, name, track, False) for track in output.new]
+            elif output.crossed is not None:  # line_count
+                sum_of_totals += output.came_in + output.went_out
+                self._lines[name][frame] = output.came_in, output.went_out
+                self._totals[name][frame] = output.came_in + output.went_out
+                self._mentions += _crossing_mentions(frame, name, output)
+            elif output.items is None and result.outputs:  # perhaps a zone
                 if output.type == _COUNTED_ZONE:
-                    totals[name][frame] = output.total
-                reports += _zone_reports(frame, name, result.outputs[name], result.trackers)
-        head = result.incarnation, result.sequence, result.width, result.height
-        frames.append((result.captured.utc_ns // 1000, *head, objects, counted % (1 << 62)))
-    table = np.array(frames, np.int64).reshape(-1, 7).T
-    sightings = {name: _sightings(rows) for name, rows in tracks.items() if rows}
-    unreliable = [frame for frame, result in enumerate(ordered) if result.counts_unreliable]
-    return _with_visits((*table, sightings, lines, mentions, dict(totals), unreliable, reports))
+                    self._totals[name][frame] = output.total
+                self._reports += _zone_reports(frame, name, result.outputs[name], result.trackers)
+
+        if result.counts_unreliable:
+            self._unreliable_frames.append(frame)
+        utc_us = result.captured.utc_ns // 1000
+        facts = result.incarnation, result.sequence, result.width, result.height
+        self._frames.append((utc_us, *facts, object_count, sum_of_totals % (1 << 62)))
+
+    def columns(self) -> ResultColumns:
+        table = np.array(self._frames, np.int64).reshape(-1, _FRAME_FIELD_COUNT).T
+        sightings = {name: _sightings(rows) for name, rows in self._tracks.items() if rows}
+        counters = dict(self._lines), self._mentions, dict(self._totals), self._unreliable_frames
+        return _with_visits((*table, sightings, *counters, self._reports))
 
 
 def _with_visits(fields: tuple[Any, ...]) -> ResultColumns:
@@ -201,11 +223,14 @@ def _zone_reports(
         return
     if zone.type not in _ZONE_KINDS or not (zone.now > 0 or zone.entries):
         return
+
     tracker = next((tracker for tracker in trackers if name in tracker.outputs), None)
-    times = zone.tracks or []
-    tracks = [time.track_id for time in times] if times else zone.inside
-    seconds = [time.seconds for time in times]
-    entries = None if zone.entries is None else [(e.track_id, e.label) for e in zone.entries]
+    dwell_times = zone.tracks or []
+    tracks = [dwell_time.track_id for dwell_time in dwell_times] if dwell_times else zone.inside
+    seconds = [dwell_time.seconds for dwell_time in dwell_times]
+    entries = (
+        None if zone.entries is None else [(entry.track_id, entry.label) for entry in zone.entries]
+    )
     yield ZoneReport(frame, name, tracker, zone.now, zone.total or 0, tracks, seconds, entries)
 
 
@@ -242,18 +267,19 @@ class PackedResults:
             outputs = read_metadata(database, str(file)).outputs
         except (duckdb.Error, msgspec.DecodeError, ValueError) as error:
             raise HistoryError(f"{file} cannot be read: {error}") from None
+
         self._names = {column: name for name, column in column_names(outputs).items()}
         self._types = {column: outputs[name] for column, name in self._names.items()}
+
         self._zones = {}  # the SQL for each column's values as JSON, with their kind
         for name, column_type in self._types.items():
             if zone_type := _zone_type(column_type):
                 self._zones[name] = converted(sql_name(name), zone_type, JSON)
-        other_fields = {}
-        for name, stored_type, *_ in self._select("*", "LIMIT 0").description:
-            for field, _ in stored_type.children if name == OTHER_FIELDS else ():
-                other_fields[field] = f"{sql_name(OTHER_FIELDS)}.{sql_name(field)}"
+
+        other_fields = self._other_fields()
         self._trackers = other_fields.get("trackers", "NULL")
         self._is_unreliable = f"{other_fields.get('counts_unreliable', 'NULL')} IS NOT NULL"
+
         self._detections = self._columns_of_kinds(["detections"])
         self._counts = self._columns_of_kinds(kinds_counting("tracks"))
         self._lines = self._columns_of_kinds(kinds_counting("line"))
@@ -265,62 +291,89 @@ class PackedResults:
             if name not in regular and _may_hold_events(column_type)
         ]
 
+    def _other_fields(self) -> dict[str, str]:
+        """Returns the SQL for each field of a record that has no column of its own."""
+        expressions = {}
+        for name, stored_type, *_ in self._select("*", "LIMIT 0").description:
+            if name == OTHER_FIELDS:
+                for field, _ in stored_type.children:
+                    expressions[field] = f"{sql_name(OTHER_FIELDS)}.{sql_name(field)}"
+        return expressions
+
     def results(self, start_ns: int = 0, end_ns: int = 1 << 62) -> Iterator[ResultLine]:
         """Yields the results from *start_ns* up to *end_ns*. Slower than :meth:`columns`."""
         names = [*self._detections, *self._counts, *self._lines, *self._irregular]
         values = {name: f"to_json({sql_name(name)})" for name in names} | self._zones
-        selected = ["epoch_us(time)", *_HEAD, "state", "reason", self._trackers]
+        selected = ["epoch_us(time)", *_FRAME_COLUMNS, "state", "reason", self._trackers]
         selected += [self._is_unreliable, *values.values()]
         span = f"WHERE epoch_us(time) >= {start_ns // 1000} AND epoch_us(time) * 1000 < {end_ns}"
+
         for row in self._select(", ".join(selected), span).fetchall():
+            utc_us, incarnation, sequence, width, height, state, reason, *rest = row
+            trackers, is_unreliable, *encoded_outputs = rest
             outputs = {
                 self._names[name]: msgspec.Raw(value)
-                for name, value in zip(values, row[9:], strict=True)
+                for name, value in zip(values, encoded_outputs, strict=True)
                 if value
             }
-            incarnation, sequence, width, height = (number or 0 for number in row[1:5])
-            captured, trackers = _Captured(row[0] * 1000), _decode_trackers(row[7])
-            head = captured, incarnation, sequence, width, height
-            yield ResultLine(*head, row[5], row[6], outputs, trackers, row[8])
+            yield ResultLine(
+                captured=_Captured(utc_us * 1000),
+                incarnation=incarnation or 0,
+                sequence=sequence or 0,
+                width=width or 0,
+                height=height or 0,
+                state=state,
+                reason=reason,
+                outputs=outputs,
+                trackers=_decode_trackers(trackers),
+                counts_unreliable=is_unreliable,
+            )
 
     def columns(self) -> ResultColumns:
         """Returns the columns of all results that have outputs."""
         if self._irregular:
             return columns_of(self.results())
+
+        frame_columns, line_columns, has_outputs = self._numbers()
+        rows = np.flatnonzero(has_outputs)
+        utc_us = frame_columns[0]
+        row_of_frame = rows[np.argsort(utc_us[rows], kind="stable")]
+        frame_of = np.zeros(len(has_outputs), np.int64)  # by row
+        frame_of[row_of_frame] = np.arange(len(row_of_frame))
+
+        table = [column[row_of_frame].astype(np.int64) for column in frame_columns]
+        lines = {}
+        for index, name in enumerate(self._lines):
+            in_and_out = np.stack(line_columns[2 * index : 2 * index + 2], axis=1)
+            lines[self._names[name]] = in_and_out[row_of_frame].astype(np.int64)
+
+        tracks = {self._names[name]: self._sightings(name, frame_of) for name in self._detections}
+        mentions = self._mentions(frame_of)
+        totals, unreliable_frames = self._counters(row_of_frame)
+        reports = self._reports(frame_of)
+        return _with_visits((*table, tracks, lines, mentions, totals, unreliable_frames, reports))
+
+    def _numbers(self) -> tuple[list[Column], list[Column], Column]:
+        """Returns, by row of the file: the first fields of ResultColumns, ``in`` and ``out`` of
+        each line, and whether the row has outputs."""
         totals = [f"coalesce({sql_name(name)}.total, 0)" for name in self._counts]
-        lines = [
-            f'coalesce({sql_name(n)}."{direction}", 0)'
-            for n in self._lines
-            for direction in ("in", "out")
-        ]
+        lines = []
+        for name in self._lines:
+            lines += [f'coalesce({sql_name(name)}."{field}", 0)' for field in ("in", "out")]
         lengths = [f"len({sql_name(name)}.items)" for name in self._detections]
         present = [f"{sql_name(name)} IS NOT NULL" for name in self._types]
-        *head, has_outputs = self._arrays(
+
+        *columns, has_outputs = self._arrays(
             "epoch_us(time)",
-            *(f"coalesce({name}, 0)" for name in _HEAD),
+            *(f"coalesce({name}, 0)" for name in _FRAME_COLUMNS),
             f"greatest({', '.join(['0', *lengths])})",
             " + ".join(["0", *totals, *lines]),
             *lines,
             " OR ".join(["false", *present]),
         )
-        order = np.flatnonzero(has_outputs)
-        order = order[np.argsort(head[0][order], kind="stable")]
-        frame_of = np.zeros(len(has_outputs), np.int64)
-        frame_of[order] = np.arange(len(order))
-        table = [column[order].astype(np.int64) for column in head]
-        counts = {
-            self._names[name]: np.stack(table[7 + 2 * index : 9 + 2 * index], axis=1)
-            for index, name in enumerate(self._lines)
-        }
-        tracks = {self._names[name]: self._sightings(name, frame_of) for name in self._detections}
-        mentions = self._mentions(frame_of)
-        counter_totals, unreliable = self._counters(order)
-        reports = self._reports(frame_of)
-        return _with_visits(
-            (*table[:7], tracks, counts, mentions, counter_totals, unreliable, reports)
-        )
+        return columns[:_FRAME_FIELD_COUNT], columns[_FRAME_FIELD_COUNT:], has_outputs
 
-    def _counters(self, order: Column) -> tuple[dict[str, Column], list[int]]:
+    def _counters(self, row_of_frame: Column) -> tuple[dict[str, Column], list[int]]:
         """Returns ``totals`` and ``unreliable_frames``, given the row of each frame."""
         totals = {name: f'{sql_name(name)}."in" + {sql_name(name)}."out"' for name in self._lines}
         for name in self._zones:
@@ -332,8 +385,8 @@ class PackedResults:
         is_unreliable, *columns = self._arrays(self._is_unreliable, *expressions)
         by_output = {}
         for name, column in zip(totals, columns, strict=True):
-            by_output[self._names[name]] = column[order].astype(np.int64)
-        return by_output, np.flatnonzero(is_unreliable[order]).tolist()
+            by_output[self._names[name]] = column[row_of_frame].astype(np.int64)
+        return by_output, np.flatnonzero(is_unreliable[row_of_frame]).tolist()
 
     def _mentions(self, frame_of: Column) -> list[Mention]:
         mentions = []
@@ -361,7 +414,8 @@ class PackedResults:
                 occupied += f" OR len({sql_name(column)}.entries::VARCHAR) > 2"
             rows = self._select(f"file_row_number, {value}, {self._trackers}", occupied).fetchall()
             for row, data, trackers in rows:
-                frame, name = int(frame_of[row]), self._names[column]
+                frame = int(frame_of[row])
+                name = self._names[column]
                 reports += _zone_reports(frame, name, data, _decode_trackers(trackers))
         return sorted(reports, key=lambda report: report.frame)
 
@@ -372,11 +426,14 @@ class PackedResults:
             f"SELECT row, item.track_id, coalesce(item.label, ''), coalesce(item.score, 0), "
             f"{corners} FROM ({items} FROM {self._source}) WHERE item.track_id IS NOT NULL"
         )
+
         rows, track, label, score, *box = arrays.fetchnumpy().values()
         order = np.argsort(frame_of[rows], kind="stable")
         codes: dict[str, int] = {}
-        coded = np.array([codes.setdefault(name, len(codes)) for name in label.tolist()], np.int64)
-        columns = frame_of[rows], track, coded, score, np.stack(box, axis=1)
+        label_codes = np.array(
+            [codes.setdefault(name, len(codes)) for name in label.tolist()], np.int64
+        )
+        columns = frame_of[rows], track, label_codes, score, np.stack(box, axis=1)
         return Sightings._make((*(np.asarray(column)[order] for column in columns), list(codes)))
 
     def _columns_of_kinds(self, kinds: Sequence[str]) -> list[str]:
@@ -431,9 +488,9 @@ def _includes(column: ColumnType, declared: ColumnType) -> bool:
         return _includes(column.item, declared.item)
     if isinstance(column, StructType) and isinstance(declared, StructType):
         return all(
-            _includes(column.fields.get(n), column_type)
-            for n, column_type in declared.fields.items()
-            if n not in _ADDED_FIELDS
+            _includes(column.fields.get(name), column_type)
+            for name, column_type in declared.fields.items()
+            if name not in _ADDED_FIELDS
         )
     return column == declared
 

@@ -82,6 +82,7 @@ class CacheRefresher:
         """
         if self._process is not None and self._process.is_running:
             return
+
         hours = self._hours_to_refresh(folders)
         uncounted = [day for day in days if not os.path.lexists(f"{day}/{COUNTS_FILE}")]
         if hours or not self._uncounted.issuperset(uncounted):
@@ -90,7 +91,8 @@ class CacheRefresher:
         self._uncounted = set(uncounted)
 
     def _hours_to_refresh(self, folders: Sequence[str]) -> list[str]:
-        previous, self._current = self._current, {}
+        previous = self._current
+        self._current = {}
         for index, folder in enumerate(folders):
             with suppress(OSError):
                 changed_ns = os.stat(folder).st_mtime_ns
@@ -112,18 +114,19 @@ class CacheRefresher:
 
 def _summarise(data: bytes) -> bytes:
     request = msgspec.json.decode(data, type=_Summarise)
-    answer: list[CachedEvents] = []
-    until = time.monotonic() + request.seconds
+    summaries: list[CachedEvents] = []
+    deadline_s = time.monotonic() + request.seconds
+
     for files in request.files:
-        if answer and time.monotonic() > until:
+        if summaries and time.monotonic() > deadline_s:
             break
         try:
-            answer.append(updated(files, read_cache(files)))
+            summaries.append(updated(files, read_cache(files)))
         except FileNotFoundError:  # packed or deleted meanwhile
-            answer.append(CachedEvents())
+            summaries.append(CachedEvents())
         except OSError as error:
             raise HistoryError(str(error)) from None
-    return msgspec.json.encode(answer)
+    return msgspec.json.encode(summaries)
 
 
 def _refresh(data: bytes) -> None:
@@ -140,6 +143,7 @@ def _refresh(data: bytes) -> None:
         if os.getppid() != request.parent:
             return
         refresh_hour(folder)
+
     for folder in request.days:
         if os.getppid() != request.parent:
             return

@@ -24,7 +24,8 @@ PEAK_US = 5_000_000
 
 # The tracker keeps a hidden track for 30 s by default, and for at least three frames. An id that
 # returns after both belongs to a new tracker, as after a reload.
-HIDDEN_US, HIDDEN_FRAMES = 35_000_000, 3
+HIDDEN_US = 35_000_000
+HIDDEN_FRAMES = 3
 _BEYOND_RESTART = -1  # in place of a frame count
 
 Box = tuple[float, float, float, float]
@@ -175,7 +176,8 @@ class EventSummary(msgspec.Struct, frozen=True):
         """Returns the tracks that may be part of one in an adjacent summary."""
         if self.first is None or self.last is None:
             return []
-        first_us, last_us = self.first.utc_us, self.last.utc_us
+        first_us = self.first.utc_us
+        last_us = self.last.utc_us
         return [
             event
             for event in self.events
@@ -189,10 +191,12 @@ def summarise(results: ResultColumns) -> EventSummary:
     frame_count = len(results.utc_us)
     if not frame_count:
         return EventSummary()
+
     runs = _tracker_runs(results)
     events = _track_events(results, runs) + _counter_events(results, runs)
     for visits in results.visits:
         events = _with_visits(results, runs, events, visits)
+
     occupied = np.flatnonzero(results.objects)
     peaks = zip(results.utc_us[occupied].tolist(), results.objects[occupied].tolist(), strict=True)
     return EventSummary(
@@ -251,20 +255,24 @@ def _with_visits(
     by_track: dict[int, list[StoredEvent]] = {}
     for event in events:
         by_track.setdefault(event.track, []).append(event)
+
     for rows in _split_tracks(results, runs, visits):
-        track, (first, last) = int(visits.track[rows[0]]), visits.frame[rows[[0, -1]]].tolist()
+        track = int(visits.track[rows[0]])
+        first, last = visits.frame[rows[[0, -1]]].tolist()
         visit = _event_between(results, runs, track, visits.outputs, first, last)
         visit = replace(visit, zones=visits.zones)
-        others = []
+
+        unrelated_events = []
         for event in by_track.get(track, ()):
             early, late = (event, visit) if event.start_us <= visit.start_us else (visit, event)
             if _is_same_track(results, runs, early, late):
                 visit = _merge_events(early, late)
-                visit = replace(visit, after=(early if early.end_us > late.end_us else late).after)
+                last_to_end = early if early.end_us > late.end_us else late
+                visit = replace(visit, after=last_to_end.after)
             else:
-                others.append(event)
-        by_track[track] = [*others, visit]
-    return [event for of_track in by_track.values() for event in of_track]
+                unrelated_events.append(event)
+        by_track[track] = [*unrelated_events, visit]
+    return [event for track_events in by_track.values() for event in track_events]
 
 
 def _is_same_track(
@@ -284,6 +292,7 @@ def joined(early: EventSummary, late: EventSummary) -> EventSummary:
         return late
     if late.first is None:
         return early
+
     same_tracker = early.is_continued_by(late)
     shared_frames = int(early.last == late.first)
     open_tracks = early.open_tracks() if same_tracker else []
@@ -305,6 +314,7 @@ def joined(early: EventSummary, late: EventSummary) -> EventSummary:
             if same_tracker and not early.restarted and event.before != _BEYOND_RESTART:
                 before = event.before + early.frames - shared_frames
             events.append(replace(event, before=before))
+
     for event in early.events:
         if id(event) not in merged_ids:
             after = _BEYOND_RESTART
@@ -348,7 +358,8 @@ def _tracker_runs(results: ResultColumns) -> Column:
     A camera that is not recorded begins at incarnation 1 after every restart, and a reload keeps
     the incarnation. Then the sequence or the counters start again.
     """
-    runs, run_count = np.zeros(len(results.utc_us), np.int64), 0
+    runs = np.zeros(len(results.utc_us), np.int64)
+    run_count = 0
     for incarnation in np.unique(results.incarnation):
         rows = np.flatnonzero(results.incarnation == incarnation)
         is_reset = (np.diff(results.sequence[rows]) <= 0) | (np.diff(results.counted[rows]) < 0)
@@ -366,9 +377,11 @@ def _split_tracks(
         return []
     order = np.lexsort((sightings.frame, sightings.track, runs[sightings.frame]))
     frames = sightings.frame[order]
-    hidden = (np.diff(results.utc_us[frames]) > HIDDEN_US) & (np.diff(frames) > HIDDEN_FRAMES + 1)
+    is_after_long_gap = (np.diff(results.utc_us[frames]) > HIDDEN_US) & (
+        np.diff(frames) > HIDDEN_FRAMES + 1
+    )
     is_other_track = (np.diff(sightings.track[order]) != 0) | (np.diff(runs[frames]) != 0)
-    return np.split(order, np.flatnonzero(hidden | is_other_track) + 1)
+    return np.split(order, np.flatnonzero(is_after_long_gap | is_other_track) + 1)
 
 
 def row_of(sightings: Sightings, frame: int, track: int) -> int | None:
@@ -419,7 +432,8 @@ def _event_between(
 def _track_event(
     results: ResultColumns, runs: Column, output: str, sightings: Sightings, rows: Column
 ) -> StoredEvent:
-    first, last = int(sightings.frame[rows[0]]), int(sightings.frame[rows[-1]])
+    first = int(sightings.frame[rows[0]])
+    last = int(sightings.frame[rows[-1]])
     best = rows[sightings.score[rows].argmax()]
     votes = np.bincount(sightings.label[rows]).tolist()
     return replace(
@@ -435,11 +449,13 @@ def _counter_event(results: ResultColumns, runs: Column, mention: Mention) -> St
     """Returns a crossing; or a new track, unless an output with its boxes lists it anyway."""
     frame = mention.frame
     event = _event_between(results, runs, mention.track, (mention.output,), frame, frame)
+
     if mention.crossed:
         direction = mention.direction or _direction(results.lines[mention.output], frame)
         votes = {mention.label: 1} if mention.label else {}
         event = replace(event, crossing=True, direction=direction, votes=votes)
         event = replace(event, before=_BEYOND_RESTART, after=_BEYOND_RESTART)  # never continued
+
     for _, sightings in sorted(results.tracks.items()):
         row = row_of(sightings, frame, mention.track)
         if row is None:

@@ -55,6 +55,7 @@ def trackers_of(plan: ExecutionPlan, app: str, camera: str) -> list[TrackerOutpu
     names_by_tracker: dict[frozenset[int], list[str]] = {}
     for name, index in outputs.items():
         names_by_tracker.setdefault(_trackers_before(plan, index), []).append(name)
+
     trackers = []
     for names in names_by_tracker.values():
         operators = {name: plan.operators[outputs[name]] for name in names}
@@ -78,6 +79,7 @@ def zone_visits(results: ResultColumns, reports: Iterable[ZoneReport]) -> list[Z
     for report in reports:
         groups.setdefault((report.output, report.tracker, report.tracks is None), []).append(report)
     views = _views(results) if any(tracker is None for _, tracker, _ in groups) else {}
+
     visits = []
     for (output, tracker, lacks_ids), group in groups.items():
         if tracker is not None:
@@ -110,19 +112,23 @@ def _views(results: ResultColumns) -> _Views:
 
 def _from_ids(results: ResultColumns, views: _Views, reports: list[ZoneReport]) -> ZoneVisits:
     """Assigns the ids to the outputs that show all of them, unless those have different boxes."""
-    output, sightings = reports[0].output, _sightings(reports)
-    sources, boxes = [], []
+    output = reports[0].output
+    sightings = _sightings(reports)
+    sources = []
+    boxes = []
     for name, view_of in views.items():
         if all(track in view_of.get(frame, ()) for frame, track in sightings):
             sources.append(name)
             boxes.append([view_of[frame][track][1] for frame, track in sightings])
     if any(other != boxes[0] for other in boxes):
         sources = []
+
     is_zone = (
         not reports[0].seconds
         or _has_entry(results, reports)
         or (bool(sources) and all(_omits_tracks(views[name], sightings) for name in sources))
     )
+
     if not views:
         counters = {mention.output for mention in results.mentions if not mention.crossed}
         return _visits(reports, [output, *counters] if len(counters) == 1 else [output], is_zone)
@@ -132,7 +138,8 @@ def _from_ids(results: ResultColumns, views: _Views, reports: list[ZoneReport]) 
 def _has_entry(results: ResultColumns, reports: list[ZoneReport]) -> bool:
     """Returns whether a ``dwell`` has confirmed an entry. Without a polygon, each track starts at
     0 s; with one, at the time that its confirmation took."""
-    has_entry, seen_tracks = False, set()
+    has_entry = False
+    seen_tracks = set()
     for report in reports:
         elapsed_us = int(results.utc_us[report.frame] - results.utc_us[0])
         for track, seconds in zip(report.tracks or (), report.seconds, strict=True):
@@ -145,11 +152,11 @@ def _has_entry(results: ResultColumns, reports: list[ZoneReport]) -> bool:
 
 def _omits_tracks(view_of: Mapping[int, _View], sightings: list[tuple[int, int]]) -> bool:
     """Returns whether a track in view is not among *sightings*, though its class is."""
-    listed = set(sightings)
-    labels = {view_of[frame][track][0] for frame, track in listed}
+    reported_pairs = set(sightings)
+    labels = {view_of[frame][track][0] for frame, track in reported_pairs}
     for frame, view in view_of.items():
         for track, (label, _) in view.items():
-            if label in labels and (frame, track) not in listed:
+            if label in labels and (frame, track) not in reported_pairs:
                 return True
     return False
 
@@ -159,13 +166,19 @@ def _from_counts(results: ResultColumns, views: _Views, reports: list[ZoneReport
     for mention in results.mentions:
         if not any(mention.track in view_of.get(mention.frame, ()) for view_of in views.values()):
             return _visits([], (), False)  # the zone may count tracks that no output shows
+
     sources = []
     for name, view_of in views.items():
         if all(len(view_of.get(report.frame, ())) >= report.now for report in reports):
             sources.append(name)
-    identified, total = [], None
+
+    identified = []
+    total = None
     may_have_entered: set[int] = set()
-    for report in reports if sources else ():
+    if not sources:
+        return _visits([], (), True)
+
+    for report in reports:
         in_view = [views[name][report.frame] for name in sources]
         if report.total != total:
             total = report.total

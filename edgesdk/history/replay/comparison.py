@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
@@ -9,6 +10,11 @@ from typing import Any
 import msgspec
 
 _MAX_DIFFERENCES = 20
+_PER_FRAME = " per frame"  # ends the name of a number of detections
+
+_Outputs = dict[str, Any]
+_Pair = tuple[float | None, float | None]
+"""One number of each of the two settings."""
 
 
 class Difference(msgspec.Struct, frozen=True):
@@ -35,37 +41,52 @@ class CameraComparison(msgspec.Struct):
 
 def compare_results(file: Path, apps: tuple[str, str]) -> dict[str, CameraComparison]:
     """Returns by camera how the results of two *apps* in *file* (JSON lines) differ."""
-    comparisons: dict[str, CameraComparison] = {}
-    sums: dict[tuple[str, str, int], float] = {}
-    distance: dict[tuple[str, str], float] = {}
-    for camera, utc_ns, sides in _pairs(file, apps):
-        comparison = comparisons.setdefault(camera, CameraComparison(outputs={}, differences=[]))
-        comparison.frames += 1
-        comparison.differing += sides[0] != sides[1]
-        numbers = [_numbers(outputs) for outputs in sides]
-        for name in dict.fromkeys((*numbers[0], *numbers[1])):
-            values = numbers[0].get(name), numbers[1].get(name)
-            if name.endswith(_A_FRAME):
-                for side, value in enumerate(values):
-                    key = camera, name, side
-                    sums[key] = sums.get(key, 0.0) + (value or 0.0)
-                means = tuple(
-                    round(sums[camera, name, side] / comparison.frames, 3) for side in (0, 1)
-                )
-                comparison.outputs[name] = means[0], means[1]
+    comparers: dict[str, _Comparer] = defaultdict(_Comparer)
+    for camera, utc_ns, (first_outputs, second_outputs) in _pairs(file, apps):
+        comparers[camera].add(utc_ns, first_outputs, second_outputs)
+    return {camera: comparer.comparison for camera, comparer in comparers.items()}
+
+
+class _Comparer:
+    """Builds the comparison of one camera, frame by frame."""
+
+    def __init__(self) -> None:
+        self.comparison = CameraComparison(outputs={}, differences=[])
+        self._sums: dict[str, tuple[float, float]] = {}
+        self._last_differences: dict[str, float] = {}
+
+    def add(self, utc_ns: int, first_outputs: _Outputs, second_outputs: _Outputs) -> None:
+        self.comparison.frames += 1
+        if first_outputs != second_outputs:
+            self.comparison.differing += 1
+
+        first_numbers = _numbers(first_outputs)
+        second_numbers = _numbers(second_outputs)
+        for name in first_numbers | second_numbers:
+            first = first_numbers.get(name)
+            second = second_numbers.get(name)
+            if name.endswith(_PER_FRAME):
+                self.comparison.outputs[name] = self._means(name, first or 0.0, second or 0.0)
             else:
-                comparison.outputs[name] = values
-            if values[0] is None or values[1] is None:
-                continue
-            difference = values[0] - values[1]
-            changed = difference != distance.get((camera, name), 0.0)
-            if changed and difference and len(comparison.differences) < _MAX_DIFFERENCES:
-                comparison.differences.append(Difference(utc_ns, name, (values[0], values[1])))
-            distance[camera, name] = difference
-    return comparisons
+                self.comparison.outputs[name] = first, second
+            if first is not None and second is not None:
+                self._note_difference(utc_ns, name, first, second)
 
+    def _means(self, name: str, first: float, second: float) -> _Pair:
+        first_sum, second_sum = self._sums.get(name, (0.0, 0.0))
+        first_sum += first
+        second_sum += second
+        self._sums[name] = first_sum, second_sum
 
-_A_FRAME = " per frame"
+        frames = self.comparison.frames
+        return round(first_sum / frames, 3), round(second_sum / frames, 3)
+
+    def _note_difference(self, utc_ns: int, name: str, first: float, second: float) -> None:
+        difference = first - second
+        has_changed = difference != self._last_differences.get(name, 0.0)
+        if has_changed and difference and len(self.comparison.differences) < _MAX_DIFFERENCES:
+            self.comparison.differences.append(Difference(utc_ns, name, (first, second)))
+        self._last_differences[name] = difference
 
 
 def _numbers(outputs: Mapping[str, Any]) -> dict[str, float]:
@@ -75,7 +96,7 @@ def _numbers(outputs: Mapping[str, Any]) -> dict[str, float]:
         if not isinstance(value, Mapping):
             continue
         if isinstance(value.get("items"), list):
-            numbers[f"{name}{_A_FRAME}"] = len(value["items"])
+            numbers[f"{name}{_PER_FRAME}"] = len(value["items"])
             continue
         for field, number in value.items():
             if isinstance(number, int | float) and not isinstance(number, bool):
@@ -83,25 +104,24 @@ def _numbers(outputs: Mapping[str, Any]) -> dict[str, float]:
     return numbers
 
 
-def _pairs(
-    file: Path, apps: tuple[str, str]
-) -> Iterator[tuple[str, int, tuple[dict[str, Any], dict[str, Any]]]]:
+def _pairs(file: Path, apps: tuple[str, str]) -> Iterator[tuple[str, int, list[_Outputs]]]:
     """Yields camera, time and both outputs of each frame; where one has no record of a frame that
     the other has, its outputs are empty."""
-    waiting: dict[tuple[str, int, int], tuple[int, int, dict[str, Any]]] = {}
+    incomplete: dict[tuple[str, int, int], tuple[int, list[_Outputs]]] = {}
     for record in _records(file):
-        key = record["camera"], record["incarnation"], record["sequence"]
-        side = apps.index(record["app"])
-        utc_ns, outputs = record["captured"]["utc_ns"], record["outputs"] or {}
-        before = waiting.pop(key, None)
-        if before is None:
-            waiting[key] = side, utc_ns, outputs
-        elif side:
-            yield key[0], utc_ns, (before[2], outputs)
-        else:
-            yield key[0], utc_ns, (outputs, before[2])
-    for (camera, _, _), (side, utc_ns, outputs) in waiting.items():
-        yield camera, utc_ns, ({}, outputs) if side else (outputs, {})
+        camera = record["camera"]
+        key = camera, record["incarnation"], record["sequence"]
+        utc_ns = record["captured"]["utc_ns"]
+
+        is_second_record = key in incomplete
+        _, both_outputs = incomplete.setdefault(key, (utc_ns, [{}, {}]))
+        both_outputs[apps.index(record["app"])] = record["outputs"] or {}
+        if is_second_record:
+            del incomplete[key]
+            yield camera, utc_ns, both_outputs
+
+    for (camera, _, _), (utc_ns, both_outputs) in incomplete.items():
+        yield camera, utc_ns, both_outputs
 
 
 def _records(file: Path) -> Iterable[dict[str, Any]]:

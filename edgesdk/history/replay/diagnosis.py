@@ -20,8 +20,11 @@ from edgesdk.values import Detections
 
 # Prefer boxes that have the point this close to their centre, in half widths and half heights:
 # users point at faces, and neighbouring boxes overlap at their sides.
-_NEAR = (0.75, 0.97)
-_SAME = 0.5  # the IoU from which two boxes are the same object
+_CENTRAL_AREA = (0.75, 0.97)
+_SAME_OBJECT_IOU = 0.5  # the IoU from which two boxes are the same object
+_EDGE_PENALTY = 0.9  # the share of its score that a box loses if the point is on its edge
+_OFF_CENTRE_WEIGHT = 0.01  # of a box that has the point outside its central area
+_TYPICAL_SCORE_RATIO = 1.5  # other objects' scores are mentioned if they are this much higher
 
 
 class Finding(NamedTuple):
@@ -45,11 +48,11 @@ class Finding(NamedTuple):
 
 
 class _Chain(NamedTuple):
-    """Holds what one branch of operators did, in their order. *foreign*: it ends at a filter for
-    other classes."""
+    """The findings along one branch of operators, in order. It *is_for_other_classes* if it ends at
+    a filter that does not take the object's class."""
 
     findings: tuple[Finding, ...]
-    foreign: bool = False
+    is_for_other_classes: bool = False
 
 
 class _DetectedObject(NamedTuple):
@@ -78,22 +81,25 @@ class _Walk:
     def __init__(
         self, plan: ExecutionPlan, frame: EvaluatedFrame, point: tuple[float, float], label: str
     ) -> None:
-        self._plan, self._frame, self._info = plan, frame, frame.info
-        self._point, self._label = point, label
+        self._plan = plan
+        self._frame = frame
+        self._info = frame.info
+        self._point = point
+        self._label = label
         self._values = frame.detections
 
     def findings(self) -> list[Finding]:
-        chains = [
-            chain
-            for index in self._values
-            if self._plan.operators[index].role == "inference"
-            for chain in self._from_detector(index)
-        ]
+        chains = []
+        for index in self._values:
+            if self._plan.operators[index].role == "inference":
+                chains += self._from_detector(index)
+
         # Where one detector or branch has it, others that are for other classes did not lose it.
         if any(chain.findings[0].passed for chain in chains):
             chains = [chain for chain in chains if chain.findings[0].passed]
-        if not all(chain.foreign for chain in chains):
-            chains = [chain for chain in chains if not chain.foreign]
+        if not all(chain.is_for_other_classes for chain in chains):
+            chains = [chain for chain in chains if not chain.is_for_other_classes]
+
         chains.sort(key=lambda chain: not chain.findings[-1].passed)
         return list(dict.fromkeys(finding for chain in chains for finding in chain.findings))
 
@@ -101,16 +107,16 @@ class _Walk:
         planned = self._plan.operators[index]
         detected = self._pointed_at(self._values[index])
         if detected is None:
-            return [
-                _Chain((self._find_hiding_region(planned) or self._undetected_finding(planned),))
-            ]
+            finding = self._find_hiding_region(planned) or self._undetected_finding(planned)
+            return [_Chain((finding,))]
+
         detection_finding = Finding(
             planned.name, planned.location, True, f"{detected}{self._describe_region(index)}"
         )
         return self._follow(index, detected, (detection_finding,))
 
     def _follow(
-        self, index: int, detected: _DetectedObject, so_far: tuple[Finding, ...]
+        self, index: int, detected: _DetectedObject, findings: tuple[Finding, ...]
     ) -> list[_Chain]:
         """Follows *detected* from operator *index*, which produced it, to the ends of all
         branches."""
@@ -123,60 +129,71 @@ class _Walk:
                 if planned.custom is not None:
                     reason = "its output is not stored, because it reads pixels"
                     unknown = Finding(planned.name, planned.location, None, reason)
-                    chains.append(_Chain((*so_far, unknown)))
+                    chains.append(_Chain((*findings, unknown)))
                 continue
-            same = _find_match(value, detected)
-            if same is not None:
-                passed = Finding(planned.name, planned.location, True, str(same))
-                chains += self._follow(planned.index, same, (*so_far, passed))
+
+            match = _find_match(value, detected)
+            if match is not None:
+                passed = Finding(planned.name, planned.location, True, str(match))
+                chains += self._follow(planned.index, match, (*findings, passed))
                 continue
+
             reason = self._reason(planned, detected)
             losses = [Finding(planned.name, planned.location, False, reason)]
             if planned.kind in ("filter", "track") and _is_weak(planned, detected):
-                losses.append(self._inconclusive_finding(so_far[0], detected))
-            foreign = planned.kind == "filter" and _is_foreign(planned.params, detected)
-            chains.append(_Chain((*so_far, *losses), foreign))
-        return chains or [_Chain(so_far)]
+                losses.append(self._inconclusive_finding(findings[0], detected))
+            is_for_other_classes = planned.kind == "filter" and _has_other_class(
+                planned.params, detected
+            )
+            chains.append(_Chain((*findings, *losses), is_for_other_classes))
+        return chains or [_Chain(findings)]
 
     def _pointed_at(self, detections: Detections) -> _DetectedObject | None:
-        """Returns the detection that *at* means: strong, and with the point near its middle."""
+        """Returns the detection that the user means: strong, and with the point near its middle."""
         if not len(detections):
             return None
+
         boxes = detections.boxes.astype(np.float64)
-        middle, half = (boxes[:, :2] + boxes[:, 2:]) / 2, (boxes[:, 2:] - boxes[:, :2]) / 2
-        place = np.array(self._point) * (self._info.width, self._info.height)
-        distance = np.abs(place - middle) / np.maximum(half, 1e-6)
-        weight = detections.scores * (1 - 0.9 * np.square(distance).max(axis=1))
-        weight[(distance > _NEAR).any(axis=1)] *= 0.01
+        centres = (boxes[:, :2] + boxes[:, 2:]) / 2
+        half_sides = (boxes[:, 2:] - boxes[:, :2]) / 2
+        point_px = np.array(self._point) * (self._info.width, self._info.height)
+        distance = np.abs(point_px - centres) / np.maximum(half_sides, 1e-6)
+        weight = detections.scores * (1 - _EDGE_PENALTY * np.square(distance).max(axis=1))
+        weight[(distance > _CENTRAL_AREA).any(axis=1)] *= _OFF_CENTRE_WEIGHT
         weight[(distance > 1).any(axis=1)] = 0.0
+
         classes = {self._label.casefold()} if self._label else self._filtered_classes()
         if classes:
             has_class = np.array([label.casefold() in classes for label in detections.labels])
             if self._label or weight[has_class].any():
                 weight[~has_class] = 0.0
+
         best = int(weight.argmax())
         return _object_in_row(detections, best) if weight[best] > 0 else None
 
     def _filtered_classes(self) -> set[str]:
-        filters = (p.params["classes"] for p in self._plan.operators if p.kind == "filter")
-        return {name.casefold() for classes in filters for name in classes or ()}
+        classes: set[str] = set()
+        for planned in self._plan.operators:
+            if planned.kind == "filter":
+                classes.update(name.casefold() for name in planned.params["classes"] or ())
+        return classes
 
     def _find_hiding_region(self, planned: PlannedOperator) -> Finding | None:
         """Returns the crop or zone before a detector that hides the place, if one does."""
-        waiting = list(planned.inputs)
-        while waiting:
-            before = self._plan.operators[waiting.pop()]
-            waiting += before.inputs
-            if before.kind == "crop":
-                x1, y1, x2, y2 = before.params["box"]
+        unvisited = list(planned.inputs)
+        while unvisited:
+            upstream = self._plan.operators[unvisited.pop()]
+            unvisited += upstream.inputs
+            if upstream.kind == "crop":
+                x1, y1, x2, y2 = upstream.params["box"]
                 is_visible = x1 <= self._point[0] <= x2 and y1 <= self._point[1] <= y2
-            elif before.kind == "zone":
-                is_visible = bool(inside(np.array([self._point]), before.params["polygon"])[0])
+            elif upstream.kind == "zone":
+                is_visible = bool(inside(np.array([self._point]), upstream.params["polygon"])[0])
             else:
                 continue
             if not is_visible:
                 return Finding(
-                    before.name, before.location, False, "the point is outside its region"
+                    upstream.name, upstream.location, False, "the point is outside its region"
                 )
         return None
 
@@ -184,7 +201,8 @@ class _Walk:
         """Returns width, height and kind of the detector's regions that contain the point,
         smallest first."""
         regions = self._frame.regions[index]
-        x, y = self._point[0] * self._info.width, self._point[1] * self._info.height
+        x = self._point[0] * self._info.width
+        y = self._point[1] * self._info.height
         return sorted(
             (int(x2 - x1), int(y2 - y1), kind)
             for (x1, y1, x2, y2), kind in zip(regions.boxes.tolist(), regions.labels, strict=True)
@@ -197,12 +215,13 @@ class _Walk:
         return " (in a {}x{} {} region)".format(*regions[0]) if regions else ""
 
     def _undetected_finding(self, planned: PlannedOperator) -> Finding:
-        floor = float(planned.params.get("score") or 0.0)
-        reason = f"no detection at that point with a score of at least {floor:g}"
+        min_score = float(planned.params.get("score") or 0.0)
+        reason = f"no detection at that point with a score of at least {min_score:g}"
         mode = planned.params.get("regions")
-        scaled = downscale(planned, self._info.width, self._info.height) > MAX_DOWNSCALE
+        is_scaled_too_far = downscale(planned, self._info.width, self._info.height) > MAX_DOWNSCALE
+
         if mode is None:
-            if scaled:
+            if is_scaled_too_far:
                 reason += '; the frame is scaled down too far for small objects: try regions="auto"'
         elif not (regions := self._regions_here(planned.index)):
             other_mode = "tiles" if mode == "auto" else "auto"
@@ -210,7 +229,7 @@ class _Walk:
                 "no region covered that point, because little or nothing moved there; "
                 f'regions="{other_mode}" finds more still objects'
             )
-        elif regions[0][2] == "frame" and scaled:
+        elif regions[0][2] == "frame" and is_scaled_too_far:
             reason += (
                 f'; regions="{mode}" placed no crop there, so only the scaled-down whole frame '
                 'covered it; regions="tiles" covers every place in every frame'
@@ -222,7 +241,7 @@ class _Walk:
     def _inconclusive_finding(self, detector: Finding, detected: _DetectedObject) -> Finding:
         typical_score = self._frame.typical_scores.get(detected.label, 0.0)
         reason = f"or the model has low confidence: {detected}"
-        if typical_score > 1.5 * detected.score:
+        if typical_score > _TYPICAL_SCORE_RATIO * detected.score:
             reason += f", while others score {typical_score:.2f}"
         return Finding(detector.operator, detector.where, None, reason)
 
@@ -236,8 +255,7 @@ class _Walk:
                 threshold_name = "start" if detected.score >= params["low"] else "low"
                 return (
                     f"{detected} is too weak to start a track: the threshold is "
-                    f"{params[threshold_name]:g} "
-                    f"({threshold_name}=)"
+                    f"{params[threshold_name]:g} ({threshold_name}=)"
                 )
             frames = params["confirm"]
             return (
@@ -254,15 +272,17 @@ def _explain_filter(params: Any, detected: _DetectedObject, info: FrameInfo) -> 
             f"is below the threshold of {params['score']:g}; a lower threshold would keep it, "
             "along with other weak detections"
         )
-    if _is_foreign(params, detected):
+    if _has_other_class(params, detected):
         return f"is not among the classes {', '.join(params['classes'])}"
+
     single = Detections(
         np.array([detected.box], np.float32),
         np.array([detected.score], np.float32),
         np.zeros(1, np.int32),
         (detected.label,),
     )
-    zone, anchor = params["zone"], params["anchor"]
+    zone = params["zone"]
+    anchor = params["anchor"]
     if zone is not None and not anchors_in(zone, single, anchor, info)[0]:
         where = "bottom centre" if anchor == "bottom" else "centre"
         return f"is outside the zone, measured at the {where} of its box"
@@ -278,7 +298,7 @@ def _is_weak(planned: PlannedOperator, detected: _DetectedObject) -> bool:
     return detected.score < float(threshold)
 
 
-def _is_foreign(params: Any, detected: _DetectedObject) -> bool:
+def _has_other_class(params: Any, detected: _DetectedObject) -> bool:
     classes = params["classes"]
     return classes is not None and detected.label.casefold() not in map(str.casefold, classes)
 
@@ -293,11 +313,13 @@ def _find_match(detections: Detections, detected: _DetectedObject) -> _DetectedO
     """Returns the detection in *detections* that matches *detected*, or None."""
     if not len(detections):
         return None
-    boxes, box = detections.boxes.astype(np.float64), np.array(detected.box)
-    sides = np.minimum(boxes[:, 2:], box[2:]) - np.maximum(boxes[:, :2], box[:2])
-    common = np.clip(sides, 0, None).prod(axis=1)
+    boxes = detections.boxes.astype(np.float64)
+    box = np.array(detected.box)
+    common_sides = np.minimum(boxes[:, 2:], box[2:]) - np.maximum(boxes[:, :2], box[:2])
+    intersections = np.clip(common_sides, 0, None).prod(axis=1)
     areas = (boxes[:, 2:] - boxes[:, :2]).prod(axis=1) + (box[2:] - box[:2]).prod()
-    overlap = common / np.maximum(areas - common, 1e-9)
-    overlap[[label != detected.label for label in detections.labels]] = 0.0
-    best = int(overlap.argmax())
-    return _object_in_row(detections, best) if overlap[best] >= _SAME else None
+    ious = intersections / np.maximum(areas - intersections, 1e-9)
+
+    ious[[label != detected.label for label in detections.labels]] = 0.0
+    best = int(ious.argmax())
+    return _object_in_row(detections, best) if ious[best] >= _SAME_OBJECT_IOU else None

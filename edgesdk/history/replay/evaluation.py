@@ -19,14 +19,14 @@ from edgesdk.graph.frames import FrameInfo, FrameView
 from edgesdk.graph.operators.bytetrack import ByteTrack
 from edgesdk.graph.plan import ExecutionPlan, PlannedOperator
 from edgesdk.history.store.values import ValueReader
-from edgesdk.runtime.pipeline.stages import StageGraph
+from edgesdk.runtime.pipeline.stages import Stage, StageGraph
 from edgesdk.runtime.pipeline.stored_values import keys_of
 from edgesdk.values import Detections
 
 
 class EvaluatedFrame(NamedTuple):
-    """Holds the operators' values for a frame by index, and the gate that *holding_gate* it, if
-    any.
+    """Holds the operators' values for a frame, by index. *holding_gate* is the gate that held the
+    frame, if any.
 
     *typical_scores* is the median score of each label's best detection in the preceding frames.
     *regions* holds the regions of detectors that run on regions, by operator index. *damage* names
@@ -43,7 +43,9 @@ class EvaluatedFrame(NamedTuple):
     @property
     def detections(self) -> dict[int, Detections]:
         """Returns the values that are detections."""
-        return {i: value for i, value in self.values.items() if isinstance(value, Detections)}
+        return {
+            index: value for index, value in self.values.items() if isinstance(value, Detections)
+        }
 
 
 def evaluate(
@@ -54,32 +56,36 @@ def evaluate(
     *rows* are the camera's frames before and around it in *folder*, at least one. Operators whose
     values are not stored, that need pixels, or whose class has ``close()``, have no value.
     """
-    graph, stored = StageGraph(plan, camera), ValueReader(folder)
-    best: dict[str, list[float]] = {}
+    graph = StageGraph(plan, camera)
+    stored = ValueReader(folder)
+
+    def suitability(frame: EvaluatedFrame) -> tuple[bool, int]:
+        was_processed = bool(frame.values or frame.holding_gate)
+        return was_processed, -abs(frame.info.capture_utc_ns - moment_ns)
+
     nearest: EvaluatedFrame | None = None
+    best_scores: dict[str, list[float]] = {}
     try:
         for frame in _frames(graph, rows, stored):
-            distance_ns = abs(frame.info.capture_utc_ns - moment_ns)
-            was_processed = bool(frame.values or frame.holding_gate)
-            if nearest is None or (was_processed, -distance_ns) > (
-                bool(nearest.values or nearest.holding_gate),
-                -abs(nearest.info.capture_utc_ns - moment_ns),
-            ):
+            if nearest is None or suitability(frame) > suitability(nearest):
                 nearest = frame
-            for value in frame.detections.values():
-                for label in set(value.labels):
-                    scores = [
-                        s
-                        for s, row_label in zip(value.scores, value.labels, strict=True)
-                        if row_label == label
-                    ]
-                    best.setdefault(label, []).append(float(max(scores)))
+            for detections in frame.detections.values():
+                for label, score in _best_score_by_label(detections).items():
+                    best_scores.setdefault(label, []).append(score)
     finally:
         stored.close()
         _discard_states(graph)
+
     assert nearest is not None
-    typical_scores = {label: float(np.median(scores)) for label, scores in best.items()}
+    typical_scores = {label: float(np.median(scores)) for label, scores in best_scores.items()}
     return nearest._replace(typical_scores=typical_scores, damage=stored.damage)
+
+
+def _best_score_by_label(detections: Detections) -> dict[str, float]:
+    best_scores: dict[str, float] = {}
+    for label, score in zip(detections.labels, detections.scores.tolist(), strict=True):
+        best_scores[label] = max(score, best_scores.get(label, score))
+    return best_scores
 
 
 def evaluate_all(
@@ -106,41 +112,57 @@ def _frames(
     keyframes = KeyframeClock()
     for row in rows:
         info = FrameInfo(**frame_of(row, keyframes))
-        frame = info.incarnation, info.sequence
         gates = _Gates(stored)
         active, _ = graph.select(info, blank_view, gates)  # type: ignore[arg-type]
+
         values: dict[int, Any] = {}
         regions: dict[int, Detections] = {}
         for stage in active.stages:
             if stage.planned.role == "inference":
-                if stage.crops and stage.boxes not in values:
-                    continue
-                count = len(values[stage.boxes]) if stage.crops else 1
-                utc = info.capture_utc_ns
-                stored_value = None
-                for key in keys_of(stage.planned) if count else ():
-                    stored_value = stored_value or stored.value(
-                        key, frame, utc, stage.stored_count(count)
-                    )
-                if stored_value is not None:
-                    values[stage.index] = stage.gathered(stored_value.values)
-                    if stage.regions is not None:
-                        regions[stage.index] = stored_value.values[1]
-                elif not count:
-                    values[stage.index] = []
-            elif stage.planned.custom is not None and stage.planned.custom.declares_close:
-                continue  # it could overwrite the files of the running instance
-            elif not stage.takes_frames and all(i in values for i in stage.inputs):
-                inputs = [values[i] for i in stage.inputs]
+                _read_model_output(stage, info, stored, values, regions)
+            elif _can_run(stage, values):
+                inputs = [values[index] for index in stage.inputs]
                 tracker = graph.stages[stage.tracker].step if stage.tracker in values else None
                 contexts = [tracker.context] if isinstance(tracker, ByteTrack) else []
                 values[stage.index] = stage.run(inputs, info, *contexts)
+
         holding_gate = None
         if gates.holding_gate is not None and not active.stages:
-            holding_gate = next(
-                s.planned for s in graph.stages.values() if s.planned.id == gates.holding_gate
-            )
+            operators_by_id = {stage.planned.id: stage.planned for stage in graph.stages.values()}
+            holding_gate = operators_by_id[gates.holding_gate]
         yield EvaluatedFrame(info, holding_gate, values, {}, regions)
+
+
+def _read_model_output(
+    stage: Stage,
+    info: FrameInfo,
+    stored: ValueReader,
+    values: dict[int, Any],
+    regions: dict[int, Detections],
+) -> None:
+    """Adds the stored output of an inference *stage* to *values*, and any *regions* that it has."""
+    if stage.crops and stage.boxes not in values:
+        return
+    image_count = len(values[stage.boxes]) if stage.crops else 1
+    if not image_count:
+        values[stage.index] = []
+        return
+
+    frame = info.incarnation, info.sequence
+    for key in keys_of(stage.planned):
+        entry = stored.value(key, frame, info.capture_utc_ns, stage.stored_count(image_count))
+        if entry is not None:
+            values[stage.index] = stage.gathered(entry.values)
+            if stage.regions is not None:
+                regions[stage.index] = entry.values[1]
+            return
+
+
+def _can_run(stage: Stage, values: Mapping[int, Any]) -> bool:
+    custom = stage.planned.custom
+    if custom is not None and custom.declares_close:
+        return False  # it could overwrite the files of the running instance
+    return not stage.takes_frames and all(index in values for index in stage.inputs)
 
 
 class _Gates:
@@ -153,5 +175,6 @@ class _Gates:
     def gate(self, camera: str, operator: str, info: FrameInfo) -> bool:
         frame = info.incarnation, info.sequence
         passed = self._stored.gate(operator, frame, info.capture_utc_ns) is not False
-        self.holding_gate = self.holding_gate if passed else operator
+        if not passed:
+            self.holding_gate = operator
         return passed

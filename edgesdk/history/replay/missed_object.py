@@ -16,9 +16,11 @@ if TYPE_CHECKING:
     from edgesdk.history.store.archive import Archive
 
 # Trackers need the frames that precede the requested one.
-BEFORE_NS, AFTER_NS = 20_000_000_000, 1_000_000_000
+BEFORE_NS = 20_000_000_000
+AFTER_NS = 1_000_000_000
 # Within this time, an object is assumed not to have moved.
-_APART_NS = 300_000_000
+_SAME_PLACE_NS = 300_000_000
+_EVERY_FRAME_FPS = 1000
 
 
 def trace_object(
@@ -47,28 +49,32 @@ def trace_object(
 
     frame, plan = evaluate_span(application, utc_ns - BEFORE_NS, utc_ns + AFTER_NS)
     findings = explain(plan, frame, place, label)
-    lost = next((finding for finding in findings if finding.passed is False), None)
+    loss = next((finding for finding in findings if finding.passed is False), None)
+
     rows = archive.frame_rows(camera, utc_ns - BEFORE_NS, utc_ns + AFTER_NS)
     requested_ns = int(rows[abs(rows["utc_ns"] - utc_ns).argmin()]["utc_ns"])
-    samples = next((p for p in plan.operators if p.kind == "sample"), None)
+    sampler = next((operator for operator in plan.operators if operator.kind == "sample"), None)
     distance_ns = abs(requested_ns - frame.info.capture_utc_ns)
-    if lost is not None and samples is not None and distance_ns > _APART_NS:
+    if loss is not None and sampler is not None and distance_ns > _SAME_PLACE_NS:
         # Sampling skipped the requested frame. Check whether the object survives in that frame.
         requested_frame, full_rate_plan = evaluate_span(
-            application.at_rate(1000), requested_ns, requested_ns + 1
+            application.at_rate(_EVERY_FRAME_FPS), requested_ns, requested_ns + 1
         )
         requested_findings = explain(full_rate_plan, requested_frame, place, label)
         if requested_findings and all(finding.passed for finding in requested_findings):
             reason = (
                 "it skipped this frame, and the object is gone in the frame "
-                f"{distance_ns / 1e9:.1f} s "
-                "away"
+                f"{distance_ns / 1e9:.1f} s away"
             )
-            return requested_frame.info, [Finding(samples.name, samples.location, False, reason)]
-    if lost is None and findings:
+            return requested_frame.info, [Finding(sampler.name, sampler.location, False, reason)]
+
+    if loss is None and findings:
         hour = hour_folder(archive.root / camera, frame.info.capture_utc_ns)
-        end = live_end(hour, application.name, (frame.info.incarnation, frame.info.sequence))
-        if end is not None and end[0] != "ok":
-            reason = f"in the live run, this frame was {end[0]} ({end[1] or 'after its deadline'})"
+        outcome = live_end(hour, application.name, (frame.info.incarnation, frame.info.sequence))
+        state, live_reason = outcome or ("ok", None)
+        if state != "ok":
+            reason = (
+                f"in the live run, this frame was {state} ({live_reason or 'after its deadline'})"
+            )
             findings.append(Finding("the node", application.name, False, reason))
     return frame.info, findings

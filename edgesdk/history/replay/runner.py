@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -34,9 +34,9 @@ from edgesdk.runtime.pipeline.stored_values import EXACT
 from edgesdk.support.time_units import DAY, HOUR
 
 # The cost of decoding and processing a frame, relative to skipping one.
-_DECODED = 20
+_DECODING_COST = 20
 # Frames this near to one with stored values were missed by a live run, or lost when it was killed.
-_SOON_NS = STORED_WITHIN_NS
+_NEARBY_NS = STORED_WITHIN_NS
 
 
 @contextmanager
@@ -63,58 +63,81 @@ def replay_node(
     Start, await and stop it like any other node; :func:`share_done` reports its progress. Raises
     UsageError if the period has no recording, and the errors of :class:`Node`.
     """
-    recorded = archive.cameras()
-    for camera in cameras:
-        if camera not in recorded:
-            camera_list = ", ".join(recorded) or "none"
-            raise UsageError(
-                f"camera {camera!r} has no recordings; recorded cameras: {camera_list}"
-            )
-    chosen = list(cameras or recorded)
-    archive.check_version(chosen)
-    spans = {camera: archive.bounds(camera, start_ns, end_ns) for camera in chosen}
-    with_frames = [camera for camera, (start, end) in spans.items() if start < end]
-    if not with_frames:
-        raise UsageError(f"{archive.root}: no frames were recorded in that period")
+    spans = _recorded_spans(archive, cameras, start_ns, end_ns)
+
     # Not in the archive: it may be read-only, and other runs may be reading it.
     scratch = tempfile.TemporaryDirectory(prefix="edgesdk-selection-")
     with scratch as folder, closing(ReplayHistory(archive.root)) as history:
-        files = {camera: Path(folder, camera, "selection") for camera in with_frames}
+        files = {camera: Path(folder, camera, "selection") for camera in spans}
         for camera, file in files.items():
             file.parent.mkdir()
             file.with_name(VIDEO_FOLDER).symlink_to((archive.root / camera).absolute())
             file.touch()
+
         uris = {camera: f"recording:{file}" for camera, file in files.items()}
         node = Node(apps, uris, config=config, out=out, history=history)
         plan = compile_with_choices(node.spec, {}, node.registry, progress, archive=archive.root)
+
         for number, (camera, file) in enumerate(files.items()):
             if camera not in plan.cameras:
                 continue
             selection = _Selection(plan, camera, archive, quick=quick, complete=complete)
 
-            def report_progress(share: float, before: int = number) -> None:
-                progress("checking stored values", (before + share) / len(files))
+            def report_progress(share: float, cameras_done: int = number) -> None:
+                progress("checking stored values", (cameras_done + share) / len(files))
 
             history.gates[camera] = selection.write(file, *spans[camera], report_progress)
             history.left_out += selection.left_out
+
             rows = read_selection(parse_source(uris[camera]))
             history.rows[camera] = rows
-            history.work[camera] = np.cumsum(1 + _DECODED * rows["decode"].astype(np.int64))
+            history.work[camera] = np.cumsum(1 + _DECODING_COST * rows["decode"].astype(np.int64))
         yield node
+
+
+def _recorded_spans(
+    archive: Archive, cameras: Sequence[str], start_ns: int, end_ns: int
+) -> dict[str, tuple[int, int]]:
+    """Returns the recorded part of the period for each camera that has one. Raises UsageError."""
+    recorded_cameras = archive.cameras()
+    for camera in cameras:
+        if camera not in recorded_cameras:
+            camera_list = ", ".join(recorded_cameras) or "none"
+            raise UsageError(
+                f"camera {camera!r} has no recordings; recorded cameras: {camera_list}"
+            )
+    cameras = list(cameras or recorded_cameras)
+    archive.check_version(cameras)
+
+    spans = {}
+    for camera in cameras:
+        first_ns, last_ns = archive.bounds(camera, start_ns, end_ns)
+        if first_ns < last_ns:
+            spans[camera] = first_ns, last_ns
+    if not spans:
+        raise UsageError(f"{archive.root}: no frames were recorded in that period")
+    return spans
 
 
 def share_done(node: Node) -> float:
     """Returns the progress of a run over recordings, from 0 to 1."""
     history = node.inference.history
     assert isinstance(history, ReplayHistory)
-    frames = {name: view.frames for name, view in node.snapshot().cameras.items()}
-    started = [(work, frames.get(c, 0)) for c, work in history.work.items() if len(work)]
-    done = sum(int(work[frames_done - 1]) for work, frames_done in started if frames_done)
-    return done / max(1, sum(int(work[-1]) for work, _ in started))
+    frame_counts = {name: view.frames for name, view in node.snapshot().cameras.items()}
+
+    done_work = 0
+    total_work = 0
+    for camera, cumulative_work in history.work.items():
+        if not len(cumulative_work):
+            continue
+        total_work += int(cumulative_work[-1])
+        if frame_count := frame_counts.get(camera, 0):
+            done_work += int(cumulative_work[frame_count - 1])
+    return done_work / max(1, total_work)
 
 
 class _GateNotStored(Exception):
-    pass
+    """A gate lacks a stored decision, so all of its decisions must be computed again."""
 
 
 class _Gates:
@@ -125,41 +148,64 @@ class _Gates:
     """
 
     def __init__(self, stored: ValueReader | None, *, all_stored: bool) -> None:
-        self._stored, self._all_stored = stored, all_stored
-        self.was_undecided = self.decided = False
+        self._stored = stored
+        self._all_stored = all_stored
+        self.was_undecided = False
+        self.decided = False
 
     def gate(self, camera: str, operator: str, info: FrameInfo) -> bool:
-        frame, decision = (info.incarnation, info.sequence), None
+        frame = (info.incarnation, info.sequence)
+        decision = None
         if self._stored is not None:
             decision = self._stored.gate(operator, frame, info.capture_utc_ns)
         if decision is None and self._all_stored:
             raise _GateNotStored
+
         self.was_undecided = self.was_undecided or decision is None
         if decision is not None and self._stored is not None and not self.decided:
             self.decided = not self._stored.is_replayed(operator, frame, info.capture_utc_ns)
         return decision is not False
 
 
-def _continue_ids(rows: NDArray[np.void], last: tuple[int, int]) -> tuple[int, int]:
-    """Raises the incarnations of *rows* unless they follow the frame id *last*, as where an index
-    has reused ids. Returns the last id."""
+def _continue_ids(rows: NDArray[np.void], last_id: tuple[int, int]) -> tuple[int, int]:
+    """Raises the incarnations of *rows* unless they follow the frame *last_id*, as where an index
+    has reused ids. Returns the last id, which is an incarnation and a sequence number."""
     if not len(rows):
-        return last
-    first = int(rows["incarnation"][0]), int(rows["sequence"][0])
-    if last != (0, 0) and first <= last:
-        rows["incarnation"] += last[0] + 1 - first[0]
+        return last_id
+
+    first_id = int(rows["incarnation"][0]), int(rows["sequence"][0])
+    if last_id != (0, 0) and first_id <= last_id:
+        rows["incarnation"] += last_id[0] + 1 - first_id[0]
     return int(rows["incarnation"][-1]), int(rows["sequence"][-1])
 
 
-def _quick_ones(rows: NDArray[np.void], values: ValueReader) -> NDArray[np.void]:
+def _rows_for_quick_run(rows: NDArray[np.void], values: ValueReader) -> NDArray[np.void]:
     """Returns the frames for a quick run: those already processed, and the key frames of files that
     have none.
     """
     is_processed = values.has_any_value(rows)
-    files = rows["utc_ns"] // HOUR * 10**7 + rows["file_ms"]
-    keys: NDArray[np.bool_] = rows["key"] & ~np.isin(files, files[is_processed])
-    chosen: NDArray[np.void] = rows[is_processed | keys]
-    return chosen
+    file_ids = rows["utc_ns"] // HOUR * 10**7 + rows["file_ms"]  # an hour has under 10^7 ms
+    is_in_unprocessed_file = ~np.isin(file_ids, file_ids[is_processed])
+    selected_rows: NDArray[np.void] = rows[is_processed | (rows["key"] & is_in_unprocessed_file)]
+    return selected_rows
+
+
+class _RowFlags:
+    """What is known of each row of a selection, as boolean arrays.
+
+    is_needed: a stage processes the frame.
+    is_undecided: a gate has no stored decision for it.
+    has_live_gate: a live run stored a gate's decision for it.
+    has_live_value: a live run stored a model output for it.
+    lacks_values: it needs inference, and no model output is stored.
+    """
+
+    def __init__(self, count: int) -> None:
+        self.is_needed = np.zeros(count, np.bool_)
+        self.is_undecided = np.zeros(count, np.bool_)
+        self.has_live_gate = np.zeros(count, np.bool_)
+        self.has_live_value = np.zeros(count, np.bool_)
+        self.lacks_values = np.zeros(count, np.bool_)
 
 
 class _Selection:
@@ -168,7 +214,10 @@ class _Selection:
     def __init__(
         self, plan: ExecutionPlan, camera: str, archive: Archive, *, quick: bool, complete: bool
     ) -> None:
-        self._plan, self._camera, self._archive, self._quick = plan, camera, archive, quick
+        self._plan = plan
+        self._camera = camera
+        self._archive = archive
+        self._quick = quick
         self._complete = complete
         self.left_out = 0
         """Frames that a live run should have processed, but missed."""
@@ -180,104 +229,136 @@ class _Selection:
         Returns the gates whose decisions are stored for all rows.
 
         A gate that missed some frames reprocesses all of them, because its decisions depend on
-        earlier frames. Unless the run is *complete*, the last seconds of a killed live run do not
+        earlier frames. Unless the run is complete, the last seconds of a killed live run do not
         count as missed.
         """
-        graph = StageGraph(self._plan, self._camera)
-        gates = frozenset(s.planned.id for s in graph.stages.values() if s.planned.kind == "gate")
-        quick = self._quick
-        for use_stored_gates in (True, False) if gates and not quick else (True,):
-            values = ValueReader(self._archive.root / self._camera)
-            self.left_out = 0
-            try:
-                with file.open("wb") as out:
-                    graph, keyframes = StageGraph(self._plan, self._camera), KeyframeClock()
-                    asks = _Gates(
-                        values if use_stored_gates else None,
-                        all_stored=use_stored_gates and self._complete and not quick,
-                    )
-                    last = 0, 0
-                    # A day at a time: a week of a camera has fifteen million frames.
-                    for begin in range(start_ns, end_ns, DAY):
-                        rows = self._archive.frame_rows(
-                            self._camera, begin, min(end_ns, begin + DAY)
-                        )
-                        last = _continue_ids(rows, last)
-                        rows = _quick_ones(rows, values) if self._quick else rows
-                        report_progress((begin - start_ns) / (end_ns - start_ns))
-                        needed = self._rows_to_replay(
-                            graph, rows, values, asks, keyframes, all_stored=use_stored_gates
-                        )
-                        out.write(needed.tobytes())
-            except _GateNotStored:
-                continue
-            finally:
-                values.close()
-            return gates if use_stored_gates and not self._quick else frozenset()
-        raise AssertionError("without stored decisions a gate cannot lack one")
+        with suppress(_GateNotStored):
+            self._write_rows(file, start_ns, end_ns, report_progress, use_stored_gates=True)
+            if self._quick:
+                return frozenset()
+            stages = StageGraph(self._plan, self._camera).stages.values()
+            return frozenset(stage.planned.id for stage in stages if stage.planned.kind == "gate")
 
-    def _rows_to_replay(
+        self._write_rows(file, start_ns, end_ns, report_progress, use_stored_gates=False)
+        return frozenset()
+
+    def _write_rows(
         self,
-        graph: StageGraph,
-        rows: NDArray[np.void],
-        values: ValueReader,
-        gates: _Gates,
-        keyframes: KeyframeClock,
+        file: Path,
+        start_ns: int,
+        end_ns: int,
+        report_progress: Callable[[float], None],
         *,
-        all_stored: bool,
-    ) -> NDArray[np.void]:
-        looking = {s.index for s in graph.stages.values() if s.own and s.takes_frames}
-        blank_view = FrameView(np.zeros((1, 1, 3), np.uint8))
-        needed, undecided, decided, missed, is_seen = np.zeros((5, len(rows)), np.bool_)
-        for number, row in enumerate(rows):
-            info = FrameInfo(**frame_of(row, keyframes))
-            gates.was_undecided = gates.decided = False
-            active, _ = graph.select(info, blank_view, gates)  # type: ignore[arg-type]
-            needed[number] = gates.was_undecided or bool(active.stages)
-            frame = info.incarnation, info.sequence
-            stored_by_stage = {
-                stage.index: _is_stored(values, stage, frame, info.capture_utc_ns)
-                for stage in active.stages
-                if stage.planned.role == "inference" and stage.index not in graph.heads
-            }
-            row["decode"] = gates.was_undecided or any(
-                stage.index in looking or not stored_by_stage.get(stage.index, True)
-                for stage in active.stages
+        use_stored_gates: bool,
+    ) -> None:
+        self.left_out = 0
+        graph = StageGraph(self._plan, self._camera)
+        keyframes = KeyframeClock()
+        is_exact = use_stored_gates and not self._quick
+        last_id = 0, 0
+
+        values = ValueReader(self._archive.root / self._camera)
+        with closing(values), file.open("wb") as out:
+            gates = _Gates(
+                values if use_stored_gates else None, all_stored=is_exact and self._complete
             )
-            undecided[number], decided[number] = gates.was_undecided, gates.decided
-            missed[number] = bool(stored_by_stage) and not any(stored_by_stage.values())
-            # Another run over the recordings may sample them differently, or not have ended yet.
-            is_seen[number] = any(
-                is_stored
-                and not values.is_replayed(graph.stages[i].planned.id, frame, info.capture_utc_ns)
-                for i, is_stored in stored_by_stage.items()
-            )
-        samplers = [s.planned.params for s in graph.stages.values() if s.planned.kind == "sample"]
-        # Among another sampler's frames, the run must measure the same keyframe intervals.
-        measures = len(samplers) > 1 and any(params.get("keyframes") for params in samplers)
-        timing: NDArray[np.bool_] = rows["key"] & ~needed & measures
-        if all_stored and not self._complete and not self._quick:
-            # Incarnations are spaced apart, so that frames after a restart are not neighbours of
-            # those before.
-            rank = np.unique(rows["incarnation"], return_inverse=True)[1]
-            time_ns = rows["utc_ns"] + rank * _SOON_NS
-            by_gates, by_models = _gaps(decided, time_ns), _gaps(is_seen, time_ns)
-            lost = np.where(undecided, by_gates, np.where(missed, by_models, _SOON_NS))
-            left_out = (lost.max(axis=0) < _SOON_NS) & needed
-            if (undecided & (by_gates.min(axis=0) >= _SOON_NS)).any():
-                raise _GateNotStored
-            self.left_out += int(left_out.sum())
-            needed &= ~left_out
-            rows["decode"] |= timing & left_out.any()  # it may be picked in place of one
-        return np.asarray(rows[needed | timing])
+            # A day at a time: a week of a camera has fifteen million frames.
+            for day_ns in range(start_ns, end_ns, DAY):
+                rows = self._archive.frame_rows(self._camera, day_ns, min(end_ns, day_ns + DAY))
+                last_id = _continue_ids(rows, last_id)
+                if self._quick:
+                    rows = _rows_for_quick_run(rows, values)
+                report_progress((day_ns - start_ns) / (end_ns - start_ns))
+
+                flags = _examine_rows(graph, rows, values, gates, keyframes)
+                is_for_timing = rows["key"] & ~flags.is_needed & _needs_all_keyframes(graph)
+                if is_exact and not self._complete:
+                    is_left_out = _missed_by_live_run(rows, flags)
+                    self.left_out += int(is_left_out.sum())
+                    flags.is_needed &= ~is_left_out
+                    if is_left_out.any():  # a keyframe may be picked in place of such a frame
+                        rows["decode"] |= is_for_timing
+                out.write(rows[flags.is_needed | is_for_timing].tobytes())
 
 
-def _gaps(is_seen: NDArray[np.bool_], utc_ns: NDArray[np.int64]) -> NDArray[np.int64]:
-    """Returns, in two rows, each frame's time since the last one that was *is_seen*, and to the
-    next."""
-    times = np.r_[-_SOON_NS, np.sort(utc_ns[is_seen]), 1 << 62]
-    after = np.searchsorted(times[1:-1], utc_ns) + 1
-    return np.stack([utc_ns - times[after - 1], times[after] - utc_ns])
+def _examine_rows(
+    graph: StageGraph,
+    rows: NDArray[np.void],
+    values: ValueReader,
+    gates: _Gates,
+    keyframes: KeyframeClock,
+) -> _RowFlags:
+    """Runs the selectors of *graph* over *rows*, and sets ``decode`` where pixels are needed."""
+    pixel_readers = {
+        stage.index for stage in graph.stages.values() if stage.own and stage.takes_frames
+    }
+    blank_view = FrameView(np.zeros((1, 1, 3), np.uint8))
+    flags = _RowFlags(len(rows))
+
+    for number, row in enumerate(rows):
+        info = FrameInfo(**frame_of(row, keyframes))
+        frame = info.incarnation, info.sequence
+        gates.was_undecided = False
+        gates.decided = False
+        active, _ = graph.select(info, blank_view, gates)  # type: ignore[arg-type]
+
+        stored_stages = []
+        unstored_stages = []
+        for stage in active.stages:
+            if stage.planned.role == "inference" and stage.index not in graph.heads:
+                if _is_stored(values, stage, frame, info.capture_utc_ns):
+                    stored_stages.append(stage)
+                else:
+                    unstored_stages.append(stage)
+
+        reads_pixels = any(stage.index in pixel_readers for stage in active.stages)
+        row["decode"] = gates.was_undecided or reads_pixels or bool(unstored_stages)
+
+        flags.is_needed[number] = gates.was_undecided or bool(active.stages)
+        flags.is_undecided[number] = gates.was_undecided
+        flags.has_live_gate[number] = gates.decided
+        flags.lacks_values[number] = bool(unstored_stages) and not stored_stages
+        # Another run over the recordings may sample them differently, or not have ended yet.
+        flags.has_live_value[number] = any(
+            not values.is_replayed(stage.planned.id, frame, info.capture_utc_ns)
+            for stage in stored_stages
+        )
+    return flags
+
+
+def _needs_all_keyframes(graph: StageGraph) -> bool:
+    """Among another sampler's frames, the run must measure the same keyframe intervals as live."""
+    planned = [stage.planned for stage in graph.stages.values()]
+    samplers = [operator for operator in planned if operator.kind == "sample"]
+    return len(samplers) > 1 and any(sampler.params.get("keyframes") for sampler in samplers)
+
+
+def _missed_by_live_run(rows: NDArray[np.void], flags: _RowFlags) -> NDArray[np.bool_]:
+    """Returns which rows a live run should have processed, but missed between processed ones.
+
+    Raises _GateNotStored if a gate lacks a decision far from any stored one.
+    """
+    # Incarnations are spaced apart, so that frames after a restart are not neighbours of those
+    # before.
+    _, incarnation_rank = np.unique(rows["incarnation"], return_inverse=True)
+    times_ns = rows["utc_ns"] + incarnation_rank * _NEARBY_NS
+    gate_gaps_ns = _gaps(flags.has_live_gate, times_ns)
+    value_gaps_ns = _gaps(flags.has_live_value, times_ns)
+    if (flags.is_undecided & (gate_gaps_ns.min(axis=0) >= _NEARBY_NS)).any():
+        raise _GateNotStored
+
+    is_between_gates = gate_gaps_ns.max(axis=0) < _NEARBY_NS
+    is_between_values = flags.lacks_values & (value_gaps_ns.max(axis=0) < _NEARBY_NS)
+    is_missed: NDArray[np.bool_] = np.where(flags.is_undecided, is_between_gates, is_between_values)
+    return is_missed & flags.is_needed
+
+
+def _gaps(is_marked: NDArray[np.bool_], utc_ns: NDArray[np.int64]) -> NDArray[np.int64]:
+    """Returns, in two rows, each frame's time since the last marked frame, and to the next."""
+    marked_ns = np.sort(utc_ns[is_marked])
+    padded_ns = np.r_[-_NEARBY_NS, marked_ns, 1 << 62]
+    next_index = np.searchsorted(marked_ns, utc_ns) + 1
+    return np.stack([utc_ns - padded_ns[next_index - 1], padded_ns[next_index] - utc_ns])
 
 
 def _is_stored(values: ValueReader, stage: Stage, frame: tuple[int, int], utc_ns: int) -> bool:

@@ -30,9 +30,10 @@ log = logging.getLogger(__name__)
 # The warm-up after which a gate decides as it would in a continuous run.
 _LEAD_NS = 10_000_000_000
 _PIECE_NS = 60_000_000_000
-_BUSY_SECONDS = 2.0
-_FAILURES = 3
+_BUSY_SECONDS = 2.0  # until a busy peer is asked again
+_MAX_FAILURES = 3  # in a row, after which a peer is no longer asked
 _MAX_BYTES = 48 << 20
+_THREADS_PER_NODE = 2  # one segment is transferred while the other is processed
 
 
 class Piece(NamedTuple):
@@ -48,9 +49,9 @@ class Piece(NamedTuple):
 class Helpers:
     """Distributes the frames of one camera's *selection* (a file of SELECTED_ROW) to *nodes*.
 
-    ``ask(node, request)`` makes the call and raises EdgeError. ``taken()`` returns the number of
-    rows that this node has taken from the start. *operators* are the ids of all gates and
-    inferences of *app*.
+    ``ask(node, request)`` makes the call and raises EdgeError. *local_progress* returns how many
+    rows this node has processed from the start. *operators* are the ids of all gates and inferences
+    of *app*.
     """
 
     def __init__(
@@ -66,20 +67,21 @@ class Helpers:
     ) -> None:
         self.frames_done = 0
         """The frames that peers have processed."""
-        self._folder, self._app, self._operators = folder, app, list(operators)
-        self._ask, self._local_progress = ask, local_progress
+        self._folder = folder
+        self._app = app
+        self._operators = list(operators)
+        self._ask = ask
+        self._local_progress = local_progress
         self._rows: NDArray[np.void] = np.memmap(selection, SELECTED_ROW, mode="r+")
         self._pieces = deque(_pieces(self._rows))
         self._lock = threading.Lock()
         self._stopping = threading.Event()
-        # Two per node: one is transferred while the other is processed.
-        self._threads = [
-            threading.Thread(target=self._serve, args=(node,), name="helper", daemon=True)
-            for node in nodes
-            for _ in range(2)
-        ]
-        for thread in self._threads:
-            thread.start()
+
+        for node in nodes:
+            for _ in range(_THREADS_PER_NODE):
+                threading.Thread(
+                    target=self._serve, args=(node,), name="helper", daemon=True
+                ).start()
 
     def close(self) -> None:
         """Stops sending requests, without waiting for those in flight."""
@@ -87,36 +89,40 @@ class Helpers:
 
     def _serve(self, node: Any) -> None:
         failures = 0
-        while failures < _FAILURES and not self._stopping.is_set():
-            piece = self._next()
+        while failures < _MAX_FAILURES and not self._stopping.is_set():
+            piece = self._next_piece()
             if piece is None:
                 return
+
             try:
                 answer = msgspec.convert(self._ask(node, self._request(piece)), FillAnswer)
             except (EdgeError, msgspec.ValidationError, OSError) as error:
                 log.info("a peer cannot process recordings: %s", error)
                 failures += 1
-                self._return(piece)
+                self._put_back(piece)
                 continue
+
             if answer.busy:
-                self._return(piece)
+                self._put_back(piece)
                 self._stopping.wait(_BUSY_SECONDS)
                 continue
             if self._stopping.is_set():
                 return
+
             try:
                 self._store(answer)
             except (OSError, sqlite3.Error, HistoryError, IndexError) as error:
                 log.warning("history: values computed by a peer were not stored: %s", error)
                 return
+
             failures = 0
-            done = min(piece.end, piece.lead + answer.done)
+            done_row = min(piece.end, piece.lead + answer.done)
             with self._lock:
                 # These frames no longer need decoding: see RecordingReader.
-                self._rows["decode"][piece.lead : done] = False
-                self.frames_done += done - piece.lead
-            if done < piece.end:
-                self._return(_piece(self._rows, done, piece.end))
+                self._rows["decode"][piece.lead : done_row] = False
+                self.frames_done += done_row - piece.lead
+            if done_row < piece.end:
+                self._put_back(_piece(self._rows, done_row, piece.end))
 
     def _store(self, answer: FillAnswer) -> None:
         by_hour: dict[Path, list[KeptValue]] = {}
@@ -126,10 +132,11 @@ class Helpers:
             frame = filled.utc_ns, filled.incarnation, filled.sequence
             entry = KeptValue(self._folder.name, *frame, filled.operator, content)
             by_hour.setdefault(hour_folder(self._folder, filled.utc_ns), []).append(entry)
+
         for folder, entries in by_hour.items():
             write_values(folder, entries, live=False)
 
-    def _next(self) -> Piece | None:
+    def _next_piece(self) -> Piece | None:
         """Returns the last segment that this node will not reach soon."""
         with self._lock:
             if not self._pieces:
@@ -137,7 +144,7 @@ class Helpers:
             piece = self._pieces.pop()
             return piece if piece.first > self._local_progress() else None
 
-    def _return(self, piece: Piece) -> None:
+    def _put_back(self, piece: Piece) -> None:
         with self._lock:
             self._pieces.append(piece)
 
@@ -149,6 +156,7 @@ class Helpers:
             files[f"{hour}/{file_ms}"] = path.read_bytes()
         if sum(map(len, files.values())) > _MAX_BYTES:
             raise HistoryError("one minute of its video exceeds the request size limit")
+
         decoded_rows = rows.copy()
         decoded_rows["decode"] = True
         request = FillRequest(
@@ -166,12 +174,15 @@ def _pieces(rows: NDArray[np.void]) -> list[Piece]:
     """Cuts a selection into pieces of a minute, by whole files."""
     if not len(rows):
         return []
-    files = rows["utc_ns"] - rows["file_us"].astype(np.int64) * 1000  # when each began
-    starts = np.flatnonzero(np.r_[True, np.diff(rows["file_ms"].astype(np.int64)) != 0])
+    file_starts_ns = rows["utc_ns"] - rows["file_us"].astype(np.int64) * 1000
+    first_rows_of_files = np.flatnonzero(
+        np.r_[True, np.diff(rows["file_ms"].astype(np.int64)) != 0]
+    )
+
     pieces: list[Piece] = []
     begin = 0
-    for end in [*starts[1:].tolist(), len(rows)]:
-        if end < len(rows) and files[end] - files[begin] < _PIECE_NS:
+    for end in [*first_rows_of_files[1:].tolist(), len(rows)]:
+        if end < len(rows) and file_starts_ns[end] - file_starts_ns[begin] < _PIECE_NS:
             continue
         if rows["decode"][begin:end].any():
             pieces.append(_piece(rows, begin, end))
@@ -181,5 +192,5 @@ def _pieces(rows: NDArray[np.void]) -> list[Piece]:
 
 def _piece(rows: NDArray[np.void], begin: int, end: int) -> Piece:
     """Returns the segment of *rows* from *begin* to *end*, with the warm-up for gates."""
-    since = int(rows["utc_ns"][begin]) - _LEAD_NS
-    return Piece(int(np.searchsorted(rows["utc_ns"][:begin], since)), begin, end)
+    since_ns = int(rows["utc_ns"][begin]) - _LEAD_NS
+    return Piece(int(np.searchsorted(rows["utc_ns"][:begin], since_ns)), begin, end)

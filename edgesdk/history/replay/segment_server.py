@@ -20,7 +20,7 @@ from typing import Any
 import msgspec
 import numpy as np
 
-from edgesdk.capture import CaptureSupervisor, parse_source
+from edgesdk.capture import CaptureSupervisor, Source, parse_source
 from edgesdk.capture.demand import FrameDemand
 from edgesdk.capture.readers.recordings import SELECTED_ROW, VIDEO_FOLDER
 from edgesdk.capture.recording.recorder import video_name
@@ -53,13 +53,13 @@ from edgesdk.runtime.user_operators import UserOperatorRunner
 from edgesdk.support.records import Provenance
 
 # No segment is started while live work uses more than this fraction of the devices.
-_BUSY = 0.7
-_SECONDS = 60.0
+_MAX_UTILISATION = 0.7
+_MAX_SEGMENT_SECONDS = 60.0
 # After any live frame is lost, no segment is accepted for this long.
 _PAUSE_SECONDS = 10.0
 _POLL_SECONDS = 0.5
 # The number of crops that one frame may have queued.
-_CROPS = 64
+_MAX_CROPS = 64
 
 
 class FillRequest(msgspec.Struct, frozen=True):
@@ -112,7 +112,8 @@ class FillServer:
         self._node = node
         self._lock = threading.Lock()
         self._apps: dict[Executor, int] = {}
-        self._lost, self._lost_at = 0, -_PAUSE_SECONDS
+        self._lost = 0  # live frames, at the last look
+        self._lost_at = -_PAUSE_SECONDS
 
     def answer(self, body: Any) -> Any:
         """Returns a FillAnswer to a FillRequest, both of msgpack's types. Raises WireError and
@@ -121,8 +122,9 @@ class FillServer:
             request = msgspec.convert(body, FillRequest)
         except msgspec.ValidationError as error:
             raise WireError(f"malformed request: {error}") from None
+
         node = self._node()
-        busy = node.executor_pool.utilisation() > _BUSY or self._is_losing_frames(node)
+        busy = node.executor_pool.utilisation() > _MAX_UTILISATION or self._is_losing_frames(node)
         if busy or not self._lock.acquire(blocking=False):
             return msgspec.to_builtins(FillAnswer(busy=True))
         try:
@@ -134,23 +136,26 @@ class FillServer:
         """Returns whether live cameras have lost frames recently, which gives them the
         whole node.
         """
-        now, counts = time.monotonic(), [channel.counts for channel in node.ledger.channels()]
+        now = time.monotonic()
+        counts = [channel.counts for channel in node.ledger.channels()]
         lost = sum(frame_counts.late + frame_counts.dropped for frame_counts in counts)
+
         if lost != self._lost:
-            self._lost, self._lost_at = lost, now
+            self._lost = lost
+            self._lost_at = now
         return now < self._lost_at + _PAUSE_SECONDS
 
     def _run(self, node: Node, request: FillRequest) -> FillAnswer:
         # The file may have another path on this node; the ids show whether it is the same.
-        files = [
-            (Path(app_config.app.rpartition(":")[0]).name, app_config)
-            for app_config in node.config.apps.values()
-        ]
         file, _, name = request.app.rpartition(":")
-        configured = next((app_config for called, app_config in files if called == file), None)
-        if configured is None:
+        for configured in node.config.apps.values():
+            path, _, _ = configured.app.rpartition(":")
+            if Path(path).name == file:
+                break
+        else:
             raise UsageError(f"{file} is not among the applications of {node.name}")
-        address = f"{configured.app.rpartition(':')[0]}:{name}"
+        address = f"{path}:{name}"
+
         # Only runs with the parameters and the rate in their code are shared.
         entry = msgspec.structs.replace(
             configured, app=address, params=None, fps=None, keyframes=False
@@ -166,31 +171,27 @@ class FillServer:
         graph = StageGraph(plan, request.camera)
         if self._load(node, graph):
             return FillAnswer(busy=True)
+
         with ExitStack() as stack:
             folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="edgesdk-")))
             source = parse_source(f"recording:{_unpack(request, folder)}")
             services = _Services(node, decoder_of(source))
-            operators, needed = OperatorLifetimes(services.runner), graph.feeding_inferences()
-            stack.callback(services.runner.stop)
-            stack.callback(operators.keep, ())
-            for index, stage in graph.stages.items():
-                if stage.own and stage.stateful and index not in needed:
-                    stage.step = _UnneededStep()
-            operators.start(graph)
+            _start_operators(stack, graph, services)
             ports = stack.enter_context(self._ports(node, graph))
-            clocks = {
-                index: StageClock(stage.planned.name, stage.planned.id)
-                for index, stage in graph.stages.items()
-            }
-            ledger = Ledger()
-            streams = {
-                name: ResultStream(ledger.channel(name, request.camera), _deliver_nothing)
-                for name in graph.deadlines_ns
-            }
-            pipeline = CameraPipeline(graph, streams, ports, clocks, services, lossless=True)
-            supervisor = stack.enter_context(CaptureSupervisor())
+            pipeline = _pipeline(graph, request.camera, ports, services)
+            started_rows, oldest_open = self._play(node, request.camera, source, pipeline, services)
+        return services.collected.answer(request, started_rows, oldest_open)
+
+    def _play(
+        self, node: Node, camera: str, source: Source, pipeline: CameraPipeline, services: _Services
+    ) -> tuple[int, FrameInfo | None]:
+        """Feeds *source* to *pipeline* until it ends, time is up, or live cameras lose frames.
+
+        Returns the number of frames that were started, and the oldest one that is unfinished.
+        """
+        with CaptureSupervisor() as supervisor, ExitStack() as stack:
             slots = slots_needed(pipeline, 4, 1, keeps_pixels=False)
-            feed = CameraFeed(request.camera, source, pipeline, supervisor, max_held=slots - 2)
+            feed = CameraFeed(camera, source, pipeline, supervisor, max_held=slots - 2)
             finished = threading.Event()
 
             def poll(now_ns: int) -> None:
@@ -200,14 +201,14 @@ class FillServer:
             dispatcher = FrameDispatcher(lambda: [feed], poll)
             stack.callback(dispatcher.stop, 1.0)
             services.post = dispatcher.post
-            supervisor.add(
-                request.camera, source, ring=shm_name(), slots=slots, demand=FrameDemand()
-            )
+            supervisor.add(camera, source, ring=shm_name(), slots=slots, demand=FrameDemand())
             dispatcher.start()
-            until = time.monotonic() + _SECONDS
-            while not finished.wait(_POLL_SECONDS) and time.monotonic() < until:
+
+            deadline_s = time.monotonic() + _MAX_SEGMENT_SECONDS
+            while not finished.wait(_POLL_SECONDS) and time.monotonic() < deadline_s:
                 if self._is_losing_frames(node):
                     break
+
             open_frames: list[FrameInfo | None] = []
             dispatcher.call(lambda: open_frames.append(pipeline.oldest), 5.0)
             started_rows = feed.frames
@@ -215,7 +216,7 @@ class FillServer:
             services.runner.drop_queued()
             if dispatcher.failure is not None or feed.status.failed or not open_frames:
                 raise UsageError(f"{node.name} did not finish: {feed.status.reason}")
-        return services.collected.answer(request, started_rows, open_frames[0])
+        return started_rows, open_frames[0]
 
     @staticmethod
     def _load(node: Node, graph: StageGraph) -> bool:
@@ -247,7 +248,7 @@ class FillServer:
                     number,
                     period_ns=0,
                     deadline_ns=NO_DEADLINE_NS,
-                    depth=LOSSLESS_OPEN * (_CROPS if stage.crops else 1),
+                    depth=LOSSLESS_OPEN * (_MAX_CROPS if stage.crops else 1),
                 )
                 group = min(MAX_GROUP, model.max_batch)
                 ports[stage.index] = Port(stream, group, model, stage.options)
@@ -257,12 +258,42 @@ class FillServer:
                 node.executor_pool.executor.remove_stream(port.stream)
 
 
+def _start_operators(stack: ExitStack, graph: StageGraph, services: _Services) -> None:
+    """Constructs the custom operators that inferences depend on, until *stack* closes."""
+    operators = OperatorLifetimes(services.runner)
+    stack.callback(services.runner.stop)
+    stack.callback(operators.keep, ())
+
+    needed_indices = graph.feeding_inferences()
+    for index, stage in graph.stages.items():
+        if stage.own and stage.stateful and index not in needed_indices:
+            stage.step = _UnneededStep()
+    operators.start(graph)
+
+
+def _pipeline(
+    graph: StageGraph, camera: str, ports: dict[int, Port], services: _Services
+) -> CameraPipeline:
+    """Returns a pipeline that drops no frame, and whose results are discarded."""
+    clocks = {
+        index: StageClock(stage.planned.name, stage.planned.id)
+        for index, stage in graph.stages.items()
+    }
+    ledger = Ledger()
+    streams = {
+        name: ResultStream(ledger.channel(name, camera), _deliver_nothing)
+        for name in graph.deadlines_ns
+    }
+    return CameraPipeline(graph, streams, ports, clocks, services, lossless=True)
+
+
 def _unpack(request: FillRequest, folder: Path) -> Path:
     """Writes video and selection of *request* to *folder*; returns the selection's file."""
     try:
         rows = np.frombuffer(request.rows, SELECTED_ROW)
     except ValueError:
         raise WireError("malformed list of frames") from None
+
     for name in {(row["hour"].decode("ascii", "replace"), int(row["file_ms"])) for row in rows}:
         hour, file_ms = name
         data = request.files.get(f"{hour}/{file_ms}")
@@ -274,6 +305,7 @@ def _unpack(request: FillRequest, folder: Path) -> Path:
         videos = folder / VIDEO_FOLDER / hour
         videos.mkdir(parents=True, exist_ok=True)
         (videos / video_name(file_ms)).write_bytes(data)
+
     selection = folder / "selection"
     selection.write_bytes(request.rows)
     return selection
@@ -302,7 +334,8 @@ class _Services:
         self.post: Callable[[Sequence[Callable[[], None]]], None] = lambda calls: None
         self.runner = UserOperatorRunner(lambda calls: self.post(calls))
         self.call = self.runner.call
-        self._node, self._decoder = node, decoder
+        self._node = node
+        self._decoder = decoder
 
     def infer(
         self,
@@ -317,8 +350,8 @@ class _Services:
             self.post([partial(done, outcome)])
 
         request = Request(port.stream, port.model, images, deadline_ns, on_outcome, port.options)
-        # completed immediately, and not counted on this node
-        request.origin, request.exact = "archive", port.exact
+        request.origin = "archive"  # it is completed immediately, and not counted on this node
+        request.exact = port.exact
         self._node.executor_pool.executor.submit(request)
 
     def provenance(self, stage: Stage, camera: str) -> Provenance | None:
@@ -377,7 +410,9 @@ class _Collected(BlankHistory):
         if oldest is not None:
             frames = frames[: frames.index((oldest.incarnation, oldest.sequence))]
         requested = set(frames[request.lead :])
-        values = [v for v in self._values if (v.incarnation, v.sequence) in requested]
+        values = [
+            value for value in self._values if (value.incarnation, value.sequence) in requested
+        ]
         return FillAnswer(done=len(requested), values=values, executions=list(self._executions))
 
     def close(self) -> None:

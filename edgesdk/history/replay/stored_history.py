@@ -13,7 +13,7 @@ from edgesdk.history.store.blank_history import BlankHistory
 from edgesdk.history.store.values import StoredValue, ValueReader, ValueWriter
 
 # The maximum number of one camera's frames in flight.
-_UNDER_WAY = 64
+_MAX_IN_FLIGHT = 64
 # Such a run has no deadline, and what it computed should not be lost.
 _CLOSE_SECONDS = 15.0
 
@@ -30,7 +30,8 @@ class ReplayHistory(BlankHistory):
     """
 
     def __init__(self, root: Path) -> None:
-        self.reused = self.left_out = 0
+        self.reused = 0
+        self.left_out = 0
         self.gates: dict[str, frozenset[str]] = {}
         self.work: dict[str, NDArray[np.int64]] = {}
         self.rows: dict[str, NDArray[np.void]] = {}
@@ -38,7 +39,8 @@ class ReplayHistory(BlankHistory):
         self._root = root
         self._writer = ValueWriter(self.folder, live=False)
         # An interrupted run resumes where it stopped.
-        self.keep, self.keep_gate = self._writer.keep, self._writer.keep_gate
+        self.keep = self._writer.keep
+        self.keep_gate = self._writer.keep_gate
         self._readers: dict[str, ValueReader] = {}
 
     def value(self, camera: str, operator: str, info: FrameInfo, count: int) -> StoredValue | None:
@@ -75,7 +77,7 @@ class ReplayHistory(BlankHistory):
             return False
         frame = info.incarnation, info.sequence
         # Frames arrive in order, except those that wait for an earlier stage.
-        for index in range(max(0, self._position.get(camera, 0) - _UNDER_WAY), len(rows)):
+        for index in range(max(0, self._position.get(camera, 0) - _MAX_IN_FLIGHT), len(rows)):
             if (rows[index]["incarnation"], rows[index]["sequence"]) == frame:
                 self._position[camera] = index
                 return not rows[index]["decode"]

@@ -86,11 +86,12 @@ def forget_span(
     DuckDB, both before anything is deleted; and OSError.
     """
     archive.check_version(folders)
-    planned = _Eraser(start_ns, end_ns, dry_run=True).run(archive, folders)
+    preview = _Eraser(start_ns, end_ns, dry_run=True).run(archive, folders)
     if dry_run:
-        return planned
+        return preview
+
     now_ns = time.time_ns()
-    if planned and start_ns < now_ns:
+    if preview and start_ns < now_ns:
         time.sleep(max(0, min(end_ns, now_ns) + STORED_WITHIN_NS - now_ns) / SECOND)
     return _Eraser(start_ns, end_ns, dry_run=False).run(archive, folders)
 
@@ -105,39 +106,48 @@ def log_erasure(camera: str, erasure: Erasure) -> None:
 
 class _Eraser:
     def __init__(self, start_ns: int, end_ns: int, *, dry_run: bool) -> None:
-        self._start_ns, self._end_ns, self._dry_run = start_ns, end_ns, dry_run
+        self._start_ns = start_ns
+        self._end_ns = end_ns
+        self._dry_run = dry_run
         self._erasure = Erasure(first_ns=start_ns, last_ns=end_ns)
 
     def run(self, archive: Archive, folders: list[str]) -> Erasure:
         for name in folders:
             # Video that begins in the hour before may reach into the span.
             since_ns = self._start_ns - 2 * HOUR
-            hours = [h for h in archive.hours(name) if since_ns < h.begins_ns < self._end_ns]
+            hours = [
+                hour for hour in archive.hours(name) if since_ns < hour.begins_ns < self._end_ns
+            ]
             # The newest first: an hour's first frames are in the index of the one before.
-            for hour, before in reversed(list(zip(hours, [None, *hours], strict=False))):
+            for hour, previous_hour in reversed(list(zip(hours, [None, *hours], strict=False))):
                 if hour.is_linked:
                     self._erasure.kept.append(str(hour.folder))
                     continue
                 with suppress(FileNotFoundError), locked_folder(hour.folder):  # it may expire now
-                    self._erase(hour, before)
+                    self._erase(hour, previous_hour)
                 if not self._dry_run:
                     clean_up_hour(hour.folder)
         return self._erasure
 
-    def _erase(self, hour: Hour, before: Hour | None) -> None:
+    def _erase(self, hour: Hour, previous_hour: Hour | None) -> None:
         files = hour_files(hour.folder)
         whole_hour = self._start_ns <= hour.begins_ns and hour.begins_ns + HOUR <= self._end_ns
         rows = read_rows(hour.folder)
         rows = rows if files.frames else rows[:0]
-        self._erase_video(
-            hour, files, rows, whole_hour
-        )  # first, since it frees space on a full disk
+
+        self._erase_video(hour, files, rows, whole_hour)  # first: it frees space on a full disk
         if hour.begins_ns + HOUR <= self._start_ns:
             return
+
         self._erasure.kept += map(str, files.foreign)
         if files.values:
-            indexed = rows if before is None else np.concatenate([read_rows(before.folder), rows])
+            indexed = (
+                rows
+                if previous_hour is None
+                else np.concatenate([read_rows(previous_hour.folder), rows])
+            )
             self._erase_values(files, indexed, whole_hour)
+
         for file in files.results:
             if file.suffix == ".parquet":
                 span = (0, 1 << 62) if whole_hour else (self._start_ns, self._end_ns)
@@ -152,19 +162,20 @@ class _Eraser:
     def _erase_video(
         self, hour: Hour, files: HourFiles, rows: NDArray[np.void], whole_hour: bool
     ) -> None:
-        erasure, is_erased = self._erasure, np.zeros(len(rows), np.bool_)
+        erasure = self._erasure
+        is_erased = np.zeros(len(rows), np.bool_)
         inside = (rows["utc_ns"] >= self._start_ns) & (rows["utc_ns"] < self._end_ns)
+
         for file in files.videos:
             file_ms = video_ms(file.name) or 0
             in_file = rows["file_ms"] == file_ms
             if in_file.any():
-                first_ns, last_ns = (
-                    int(rows["utc_ns"][in_file].min()),
-                    int(rows["utc_ns"][in_file].max()),
-                )
+                first_ns = int(rows["utc_ns"][in_file].min())
+                last_ns = int(rows["utc_ns"][in_file].max())
             else:
                 first_ns = hour.begins_ns + file_ms * 1_000_000
                 last_ns = first_ns + int(FILE_SECONDS * SECOND)
+
             if whole_hour or (first_ns < self._end_ns and last_ns >= self._start_ns):
                 is_erased |= in_file
                 erasure.frames += int(in_file.sum())
@@ -173,6 +184,7 @@ class _Eraser:
                 erasure.first_ns = min(erasure.first_ns, first_ns)
                 erasure.last_ns = max(erasure.last_ns, last_ns)
                 self._delete([file])
+
         is_erased |= inside | whole_hour
         if is_erased.any():
             self._rewrite(files.frames[0], rows[~is_erased].tobytes())
@@ -180,19 +192,23 @@ class _Eraser:
     def _erase_values(self, files: HourFiles, rows: NDArray[np.void], whole_hour: bool) -> None:
         try:
             counts, times = stored_frames(files.values[0])
-        # unreadable as a database, but its content could still be recovered
-        except sqlite3.DatabaseError:
-            counts, times, whole_hour = {}, {}, True
+        except sqlite3.DatabaseError:  # its content could still be recovered, so all of it goes
+            counts = {}
+            times = {}
+            whole_hour = True
+
         if not whole_hour and counts.keys() - times.keys():
             # Release 0.2 stored no times with them.
             columns = (rows[name].tolist() for name in ("incarnation", "sequence", "utc_ns"))
-            indexed = {(i, s): utc_ns for i, s, utc_ns in zip(*columns, strict=True)}
+            indexed = {
+                (incarnation, sequence): utc_ns
+                for incarnation, sequence, utc_ns in zip(*columns, strict=True)
+            }
             times = dict(_result_frames(files)) | indexed | times
-        frames = (
-            list(counts)
-            if whole_hour
-            else frames_in_span(counts, times, self._start_ns, self._end_ns)
-        )
+
+        frames = list(counts)
+        if not whole_hour:
+            frames = frames_in_span(counts, times, self._start_ns, self._end_ns)
         self._erasure.values += sum(counts[frame] for frame in frames)
         if whole_hour:
             self._delete(files.values)
@@ -200,7 +216,8 @@ class _Eraser:
             delete_values(files.values[0], frames)
 
     def _erase_lines(self, file: Path, time_of: Callable[[bytes], int], whole_hour: bool) -> int:
-        remaining, count = [], 0
+        remaining = []
+        count = 0
         lines = file.read_bytes().splitlines(keepends=True)
         for line in lines:
             with suppress(msgspec.DecodeError, ValueError):  # a torn line may be of the span
@@ -208,6 +225,7 @@ class _Eraser:
                     count += 1
                 else:
                     remaining.append(line)
+
         if len(remaining) < len(lines):
             self._rewrite(file, b"".join(remaining))
         return count
@@ -216,10 +234,10 @@ class _Eraser:
         if not data:
             self._delete([file])
         elif not self._dry_run:
-            before = file.stat()
+            old_status = file.stat()
             write_atomically(file, data)
             with suppress(OSError):  # run as root, it must leave a file that the node can append to
-                os.chown(file, before.st_uid, before.st_gid)
+                os.chown(file, old_status.st_uid, old_status.st_gid)
 
     def _delete(self, files: list[Path]) -> None:
         if not self._dry_run:
@@ -234,16 +252,26 @@ def frames_in_span(
     A frame that is not in *times* lies between its neighbours of the same incarnation that are.
     """
     ordered = sorted(frames.keys() | times.keys())
-
-    def nearest_known(order: list[FrameKey], unknown: int) -> dict[FrameKey, int]:
-        time_by_frame, incarnation, last = {}, None, unknown
-        for frame in order:
-            last = times.get(frame, last if frame[0] == incarnation else unknown)
-            time_by_frame[frame], incarnation = last, frame[0]
-        return time_by_frame
-
-    earliest, latest = nearest_known(ordered, 0), nearest_known(ordered[::-1], 1 << 62)
+    earliest = _carry_times_along(ordered, times, unknown_ns=0)
+    latest = _carry_times_along(ordered[::-1], times, unknown_ns=1 << 62)
     return [frame for frame in frames if earliest[frame] < end_ns and latest[frame] >= start_ns]
+
+
+def _carry_times_along(
+    frames: list[FrameKey], times: dict[FrameKey, int], unknown_ns: int
+) -> dict[FrameKey, int]:
+    """Gives each of *frames* its own time, or else that of the one before it in its incarnation."""
+    time_by_frame = {}
+    current_incarnation = None
+    last_ns = unknown_ns
+    for frame in frames:
+        incarnation, _ = frame
+        if incarnation != current_incarnation:
+            current_incarnation = incarnation
+            last_ns = unknown_ns
+        last_ns = times.get(frame, last_ns)
+        time_by_frame[frame] = last_ns
+    return time_by_frame
 
 
 def _result_frames(files: HourFiles) -> Iterator[tuple[FrameKey, int]]:
@@ -284,15 +312,17 @@ def folders_to_forget(
         raise UsageError(
             f"there are no recordings of camera {camera!r}; recorded cameras: {camera_list}"
         )
+
     note = None if as_node else read_note(settings)
-    owner = (note and note.owner) or read_owner_id(state_directory(settings.node))
-    others = {name: mark for name, mark in folders.items() if mark and mark.owner != owner}
+    owner = note.owner if note and note.owner else read_owner_id(state_directory(settings.node))
+    foreign_marks = {name: mark for name, mark in folders.items() if mark and mark.owner != owner}
     if any_owner or (len(folders) == 1 and not as_node):
-        others = {}
+        foreign_marks = {}
+
     other_folders = ", ".join(
-        f"{archive.root / name} ({mark.node})" for name, mark in others.items()
+        f"{archive.root / name} ({mark.node})" for name, mark in foreign_marks.items()
     )
     message = f"another node recorded {other_folders}; --any-owner deletes there too"
-    if len(others) == len(folders):
+    if len(foreign_marks) == len(folders):
         raise UsageError(message)
-    return [name for name in folders if name not in others], message if others else ""
+    return [name for name in folders if name not in foreign_marks], message if foreign_marks else ""

@@ -25,7 +25,7 @@ from edgesdk.support.durations import format_period
 from edgesdk.support.files import write_atomically
 from edgesdk.support.locks import locked_folder
 from edgesdk.support.stores import read_dispensable_document
-from edgesdk.support.time_units import HOUR, SECOND
+from edgesdk.support.time_units import HOUR, MILLISECOND, SECOND
 
 log = logging.getLogger(__name__)
 
@@ -55,7 +55,8 @@ class Housekeeper:
         state: Path,
         disk_space: Callable[[Path], tuple[int, int]] = _disk_space,
     ) -> None:
-        self._folders, self._disk_space = folders, disk_space
+        self._folders = folders
+        self._disk_space = disk_space
         self._archive = Archive(folders.root)
         self._clock_file = state / _CLOCK_FILE
         record = read_dispensable_document(
@@ -65,7 +66,7 @@ class Housekeeper:
         self._marks: dict[str, FolderMark] = {}
         self._logged: set[str] = set()
         # A year of results is thousands of hours: each is read again only once it has changed.
-        self._done: dict[tuple[Path, str], int] = {}
+        self._unchanged_ns: dict[tuple[Path, str], int] = {}
 
     def observe_clock(self, wall_ns: int, boot_ns: int) -> None:
         """Takes a reading of the wall clock and CLOCK_BOOTTIME; call it every few seconds."""
@@ -112,10 +113,11 @@ class Housekeeper:
         with self._log_errors():
             hours = self._own_hours()
             plan = plan_retention(hours, self._marks, self._folders.owner, self._clock)
-            done, self._done = self._done, {}
+            previous_unchanged_ns = self._unchanged_ns
+            self._unchanged_ns = {}
             for expiry in plan.expired:
                 with self._log_errors():
-                    self._expire(expiry, done)
+                    self._expire(expiry, previous_unchanged_ns)
             if self.is_full():
                 self._make_room(plan, self._is_full, _CLOSED_S)
             self._remove_unused()
@@ -127,45 +129,49 @@ class Housekeeper:
         for camera in self._folders.settings.keep_ns:
             with self._log_errors():
                 self._folders.refresh(camera)
+
         self._marks = self._own_marks()
         hours = (hour for name in self._marks for hour in self._archive.hours(name))
         return [hour for hour in hours if not hour.is_linked]
 
     def _own_marks(self) -> dict[str, FolderMark]:
         """Returns the marks of this node's folders by name, and reports all other folders."""
-        own = {}
-        recorded = self._archive.cameras()
+        own_marks = {}
+        recorded_cameras = self._archive.cameras()
         for folder in self._folders.root.iterdir():
-            if folder.name not in recorded and not (folder / MARK_FILE).is_file():
+            if folder.name not in recorded_cameras and not (folder / MARK_FILE).is_file():
                 continue
             with self._log_errors():
                 mark = self._folders.mark(folder)
                 if mark and mark.belongs_to(self._folders.owner, folder.name):
-                    own[folder.name] = mark
+                    own_marks[folder.name] = mark
                 else:
                     self._warn_once(
                         f"{folder} {_describe_owner(mark, folder)}; this node never deletes from it"
                     )
-        for name, mark in own.items():
-            if mark.keep_ns and name in recorded and not self._is_recorded(mark):
+
+        for name, mark in own_marks.items():
+            if mark.keep_ns and name in recorded_cameras and not self._is_recorded(mark):
                 period = format_period(mark.keep_ns)
                 self._warn_once(
                     f"camera {name} is no longer recorded; its video is retained for {period}"
                 )
-        return own
+        return own_marks
 
     def _is_recorded(self, mark: FolderMark) -> bool:
         return bool(self._folders.settings.keep_ns.get(mark.camera))
 
-    def _expire(self, expiry: Expiry, done: dict[tuple[Path, str], int]) -> None:
-        hour, key = expiry.hour, (expiry.hour.folder, expiry.rule)
+    def _expire(self, expiry: Expiry, previous_unchanged_ns: dict[tuple[Path, str], int]) -> None:
+        hour = expiry.hour
+        key = (expiry.hour.folder, expiry.rule)
         changed_ns = hour.folder.stat().st_mtime_ns
-        if done.get(key) == changed_ns:
-            self._done[key] = changed_ns
+        if previous_unchanged_ns.get(key) == changed_ns:
+            self._unchanged_ns[key] = changed_ns
             return
+
         rule = f"{expiry.rule} = {format_period(expiry.period_ns)}"
         if not self._delete(hour, rule, results=expiry.rule == "results"):
-            self._done[key] = changed_ns
+            self._unchanged_ns[key] = changed_ns
 
     def _delete(self, hour: Hour, rule: str, *, results: bool, level: int = logging.INFO) -> bool:
         """Deletes the recording or the *results* of an hour; returns whether there were any."""
@@ -174,7 +180,10 @@ class Housekeeper:
             files = contents.results if results else contents.recording
             size = delete_files(files)
         if files:
-            content = "results" if results else "video" if contents.videos else "model outputs"
+            if results:
+                content = "results"
+            else:
+                content = "video" if contents.videos else "model outputs"
             span = hour.begins_ns, hour.begins_ns + HOUR
             log_deletion(hour.camera, content, span, size, rule, level)
         clean_up_hour(hour.folder)
@@ -188,12 +197,14 @@ class Housekeeper:
             with self._log_errors():
                 if is_full(hour.folder):
                     self._delete(hour, rule, results=False, level=logging.WARNING)
+
         videos = sorted(self._closed_videos(plan.unfinished, closed_s))
         for begins_ns, ends_ns, camera, file in videos:
             with self._log_errors():
                 if is_full(file.parent):
                     size = delete_files([file])
                     log_deletion(camera, "video", (begins_ns, ends_ns), size, rule, logging.WARNING)
+
         if any(is_full(self._folders.root / name) for name in self._marks):
             self._warn_once(
                 f"free disk space is below {rule}, and this node has no older video to delete"
@@ -208,12 +219,16 @@ class Housekeeper:
             with self._log_errors():
                 with locked_folder(hour.folder):
                     videos = hour_files(hour.folder).videos
-                times = [
-                    hour.begins_ns + (video_ms(video.name) or 0) * 1_000_000 for video in videos
+
+                times_ns = [
+                    hour.begins_ns + (video_ms(video.name) or 0) * MILLISECOND for video in videos
                 ]
-                if videos and time.time() - (changed := videos[-1].stat().st_mtime) > closed_s:
-                    times.append(max(times[-1], round(changed * SECOND)))
-                for file, (begins_ns, ends_ns) in zip(videos, pairwise(times), strict=False):
+                if videos:
+                    changed_s = videos[-1].stat().st_mtime
+                    if time.time() - changed_s > closed_s:
+                        times_ns.append(max(times_ns[-1], round(changed_s * SECOND)))
+
+                for file, (begins_ns, ends_ns) in zip(videos, pairwise(times_ns), strict=False):
                     yield begins_ns, ends_ns, hour.camera, file
 
     def _is_full(self, folder: Path) -> bool:
@@ -224,15 +239,14 @@ class Housekeeper:
         """Removes the folders in which only the mark is left, of cameras that are gone."""
         for name, mark in list(self._marks.items()):
             folder = self._folders.root / name
-            used = mark.camera in self._folders.settings.keep_ns or self._folders.claimed_folder(
-                mark.camera
-            )
-            if not used and not folder.is_symlink():
-                with suppress(OSError):
-                    if [entry.name for entry in folder.iterdir()] == [MARK_FILE]:
-                        (folder / MARK_FILE).unlink()
-                        del self._marks[name]
-                        folder.rmdir()
+            is_configured = mark.camera in self._folders.settings.keep_ns
+            if is_configured or self._folders.claimed_folder(mark.camera) or folder.is_symlink():
+                continue
+            with suppress(OSError):
+                if [entry.name for entry in folder.iterdir()] == [MARK_FILE]:
+                    (folder / MARK_FILE).unlink()
+                    del self._marks[name]
+                    folder.rmdir()
 
     @contextmanager
     def _log_errors(self) -> Iterator[None]:

@@ -54,6 +54,8 @@ log = logging.getLogger(__name__)
 
 _FORMAT = "FORMAT parquet, COMPRESSION zstd, PARQUET_VERSION V2"  # V2 stores times as differences
 _MAX_DAMAGED_BYTES = 1 << 20
+_MIN_GROUP_ROWS = 2048
+_MAX_GROUP_ROWS = 122_880  # DuckDB's default
 _ROW_GROUP_BYTES = 64 << 20  # of JSON lines; DuckDB holds a whole group in memory
 _IN_COLUMNS = {"app", "captured", "outputs", *LEADING, *TRAILING}
 
@@ -112,7 +114,33 @@ def _drop_packed_lines(database: DuckDBPyConnection, file: Path) -> None:
 def _write_verified(database: DuckDBPyConnection, file: Path) -> None:
     types = line_types(str(file))
     outputs = types.apps.get(file.stem, {})
-    damaged, fields, rows = bytearray(), set[str](), 0
+    rows, fields, damaged = _survey(file)
+    other_fields = sorted(fields - _IN_COLUMNS)
+    size = file.stat().st_size
+    metadata = PackedMetadata(outputs, size, _sha256(file, size), damaged)
+
+    lines = select_lines(file.stem, [str(file)], outputs, types.longest, other_fields)
+    values = {
+        name: f"{sql_name(column)}::{sql_type(outputs[name], STORED_WIDE_INTEGER)}"
+        for name, column in column_names(outputs).items()
+    }
+    select = f"SELECT {select_list(values)}, {sql_name(OTHER_FIELDS)} FROM ({lines})"
+    group_rows = min(_MAX_GROUP_ROWS, max(_MIN_GROUP_ROWS, rows * _ROW_GROUP_BYTES // size))
+
+    draft = file.with_suffix(".packing")
+    try:
+        _copy(database, select, draft, f"{metadata.copy_option()}, ROW_GROUP_SIZE {group_rows}")
+        _verify(database, draft, file, outputs, other_fields)
+        _publish(draft, _free_name(file, [outputs, other_fields]))
+    finally:
+        draft.unlink(missing_ok=True)
+
+
+def _survey(file: Path) -> tuple[int, set[str], bytes]:
+    """Returns the number of records, all their fields, and the lines that are not records."""
+    rows = 0
+    fields: set[str] = set()
+    damaged = bytearray()
     for line, record in _records(file):
         if record is None:
             damaged += line
@@ -121,23 +149,7 @@ def _write_verified(database: DuckDBPyConnection, file: Path) -> None:
         else:
             fields.update(record)
             rows += 1
-    other_fields = sorted(fields - _IN_COLUMNS)
-    size = file.stat().st_size
-    metadata = PackedMetadata(outputs, size, _sha256(file, size), bytes(damaged))
-    lines = select_lines(file.stem, [str(file)], outputs, types.longest, other_fields)
-    values = {
-        name: f"{sql_name(column)}::{sql_type(outputs[name], STORED_WIDE_INTEGER)}"
-        for name, column in column_names(outputs).items()
-    }
-    select = f"SELECT {select_list(values)}, {sql_name(OTHER_FIELDS)} FROM ({lines})"
-    group_rows = min(122_880, max(2048, rows * _ROW_GROUP_BYTES // size))
-    draft = file.with_suffix(".packing")
-    try:
-        _copy(database, select, draft, f"{metadata.copy_option()}, ROW_GROUP_SIZE {group_rows}")
-        _verify(database, draft, file, outputs, other_fields)
-        _publish(draft, _free_name(file, [outputs, other_fields]))
-    finally:
-        draft.unlink(missing_ok=True)
+    return rows, fields, bytes(damaged)
 
 
 def _records(file: Path) -> Iterator[tuple[bytes, dict[str, Any] | None]]:
@@ -165,46 +177,59 @@ def _verify(
     selected = ["epoch_us(time)", *LEADING, *TRAILING, sql_name(OTHER_FIELDS)]
     selected += map(sql_name, column_names(outputs).values())
     cursor = database.execute(f"SELECT {', '.join(selected)} FROM {parquet_source([str(packed)])}")
+
     records = (record for _, record in _records(file) if record is not None)
     for number, (record, row) in enumerate(zip_longest(records, iter(cursor.fetchone, None)), 1):
         if record is None or row is None:
             raise ValueError("the packed file has another number of records")
+
         stored = dict(zip(columns, row, strict=False)) | row[len(columns)]
         stored_outputs = dict(zip(outputs, row[len(columns) + 1 :], strict=True))
         del record["app"]  # it is the file's name
         values = record.pop("outputs", None) or {}
-        is_equal = (
-            "time" not in record
-            and type(record["captured"]["utc_ns"]) is int
-            and _holds(stored, record_type, record | {"time": record["captured"]["utc_ns"] // 1000})
-            and isinstance(values, dict)
-            and values.keys() <= outputs.keys()
-            and all(
-                _holds(stored_outputs[n], output_type, values.get(n))
-                for n, output_type in outputs.items()
-            )
-        )
-        if not is_equal:
+        has_fields = _holds_fields(stored, record_type, record)
+        if not (has_fields and _holds_outputs(stored_outputs, outputs, values)):
             raise ValueError(f"record {number} differs in the packed file")
+
+
+def _holds_fields(stored: dict[str, Any], record_type: StructType, record: dict[str, Any]) -> bool:
+    utc_ns = record["captured"]["utc_ns"]
+    if "time" in record or type(utc_ns) is not int:  # the column time is made from utc_ns
+        return False
+    return _holds(stored, record_type, record | {"time": utc_ns // 1000})
+
+
+def _holds_outputs(stored: dict[str, Any], types: dict[str, ColumnType], values: Any) -> bool:
+    if not isinstance(values, dict) or not values.keys() <= types.keys():
+        return False
+    return all(_holds(stored[name], types[name], values.get(name)) for name in types)
 
 
 def _holds(stored: Any, column: ColumnType, value: Any) -> bool:
     """Returns whether *stored*, read from a *column*, is *value*. An absent field equals null."""
     if stored is None:
         return value is None
+
     if isinstance(column, ListType):
         if not isinstance(value, list) or len(stored) != len(value):
             return False
-        return (stored == value and isinstance(column.item, str) and column.item != JSON) or all(
-            _holds(part, column.item, own) for part, own in zip(stored, value, strict=True)
-        )
+        has_plain_items = isinstance(column.item, str) and column.item != JSON
+        if has_plain_items and stored == value:  # the quick way for embeddings
+            return True
+        pairs = zip(stored, value, strict=True)
+        return all(_holds(stored_item, column.item, item) for stored_item, item in pairs)
+
     if isinstance(column, StructType) and column.fields:
         if not isinstance(value, dict):
             return False
         implied = {"type": column.kind} if column.kind else {}
         if {name: value[name] for name in value.keys() - column.fields.keys()} != implied:
             return False
-        return all(_holds(stored[n], part, value.get(n)) for n, part in column.fields.items())
+        return all(
+            _holds(stored[name], field_type, value.get(name))
+            for name, field_type in column.fields.items()
+        )
+
     if column == JSON or isinstance(column, StructType):
         stored = decode_json(stored)
     # NaN differs from itself, but its text does not.
@@ -213,9 +238,12 @@ def _holds(stored: Any, column: ColumnType, value: Any) -> bool:
 
 def _free_name(file: Path, columns: object) -> Path:
     """Returns a name for packing *file*. Results that came late get a file of their own."""
-    digests = (hashlib.sha256(msgspec.json.encode([columns, n])).hexdigest()[:8] for n in count())
-    names = (file.with_name(f"{file.stem}.{digest}.parquet") for digest in digests)
-    return next(name for name in names if not os.path.lexists(name))
+    for attempt in count():
+        digest = hashlib.sha256(msgspec.json.encode([columns, attempt])).hexdigest()[:8]
+        name = file.with_name(f"{file.stem}.{digest}.parquet")
+        if not os.path.lexists(name):
+            break
+    return name
 
 
 def _sha256(file: Path, size: int) -> str:
@@ -247,26 +275,26 @@ def forget_packed(file: Path, start_ns: int, end_ns: int, *, dry_run: bool = Fal
     """Deletes the results of the span from a packed *file*, unless it is a *dry_run*; returns how
     many there were. Raises HistoryError if it cannot be read or rewritten."""
     source = f"FROM {parquet_source([str(file)])}"
-    inside = f"epoch_us(time) * 1000 >= {start_ns} AND epoch_us(time) * 1000 < {end_ns}"
+    in_span = f"epoch_us(time) * 1000 >= {start_ns} AND epoch_us(time) * 1000 < {end_ns}"
     draft = file.with_suffix(".packing")
     with closing(connect()) as database:
         import duckdb
 
         try:
-            counts = database.execute(f"SELECT count(*) FILTER ({inside}), count(*) {source}")
-            ((deleted, total),) = counts.fetchall()
-            if deleted == total and not dry_run:
+            counts = database.execute(f"SELECT count(*) FILTER ({in_span}), count(*) {source}")
+            ((deleted_count, total_count),) = counts.fetchall()
+            if deleted_count == total_count and not dry_run:
                 file.unlink()
-            elif deleted and not dry_run:
+            elif deleted_count and not dry_run:
                 # A damaged line may be of the span.
                 metadata = msgspec.structs.replace(read_metadata(database, str(file)), damaged=b"")
-                rest = f"SELECT * {source} WHERE NOT ({inside})"
+                rest = f"SELECT * {source} WHERE NOT ({in_span})"
                 _copy(database, rest, draft, metadata.copy_option())
                 _publish(draft, file)
         except (duckdb.Error, msgspec.DecodeError, ValueError) as error:
             reason = str(error).partition("\n")[0]
             raise HistoryError(f"{file}: {reason}; if it is damaged, delete it") from None
-    return int(deleted)
+    return int(deleted_count)
 
 
 def packed_frames(file: Path) -> Iterator[tuple[tuple[int, int], int]]:

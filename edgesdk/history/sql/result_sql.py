@@ -27,12 +27,19 @@ from edgesdk.history.store.column_types import (
 if TYPE_CHECKING:
     from duckdb import DuckDBPyConnection
 
+# The fields of a record that are columns, before and after its outputs.
 LEADING = {
-    **{"id": "VARCHAR", "camera": "VARCHAR", "incarnation": "BIGINT", "sequence": "BIGINT"},
-    **{"state": "VARCHAR", "reason": "VARCHAR", "width": "INTEGER", "height": "INTEGER"},
+    "id": "VARCHAR",
+    "camera": "VARCHAR",
+    "incarnation": "BIGINT",
+    "sequence": "BIGINT",
+    "state": "VARCHAR",
+    "reason": "VARCHAR",
+    "width": "INTEGER",
+    "height": "INTEGER",
 }
 TRAILING = {"provenance": JSON, "timings_ns": JSON}
-"""With LEADING: the fields of a record that are columns, after and before its outputs."""
+
 CAPTURED = StructType({"utc_ns": "BIGINT", "mono_ns": "BIGINT"})
 OTHER_FIELDS = "edgesdk.other_fields"
 """The column of a packed file for the remaining fields of its records. Tables do not have it."""
@@ -67,6 +74,7 @@ def connect(threads: int = 2) -> DuckDBPyConnection:
         raise UsageError(
             "stored results need DuckDB: pip install duckdb (edgesdk's extra 'history')"
         ) from None
+
     settings: dict[str, Any] = {
         "threads": threads,
         "memory_limit": "1GB",
@@ -93,11 +101,12 @@ def read_metadata(database: DuckDBPyConnection, file: str) -> PackedMetadata:
     ).fetchall()
     if stored:
         return msgspec.json.decode(stored[0][0], type=PackedMetadata)
+
     outputs = {}
-    described = database.execute(f"SELECT * FROM {parquet_source([file])} LIMIT 0").description
-    if not {"time", *LEADING, *TRAILING} <= {column[0] for column in described}:
+    descriptions = database.execute(f"SELECT * FROM {parquet_source([file])} LIMIT 0").description
+    if not {"time", *LEADING, *TRAILING} <= {column[0] for column in descriptions}:
         raise ValueError("it does not have the columns of results")
-    for name, duckdb_type, *_ in described:
+    for name, duckdb_type, *_ in descriptions:
         if name not in _RESERVED:
             was_renamed = name.endswith("_") and name[:-1] in _RESERVED
             outputs[name[:-1] if was_renamed else name] = _column_type(duckdb_type)
@@ -124,8 +133,10 @@ def select_packed(files: Iterable[str], outputs: Mapping[str, ColumnType]) -> st
     """Returns the SELECT of packed *files* that all have *outputs*."""
     values = {}
     for name, column in column_names(outputs).items():
-        is_wide = sql_type(outputs[name]) != sql_type(outputs[name], STORED_WIDE_INTEGER)
-        values[name] = sql_name(column) + f"::{sql_type(outputs[name])}" * is_wide
+        values[name] = sql_name(column)
+        has_wide_integers = sql_type(outputs[name]) != sql_type(outputs[name], STORED_WIDE_INTEGER)
+        if has_wide_integers:
+            values[name] += f"::{sql_type(outputs[name])}"
     return f"SELECT {select_list(values)} FROM {parquet_source(files)}"
 
 
@@ -142,16 +153,20 @@ def select_lines(
         outputs_type = sql_type(StructType(dict(outputs)))
         values = {name: f"struct_extract(outputs, {sql_text(name)})" for name in outputs}
     else:  # these names cannot be the fields of a struct
-        outputs_type, values = "MAP(VARCHAR, JSON)", {}
+        outputs_type = "MAP(VARCHAR, JSON)"
+        values = {}
         for name, column_type in outputs.items():
             structure = sql_text(msgspec.json.encode(sql_type(column_type)).decode())
             values[name] = f"json_transform(outputs[{sql_text(name)}], {structure})"
+
     columns = {"app": "VARCHAR", "captured": sql_type(CAPTURED), "outputs": outputs_type}
     columns |= LEADING | TRAILING | dict.fromkeys(other_fields or (), JSON)
     selected = select_list(values, time="make_timestamptz(captured.utc_ns // 1000) AS time")
     if other_fields is not None:
-        fields = ", ".join(f"{n} := {n}" for n in map(sql_name, ["captured", *other_fields]))
+        names = map(sql_name, ["captured", *other_fields])
+        fields = ", ".join(f"{name} := {name}" for name in names)
         selected += f", struct_pack({fields}) AS {sql_name(OTHER_FIELDS)}"
+
     types = ", ".join(
         f"{sql_text(name)}: {sql_text(column_type)}" for name, column_type in columns.items()
     )
@@ -168,18 +183,20 @@ def select_table(
 ) -> str:
     """Returns the SELECT of a table with *outputs*, from *parts*: each a SELECT and its outputs."""
     selects = []
-    for select, own in parts or [(_NO_ROWS, {})]:
-        columns = column_names(own)
-        values = {
-            name: converted(f"part.{sql_name(columns[name])}", own[name], target)
-            if name in own
-            else f"NULL::{sql_type(target)}"
-            for name, target in outputs.items()
-        }
+    for select, part_outputs in parts or [(_NO_ROWS, {})]:
+        columns = column_names(part_outputs)
+        values = {}
+        for name, target in outputs.items():
+            if name in part_outputs:
+                column = f"part.{sql_name(columns[name])}"
+                values[name] = converted(column, part_outputs[name], target)
+            else:
+                values[name] = f"NULL::{sql_type(target)}"
         selects.append(f"SELECT {select_list(values)} FROM ({select}) part")
+
     values = {
-        name: with_untyped_nulls(f"parts.{sql_name(column)}", outputs[name])
-        for name, column in column_names(outputs).items()
+        name: with_untyped_nulls(f"parts.{sql_name(column_name)}", outputs[name])
+        for name, column_name in column_names(outputs).items()
     }
     return f"SELECT {select_list(values)} FROM ({union_all(selects)}) parts"
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Callable, Collection, Iterator
+from functools import reduce
 from typing import TYPE_CHECKING, Any
 
 from edgesdk.history.store.column_types import sql_text
@@ -22,7 +23,8 @@ Hours = frozenset[int] | None
 _Node = dict[str, Any]
 _IsTime = Callable[[_Node], bool]
 
-_GREATER_OR_EQUAL, _LESS_OR_EQUAL = "COMPARE_GREATERTHANOREQUALTO", "COMPARE_LESSTHANOREQUALTO"
+_GREATER_OR_EQUAL = "COMPARE_GREATERTHANOREQUALTO"
+_LESS_OR_EQUAL = "COMPARE_LESSTHANOREQUALTO"
 _ORDERINGS = {_GREATER_OR_EQUAL, _LESS_OR_EQUAL, "COMPARE_GREATERTHAN", "COMPARE_LESSTHAN"}
 _MONOTONIC = {"+", "-", "date_trunc", "datetrunc", "time_bucket", "timezone", "year"}
 _MONOTONIC |= {"epoch", "epoch_ms", "epoch_us", "epoch_ns"}
@@ -35,12 +37,17 @@ _CONSTANT_FUNCTION = re.compile(
 )
 _KEYWORD_FUNCTIONS = {"current_date", "current_timestamp", "localtimestamp"}
 _PLAIN_TABLE_FUNCTIONS = {"unnest", "range", "generate_series", "json_each", "json_tree"}
-_QUARTER_US = HOUR // 4000
+_QUARTERS_PER_DAY = 96
+_QUARTER_US = 15 * 60 * 1_000_000
 
 
 def intersection(first: Hours, second: Hours) -> Hours:
     """Returns the hours that are in both."""
-    return second if first is None else first if second is None else first & second
+    if first is None:
+        return second
+    if second is None:
+        return first
+    return first & second
 
 
 def either(first: Hours, second: Hours) -> Hours:
@@ -74,11 +81,14 @@ def _parse(database: DuckDBPyConnection, sql: str) -> _Node:
 
 
 def _descendants(value: Any) -> Iterator[_Node]:
+    """Yields every node in *value*, a part of the tree."""
     if isinstance(value, dict):
         yield value
-        value = list(value.values())
-    for child in value if isinstance(value, list) else ():
-        yield from _descendants(child)
+        for child in value.values():
+            yield from _descendants(child)
+    elif isinstance(value, list):
+        for child in value:
+            yield from _descendants(child)
 
 
 class _TableFinder:
@@ -89,6 +99,7 @@ class _TableFinder:
         self.reads_catalog = False
         self._conditions = conditions
         self._source_hours: dict[int, Hours] = {}  # by the id() of an item of a FROM clause
+
         self._ctes: dict[str, list[_Node]] = {}
         for node in _descendants(tree):
             for entry in (node.get("cte_map") or {}).get("map", ()):
@@ -101,6 +112,7 @@ class _TableFinder:
                 self.visit(child, None, open_ctes)
         if not isinstance(value, dict):
             return
+
         kind = value.get("type")
         if kind == "SELECT_NODE":
             self._filter_sources(value, hours)
@@ -113,16 +125,21 @@ class _TableFinder:
         elif kind == "SUBQUERY" and id(value) in self._source_hours:
             self.visit(value["subquery"]["node"], self._source_hours[id(value)], open_ctes)
             return
+
         self.visit([child for key, child in value.items() if key != "cte_map"], None, open_ctes)
 
     def _visit_table(self, table: _Node, open_ctes: tuple[str, ...]) -> None:
         """Takes the name for a table and for every CTE of that name, whichever is in scope."""
-        name, hours = table["table_name"], self._source_hours.get(id(table))
+        name = table["table_name"]
+        hours = self._source_hours.get(id(table))
         self.reads_catalog |= bool(table.get("schema_name")) or name.startswith("duckdb_")
+
         if name.lower() in open_ctes:  # it may be recursive
-            hours = None
+            self.tables[name] = None
+            return
+
         self.tables[name] = either(self.tables.get(name, hours), hours)
-        for cte in () if name.lower() in open_ctes else self._ctes.get(name.lower(), ()):
+        for cte in self._ctes.get(name.lower(), ()):
             body = cte.get("query_node") or cte["query"]["node"]
             self.visit(body, None if cte.get("aliases") else hours, (*open_ctes, name.lower()))
 
@@ -138,11 +155,11 @@ class _TableFinder:
                 names = [name.lower() for name in node.get("column_names", ())]
                 return names in (["time"], [alias, "time"])
 
-            own = self._conditions.hours(select.get("where_clause"), is_time)
+            own_hours = self._conditions.hours(select.get("where_clause"), is_time)
             is_alone = len(tables) == 1 and source is sources[0]
-            if _passes_time(select, is_time, star_does=is_alone):
-                own = intersection(own, hours)
-            self._source_hours[id(source)] = own
+            if _passes_time(select, is_time, star_has_time=is_alone):
+                own_hours = intersection(own_hours, hours)
+            self._source_hours[id(source)] = own_hours
 
 
 def _joined_sources(source: _Node) -> list[_Node]:
@@ -151,11 +168,12 @@ def _joined_sources(source: _Node) -> list[_Node]:
         return [source]
     is_plain = source["ref_type"] in ("REGULAR", "CROSS", "NATURAL") and not source.get("sample")
     if not is_plain or source["join_type"] not in ("INNER", "LEFT", "RIGHT", "OUTER", "FULL"):
+        # Placeholders that count as sources, but to which no condition is passed.
         return [{"type": "JOIN"}, {"type": "SUBQUERY", "sample": True}]
     return [*_joined_sources(source["left"]), *_joined_sources(source["right"])]
 
 
-def _passes_time(select: _Node, is_time: _IsTime, *, star_does: bool) -> bool:
+def _passes_time(select: _Node, is_time: _IsTime, *, star_has_time: bool) -> bool:
     """Returns whether each row of *select* stems from one row of a source, and has its time."""
     if (
         any(select.get(clause) for clause in ("group_expressions", "having", "qualify"))
@@ -164,10 +182,11 @@ def _passes_time(select: _Node, is_time: _IsTime, *, star_does: bool) -> bool:
         or any(node.get("class") == "WINDOW" for node in _descendants(select["select_list"]))
     ):
         return False
+
     for item in select["select_list"]:
         if item["class"] == "STAR":
             changes = (value for key, value in item.items() if key.endswith("_list"))
-            return star_does and not any((*changes, item["columns"], item["relation_name"]))
+            return star_has_time and not any((*changes, item["columns"], item["relation_name"]))
         name = item.get("alias") or item.get("column_names", [""])[-1]
         if name.lower() == "time":
             return is_time(item)
@@ -185,7 +204,7 @@ class _Conditions:
         starts = ", ".join(str(day_ns // 1000) for day_ns in days)
         self._samples = (
             f"SELECT make_timestamptz(day + quarter * {_QUARTER_US} + edge) AS time FROM "
-            f"unnest([{starts}]::BIGINT[]) d(day), range(96) q(quarter), "
+            f"unnest([{starts}]::BIGINT[]) d(day), range({_QUARTERS_PER_DAY}) q(quarter), "
             f"(VALUES (0), ({_QUARTER_US - 1})) e(edge)"
         )
 
@@ -195,18 +214,17 @@ class _Conditions:
             return None
         kind = condition["type"]
         if kind in ("CONJUNCTION_AND", "CONJUNCTION_OR"):
-            first, *others = (self.hours(child, is_time) for child in condition["children"])
-            for other in others:
-                first = (
-                    intersection(first, other)
-                    if kind == "CONJUNCTION_AND"
-                    else either(first, other)
-                )
-            return first
+            combine = intersection if kind == "CONJUNCTION_AND" else either
+            return reduce(combine, (self.hours(child, is_time) for child in condition["children"]))
+
         if kind == "COMPARE_BETWEEN":
-            value, lower, upper = condition["input"], condition["lower"], condition["upper"]
+            value = condition["input"]
+            lower = condition["lower"]
+            upper = condition["upper"]
         elif kind == "COMPARE_EQUAL":
-            value, lower, upper = condition["left"], condition["right"], condition["right"]
+            value = condition["left"]
+            lower = condition["right"]
+            upper = condition["right"]
         elif kind in _ORDERINGS:
             return self._compare(kind, condition["left"], condition["right"], is_time)
         else:
@@ -219,12 +237,15 @@ class _Conditions:
 
         if not _has_one_monotonic([left, right], is_time):
             return None
+
+        # DuckDB turns the comparison back into SQL, as the only item of a SELECT.
         statement = _parse(self._database, "SELECT 0 < 0")
         comparison = statement["statements"][0]["node"]["select_list"][0]
         comparison.update(json.loads(json.dumps({"type": kind, "left": left, "right": right})))
         for node in _descendants(comparison):
             if is_time(node):
                 node["column_names"] = ["time"]
+
         try:
             deserialize = f"SELECT json_deserialize_sql({sql_text(json.dumps(statement))}::JSON)"
             ((select,),) = self._database.execute(deserialize).fetchall()

@@ -105,6 +105,7 @@ class ResultTables:
                 result = self._run(sql, limit, catalog, scope)
                 if all(map(os.path.lexists, catalog.unreadable)):
                     break
+
         warnings = [f"{file} was skipped: {reason}" for file, reason in catalog.unreadable.items()]
         if len(warnings) > _MAX_NOTES:
             warnings[_MAX_NOTES:] = [f"{len(warnings) - _MAX_NOTES} more files were skipped"]
@@ -125,14 +126,15 @@ class ResultTables:
                 except (duckdb.BinderException, duckdb.CatalogException) as error:
                     failure: duckdb.Error = error
                     del searches[0]
-                    may_succeed = bool(searches) and any(
-                        hours is not None for hours in (scope or {}).values()
-                    )
+                    is_limited = any(hours is not None for hours in (scope or {}).values())
+                    may_succeed = bool(searches) and is_limited
                 except duckdb.Error as error:
                     failure = error
                     may_succeed = _exclude_damaged(catalog, views.groups, error)
             if not may_succeed:
-                tables = [*catalog.applications(None), *["cameras"] * bool(self._cameras)]
+                tables = list(catalog.applications(None))
+                if self._cameras:
+                    tables.append("cameras")
                 raise query_error(failure, tables)
 
 
@@ -171,19 +173,27 @@ def _exclude_damaged(catalog: ResultCatalog, groups: list[FileGroup], error: Exc
     is_about_a_value = isinstance(error, duckdb.DataError | duckdb.InvalidInputException)
     if is_about_a_value and not re.search("parquet|file|encoding", str(error), re.IGNORECASE):
         return False
-    before = len(catalog.unreadable)
+
     # Most errors name the file, which saves reading all of them.
-    blamed = [g._replace(files=[f]) for g in groups for f in g.files if f in str(error)]
-    for suspects in blamed, list(groups):
-        while suspects:
-            group = suspects.pop()
-            if (reason := _read_error(group)) and len(group.files) == 1:
-                catalog.unreadable[group.files[0]] = reason
-            elif reason:
-                suspects += (group._replace(files=group.files[offset::2]) for offset in (0, 1))
-        if len(catalog.unreadable) > before:
-            return True
-    return False
+    named_files = []
+    for group in groups:
+        named_files += [group._replace(files=[file]) for file in group.files if file in str(error)]
+    return _mark_unreadable(catalog, named_files) or _mark_unreadable(catalog, groups)
+
+
+def _mark_unreadable(catalog: ResultCatalog, groups: list[FileGroup]) -> bool:
+    """Finds the damaged files of *groups* by bisection, and returns whether any was new."""
+    known_count = len(catalog.unreadable)
+    suspects = list(groups)
+    while suspects:
+        group = suspects.pop()
+        reason = _read_error(group)
+        if reason and len(group.files) == 1:
+            catalog.unreadable[group.files[0]] = reason
+        elif reason:
+            suspects.append(group._replace(files=group.files[0::2]))
+            suspects.append(group._replace(files=group.files[1::2]))
+    return len(catalog.unreadable) > known_count
 
 
 def _read_error(group: FileGroup) -> str:
@@ -204,20 +214,23 @@ class _Views:
     def __init__(
         self, database: DuckDBPyConnection, catalog: ResultCatalog, searched: Hours
     ) -> None:
-        self._database, self._catalog, self._searched = database, catalog, searched
+        self._database = database
+        self._catalog = catalog
+        self._searched = searched
         self.groups: list[FileGroup] = []
 
     def create(self, scope: dict[str, Hours] | None, cameras: list[CameraRow], sql: str) -> None:
-        if scope is None:
+        views = {}
+        if scope is None:  # the query may read any table
             apps = distinct_names(self._catalog.applications(None), ())
             views = {name: self._application(app, None)[0] for app, name in apps.items()}
-            scope = {name: None for name in _DERIVED_TABLES if name in sql.lower()}
-            scope = dict.fromkeys(scope.keys() - views.keys())
-        else:
-            views = {}
+            derived_tables = {name for name in _DERIVED_TABLES if name in sql.lower()}
+            scope = dict.fromkeys(derived_tables - views.keys())
+
         for name, hours in _merged_spellings(scope).items():
             if select := self._table(name, hours, has_cameras=bool(cameras)):
                 views[name] = select
+
         files = ", ".join(sql_text(file) for group in self.groups for file in group.files)
         self._database.execute(f"SET allowed_paths=[{files}]")
         for name, select in views.items():
@@ -232,7 +245,8 @@ class _Views:
         # An application may have that name, but `where` must not list the whole history for it.
         listed_hours = self._catalog.latest(1) if is_cameras else either(hours, self._searched)
         apps = self._catalog.applications(listed_hours)
-        app = name if name in apps else next((a for a in apps if a.lower() == name.lower()), None)
+        namesakes = (app for app in apps if app.lower() == name.lower())
+        app = name if name in apps else next(namesakes, None)
         if app is not None:
             return self._application(app, hours)[0]
         if name.lower() == "crossings":
@@ -249,7 +263,7 @@ class _Views:
             others = self._catalog.groups(app, self._searched)
             for name, column in common_outputs(group.outputs for group in others).items():
                 outputs[name] = extended_type(outputs.get(name), column)
-        return select_table([(g.select(), g.outputs) for g in groups], outputs), outputs
+        return select_table([(group.select(), group.outputs) for group in groups], outputs), outputs
 
     def _crossings(self, hours: Hours) -> str:
         """Returns the table with one row per crossing of any line."""
@@ -308,10 +322,14 @@ class _Views:
     def _items(self, hours: Hours, fields: dict[str, str]) -> Iterator[tuple[str, str, ColumnType]]:
         """Yields, for each output that may hold detections, its application, the SELECT of the
         *fields* of its items, and their type."""
+        columns = ", ".join(f"item.{field}" for field in fields)
+        as_text = ", ".join(f"item.{field}::VARCHAR" for field in fields)
+
         for app in self._catalog.applications(hours):
             table, outputs = self._application(app, hours)
             for name, column in column_names(outputs).items():
-                output, value = outputs[name], f"results.{sql_name(column)}"
+                output = outputs[name]
+                value = f"results.{sql_name(column)}"
                 items = output.fields.get("items") if isinstance(output, StructType) else output
                 if items != JSON and not isinstance(items, ListType):
                     continue
@@ -320,14 +338,14 @@ class _Views:
                     # Its type changes, so take the items that have these fields.
                     structure = sql_text(msgspec.json.encode({"items": [fields]}).decode())
                     value = f"json_transform({converted(value, output, JSON)}, {structure})"
+
                 unnested = f"unnest(struct_extract({value}, 'items')) AS item"
-                yield (
-                    app,
-                    f"SELECT time, camera, incarnation, {', '.join(f'item.{f}' for f in fields)} "
+                select = (
+                    f"SELECT time, camera, incarnation, {columns} "
                     f"FROM (SELECT time, camera, incarnation, {unnested} FROM ({table}) results) "
-                    f"WHERE coalesce({', '.join(f'item.{f}::VARCHAR' for f in fields)}) NOT NULL",
-                    item,
+                    f"WHERE coalesce({as_text}) NOT NULL"
                 )
+                yield app, select, item
 
 
 def _merged_spellings(scope: dict[str, Hours]) -> dict[str, Hours]:

@@ -23,7 +23,7 @@ from edgesdk.history.store.ownership import HISTORY_VERSION, MARK_FILE
 from edgesdk.history.store.values import VALUES_FILE, last_incarnation, sample_incarnations
 from edgesdk.support.durations import parse_time
 from edgesdk.support.stores import check_document, check_folder
-from edgesdk.support.time_units import HOUR, SECOND
+from edgesdk.support.time_units import HOUR, MILLISECOND, SECOND
 
 # A video file belongs to the hour in which it starts and may extend beyond it. Files from other
 # NVRs last up to an hour.
@@ -32,7 +32,8 @@ _GAP_NS = 10 * SECOND
 # The periods of a longer time range are found from file names: indexes have megabytes per hour.
 _EXACT_NS = 2 * HOUR
 _USUAL_FILE_NS = 30 * SECOND
-_SAME_CLOCK_NS = 30_000_000_000
+_SAME_CLOCK_NS = 30 * SECOND  # a larger change between the two clocks is a jump
+_FOREVER_NS = 1 << 62
 
 
 def parse_moment(text: str, now_ns: int) -> int:
@@ -79,7 +80,7 @@ class Archive:
         if not self.root.is_dir():
             return []
         folders = (folder for folder in self.root.iterdir() if folder.is_dir())
-        return sorted(f.name for f in folders if next(f.glob("????-??-??/??"), None))
+        return sorted(folder.name for folder in folders if next(folder.glob("????-??-??/??"), None))
 
     def hours(self, camera: str | None = None) -> Iterator[Hour]:
         """Yields the hours of *camera*, or of all, the oldest first."""
@@ -101,6 +102,7 @@ class Archive:
         """Returns the last incarnation of *camera* that has stored data, or 0."""
         files = [*self.root.glob(f"{camera}/????-??-??/??/{FRAMES_FILE}")]
         files += self.root.glob(f"{camera}/????-??-??/??/{VALUES_FILE}")
+
         last = 0
         # By when they were written: the clock may have been set back.
         for file in sorted(files, key=_written_ns)[-2:]:
@@ -110,7 +112,7 @@ class Archive:
                 last = max(last, last_incarnation(file))
         return last
 
-    def results(self, start_ns: int = 0, end_ns: int = 1 << 62) -> list[Path]:
+    def results(self, start_ns: int = 0, end_ns: int = _FOREVER_NS) -> list[Path]:
         """Returns the files with the results of all applications, the oldest first; those of whole
         hours, from *start_ns* up to *end_ns*."""
         hours = (hour for hour in self.hours() if start_ns - HOUR < hour.begins_ns < end_ns)
@@ -127,25 +129,20 @@ class Archive:
         for hour in self._hours_of(camera, start_ns, end_ns):
             if end_ns - start_ns > _EXACT_NS:
                 periods += _named_periods(hour)
-            elif len(times := np.sort(_stored_rows(hour, start_ns, end_ns)["utc_ns"])):
-                breaks = np.flatnonzero(np.diff(times) > _GAP_NS)
-                first, last = np.r_[0, breaks + 1], np.r_[breaks, len(times) - 1]
-                periods += zip(times[first].tolist(), times[last].tolist(), strict=True)
-        merged: list[tuple[int, int]] = []
-        for begin, end in sorted(periods):
-            if merged and begin - merged[-1][1] <= _GAP_NS:
-                merged[-1] = merged[-1][0], max(end, merged[-1][1])
             else:
-                merged.append((begin, end))
+                periods += _indexed_periods(hour, start_ns, end_ns)
+
         return [
-            (max(a, start_ns), min(b, end_ns)) for a, b in merged if a < end_ns and b >= start_ns
+            (max(first_ns, start_ns), min(last_ns, end_ns))
+            for first_ns, last_ns in _merged_across_gaps(periods)
+            if first_ns < end_ns and last_ns >= start_ns
         ]
 
     def playback_start(self, camera: str, utc_ns: int, *, seek: bool) -> int | None:
         """Returns the time of the first frame from *utc_ns* on or, with *seek*, of the nearest."""
         if seek:
             return self.nearest(camera, utc_ns)
-        later = self.indexes(camera, utc_ns, 1 << 62)
+        later = self.indexes(camera, utc_ns, _FOREVER_NS)
         return next((int(rows["utc_ns"].min()) for _, rows in later), None)
 
     def indexes(
@@ -159,23 +156,27 @@ class Archive:
 
     def nearest(self, camera: str, utc_ns: int) -> int | None:
         """Returns the capture time of *camera*'s recorded frame nearest to *utc_ns*, or None."""
-        near = self.frame_rows(camera, utc_ns - SECOND, utc_ns + SECOND)["utc_ns"]
-        if len(near):
-            return int(near[abs(near - utc_ns).argmin()])
-        best: int | None = None
-        hours = sorted(self.hours(camera), key=lambda hour: abs(hour.begins_ns - utc_ns))
-        for hour in hours:
-            if best is not None and abs(hour.begins_ns - utc_ns) > abs(best - utc_ns) + 2 * HOUR:
+        nearby_times = self.frame_rows(camera, utc_ns - SECOND, utc_ns + SECOND)["utc_ns"]
+        if len(nearby_times):
+            return _nearest_time(nearby_times, utc_ns)
+
+        def distance_ns(time_ns: int) -> int:
+            return abs(time_ns - utc_ns)
+
+        best_ns: int | None = None
+        for hour in sorted(self.hours(camera), key=lambda hour: distance_ns(hour.begins_ns)):
+            if (
+                best_ns is not None
+                and distance_ns(hour.begins_ns) > distance_ns(best_ns) + 2 * HOUR
+            ):
                 break
-            times = _stored_rows(hour, 0, 1 << 62)["utc_ns"]
-            if len(times):
-                nearest_ns = int(times[abs(times - utc_ns).argmin()])
-                best = (
-                    nearest_ns
-                    if best is None
-                    else min(best, nearest_ns, key=lambda t: abs(t - utc_ns))
-                )
-        return best
+            times = _stored_rows(hour, 0, _FOREVER_NS)["utc_ns"]
+            if not len(times):
+                continue
+            candidate_ns = _nearest_time(times, utc_ns)
+            if best_ns is None or distance_ns(candidate_ns) < distance_ns(best_ns):
+                best_ns = candidate_ns
+        return best_ns
 
     def bounds(self, camera: str, start_ns: int, end_ns: int) -> tuple[int, int]:
         """Returns the part of *start_ns* to *end_ns* in which *camera* may have recordings; two
@@ -200,16 +201,21 @@ class Archive:
         indexes = {hour: rows for hour, rows in indexes.items() if len(rows)}
         if not indexes:
             return np.zeros(0, SELECTED_ROW)
+
         incarnation_at: dict[int, int] = {}
         for hour in indexes:
             incarnation_at |= sample_incarnations(hour.folder / VALUES_FILE)
         incarnations = live_incarnations(list(indexes.values()), incarnation_at)
+
         parts = []
         for hour, rows in indexes.items():
-            own, incarnations = incarnations[: len(rows)], incarnations[len(rows) :]
-            chosen = _rows_with_video(hour, rows, start_ns, end_ns)
-            parts.append(_selection(hour, rows[chosen]))
-            parts[-1]["incarnation"] = own[chosen]
+            hour_incarnations = incarnations[: len(rows)]
+            incarnations = incarnations[len(rows) :]
+            positions = _rows_with_video(hour, rows, start_ns, end_ns)
+            part = _selection(hour, rows[positions])
+            part["incarnation"] = hour_incarnations[positions]
+            parts.append(part)
+
         selected = np.concatenate(parts)
         return selected[np.lexsort((selected["sequence"], selected["incarnation"]))]
 
@@ -220,27 +226,47 @@ class Archive:
         return [Hour(camera, Path(folder), begins_ns) for begins_ns, folder in hours]
 
 
+def _nearest_time(times_ns: NDArray[np.int64], utc_ns: int) -> int:
+    return int(times_ns[abs(times_ns - utc_ns).argmin()])
+
+
+def _merged_across_gaps(periods: Iterable[tuple[int, int]]) -> list[tuple[int, int]]:
+    merged: list[tuple[int, int]] = []
+    for first_ns, last_ns in sorted(periods):
+        if merged and first_ns - merged[-1][1] <= _GAP_NS:
+            first_ns, previous_last_ns = merged.pop()
+            last_ns = max(last_ns, previous_last_ns)
+        merged.append((first_ns, last_ns))
+    return merged
+
+
+def _indexed_periods(hour: Hour, start_ns: int, end_ns: int) -> Iterator[tuple[int, int]]:
+    """Yields the periods in which an hour's index has frames without a gap."""
+    times_ns = np.sort(_stored_rows(hour, start_ns, end_ns)["utc_ns"])
+    if len(times_ns):
+        for run in np.split(times_ns, np.flatnonzero(np.diff(times_ns) > _GAP_NS) + 1):
+            yield int(run[0]), int(run[-1])
+
+
 def _named_periods(hour: Hour) -> Iterator[tuple[int, int]]:
     """Yields the periods of an hour's video files, and looks up only the ends before a pause."""
-    starts = sorted(ms for ms in map(video_ms, names_in(hour.folder)) if ms is not None)
-    ends = [
-        index
-        for index, (ms, later) in enumerate(zip(starts, [*starts[1:], 1 << 40], strict=False))
-        if (later - ms) * 1_000_000 > _USUAL_FILE_NS
-    ]
+    runs: list[list[int]] = []  # the starts of consecutive files, in milliseconds of the hour
+    for file_ms in sorted(ms for ms in map(video_ms, names_in(hour.folder)) if ms is not None):
+        if not runs or (file_ms - runs[-1][-1]) * MILLISECOND > _USUAL_FILE_NS:
+            runs.append([])
+        runs[-1].append(file_ms)
+
     with suppress(OSError, ValueError):  # no index, or an empty one
         index = hour.folder / FRAMES_FILE
         rows = np.memmap(index, FRAME_ROW, "r", shape=index.stat().st_size // FRAME_ROW.itemsize)
-        files, times = np.asarray(rows["file_ms"]), np.asarray(rows["utc_ns"])
-        for first, last in zip([0, *(index + 1 for index in ends)], ends, strict=False):
-            begin_ns, min_end_ns = (
-                hour.begins_ns + starts[index] * 1_000_000 for index in (first, last)
-            )
-            row = bisect_right(files, starts[last]) - 1
-            yield (
-                begin_ns,
-                max(min_end_ns, int(times[row])) if files[row] == starts[last] else min_end_ns,
-            )
+        file_of_row = np.asarray(rows["file_ms"])
+        for run in runs:
+            last_file_ms = run[-1]
+            last_ns = hour.begins_ns + last_file_ms * MILLISECOND
+            last_row = bisect_right(file_of_row, last_file_ms) - 1
+            if file_of_row[last_row] == last_file_ms:
+                last_ns = max(last_ns, int(rows["utc_ns"][last_row]))
+            yield hour.begins_ns + run[0] * MILLISECOND, last_ns
 
 
 def _written_ns(file: Path) -> int:
@@ -258,7 +284,7 @@ def _last_ns(hour: Hour) -> int:
         last_ns = int(np.fromfile(index, FRAME_ROW, 1, offset=offset)["utc_ns"][0])
         if last_ns >= hour.begins_ns + HOUR - _USUAL_FILE_NS:
             return last_ns
-    return 1 << 62
+    return _FOREVER_NS
 
 
 def _reaches(hour: Hour, start_ns: int) -> bool:
@@ -289,7 +315,8 @@ def _rows_with_video(
     positions = np.flatnonzero((rows["utc_ns"] >= start_ns) & (rows["utc_ns"] < end_ns))
     if not len(positions):
         return positions
-    files, names = rows["file_ms"][positions], set(names_in(hour.folder))
+    files = rows["file_ms"][positions]
+    names = set(names_in(hour.folder))
     # Files are deleted when the disk is full.
     deleted = [ms for ms in np.unique(files) if video_name(int(ms)) not in names]
     return positions[~np.isin(files, deleted)]
@@ -318,22 +345,25 @@ def live_incarnations(
         np.concatenate([rows[name] for rows in hours])
         for name in ("incarnation", "sequence", "mono_ns", "utc_ns")
     )
+
     is_same = indexed[1:] == indexed[:-1]
     goes_back = (indexed[1:] < indexed[:-1]) | (is_same & (sequence[1:] <= sequence[:-1]))
     # Ids also go back at the B-frames of a stream that is not decoded, and between two hours that
     # were recorded before and after the clock was set back.
     restarts = goes_back & (mono_ns[1:] > mono_ns[:-1])
     for index in np.cumsum([len(rows) for rows in hours[:-1]]):
-        if (
-            abs(utc_ns[index] - mono_ns[index] - utc_ns[index - 1] + mono_ns[index - 1])
-            > _SAME_CLOCK_NS
-        ):
+        offset_ns = utc_ns[index] - mono_ns[index]
+        previous_offset_ns = utc_ns[index - 1] - mono_ns[index - 1]
+        if abs(offset_ns - previous_offset_ns) > _SAME_CLOCK_NS:
             restarts[index - 1] = False
+
     restored: NDArray[np.uint64] = indexed.copy()
     for index in np.flatnonzero(np.isin(utc_ns, list(incarnation_at))):
         restored[index] = max(int(indexed[index]), incarnation_at[int(utc_ns[index])])
     if restarts.any() or (restored != indexed).any():
         previous = 0
         for run in np.split(restored, np.flatnonzero(restarts | ~is_same) + 1):
-            run[:] = previous = max(int(run.max()), previous + 1)
+            incarnation = max(int(run.max()), previous + 1)
+            run[:] = incarnation
+            previous = incarnation
     return restored

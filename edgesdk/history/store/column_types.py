@@ -22,6 +22,7 @@ NO_VALUE = "TINYINT"
 
 _MAX_FIELDS = 500
 _EXACT_IN_DOUBLE = 1 << 53
+_WIDE_INTEGER_LIMIT = 10**38  # that of STORED_WIDE_INTEGER
 _INTEGERS = ("INTEGER", "BIGINT", WIDE_INTEGER)
 _FIT_DOUBLE = ("INTEGER", "BIGINT", "FLOAT", "DOUBLE")
 _SCALARS = {bool: "BOOLEAN", float: "DOUBLE", str: "VARCHAR"}
@@ -89,20 +90,22 @@ def type_of_output(value: Any) -> ColumnType:
     """Returns the type of one output of one record, as decoded from JSON."""
     if type(value) is not dict:
         return _scalar_type(value)
+
     kind = value.get("type")
     declared = BUILT_IN.get(kind) if type(kind) is str else None
     if declared is None:
         return _struct({name: _scalar_type(field_value) for name, field_value in value.items()}, "")
+
     fields = dict(declared.fields)
     if kind == "detections" and "keypoint_count" in value:  # else "keypoints" is an attribute
         fields["items"] = ListType(_POSE)
     for name, field_value in value.items():
-        if name != "type":
-            fields[name] = (
-                _widen_type(fields[name], field_value)
-                if name in fields
-                else _scalar_type(field_value)
-            )
+        if name == "type":
+            continue
+        if name in fields:
+            fields[name] = _widen_type(fields[name], field_value)
+        else:
+            fields[name] = _scalar_type(field_value)
     return _struct(fields, kind)
 
 
@@ -110,7 +113,7 @@ def _scalar_type(value: Any) -> ColumnType:
     if type(value) is int:
         if abs(value) <= _EXACT_IN_DOUBLE:
             return "BIGINT"
-        return WIDE_INTEGER if abs(value) < 10**38 else JSON
+        return WIDE_INTEGER if abs(value) < _WIDE_INTEGER_LIMIT else JSON
     return None if value is None else _SCALARS.get(type(value), JSON)
 
 
@@ -118,19 +121,25 @@ def _widen_type(declared: ColumnType, value: Any) -> ColumnType:
     """Returns a type for *value* and all that *declared*, a part of a built-in type, holds."""
     if value is None or declared == JSON:
         return declared
+
     if isinstance(declared, ListType) and type(value) is list:
         item = declared.item
         for element in value:
             item = _widen_type(item, element)
         return declared if item is declared.item else ListType(item)
+
     if isinstance(declared, StructType) and type(value) is dict:
         changed = {}
         for name, element in value.items():
-            before = declared.fields.get(name)
-            after = _widen_type(before or ("VARCHAR" if name == "identity" else JSON), element)
-            if after is not before:
-                changed[name] = after
+            field_type = declared.fields.get(name)
+            # Besides identities, the attributes of a detection are JSON.
+            wider_type = _widen_type(
+                field_type or ("VARCHAR" if name == "identity" else JSON), element
+            )
+            if wider_type is not field_type:
+                changed[name] = wider_type
         return _struct(declared.fields | changed, "") if changed else declared
+
     if declared == "INTEGER" and type(value) is int and abs(value) < 1 << 31:
         return declared
     return common_type(declared, _scalar_type(value))
@@ -148,14 +157,17 @@ def common_type(first: ColumnType, second: ColumnType) -> ColumnType:
         return first
     if first is None:
         return second
+
     if isinstance(first, StructType) and isinstance(second, StructType):
         fields = dict(first.fields)
         for name, field_type in second.fields.items():
             fields[name] = common_type(fields.get(name), field_type)
         kinds = {first.kind, second.kind} - {None}
-        if len(kinds) > 1:
+        if len(kinds) > 1:  # the kind varies, so it becomes a field
             fields["type"] = common_type(fields.get("type"), "VARCHAR")
-        return _struct(fields, "" if len(kinds) > 1 else next(iter(kinds), None))
+            return _struct(fields, "")
+        return _struct(fields, next(iter(kinds), None))
+
     if isinstance(first, ListType) and isinstance(second, ListType):
         return ListType(common_type(first.item, second.item))
     if first in _INTEGERS and second in _INTEGERS:
@@ -195,9 +207,11 @@ def converted(value: str, source: ColumnType, target: ColumnType, depth: int = 0
         return f"NULL::{sql_type(target)}"
     if sql_type(source) == sql_type(target):
         return value
+
     if isinstance(source, ListType) and isinstance(target, ListType):
         item = f"item{depth}"
         return f"[{converted(item, source.item, target.item, depth + 1)} FOR {item} IN {value}]"
+
     if isinstance(source, StructType) and isinstance(target, StructType):
         fields = {}
         for name, field_type in target.fields.items():
@@ -207,6 +221,7 @@ def converted(value: str, source: ColumnType, target: ColumnType, depth: int = 0
                 field = f"struct_extract({value}, {sql_text(name)})"
                 fields[name] = converted(field, source.fields.get(name), field_type, depth)
         return _struct_literal(value, fields)
+
     if target == JSON and isinstance(source, StructType) and source.kind:
         value = converted(value, source, StructType({"type": "VARCHAR", **source.fields}), depth)
     return f"to_json({value})" if target == JSON else f"CAST({value} AS {sql_type(target)})"
@@ -232,14 +247,15 @@ def _struct_literal(unless_null: str, fields: dict[str, str]) -> str:
 def distinct_names(names: Iterable[str], reserved: Collection[str]) -> dict[str, str]:
     """Returns an SQL name for each of *names*: itself, with ``_`` added while that is taken. SQL
     ignores letter case, so a name in lower case has priority."""
-    used, chosen = set(reserved), dict.fromkeys(names, "")
-    for name in sorted(chosen, key=lambda name: (name != name.lower(), name)):
-        free = "".join(letter if letter.isprintable() else "_" for letter in name) or "_"
-        while free.lower() in used:
-            free += "_"
-        used.add(free.lower())
-        chosen[name] = free
-    return chosen
+    used_names = set(reserved)
+    sql_names = dict.fromkeys(names, "")
+    for name in sorted(sql_names, key=lambda name: (name != name.lower(), name)):
+        candidate = "".join(letter if letter.isprintable() else "_" for letter in name) or "_"
+        while candidate.lower() in used_names:
+            candidate += "_"
+        used_names.add(candidate.lower())
+        sql_names[name] = candidate
+    return sql_names
 
 
 def sql_name(text: str) -> str:

@@ -24,7 +24,8 @@ from edgesdk.history.store.hour_folders import is_packed_name
 from edgesdk.history.store.line_types import decode_json
 from edgesdk.history.store.values import VALUES_FILE, is_value_store
 
-EVENTS_SUFFIX, EVENTS_TAG = ".events", b"edgesdk events "
+EVENTS_SUFFIX = ".events"
+EVENTS_TAG = b"edgesdk events "
 """The end of the name, and the first bytes, of a file of :mod:`~edgesdk.history.events.cache`."""
 
 COUNTS_FILE = "counts.cache"
@@ -33,6 +34,8 @@ COUNTS_TAG = b"edgesdk counts "
 
 _HEADER_BYTES = 1 << 16
 _LINE_BYTES = 1 << 24
+_CHECKED_ROWS = 16  # of an index
+_PARQUET_TAIL_BYTES = 8  # the footer's length, and the magic bytes
 _PARQUET = b"PAR1"
 
 
@@ -80,27 +83,32 @@ def hour_files(folder: Path) -> HourFiles:
     and OSError."""
     with os.scandir(folder) as entries:
         is_file_by_name = {entry.name: entry.is_file(follow_symlinks=False) for entry in entries}
-    sorted_files = HourFiles([], [], [], [], [])
-    indexed: set[int] = set()
-    if is_file_by_name.get(FRAMES_FILE) and _is_index(
-        rows := read_rows(folder), folder / FRAMES_FILE
-    ):
-        sorted_files.frames.append(folder / FRAMES_FILE)
-        indexed = set(np.unique(rows["file_ms"]).tolist())
+
+    files = HourFiles([], [], [], [], [])
+    indexed_ms: set[int] = set()
+    if is_file_by_name.get(FRAMES_FILE):
+        rows = read_rows(folder)
+        if _is_index(rows, folder / FRAMES_FILE):
+            files.frames.append(folder / FRAMES_FILE)
+            indexed_ms = set(np.unique(rows["file_ms"]).tolist())
     has_values = is_file_by_name.get(VALUES_FILE) and is_value_store(folder / VALUES_FILE)
-    for name, regular in sorted(is_file_by_name.items()):
-        file, file_ms = folder / name, video_ms(name)
-        if file in sorted_files.frames:
+
+    for name, is_regular in sorted(is_file_by_name.items()):
+        file = folder / name
+        file_ms = video_ms(name)
+        if file in files.frames:
             continue
-        if regular and file_ms is not None and (file_ms in indexed or _is_tagged(file, file_ms)):
-            sorted_files.videos.append(file)
-        elif regular and has_values and re.fullmatch(rf"{VALUES_FILE}(-wal|-shm|-journal)?", name):
-            sorted_files.values.append(file)
-        elif regular and is_results_file(file):
-            sorted_files.results.append(file)
+        if not is_regular:
+            files.foreign.append(file)
+        elif file_ms is not None and (file_ms in indexed_ms or _is_tagged(file, file_ms)):
+            files.videos.append(file)
+        elif has_values and re.fullmatch(rf"{VALUES_FILE}(-wal|-shm|-journal)?", name):
+            files.values.append(file)
+        elif is_results_file(file):
+            files.results.append(file)
         else:
-            sorted_files.foreign.append(file)
-    return sorted_files
+            files.foreign.append(file)
+    return files
 
 
 def read_rows(folder: Path) -> NDArray[np.void]:
@@ -168,9 +176,11 @@ def _is_index(rows: NDArray[np.void], file: Path) -> bool:
     if not len(rows):
         return not file.stat().st_size
     # A power cut may leave garbage at the end.
-    first = rows[:16]
-    flags = np.frombuffer(first["key"].tobytes(), np.uint8)
-    return bool((first["file_ms"] < HOUR_MS).all() and (flags < 2).all() and first["utc_ns"].any())
+    first_rows = rows[:_CHECKED_ROWS]
+    key_bytes = np.frombuffer(first_rows["key"].tobytes(), np.uint8)
+    has_boolean_keys = (key_bytes <= 1).all()
+    has_valid_files = (first_rows["file_ms"] < HOUR_MS).all()
+    return bool(has_boolean_keys and has_valid_files and first_rows["utc_ns"].any())
 
 
 def _is_tagged(file: Path, file_ms: int) -> bool:
@@ -191,10 +201,11 @@ def _begins_with(file: Path, is_ours: Callable[[bytes], bool]) -> bool:
 def _has_result_columns(file: Path) -> bool:
     """Looks for the columns of results in the schema, with which a Parquet footer begins."""
     with file.open("rb") as stream:
-        stream.seek(-8, os.SEEK_END)
-        end = stream.read(8)
-        if end[4:] != _PARQUET:
+        stream.seek(-_PARQUET_TAIL_BYTES, os.SEEK_END)
+        tail = stream.read(_PARQUET_TAIL_BYTES)
+        if tail[4:] != _PARQUET:
             return False
-        stream.seek(-8 - int.from_bytes(end[:4], "little"), os.SEEK_END)
+        footer_bytes = int.from_bytes(tail[:4], "little")
+        stream.seek(-_PARQUET_TAIL_BYTES - footer_bytes, os.SEEK_END)
         footer = stream.read(_HEADER_BYTES)
     return b"incarnation" in footer and b"timings_ns" in footer

@@ -51,7 +51,8 @@ class _PlainDetections(
     items: list[_PlainItem]
 
 
-_LINE, _DETECTIONS = msgspec.json.Decoder(_Line), msgspec.json.Decoder(_PlainDetections)
+_LINE = msgspec.json.Decoder(_Line)
+_DETECTIONS = msgspec.json.Decoder(_PlainDetections)
 
 
 def decode_json(data: bytes | str) -> Any:
@@ -71,12 +72,14 @@ def line_types(file: str, *, remember: bool = False) -> LineTypes:
         types = (_read_cached_types(stream) if remember else None) or LineTypes()
         remembered_size = types.size
         stream.seek(remembered_size)
+
         previous: dict[tuple[str, str], msgspec.Raw] = {}
         for line in stream:
             _add_line(types, line, previous)
             types.longest = max(types.longest, len(line))
             if line.endswith(b"\n"):  # else it may still be written
                 types.size += len(line)
+
         if remember and types.size > remembered_size:
             types.check = _check(stream, types.size)
             with suppress(OSError):

@@ -61,6 +61,7 @@ def recorded_applications(
         is_deployed = getattr(entry, "model_pins", None) is not None
         if not config.apps or (is_deployed and name not in config.apps):
             entries.append((name, entry))
+
     on_camera = [pair for pair in entries if pair[1].cameras is None or camera in pair[1].cameras]
     if not addresses and not entries:
         raise UsageError("specify the application: --app FILE.py:NAME")
@@ -89,9 +90,13 @@ def _noted_applications(note: HistoryNote | None) -> list[tuple[str | None, Appl
 
 def _is_same_address(given: str, configured: str) -> bool:
     """Returns whether *given*, whose name is optional, means the address *configured*."""
-    given_place, _, given_name = given.rpartition(":") if ":" in given else (given, "", "")
-    place, _, name = configured.rpartition(":")
-    return given_name in ("", name) and Path(given_place).resolve() == Path(place).resolve()
+    if ":" in given:
+        given_module, _, given_name = given.rpartition(":")
+    else:
+        given_module = given
+        given_name = ""
+    module, _, name = configured.rpartition(":")
+    return given_name in ("", name) and Path(given_module).resolve() == Path(module).resolve()
 
 
 def history_root(config: Config, folder: Path | None = None) -> Path:
@@ -100,8 +105,10 @@ def history_root(config: Config, folder: Path | None = None) -> Path:
 
     Raises UsageError if there is none, and HistoryError if it has a newer format.
     """
-    if folder is not None or config.history is not None:
-        root = folder or Path(config.history.path if config.history else "")
+    if folder is not None:
+        root = folder
+    elif config.history is not None:
+        root = Path(config.history.path)
     else:
         note = read_note(config)
         if note is None:
@@ -111,6 +118,7 @@ def history_root(config: Config, folder: Path | None = None) -> Path:
                 "--history"
             )
         root = Path(note.path)
+
     if not root.is_dir():
         raise UsageError(f"{root}: no such folder; expected the path of a [history] table")
     check_folder(root, HISTORY_VERSION, HistoryError)
@@ -121,7 +129,8 @@ def leave_note(config: Config, note: HistoryNote) -> None:
     """Writes *note* to this node's state directory, and to the default one for commands without
     --config. Raises OSError.
     """
-    own, default = state_directory(config.node), state_directory(NodeConfig())
+    own = state_directory(config.node)
+    default = state_directory(NodeConfig())
     if default != own:
         with suppress(OSError):  # a service may not have a home
             write_atomically(default / _NOTE, msgspec.json.encode(note))

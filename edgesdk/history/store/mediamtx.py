@@ -75,26 +75,28 @@ def start_times(segments: Sequence[Segment]) -> list[int]:
     has either. Without any evidence it is this machine's, with a warning. Raises UsageError for an
     unknown zone.
     """
-    unzoned = [segment for segment in segments if not segment.exact]
+    unzoned_segments = [segment for segment in segments if not segment.exact]
     zone = _stated_zone()
-    exact_starts = {} if zone else _evidence(unzoned)
-    if unzoned and not exact_starts and not zone:
+    known_offsets_ns = {} if zone else _evidence(unzoned_segments)
+    if unzoned_segments and not known_offsets_ns and not zone:
         log.warning(
             "the time zone of recordings such as %s is unknown, so this machine's is assumed; if "
             "MediaMTX runs in another, set %s, for example to UTC",
-            unzoned[0].path,
+            unzoned_segments[0].path,
             ZONE_VARIABLE,
         )
 
     def offset_ns(segment: Segment) -> int:
         if segment.exact:
             return 0
-        if segment in exact_starts:
-            return exact_starts[segment]
-        if exact_starts:
-            return exact_starts[
-                min(exact_starts, key=lambda other: abs(other.named_ns - segment.named_ns))
-            ]
+        if segment in known_offsets_ns:
+            return known_offsets_ns[segment]
+        if known_offsets_ns:
+            nearest = min(
+                known_offsets_ns, key=lambda other: abs(other.named_ns - segment.named_ns)
+            )
+            return known_offsets_ns[nearest]
+
         seconds = segment.named_ns // SECOND
         wall = datetime.fromtimestamp(seconds, timezone.utc).replace(tzinfo=zone)
         return (seconds - int(wall.timestamp())) * SECOND
@@ -116,15 +118,16 @@ def _stated_zone() -> ZoneInfo | timezone | None:
 
 def _evidence(segments: Sequence[Segment]) -> dict[Segment, int]:
     """Returns the offset from UTC of those *segments* whose files show it."""
-    stated, inferred = {}, {}
+    from_headers = {}
+    from_file_times = {}
     for segment in segments:
         if (offset := _zone_offset(segment, _header_ns(segment.path))) is not None:
-            stated[segment] = offset
+            from_headers[segment] = offset
         elif (offset := _zone_offset(segment, _written_from_ns(segment.path))) is not None:
-            inferred[segment] = offset
+            from_file_times[segment] = offset
     # Copies have about one modification time, which suggests another zone for every hour. A real
     # zone has two offsets at most.
-    return stated | (inferred if len(set(inferred.values())) <= 2 else {})
+    return from_headers | (from_file_times if len(set(from_file_times.values())) <= 2 else {})
 
 
 def _zone_offset(segment: Segment, start_ns: int | None) -> int | None:
@@ -145,11 +148,10 @@ def _header_ns(path: Path) -> int | None:
     except OSError:
         return None
     offset = header.find(b"mtxi")
-    return (
-        int(_MTXI.unpack_from(header, offset)[1])
-        if 0 <= offset <= len(header) - _MTXI.size
-        else None
-    )
+    if not 0 <= offset <= len(header) - _MTXI.size:
+        return None
+    _, start_ns = _MTXI.unpack_from(header, offset)
+    return int(start_ns)
 
 
 def _written_from_ns(path: Path) -> int | None:

@@ -69,7 +69,7 @@ class RetentionSettings(NamedTuple):
         results_ns = self.results_ns or max(mark.results_ns, DEFAULT_RESULTS_NS)
         return msgspec.structs.replace(
             mark,
-            keep_ns=keep_ns and min(keep_ns, _FOREVER_NS),
+            keep_ns=min(keep_ns, _FOREVER_NS) if keep_ns else None,
             results_ns=min(results_ns, _FOREVER_NS),
         )
 
@@ -122,7 +122,9 @@ class CameraFolders:
     """
 
     def __init__(self, root: Path, owner: str, node: str, settings: RetentionSettings) -> None:
-        self.root, self.owner, self.settings = root, owner, settings
+        self.root = root
+        self.owner = owner
+        self.settings = settings
         self.is_owner_stored = True
         self._node = node
         self._lock = threading.RLock()
@@ -141,7 +143,8 @@ class CameraFolders:
 
     def mark(self, folder: Path) -> FolderMark | None:
         """Returns the mark of *folder*, as :func:`read_mark`; also one that could not be saved."""
-        saved, unsaved = read_mark(folder), self._unsaved.get(folder)
+        saved = read_mark(folder)
+        unsaved = self._unsaved.get(folder)
         return unsaved if unsaved and (saved is None or saved.owner == self.owner) else saved
 
     def claim(self, camera: str) -> Path:
@@ -149,10 +152,8 @@ class CameraFolders:
         unmarked folder is adopted. Raises HistoryError where no folder is available."""
         with self._lock:
             conflict = ""
-            claimed = self.claimed_folder(camera)
-            for folder in dict.fromkeys(
-                (claimed or self.root / camera, self._alternative_folder(camera))
-            ):
+            usual_folder = self.claimed_folder(camera) or self.root / camera
+            for folder in dict.fromkeys((usual_folder, self._alternative_folder(camera))):
                 try:
                     self._mark(folder, camera)
                 except HistoryError as error:
@@ -167,16 +168,15 @@ class CameraFolders:
     def refresh(self, camera: str) -> None:
         """Claims the folder of *camera* if it is recorded, or has a folder already; and updates
         the periods of the one beside it, which an earlier process may have used."""
-        if (
-            self.settings.keep_ns.get(camera)
-            or (self.claimed_folder(camera) or self.root / camera).exists()
-        ):
+        usual_folder = self.claimed_folder(camera) or self.root / camera
+        if self.settings.keep_ns.get(camera) or usual_folder.exists():
             self.claim(camera)
         if (self._alternative_folder(camera) / MARK_FILE).exists():
             with self._lock:
                 self._mark(self._alternative_folder(camera), camera)
 
     def _alternative_folder(self, camera: str) -> Path:
+        # 64 characters at most, like a camera's name.
         return self.root / f"{camera[:55]}.{self.owner[:8]}"
 
     def _mark(self, folder: Path, camera: str) -> None:
@@ -189,21 +189,12 @@ class CameraFolders:
                 "was this node before its state directory was lost, remove "
                 f"{folder / MARK_FILE} and restart"
             )
-        before = self._unsaved.get(folder) or saved
-        mark = self.settings.applied_to(
-            msgspec.structs.replace(
-                before or FolderMark(owner=self.owner, camera=camera, folder=folder.name),
-                node=self._node,
-                camera=camera,
-                folder=folder.name,
-            )
-        )
-        if before and before.keep_ns and mark.keep_ns and before.keep_ns != mark.keep_ns:
-            periods = format_period(before.keep_ns), format_period(mark.keep_ns)
-            log.warning("camera %s: retention changes from %s to %s", camera, *periods)
+
+        mark = self._updated_mark(self._unsaved.get(folder) or saved, folder, camera)
         if not self.is_owner_stored:
             self._unsaved[folder] = mark
-            return None
+            return
+
         try:
             if mark != saved:
                 folder.mkdir(parents=True, exist_ok=True, mode=0o700)
@@ -211,10 +202,21 @@ class CameraFolders:
                 write_atomically(folder / MARK_FILE, data, durable=True, replace=saved is not None)
         except OSError as error:
             if isinstance(error, FileExistsError) and (folder / MARK_FILE).exists():
-                return self._mark(folder, camera)  # another node was first
+                self._mark(folder, camera)  # another node was first
+                return
             if folder not in self._unsaved:
                 log.warning("%s cannot be written yet: %s", folder / MARK_FILE, error.strerror)
             self._unsaved[folder] = mark
         else:
             self._unsaved.pop(folder, None)
-        return None
+
+    def _updated_mark(self, old_mark: FolderMark | None, folder: Path, camera: str) -> FolderMark:
+        """Returns the mark with the current names and periods, and logs a changed retention."""
+        mark = old_mark or FolderMark(owner=self.owner, camera=camera, folder=folder.name)
+        mark = msgspec.structs.replace(mark, node=self._node, camera=camera, folder=folder.name)
+        mark = self.settings.applied_to(mark)
+
+        if old_mark and old_mark.keep_ns and mark.keep_ns and old_mark.keep_ns != mark.keep_ns:
+            periods = format_period(old_mark.keep_ns), format_period(mark.keep_ns)
+            log.warning("camera %s: retention changes from %s to %s", camera, *periods)
+        return mark

@@ -36,11 +36,14 @@ def parse_span(since: str, until: str | None) -> tuple[int, int]:
     from edgesdk.history.store.archive import parse_moment
 
     now = time.time_ns()
-    start, end = parse_moment(since, now), now if until is None else parse_moment(until, now)
-    day = _local(start).partition(" ")[0]
+    start = parse_moment(since, now)
+    end = now if until is None else parse_moment(until, now)
+
+    day, _, _ = _local(start).partition(" ")
     # Only a relative time changes when the current time moves by a nanosecond.
-    dated = parse_moment(since, now + 1) == start and not _local(now).startswith(day)
-    if dated and until is not None and is_time_of_day(until):
+    is_absolute = parse_moment(since, now + 1) == start
+    is_another_day = is_absolute and not _local(now).startswith(day)
+    if is_another_day and until is not None and is_time_of_day(until):
         raise UsageError(
             f"{until!r} has no date, but {since!r} is on another day: write "
             f'"{day} {until}" or "today {until}"'

@@ -99,9 +99,10 @@ class ValueWriter:
 
     def __init__(self, folder_of: Callable[[str], Path], *, live: bool = True) -> None:
         self.lost = 0
-        self._folder_of, self._live = folder_of, live
+        self._folder_of = folder_of
+        self._live = live
         self._queue: queue.Queue[KeptValue | None] = queue.Queue(_WAITING)
-        self._write_transaction = 0
+        self._batch_size = 0  # of the batch that is being written
         self._next_log_at = 0.0
         self._closed = False
         self._thread = threading.Thread(target=self._run, name="history", daemon=True)
@@ -130,15 +131,16 @@ class ValueWriter:
         """Flushes for up to *timeout* seconds, and stops. Idempotent."""
         if self._closed:
             return
-        self._closed, until = True, time.monotonic() + timeout
+        self._closed = True
+        deadline_s = time.monotonic() + timeout
         with contextlib.suppress(queue.Full):
             self._queue.put(None, timeout=timeout)
-        self._thread.join(max(0.0, until - time.monotonic()))
+        self._thread.join(max(0.0, deadline_s - time.monotonic()))
+
         if self._thread.is_alive():
             self._next_log_at = 0.0
-            self._count_lost(
-                self._write_transaction + max(0, self._queue.qsize() - 1), "the disk is too slow"
-            )
+            waiting_count = max(0, self._queue.qsize() - 1)  # one entry only marks the end
+            self._count_lost(self._batch_size + waiting_count, "the disk is too slow")
 
     def _put(self, camera: str, operator: str, info: FrameInfo, content: Any) -> None:
         frame = info.capture_utc_ns, info.incarnation, info.sequence
@@ -157,13 +159,13 @@ class ValueWriter:
         ended = False
         while not ended:
             entries, ended = self._next_batch()
-            self._write_transaction = len(entries)
+            self._batch_size = len(entries)
             by_hour: dict[tuple[str, int], list[KeptValue]] = {}
             for entry in entries:
                 by_hour.setdefault((entry.camera, entry.utc_ns // HOUR), []).append(entry)
             for hour_entries in by_hour.values():
                 self._write(hour_entries)
-            self._write_transaction = 0
+            self._batch_size = 0
 
     def _next_batch(self) -> tuple[list[KeptValue], bool]:
         """Returns the entries of the next batch, and whether they are the last."""
@@ -172,8 +174,10 @@ class ValueWriter:
             return [], True
 
         entries = [first]
-        until = time.monotonic() + (_LIVE_BATCH_SECONDS if self._live else _REPLAY_BATCH_SECONDS)
-        while (remaining_s := until - time.monotonic()) > 0 and len(entries) < _WAITING:
+        deadline_s = time.monotonic() + (
+            _LIVE_BATCH_SECONDS if self._live else _REPLAY_BATCH_SECONDS
+        )
+        while (remaining_s := deadline_s - time.monotonic()) > 0 and len(entries) < _WAITING:
             try:
                 entry = self._queue.get(timeout=remaining_s)
             except queue.Empty:
@@ -217,13 +221,15 @@ def _store(database: sqlite3.Connection, key: tuple[str, int, int], entry: KeptV
     if entry.content is None:
         database.execute("DELETE FROM vals WHERE operator=? AND incarnation=? AND sequence=?", key)
         return False
+
     if isinstance(entry.content, bool):
         # Keep the live decision: a gate started at another frame may decide differently.
         sql = "INSERT OR IGNORE INTO gates VALUES(?,?,?,?)"
         return database.execute(sql, (*key, entry.content)).rowcount > 0
+
     values, provenance = entry.content
     data = values if isinstance(values, bytes) else pack_values(values)
-    numbers = ",".join(str(_execution(database, entry)) for entry in provenance)
+    numbers = ",".join(str(_execution_id(database, execution)) for execution in provenance)
     database.execute("INSERT OR REPLACE INTO vals VALUES(?,?,?,?,?)", (*key, numbers, data))
     return True
 
@@ -243,9 +249,8 @@ def _open_to_read(file: Path, *, locked: bool = False) -> sqlite3.Connection:
     """Opens *file*, also on a read-only disk. *locked*: nobody writes meanwhile. Raises
     sqlite3.Error, and HistoryError where it has a newer format."""
     # Otherwise SQLite creates its side files first, and fails where it cannot.
-    is_immutable = (locked or not os.access(file.parent, os.W_OK)) and not os.path.exists(
-        f"{file}-wal"
-    )
+    is_unwritten = locked or not os.access(file.parent, os.W_OK)
+    is_immutable = is_unwritten and not os.path.exists(f"{file}-wal")
     uri = f"{file.absolute().as_uri()}?mode=ro&immutable={int(is_immutable)}"
     database = sqlite3.connect(uri, uri=True, check_same_thread=False)
     try:
@@ -328,7 +333,7 @@ def delete_values(file: Path, frames: Sequence[FrameKey]) -> None:
         raise HistoryError(f"{file}: model outputs were not deleted: {error}") from None
 
 
-def _execution(database: sqlite3.Connection, provenance: Provenance) -> int:
+def _execution_id(database: sqlite3.Connection, provenance: Provenance) -> int:
     data = msgspec.json.encode(provenance)
     database.execute("INSERT OR IGNORE INTO executions(provenance) VALUES(?)", (data,))
     cursor = database.execute("SELECT id FROM executions WHERE provenance = ?", (data,))
@@ -346,7 +351,8 @@ def sample_incarnations(file: Path) -> dict[int, int]:
         for incarnation, first_ns, last_ns in database.execute(
             "SELECT incarnation, min(utc_ns), max(utc_ns) FROM frame_times GROUP BY 1 ORDER BY 1"
         ):
-            samples[first_ns] = samples[last_ns] = incarnation
+            samples[first_ns] = incarnation
+            samples[last_ns] = incarnation
     return samples
 
 
@@ -390,11 +396,12 @@ class ValueReader:
         )
         if row is None:
             return None
+
+        execution_ids, data = row
         try:
-            provenance = [
-                self._read_provenance(folder, number) for number in row[0].split(",") if number
-            ]
-            return StoredValue(unpack_values(row[1], expected=expected), provenance)
+            numbers = filter(None, execution_ids.split(","))
+            provenance = [self._read_provenance(folder, number) for number in numbers]
+            return StoredValue(unpack_values(data, expected=expected), provenance)
         except (WireError, LookupError, msgspec.MsgspecError) as error:
             log.warning("history: a value of %s is damaged: %s", folder, error)
             return None
@@ -402,9 +409,8 @@ class ValueReader:
     def has_value(self, operator: str, frame: tuple[int, int], utc_ns: int) -> bool:
         """Returns whether a value of *operator* is stored for *frame*."""
         sql = "SELECT 1 FROM vals WHERE operator=? AND incarnation=? AND sequence=?"
-        return (
-            self._fetch_one(hour_folder(self._camera, utc_ns), sql, (operator, *frame)) is not None
-        )
+        row = self._fetch_one(hour_folder(self._camera, utc_ns), sql, (operator, *frame))
+        return row is not None
 
     def is_replayed(self, operator: str, frame: tuple[int, int], utc_ns: int) -> bool:
         """Returns whether a run over recordings stored this value or decision, not a live one."""
@@ -446,13 +452,15 @@ class ValueReader:
         if folder not in self._hours:
             if len(self._hours) > 2:  # frames come in order
                 self.close()
+
             file = folder / VALUES_FILE
             self._hours[folder] = None
             if file.exists():
                 try:
                     database = _open_to_read(file)
                     # A concurrent run may just have created it.
-                    tables = self._tables[folder] = _tables(database)
+                    tables = _tables(database)
+                    self._tables[folder] = tables
                     self._hours[folder] = database if "gates" in tables else None
                 except sqlite3.Error as error:
                     self._report(file, error)

@@ -15,6 +15,7 @@ from edgesdk.history.store.location import history_root
 from edgesdk.history.store.spans import parse_span
 from edgesdk.history.tuning.adaptation import learn, recorded_samples, teacher_of, video_samples
 from edgesdk.models import ModelRegistry
+from edgesdk.models.card import ModelCard
 from edgesdk.runtime.models.manager import Progress, no_progress, open_sessions
 from edgesdk.runtime.node_spec import cache_directory, state_directory
 from edgesdk.runtime.pipeline.score_heads import AdaptedModel, check_heads, read_heads, write_heads
@@ -58,46 +59,61 @@ def adapt_model(
 
     The arguments are the options of ``edgesdk models adapt``. Raises UsageError and ModelError.
     """
-    state, registry = state_directory(settings.node), ModelRegistry(cache_directory(settings.node))
+    state = state_directory(settings.node)
+    registry = ModelRegistry(cache_directory(settings.node))
     check_heads(state)
     card = registry.resolve(name)
     camera, is_video, uri = camera.partition("=")
     adapted = read_heads(state, camera).get(card.digest, AdaptedModel(name=card.name))
     if undo:
-        if adapted.trial is None and adapted.head is None:
-            raise UsageError(f"{card.name} is not adapted to {camera}, so there is nothing to undo")
-        done, master = None, None
+        return _undo(state, camera, card, adapted)
+
+    if is_video:
+        samples = video_samples(uri, max_frames)
     else:
-        if is_video:
-            chosen = video_samples(uri, max_frames)
-        else:
-            archive = Archive(history_root(settings, history))
-            chosen = recorded_samples(archive, camera, *parse_span(since, until), max_frames)
-        master = teacher_of(card, registry) if teacher is None else None
-        if teacher not in (None, "none"):
-            master = registry.resolve(teacher)
-        with (
-            closing(open_sessions(registry, settings.node)) as loader,
-        ):
-            step = f"processing {camera}" + (f", with {master.name}" if master else "")
-            done = learn(
-                adapted,
-                card,
-                master,
-                loader,
-                chosen,
-                lambda n: progress(step, min(1, n / max_frames)),
-            )
-    model, judged = (adapted.undo(), None) if done is None else (done.model, done.judgement)
+        archive = Archive(history_root(settings, history))
+        samples = recorded_samples(archive, camera, *parse_span(since, until), max_frames)
+
+    teacher_card = _teacher_card(teacher, card, registry)
+    step = f"processing {camera}" + (f", with {teacher_card.name}" if teacher_card else "")
+
+    def report_progress(frame_count: int) -> None:
+        progress(step, min(1, frame_count / max_frames))
+
+    with closing(open_sessions(registry, settings.node)) as loader:
+        model, outcome, comparison = learn(
+            adapted, card, teacher_card, loader, samples, report_progress
+        )
+
     return AdaptDocument(
         camera=camera,
         model=card.name,
-        teacher=None if master is None else master.name,
-        outcome="undone" if done is None else done.outcome,
+        teacher=None if teacher_card is None else teacher_card.name,
+        outcome=outcome,
         head=None if model.head is None else model.head.digest,
-        before=None if judged is None else round(judged.before, 4),
-        after=None if judged is None else round(judged.after, 4),
-        pictures=0 if judged is None else judged.frame_count,
-        things=0 if judged is None else judged.object_count,
+        before=None if comparison is None else round(comparison.before, 4),
+        after=None if comparison is None else round(comparison.after, 4),
+        pictures=0 if comparison is None else comparison.frame_count,
+        things=0 if comparison is None else comparison.object_count,
+        file=str(write_heads(state, camera, card.digest, model)),
+    )
+
+
+def _teacher_card(option: str | None, card: ModelCard, registry: ModelRegistry) -> ModelCard | None:
+    if option is None:
+        return teacher_of(card, registry)
+    return None if option == "none" else registry.resolve(option)
+
+
+def _undo(state: Path, camera: str, card: ModelCard, adapted: AdaptedModel) -> AdaptDocument:
+    if adapted.trial is None and adapted.head is None:
+        raise UsageError(f"{card.name} is not adapted to {camera}, so there is nothing to undo")
+
+    model = adapted.undo()
+    return AdaptDocument(
+        camera=camera,
+        model=card.name,
+        outcome="undone",
+        head=None if model.head is None else model.head.digest,
         file=str(write_heads(state, camera, card.digest, model)),
     )

@@ -45,19 +45,41 @@ from edgesdk.values import Detections
 
 log = logging.getLogger(__name__)
 
-_CONFIDENT, _DOUBTFUL, _SAME = 0.5, 0.25, 0.5
-_PARTS = [(0.0, 0.0, 1.0, 1.0)]
-_PARTS += [(x, y, x + 0.5, y + 0.6) for x in (0.0, 0.25, 0.5) for y in (0.0, 0.4)]
-_UNSEEN, _MIN_OBJECTS = 0.3, 30
+# The teacher's scores from which a detection is a label, and from which it is no false detection.
+_CONFIDENT_SCORE = 0.5
+_DOUBTFUL_SCORE = 0.25
+_SAME_OBJECT_IOU = 0.5
+_EDGE_PX = 3  # a box this near to the edge of a part is cut off
 # The teacher's quality may be this much lower than the student's, since it also processes enlarged
 # parts.
-_WORSE = 0.05
-_RESAMPLED, _BLOCKS = 300, 12
-_JUDGED = 150
+_TEACHER_QUALITY_MARGIN = 0.05
+
+_WHOLE_FRAME = (0.0, 0.0, 1.0, 1.0)
+_PARTS = [_WHOLE_FRAME]
+_PARTS += [(x, y, x + 0.5, y + 0.6) for x in (0.0, 0.25, 0.5) for y in (0.0, 0.4)]
+
+_TEST_SHARE = 0.3  # of the frames, the last ones
+_MIN_OBJECTS = 30  # in the test frames, to accept a head
+_BOOTSTRAP_SAMPLES = 300
+_BOOTSTRAP_BLOCKS = 12
+_MIN_AP_GAIN = 0.005
+_MIN_WIN_SHARE = 0.9
+_TRIAL_FRAMES = 150
 
 
-# Boxes, scores and labels.
-_Objects = tuple[NDArray[np.float64], NDArray[np.float64], NDArray[np.object_]]
+class _Objects(NamedTuple):
+    """The objects that are taken to be in a frame. *boxes* is ``[n, 4]`` in pixels."""
+
+    boxes: NDArray[np.float64]
+    scores: NDArray[np.float64]
+    labels: NDArray[np.object_]
+
+    def select(self, rows: NDArray[np.bool_] | list[int]) -> _Objects:
+        return _Objects(self.boxes[rows], self.scores[rows], self.labels[rows])
+
+    def with_certain(self, box: NDArray[np.float64], label: str) -> _Objects:
+        boxes = np.concatenate([self.boxes, box[None]])
+        return _Objects(boxes, np.append(self.scores, 1.0), np.append(self.labels, label))
 
 
 class SampleFrame(NamedTuple):
@@ -82,16 +104,23 @@ def recorded_samples(
         raise UsageError(
             f"no frames of {camera} were recorded in that period; recorded cameras: {camera_list}"
         )
+
     annotations_by_time: dict[int, list[Verdict]] = {}
     for annotation in read_verdicts(archive.verdicts()):
         if annotation.camera == camera:
             annotations_by_time.setdefault(annotation.utc_ns, []).append(annotation)
-    judged = np.flatnonzero(np.isin(rows["utc_ns"], list(annotations_by_time)))[-max_frames:]
-    others = np.flatnonzero(rows["key"])  # they decode independently of other frames
-    if len(others) < max_frames:
-        others = np.arange(len(rows))
-    spread = np.linspace(0, len(others) - 1, min(len(others), max_frames - len(judged))).astype(int)
-    for row in rows[np.union1d(judged, others[spread])]:
+
+    annotated_rows = np.flatnonzero(np.isin(rows["utc_ns"], list(annotations_by_time)))[
+        -max_frames:
+    ]
+    candidate_rows = np.flatnonzero(rows["key"])  # they decode independently of other frames
+    if len(candidate_rows) < max_frames:
+        candidate_rows = np.arange(len(rows))
+    spread = np.linspace(
+        0, len(candidate_rows) - 1, min(len(candidate_rows), max_frames - len(annotated_rows))
+    ).astype(int)
+
+    for row in rows[np.union1d(annotated_rows, candidate_rows[spread])]:
         try:
             image = pixels_of(archive.root / camera, row)
         except CaptureError:
@@ -116,25 +145,24 @@ def teacher_of(card: ModelCard, registry: ModelRegistry) -> ModelCard:
     Otherwise it returns *card* itself, which finds more in enlarged parts but repeats its own
     errors.
     """
-    class_names = {name.casefold() for name in card.classes}
-    others = [
-        other
-        for entry in registry.list()
-        if (other := entry.card) is not None
-        and entry.present
-        and (other.task, other.backbone) == ("detect", None)
-        and other.digest != card.digest
-        and class_names & {name.casefold() for name in other.classes}
-    ]
+    candidates = []
+    for entry in registry.list():
+        candidate = entry.card
+        if candidate is None or not entry.present or candidate.digest == card.digest:
+            continue
+        is_plain_detector = candidate.task == "detect" and candidate.backbone is None
+        if is_plain_detector and _shared_classes(candidate, card):
+            candidates.append(candidate)
 
     def quality(candidate: ModelCard, reference: ModelCard) -> float:
-        shared = set(map(str.casefold, candidate.classes)) & set(
-            map(str.casefold, reference.classes)
-        )
-        return quality_of(candidate, sorted(shared))[0]
+        return quality_of(candidate, _shared_classes(candidate, reference))[0]
 
-    best = max(others, key=lambda other: quality(other, card), default=card)
-    return best if quality(best, card) > quality(card, best) - _WORSE else card
+    best = max(candidates, key=lambda candidate: quality(candidate, card), default=card)
+    return best if quality(best, card) > quality(card, best) - _TEACHER_QUALITY_MARGIN else card
+
+
+def _shared_classes(first: ModelCard, second: ModelCard) -> list[str]:
+    return sorted(set(map(str.casefold, first.classes)) & set(map(str.casefold, second.classes)))
 
 
 class FrameLabeller:
@@ -143,88 +171,96 @@ class FrameLabeller:
     """
 
     def __init__(self, model: LoadedModel, teacher: LoadedModel | None) -> None:
-        self._model, self._teacher = model, teacher
+        self._model = model
+        self._teacher = teacher
+        self._spellings = {name.casefold(): name for name in model.card.classes}
 
     def label(self, sample: SampleFrame) -> tuple[LabelledFrame, LabelledFrame]:
         """Returns the training examples of *sample*, for the original and for the brightened
         frame. The two are equal unless the frame is dark.
         """
-        names = {name.casefold(): name for name in self._model.card.classes}
-        true = np.zeros((0, 4)), np.zeros(0), np.zeros(0, object)
+        objects = _Objects(np.zeros((0, 4)), np.zeros(0), np.zeros(0, object))
         if self._teacher is not None:
-            true = self._teacher_detections(sample.image, names)
-        original, gain = self._label_frame(sample, sample.image, true), gain_of(sample.image)
+            objects = self._teacher_objects(self._teacher, sample.image)
+
+        original = self._label_frame(sample, sample.image, objects)
+        gain = gain_of(sample.image)
         if gain == 1:
             return original, original
         image = brightened(sample.image, gain)
-        return original, self._label_frame(sample, image, true)._replace(bright=True)
+        return original, self._label_frame(sample, image, objects)._replace(bright=True)
 
     def _label_frame(
-        self, sample: SampleFrame, image: NDArray[np.uint8], true: _Objects
+        self, sample: SampleFrame, image: NDArray[np.uint8], objects: _Objects
     ) -> LabelledFrame:
-        detections = _detect(self._model, image, _PARTS[0])
-        boxes, confidence, labels = true
-        right = np.full(len(detections), np.nan if self._teacher is None else 0.0)
+        detections = _detect(self._model, image, _WHOLE_FRAME)
+        detected_labels = np.array(detections.labels, object)
+        # For each detection: 1 if it is correct, 0 if it is false, and NaN if that is unknown.
+        correctness = np.full(len(detections), np.nan if self._teacher is None else 0.0)
+
+        # An annotation replaces what the teacher found at its place.
         height, width = sample.image.shape[:2]
-        spelling = {name.casefold(): name for name in self._model.card.classes}
         for annotation in sample.verdicts:
             box = np.array(annotation.box) * (width, height, width, height)
-            label = spelling.get(annotation.label.casefold(), annotation.label)
-            same = (_overlaps(boxes, box[None])[:, 0] >= _SAME) & (labels == label)
-            boxes, confidence, labels = boxes[~same], confidence[~same], labels[~same]
+            label = self._spellings.get(annotation.label.casefold(), annotation.label)
+            objects = objects.select(~(_matches(objects.boxes, box) & (objects.labels == label)))
             if annotation.verdict != "wrong":
-                boxes, confidence = np.concatenate([boxes, box[None]]), np.append(confidence, 1.0)
-                labels = np.append(labels, label)
-            near = _overlaps(detections.boxes, box[None])[:, 0] >= _SAME
-            right[near & (np.array(detections.labels, object) == label)] = 0.0
-        missed = []
-        overlaps = _overlaps(detections.boxes, boxes)
-        overlaps[np.array(detections.labels, object)[:, None] != labels[None]] = 0
-        for index in np.argsort(-confidence, kind="stable"):
-            rows = np.flatnonzero(overlaps[:, index] >= _SAME)
-            free = rows[right[rows] != 1]
-            if len(free):
-                best = free[detections.scores[free].argmax()]
-                right[best] = 1.0 if confidence[index] >= _CONFIDENT else np.nan
-            elif confidence[index] >= _CONFIDENT:
-                missed.append(str(labels[index]))
-        return LabelledFrame.from_image(sample.utc_ns, detections, image, right, missed)
+                objects = objects.with_certain(box, label)
+            correctness[_matches(detections.boxes, box) & (detected_labels == label)] = 0.0
 
-    def _teacher_detections(self, image: NDArray[np.uint8], names: dict[str, str]) -> _Objects:
-        """Returns the boxes, scores and labels of the teacher's detections, without duplicates."""
-        assert self._teacher is not None
-        height, width = image.shape[:2]
+        # Each object confirms the best of its detections that no other object has confirmed.
+        missed_labels = []
+        for index in np.argsort(-objects.scores, kind="stable"):
+            label = objects.labels[index]
+            is_confident = objects.scores[index] >= _CONFIDENT_SCORE
+            is_match = _matches(detections.boxes, objects.boxes[index]) & (detected_labels == label)
+            rows = np.flatnonzero(is_match & (correctness != 1))
+            if len(rows):
+                best_row = rows[detections.scores[rows].argmax()]
+                correctness[best_row] = 1.0 if is_confident else np.nan
+            elif is_confident:
+                missed_labels.append(str(label))
+
+        return LabelledFrame.from_image(
+            sample.utc_ns, detections, image, correctness, missed_labels
+        )
+
+    def _teacher_objects(self, teacher: LoadedModel, image: NDArray[np.uint8]) -> _Objects:
+        """Returns the teacher's detections in all parts of *image*, without duplicates."""
         image = brightened(image, gain_of(image))
-        parts = []
-        for part in _PARTS:
-            x1, y1, x2, y2 = np.array(part) * (width, height, width, height)
-            detections = _detect(self._teacher, image, part)
-            left, top, right, bottom = detections.boxes.T
-            # An object cut by an inner edge is whole in another part.
-            cut = (left < x1 + 3) & (x1 > 0) | (top < y1 + 3) & (y1 > 0)
-            cut |= (right > x2 - 3) & (x2 < width - 1) | (bottom > y2 - 3) & (y2 < height - 1)
-            is_shared_class = np.array(
-                [label.casefold() in names for label in detections.labels], np.bool_
-            )
-            parts.append(
-                detections.select(~cut & is_shared_class & (detections.scores >= _DOUBTFUL))
-            )
-        boxes = np.concatenate([part_detections.boxes for part_detections in parts]).astype(
-            np.float64
-        )
-        scores = np.concatenate([part_detections.scores for part_detections in parts]).astype(
-            np.float64
-        )
-        labels = np.array(
-            [names[la.casefold()] for part_detections in parts for la in part_detections.labels],
-            object,
-        )
+        parts = [self._whole_objects_in(teacher, image, part) for part in _PARTS]
+
+        boxes = np.concatenate([part.boxes for part in parts]).astype(np.float64)
+        scores = np.concatenate([part.scores for part in parts]).astype(np.float64)
+        labels = [self._spellings[label.casefold()] for part in parts for label in part.labels]
+
         kept_rows: list[int] = []
-        for index in np.argsort(-scores, kind="stable").tolist():
-            others = [k for k in kept_rows if labels[k] == labels[index]]
-            if not others or _overlaps(boxes[others], boxes[[index]]).max() < _SAME:
-                kept_rows.append(index)
-        return boxes[kept_rows], scores[kept_rows], labels[kept_rows]
+        for row in np.argsort(-scores, kind="stable").tolist():
+            same_class_rows = [kept for kept in kept_rows if labels[kept] == labels[row]]
+            if not _matches(boxes[same_class_rows], boxes[row]).any():
+                kept_rows.append(row)
+        return _Objects(boxes, scores, np.array(labels, object)).select(kept_rows)
+
+    def _whole_objects_in(
+        self,
+        teacher: LoadedModel,
+        image: NDArray[np.uint8],
+        part: tuple[float, float, float, float],
+    ) -> Detections:
+        height, width = image.shape[:2]
+        x1, y1, x2, y2 = np.array(part) * (width, height, width, height)
+        detections = _detect(teacher, image, part)
+
+        # An object cut by an inner edge is whole in another part.
+        left, top, right, bottom = detections.boxes.T
+        is_cut = (left < x1 + _EDGE_PX) & (x1 > 0)
+        is_cut |= (top < y1 + _EDGE_PX) & (y1 > 0)
+        is_cut |= (right > x2 - _EDGE_PX) & (x2 < width - 1)
+        is_cut |= (bottom > y2 - _EDGE_PX) & (y2 < height - 1)
+
+        is_known = [label.casefold() in self._spellings for label in detections.labels]
+        is_likely = detections.scores >= _DOUBTFUL_SCORE
+        return detections.select(~is_cut & np.array(is_known, np.bool_) & is_likely)
 
 
 def _detect(
@@ -239,18 +275,20 @@ def _detect(
     return detections
 
 
-def _overlaps(a: NDArray[np.floating], b: NDArray[np.floating]) -> NDArray[np.float64]:
-    """Returns the intersection over union of each box of *a* with each of *b*."""
-    sides = np.minimum(a[:, None, 2:], b[None, :, 2:]) - np.maximum(a[:, None, :2], b[None, :, :2])
-    shared = np.clip(sides.astype(np.float64), 0, None).prod(axis=-1)
-    areas = [(boxes[:, 2:] - boxes[:, :2]).prod(axis=1) for boxes in (a, b)]
-    union = np.maximum(areas[0][:, None] + areas[1][None] - shared, 1e-9)
-    return np.asarray(shared / union, np.float64)
+def _matches(boxes: NDArray[np.floating], box: NDArray[np.floating]) -> NDArray[np.bool_]:
+    """Returns which of *boxes* overlap *box* enough to show the same object."""
+    common_sides = np.minimum(boxes[:, 2:], box[2:]) - np.maximum(boxes[:, :2], box[:2])
+    intersections = np.clip(common_sides.astype(np.float64), 0, None).prod(axis=1)
+    areas = (boxes[:, 2:] - boxes[:, :2]).prod(axis=1)
+    unions = np.maximum(areas.astype(np.float64) + (box[2:] - box[:2]).prod() - intersections, 1e-9)
+    return np.asarray(intersections / unions >= _SAME_OBJECT_IOU)
 
 
 class HeadComparison(NamedTuple):
-    """Compares a head with its predecessor on *frame_count* held-out frames with *object_count*
-    objects: average precision, and the fraction of bootstrap samples in which the new head won.
+    """Compares a head with its predecessor on held-out frames.
+
+    *before* and *after* are average precisions, and *won* is the fraction of bootstrap samples in
+    which the new head was better.
     """
 
     before: float
@@ -262,13 +300,11 @@ class HeadComparison(NamedTuple):
     @property
     def better(self) -> bool:
         """Returns whether the improvement is unlikely to be chance."""
-        return self.after - self.before >= 0.005 and self.won >= 0.9
+        return self.after - self.before >= _MIN_AP_GAIN and self.won >= _MIN_WIN_SHARE
 
 
 class AdaptationResult(NamedTuple):
-    """Holds the result of an adaptation: the updated *model*, whether its new head was *accepted*,
-    is on *trial* or was *refused*, and the reason.
-    """
+    """Holds the updated *model*, what became of its new head, and the comparison that decided."""
 
     model: AdaptedModel
     outcome: Literal["accepted", "trial", "refused"]
@@ -293,11 +329,13 @@ def learn(
     for sample in samples:
         labelled.append(labeller.label(sample))
         progress(len(labelled))
-    originals = [original for original, _ in labelled]
-    heads = adapted.head, adapted.trial
-    if any(bright.bright for _, bright in labelled) or any(head and head.bright for head in heads):
-        originals += [bright._replace(bright=True) for _, bright in labelled]
-    return examine(adapted, originals)
+
+    frames = [original for original, _ in labelled]
+    has_dark_frames = any(bright_frame.bright for _, bright_frame in labelled)
+    has_bright_head = any(head and head.bright for head in (adapted.head, adapted.trial))
+    if has_dark_frames or has_bright_head:
+        frames += [bright_frame._replace(bright=True) for _, bright_frame in labelled]
+    return examine(adapted, frames)
 
 
 def examine(adapted: AdaptedModel, samples: Sequence[LabelledFrame]) -> AdaptationResult:
@@ -309,95 +347,115 @@ def examine(adapted: AdaptedModel, samples: Sequence[LabelledFrame]) -> Adaptati
     """
     trial = adapted.trial
     if trial is not None:
-        judged = _judge(trial, adapted.head, [p for p in samples if p.utc_ns > trial.seen_ns])
-        if judged is None or judged.object_count < _MIN_OBJECTS:
-            return AdaptationResult(adapted, "trial", judged)
-        if judged.better:
-            return AdaptationResult(adapted.accept(trial), "accepted", judged)
-        return AdaptationResult(adapted.undo(), "refused", judged)
-    head, judged = _best_head(adapted.head, samples)
-    if head is None or judged is None:
+        comparison = _compare(
+            trial, adapted.head, [sample for sample in samples if sample.utc_ns > trial.seen_ns]
+        )
+        if comparison is None or comparison.object_count < _MIN_OBJECTS:
+            return AdaptationResult(adapted, "trial", comparison)
+        if comparison.better:
+            return AdaptationResult(adapted.accept(trial), "accepted", comparison)
+        return AdaptationResult(adapted.undo(), "refused", comparison)
+
+    head, comparison = _best_head(adapted.head, samples)
+    if head is None or comparison is None:
         correctness = np.concatenate([np.zeros(0), *(sample.right for sample in samples)])
         raise UsageError(
             f"{(correctness == 1).sum()} correct and {(correctness == 0).sum()} false detections "
-            "in "
-            f"{len(samples)} frames are too few to train on; choose a longer or busier period "
+            f"in {len(samples)} frames are too few to train on; choose a longer or busier period "
             "(--from, --frames), or annotate some in the node's web UI"
         )
+
     head = msgspec.structs.replace(head, seen_ns=samples[-1].utc_ns)
-    if judged.better and judged.object_count >= _MIN_OBJECTS:
-        return AdaptationResult(adapted.accept(head), "accepted", judged)
-    if judged.after > judged.before and judged.won > 0.5:
-        return AdaptationResult(msgspec.structs.replace(adapted, trial=head), "trial", judged)
-    return AdaptationResult(adapted, "refused", judged)
+    if comparison.better and comparison.object_count >= _MIN_OBJECTS:
+        return AdaptationResult(adapted.accept(head), "accepted", comparison)
+    if comparison.after > comparison.before and comparison.won > 0.5:
+        return AdaptationResult(msgspec.structs.replace(adapted, trial=head), "trial", comparison)
+    return AdaptationResult(adapted, "refused", comparison)
 
 
 def _best_head(
-    before: ScoreHead | None, samples: Sequence[LabelledFrame]
+    current_head: ScoreHead | None, samples: Sequence[LabelledFrame]
 ) -> tuple[ScoreHead | None, HeadComparison | None]:
     """Trains heads on the first part of *samples*, for original and for brightened frames, and
     returns the one that performs best on the rest.
     """
     times = sorted({sample.utc_ns for sample in samples})
-    end_ns = times[round(len(times) * (1 - _UNSEEN))] if len(times) > 1 else 0
-    rest = [sample for sample in samples if sample.utc_ns >= end_ns]
-    best: tuple[ScoreHead | None, HeadComparison | None] = None, None
+    end_ns = times[round(len(times) * (1 - _TEST_SHARE))] if len(times) > 1 else 0
+    test_samples = [sample for sample in samples if sample.utc_ns >= end_ns]
+
+    best_head = None
+    best_comparison = None
     for bright in (False, True):
-        taught = [
+        training_samples = [
             sample for sample in samples if sample.utc_ns < end_ns and sample.bright == bright
         ]
-        head = train_head(taught) if taught else None
-        judged = None if head is None else _judge(head, before, rest)
-        if judged is not None and (best[1] is None or judged.after > best[1].after):
-            best = head, judged
-    return best
+        head = train_head(training_samples) if training_samples else None
+        comparison = None if head is None else _compare(head, current_head, test_samples)
+        if comparison is None:
+            continue
+        if best_comparison is None or comparison.after > best_comparison.after:
+            best_head = head
+            best_comparison = comparison
+    return best_head, best_comparison
 
 
-def _judge(
-    head: ScoreHead, before: ScoreHead | None, samples: Sequence[LabelledFrame]
+def _compare(
+    head: ScoreHead, current_head: ScoreHead | None, samples: Sequence[LabelledFrame]
 ) -> HeadComparison | None:
-    new, old = (
-        [sample for sample in samples if sample.bright == (by is not None and by.bright)]
-        for by in (head, before)
-    )
+    new = _samples_for(head, samples)
+    old = _samples_for(current_head, samples)
     object_count = sum(int((sample.right == 1).sum()) + len(sample.missed) for sample in new)
     if not object_count:
         return None
+
     # Neighbouring frames are correlated, so resample blocks rather than single frames.
-    blocks = np.array_split(np.arange(len(new)), min(_BLOCKS, len(new)))
-    chance = np.random.default_rng(0)
-    won = 0
-    for _ in range(_RESAMPLED):
-        drawn = [blocks[b] for b in chance.integers(0, len(blocks), len(blocks))]
-        resampled = np.concatenate(drawn)
-        after = average_precision([new[i] for i in resampled], head)
-        won += after > average_precision([old[i] for i in resampled], before)
+    blocks = np.array_split(np.arange(len(new)), min(_BOOTSTRAP_BLOCKS, len(new)))
+    rng = np.random.default_rng(0)
+    win_count = 0
+
+    for _ in range(_BOOTSTRAP_SAMPLES):
+        drawn_blocks = [blocks[index] for index in rng.integers(0, len(blocks), len(blocks))]
+        rows = np.concatenate(drawn_blocks)
+        new_precision = average_precision([new[row] for row in rows], head)
+        if new_precision > average_precision([old[row] for row in rows], current_head):
+            win_count += 1
+
     return HeadComparison(
-        average_precision(old, before),
-        average_precision(new, head),
-        won / _RESAMPLED,
-        len(new),
-        object_count,
+        before=average_precision(old, current_head),
+        after=average_precision(new, head),
+        won=win_count / _BOOTSTRAP_SAMPLES,
+        frame_count=len(new),
+        object_count=object_count,
     )
+
+
+def _samples_for(head: ScoreHead | None, samples: Sequence[LabelledFrame]) -> list[LabelledFrame]:
+    """Returns the brightened frames for a head that uses them, and else the originals."""
+    uses_brightened = head is not None and head.bright
+    return [sample for sample in samples if sample.bright == uses_brightened]
 
 
 def judge_trials(root: Path, node: NodeConfig) -> None:
     """Evaluates all heads on trial, using their cameras' newer recordings in the history folder
     *root*.
     """
-    state, registry = state_directory(node), ModelRegistry(cache_directory(node))
+    state = state_directory(node)
+    registry = ModelRegistry(cache_directory(node))
     archive = Archive(root)
     for file in sorted((state / "heads").glob("*.json")):
         for digest, adapted in read_heads(state, file.stem).items():
             if adapted.trial is None:
                 continue
             try:
-                card, since = registry.resolve(adapted.name), adapted.trial.seen_ns + 1
-                samples = recorded_samples(archive, file.stem, since, time.time_ns(), _JUDGED)
+                card = registry.resolve(adapted.name)
+                since_ns = adapted.trial.seen_ns + 1
+                samples = recorded_samples(
+                    archive, file.stem, since_ns, time.time_ns(), _TRIAL_FRAMES
+                )
                 with closing(open_sessions(registry, node)) as loader:
-                    done = learn(adapted, card, teacher_of(card, registry), loader, samples)
+                    result = learn(adapted, card, teacher_of(card, registry), loader, samples)
             except EdgeError as error:
                 log.info("%s on %s stays on trial: %s", adapted.name, file.stem, error)
                 continue
-            if done.outcome != "trial":
-                write_heads(state, file.stem, digest, done.model)
+            if result.outcome != "trial":
+                write_heads(state, file.stem, digest, result.model)

@@ -38,12 +38,17 @@ def renew_ladders(root: Path, config: Config) -> None:
     """Measures the ladders that the applications of *config* lack, and those of cameras whose scene
     has changed, on the last hour of recordings in *root*.
     """
-    archive, state = Archive(root), state_directory(config.node)
+    archive = Archive(root)
+    state = state_directory(config.node)
     now = time.time_ns()
     for placement in resolve(config, standing=True).placements:
         app = placement.application
-        recorded = [camera for camera in placement.cameras if camera in config.cameras]
-        for camera in recorded if app.accuracy < 1 and not app.exact else ():
+        if app.accuracy >= 1 or app.exact:
+            continue
+
+        for camera in placement.cameras:
+            if camera not in config.cameras:
+                continue
 
             @contextmanager
             def open_node(compared: Application[Any], camera: str = camera) -> Iterator[Node]:

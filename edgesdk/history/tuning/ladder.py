@@ -37,22 +37,28 @@ from edgesdk.values import Detections
 log = logging.getLogger(__name__)
 
 _POLL_S = 0.25
-_STRETCH_NS = 2 * SECOND
+_STRETCH_NS = 2 * SECOND  # the length of each excerpt
 # After a gap of this many frame intervals, the previous result is no longer reused.
-_PAUSE = 4
-_OVERLAP = 0.5
-_FRAMES = (1.0, 0.5, 0.25)
-_SIZES = (0.75, 0.5)
-# The maximum relative cost and the minimum accuracy of a useful rung.
-_SAVES, _MIN_ACCURACY = 0.9, 0.3
+_PAUSE_INTERVALS = 4
+_MATCH_IOU = 0.5
 _MIN_OBJECTS = 20
+_LIGHT_SAMPLE_STEP = 16  # pixels
+
+# The cheaper settings that are tried: shares of the frames, and of the model's input size.
+_FRAME_SHARES = (1.0, 0.5, 0.25)
+_SIZE_SHARES = (0.75, 0.5)
+_SIZE_STEP = 32  # input sizes are multiples of it
+
+# A useful rung costs at most this share of the one before it, and has at least this accuracy.
+_MAX_RELATIVE_COST = 0.9
+_MIN_ACCURACY = 0.3
 # If a rung's accuracy differs by more than this on another camera, other models may be better
 # there.
-_CONFIRMED = 0.15
+_MAX_ACCURACY_DIFFERENCE = 0.15
 # One frame in this many is used to test whether another camera's ladder fits.
 _SURVEY_ONE_IN = 7
 # The distance at which a scene counts as changed. Day and night differ by less.
-_CHANGED = 1.0
+_CHANGED_SCENE_DISTANCE = 1.0
 
 
 class LadderSearch:
@@ -71,9 +77,12 @@ class LadderSearch:
         max_frames: int,
         progress: Progress = no_progress,
     ) -> None:
-        self._application, self._camera, self._open_node = application, camera, open_node
+        self._application = application
+        self._camera = camera
+        self._open_node = open_node
         self._max_frames = max_frames
-        self._config, self._progress = config, progress
+        self._config = config
+        self._progress = progress
         self._registry = ModelRegistry(cache_directory(config))
         self._stored_ladders = read_ladders(state_directory(config))
 
@@ -84,12 +93,15 @@ class LadderSearch:
             surveyed = survey.ladders(self._camera, defaultdict(float))
         except UsageError:  # too few detections to decide
             return any(camera == self._camera for camera, _ in self._stored_ladders)
-        for operator, now in surveyed.items():
+
+        for operator, current in surveyed.items():
             stored = self._stored_ladders.get((self._camera, operator))
-            if stored is None or stored.scene is None or now.scene is None:
+            if stored is None or stored.scene is None or current.scene is None:
                 return False
-            other_rate = abs(now.interval_ns - stored.interval_ns) > JITTER * stored.interval_ns
-            if other_rate or stored.scene.unlike(now.scene) > _CHANGED:
+            has_other_rate = (
+                abs(current.interval_ns - stored.interval_ns) > JITTER * stored.interval_ns
+            )
+            if has_other_rate or stored.scene.unlike(current.scene) > _CHANGED_SCENE_DISTANCE:
                 return False
         return True
 
@@ -100,18 +112,19 @@ class LadderSearch:
         Otherwise, or if *full*, it tries all models. Raises UsageError if there are too few
         detections.
         """
-        other_ladders = {
-            k: ladder
-            for k, ladder in self._stored_ladders.items()
-            if ladder.scene and k[0] != self._camera
-        }
+        other_ladders = {}
+        for (camera, operator), ladder in self._stored_ladders.items():
+            if ladder.scene and camera != self._camera:
+                other_ladders[camera, operator] = ladder
+
         if other_ladders and not full:
             others, work_ms = known_rungs(other_ladders, self._registry)
             with suppress(UsageError):  # too few detections in this small sample
                 survey = self._measure_rungs(others, _SURVEY_ONE_IN)
-                learnt = survey.ladders(self._camera, work_ms, other_ladders)
-                if learnt:
-                    return learnt
+                borrowed_ladders = survey.ladders(self._camera, work_ms, other_ladders)
+                if borrowed_ladders:
+                    return borrowed_ladders
+
         alternatives = Alternatives(self._registry, open_sessions(self._registry, self._config))
         with closing(alternatives):
             self._progress("searching for faster models", None)
@@ -133,8 +146,7 @@ class LadderSearch:
 
 
 class Excerpt(Archive):
-    """Exposes evenly spaced excerpts of a history, about *frame_rows* frames per camera in
-    total."""
+    """Exposes evenly spaced excerpts of a history, about *max_frames* per camera in total."""
 
     def __init__(self, archive: Archive, max_frames: int) -> None:
         super().__init__(archive.root)
@@ -151,12 +163,15 @@ class Excerpt(Archive):
         frame_quota = self._max_frames * (end_ns - start_ns) // max(1, last - first)
         if len(rows) <= frame_quota:
             return rows
+
         times = rows["utc_ns"]
-        stretch = max(2, int(np.searchsorted(times, times[0] + _STRETCH_NS)))
-        count = max(1, frame_quota // stretch)
-        begins = np.linspace(0, len(rows) - stretch, count).astype(int)
-        chosen = np.unique(np.concatenate([np.arange(b, b + stretch) for b in begins]))
-        return np.asarray(rows[chosen])
+        stretch_rows = max(2, int(np.searchsorted(times, times[0] + _STRETCH_NS)))
+        count = max(1, frame_quota // stretch_rows)
+        starts = np.linspace(0, len(rows) - stretch_rows, count).astype(int)
+        positions = np.unique(
+            np.concatenate([np.arange(start, start + stretch_rows) for start in starts])
+        )
+        return np.asarray(rows[positions])
 
 
 class Alternatives:
@@ -180,7 +195,9 @@ class Alternatives:
             self._time(card)
             class_names = set(map(str.casefold, classes or card.classes))
             names = self._candidates(reference, card)
-            self._cache[key] = [name for name in names if self._serves(name, card, class_names)]
+            self._cache[key] = [
+                name for name in names if self._can_replace(name, card, class_names)
+            ]
         return self._cache[key]
 
     def close(self) -> None:
@@ -191,13 +208,18 @@ class Alternatives:
         if card.backbone is not None:
             return []  # its work is mostly the backbone's, which others may share
         installed = [entry.name for entry in self._registry.list() if entry.present]
-        spec = next(s for s in card.inputs_of(card.variants[0]) if s.constant is None)
-        width, height = size_of(spec)
-        sizes = [(round(width * s / 32) * 32, round(height * s / 32) * 32) for s in _SIZES]
-        smaller = [f"{reference}@{w}x{h}" for w, h in sizes if w and h]
-        return [*(name for name in installed if name != card.name), *smaller]
+        inputs = card.inputs_of(card.variants[0])
+        width, height = size_of(next(tensor for tensor in inputs if tensor.constant is None))
 
-    def _serves(self, name: str, instead_of: ModelCard, classes: set[str]) -> bool:
+        candidates = [name for name in installed if name != card.name]
+        for share in _SIZE_SHARES:
+            smaller_width = round(width * share / _SIZE_STEP) * _SIZE_STEP
+            smaller_height = round(height * share / _SIZE_STEP) * _SIZE_STEP
+            if smaller_width and smaller_height:
+                candidates.append(f"{reference}@{smaller_width}x{smaller_height}")
+        return candidates
+
+    def _can_replace(self, name: str, instead_of: ModelCard, classes: set[str]) -> bool:
         try:
             other = self._registry.resolve(name)
             other_classes = set(map(str.casefold, other.classes))
@@ -206,7 +228,7 @@ class Alternatives:
                 is_compatible &= other.keypoints == instead_of.keypoints
             if not is_compatible or other.backbone is not None:
                 return False
-            return self._time(other) < _SAVES * self._time(instead_of)
+            return self._time(other) < _MAX_RELATIVE_COST * self._time(instead_of)
         except EdgeError as error:  # it does not run here, or not with this input
             log.info("%s cannot be evaluated: %s", name, error)
             return False
@@ -220,18 +242,16 @@ class Alternatives:
 def known_rungs(
     stored_ladders: Mapping[tuple[str, str], Ladder], registry: ModelRegistry
 ) -> tuple[Others, dict[str, float]]:
-    """Returns the models in other cameras' *stored_ladders* ladders, in the form of
-    :class:`Alternatives`, and their costs by card.
+    """Returns the models in other cameras' *stored_ladders*, in the form of :class:`Alternatives`,
+    and their costs by card.
     """
 
     def others(reference: str, classes: Sequence[str] | None) -> Sequence[str]:
         name = registry.resolve(reference).name
-        rungs = [
-            rung
-            for ladder in stored_ladders.values()
-            if ladder.rungs[0].model == name
-            for rung in ladder.rungs
-        ]
+        rungs: list[MeasuredRung] = []
+        for ladder in stored_ladders.values():
+            if ladder.rungs[0].model == name:
+                rungs += ladder.rungs
         return [model for model in dict.fromkeys(rung.model for rung in rungs) if model != name]
 
     rungs = (rung for ladder in stored_ladders.values() for rung in ladder.rungs)
@@ -254,7 +274,8 @@ class LadderMeasurement:
         for result in results:
             if result.values is not None:
                 key = info.incarnation, info.sequence
-                light = float(view.image[::16, ::16].mean()) / 255
+                pixels = view.image[::_LIGHT_SAMPLE_STEP, ::_LIGHT_SAMPLE_STEP]
+                light = float(pixels.mean()) / 255
                 self._frames.setdefault(camera, {})[key] = _Frame(info, light, result.values)
 
     def ladders(
@@ -269,60 +290,78 @@ class LadderMeasurement:
         similar scene's is used if the frames confirm it, and none are returned if one is not
         confirmed. Raises UsageError if there are too few detections.
         """
-        plan = self._node.plan
-        assert plan is not None
-        frames = [frame for _, frame in sorted(self._frames.get(camera, {}).items())]
-        gaps = np.diff([frame.info.capture_utc_ns for frame in frames])
-        begins = [True, *(gaps > _PAUSE * np.median(gaps)).tolist()] if len(gaps) else [True]
-        ((_, outputs),) = ((k, o) for k, o in plan.outputs.items() if k[1] == camera)
-        by_operator: dict[str, Ladder] = {}
-        best: list[Detections] = []
-        measured: list[MeasuredRung] = []
-        for name, index in outputs.items():
-            detector = plan.operators[plan.operators[index].inputs[0]]
-            values = [frame.values[name] for frame in frames]
-            if name.endswith("/"):
-                best, measured, reference = values, [], detector.id
-                object_count = sum(map(len, best))
-                if object_count < _MIN_OBJECTS:
-                    raise UsageError(
-                        f"{camera}: only {object_count} objects were detected in {len(frames)} "
-                        "frames, "
-                        "too few for a comparison; choose a busier period: --from, --to"
-                    )
-            assert detector.model is not None
-            work = work_ms[detector.model.name]
-            measured += [
-                MeasuredRung(
-                    model=name.partition("/")[2] or detector.model.name,
-                    frames=share,
-                    accuracy=round(_f1(best, _repeated_results(values, share, begins)), 4),
-                    work_ms=round(share * work, 3),
-                )
-                for share in _FRAMES
-            ]
-            by_operator[reference] = Ladder(
-                rungs=tuple(measured),
-                pictures=len(frames),
-                things=sum(map(len, best)),
-                scene=_scene(best, frames),
-                interval_ns=int(np.median(gaps)) if len(gaps) else 0,
-            )
-        if stored_ladders is None:
-            return {k: msgspec.structs.replace(ladder, rungs=_pareto_front(ladder.rungs))
-                    for k, ladder in by_operator.items()}  # fmt: skip
-        learnt: dict[str, Ladder] = {}
-        for operator, surveyed in by_operator.items():
-            others = {
-                name: ladder
-                for (name, operator_id), ladder in stored_ladders.items()
-                if operator_id == operator
+        ladders = {}
+        for operator, measured in self._all_rungs(camera, work_ms).items():
+            if stored_ladders is None:
+                front = _pareto_front(measured.rungs)
+                ladders[operator] = msgspec.structs.replace(measured, rungs=front)
+                continue
+
+            ladders_by_camera = {
+                other_camera: ladder
+                for (other_camera, other_operator), ladder in stored_ladders.items()
+                if other_operator == operator
             }
-            borrowed = _ladder_from_similar_camera(surveyed, others)
+            borrowed = _ladder_from_similar_camera(measured, ladders_by_camera)
             if borrowed is None:
                 return {}
-            learnt[operator] = borrowed
-        return learnt
+            ladders[operator] = borrowed
+        return ladders
+
+    def _all_rungs(self, camera: str, work_ms: Mapping[str, float]) -> dict[str, Ladder]:
+        """Returns every setting that was measured, by the id of the reference detector."""
+        plan = self._node.plan
+        assert plan is not None
+        (outputs,) = (outputs for (_, name), outputs in plan.outputs.items() if name == camera)
+
+        frames = [frame for _, frame in sorted(self._frames.get(camera, {}).items())]
+        gaps_ns = np.diff([frame.info.capture_utc_ns for frame in frames])
+        interval_ns = np.median(gaps_ns) if len(gaps_ns) else 0
+        follows_pause = [True, *(gaps_ns > _PAUSE_INTERVALS * interval_ns).tolist()]
+
+        ladders: dict[str, Ladder] = {}
+        for name, index in outputs.items():
+            detector = plan.operators[plan.operators[index].inputs[0]]
+            assert detector.model is not None
+            values = [frame.values[name] for frame in frames]
+
+            # A reference's output is named "N/", and is followed by those of its "N/MODEL".
+            _, _, alternative_model = name.partition("/")
+            if not alternative_model:
+                reference_id = detector.id
+                reference_values = values
+                object_count = _enough_objects(camera, values)
+                rungs: list[MeasuredRung] = []
+
+            for share in _FRAME_SHARES:
+                accuracy = _f1(reference_values, _repeated_results(values, share, follows_pause))
+                rung = MeasuredRung(
+                    model=alternative_model or detector.model.name,
+                    frames=share,
+                    accuracy=round(accuracy, 4),
+                    work_ms=round(share * work_ms[detector.model.name], 3),
+                )
+                rungs.append(rung)
+
+            ladders[reference_id] = Ladder(
+                rungs=tuple(rungs),
+                pictures=len(frames),
+                things=object_count,
+                scene=_scene(reference_values, frames),
+                interval_ns=int(interval_ns),
+            )
+        return ladders
+
+
+def _enough_objects(camera: str, per_frame: Sequence[Detections]) -> int:
+    """Returns the number of detections. Raises UsageError if it is too low for a comparison."""
+    object_count = sum(map(len, per_frame))
+    if object_count < _MIN_OBJECTS:
+        raise UsageError(
+            f"{camera}: only {object_count} objects were detected in {len(per_frame)} frames, "
+            "too few for a comparison; choose a busier period: --from, --to"
+        )
+    return object_count
 
 
 class _Frame(NamedTuple):
@@ -339,13 +378,16 @@ def _scene(per_frame: Sequence[Detections], frames: Sequence[_Frame]) -> SceneSu
             for detections, frame in zip(per_frame, frames, strict=True)
         ]
     )
-    sizes = np.log(np.maximum(boxes[:, 3] - boxes[:, 1], 1e-3))
-    feet = boxes[:, 3] - boxes[:, 3].mean()
+    log_heights = np.log(np.maximum(boxes[:, 3] - boxes[:, 1], 1e-3))
+    foot_offsets = boxes[:, 3] - boxes[:, 3].mean()
+
+    # Perspective: how fast objects grow towards the bottom. The added term damps a flat scene.
+    slope = foot_offsets @ log_heights / (foot_offsets @ foot_offsets + 0.01 * len(foot_offsets))
     return SceneSummary(
         labels={name: round(labels.count(name) / len(labels), 4) for name in sorted(set(labels))},
-        size=round(float(sizes.mean()), 4),
-        sizes=round(float(sizes.std()), 4),
-        slope=round(float(feet @ sizes / (feet @ feet + 0.01 * len(feet))), 4),
+        size=round(float(log_heights.mean()), 4),
+        sizes=round(float(log_heights.std()), 4),
+        slope=round(float(slope), 4),
         light=round(float(np.mean([frame.light for frame in frames])), 4),
     )
 
@@ -364,11 +406,12 @@ def _ladder_from_similar_camera(
     }
     if not scenes:
         return None
+
     measured_rungs = {(rung.model, rung.frames): rung for rung in surveyed.rungs}
     camera = min(scenes, key=lambda name: surveyed.scene.unlike(scenes[name]))  # type: ignore[union-attr]
     for rung in stored_ladders[camera].rungs:
         measured = measured_rungs.get((rung.model, rung.frames))
-        if measured is None or abs(measured.accuracy - rung.accuracy) > _CONFIRMED:
+        if measured is None or abs(measured.accuracy - rung.accuracy) > _MAX_ACCURACY_DIFFERENCE:
             return None
     return msgspec.structs.replace(
         surveyed, rungs=_pareto_front(surveyed.rungs), learnt_from=camera
@@ -380,48 +423,54 @@ def _pareto_front(measured: Sequence[MeasuredRung]) -> tuple[MeasuredRung, ...]:
     first, *others = measured
     front = [first]
     for rung in sorted(others, key=lambda rung: (-rung.accuracy, rung.work_ms)):
-        if rung.work_ms < _SAVES * front[-1].work_ms and rung.accuracy >= _MIN_ACCURACY:
+        if rung.work_ms < _MAX_RELATIVE_COST * front[-1].work_ms and rung.accuracy >= _MIN_ACCURACY:
             front.append(rung)
     return tuple(front)
 
 
 def _repeated_results(
-    values: Sequence[Detections], share: float, begins: Sequence[bool]
+    values: Sequence[Detections], share: float, follows_pause: Sequence[bool]
 ) -> list[Detections]:
     """Returns each frame's result if only a *share* of the frames is processed and the
     rest repeat.
     """
     results: list[Detections] = []
     credit = 0.0
-    for value, begin in zip(values, begins, strict=True):
-        credit = 1.0 if begin else credit + share
+    for value, is_first in zip(values, follows_pause, strict=True):
+        credit = 1.0 if is_first else credit + share
         results.append(value if credit >= 1 else results[-1])
         credit %= 1
     return results
 
 
-def _f1(best: Sequence[Detections], other: Sequence[Detections]) -> float:
-    """Returns 2 matches / (detections in *best* + detections in *other*)."""
-    matches = sum(itertools.starmap(_matches, zip(best, other, strict=True)))
-    return 2 * matches / max(1, sum(map(len, best)) + sum(map(len, other)))
+def _f1(reference: Sequence[Detections], candidate: Sequence[Detections]) -> float:
+    """Returns 2 matches / (detections in *reference* + detections in *candidate*)."""
+    matches = sum(itertools.starmap(_matches, zip(reference, candidate, strict=True)))
+    return 2 * matches / max(1, sum(map(len, reference)) + sum(map(len, candidate)))
 
 
 def _matches(first: Detections, other: Detections) -> int:
     """Counts one-to-one matches of the same class with an IoU of at least 0.5."""
     if not len(first) or not len(other):
         return 0
-    a, b = first.boxes[:, None], other.boxes[None]
-    sides = np.minimum(a[..., 2:], b[..., 2:]) - np.maximum(a[..., :2], b[..., :2])
-    shared = np.prod(np.maximum(sides, 0), axis=-1)
-    areas = [np.prod(boxes[..., 2:] - boxes[..., :2], axis=-1) for boxes in (a, b)]
-    overlap = shared / np.maximum(areas[0] + areas[1] - shared, 1e-9)
-    names = [
-        np.array([label.casefold() for label in detections.labels]) for detections in (first, other)
-    ]
-    overlap[names[0][:, None] != names[1][None]] = 0
+
+    boxes = first.boxes[:, None]
+    other_boxes = other.boxes[None]
+    top_left = np.maximum(boxes[..., :2], other_boxes[..., :2])
+    bottom_right = np.minimum(boxes[..., 2:], other_boxes[..., 2:])
+    intersections = np.prod(np.maximum(bottom_right - top_left, 0), axis=-1)
+    areas = np.prod(boxes[..., 2:] - boxes[..., :2], axis=-1)
+    other_areas = np.prod(other_boxes[..., 2:] - other_boxes[..., :2], axis=-1)
+    overlap = intersections / np.maximum(areas + other_areas - intersections, 1e-9)
+
+    labels = np.array([label.casefold() for label in first.labels])
+    other_labels = np.array([label.casefold() for label in other.labels])
+    overlap[labels[:, None] != other_labels[None]] = 0
+
     count = 0
-    while overlap.size and overlap.max() >= _OVERLAP:
+    while overlap.size and overlap.max() >= _MATCH_IOU:
         row, column = np.unravel_index(int(overlap.argmax()), overlap.shape)
-        overlap[row], overlap[:, column] = 0, 0
+        overlap[row] = 0
+        overlap[:, column] = 0
         count += 1
     return count

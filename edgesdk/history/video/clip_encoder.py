@@ -6,7 +6,7 @@ import colorsys
 import weakref
 from collections.abc import Callable
 from fractions import Fraction
-from typing import Any
+from typing import Any, NamedTuple
 
 import av
 import cv2
@@ -21,9 +21,20 @@ from edgesdk.support.images.captions import draw_caption
 CLOCK = Fraction(1, 90_000)
 """The time base of clips."""
 
-# For the scaler (SWS_CS_*), and for a stream's tags (AVColorSpace, AVColorRange).
-_MATRICES = {ColourSpace.BT709: (1, 1), ColourSpace.BT601: (5, 6)}
-_LIMITED_RANGE = 1
+
+class _Matrix(NamedTuple):
+    """A colour matrix as FFmpeg numbers it for the scaler (SWS_CS_*) and in a stream's tags."""
+
+    scaler_id: int
+    tag: int
+
+
+_MATRICES = {ColourSpace.BT709: _Matrix(1, 1), ColourSpace.BT601: _Matrix(5, 6)}
+_LIMITED_RANGE = 1  # AVColorRange
+_KEYFRAME_SECONDS = 2
+_ROUNDING_PX = 2  # a frame that lacks no more than this fills the clip, without bars
+_GOLDEN_RATIO = 0.618034  # as a step in hue, it gives neighbouring ids distinct colours
+_UNSCALED_HEIGHT = 540  # in taller frames, outlines and captions grow
 
 
 class ClipEncoder:
@@ -45,65 +56,88 @@ class ClipEncoder:
     ) -> None:
         if "libx264" not in av.codecs_available:
             raise HistoryError("encoding needs libx264, which this installation of PyAV lacks")
+
         scale = min(1.0, preview / max(*size, 1)) if preview else 1.0
-        self._size = self._inner = _even_size(size, scale)
-        self._output, self._overlay_of = output, overlay
-        self._overlay: Overlay = {}
-        self._step = max(1, round(step_us * CLOCK.denominator / 1e6))
-        rate = Fraction(1_000_000, step_us).limit_denominator(1001)
-        preset, quality = ("ultrafast", "26") if preview else ("veryfast", "22")
-        options = {"preset": preset, "crf": quality, "bf": "0"}
-        self._stream = output.add_stream("libx264", rate=rate, options=options)
-        self._stream.time_base = CLOCK
-        context = self._stream.codec_context
-        context.width, context.height = self._size
-        context.pix_fmt, context.time_base = "yuv420p", CLOCK
-        context.gop_size, context.thread_count = max(1, round(2 * rate)), 2
+        self._size = _even_size(size, scale)
+        self._inner = self._size  # the size of a frame between its bars
         # Some players ignore the tag, so the matrix is the one that they assume for this size.
         self._space = default_colour_space(*self._size)
-        context.colorspace, context.color_range = _MATRICES[self._space][1], _LIMITED_RANGE
+        self._step = max(1, round(step_us * CLOCK.denominator / 1e6))
+        self._output = output
+        self._stream = self._add_stream(step_us, is_preview=bool(preview))
+
+        self._overlay_of = overlay
+        self._overlay: Overlay = {}
+
         self._scaler = av.video.reformatter.VideoReformatter()
         self._shrinker = av.video.reformatter.VideoReformatter()  # each caches one conversion
         self._converter = FrameConverter(accurate=True)
         weakref.finalize(self, self._converter.close)  # also if the clip is aborted
 
+    def _add_stream(self, step_us: int, is_preview: bool) -> Any:
+        rate = Fraction(1_000_000, step_us).limit_denominator(1001)
+        preset, quality = ("ultrafast", "26") if is_preview else ("veryfast", "22")
+        options = {"preset": preset, "crf": quality, "bf": "0"}
+        stream = self._output.add_stream("libx264", rate=rate, options=options)
+        stream.time_base = CLOCK
+
+        context = stream.codec_context
+        context.width, context.height = self._size
+        context.pix_fmt = "yuv420p"
+        context.time_base = CLOCK
+        context.gop_size = max(1, round(_KEYFRAME_SECONDS * rate))
+        context.thread_count = 2
+        context.colorspace = _MATRICES[self._space].tag
+        context.color_range = _LIMITED_RANGE
+        return stream
+
     def begin(self, size: tuple[int, int], start_us: int, end_us: int) -> None:
         """Prepares for frames of the displayed *size*, captured in a period of UTC microseconds."""
-        scale = min(
-            full_side / max(1, side) for full_side, side in zip(self._size, size, strict=True)
-        )
+        width, height = size
+        clip_width, clip_height = self._size
+        scale = min(clip_width / max(1, width), clip_height / max(1, height))
         self._inner = _even_size(size, scale)
-        if all(
-            full_side - side <= 2 for full_side, side in zip(self._size, self._inner, strict=True)
-        ):
+        if max(self._margins()) <= _ROUNDING_PX:
             self._inner = self._size
+
         if self._overlay_of is not None:
             self._overlay = self._overlay_of(start_us * 1000, end_us * 1000)
 
     def add(self, frame: Any, tick: int, utc_us: int) -> None:
         """Encodes *frame*, which is shown at *tick* of :data:`CLOCK`."""
-        boxes = boxes_at(self._overlay, utc_us / 1000)
         space, levels = frame_colours(frame)
-        is_unchanged = self._overlay_of is None and self._inner == self._size
         source_range = "JPEG" if levels is ColourRange.FULL else "MPEG"
+        is_unchanged = self._overlay_of is None and self._inner == self._size
         if is_unchanged and space is self._space and not is_turned(frame):
             frame = _as_yuv(self._scaler, frame, self._size, space, source_range)
         else:
             is_plain = space in _MATRICES and not (frame.interlaced_frame or is_turned(frame))
             if is_plain and frame.height > self._inner[1]:  # conversion costs more than scaling
                 frame = _as_yuv(self._shrinker, frame, self._inner, space, source_range)
-            pixels: Any = self._converter.pixels(frame)
-            if pixels.shape[1::-1] != self._inner:
-                pixels = cv2.resize(pixels, self._inner, interpolation=cv2.INTER_AREA)
-            for box in boxes:
-                _draw(pixels, box)
-            left, top = ((a - b) // 2 for a, b in zip(self._size, self._inner, strict=True))
-            padded = np.pad(pixels, ((top, top), (left, left), (0, 0))) if left or top else pixels
-            frame = av.VideoFrame.from_ndarray(padded, "bgr24")
-            frame = _as_yuv(self._scaler, frame, self._size, self._space, "JPEG")
-        frame.pts, frame.time_base = tick, CLOCK
+            frame = self._composed(frame, utc_us)
+
+        frame.pts = tick
+        frame.time_base = CLOCK
         frame.pict_type = av.video.frame.PictureType.NONE  # or MJPEG would give only key frames
         self._write(frame)
+
+    def _composed(self, frame: Any, utc_us: int) -> Any:
+        """Returns *frame* upright, with its boxes and its bars."""
+        pixels: Any = self._converter.pixels(frame)
+        if pixels.shape[1::-1] != self._inner:
+            pixels = cv2.resize(pixels, self._inner, interpolation=cv2.INTER_AREA)
+        for box in boxes_at(self._overlay, utc_us / 1000):
+            _draw(pixels, box)
+
+        left, top = (margin // 2 for margin in self._margins())
+        if left or top:
+            pixels = np.pad(pixels, ((top, top), (left, left), (0, 0)))
+        bgr_frame = av.VideoFrame.from_ndarray(pixels, "bgr24")
+        return _as_yuv(self._scaler, bgr_frame, self._size, self._space, "JPEG")
+
+    def _margins(self) -> tuple[int, int]:
+        """Returns the total width and height of the bars."""
+        return self._size[0] - self._inner[0], self._size[1] - self._inner[1]
 
     def close(self) -> None:
         """Writes the frames that the encoder still holds."""
@@ -130,7 +164,8 @@ def _as_yuv(
         dst_color_range="MPEG",
         interpolation="AREA",
     )
-    converted.colorspace, converted.color_range = tag, _LIMITED_RANGE
+    converted.colorspace = tag
+    converted.color_range = _LIMITED_RANGE
     return converted
 
 
@@ -143,9 +178,10 @@ def _draw(pixels: Any, box: OverlayBox) -> None:
     height, width = pixels.shape[:2]
     corners = np.nan_to_num(np.array(box[:4])).clip(0, 1) * (width, height, width, height)
     x1, y1, x2, y2 = corners.round().astype(int).tolist()
+
     number = sum(box.label.encode()) if box.track is None else box.track
-    colour = [255 * part for part in colorsys.hsv_to_rgb(number * 0.618034 % 1, 0.7, 1.0)]
-    scale = max(1.0, height / 540)
+    colour = [255 * part for part in colorsys.hsv_to_rgb(number * _GOLDEN_RATIO % 1, 0.7, 1.0)]
+    scale = max(1.0, height / _UNSCALED_HEIGHT)
     cv2.rectangle(pixels, (x1, y1), (x2, y2), colour, round(2 * scale))
     caption = f"{box.label} {box.score:.2f}" if box.track is None else f"{box.label} #{box.track}"
     draw_caption(pixels, caption, x1, y1, colour, scale)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import secrets
 from collections.abc import Callable, Iterator, Sequence
@@ -12,6 +13,7 @@ from typing import Any, NamedTuple
 
 import av
 import numpy as np
+from numpy.typing import NDArray
 
 from edgesdk.capture.recording.files import FRAME_ROW, video_name
 from edgesdk.errors import CaptureError, HistoryError, UsageError
@@ -29,6 +31,8 @@ PLAYABLE = ("h264", "hevc", "av1", "vp9")
 """The codecs that ordinary players accept in MP4."""
 
 _GAP_US = 2_000_000
+_MIN_FPS = 0.1  # a rate outside these limits is not trusted
+_MAX_FPS = 1000
 _USUAL_STEP_US = 100_000
 _CONTEXT_NS = 60 * SECOND  # of the index around a clip, which may begin at an earlier key frame
 _MP4 = {"movflags": "faststart", "video_track_timescale": str(CLOCK.denominator)}
@@ -85,31 +89,21 @@ def find_segments(archive: Archive, camera: str, start_ns: int, end_ns: int) -> 
         raise UsageError(
             f"there are no recordings of camera {camera!r}; recorded cameras: {camera_list}"
         )
+
     segments = []
-    previous: FrameTimes | None = None
+    previous_times: FrameTimes | None = None
     for hour, rows in archive.indexes(camera, start_ns - _CONTEXT_NS, end_ns + _CONTEXT_NS):
         rows = rows[np.lexsort((rows["file_us"], rows["file_ms"]))]
         for file_rows in np.split(rows, np.flatnonzero(np.diff(rows["file_ms"])) + 1):
             frame_times = FrameTimes(file_rows)
-            if previous is not None:
-                previous.end_before(frame_times)
-            previous = frame_times
-            part = file_rows[(file_rows["utc_ns"] >= start_ns) & (file_rows["utc_ns"] < end_ns)]
-            if not len(part):
-                continue
-            first, times = part[0], part["file_us"].astype(np.int64)
-            step_us = 1e6 / first["rate"] if 0.1 <= first["rate"] <= 1000 else _USUAL_STEP_US
-            step_us = max(1, int(np.median(np.diff(times)) if len(times) > 1 else step_us))
-            segments.append(
-                VideoSegment(
-                    hour.folder / video_name(int(first["file_ms"])),
-                    frame_times,
-                    int(times[0]),
-                    int(times[-1]) + step_us,
-                    step_us,
-                    (int(first["width"]), int(first["height"])),
-                )
-            )
+            if previous_times is not None:
+                previous_times.end_before(frame_times)
+            previous_times = frame_times
+
+            is_in_period = (file_rows["utc_ns"] >= start_ns) & (file_rows["utc_ns"] < end_ns)
+            if is_in_period.any():
+                segments.append(_segment(hour.folder, file_rows[is_in_period], frame_times))
+
     if not segments:
         nearest = archive.nearest(camera, start_ns)
         hint = "it has no video; set keep in its configuration to record it"
@@ -120,6 +114,27 @@ def find_segments(archive: Archive, camera: str, start_ns: int, end_ns: int) -> 
             f"{format_time(end_ns)}: {hint}"
         )
     return sorted(segments, key=lambda segment: segment.times.captured_us(segment.first_us))
+
+
+def _segment(folder: Path, rows: NDArray[np.void], frame_times: FrameTimes) -> VideoSegment:
+    """Returns the segment of the index *rows*, which are of one file in an hour's *folder*."""
+    first_row = rows[0]
+    file_us = rows["file_us"].astype(np.int64)
+    if len(rows) > 1:
+        step_us = max(1, int(np.median(np.diff(file_us))))
+    elif _MIN_FPS <= first_row["rate"] <= _MAX_FPS:
+        step_us = int(1e6 / first_row["rate"])
+    else:
+        step_us = _USUAL_STEP_US
+
+    return VideoSegment(
+        path=folder / video_name(int(first_row["file_ms"])),
+        times=frame_times,
+        first_us=int(file_us[0]),
+        end_us=int(file_us[-1]) + step_us,
+        step_us=step_us,
+        size=(int(first_row["width"]), int(first_row["height"])),
+    )
 
 
 def segment_of_clip(file: Path, marks: Sequence[tuple[float, float]]) -> VideoSegment:
@@ -139,9 +154,12 @@ def segment_of_clip(file: Path, marks: Sequence[tuple[float, float]]) -> VideoSe
     start_s, start_ms = marks[0]
     rows = np.zeros(len(file_us), FRAME_ROW)
     rows["file_us"] = file_us
-    rows["utc_ns"] = rows["mono_ns"] = 1000 * (file_us + round(start_ms * 1e3 - start_s * 1e6))
+    rows["utc_ns"] = 1000 * (file_us + round(start_ms * 1e3 - start_s * 1e6))
+    rows["mono_ns"] = rows["utc_ns"]
+
     step_us = max(1, int(np.median(np.diff(file_us)))) if len(file_us) > 1 else _USUAL_STEP_US
-    first_us, end_us = int(file_us[0]), int(file_us[-1]) + step_us
+    first_us = int(file_us[0])
+    end_us = int(file_us[-1]) + step_us
     return VideoSegment(file, FrameTimes(rows), first_us, end_us, step_us, size)
 
 
@@ -174,52 +192,68 @@ def write_clip(
     av.logging.set_level(None)
     formats = {segment: stream_format(segment) for segment in segments}
     readable = [segment for segment in segments if formats[segment]]
-    different = {segment_format for segment_format in formats.values() if segment_format}
-    if not different:
+    damaged = [str(segment.path) for segment in segments if not formats[segment]]
+    distinct_formats = {video_format for video_format in formats.values() if video_format}
+    if not distinct_formats:
         raise HistoryError(f"{segments[0].path} is damaged or has just been deleted")
-    codec, reason = min(different)[0], ""
+
+    codec, *_ = min(distinct_formats)
+    reason = ""  # for encoding
     if overlay is not None:
         reason = "to draw boxes"
-    elif len(different) > 1:
+    elif len(distinct_formats) > 1:
         reason = "because the camera's resolution or encoder settings change"
     elif codec not in codecs:
         reason = f"because players do not support {codec}"
-    damaged = [str(segment.path) for segment in segments if not formats[segment]]
-    clock = _ClipClock()
+
     try:
         with av.open(str(file), "w", format="mp4", options=_MP4) as output:
             encoder = None
             if reason:
                 readable = _as_displayed(readable)
-                size = max(
-                    (segment.size for segment in readable), key=lambda size: size[0] * size[1]
-                )
+                size = max((segment.size for segment in readable), key=math.prod)
                 step_us = readable[0].real_step_us
                 encoder = ClipEncoder(output, size, step_us, overlay, preview=preview)
-            for number, segment in enumerate(readable):
-                progress(number / len(readable))
-                with _open_video(segment, damaged) as video:
-                    if encoder is None:
-                        _copy(video, segment, output, clock, damaged)
-                    else:
-                        _encode(video, segment, encoder, clock, damaged)
-            if encoder is not None:
-                encoder.close()
+            clock = _write_segments(readable, output, encoder, damaged, progress)
     except av.error.FFmpegError as error:
         if isinstance(error, OSError):
             raise
         raise HistoryError(f"the clip cannot be written: {error}") from None
     if not clock.marks:
         raise HistoryError(f"{readable[0].path} is damaged: no frame of that period can be read")
+
+    last_mark_s, last_mark_utc_ms = clock.marks[-1]
     return ClipFacts(
-        clock.marks,
-        clock.marks[-1][1] + clock.end_us / 1000 - clock.marks[-1][0] * 1000,
-        clock.end_us / 1e6,
-        "h264" if reason else codec,
-        reason,
-        clock.gaps,
-        list(dict.fromkeys(damaged)),
+        marks=clock.marks,
+        end_ms=last_mark_utc_ms + clock.end_us / 1000 - last_mark_s * 1000,
+        seconds=clock.end_us / 1e6,
+        codec="h264" if reason else codec,
+        reencoded=reason,
+        gaps=clock.gaps,
+        damaged=list(dict.fromkeys(damaged)),
     )
+
+
+def _write_segments(
+    segments: Sequence[VideoSegment],
+    output: Any,
+    encoder: ClipEncoder | None,
+    damaged: list[str],
+    progress: Callable[[float], None],
+) -> _ClipClock:
+    """Copies *segments* to *output*, or passes them to *encoder*. Adds bad files to *damaged*."""
+    clock = _ClipClock()
+    for number, segment in enumerate(segments):
+        progress(number / len(segments))
+        with _open_video(segment, damaged) as video:
+            if encoder is None:
+                _copy(video, segment, output, clock, damaged)
+            else:
+                _encode(video, segment, encoder, clock, damaged)
+
+    if encoder is not None:
+        encoder.close()
+    return clock
 
 
 @contextmanager
@@ -270,7 +304,8 @@ class _ClipClock:
         # Arrival times jitter, and the clock may have been set back.
         if not self.continues(segment) or utc_us + self.shift_us < self.end_us:
             self.shift_us = self.end_us - utc_us
-        self.gaps += self._segment is not None and not self.continues(segment)
+        if self._segment is not None and not self.continues(segment):
+            self.gaps += 1
         self._segment = segment
         for shown_us, captured_us in segment.times.marks(first_us, segment.end_us):
             self.marks.append(((shown_us + self.shift_us) / 1e6, captured_us / 1000))
@@ -299,6 +334,7 @@ def _open_video(segment: VideoSegment, damaged: list[str]) -> Iterator[Any]:
 
 
 def _microseconds(units: int, base: Fraction) -> int:
+    """Converts *units* of the time *base*, rounding to the nearest in integer arithmetic."""
     return (2 * units * base.numerator * 1_000_000 + base.denominator) // (2 * base.denominator)
 
 
@@ -306,27 +342,32 @@ def _packets(video: Any, segment: VideoSegment, damaged: list[str]) -> Iterator[
     """Yields the packets that the frames of *segment* depend on, in decoding order."""
     if video is None:
         return
+
     stream = video.streams.video[0]
-    lead: list[Any] = []
+    pending: list[Any] = []  # the packets since the last key frame that are not yielded yet
     # Half an interval: the times of other NVRs' frames are approximate.
-    has_started, last_us = False, segment.end_us - segment.step_us // 2
+    has_started = False
+    last_us = segment.end_us - segment.step_us // 2
     try:
         for packet in video.demux(stream):
             if not packet.size or packet.pts is None:
                 continue
             if packet.is_corrupt:  # the end of a file that is being written, or was cut off
                 return
+
             shown_us = _microseconds(packet.pts, stream.time_base)
             if not has_started and packet.is_keyframe and shown_us <= segment.first_us:
-                lead.clear()
-            if has_started or lead or packet.is_keyframe:
-                lead.append(packet)
-            if segment.first_us <= shown_us <= last_us and lead:
+                pending.clear()
+            if has_started or pending or packet.is_keyframe:
+                pending.append(packet)
+
+            if segment.first_us <= shown_us <= last_us and pending:
                 # With B-frames this includes later frames, and then all frames before those.
-                latest = max(lead_packet.pts for lead_packet in lead)
-                has_started, last_us = True, max(last_us, _microseconds(latest, stream.time_base))
-                yield from lead
-                lead.clear()
+                latest_pts = max(pending_packet.pts for pending_packet in pending)
+                has_started = True
+                last_us = max(last_us, _microseconds(latest_pts, stream.time_base))
+                yield from pending
+                pending.clear()
             elif _microseconds(packet.dts or 0, stream.time_base) > last_us:
                 return
     except av.error.FFmpegError:
@@ -336,7 +377,8 @@ def _packets(video: Any, segment: VideoSegment, damaged: list[str]) -> Iterator[
 def _copy(
     video: Any, segment: VideoSegment, output: Any, clock: _ClipClock, damaged: list[str]
 ) -> None:
-    first_us, is_continued = None, clock.continues(segment)
+    first_us = None
+    is_continued = clock.continues(segment)
     for packet in _packets(video, segment, damaged):
         source = video.streams.video[0]
         if not output.streams:
@@ -344,22 +386,26 @@ def _copy(
             stream.time_base = CLOCK
             if source.codec_context.codec.canonical_name == "hevc":
                 stream.codec_context.codec_tag = "hvc1"  # Apple's players refuse the default, hev1
+
         shown_us = _microseconds(packet.pts, source.time_base)
-        decoded = packet.pts if packet.dts is None else packet.dts
+        decoding_time = packet.pts if packet.dts is None else packet.dts
         if first_us is None:
             first_us = shown_us
             # In an open GOP, frames that follow the key frame are shown before it.
             clock.begin(segment, min(first_us, segment.first_us) if is_continued else first_us)
         elif shown_us < first_us and not is_continued:
             continue  # in an open GOP, it depends on frames that the clip lacks
-        dts = clock.ticks(_microseconds(decoded, source.time_base), is_displayed=False)
+
+        dts = clock.ticks(_microseconds(decoding_time, source.time_base), is_displayed=False)
         clock.last_tick = max(dts, clock.last_tick + 1)
-        copy = av.Packet(bytes(packet))  # the reader still needs the original's times
-        copy.stream, copy.time_base = output.streams[0], CLOCK
-        copy.dts, copy.pts = clock.last_tick, max(clock.ticks(shown_us), clock.last_tick)
-        copy.duration = max(1, round(segment.real_step_us * CLOCK.denominator / 1e6))
-        copy.is_keyframe = packet.is_keyframe
-        output.mux_one(copy)
+        packet_copy = av.Packet(bytes(packet))  # the reader still needs the original's times
+        packet_copy.stream = output.streams[0]
+        packet_copy.time_base = CLOCK
+        packet_copy.dts = clock.last_tick
+        packet_copy.pts = max(clock.ticks(shown_us), clock.last_tick)
+        packet_copy.duration = max(1, round(segment.real_step_us * CLOCK.denominator / 1e6))
+        packet_copy.is_keyframe = packet.is_keyframe
+        output.mux_one(packet_copy)
 
 
 def _encode(
@@ -383,10 +429,12 @@ def _frames(video: Any, segment: VideoSegment, damaged: list[str]) -> Iterator[A
     if video is None:
         return
     context = video.streams.video[0].codec_context
-    context.thread_type, context.thread_count = "AUTO", 2
+    context.thread_type = "AUTO"
+    context.thread_count = 2
+
     packets = list(_packets(video, segment, damaged))
-    is_open = any(packet.pts < packets[0].pts for packet in packets)
-    if is_open and _microseconds(packets[0].pts, packets[0].time_base) > segment.first_us:
+    is_open_gop = any(packet.pts < packets[0].pts for packet in packets)
+    if is_open_gop and _microseconds(packets[0].pts, packets[0].time_base) > segment.first_us:
         packets[:0] = preceding_gop(segment.path)
     for packet in (*packets, None):
         try:

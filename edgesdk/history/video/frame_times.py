@@ -17,7 +17,8 @@ _MIN_STALL_US = 200_000
 _CLOCK_SET_US = 1_000_000
 _MIN_STEP_US = 100
 _TREND_FRAMES = 10  # capture times jitter, so rates are measured over this many frames
-_MARK_US = 40_000
+_MARK_US = 40_000  # a smaller change between shown and capture time gets no mark
+_MIN_RATE = 0.02
 
 
 class FrameTimes:
@@ -27,10 +28,12 @@ class FrameTimes:
     """
 
     def __init__(self, rows: NDArray[np.void]) -> None:
-        rows = rows[np.unique(rows["file_us"], return_index=True)[1]]
+        _, first_rows = np.unique(rows["file_us"], return_index=True)
+        rows = rows[first_rows]
         self._file = rows["file_us"].astype(np.float64)
         self._origin = int(rows["utc_ns"][0]) // 1000
         self._captured = (rows["utc_ns"] - rows["utc_ns"][0]) / 1000
+
         elapsed = _without_clock_changes(self._captured, rows["mono_ns"] / 1000)
         self.rate = _rate(self._file, elapsed)
         """The usual real time per unit of the file's time."""
@@ -52,8 +55,10 @@ class FrameTimes:
     def marks(self, first_us: int, end_us: int) -> Iterator[tuple[int, int]]:
         """Yields the shown and the capture time of the frame at *first_us*, and of each later one
         up to *end_us* at which their difference changes noticeably."""
-        shown_us, captured_us = self.shown_us(first_us), self.captured_us(first_us)
+        shown_us = self.shown_us(first_us)
+        captured_us = self.captured_us(first_us)
         yield shown_us, captured_us
+
         difference = captured_us - shown_us
         later = (first_us < self._file) & (self._file < end_us)
         pairs = np.column_stack([self._display_times[later], self._captured[later]]).round()
@@ -91,7 +96,7 @@ def _rate(file: NDArray[np.float64], elapsed: NDArray[np.float64]) -> float:
         return 1.0
     rate = float(np.median((elapsed[lag:] - elapsed[:-lag]) / (file[lag:] - file[:-lag])))
     # Frames that all arrived in one burst say nothing about the camera's clock.
-    return rate if rate > 0.02 else 1.0
+    return rate if rate > _MIN_RATE else 1.0
 
 
 def _without_delays(
@@ -104,7 +109,8 @@ def _without_delays(
     """
     trend = file * rate
     step = float(np.median(np.diff(trend))) if len(file) > 1 else _STALL_US
-    width = min(round(_STALL_US / step), len(file)) | 1
+    width = min(round(_STALL_US / step), len(file)) | 1  # odd, so that it has a centre
+
     # The end is extended so that a slope there is kept. At the start, a connection delivers a
     # burst of buffered frames.
     offsets = np.pad(elapsed - trend, (0, width), "edge")[None]

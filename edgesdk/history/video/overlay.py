@@ -18,6 +18,7 @@ HOLD_MS = 2000
 """How long a frame's boxes stay visible if no later frame was analysed."""
 
 _MAX_BOXES = 100
+_BISECTION_BYTES = 1 << 16
 # Late results are stored out of order.
 _DISORDER_NS = 30 * SECOND
 
@@ -47,8 +48,9 @@ def results_between(camera: Path, start_ns: int, end_ns: int) -> dict[str, list[
             packed += [(files.app, Path(files.folder, name)) for name, *_ in files.packed]
             with suppress(FileNotFoundError), open(files.path(".jsonl"), "rb") as stream:
                 by_app.setdefault(files.app, []).extend(_lines_between(stream, start_ns, end_ns))
-    read = read_packed([file for _, file in packed], start_ns, end_ns)
-    for (app, _), results in zip(packed, read, strict=True):
+
+    packed_results = read_packed([file for _, file in packed], start_ns, end_ns)
+    for (app, _), results in zip(packed, packed_results, strict=True):
         by_app.setdefault(app, []).extend(results)
     return {
         app: sorted(lines, key=lambda line: line.captured.utc_ns) for app, lines in by_app.items()
@@ -70,18 +72,30 @@ def boxes_at(overlay: Overlay, utc_ms: float) -> list[OverlayBox]:
     unique: dict[tuple[float, ...], OverlayBox] = {}
     for frames in overlay.values():
         after = bisect_right(frames, utc_ms + 1, key=lambda frame: frame[0])
-        if not after or utc_ms - frames[after - 1][0] > HOLD_MS:
+        if not after:
             continue
-        (since, boxes), (until, later) = frames[after - 1], frames[min(after, len(frames) - 1)]
-        targets = {box.track: box for box in later if 0 < until - since <= HOLD_MS}
+        since_ms, boxes = frames[after - 1]
+        if utc_ms - since_ms > HOLD_MS:
+            continue
+
+        until_ms, later_boxes = frames[min(after, len(frames) - 1)]
+        targets = {}
+        if 0 < until_ms - since_ms <= HOLD_MS:
+            targets = {box.track: box for box in later_boxes if box.track is not None}
+
         for box in boxes:
-            moved = box
-            if box.track is not None and box.track in targets:
-                share = max(0.0, utc_ms - since) / (until - since)
-                pairs = zip(box[:4], targets[box.track][:4], strict=True)
-                moved = OverlayBox._make((*(a + (b - a) * share for a, b in pairs), *box[4:]))
-            unique.setdefault(box[:4], moved)
+            shown_box = box
+            if box.track in targets:
+                share = max(0.0, utc_ms - since_ms) / (until_ms - since_ms)
+                shown_box = _moved_towards(box, targets[box.track], share)
+            unique.setdefault(box[:4], shown_box)
     return list(unique.values())
+
+
+def _moved_towards(box: OverlayBox, target: OverlayBox, share: float) -> OverlayBox:
+    pairs = zip(box[:4], target[:4], strict=True)
+    x1, y1, x2, y2 = (start + (end - start) * share for start, end in pairs)
+    return box._replace(x1=x1, y1=y1, x2=x2, y2=y2)
 
 
 def _boxes(result: ResultLine) -> list[OverlayBox] | None:
@@ -99,14 +113,16 @@ def _boxes(result: ResultLine) -> list[OverlayBox] | None:
 
 def _lines_between(stream: BinaryIO, start_ns: int, end_ns: int) -> Iterator[ResultLine]:
     """Finds the period by bisection, because an hour has tens of megabytes."""
-    low, high = 0, stream.seek(0, os.SEEK_END)
-    while high - low > 1 << 16:
+    low = 0
+    high = stream.seek(0, os.SEEK_END)
+    while high - low > _BISECTION_BYTES:
         middle = stream.seek((low + high) // 2)
         result = next(decode_lines(stream), None)
         if result is not None and result.captured.utc_ns < start_ns - _DISORDER_NS:
             low = middle
         else:
             high = middle
+
     stream.seek(low)
     for result in decode_lines(stream):
         if result.captured.utc_ns > end_ns + _DISORDER_NS:

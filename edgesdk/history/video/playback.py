@@ -23,13 +23,21 @@ from edgesdk.support.time_units import HOUR, SECOND
 _WINDOW_NS = 45 * SECOND
 _COPIED_US = 10_000_000  # a copy ends with the first segment that reaches this length
 # The first transcoded clip is short and small, so that playback starts soon.
-_FIRST_TRANSCODED_US, _TRANSCODED_US = 1_500_000, 4_000_000
-_FIRST_SIDE, _SIDE = 960, 1280
+_FIRST_TRANSCODED_US = 1_500_000
+_TRANSCODED_US = 4_000_000
+_FIRST_SIDE = 960
+_SIDE = 1280
+
+_PLAYBACK_NICE = 5  # for the clips after the first
+_CONCURRENT_PLAYBACKS = 2
 _EXPORT_NS = HOUR
 EXPORT_BYTES = 512 << 20
 _EXPORT_SECONDS = 240.0
 _EXPORT_NICE = 10
-_HELD_CLIPS, _HELD_BYTES, _HELD_SECONDS = 32, 768 << 20, 600.0
+
+_HELD_CLIPS = 32
+_HELD_BYTES = 768 << 20
+_HELD_SECONDS = 600.0
 _WAIT_SECONDS = 15.0
 _USE_COMMAND = "choose a shorter period, or run edgesdk export on the node"
 
@@ -39,7 +47,9 @@ class _OpenClip:
 
     def __init__(self, camera: str, path: Path, sources: Sequence[Path]) -> None:
         self._sources = sources
-        self.camera, self.size, self.used = camera, path.stat().st_size, time.monotonic()
+        self.camera = camera
+        self.size = path.stat().st_size
+        self.used = time.monotonic()
         self.descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
         weakref.finalize(self, os.close, self.descriptor)
 
@@ -86,7 +96,7 @@ class HeldClips:
         is_recording: bool = True,
         **options: Any,
     ) -> dict[str, Any]:
-        until = time.monotonic() + _EXPORT_SECONDS
+        deadline_s = time.monotonic() + _EXPORT_SECONDS
         sources = [segment.path for segment in segments if is_recording and segment.path.exists()]
         try:
             with tempfile.NamedTemporaryFile(prefix="edgesdk-clip-") as temporary:
@@ -95,18 +105,19 @@ class HeldClips:
                 def check(share: float) -> None:
                     if not threading.main_thread().is_alive():  # the exit waits for this thread
                         raise HistoryError("the node is stopping")
-                    if time.monotonic() > until or path.stat().st_size > EXPORT_BYTES:
+                    if time.monotonic() > deadline_s or path.stat().st_size > EXPORT_BYTES:
                         raise UsageError(f"this clip is too long to encode; {_USE_COMMAND}")
 
                 with ThreadPoolExecutor(1, "clip", _lower_priority, (nice,)) as thread:
-                    facts = thread.submit(write_clip, segments, path, progress=check, **options)
-                clip = facts.result()
+                    future = thread.submit(write_clip, segments, path, progress=check, **options)
+                clip = future.result()
                 open_clip = _OpenClip(camera, path, sources)
         except OSError as error:
             folder = tempfile.gettempdir()
             raise HistoryError(
                 f"the clip cannot be written to {folder}: {error.strerror}"
             ) from None
+
         name = secrets.token_hex(16)
         with self._lock:
             self._open_clips[name] = open_clip
@@ -115,15 +126,17 @@ class HeldClips:
 
     def _expire(self) -> None:
         with self._lock:
-            newest = sorted(self._open_clips.items(), key=lambda entry: -entry[1].used)[
-                :_HELD_CLIPS
-            ]
-            self._open_clips, size = {}, 0
+            newest = sorted(self._open_clips.items(), key=lambda entry: -entry[1].used)
+            del newest[_HELD_CLIPS:]
+
+            self._open_clips = {}
+            size = 0
             for name, open_clip in newest:
                 size += open_clip.size
                 is_recent = time.monotonic() - open_clip.used < _HELD_SECONDS
                 if size <= _HELD_BYTES and is_recent and not open_clip.is_deleted():
                     self._open_clips[name] = open_clip
+
             if self._timer is not None:
                 self._timer.cancel()
             if self._open_clips:
@@ -138,7 +151,8 @@ class ClipStore(HeldClips):
     def __init__(self, archive: Archive) -> None:
         super().__init__()
         self._archive = archive
-        self._players, self._exports = threading.Semaphore(2), threading.Semaphore(1)
+        self._players = threading.Semaphore(_CONCURRENT_PLAYBACKS)
+        self._exports = threading.Semaphore(1)
 
     def playback(
         self, camera: str, utc_ns: int, codecs: Sequence[str], *, seek: bool
@@ -154,13 +168,15 @@ class ClipStore(HeldClips):
             return None
         stretch = find_segments(self._archive, camera, nearest_ns, nearest_ns + _WINDOW_NS)
         segments = _first_stretch(stretch, codecs, _FIRST_TRANSCODED_US if seek else _TRANSCODED_US)
+
         if not self._players.acquire(timeout=_WAIT_SECONDS):
             raise UsageError("the node is busy with other clips; try again")
         try:
-            nice, side = (0, _FIRST_SIDE) if seek else (5, _SIDE)
+            nice, side = (0, _FIRST_SIDE) if seek else (_PLAYBACK_NICE, _SIDE)
             clip = self._cut(camera, segments, nice, codecs=codecs, preview=side)
         finally:
             self._players.release()
+
         # Just after the last frame, because the next may have arrived in the same burst.
         last = segments[-1]
         next_ms = last.times.last_captured_us(last.end_us - last.step_us // 2) / 1000 + 1
@@ -181,6 +197,7 @@ class ClipStore(HeldClips):
                 f"that is {format_size(size)} of video, and downloads are limited to "
                 f"{format_size(EXPORT_BYTES)}; {_USE_COMMAND}"
             )
+
         if not self._exports.acquire(blocking=False):
             raise UsageError("the node is preparing another download; try again when it is done")
         try:
@@ -206,14 +223,17 @@ def _first_stretch(
 ) -> list[VideoSegment]:
     """Returns the leading *segments* that have one format and no gap, skipping unreadable ones."""
     stretch: list[VideoSegment] = []
-    first_format, length_us = None, 0
+    first_format = None
+    length_us = 0
     for segment in segments:
         segment_format = stream_format(segment)
         if stretch and (segment_format != first_format or not stretch[-1].is_followed_by(segment)):
             break
         if segment_format is None:
             continue
-        first_format, is_copied = segment_format, segment_format[0] in codecs
+
+        first_format = segment_format
+        is_copied = segment_format[0] in codecs
         frames = max(1, (transcoded_us - length_us) // segment.real_step_us)
         end_us = min(segment.end_us, segment.first_us + frames * segment.step_us)
         stretch.append(segment if is_copied else segment._replace(end_us=end_us))
