@@ -221,10 +221,10 @@ def _plan_rungs(
 def _append_once(
     operators: list[PlannedOperator], new: PlannedOperator, *, search_from: int
 ) -> int:
-    """Returns the index of the operator with the id of *new*, and appends *new* if there is none
-    from the index *search_from* on."""
+    """Returns the index of the operator with the camera and id of *new*, and appends *new* if
+    there is none from the index *search_from* on."""
     for operator in operators[search_from:]:
-        if operator.id == new.id:
+        if operator.camera == new.camera and operator.id == new.id:
             return operator.index
 
     index = len(operators)

@@ -110,6 +110,22 @@ def test_no_rung_is_planned_below_an_applications_accuracy(cards: Cards, measure
         assert [rung.number for ladder in ladders for rung in ladder.rungs] == rungs
 
 
+def test_cameras_with_equal_ladders_each_get_their_own_rungs(
+    cards: Cards, measured: Config, tmp_path: Path
+) -> None:
+    ladders = tmp_path / "state" / "ladders"
+    (ladders / "gate.json").write_bytes((ladders / "yard.json").read_bytes())
+    node = Node([bright(cards.slow_cells, 0.5)], {"yard": LIVE, "gate": LIVE}, config=measured)
+    resolve = node.registry.resolve
+
+    plan = with_ladders(node.spec.compile(resolve, {}), node.spec, resolve)
+
+    assert len(plan.ladders) == 2
+    for index, ladder in plan.ladders.items():
+        cameras = {plan.operators[rung.operator].camera for rung in ladder.rungs}
+        assert cameras == {plan.operators[index].camera}
+
+
 def test_an_inference_that_is_shared_is_as_exact_as_the_stricter_one_wants(
     cards: Cards, measured: Config
 ) -> None:
