@@ -118,6 +118,7 @@ class ZmqSession(CheckedSession):
         self._socket: Any = None
 
         ((name, shape),) = model.inputs.items()
+        dtype = model.dtypes.get(name, "float32")
         name = name or "image"
         check_size(model.path.name, name, shape, _FLOAT32_BYTES)
         try:
@@ -134,7 +135,7 @@ class ZmqSession(CheckedSession):
         }
         super().__init__(
             IOSpec(
-                inputs=(TensorSpec(name, shape, model.dtypes.get(name, "float32")),),
+                inputs=(TensorSpec(name, shape, dtype),),
                 outputs=tuple(
                     TensorSpec(role, output_shape, "float32", role=role)
                     for role, output_shape in output_shapes.items()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -52,6 +53,20 @@ def test_a_server_that_restarted_gets_the_model_again(
     server.__init__(server.address)  # type: ignore[misc]
     session = open_session(backends_zmq.backend(), known.file(known.cnn))
     assert session.describe().device == server.address
+    session.unload()
+
+
+def test_an_unnamed_input_keeps_the_dtype_of_its_card(
+    server: DetectionServer, tmp_path: Path
+) -> None:
+    known = models(tmp_path)
+    named = known.file(known.cnn)
+    (shape,) = named.inputs.values()
+    unnamed = replace(named, inputs={"": shape}, dtypes={"": "uint8"})
+
+    session = open_session(backends_zmq.backend(), unnamed)
+
+    assert session.describe().inputs[0].dtype == "uint8"
     session.unload()
 
 
