@@ -357,8 +357,10 @@ class _Service:
         ) as response:
             for chunk in response.iter_bytes():
                 data += chunk
-                if len(data) > ANSWER_BYTES_MAX or time.monotonic() > deadline_s:
+                if len(data) > ANSWER_BYTES_MAX:
                     raise httpx.DecodingError("the ONVIF response is too large")
+                if time.monotonic() > deadline_s:
+                    raise httpx.DecodingError(f"the ONVIF response took over {_ANSWER_S:g} s")
         return response, data
 
     def _security_header(self) -> str:
