@@ -358,7 +358,8 @@ class Executor:
             for (model, items), job_count in job_counts.items():
                 if model in self._models and items:
                     work_ns += job_count * self._models.cost_mean(model, items)
-            return work_ns // max(1, len(self._served_lanes))
+            lane_count = len(self._served_lanes - {_WATCHDOG_LANE})
+            return work_ns // max(1, lane_count)
 
     def utilisation(self) -> float:
         """Returns the utilisation over about the last two seconds, from 0 to 1."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -14,6 +15,7 @@ from edgesdk.inference import Device, discovery, register_backend
 from edgesdk.inference.backend import zeros
 from edgesdk.models.card import load_card
 from edgesdk.runtime import Node
+from edgesdk.runtime.execution.executor import Executor
 from edgesdk.runtime.models import manager as model_manager
 from edgesdk.runtime.models.session import ModelLoader
 from edgesdk.testing.devices import Fault, StandInBackend
@@ -176,6 +178,26 @@ def test_an_inference_whose_session_is_renewed_meanwhile_runs_on_the_new_one(
 
     monkeypatch.setattr(old, "infer", late)
     assert session.infer(zeros(session.describe(), 1))
+    loader.close()
+
+
+@pytest.mark.slow
+def test_the_backlog_is_divided_among_the_devices_and_not_the_watchdog(
+    chips: Any, detecting: Any, tmp_path: Path
+) -> None:
+    loader = ModelLoader()
+    model = loader.load(load_card(tmp_path / "cells.toml"))
+    executor = Executor("chips", lambda outcomes: None, devices=2)
+    executor.add_model(model)
+    executor.start()
+
+    now_ns = time.monotonic_ns()
+    release_ns = now_ns + 60_000 * MS
+    deadline_ns = release_ns + 60_000 * MS
+    assert executor.reserve(model, 1, release_ns=release_ns, deadline_ns=deadline_ns, now_ns=now_ns)
+
+    assert executor.backlog_ns(now_ns) == executor.cost_ns(model, 1) // 2
+    assert executor.stop(PATIENCE)
     loader.close()
 
 
