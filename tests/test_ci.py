@@ -5,6 +5,7 @@ import re
 import runpy
 import shutil
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -150,3 +151,22 @@ def test_the_inputs_of_a_step_exist_and_include_its_test_helpers(step):
     for file in files:
         for module in re.findall(r"from (tests\.[\w.]+) import", file.read_text("utf-8")):
             assert (ROOT / f"{module.replace('.', '/')}.py") in files, f"{file} imports it"
+
+
+def test_a_docstring_may_name_only_what_its_function_or_class_has(tmp_path):
+    (tmp_path / "rates.py").write_text(
+        "def limit(rate, max_rate):\n"
+        '    """Returns *rate*, but no more than *most*."""\n'
+        "class Meter:\n"
+        '    """Adds up *total*.\n\n    period: in seconds.\n    """\n'
+        "    total: int\n"
+    )
+
+    command = [sys.executable, CI / "docstrings", tmp_path]
+    check = subprocess.run(command, capture_output=True, text=True)
+
+    assert check.returncode == 1
+    assert re.findall(r"of (\w+) names '(\w+)'", check.stderr) == [
+        ("limit", "most"),
+        ("Meter", "period"),
+    ]

@@ -68,7 +68,7 @@ class AdmissionControl:
     """Accepts or rejects the offers of peers, and tracks the granted reservations.
 
     Every acceptance creates a reservation that expires. Its token can be used once, and only by the
-    peer that received it. A peer's *allowance* is the number of reservations that it may hold at
+    peer that received it. A peer's "allowance" is the number of reservations that it may hold at
     one time.
     """
 

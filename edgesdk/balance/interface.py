@@ -56,8 +56,8 @@ class FrameGroup:
 class LocalScheduler(Protocol):
     """Gives the policy access to the node's own scheduler and models. No method may block.
 
-    A model is named by its u64, as in :class:`FrameGroup`, and is *resident* while it is loaded. A
-    *reservation* is a promise of device time for one group. It expires unless it is *claimed* with
+    A model is named by its u64, as in :class:`FrameGroup`, and is "resident" while it is loaded. A
+    "reservation" is a promise of device time for one group. It expires unless it is "claimed" with
     the group's data.
     """
 

@@ -42,7 +42,7 @@ class Refusal(NamedTuple):
 class PeerRecord:
     """Holds what this node knows about one peer.
 
-    An *offer* asks the peer to reserve time for a frame group. Its *backlog* is the time that its
+    An "offer" asks the peer to reserve time for a frame group. Its "backlog" is the time that its
     running, queued and reserved work will take.
     """
 

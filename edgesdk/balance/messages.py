@@ -98,7 +98,7 @@ _MEMBER_HEAD = struct.Struct("!IHBB")
 
 
 class Digest(NamedTuple):
-    """A summary of a node's load and models, sent to its *watchers*: the peers that subscribed."""
+    """A summary of a node's load and models, sent to its "watchers": the peers that subscribed."""
 
     incarnation: int
     """u16, chosen at random on start. A change means a restart, regardless of the sequence."""
@@ -128,7 +128,7 @@ class Digest(NamedTuple):
 
     @property
     def complete(self) -> bool:
-        """Whether *keys* lists all loaded models."""
+        """Whether ``keys`` lists all loaded models."""
         return len(self.keys) >= self.residents
 
 

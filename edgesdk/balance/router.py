@@ -56,7 +56,7 @@ _RECENT_LOSS_NS = SECOND
 class OffloadRouter:
     """Routes the frame groups of this node.
 
-    The options are tried in this order: run locally with *headroom* (time to spare for later
+    The options are tried in this order: run locally with "headroom" (time to spare for later
     groups), offer to peers for up to four rounds, run locally without headroom, defer and retry,
     drop. After a drop, the model's frames first wait for capacity in the :class:`OverloadQueue`.
 

@@ -29,7 +29,7 @@ _MIN_REFERENCE_STEP_NS = SECOND // 1000
 
 
 class _OffsetSample(NamedTuple):
-    """Holds a packet's arrival time, and its *offset*: that time minus the packet's timestamp."""
+    """Holds a packet's arrival time, and its "offset": that time minus the packet's timestamp."""
 
     arrival_ns: int
     offset_ns: int

@@ -112,7 +112,7 @@ def write_nothing(slot: NDArray[np.uint8], stride: int) -> None:
 class DecodedFrame:
     """A frame as a reader yields it: not copied yet, and if it has a ``load``, not decoded either.
 
-    ``write(slot, stride)`` converts it to BGR in one pass into *slot*, a one-dimensional uint8
+    ``write(slot, stride)`` converts it to BGR in one pass into ``slot``, a one-dimensional uint8
     array of ``height * stride + SPARE_BYTES``. Call it before requesting the next frame.
     """
 

@@ -62,7 +62,7 @@ class TrackTable:
 
     def reconnect(self, now_ns: int) -> None:
         """Ends the tracks that were moving. The next step must have the time *now_ns*, and an
-        *elapsed_ns* of 0."""
+        ``elapsed_ns`` of 0."""
         lib.edge_tracker_reconnect(self._tracker, now_ns)
 
     def first_boxes(self, after_id: int) -> dict[int, list[float]]:

@@ -140,7 +140,7 @@ class FrameView:
 
     @property
     def area(self) -> tuple[int, int, int, int]:
-        """*box*, or the box of the whole frame."""
+        """``box``, or the box of the whole frame."""
         return self.box or (0, 0, *self.size)
 
     def with_box(self, box: tuple[int, int, int, int] | None) -> FrameView:
@@ -150,7 +150,7 @@ class FrameView:
         return view
 
     def pixels(self) -> NDArray[np.uint8]:
-        """Returns the pixels within *box*: a view, not a copy."""
+        """Returns the pixels within ``box``: a view, not a copy."""
         if self.box is None:
             return self.image
         x1, y1, x2, y2 = self.box

@@ -153,7 +153,7 @@ class PlannedOperator:
         """Creates the state for one stream. Sources and inferences have none: the runtime runs
         them.
 
-        A selector's step returns a bool. Every other step returns a value of the type *gives*.
+        A selector's step returns a bool. Every other step returns a value of the type ``gives``.
         """
         if isinstance(self.custom, OperatorProxy):
             return self.custom.new_step(self.params)

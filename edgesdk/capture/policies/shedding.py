@@ -57,8 +57,8 @@ class LagPolicy:
 class DecodeBudget:
     """Keeps a decoder within its :class:`DecodeLimit`. Times are CLOCK_MONOTONIC.
 
-    Time is divided into rounds. The decoder decodes every frame for its *turn*, the share of each
-    round that its limit pays for. In between it *rests*, and decodes only keyframes.
+    Time is divided into rounds. The decoder decodes every frame for its "turn", the share of each
+    round that its limit pays for. In between it "rests", and decodes only keyframes.
     """
 
     def __init__(self) -> None:

@@ -195,7 +195,7 @@ class _Zone:
     ) -> list[int]:
         """Records which of a frame's *tracks* are inside, and returns the hidden occupants.
 
-        These are undetected, but stood still and have been missed in fewer than *confirm* frames.
+        These are undetected, but stood still and have been missed in fewer than ``confirm`` frames.
         They stay in the count because, behind a gate, one frame's result may stand for long.
         """
         boxes = dict(zip(track_ids(tracks), tracks.boxes.tolist(), strict=True))

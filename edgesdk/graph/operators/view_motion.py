@@ -94,7 +94,7 @@ class _Snapshot:
 
     @cached_property
     def corners(self) -> NDArray[np.float32]:
-        """Returns the positions ``[n, 2]`` of the best corners to follow, in *detail*."""
+        """Returns the positions ``[n, 2]`` of the best corners to follow, in ``detail``."""
         import cv2
 
         corners = cv2.goodFeaturesToTrack(

@@ -33,8 +33,8 @@ _UNCONFIRMED = -(1 << 62)
 class KnownObjects:
     """Holds the detections of a stream's latest frame. Not thread-safe.
 
-    The *sweep* examines one more region of the frame at each of its steps, and covers the frame in
-    *sweep_length* steps. An object is *overdue* if no inference has confirmed it for that long.
+    The "sweep" examines one more region of the frame at each of its steps, and covers the frame in
+    *sweep_length* steps. An object is "overdue" if no inference has confirmed it for that long.
     """
 
     def __init__(self, layout: Layout, sweep_length: int) -> None:

@@ -158,7 +158,7 @@ def _clusters(pairs: Sequence[tuple[int, int]], region_indices: Array) -> list[A
 
 def _fuse(candidates: _Candidates, clusters: Sequence[Array]) -> tuple[Detections, Array]:
     """Returns one detection for each cluster, with the score and class of its best member, and
-    whether each is *partial*: assembled from boxes that were all cut."""
+    whether each is "partial": assembled from boxes that were all cut."""
     detections = candidates.detections
     best_rows = []
     boxes = []

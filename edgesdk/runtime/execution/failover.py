@@ -107,7 +107,7 @@ def _is_device_fault(error: BaseException | None) -> bool:
 class Failover:
     """Runs batches on the devices of one executor. Thread-safe.
 
-    A model has one *instance* on each device that has loaded it. *on_device_changed* is called,
+    A model has one "instance" on each device that has loaded it. *on_device_changed* is called,
     without locks held, with a device that was lost or has recovered.
     """
 

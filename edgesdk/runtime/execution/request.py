@@ -174,7 +174,7 @@ _NO_TIMES = Times()
 class LocalQueue:
     """Describes the scheduler stream of one operator on one camera.
 
-    A *stream* is a queue of up to *depth* requests. *weight* is that of *app*, in the scheduler's
+    A "stream" is a queue of up to *depth* requests. *weight* is that of *app*, in the scheduler's
     range. On a cluster member the stream is opened on demand, because its model may be loaded and
     unloaded at any time.
     """

@@ -343,7 +343,7 @@ class CameraPipeline:
             self._close_task(task)
 
     def _awaits_detail(self, task: FrameTask, stage: Stage, inputs: list[Any]) -> bool:
-        """Returns whether *stage* must wait for the frame's *detail*, and requests that.
+        """Returns whether *stage* must wait for the frame's "detail", and requests that.
 
         A frame from a camera's sub-stream is reduced. Its detail is the main stream's pixels.
         """

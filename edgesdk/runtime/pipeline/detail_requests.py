@@ -27,7 +27,7 @@ class _OpenRequest(NamedTuple):
 class DetailRequests:
     """Holds the open requests of one *camera*. Owned by the dispatcher.
 
-    Each request's frame is *settled* once: with its detail, or with None if that does not arrive.
+    Each request's frame is "settled" once: with its detail, or with None if that does not arrive.
 
     Attributes:
         reader: The reader of the ring with the answers, once there has been a request.

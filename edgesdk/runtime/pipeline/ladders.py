@@ -237,7 +237,7 @@ class LadderControl:
 
     Args:
         feeds: Returns the cameras.
-        exchange: Publishes this node's *pressure* (its load and degree of degradation), and returns
+        exchange: Publishes this node's "pressure" (its load and degree of degradation), and returns
             that of its peers.
         busy: Returns the recent utilisation of this node's accelerators.
     """

@@ -195,7 +195,7 @@ class Previews:
         return preview
 
     def resume(self, cameras: Iterable[str]) -> None:
-        """Reports to *keep_pixels* again which of *cameras* have a preview, after a reload."""
+        """Reports to ``keep_pixels`` again which of *cameras* have a preview, after a reload."""
         with self._lock:
             for camera in cameras:
                 self._announce(camera)

@@ -180,7 +180,7 @@ T = TypeVar("T")
 class Sequencer(Generic[T]):
     """Reorders one camera's results for one consumer.
 
-    Keys are announced in order, *settled* with their results in any order, and released in order. A
+    Keys are announced in order, "settled" with their results in any order, and released in order. A
     missing key is skipped only once its deadline has passed and a newer result is waiting behind
     it. Pure (``now_ns`` is an argument) and not thread-safe.
     """
@@ -728,7 +728,7 @@ class ResultStore:
     def frames_allowed(self, camera: str, streams: Mapping[tuple[str, str], ResultStream]) -> int:
         """Returns how many more frames *camera* may start without a consumer losing a result.
 
-        The camera is *lossless*: it waits for its consumers. *streams* are the node's, by
+        The camera is "lossless": it waits for its consumers. *streams* are the node's, by
         application and camera.
         """
         if self.is_backed_up():

@@ -64,7 +64,7 @@ class Stage:
         inputs: The indices of its input stages.
         takes_frames: Whether one of its inputs is a frame's pixels.
         own: Whether it is a custom operator, written by the user.
-        on_backbone: Whether it is an inference on the outputs of another one, its *backbone*.
+        on_backbone: Whether it is an inference on the outputs of another one, its "backbone".
         crops: Whether it is an inference on one crop per detection, directly or by its backbone.
         boxes: For an inference on crops, the index of the stage that provides their boxes.
         options: For an inference, the thresholds with which its outputs are decoded.
@@ -737,7 +737,7 @@ class FrameTask:
 class InferenceGroups:
     """Collects the outcomes of one stage's requests for one frame, until all have completed.
 
-    Each request is a *group* of the stage's images: the frame, its crops or its regions.
+    Each request is a "group" of the stage's images: the frame, its crops or its regions.
 
     Attributes:
         values: One per image; None until it has arrived.
